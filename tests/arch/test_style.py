@@ -1,8 +1,11 @@
 """Rules that no linter knows."""
 
+import ast
 import re
 import subprocess
 from pathlib import Path
+
+import pytest
 
 _ROOT = Path(__file__).parents[2]
 
@@ -23,3 +26,61 @@ def test_no_private_path_is_named():
         if _PRIVATE_PATH.search(line)
     ]
     assert found == []
+
+
+def test_a_protocol_has_two_implementations():
+    """Otherwise, the contract belongs to the class that keeps it, and callers name that class."""
+    sources = [path.read_text() for path in (_ROOT / "src").rglob("*.py")]
+    assert _without_choice(sources) == []
+
+
+@pytest.mark.parametrize(
+    ("others", "found"),
+    [
+        ("", ["Port"]),
+        ("class Second:\n  def save(self): ...", ["Port"]),
+        ("class Second(First): ...", []),
+        ("class Second:\n  def __init__(self): self.name = ''\n  def save(self): ...", []),
+    ],
+)
+def test_a_protocol_with_one_implementation_is_found(others, found):
+    """One that lacks a member is none, and inherited members count."""
+    port = "class Port(Protocol):\n  name: str\n  def save(self): ..."
+    first = "class First:\n  name = ''\n  def save(self): ..."
+    callback = "class Callback(Protocol):\n  def __call__(self): ..."
+    assert _without_choice([port, first, callback, others]) == found
+
+
+def _without_choice(sources):
+    """Return the protocols that fewer than two classes implement, except for callbacks."""
+    nodes = [node for source in sources for node in ast.walk(ast.parse(source))]
+    classes = {node.name: node for node in nodes if isinstance(node, ast.ClassDef)}
+
+    def bases(name):
+        return [base.id for base in classes[name].bases if isinstance(base, ast.Name)]
+
+    def members(name):
+        inherited = [members(base) for base in bases(name) if base in classes]
+        return _own_members(classes[name]).union(*inherited)
+
+    protocols = {name: members(name) for name in classes if "Protocol" in bases(name)}
+    concrete = [members(name) for name in classes if name not in protocols]
+    return [
+        name
+        for name, wanted in protocols.items()
+        if wanted != {"__call__"} and sum(wanted <= having for having in concrete) < 2
+    ]
+
+
+def _own_members(node):
+    """Return the names of a class's methods and fields, also of those that methods set."""
+    found = set()
+    for each in ast.walk(node):
+        match each:
+            case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
+                found.add(name)
+            case ast.Attribute(value=ast.Name("self"), attr=name, ctx=ast.Store()):
+                found.add(name)
+            case ast.Name(id=name, ctx=ast.Store()):
+                found.add(name)
+    return found
