@@ -1,7 +1,5 @@
 """`python -m mnc`, and the `mnc` that the package installs."""
 
-from __future__ import annotations
-
 import sys
 
 from mnc.cli import run

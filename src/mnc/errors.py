@@ -9,8 +9,6 @@ an MncError. So all failures are handled and shown in the same way. The text of 
 exception may contain a document or a password, so only its type and its traceback are shown.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A result of `mnc check`, with its severity and a remedy, and how such texts name things. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partialmethod

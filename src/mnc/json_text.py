@@ -1,7 +1,5 @@
 """How `mnc` writes and reads JSON. Only this module knows the library for it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any, Final, TypeVar

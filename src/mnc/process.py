@@ -3,8 +3,6 @@
 Python's collector stops all threads while it runs, so most of this keeps it from running.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import time

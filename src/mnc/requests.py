@@ -4,8 +4,6 @@ A request stays in MongoDB until its effect is durable. Its number is stored wit
 answers it, so after a crash nobody carries it out again.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Final, Literal, NamedTuple
 

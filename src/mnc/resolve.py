@@ -4,8 +4,6 @@ The message then has a short payload, which says what happened to which document
 `payload` refers to the object. Consumers in Python call `resolve`; see docs/messages.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Run tasks: in turns, side by side, in common commands, in threads, or again after a failure."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence

@@ -5,8 +5,6 @@ writing. It bypasses Python's buffers, whose locks would keep the interpreter fr
 thread never returns.
 """
 
-from __future__ import annotations
-
 import os
 import select
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

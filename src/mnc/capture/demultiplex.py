@@ -1,7 +1,5 @@
 """Split a reply of a change stream into encoded events by collection. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ the rewind began; the collection then continues from there. Each event has the p
 rewind in a header, by which consumers recognise it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from contextlib import aclosing
 from functools import partial

@@ -3,8 +3,6 @@
 A command is imported when it runs, so that `mnc --help` doesn't load its libraries.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

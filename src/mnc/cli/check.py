@@ -1,7 +1,5 @@
 """`mnc check`: test the settings with both servers, and suggest remedies."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """`mnc config`: the settings in force and their sources, and the schema of messages."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

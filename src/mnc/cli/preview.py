@@ -1,7 +1,5 @@
 """`mnc preview`: print the messages that the settings would publish."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta

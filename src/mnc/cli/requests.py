@@ -6,8 +6,6 @@ request outlives the command, the owner and a restart.
 On a terminal, a bar shows how far a snapshot or a rewind is; elsewhere, lines do.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import time

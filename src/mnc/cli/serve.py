@@ -1,7 +1,5 @@
 """`mnc serve`: run the connector."""
 
-from __future__ import annotations
-
 import os
 import sys
 

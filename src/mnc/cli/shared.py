@@ -1,7 +1,5 @@
 """What commands share: settings and options, and how they connect and end."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -3,8 +3,6 @@
 The instance may run another version; `mnc.telemetry.status` says what that means.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

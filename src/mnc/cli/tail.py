@@ -1,7 +1,5 @@
 """`mnc tail`: follow the events in the stream."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Awaitable, Callable, Sequence

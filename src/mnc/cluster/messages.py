@@ -18,8 +18,6 @@ first byte, so that both can be read.
 | 2 | `Configuration` | JSON: `{"voters": [...], "learners": [...]}`, sorted |
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from base64 import b64decode, b64encode

@@ -19,8 +19,6 @@ group.
 In a group, `Replica` does the work.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import time

@@ -11,8 +11,6 @@ wait in its inbox, and it reads them before the next turn. By the seconds, all o
 silent.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping
 from collections.abc import Set as AbstractSet

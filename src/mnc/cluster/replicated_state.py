@@ -8,8 +8,6 @@ state shows their effect, because one may get lost on its way into the log.
 A new command, or a new meaning of an old one, needs a new version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import assert_never, get_args

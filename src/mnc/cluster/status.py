@@ -1,7 +1,5 @@
 """What one instance shows of its cluster in `/status` and the metrics. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field

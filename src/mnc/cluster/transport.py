@@ -18,8 +18,6 @@ mnc don't listen.
 `mnc check` only listens to the messages of a cluster, and judges whether enough instances run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass

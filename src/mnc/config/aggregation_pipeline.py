@@ -6,8 +6,6 @@ subjects, resume tokens and the order. MongoDB checks the rest, such as operator
 Pipelines are stored as normalized text, because collections with equal ones share a change stream.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Check URIs and read files, which may have credentials. No error quotes any part of them."""
 
-from __future__ import annotations
-
 import codecs
 import re
 from collections.abc import Sequence

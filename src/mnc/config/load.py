@@ -5,8 +5,6 @@ A variable wins over the file that `<NAME>_FILE` names, which wins over the TOML
 a secret.
 """
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A seed is base32 of a two-byte prefix, the 32 bytes of an Ed25519 seed, and a CR
 ADR-14 of NATS. No error quotes any part of one.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import json

@@ -5,8 +5,6 @@ schemas and docs/settings.md come from these declarations. After a change, run `
 `python -m chart`.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 from collections.abc import Collection, Mapping, Sequence

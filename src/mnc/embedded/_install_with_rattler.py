@@ -6,8 +6,6 @@ This is a program of its own because py-rattler, after an error, may crash the P
 """
 # ruff: noqa: E402
 
-from __future__ import annotations
-
 import signal
 
 signal.signal(signal.SIGINT, signal.SIG_DFL)  # first, or Ctrl-C shows where the imports were

@@ -6,8 +6,6 @@ This replaces a `preexec_fn`, which may deadlock in a process with threads. The 
 process id. Nothing of mnc is imported, so that it starts in a few milliseconds.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -1,7 +1,5 @@
 """Write sample users and movies to MongoDB, and change them a few times a second."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass

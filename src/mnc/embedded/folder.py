@@ -5,8 +5,6 @@ marks the data, and earlier ones can't open it from then on. An upgrade that is 
 at the next start.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

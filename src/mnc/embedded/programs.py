@@ -4,8 +4,6 @@
 the only place that knows which versions are used.
 """
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import json

@@ -8,8 +8,6 @@ that Ctrl-C only reaches mnc, which stops them in order. On Linux the kernel kil
 *thread* that started it ends, so start servers from the main thread.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

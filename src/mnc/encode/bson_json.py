@@ -9,8 +9,6 @@ DatetimeMS outside of Python's years 1 to 9999. Deprecated types don't occur her
 decodes a symbol to a string, undefined to None and a DBPointer to a DBRef.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from base64 import b64encode

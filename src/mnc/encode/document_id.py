@@ -15,8 +15,6 @@ numbers by value: 42, 42.0 and NumberDecimal("42.0") are one key, and a replacem
 may change which one it has. Decoding returns the first type that fits: int, double or Decimal128.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import re

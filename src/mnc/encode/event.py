@@ -6,8 +6,6 @@ event, with the reason in its headers, so that the order stays complete.
 The existing documents of a snapshot are change events of the operation `read`.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ time than the rest of an event. With some of them, a message is a CloudEvent 1.0
 of the binding for NATS. `KV-Operation` marks a key as deleted for clients of key-value buckets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from functools import lru_cache

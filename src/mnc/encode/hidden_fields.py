@@ -10,8 +10,6 @@ Validators, partial indexes, views and zones contain values of fields, too, but 
 a collection has any hidden field, its events mask them all.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from collections.abc import Iterable, Mapping

@@ -3,8 +3,6 @@
 Each can be written by Python, and most of them by compiled code, too.
 """
 
-from __future__ import annotations
-
 import time
 from base64 import b64encode
 from collections.abc import Callable, Mapping, Sequence

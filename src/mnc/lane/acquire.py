@@ -6,8 +6,6 @@ more. The same step carries out the requests of operators, and replaces a positi
 has lost, if the settings allow it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
 from secrets import token_hex

@@ -1,7 +1,5 @@
 """Build lanes and the readers that fill them. Tests do the same on fakes."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Where a collection begins that has no token document."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import structlog

@@ -1,7 +1,5 @@
 """Check that a position is this instance's and that MongoDB still has it, or replace a lost one."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from mnc.capture.demultiplex import FIRST_BATCH_SIZE

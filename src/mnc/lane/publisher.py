@@ -16,8 +16,6 @@ before the refused one are stored. A substitute takes the place of an event that
 other refusals, such as a full stream or missing permissions, end the lane.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import replace

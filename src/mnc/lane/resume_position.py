@@ -7,8 +7,6 @@ stream that has the last change before it: also for one that was restored, is on
 was the mirror of another one.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from mnc.model import NO_MESSAGE, Checkpoint, Snapshot

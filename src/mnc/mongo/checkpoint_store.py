@@ -3,8 +3,6 @@
 `mnc migrate` also reads those of earlier connectors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from operator import itemgetter

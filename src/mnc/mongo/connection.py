@@ -14,8 +14,6 @@ Without a password in MONGO_URI, pymongo asks the platform for credentials with 
 AWS, or the source of a token for OIDC. What fails there isn't always one of its own errors.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

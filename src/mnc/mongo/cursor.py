@@ -5,8 +5,6 @@ a reply and its post-batch resume token, and has one batch size for all. Replies
 events are decoded later (`mnc.mongo.decoding`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

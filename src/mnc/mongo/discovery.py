@@ -1,7 +1,5 @@
 """Find the collections that the settings match, existing and new ones, and what doesn't exist."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial

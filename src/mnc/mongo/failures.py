@@ -8,8 +8,6 @@ One code is easily misread: 136 (CappedPositionLost) means that a cursor has fal
 the position is lost. Opening the stream again shows whether it is (286).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -3,8 +3,6 @@
 Where an argument may be None, this user isn't allowed to know it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -13,8 +13,6 @@ around them, because a document of 16 MB is inside of four.
 Runs of a single element show which values bson refuses, or drops without an error.
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 import threading

@@ -4,8 +4,6 @@ All checks run at the same time, and each can fail on its own. What the connecto
 the same way as the connector does it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress

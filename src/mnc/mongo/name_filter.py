@@ -7,8 +7,6 @@ the oplog. With a query, it would make a regular expression of each name, and tr
 So this builds a binary search, which takes 0.02 ms.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 

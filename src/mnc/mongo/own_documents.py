@@ -24,8 +24,6 @@ The record of a cluster's group is `{_id: {cluster, stream}, group, generation, 
 updatedAt}`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta

@@ -3,8 +3,6 @@
 So a command needs no other login than that for MongoDB, and a new owner finds the request, too.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass

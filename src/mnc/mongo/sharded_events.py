@@ -19,8 +19,6 @@ the first one. So every connector decides the same, also after a restart between
 A stage before the user's pipeline marks all these events, so the others cost nothing.
 """
 
-from __future__ import annotations
-
 import base64
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence

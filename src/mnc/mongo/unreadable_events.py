@@ -19,8 +19,6 @@ collection keeps none. But a member that was synced again also lacks those of ea
 the others have.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing

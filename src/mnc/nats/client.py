@@ -1,7 +1,5 @@
 """nats-py's client with workarounds for its bugs."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import ssl

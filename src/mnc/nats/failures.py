@@ -6,8 +6,6 @@ An event can become a dead letter only after an EventRefusedError or a PayloadTo
 these are only for events that no server would store.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 A stream's `config` is as in STREAM.INFO. Where an argument may be None, the server doesn't say it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, assert_never
 

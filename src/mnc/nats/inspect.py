@@ -4,8 +4,6 @@ Requests are sent at the same time, because one that the user may not send gets 
 until the deadline.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any

@@ -7,8 +7,6 @@ A position is read together with the fence for the next batch. That is the seque
 marker, or of the collection's last message if the stream is written without markers.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Collection, Mapping
 from contextlib import suppress

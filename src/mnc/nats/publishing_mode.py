@@ -4,8 +4,6 @@ JetStream tells the version of the stream's leader. In a NATS cluster, the strea
 server tomorrow, so all are asked for theirs. Every account may do that, even behind a leaf node.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress

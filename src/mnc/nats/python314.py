@@ -3,8 +3,6 @@
 Import it from here, and remove this module once trio-asyncio has a release for Python 3.14.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import warnings

@@ -5,8 +5,6 @@ an incomplete .creds file blocks its event loop for ever, a wrong seed ends its 
 reconnect, and an encrypted key makes it ask for a password in the terminal.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Sequence
 from typing import Any

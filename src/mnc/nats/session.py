@@ -10,8 +10,6 @@ new client, which reads credentials and certificates from the disk again. If the
 pending requests fail at once with OutcomeUnknownError.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence

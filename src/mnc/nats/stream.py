@@ -7,8 +7,6 @@ The mode may have to change while lanes run, because somebody upgrades the serve
 stream. Each mode has its own kind of fence, so the lanes restart then.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Collection, Mapping, Sequence

@@ -3,8 +3,6 @@
 An existing stream keeps its settings. Only missing subjects and flags are added.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import combinations, zip_longest
 from typing import Any, Final

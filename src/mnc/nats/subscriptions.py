@@ -4,8 +4,6 @@ nats-py would pass each answer through a queue, a task and several futures. Unde
 takes longer than the rest of the request, so here the answer wakes the waiting task directly.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field

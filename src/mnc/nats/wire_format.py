@@ -4,8 +4,6 @@ Encoded messages are the same as nats-py's, which takes several times as long be
 every header of every message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice

@@ -5,8 +5,6 @@
 `JetStream.publish` has the contract of each `publish`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import count

@@ -8,8 +8,6 @@ majority of the new ones (dissertation §4.1). A new server starts as a learner,
 delay commits while it catches up (§4.2.1).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace

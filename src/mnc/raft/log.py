@@ -3,8 +3,6 @@
 A node stores its term and vote, the log, and a snapshot of the log's beginning.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum

@@ -3,8 +3,6 @@
 The package's docstring shows how to drive it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum

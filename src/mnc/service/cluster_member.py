@@ -1,7 +1,5 @@
 """Ownership of collections if several instances share them, and what the others say of theirs."""
 
-from __future__ import annotations
-
 import platform
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet

@@ -18,8 +18,6 @@ once that exists again.
 Without a cluster, the instance owns all watched collections; see `Ownership`.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet

@@ -4,8 +4,6 @@ nats-server copies the events into a bucket. What is left to do is to create the
 where it copies from, to let it be filled by a snapshot, and to delete what no event deletes.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """Health, readiness, status and metrics for the HTTP server."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence

@@ -8,8 +8,6 @@ On shutdown, capture ends at once. The lanes publish what was captured, up to a 
 instances take over the collections. Then the clients are closed.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass

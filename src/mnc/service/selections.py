@@ -4,8 +4,6 @@ Of the settings, only MONGO_WATCH_COLLECTIONS can change without a restart. Its 
 an AsyncValue, which those who need it follow.
 """
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Callable, Sequence

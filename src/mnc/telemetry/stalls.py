@@ -9,8 +9,6 @@ Measuring uses only trio's instruments, so it never wakes an idle process. It im
 them as possible, because their calls take up to a third of a turn.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final, NamedTuple

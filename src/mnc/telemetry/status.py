@@ -4,8 +4,6 @@ The answer, or a part of it, may come from an instance of another version. So wh
 unknown fields, and does without those that are NotRequired. The states of a lane come last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Literal, NotRequired, assert_never

@@ -5,8 +5,6 @@ token document is a span of its own. Messages carry the context of their attempt
 consumers can continue the trace. OpenTelemetry is only imported if it is used.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext

@@ -6,8 +6,6 @@ The notes have a digest of each document, in a temporary SQLite database. They s
 the process, but not a power cut: then the verification starts again.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import sqlite3

@@ -5,8 +5,6 @@ may just have changed, so they are looked at again: when the stream has everythi
 the second look, and still no later message about the document, the difference is real.
 """
 
-from __future__ import annotations
-
 from collections.abc import (
     AsyncGenerator,
     AsyncIterator,

@@ -10,8 +10,6 @@ oldest is closed, because it is probably stuck. So probes are answered even if a
 connections open.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from typing import cast
