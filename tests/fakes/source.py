@@ -271,7 +271,7 @@ class FakeChangeStream:
     def __init__(self, source, collections, *, start, next_index):
         self.start = start
         self.collections = tuple(collections)
-        self.passes = self.collections.__contains__
+        self.passes = {it.removeprefix(f"{DATABASE}.") for it in collections}.__contains__
         """Says whether a collection's events pass the filter."""
         self.is_closed = False
         self.batch_sizes = []

@@ -84,7 +84,7 @@ class _Flight:
     lands_at: float
     number: int
     batch: Batch = field(compare=False)
-    marker: bytes = field(compare=False)
+    marker: tuple[str, bytes] = field(compare=False)
     breaks_after: int | None = field(compare=False, default=None)
     outcome: StreamSeq | SinkError | None = field(default=None, compare=False)
 
@@ -168,8 +168,9 @@ class FakeStream:
         await self._answer()
         return any(it.stored_at_s < to_s + 1 for it in self.messages)
 
-    async def publish(self, batch, *, marker=b""):
-        """See `JetStream.publish`. `marker` is the payload of the marker, if it matters."""
+    async def publish(self, batch, *, marker=None):
+        """See `JetStream.publish`. `marker` has its subject and its payload, if they matter."""
+        marker = marker or (marker_subject(self._name, batch.collection), b"")
         self._require_connection()
         if any(len(event.payload) > _MAX_PAYLOAD_BYTES for event in batch.events):
             raise PayloadTooLargeError("an event is over max_payload")
@@ -308,7 +309,7 @@ class FakeStream:
             except SinkError as error:
                 flight.outcome = error
 
-    def _store(self, batch, payload, *, at, breaks_after):
+    def _store(self, batch, written, *, at, breaks_after):
         if not self._exists:
             raise SinkUnavailableError("JetStream does not answer: no such stream")
         if any(map(self.refused, batch.events)):
@@ -332,7 +333,7 @@ class FakeStream:
         stream_seq = StreamSeq(self._last_seq + 1)
         marked = replace(batch.position, backfill=_without_query(batch.position.backfill))
         position = Checkpoint(position=marked, stream_seq=stream_seq)
-        subject = marker_subject(self._name, batch.collection)
+        subject, payload = written
         self._append(subject, batch.collection, position, payload)
         self.first_markers.setdefault(batch.collection, position)
         return stream_seq

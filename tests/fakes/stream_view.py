@@ -10,8 +10,8 @@ from dataclasses import replace
 from functools import cache
 
 import trio
+from tests.fakes.source import DATABASE
 
-from mnc.encode.subject import decode_name
 from mnc.json_text import from_json, to_json
 from mnc.model import EncodedEvent
 from mnc.nats.stream_api import StreamMessage
@@ -45,9 +45,9 @@ class StreamView:
         marker = self._positions.encode_marker(batch.collection, batch.position)
         fields = from_json(marker)
         known = {name: it for name, it in fields.items() if name not in self._forgets}
-        _, _, name = self._positions.subject_of(batch.collection).partition(".")
-        named = replace(batch, collection=decode_name(name))
-        seq = await self._stream.publish(named, marker=to_json(known))
+        subject = self._positions.subject_of(batch.collection)
+        named = replace(batch, collection=batch.collection.removeprefix(f"{DATABASE}."))
+        seq = await self._stream.publish(named, marker=(subject, to_json(known)))
         self._positions.note_newest(batch.collection, seq)
         return seq
 

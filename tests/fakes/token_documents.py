@@ -45,8 +45,9 @@ class _Command:
 class FakeTokenDocuments:
     """A connection to a MongoDB whose only collection has the token documents."""
 
-    def __init__(self, source, *, latency=one_millisecond):
-        """Each write is an entry in the oplog of `source`."""
+    def __init__(self, source, *, latency=one_millisecond, home=DATABASE):
+        """Each write is an entry in the oplog of `source`. `home` is the database in MONGO_URI."""
+        self.database = SimpleNamespace(name=home, get_collection=lambda *_, **__: self)
         self.faults = Script()
         """What a command fails with before it reaches the server."""
         self.changed = trio.Event()
@@ -93,10 +94,6 @@ class FakeTokenDocuments:
 
     ask_store = MongoConnection.ask_store
     collection = MongoConnection.collection
-
-    @property
-    def database(self):
-        return SimpleNamespace(name=DATABASE, get_collection=lambda *_, **__: self)
 
     @property
     def client(self):

@@ -45,6 +45,8 @@ class _StoreInDatabase(FakeCheckpointStore):
 class World:
     """What outlives a process: the database, the stream and the token documents."""
 
+    home = DATABASE
+
     def __init__(self, *, source=None, latency=one_millisecond, duplicate_window_s=120.0):
         self.source = source or FakeSource(latency=latency)
         self.stream = FakeStream(latency=latency, duplicate_window_s=duplicate_window_s)
@@ -171,7 +173,7 @@ def build_on(
     """Return a builder on a world of fakes."""
     broken = {}
     return RecordingBuilder(
-        home=DATABASE,
+        home=world.home,
         source=lambda _: world.source,
         documents=FakeDocuments(world.source),
         streams={
@@ -215,7 +217,7 @@ class Process:
             rng=rng,
             **parts,
         )
-        self._lanes = Lanes(DATABASE, self.metrics)
+        self._lanes = Lanes(world.home, self.metrics)
         self.supervisor = Supervisor(
             lanes=self._lanes,
             builder=self.builder,

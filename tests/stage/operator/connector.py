@@ -18,14 +18,14 @@ from tests.fakes.source import DATABASE, FakeSource
 from tests.fakes.stream import FakeStream
 from tests.fakes.stream_view import StreamView
 from tests.fakes.token_documents import FakeTokenDocuments
-from tests.stage.operator.steps import WATCHED, Cancel, Pause, Resume, Rewind, Snapshot
+from tests.stage.operator.steps import HOMES, WATCHED, Cancel, Pause, Resume, Rewind, Snapshot
 from tests.stage.process import OWN_STREAM, Process
 
 from mnc.config import Settings
 from mnc.errors import CheckpointError, CheckpointRefusedError, SourceError, SourceUnavailableError
 from mnc.lane import lane
 from mnc.lane.settings import LaneSettings
-from mnc.model import OPERATIONS_OF_COPIES, ClusterTime, Namespace
+from mnc.model import OPERATIONS_OF_COPIES, ClusterTime, Namespace, collection_key
 from mnc.mongo import requests as mongo_requests
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.requests import MongoRequests
@@ -34,8 +34,8 @@ from mnc.telemetry.status import Capturing
 
 _STREAMS = ("cs", OWN_STREAM, "reports")
 
-NEW_IN_MARKERS = ()
-"""The fields that commit 522cdc0 doesn't write."""
+_NEW_FIELDS = {"quietSince", "store", "form", "earlier", "record", "first", "copied", "connector"}
+"""Those of markers and token documents that commit 522cdc0 doesn't write."""
 
 _SHUTDOWN_S = 10
 
@@ -62,10 +62,10 @@ def settings_of(start, *, has_decided=False):
 
     Somebody who `has_decided` gives up what the oplog has lost.
     """
-    section = {"match": start.section, "nats_stream_name": OWN_STREAM}
+    section = {"match": f"{DATABASE}.{start.section}", "nats_stream_name": OWN_STREAM}
     return Settings(
-        mongo_uri=f"mongodb://127.0.0.1:27017/{DATABASE}",
-        mongo_watch_collections=WATCHED,
+        mongo_uri=f"mongodb://127.0.0.1:27017/{start.home}",
+        mongo_watch_collections=tuple(f"{DATABASE}.{name}" for name in WATCHED),
         mongo_watch_operations=tuple(sorted(OPERATIONS_OF_COPIES)),
         mongo_snapshot="when_needed" if start.snapshots else "never",
         mongo_on_history_lost="snapshot" if has_decided else "stop",
@@ -83,7 +83,10 @@ class Servers:
     def __init__(self, *, cluster=""):
         self.source = FakeSource(latency=self._call, cluster=cluster)
         self.source.oldest = ClusterTime(self.source.now.seconds - 3600, 0)
-        self.tokens = FakeTokenDocuments(self.source, latency=self._call)
+        self.tokens = {
+            home: FakeTokenDocuments(self.source, latency=self._call, home=home) for home in HOMES
+        }
+        """The token documents of each database that MONGO_URI may name."""
         self.streams = {name: FakeStream(name=name, latency=self._call) for name in _STREAMS}
         self.call_s = _CALL_S
         """How long a call takes."""
@@ -119,7 +122,8 @@ class Servers:
             return
         away = partial(SourceUnavailableError, "no primary")
         self.source.open_faults = self.source.reply_faults = away
-        self.tokens.faults = partial(ServerSelectionTimeoutError, "no primary")
+        for tokens in self.tokens.values():
+            tokens.faults = partial(ServerSelectionTimeoutError, "no primary")
 
     def connect(self, server, *, is_noticed=True):
         """Make it reachable again."""
@@ -128,17 +132,28 @@ class Servers:
                 stream.connect(is_noticed=is_noticed)
             return
         self.source.open_faults = self.source.reply_faults = lambda: None
-        self.tokens.faults = lambda: None
+        for tokens in self.tokens.values():
+            tokens.faults = lambda: None
 
 
 def _stored_in(servers, start):
     """Return the arguments by which drivers find token documents."""
     settings = settings_of(start)
     return {
-        "connection": servers.tokens,
+        "connection": servers.tokens[start.home],
         "collection": settings.mongo_resume_tokens_collection,
         "stream_of": cache(settings.stream_of),
     }
+
+
+class _OldStore(MongoCheckpointStore):
+    """Leaves the fields of token documents alone that commit 522cdc0 doesn't know."""
+
+    async def _apply(self, write):
+        for fields in write._doc.values():
+            for name in _NEW_FIELDS & fields.keys():
+                del fields[name]
+        await super()._apply(write)
 
 
 class Connector:
@@ -150,17 +165,17 @@ class Connector:
         self._scope = trio.CancelScope()
         self._servers = servers
         settings = settings_of(start, has_decided=has_decided)
+        forgets, store = (_NEW_FIELDS, _OldStore) if start.is_old else ((), MongoCheckpointStore)
         streams = {
-            name: StreamView(
-                stream, settings.subjects_of(name), forgets=NEW_IN_MARKERS if start.is_old else ()
-            )
+            name: StreamView(stream, settings.subjects_of(name), forgets=forgets)
             for name, stream in servers.streams.items()
         }
         self._streams = streams.values()
-        self._store = MongoCheckpointStore(**_stored_in(servers, start), connector=cluster)
+        self._store = store(**_stored_in(servers, start), connector=cluster)
+        self._home = home = start.home
         self._process = Process(
-            SimpleNamespace(source=servers.source, streams=streams, store=self._store),
-            *WATCHED,
+            SimpleNamespace(source=servers.source, streams=streams, store=self._store, home=home),
+            *(collection_key(DATABASE, name, home=home) for name in WATCHED),
             settings=LaneSettings(settings, None),
         )
 
@@ -172,7 +187,7 @@ class Connector:
                 for stream in self._streams:
                     beside.start_soon(stream.watch)
                 beside.start_soon(
-                    watch_requests, self._store, supervisor, self._servers.source, DATABASE
+                    watch_requests, self._store, supervisor, self._servers.source, self._home
                 )
                 await self._process.run()
                 beside.cancel_scope.cancel()

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import trio
 from structlog.testing import capture_logs
+from tests.fakes.source import DATABASE
 from tests.fakes.virtual_time import run_in_virtual_time
 from tests.stage.operator.connector import Connector, Operator, fresh_world, settings_of
 from tests.stage.operator.promises import Promises
@@ -33,11 +34,12 @@ from tests.stage.operator.steps import (
     Snapshot,
     Start,
     Stop,
+    Upgrade,
     Write,
 )
 
 from mnc.errors import CheckpointRefusedError
-from mnc.model import ClusterTime
+from mnc.model import ClusterTime, Namespace
 
 _MOST_CALLS_S = 10
 
@@ -85,6 +87,8 @@ class _Player:
         """Whether a person has to in the end, because nothing else gives up lost changes."""
         self._has_expired = False
         """Whether the oplog may have lost what a collection needs."""
+        self._homes = set()
+        """The databases that MONGO_URI has named. Each knows only its own token documents."""
         self._saved = {}
         """The last backup of the streams."""
         self._beside = None
@@ -107,7 +111,7 @@ class _Player:
 
     # --- steps -----------------------------------------------------------------------------------
 
-    async def _do(self, step):
+    async def _do(self, step):  # noqa: PLR0912 - a line or two for each kind
         self._tell_time()
         match step:
             case Sleep(seconds):
@@ -123,6 +127,12 @@ class _Player:
                 self._servers.call_s = call_s
             case Start():
                 await self._run(step)
+            case Upgrade(beside_s):
+                other = replace(self._start, is_old=not self._start.is_old)
+                with trio.move_on_after(beside_s):
+                    await Connector(self._servers, other, has_decided=self._has_decided).run()
+                await self._end()
+                await self._run(other)
             case Stop():
                 if self._connector is not None:
                     self._connector.stop()
@@ -156,7 +166,7 @@ class _Player:
                 self._has_decided = True
                 self.promises.drop()
                 source.drop_database()
-                self._servers.tokens.drop()
+                self._servers.tokens[DATABASE].drop()
                 self._forget_beginnings()
             case Rename(name, target):
                 if name in source.collections():
@@ -181,9 +191,9 @@ class _Player:
             case Share(other):
                 await self._share(other)
             case Forget(name):
-                if name in self._servers.tokens.collections(self._stream_of):
+                if name in self._tokens.collections(self._stream_of):
                     self.promises.forget(name)
-                    self._servers.tokens.remove(self._stream_of(name), name)
+                    self._tokens.remove(self._stream_of(name), name)
                     if self._servers.streams[self._stream_of(name)].marker(name) is None:
                         self.promises.doubt()
             case _:
@@ -255,8 +265,12 @@ class _Player:
 
     # --- the connector and its commands ----------------------------------------------------------
 
+    @property
+    def _tokens(self):
+        return self._servers.tokens[self._start.home]
+
     def _stream_of(self, name):
-        return settings_of(self._start).for_collection(name).nats_stream_name
+        return settings_of(self._start).stream_of(Namespace(database=DATABASE, collection=name))
 
     async def _run(self, start):
         """Start the connector as soon as its last run has ended."""
@@ -264,27 +278,27 @@ class _Player:
             return
         await self._ended.wait()
         earlier = {name: self._stream_of(name) for name in WATCHED}
-        self._start = start
+        is_at_home, self._start = start.home == self._start.home, start
+        self._homes.add(start.home)
         begun = self._forget_beginnings()
         moved = {name for name in WATCHED if earlier[name] != self._stream_of(name)}
         for name in begun & moved:
             self.promises.forget_pause(name)  # it is back, and wasn't paused there
         for command in self.promises.open:
-            # Its request stays with the old stream.
-            command.is_open = command.stream == self._stream_of(command.step.collection)
+            # Its request stays with the old stream, and in the old database.
+            is_in_place = command.stream == self._stream_of(command.step.collection)
+            command.is_open = is_at_home and is_in_place
         self._ended, self._running = trio.Event(), trio.CancelScope()
         self._connector = Connector(self._servers, start, has_decided=self._has_decided)
         self._nursery.start_soon(self._serve, self._connector)
         with trio.move_on_after(_HEALING_S):  # a collection that was forgotten begins now
-            while self.promises.forgotten.keys() - self._servers.tokens.collections(
-                self._stream_of
-            ):
-                await self._servers.tokens.changed.wait()
+            while self.promises.forgotten.keys() - self._tokens.collections(self._stream_of):
+                await self._tokens.changed.wait()
         self.promises.start(takes_snapshots=start.snapshots, moved=moved)
 
     def _forget_beginnings(self):
         """Let collections begin that nobody can know; return those with a token document."""
-        begun = self._servers.tokens.collections(self._stream_of)
+        begun = self._tokens.collections(self._stream_of)
         for name in {*WATCHED} - begun:
             stream = self._servers.streams[self._stream_of(name)]
             if stream.position(name) is None:  # it begins there like in a new one
@@ -328,12 +342,12 @@ class _Player:
         return True
 
     async def _wait_done(self, operator, command):
-        changed = self._servers.tokens.changed
+        changed = self._tokens.changed
         try:
             while not await operator.is_done(command.step):
                 with trio.move_on_after(_ASK_AGAIN_S):  # there may have been no answer
                     await changed.wait()
-                changed = self._servers.tokens.changed
+                changed = self._tokens.changed
         except CheckpointRefusedError as error:
             self._note(f"  failed: {command.step}: {error}")
             command.is_open = False
@@ -348,7 +362,7 @@ class _Player:
         """Resume everything, leave it alone, and return the collections that don't capture."""
         self._servers.call_s = 0.001
         await trio.sleep_until(max(self._back_at.values()) + 1)
-        if self._must_decide:
+        if self._must_decide or (self._has_expired and len(self._homes) > 1):
             self._has_decided = True
             await self._end()
         await self._run(self._start)

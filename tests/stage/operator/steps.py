@@ -12,6 +12,9 @@ WATCHED = ("users", "test")
 
 _UNWATCHED = "staging"
 
+HOMES = ("test", "office")
+"""The databases that MONGO_URI may name. The first one has the collections."""
+
 
 # --- time ----------------------------------------------------------------------------------------
 
@@ -160,6 +163,16 @@ class Start:
     """Whether it is an earlier version, which keeps none of the fields that it doesn't know."""
     snapshots: bool = True
     """Whether MONGO_SNAPSHOT is `when_needed`."""
+    home: str = HOMES[0]
+    """The database in MONGO_URI, which has the token documents."""
+
+
+@dataclass(frozen=True)
+class Upgrade:
+    """Replace the connector by the other version, so a second one goes back."""
+
+    beside_s: float = 0
+    """How long both versions run side by side."""
 
 
 @dataclass(frozen=True)
@@ -262,6 +275,7 @@ _DISASTERS = {
     lambda _: Purge(): 3,
     lambda rng: Share(rng.choice(["nats", "mongodb", "stream"])): 10,
     lambda rng: Forget(_some(rng)): 3,
+    lambda rng: Upgrade(rng.choice([0, 0.1, 3])): 6,
 }
 """What people do to the servers behind the connector's back."""
 
@@ -276,11 +290,15 @@ def generate_disasters(seed):
     """Return a sequence in which the settings change, and the servers lose something."""
     rng = random.Random(seed)
     snapshots = rng.random() < 0.5
+    # Only the markers lead from one database to the next, so the manual wants the same streams.
+    places = [("cs", "", home) for home in HOMES]
+    if rng.random() < 0.75:
+        places = [(*it, HOMES[0]) for it in [("cs", "")] * 4 + [("payments", ""), ("cs", "users")]]
 
     def start():
-        stream, section = rng.choice([("cs", "")] * 4 + [("payments", ""), ("cs", "users")])
+        stream, section, home = rng.choice(places)
         subject = rng.choice([_SUBJECTS[0], *_SUBJECTS])
-        return Start(stream, section, subject, snapshots=snapshots)
+        return Start(stream, section, subject, snapshots=snapshots, home=home)
 
     kinds = _KINDS | _DISASTERS
     steps = [Write(_some(rng), 0, rng.randrange(1, 60)), start(), Sleep(5)]
@@ -296,7 +314,8 @@ def generate_disasters(seed):
     if any(isinstance(it, Promote) for it in steps):
         # A mirror may lack the marker that says how the events look, so the manual wants the same
         # subjects.
-        return [replace(it, subject="") if isinstance(it, Start) else it for it in steps]
+        same = {"subject": "", "home": HOMES[0]}
+        return [replace(it, **same) if isinstance(it, Start) else it for it in steps]
     return steps
 
 

@@ -27,6 +27,7 @@ from tests.stage.operator.steps import (
     Snapshot,
     Start,
     Stop,
+    Upgrade,
     Write,
 )
 
@@ -135,6 +136,13 @@ _SEQUENCES = {
     "a forgotten collection moves, and comes back": (
         *(Write("users", 0), Start(section="users", snapshots=False), Sleep(4), Forget("users")),
         *(_PLAIN, Drop("users"), Stop(), Start("payments", snapshots=False)),
+    ),
+    "MONGO_URI names another database, and then the first one again": (
+        *(*_BEGIN, Stop(), Start(snapshots=False, home="office"), Write("users", 3), Sleep(4)),
+        *_RESTART,
+    ),
+    "the last release runs beside this one, takes over, and the stream is restored": (
+        *(*_BEGIN, Upgrade(3), BackUp(), Write("users", 5, 3), Sleep(40), Restore()),
     ),
     "a collection is forgotten": (
         *(*_BEGIN, Forget("users"), Write("users", 0, 30), _PLAIN, Sleep(9)),
