@@ -17,11 +17,12 @@ def resume_from(
 ) -> Checkpoint | None:
     """Return where a collection continues, with the fence; None if it was never watched.
 
-    `reached` is its position in the stream, and `copy` the token document. The first line that fits
-    counts:
+    `reached` is its position in the stream, and `copy` the token document; without one, that of
+    another stream. The first line that fits counts:
 
     | in the stream | result |
     | --- | --- |
+    | anything, and there is no copy | that: the copy was dropped with its database |
     | a position from before the collection began, as it was forgotten | where it began |
     | nothing, and it `has_forgotten` the collection | where it began |
     | nothing | the copy: the stream is new, or somebody has purged it |

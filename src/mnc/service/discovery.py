@@ -11,9 +11,8 @@ the same if its position is no longer in the oplog, and the settings allow to co
 Several instances can run discovery at the same time, because they store the same documents.
 
 Dropping the database in MONGO_URI also drops these documents. A running connector writes them
-again, and the stream still has the position of each collection. Only a single instance that was
-down at the time loses the list of what it had found: it publishes earlier changes of a collection
-once that exists again.
+again. One that was down begins a minute before the newest marker, but has lost the list of what it
+had found: it publishes earlier changes of a collection once that exists again.
 
 Without a cluster, the instance owns all watched collections; see `Ownership`.
 """
@@ -31,6 +30,7 @@ from trio_util import AsyncValue
 from mnc.config import CollectionSettings, Selection, Selections
 from mnc.errors import MncError, PositionLostError, Reason, isolated
 from mnc.lane.position_checks import check_past
+from mnc.lane.resume_position import resume_from
 from mnc.model import (
     ALL_DATABASES,
     NO_MESSAGE,
@@ -90,7 +90,8 @@ class DatabaseDiscovery:
     """Returns what the streams have."""
 
     def __post_init__(self) -> None:
-        self._lost_history = self.settings_of(self._namespace(DISCOVERY_NAME)).lost_history
+        self._own = self._namespace(DISCOVERY_NAME)
+        self._lost_history = self.settings_of(self._own).lost_history
         self._log = structlog.get_logger().bind(database=self.database or "*")
         self._is_complete = False
         self._failure: MncError | None = None
@@ -164,40 +165,40 @@ class DatabaseDiscovery:
 
         Raises SourceError and CheckpointError.
         """
-        checkpoint = await self.store.load(self._namespace(DISCOVERY_NAME))
+        checkpoint = await self.store.load(self._own)
         if checkpoint is None:
-            first = Position(token=await self._first_token())
-            checkpoint, _ = await self.store.create(
-                self._namespace(DISCOVERY_NAME), _checkpoint(first)
-            )
+            marked = await self._newest_kept(await self._before_markers())
+            earlier = await self._newest_kept(await self._of_earlier_searches())
+            first = resume_from(marked, earlier) or _checkpoint(await self.source.current_token())
+            checkpoint, _ = await self.store.create(self._own, first)
         return checkpoint.position.token
 
-    async def _first_token(self) -> ResumeToken:
-        """Return the newest position of an earlier discovery; or now, if that is lost or missing.
+    async def _before_markers(self) -> list[ResumeToken]:
+        """Return times at which a discovery has run whose token documents were dropped since."""
+        store = await self.store.identity()
+        return [
+            ResumeToken.before(it.token.cluster_time.seconds - _DROPPED_S)
+            for it in await self.markers()
+            if it.store not in {None, store} and self.database in {it.database, ALL_DATABASES}
+        ]
 
-        That is one for another stream, or one for a single database before a glob matched it. If
-        all token documents were dropped, the markers show how long an earlier one has run.
-        """
-        other = await self.store.elsewhere(self._namespace(DISCOVERY_NAME))
-        earlier = [] if other is None else [other.token]
+    async def _of_earlier_searches(self) -> list[ResumeToken]:
+        """Return the positions for another stream, and for databases that a glob matches now."""
+        found = [await self.store.elsewhere(self._own)]
         if self.database == ALL_DATABASES:
-            for name in await self.store.watched(ALL_DATABASES):
-                namespace = self._namespace(name)
+            for namespace in map(self._namespace, await self.store.watched(ALL_DATABASES)):
                 if namespace.collection == DISCOVERY_NAME:
-                    found = await self.store.load(namespace)
-                    earlier += [] if found is None else [found.position.token]
-        if not earlier:
-            store = await self.store.identity()
-            earlier = [
-                ResumeToken.before(it.token.cluster_time.seconds - _DROPPED_S)
-                for it in await self.markers()
-                if it.store not in {None, store} and self.database in {it.database, ALL_DATABASES}
-            ]
-        if earlier:
+                    single = await self.store.load(namespace)
+                    found.append(single and single.position)
+        return [it.token for it in found if it is not None]
+
+    async def _newest_kept(self, tokens: Collection[ResumeToken]) -> Checkpoint | None:
+        """Return the newest of these positions, unless the oplog has lost it."""
+        if tokens:
             with suppress(PositionLostError):
-                await self._check_history(newest := max(earlier))
-                return newest
-        return await self.source.current_token()
+                await self._check_history(max(tokens))
+                return _checkpoint(max(tokens))
+        return None
 
     async def _check_history(self, position: ResumeToken) -> None:
         """Raise PositionLostError if `position` is no longer in the oplog."""
@@ -270,7 +271,7 @@ class DatabaseDiscovery:
         async def add(name: str) -> None:
             namespace = self._namespace(name)
             begun = first(namespace)
-            await self.store.create(namespace, _checkpoint(begun))
+            await self.store.create(namespace, Checkpoint(position=begun, stream_seq=NO_MESSAGE))
             added.append(name)
             self._log.info("discovery.found", collection=str(namespace))
             if lost is not None:
@@ -282,7 +283,7 @@ class DatabaseDiscovery:
             self.known |= set(added)
 
     async def _save(self, reached: ResumeToken) -> None:
-        await self.store.save(self._namespace(DISCOVERY_NAME), _checkpoint(Position(token=reached)))
+        await self.store.save(self._own, _checkpoint(reached))
 
     def _wanted(self, names: Iterable[str]) -> AbstractSet[str]:
         return {name for name in names if self.wants(name)}
@@ -291,8 +292,8 @@ class DatabaseDiscovery:
         return Namespace.within(self.database, name)
 
 
-def _checkpoint(position: Position) -> Checkpoint:
-    return Checkpoint(position=position, stream_seq=NO_MESSAGE)
+def _checkpoint(token: ResumeToken) -> Checkpoint:
+    return Checkpoint(position=Position(token=token), stream_seq=NO_MESSAGE)
 
 
 def _collections(change: ChangeEvent) -> Iterator[Namespace]:

@@ -17,7 +17,7 @@ from trio_util import AsyncValue, run_and_cancelling
 
 from mnc.config import LostHistory, Selection, Selections
 from mnc.errors import CheckpointUnavailableError, SourceRefusedError, SourceUnavailableError
-from mnc.model import ClusterTime, Namespace
+from mnc.model import ClusterTime, Namespace, Position
 from mnc.service.discovery import DISCOVERY_NAME, Discovery
 
 _AWAY = SourceUnavailableError("away")
@@ -51,6 +51,7 @@ class _World:
     snapshot_first: bool = False
     lost_history: LostHistory = "stop"
     observer: _Observer = field(default_factory=_Observer)
+    marked: Sequence[Position] = ()
 
     def __post_init__(self):
         self.restart()
@@ -67,7 +68,11 @@ class _World:
             rng=random.Random(self.seed),
             settings_of=self.settings_of,
             observer=self.observer,
+            markers=self.markers,
         )
+
+    async def markers(self):
+        return self.marked
 
     def settings_of(self, namespace):
         """Return the settings of a collection; those of an outbox take no snapshots."""
@@ -180,6 +185,22 @@ async def test_the_position_is_stored_at_the_end():
     change = world.oplog.write("movies")
     await world.run_for(9, lambda: world.oplog.tick(seconds=2))
     assert world.position.cluster_time.seconds == change.cluster_time.seconds + 2
+
+
+@pytest.mark.parametrize("has_neighbour", [False, True])
+@virtual_time
+async def test_after_a_dropped_database_the_markers_say_where_to_begin(has_neighbour):
+    """Also if a connector with another stream has gone on meanwhile, and is further."""
+    world = _World()
+    world.oplog.tick(seconds=600)
+    marker = Position(token=world.oplog.write("users"), database=DATABASE, store="dropped")
+    world.marked = [marker]
+    first = world.oplog.write("orders_1")
+    if has_neighbour:
+        own = Namespace(database=DATABASE, collection=DISCOVERY_NAME)
+        world.store.others[own] = Position(token=await world.oplog.current_token())
+    await world.run_for(2)
+    assert world.positions["orders_1"] < first
 
 
 @virtual_time
