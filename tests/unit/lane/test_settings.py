@@ -72,6 +72,16 @@ def test_lost_history_is_handled_as_the_settings_say(snapshot, history, expected
     assert settings.for_collection("users").lost_history == expected
 
 
+@pytest.mark.parametrize("other", [{"MONGO_MASK_KEY": "l" * 16}, {"MONGO_EXCLUDE_FIELDS": "ssn"}])
+def test_what_changes_documents_changes_their_form(other):
+    """A bucket is then filled again, or it would go on showing old hashes and hidden fields."""
+    usual = {"NATS_KV_BUCKET": "{collection}", "NATS_PAYLOAD": "document"}
+    usual |= {"MONGO_SNAPSHOT": "when_needed", "MONGO_MASK_FIELDS": "a:hash"}
+    usual |= {"MONGO_MASK_KEY": "k" * 16}
+    forms = [_lane_settings(**it).form("users") for it in (usual, usual, usual | other)]
+    assert forms[0] == forms[1] != forms[2]
+
+
 def test_an_added_collection_waits_for_its_section():
     """This process would publish the fields that the section hides."""
     before = _settings()
