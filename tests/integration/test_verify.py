@@ -4,8 +4,9 @@ import json
 import os
 
 import bson
+import pytest
 from tests.forked import ForkedProcess
-from tests.jetstream import ask_jetstream
+from tests.jetstream import ask_jetstream, read_messages
 from tests.waiting import wait_until
 
 
@@ -92,6 +93,24 @@ def test_events_are_found_where_the_stream_moves_them(deploy):
     (event,) = map(json.loads, shown.stdout.splitlines())
     assert event["subject"] == f"{stream}_moved.insert.users.3"
     assert (event["collection"], event["operation"], event["id"]) == ("users", "insert", 3)
+
+
+@pytest.mark.parametrize("payload", ["event", "document"])
+def test_events_with_earlier_subjects_count(deploy, payload):
+    """Consumers that have read them have these documents, so none is missing."""
+    deployment = deploy(collections=("users",), make_stream=False, NATS_PAYLOAD=payload)
+    earlier = "{stream}.{partition:2}.{id}.{collection}.{operation}"
+    connector = deployment.start_ready(NATS_SUBJECT=earlier)
+    users, ids = deployment.db["users"], [0, "0", "users", "a.b", "x" * 999, bson.ObjectId(), 7]
+    users.insert_many({"_id": it} for it in ids)
+    url, stream = deployment.nats_url, deployment.stream
+    wait_until(lambda: len(read_messages(url, stream)) > len(ids), what="the events and a marker")
+    connector.kill()
+    deployment.start_ready()
+    users.delete_one({"_id": 7})
+    users.insert_one({"_id": 8.0})
+    done = deployment.run("verify")
+    assert (done.returncode, done.stdout) == (0, "users\tequal\t7 documents\n"), done.stderr
 
 
 def test_the_form_of_events_may_change(deploy):

@@ -151,12 +151,6 @@ class _Comparison:
             subjects = settings.subjects_of(own.nats_stream_name)
             events, dead_letters = subjects.of(collection)
             earlier = (await last_positions(api, subjects, collection)).earlier
-            if earlier and not own.has_change_events:
-                earlier = ()  # only the subjects say which documents such messages are about
-                self._tell(
-                    f"{collection}: events from before NATS_SUBJECT changed are left out; if "
-                    f"documents differ, run mnc snapshot {collection} first"
-                )
             messages: MessageSource = CompleteMessages(
                 follower(
                     subject_filters=disjoint([events, *earlier]), start=notes.progress.next_seq

@@ -19,7 +19,14 @@ from typing import Final, Literal, NamedTuple, Self, TypeVar
 
 from mnc.config import CollectionSettings
 from mnc.encode.bson_json import to_extended_json
-from mnc.encode.document_id import encode_document_id, from_extended_json
+from mnc.encode.document_id import (
+    Digest,
+    decode_document_id,
+    encode_document_id,
+    from_extended_json,
+    from_key,
+)
+from mnc.encode.headers import ID_OF_DOCUMENT_HEADER, TYPE_HEADER, subject_of
 from mnc.encode.raw_events import Plan, RawEvent, Value, to_frames
 from mnc.encode.subject import SubjectTemplate
 from mnc.errors import ConfigError
@@ -35,8 +42,6 @@ GONE: Final = b""
 _DIGEST_BYTES: Final = 16
 
 _DOCUMENT: Final = Plan.of(frames=to_frames({"read": (Value("fullDocument", is_required=True),)}))
-
-_OPERATION_HEADER: Final = "ce-type"
 
 _NO_DOCUMENT: Final = "its last event has no document"
 _CUT: Final = "its last event lacks a field that is over MongoDB's limit"
@@ -76,9 +81,12 @@ class Version(NamedTuple):
 class MessageReader:
     """Reads the messages of the collections with the same settings."""
 
-    def __init__(self, settings: CollectionSettings, template: SubjectTemplate | None) -> None:
-        """`template` is that of their subjects; None if they have different ones."""
+    def __init__(
+        self, settings: CollectionSettings, template: SubjectTemplate, *, are_mixed: bool = False
+    ) -> None:
+        """`template` is that of their subjects; if they `are_mixed`, earlier ones had another."""
         self._template = template
+        self._are_mixed = are_mixed
         self._form = settings.nats_payload
         self._has_events = settings.has_change_events
         looks_up = settings.mongo_full_document == "updateLookup"
@@ -89,13 +97,15 @@ class MessageReader:
 
     def read(self, subject: str, headers: Mapping[str, str], payload: bytes) -> Version:
         """Return what a message says, also if it comes from another publisher than mnc."""
-        parts = None if self._template is None else self._template.read(subject)
+        parts = self._template.read(subject)
         key = None if parts is None else parts.document_id
+        if self._are_mixed:
+            key = None if self._has_events else _id_in_any_subject(subject, headers) or key
         try:
             if _is_elsewhere(headers, payload):
                 return Version(_read_event(payload).operation, key, _NO_PAYLOAD)
-            if _OPERATION_HEADER in headers and not self._has_events:
-                operation = headers[_OPERATION_HEADER].rpartition(".")[2]
+            if TYPE_HEADER in headers and not self._has_events:
+                operation = headers[TYPE_HEADER].rpartition(".")[2]
                 content = self._written(operation, payload)
             else:
                 event = _read_event(payload)
@@ -145,6 +155,17 @@ class MessageReader:
             return _digest(payload)
         document = from_json(payload)["after"]
         return self._missing if document is None else _digest(document.encode())
+
+
+def _id_in_any_subject(subject: str, headers: Mapping[str, str]) -> str | None:
+    """Return the token of a subject that has the id in the headers, which lacks its type there."""
+    # The longest, because a partition may have the number that an id has as text.
+    for token in sorted(subject.split("."), key=len, reverse=True):
+        with suppress(ValueError):
+            found = decode_document_id(token)
+            if isinstance(found, Digest) or subject_of(found) == headers.get(ID_OF_DOCUMENT_HEADER):
+                return from_key(token)
+    return None
 
 
 def _is_elsewhere(headers: Mapping[str, str], payload: bytes) -> bool:

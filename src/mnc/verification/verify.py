@@ -114,7 +114,7 @@ class Verification:
     """Tells how far it is."""
 
     def __post_init__(self) -> None:
-        self._reader = MessageReader(self.settings, None if self.are_mixed else self.template)
+        self._reader = MessageReader(self.settings, self.template, are_mixed=self.are_mixed)
 
     async def run(self) -> None:
         """Find all differences and note them."""
