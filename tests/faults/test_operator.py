@@ -1,34 +1,43 @@
 """An operator who never sleeps: whatever somebody does to collections, their copies stay true.
 
 The sequences are those of tests/stage/operator, which judges each answer of a command, too.
-MNC_SEED=17 pytest tests/faults/test_operator.py plays that of a seed.
+MNC_SEED=17 pytest tests/faults/test_operator.py plays those of a seed.
 """
 
 import os
+import shutil
 import time
+from contextlib import contextmanager
+from dataclasses import replace
 
 import pytest
 from pymongo import ReplaceOne
 from tests.faults.test_kv_bucket import wait_equal
+from tests.released import released_version
 from tests.soak import SOAK
 from tests.stage.operator.steps import (
     WATCHED,
+    BackUp,
     Cancel,
     Delete,
     Drop,
     DropDatabase,
     Kill,
+    LosePower,
     Outage,
     Pause,
     Rename,
+    Restore,
     Resume,
     Rewind,
     Sleep,
     Snapshot,
     Start,
     Stop,
+    Upgrade,
     Write,
     generate,
+    generate_disasters,
 )
 
 _LONGEST_S = 3
@@ -37,7 +46,7 @@ _LONGEST_S = 3
 _SEEDS = (
     [int(os.environ["MNC_SEED"])]
     if "MNC_SEED" in os.environ
-    else [6, 19, *(pytest.param(seed, marks=SOAK) for seed in range(20, 100))]
+    else [6, *(pytest.param(seed, marks=SOAK) for seed in range(20, 70))]
 )
 
 
@@ -59,8 +68,11 @@ class _Operator:
             NATS_KV_BUCKET="{collection}",
         )
         self.connector = None
+        self._start = Start()
+        self._backup = config.with_name("backup")
+        """The files of nats-server as they were once. Losing power goes back to them, too."""
 
-    def carry_out(self, step):  # noqa: PLR0912 - a line or two for each kind
+    def carry_out(self, step):  # noqa: PLR0912, PLR0915 - a few lines for each kind
         database = self.deployment.db
         match step:
             case Sleep(seconds):
@@ -78,15 +90,28 @@ class _Operator:
             case Rename(name, target) if name in database.list_collection_names():
                 database[name].rename(target, dropTarget=True)
             case Outage(name, seconds):
-                server = self._servers[name]
-                server.kill()
-                time.sleep(min(seconds, _LONGEST_S))
-                self._servers[name] = self._starts[name](server.data_dir, port=server.port)
-            case Start(stream, section) if not self.is_running:
+                with self._without(name):
+                    time.sleep(min(seconds, _LONGEST_S))
+            case BackUp():
+                shutil.rmtree(self._backup, ignore_errors=True)
+                with self._without("nats") as folder:
+                    shutil.copytree(folder, self._backup)
+            case Restore() | LosePower() if self._backup.exists():
+                if isinstance(step, Restore):
+                    self.carry_out(Stop())
+                with self._without("nats") as folder:
+                    shutil.rmtree(folder)
+                    shutil.copytree(self._backup, folder)
+            case Start(stream, section, subject, is_old) if not self.is_running:
                 own = f'[[collections]]\nmatch = "{section}"\nnats_stream_name = "own"\n'
-                self._config.write_text(own if section else "")
+                general = f'nats_subject = "{subject}"\n' if subject else ""
+                self._config.write_text(general + (own if section else ""))
                 self.deployment.settings["NATS_STREAM_NAME"] = stream
-                self.connector = self.deployment.start()
+                version = released_version("522cdc0") if is_old else {}
+                self._start, self.connector = step, self.deployment.start(**version)
+            case Upgrade():
+                self.carry_out(Stop())
+                self.carry_out(replace(self._start, is_old=not self._start.is_old))
             case Stop() if self.is_running:
                 self.connector.wait_for_log("service.started")  # before, it can't end well
                 assert self.connector.terminate() == 0
@@ -104,6 +129,19 @@ class _Operator:
             case Cancel(name):
                 self.ask("snapshot", name, "--cancel", "--no-wait")
 
+    @contextmanager
+    def _without(self, name):
+        """Kill a server, give its folder, and start it again."""
+        server = self._servers[name]
+        server.kill()
+        yield server.data_dir
+        self._servers[name] = self._starts[name](server.data_dir, port=server.port)
+
+    def start_present_version(self):
+        if self._start.is_old:
+            self.carry_out(Stop())
+        self.carry_out(Start())
+
     @property
     def is_running(self):
         return self.connector is not None and self.connector.is_alive
@@ -117,16 +155,17 @@ class _Operator:
         return done.returncode
 
 
+@pytest.mark.parametrize("make", [generate, generate_disasters])
 @pytest.mark.parametrize("seed", _SEEDS)
-def test_copies_stay_true(deploy, tmp_path, start_own_mongod, start_own_nats, seed):
+def test_copies_stay_true(deploy, tmp_path, start_own_mongod, start_own_nats, *, seed, make):
     """Users who read a bucket or the stream never notice commands, crashes and other settings."""
     starts = {"mongodb": start_own_mongod, "nats": start_own_nats}
     operator = _Operator(deploy, tmp_path / "mnc.toml", starts)
-    steps = generate(seed)
+    steps = make(seed)
     for step in steps:
         print(step)
         operator.carry_out(step)
-    operator.carry_out(Start())
+    operator.start_present_version()
     operator.connector.wait_ready(timeout_s=60)
     for name in WATCHED:
         operator.carry_out(Write(name, 1000))
