@@ -1,5 +1,6 @@
 """Resuming relies on this behaviour of checkpoint stores, the fake and the real one."""
 
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -62,6 +63,16 @@ async def test_a_checkpoint_goes_back_only_instead_of_a_certain_one(stores):
     assert await store.load(NAMESPACE) == later
     await store.save(NAMESPACE, checkpoint(5, stream_seq=3), instead_of=later)
     assert await store.load(NAMESPACE) == checkpoint(5, stream_seq=3)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+async def test_a_previous_owner_does_not_hide_a_backfill(stores, order):
+    """Or `mnc snapshot --wait` would end early, and the snapshot's query would be lost."""
+    store, new = stores.store(), checkpoint(5, stream_seq=4, epoch=2)
+    new = replace(new, position=new.position.begin(Snapshot(new.position.token, where="{}")))
+    for each in [new, checkpoint(9, stream_seq=3, epoch=1)][::order]:
+        await store.save(NAMESPACE, each)
+    assert await store.load(NAMESPACE) == new
 
 
 _TOKEN = ResumeToken("82" + "0" * 16 + "2B", type_bits=b"\x82\xc0\x1e")

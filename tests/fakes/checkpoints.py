@@ -176,7 +176,11 @@ class FakeCheckpointStore:
             if write.instead_of is not None:
                 is_wanted = stored == write.instead_of
             elif stored is not None:
-                is_later = stored.position.token < write.checkpoint.position.token
+                old, new = stored.position, write.checkpoint.position
+                is_later = old.token < new.token
+                if new.epoch and old.epoch != new.epoch:
+                    owned = max(old, new, key=lambda it: it.epoch)
+                    is_later = owned is new if owned.backfill else is_later
                 is_wanted = is_later and not write.only_first
             else:
                 is_wanted = True

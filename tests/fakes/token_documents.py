@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import count
-from operator import eq, lt, ne
+from operator import eq, ne
 from types import SimpleNamespace
 
 import bson
@@ -256,7 +256,8 @@ def _matches(document, query):
 _COMPARISONS = {
     "$exists": lambda value, wanted: (value is not _MISSING) == wanted,
     "$in": lambda value, wanted: value in wanted,
-    "$lt": lambda value, wanted: value is not _MISSING and lt(value, wanted),
+    "$lt": lambda value, wanted: value is not _MISSING and value < wanted,
+    "$lte": lambda value, wanted: value is not _MISSING and value <= wanted,
     "$ne": ne,
 }
 

@@ -22,7 +22,7 @@ from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import ReadPreference
 
 from mnc.errors import CheckpointError, CheckpointRefusedError, MncError, isolated
-from mnc.model import ALL_DATABASES, Checkpoint, Namespace, Position, ResumeToken
+from mnc.model import ALL_DATABASES, SINGLE_INSTANCE, Checkpoint, Namespace, Position, ResumeToken
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.failures import UNAUTHORIZED, checkpoint_error
 from mnc.mongo.own_documents import (
@@ -249,7 +249,7 @@ class MongoCheckpointStore:
         is_loaded = self._loaded.pop(namespace, None) == checkpoint.position.token
         if is_loaded and instead_of is None:
             return
-        replaced: dict[str, Any] = {"token": {"$lt": checkpoint.position.token.data}}
+        replaced = _earlier_than(checkpoint.position)
         if instead_of is not None:
             replaced = {"token": instead_of.position.token.data, "streamSeq": instead_of.stream_seq}
         await self._apply(
@@ -314,6 +314,20 @@ class MongoCheckpointStore:
 
     def _key(self, namespace: Namespace) -> _Key:
         return document_key(self._stream_of(namespace), namespace)
+
+
+def _earlier_than(position: Position) -> Mapping[str, object]:
+    """Return a query for the token documents that a position replaces.
+
+    A previous owner may go on noting that there are no changes. That must not hide the new owner's
+    backfill, or its query would be lost and commands would take it for complete.
+    """
+    earlier = {"token": {"$lt": position.token.data}}
+    if position.epoch == SINGLE_INSTANCE:
+        return earlier
+    if position.backfill is not None:
+        return {"$or": [earlier, {"epoch": {"$lt": position.epoch}}]}
+    return {**earlier, "$or": [{"snapshot": None}, {"epoch": {"$lte": position.epoch}}]}
 
 
 def _errors(error: BulkWriteError, *, count: int) -> Sequence[PyMongoError | None]:

@@ -159,7 +159,7 @@ class _OldStore(MongoCheckpointStore):
 class Connector:
     """One run of `mnc serve`."""
 
-    def __init__(self, servers, start, *, cluster="cs", has_decided=False):
+    def __init__(self, servers, start, *, cluster="cs", epoch=0, has_decided=False):
         """`cluster` is RAFT_CLUSTER_NAME."""
         self.is_stopping = False
         self._scope = trio.CancelScope()
@@ -176,6 +176,7 @@ class Connector:
         self._process = Process(
             SimpleNamespace(source=servers.source, streams=streams, store=self._store, home=home),
             *(collection_key(DATABASE, name, home=home) for name in WATCHED),
+            epoch=epoch,
             settings=LaneSettings(settings, None),
         )
 

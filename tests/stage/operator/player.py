@@ -1,5 +1,6 @@
 """Play a sequence on fakes in virtual time, and say which promises it breaks."""
 
+import itertools
 from dataclasses import replace
 
 import trio
@@ -99,6 +100,9 @@ class _Player:
         """Whether it publishes another MongoDB to the same streams."""
 
     async def play(self, steps, logs):
+        # Versions run side by side only in a cluster, where each new owner has a higher epoch.
+        is_cluster = any(isinstance(it, Upgrade) for it in steps)
+        self._epochs = itertools.count(1) if is_cluster else itertools.repeat(0)
         async with trio.open_nursery() as self._nursery:
             self._nursery.start_soon(self._keep_time)
             for step in steps:
@@ -127,10 +131,12 @@ class _Player:
                 self._servers.call_s = call_s
             case Start():
                 await self._run(step)
+            case Upgrade() if self._shares_stream:
+                pass  # the last release can't tell two MongoDBs apart
             case Upgrade(beside_s):
                 other = replace(self._start, is_old=not self._start.is_old)
                 with trio.move_on_after(beside_s):
-                    await Connector(self._servers, other, has_decided=self._has_decided).run()
+                    await self._build(other).run()
                 await self._end()
                 await self._run(other)
             case Stop():
@@ -233,7 +239,7 @@ class _Player:
         markers = [streams[self._stream_of(name)].marker(name) for name in WATCHED]
         has_begun = all(it is not None and it.position.known_event for it in markers)
         is_busy = other == "nats" and self.promises.open
-        if self._beside is not None or not has_begun or is_busy:
+        if self._beside is not None or not has_begun or is_busy or self._start.is_old:
             return
         self._shares_requests = other == "nats"
         self._shares_stream = other == "mongodb"
@@ -289,12 +295,16 @@ class _Player:
             is_in_place = command.stream == self._stream_of(command.step.collection)
             command.is_open = is_at_home and is_in_place
         self._ended, self._running = trio.Event(), trio.CancelScope()
-        self._connector = Connector(self._servers, start, has_decided=self._has_decided)
+        self._connector = self._build(start)
         self._nursery.start_soon(self._serve, self._connector)
         with trio.move_on_after(_HEALING_S):  # a collection that was forgotten begins now
             while self.promises.forgotten.keys() - self._tokens.collections(self._stream_of):
                 await self._tokens.changed.wait()
         self.promises.start(takes_snapshots=start.snapshots, moved=moved)
+
+    def _build(self, start):
+        epoch = next(self._epochs)
+        return Connector(self._servers, start, epoch=epoch, has_decided=self._has_decided)
 
     def _forget_beginnings(self):
         """Let collections begin that nobody can know; return those with a token document."""
@@ -367,6 +377,8 @@ class _Player:
             await self._end()
         await self._run(self._start)
         assert self._connector is not None
+        if len(self._homes) > 1:  # commands know another database's pause once it was taken over
+            await trio.sleep(_NOTICED_S)
         with trio.move_on_after(_HEALING_S):
             while self.promises.open_pauses:  # noqa: ASYNC110 - virtual time
                 await trio.sleep(1)

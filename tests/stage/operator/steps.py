@@ -314,8 +314,9 @@ def generate_disasters(seed):
     if any(isinstance(it, Promote) for it in steps):
         # A mirror may lack the marker that says how the events look, so the manual wants the same
         # subjects.
-        same = {"subject": "", "home": HOMES[0]}
-        return [replace(it, **same) if isinstance(it, Start) else it for it in steps]
+        steps = [replace(it, subject="") if isinstance(it, Start) else it for it in steps]
+    if any(isinstance(it, Promote | Purge) for it in steps):  # no marker leads to another database
+        steps = [replace(it, home=HOMES[0]) if isinstance(it, Start) else it for it in steps]
     return steps
 
 

@@ -144,6 +144,10 @@ _SEQUENCES = {
     "the last release runs beside this one, takes over, and the stream is restored": (
         *(*_BEGIN, Upgrade(3), BackUp(), Write("users", 5, 3), Sleep(40), Restore()),
     ),
+    "the previous owner notes a quiet time while the new one takes a snapshot": (
+        *(Start(), Sleep(5), Write("test", 0, 50), Write("users", 0), Snapshot("test", None, 20)),
+        Upgrade(0.1),
+    ),
     "a collection is forgotten": (
         *(*_BEGIN, Forget("users"), Write("users", 0, 30), _PLAIN, Sleep(9)),
     ),
