@@ -11,7 +11,8 @@ the position is lost. Opening the stream again shows whether it is (286).
 from collections.abc import Mapping
 from typing import Any
 
-import pymongo.errors
+from pymongo import errors
+from pymongo.errors import OperationFailure, PyMongoError, ServerSelectionTimeoutError
 
 from mnc.errors import (
     ChangeUnreadableError,
@@ -32,7 +33,7 @@ from mnc.errors import (
 from mnc.model import Namespace
 
 
-class ExplainedError(pymongo.errors.AutoReconnect):
+class ExplainedError(errors.AutoReconnect):
     """An error of pymongo whose reason `MongoConnection` has found out."""
 
     def __init__(self, reason: Reason) -> None:
@@ -40,7 +41,7 @@ class ExplainedError(pymongo.errors.AutoReconnect):
         self.reason = reason
 
 
-class LoginRefusedError(pymongo.errors.OperationFailure):
+class LoginRefusedError(OperationFailure):
     """MongoDB refuses a login without a password."""
 
     def __init__(self, reason: Reason) -> None:
@@ -50,15 +51,6 @@ class LoginRefusedError(pymongo.errors.OperationFailure):
 
 _HISTORY_LOST = 286
 """ChangeStreamHistoryLost: the oplog no longer reaches back to the position."""
-
-_TWINS = "found more than one document matching"
-"""In an error of a looked-up document, which has the code of a dead token or one of its own."""
-
-_SHARD_REMOVED = "ShardRemovedError"
-"""The name of MongoDB 9.0's error for a position before the removal of a shard."""
-
-_REMOVED_SHARD = "removed shard"
-"""In the text of MongoDB 8.0's error for the same, which has the code of lost history."""
 
 UNREADABLE = {40415}
 """IDLUnknownField: an entry of the oplog has a field that this version doesn't know."""
@@ -114,10 +106,6 @@ _PIPELINE = {
 }
 """The codes of invalid or failing stages and expressions, as far as they have names."""
 
-_NAMELESS = "Location"
-"""MongoDB's prefix for errors without a name, which come from single stages and expressions."""
-
-_CAUSE = " :: caused by :: "
 _CAUSE_LIMIT_CHARS = 300
 
 _UNWATCHABLE = {
@@ -132,13 +120,8 @@ UNAUTHORIZED = 13
 _ATLAS = 8000
 """AtlasError. Atlas's proxy uses it for all its refusals, and only the text says why."""
 
-_ATLAS_LOGIN = "bad auth"
-_ATLAS_UNAUTHORIZED = "user is not allowed to do action"
 _ATLAS_TIERS = ("atlas tier", "is not allowed or the syntax is incorrect")
 """In refusals of the free and Flex tiers, for options and for whole commands."""
-
-_ON_DEPLOYMENT = ("not authorized on admin", "[admin.")
-"""In refusals of a change stream of all databases, which the database admin has."""
 
 _DEPLOYMENT_DENIED = Reason(
     "the user in MONGO_URI lacks find or changeStream on all databases, which a change stream of "
@@ -147,16 +130,9 @@ _DEPLOYMENT_DENIED = Reason(
     "name each database in MONGO_WATCH_COLLECTIONS instead of a glob, which works without them",
 )
 
-_LOGIN_REFUSED = {18}
-"""AuthenticationFailed."""
+_AUTHENTICATION_FAILED = 18
+_USER_NOT_FOUND = 11  # only logins with a certificate return it
 
-_USER_UNKNOWN = {11}
-"""UserNotFound, which only logins with a certificate return."""
-
-NO_REPLICA_SET = Reason(
-    "MongoDB runs as a standalone server, which has no change streams",
-    "start mongod with --replSet and call rs.initiate(); mnc then continues by itself",
-)
 _NOT_INITIATED = Reason(
     "MongoDB's replica set is not initiated",
     "call rs.initiate() in mongosh; mnc then continues by itself",
@@ -183,13 +159,15 @@ _NO_LOGIN = Reason(
     "MongoDB wants a login, and MONGO_URI has none",
     "put user:password@ before the host, and add authSource if the user is in another database",
 )
-_TABLE_SCAN = Reason(
-    "MongoDB runs with notablescan, and so refuses to read a clustered collection in parts",
-    "during the snapshot, allow it with db.adminCommand({setParameter: 1, notablescan: false})",
-)
 _REFUSED: Mapping[int | None, Reason] = {
-    40573: NO_REPLICA_SET,  # change streams exist only on replica sets and sharded clusters
-    291: _TABLE_SCAN,  # NoQueryExecutionPlans: only clustered collections have no index
+    40573: Reason(
+        "MongoDB runs as a standalone server, which has no change streams",
+        "start mongod with --replSet and call rs.initiate(); mnc then continues by itself",
+    ),
+    291: Reason(  # NoQueryExecutionPlans: only clustered collections have no index
+        "MongoDB runs with notablescan, and so refuses to read a clustered collection in parts",
+        "during the snapshot, allow it with db.adminCommand({setParameter: 1, notablescan: false})",
+    ),
 }
 _ATLAS_UNSUPPORTED = Reason(
     f"the tier of this Atlas cluster doesn't support what mnc asks for (code {_ATLAS})",
@@ -207,11 +185,6 @@ _ATLAS_FULL = Reason(
 _NO_PRIMARY = Reason(
     "MongoDB has no primary now",
     "if this lasts, look for members that are down in rs.status(): a majority must be up",
-)
-_NO_MATCHING_MEMBER = Reason(
-    "no member of MongoDB's replica set that is up matches the read preference in MONGO_URI",
-    "start one, or correct readPreferenceTags; with readPreference=secondaryPreferred, the primary "
-    "is read in the meantime",
 )
 _UNKNOWN_HOST = Reason(
     "MongoDB can't be reached: its host's name is unknown", "correct its address in MONGO_URI"
@@ -255,7 +228,11 @@ _WHY_NO_SERVER: Mapping[str, Reason] = {
         "directConnection=true to MONGO_URI is enough",
     ),
     'match selector "Primary': _NO_PRIMARY,
-    "match selector": _NO_MATCHING_MEMBER,
+    "match selector": Reason(
+        "no member of MongoDB's replica set that is up matches the read preference in MONGO_URI",
+        "start one, or correct readPreferenceTags; with readPreference=secondaryPreferred, the "
+        "primary is read in the meantime",
+    ),
     "No primary": _NO_PRIMARY,
     "wire version": Reason("MongoDB is too old for mnc's client", "run MongoDB 6.0 or newer"),
     "certificate is not valid for": Reason(
@@ -286,7 +263,7 @@ _WHY_NO_SERVER: Mapping[str, Reason] = {
 }
 """By parts of pymongo's text, why it finds no server. The first match counts."""
 
-_NOT_WRITABLE: Mapping[int, Reason] = {
+_NOT_WRITABLE: Mapping[int | None, Reason] = {
     121: Reason(  # DocumentValidationFailure
         "a validator refuses the token documents (code 121)",
         "remove it from the collection that MONGO_RESUME_TOKENS_COLLECTION names",
@@ -306,11 +283,25 @@ _BACKOFF_MS = 100
 """The first back-off of MongoDB's drivers, unless the server asks for another one."""
 
 
-def source_error(error: pymongo.errors.PyMongoError) -> SourceError:
+def source_error(error: PyMongoError) -> SourceError:
     """Translate an error from reading a change stream."""
-    code = error.code if isinstance(error, pymongo.errors.OperationFailure) else None
-    if (unusable := _unusable_position(error, code)) is not None:
-        return unusable
+    code, text = _code(error), str(error)
+    # A failed look-up has the code of a dead token, or one of its own.
+    if code is not None and "found more than one document matching" in text:
+        return SourceRefusedError(
+            "two documents of a sharded collection have the same _id, so MongoDB can't look up the "
+            f"changed one (code {code})",
+            remedy="give one of them another _id; or set MONGO_FULL_DOCUMENT=whenAvailable, which "
+            "looks nothing up",
+            code=code,
+        )
+    # MongoDB 8.0 reports a removed shard as lost history, and 9.0 has an error for it.
+    is_shard_lost = code == _HISTORY_LOST and "removed shard" in text
+    if is_shard_lost or _code_name(error) == "ShardRemovedError":
+        return shard_removed(code)
+    if code in _UNUSABLE:
+        kind, reason = _UNUSABLE[code]
+        return kind(f"{reason.message} (code {code})", remedy=reason.remedy, code=code)
     if code in TOO_LARGE:
         return EventTooLargeError(
             "a change event is over MongoDB's limit of 16 MiB even without its documents",
@@ -319,44 +310,28 @@ def source_error(error: pymongo.errors.PyMongoError) -> SourceError:
             code=code,
         )
     if code in IMAGE_MISSING:
-        return _image_missing(error, code)
-    refusal = _refused_login(error, code)
-    if refusal is None and _is_unauthorized(error, code):
-        refusal = Reason(
-            f"the user in MONGO_URI may not open a change stream on the database (code {code})",
-            "grant the role read, or readWrite, on the database",
-        )
-        if any(words in str(error) for words in _ON_DEPLOYMENT):
-            refusal = _DEPLOYMENT_DENIED
-    refusal = _REFUSED.get(code, refusal)
-    kind: type[SourceError] = SourceRefusedError
-    if refusal is None and code == _ATLAS:
-        if any(words in str(error).lower() for words in _ATLAS_TIERS):
-            refusal = _ATLAS_UNSUPPORTED
-        else:
-            kind, refusal = SourceLimitError, _ATLAS_LIMIT
-    if refusal is None:
-        kind, refusal = SourceUnavailableError, _describe(error, code)
-    return kind(refusal.message, remedy=refusal.remedy, code=code, backoff_s=_backoff_s(error))
+        return _image_missing(text, code)
+    if refusal := _REFUSED.get(code) or _refused_login(error) or _denied_stream(error):
+        kind, reason = SourceRefusedError, refusal
+    elif code != _ATLAS:
+        kind, reason = SourceUnavailableError, _describe(error)
+    elif any(words in text.lower() for words in _ATLAS_TIERS):
+        kind, reason = SourceRefusedError, _ATLAS_UNSUPPORTED
+    else:
+        kind, reason = SourceLimitError, _ATLAS_LIMIT
+    return kind(reason.message, remedy=reason.remedy, code=code, backoff_s=_backoff_s(error))
 
 
-def _unusable_position(error: pymongo.errors.PyMongoError, code: int | None) -> SourceError | None:
-    """Return why MongoDB can't resume from a position; None if the error has another reason."""
-    if code is not None and _TWINS in str(error):
-        return SourceRefusedError(
-            "two documents of a sharded collection have the same _id, so MongoDB can't look up the "
-            f"changed one (code {code})",
-            remedy="give one of them another _id; or set MONGO_FULL_DOCUMENT=whenAvailable, which "
-            "looks nothing up",
-            code=code,
-        )
-    is_history_lost = code == _HISTORY_LOST
-    if _code_name(error) == _SHARD_REMOVED or (is_history_lost and _REMOVED_SHARD in str(error)):
-        return shard_removed(code)
-    if code not in _UNUSABLE:
+def _denied_stream(error: PyMongoError) -> Reason | None:
+    if not _is_unauthorized(error):
         return None
-    kind, reason = _UNUSABLE[code]
-    return kind(f"{reason.message} (code {code})", remedy=reason.remedy, code=code)
+    # A change stream of all databases belongs to the database admin.
+    if "not authorized on admin" in str(error) or "[admin." in str(error):
+        return _DEPLOYMENT_DENIED
+    return Reason(
+        f"the user in MONGO_URI may not open a change stream on the database (code {_code(error)})",
+        "grant the role read, or readWrite, on the database",
+    )
 
 
 def shard_removed(code: int | None = None) -> PositionLostError:
@@ -388,38 +363,36 @@ def not_a_member(hello: Mapping[str, Any], of: str | None = None) -> Reason | No
     return _NOT_IN_CONFIGURATION if is_configured else _NOT_INITIATED
 
 
-def is_logged_out(error: pymongo.errors.PyMongoError) -> bool:
+def is_logged_out(error: PyMongoError) -> bool:
     """Return whether MongoDB refuses a command because the connection has no user."""
-    code = error.code if isinstance(error, pymongo.errors.OperationFailure) else None
-    return code == UNAUTHORIZED and "requires authentication" in str(error)
+    return _code(error) == UNAUTHORIZED and "requires authentication" in str(error)
 
 
-def is_login_refused(error: pymongo.errors.PyMongoError) -> bool:
+def is_login_refused(error: PyMongoError) -> bool:
     """Return whether MongoDB refuses a login.
 
     For a while afterwards, pymongo only reports that the server is unavailable, with the reason in
     the text.
     """
-    if isinstance(error, pymongo.errors.ServerSelectionTimeoutError):
+    if isinstance(error, ServerSelectionTimeoutError):
         return "AuthenticationFailed" in str(error)
-    return isinstance(error, pymongo.errors.OperationFailure) and error.code in _LOGIN_REFUSED
+    return _code(error) == _AUTHENTICATION_FAILED
 
 
-def pipeline_error(
-    error: pymongo.errors.PyMongoError, *, opening: bool
-) -> PipelineRefusedError | None:
+def pipeline_error(error: PyMongoError, *, opening: bool = False) -> PipelineRefusedError | None:
     """Translate an error that the user's pipeline has caused; return None for any other.
 
     Only errors from `opening` a stream may quote the server, because no document was read yet.
     """
-    if not isinstance(error, pymongo.errors.OperationFailure):
+    if not isinstance(error, OperationFailure):
         return None
     name = _code_name(error)
-    if error.code in _REFUSED or not (error.code in _PIPELINE or name.startswith(_NAMELESS)):
+    # Errors without a name come from single stages and expressions.
+    if error.code in _REFUSED or not (error.code in _PIPELINE or name.startswith("Location")):
         return None
     if opening:
         text = str((error.details or {}).get("errmsg", ""))
-        words = text.rpartition(_CAUSE)[2][:_CAUSE_LIMIT_CHARS]
+        words = text.rpartition(" :: caused by :: ")[2][:_CAUSE_LIMIT_CHARS]
         return PipelineRefusedError(
             f"MongoDB refuses MONGO_PIPELINE, or a section's mongo_pipeline: {words} ({name})",
             remedy="correct it",
@@ -445,9 +418,9 @@ def unwatchable(namespace: Namespace, *, kind: str) -> SourceRefusedError:
     )
 
 
-def _image_missing(error: pymongo.errors.PyMongoError, code: int | None) -> ImageMissingError:
+def _image_missing(text: str, code: int | None) -> ImageMissingError:
     # The text says which image is missing. It also names the collection, so don't quote it.
-    is_before = "require a pre-image" in str(error)
+    is_before = "require a pre-image" in text
     image = "pre-image" if is_before else "post-image"
     setting = "MONGO_FULL_DOCUMENT_BEFORE_CHANGE" if is_before else "MONGO_FULL_DOCUMENT"
     other = "whenAvailable" if is_before else "updateLookup"
@@ -455,17 +428,16 @@ def _image_missing(error: pymongo.errors.PyMongoError, code: int | None) -> Imag
         f"a change event has no {image}, and {setting}=required wants one (code {code})",
         remedy='for future changes, run db.getSiblingDB("<database>").runCommand({collMod: '
         '"<collection>", changeStreamPreAndPostImages: {enabled: true}}); '
-        f"to publish this one without it, "
-        f"set {setting}={other}",
+        f"to publish this one without it, set {setting}={other}",
         code=code,
     )
 
 
-def checkpoint_error(error: pymongo.errors.PyMongoError) -> CheckpointError:
+def checkpoint_error(error: PyMongoError) -> CheckpointError:
     """Translate an error from reading or writing token documents."""
-    code = error.code if isinstance(error, pymongo.errors.OperationFailure) else None
-    refusal = _refused_login(error, code)
-    if refusal is None and _is_unauthorized(error, code):
+    code = _code(error)
+    refusal = _NOT_WRITABLE.get(code) or _refused_login(error)
+    if refusal is None and _is_unauthorized(error):
         refusal = Reason(
             f"the user in MONGO_URI may not use the token documents (code {code})",
             "grant find, insert and update on the collection that MONGO_RESUME_TOKENS_COLLECTION "
@@ -473,68 +445,68 @@ def checkpoint_error(error: pymongo.errors.PyMongoError) -> CheckpointError:
         )
     if refusal is None and code == _ATLAS:
         refusal = _ATLAS_FULL
-    if code is not None and code in _NOT_WRITABLE:
-        refusal = _NOT_WRITABLE[code]
     if refusal is not None:
         return CheckpointRefusedError(refusal.message, remedy=refusal.remedy, code=code)
-    reason = _describe(error, code)
+    reason = _describe(error)
     return CheckpointUnavailableError(
         reason.message, remedy=reason.remedy, code=code, backoff_s=_backoff_s(error)
     )
 
 
-def _backoff_s(error: pymongo.errors.PyMongoError) -> float:
+def _backoff_s(error: PyMongoError) -> float:
     """Return how long an overloaded server asks to wait; 0 for any other error."""
-    match error:
-        case pymongo.errors.OperationFailure() if error.has_error_label("SystemOverloadedError"):
-            first_ms: float = (error.details or {}).get("baseBackoffMS", _BACKOFF_MS)
-            return 2**3 * first_ms / 1000  # continue after pymongo's own two retries
-        case _:
-            return 0.0  # refused connections have the label, too, but no request of the server
+    # Refused connections have the label, too, but no request of the server.
+    if not isinstance(error, OperationFailure) or not error.has_error_label(
+        "SystemOverloadedError"
+    ):
+        return 0.0
+    first_ms: float = (error.details or {}).get("baseBackoffMS", _BACKOFF_MS)
+    return 2**3 * first_ms / 1000  # continue after pymongo's own two retries
 
 
-def _refused_login(error: pymongo.errors.PyMongoError, code: int | None) -> Reason | None:
+def _refused_login(error: PyMongoError) -> Reason | None:
     if isinstance(error, LoginRefusedError):
         return error.reason
-    if is_login_refused(error):
+    code, is_unknown = _code(error), isinstance(error, ServerSelectionTimeoutError)
+    if is_login_refused(error) or ((code == _ATLAS or is_unknown) and "bad auth" in str(error)):
         return _WRONG_LOGIN
-    is_unknown = isinstance(error, pymongo.errors.ServerSelectionTimeoutError)
-    if (code == _ATLAS or is_unknown) and _ATLAS_LOGIN in str(error):
-        return _WRONG_LOGIN
-    if code in _USER_UNKNOWN or (is_unknown and "UserNotFound" in str(error)):
+    if code == _USER_NOT_FOUND or (is_unknown and "UserNotFound" in str(error)):
         return _UNKNOWN_CERTIFICATE
-    if is_logged_out(error):
-        return _NO_LOGIN
-    return None
+    return _NO_LOGIN if is_logged_out(error) else None
 
 
-def _is_unauthorized(error: pymongo.errors.PyMongoError, code: int | None) -> bool:
-    return code == UNAUTHORIZED or (code == _ATLAS and _ATLAS_UNAUTHORIZED in str(error))
+def _is_unauthorized(error: PyMongoError) -> bool:
+    by_atlas = _code(error) == _ATLAS and "user is not allowed to do action" in str(error)
+    return by_atlas or _code(error) == UNAUTHORIZED
 
 
-def _describe(error: pymongo.errors.PyMongoError, code: int | None) -> Reason:
+def _describe(error: PyMongoError) -> Reason:
     """Describe an error without its text, which may contain documents and addresses."""
     match error:
-        case pymongo.errors.ServerSelectionTimeoutError() | pymongo.errors.ConfigurationError():
+        case ServerSelectionTimeoutError() | errors.ConfigurationError():
             reasons = (reason for words, reason in _WHY_NO_SERVER.items() if words in str(error))
             return next(reasons, _NO_SERVER)
-        case pymongo.errors.ExecutionTimeout() | pymongo.errors.NetworkTimeout():
+        case errors.ExecutionTimeout() | errors.NetworkTimeout():
             return Reason("MongoDB doesn't answer in time")
-        case pymongo.errors.OperationFailure() if code is not None:
+        case OperationFailure(code=code) if code is not None:
             return Reason(f"MongoDB answers {_code_name(error) or 'an error'} (code {code})")
-        case pymongo.errors.NotPrimaryError():
+        case errors.NotPrimaryError():
             return Reason("the MongoDB server has another role in its replica set now")
-        case pymongo.errors.ConnectionFailure():
+        case errors.ConnectionFailure():
             lost = Reason("the connection to MongoDB was lost")
             return error.reason if isinstance(error, ExplainedError) else lost
         case _:
             return Reason(f"MongoDB failed ({type(error).__name__})")
 
 
-def _code_name(error: pymongo.errors.PyMongoError) -> str:
+def _code(error: PyMongoError) -> int | None:
+    return error.code if isinstance(error, OperationFailure) else None
+
+
+def _code_name(error: PyMongoError) -> str:
     """Return the server's name for an error's code, or an empty string.
 
     `details` may be raw BSON instead of a dict, depending on the command.
     """
-    details = error.details if isinstance(error, pymongo.errors.OperationFailure) else None
+    details = error.details if isinstance(error, OperationFailure) else None
     return str((details or {}).get("codeName", ""))
