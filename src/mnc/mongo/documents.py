@@ -20,6 +20,7 @@ from __future__ import annotations
 import base64
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, TypeVar
@@ -40,8 +41,6 @@ from mnc.mongo.failures import pipeline_error, source_error, unwatchable
 from mnc.mongo.incremental_decoder import as_document, first_element
 
 _T = TypeVar("_T")
-
-_Command = dict[str, object]
 
 _KEY_LIMIT_BYTES: Final = 46 * 1024
 """The largest `_id` after which reading can continue. In base64 it has to fit into the headers of a
@@ -133,38 +132,30 @@ class MongoDocuments:
         """
         stages = pipeline_stages(pipeline)
         collection = _Collection(self._connection, namespace, since=since)
-
-        def read() -> Chunk:
-            if keys is None and not stages and not self._connection.is_sharded:
-                return collection.read(after, limit=limit)
-            wanted = collection.keys(after, limit=limit) if keys is None else keys
-            if not wanted:
-                return Chunk(documents=(), size_bytes=0)
-            if stages:
-                return collection.read_through(stages, wanted)
-            return collection.read_keys(wanted)
-
-        try:
-            return await self._run(read)
-        except PyMongoError as error:
-            failed = pipeline_error(error, opening=False) if stages else None
-            raise failed or source_error(error) from error
+        read = partial(collection.read, after, limit=limit, stages=stages, keys=keys)
+        return await self._run(read, has_pipeline=bool(stages))
 
     def search(self, namespace: Namespace, where: str) -> MongoSearch:
         """Look for documents by a query, which is as in `Snapshot`."""
         return MongoSearch(self._connection, namespace, parse_query(where))
 
     async def estimate(self, namespace: Namespace) -> int:
-        """Return roughly how many documents the collection has. Raises SourceError."""
+        """Return roughly how many documents the collection has.
+
+        Raises SourceRefusedError if it has no change events, such as a view; and SourceError.
+        """
 
         def estimate() -> int:
-            self._check_kind(namespace)
+            client, name = self._connection.client, namespace.collection
+            # Somebody who writes `system.profile` means MongoDB's own collection, not a database.
+            absent = "system" if namespace.database == "system" else "collection"
+            with suppress(OperationFailure):  # a user who may not list collections may read them
+                kind = collection_kinds(client, namespace.database, [name]).get(name, absent)
+                if kind != "collection":
+                    raise unwatchable(namespace, kind=kind)
             return self._connection.collection(namespace).estimated_document_count()
 
-        try:
-            return await self._run(estimate)
-        except PyMongoError as error:
-            raise source_error(error) from error
+        return await self._run(estimate)
 
     async def ids(self, namespace: Namespace, *, where: str) -> Sequence[object]:
         """Return the `_id`s of the few documents that match a query. Raises SourceError."""
@@ -175,31 +166,18 @@ class MongoDocuments:
             "batchSize": _UNLIMITED,
             "singleBatch": True,
         }
-
         command = self._connection.client[namespace.database].command
-        try:
-            reply = await self._run(partial(command, find, codec_options=RAW))
-        except PyMongoError as error:
-            raise source_error(error) from error
+        reply = await self._run(partial(command, find, codec_options=RAW))
         return [decode(found.raw)["_id"] for found in reply["cursor"]["firstBatch"]]
 
-    async def _run(self, function: Callable[[], _T]) -> _T:
-        return await self._connection.run_in_thread(
-            function, limiter=self._limiter, timeout_s=_READ_S
-        )
-
-    def _check_kind(self, namespace: Namespace) -> None:
-        """Raise SourceRefusedError if the collection has no change events, such as a view."""
-        name = namespace.collection
+    async def _run(self, function: Callable[[], _T], *, has_pipeline: bool = False) -> _T:
         try:
-            kinds = collection_kinds(self._connection.client, namespace.database, [name])
-        except OperationFailure:
-            return  # a user who may not list collections may still read them
-        # Somebody who writes `system.profile` means MongoDB's own collection, not a database.
-        absent = "system" if namespace.database == "system" else "collection"
-        kind = kinds.get(name, absent)
-        if kind != "collection":
-            raise unwatchable(namespace, kind=kind)
+            return await self._connection.run_in_thread(
+                function, limiter=self._limiter, timeout_s=_READ_S
+            )
+        except PyMongoError as error:
+            failed = pipeline_error(error) if has_pipeline else None
+            raise failed or source_error(error) from error
 
 
 @dataclass(slots=True, eq=False)
@@ -236,8 +214,6 @@ class MongoSearch:
                     raise source_error(error) from error
                 self._window = _FIRST_WINDOW if self._window is None else self._window // 8 or 1
 
-    # --- in the thread ---------------------------------------------------------------------------
-
     def _next(self, collection: _Collection, after: str, *, limit: int) -> Found:
         window = self._window
         end = "" if window is None else collection.key_at(after, skip=window - 1)
@@ -266,17 +242,27 @@ class _Collection:
         time = Timestamp(since.seconds, since.increment)
         self._read_concern = {"readConcern": {"level": "majority", "afterClusterTime": time}}
 
-    def read(self, after: str, *, limit: int) -> Chunk:
-        """Return the documents after a key."""
-        return self._chunk(self._following(after, limit=limit))
-
-    def read_keys(self, keys: Sequence[str]) -> Chunk:
-        """Return the documents with these keys, or the first ones if they are too large."""
+    def read(
+        self, after: str, *, limit: int, stages: Sequence[Stage], keys: Sequence[str] | None
+    ) -> Chunk:
+        """See `MongoDocuments.read`."""
+        if keys is None and not stages and not self._connection.is_sharded:
+            reply = self._following(after, limit=limit)
+            return Chunk(documents=self._documents(reply), size_bytes=len(reply.raw))
+        if keys is None:
+            found = _keys(self._following(after, limit=limit, projection={"_id": 1}))
+            keys = list(dict.fromkeys(found))
+        if not keys:
+            return Chunk(documents=(), size_bytes=0)
+        if stages:
+            return self._read_through(stages, keys)
         reply = self._find_all(keys)
-        return self._among_keys(keys, reply, self._chunk(reply).documents)
+        return self._among_keys(keys, reply, self._documents(reply))
 
-    def read_through(self, stages: Sequence[Stage], keys: Sequence[str]) -> Chunk:
-        """Do the same, and send the documents through a pipeline."""
+    def _read_through(self, stages: Sequence[Stage], keys: Sequence[str]) -> Chunk:
+        """Return the documents with these keys as change events, after a pipeline."""
+        name = self._namespace.collection
+        command: dict[str, object] = {"aggregate": name, **self._read_concern}
         source: Sequence[Stage] = [{"$match": among(keys)}, {"$sort": {"_id": 1}}]
         if self._has_collation():
             # A change stream compares texts byte for byte, and so has its pipeline here. But then
@@ -284,8 +270,15 @@ class _Collection:
             plain = self._find_all(keys)
             if documents := plain["cursor"]["firstBatch"]:
                 keys = self._complete(keys, plain, last=_key(documents[-1].raw))
-            source = [{"$documents": {"$literal": documents}}]
-        reply = self._through(source, stages)
+            command, source = {"aggregate": 1}, [{"$documents": {"$literal": documents}}]
+        event = {
+            "operationType": "read",
+            "ns": {"$literal": {"db": self._namespace.database, "coll": name}},
+            "documentKey": {"_id": "$_id"},
+            "fullDocument": "$$ROOT",
+        }
+        pipeline = [*source, {"$replaceWith": event}, *stages]
+        reply = self._run(command | {"pipeline": pipeline, "cursor": {"batchSize": _UNLIMITED}})
         decoded = decode_reply(reply.raw, batch=b"firstBatch").events
         passed = [
             Document(change=change, key=_key(found["documentKey"].raw))
@@ -301,11 +294,6 @@ class _Collection:
             return any("collation" in each["options"] for each in found)
         except OperationFailure:
             return False
-
-    def keys(self, after: str, *, limit: int) -> Sequence[str]:
-        """Return the keys of the documents after a key, each once."""
-        found = _keys(self._following(after, limit=limit, projection={"_id": 1}))
-        return list(dict.fromkeys(found))
 
     def key_at(self, after: str, *, skip: int) -> str:
         """Return the key of one document after a key, or an empty one if there are too few."""
@@ -356,16 +344,10 @@ class _Collection:
         # With a mongos, another document with the last `_id` may follow.
         return keys[: end or 1] if self._connection.is_sharded else keys[: end + 1]
 
-    def _chunk(self, reply: RawDocument) -> Chunk:
+    def _documents(self, reply: RawDocument) -> Sequence[Document]:
         raws = [found.raw for found in reply["cursor"]["firstBatch"]]
         changes = documents_as_events(self._namespace, raws)
-        return Chunk(
-            documents=[
-                Document(change=change, key=_key(raw))
-                for raw, change in zip(raws, changes, strict=True)
-            ],
-            size_bytes=len(reply.raw),
-        )
+        return [Document(change=it, key=_key(raw)) for raw, it in zip(raws, changes, strict=True)]
 
     def _following(self, after: str, *, limit: int, **options: object) -> RawDocument:
         """Return the reply with the documents after a key."""
@@ -385,7 +367,7 @@ class _Collection:
         return self._find(among(keys), limit=0, batchSize=_UNLIMITED, singleBatch=False)
 
     def _find(self, query: Mapping[str, object], *, limit: int, **options: object) -> RawDocument:
-        find: _Command = {
+        find: dict[str, object] = {
             "find": self._namespace.collection,
             "filter": query,
             "sort": {"_id": 1},
@@ -395,27 +377,9 @@ class _Collection:
         }
         return self._run(find | self._read_concern | options)
 
-    def _through(self, source: Sequence[Stage], stages: Sequence[Stage]) -> RawDocument:
-        """Return the reply with the documents of `source` as change events, after a pipeline."""
-        name = self._namespace.collection
-        change = {
-            "operationType": "read",
-            "ns": {"$literal": {"db": self._namespace.database, "coll": name}},
-            "documentKey": {"_id": "$_id"},
-            "fullDocument": "$$ROOT",
-        }
-        command: _Command = {
-            "aggregate": name,
-            "pipeline": [*source, {"$replaceWith": change}, *stages],
-            "cursor": {"batchSize": _UNLIMITED},
-        }
-        is_given = "$documents" in source[0]
-        return self._run(command | ({"aggregate": 1} if is_given else self._read_concern))
-
-    def _run(self, command: _Command) -> RawDocument:
-        return self._client[self._namespace.database].command(
-            command, codec_options=RAW, read_preference=self._member
-        )
+    def _run(self, command: dict[str, object]) -> RawDocument:
+        database = self._client[self._namespace.database]
+        return database.command(command, codec_options=RAW, read_preference=self._member)
 
 
 def collection_kinds(client: Client, database: str, names: Collection[str]) -> Mapping[str, str]:
