@@ -7,7 +7,7 @@ A single event can make a whole reply fail, including the good events before it:
 large, a required image is missing, or the user's pipeline fails on it. Then the stream is opened
 again after the last reply, and its events are read one by one. An event that is too large is read
 field by field (`read_large_event`). Any other error is raised after the good events are delivered.
-A mongos can't read events one by one, so `read_before_failure` does it in another way.
+A mongos can't read events one by one, so `read_around_failure` does it in another way.
 """
 
 from __future__ import annotations
@@ -47,10 +47,8 @@ from mnc.mongo.read_member import ReadMember
 from mnc.mongo.sharded_events import ShardedEvents, passing
 from mnc.mongo.unreadable_events import (
     LARGE_FIELDS,
-    MAX_REPLIES,
-    Failure,
     MissingImages,
-    read_before_failure,
+    read_around_failure,
     read_large_event,
     time_after_unreadable,
 )
@@ -146,8 +144,7 @@ class MongoChangeSource:
             member=ReadMember(ReadPreference.PRIMARY),
         )
         async with aclosing(stream):
-            await stream.open({})
-            return [stream.opened_at] * len(calls)
+            return [await stream.open(None)] * len(calls)
 
     async def check_event(self, event: ResumeToken) -> None:
         """Check that this MongoDB committed an event, of which the token may only have the time.
@@ -156,14 +153,13 @@ class MongoChangeSource:
         otherwise. Passes if the oplog no longer reaches back to that time.
         """
         time = event.cluster_time
-        at = Timestamp(time.seconds, time.increment)
-        stage = {"$changeStream": {"startAtOperationTime": at, "showExpandedEvents": True}}
+        stage = {"$changeStream": {**_at(time), "showExpandedEvents": True}}
         pipeline: Sequence[Stage] = [stage, {"$project": {"_id": 1}}]
         in_thread = partial(trio.to_thread.run_sync, limiter=self._checks)
 
         async def find(cursor: ChangeCursor) -> bool:
             _, now = await in_thread(partial(cursor.open, pipeline))
-            is_past = now is not None and now >= at
+            is_past = now is not None and ClusterTime(now.time, now.inc) >= time
             while True:
                 reply = await in_thread(partial(cursor.get_more, 1))
                 # The reply's own token may be ahead of its event.
@@ -195,9 +191,8 @@ class MongoChangeSource:
         first, and would then search the oplog for a change of this database, maybe for hours. So
         the read has a short time limit.
         """
-        start = {"startAtOperationTime": Timestamp(since.seconds, since.increment)}
         # Documents don't matter here, and may be too large for the reply.
-        pipeline: Sequence[Stage] = [{"$changeStream": start}, {"$project": {"_id": 1}}]
+        pipeline: Sequence[Stage] = [{"$changeStream": _at(since)}, {"$project": {"_id": 1}}]
 
         async def probe(cursor: ChangeCursor) -> None:
             await trio.to_thread.run_sync(cursor.probe, pipeline, limiter=self._checks)
@@ -251,14 +246,9 @@ class MongoChangeSource:
         stages = _stages(names, database=database, tokens=self._tokens)
         stream = MongoChangeStream(self._connection, stages, options=self._options)
         try:
-            match start:
-                case StartAt(cluster_time=time, reached=reached):
-                    stream.reached = reached
-                    at = Timestamp(time.seconds, time.increment)
-                    await stream.open({"startAtOperationTime": at}, not_after=time)
-                    await self._check_shards(time)
-                case StartAfter(token=token):
-                    await stream.open({"startAfter": _document(token)})
+            await stream.open(start)
+            if isinstance(start, StartAt):
+                await self._check_shards(start.cluster_time)
         except BaseException:
             await stream.aclose()
             raise
@@ -294,7 +284,11 @@ class MongoChangeStream:
         self._cursor = self._make_cursor()
         self._sharded = ShardedEvents(connection, options)
         self._images = MissingImages(connection, options)
-        self._stage = _stage(options)
+        self._stage = {
+            "fullDocument": "default" if options.full_document == "off" else options.full_document,
+            "fullDocumentBeforeChange": options.before_change,
+            "showExpandedEvents": options.expanded_events,
+        }
         self._stages = stages
         self._user_stages = pipeline_stages(options.pipeline)
         self._after: Document = {}
@@ -304,30 +298,31 @@ class MongoChangeStream:
         self._limiter = trio.CapacityLimiter(1)
         self._is_closed = False
         self._asked = SimpleQueue[tuple[int, float] | None]()
-        self.reached: ResumeToken | None = None
-        """See `StartAt.reached`."""
-        self.opened_at = ResumeToken("")
-        """The post-batch resume token of the opening."""
+        self._reached: ResumeToken | None = None
         self.opening_time = ClusterTime(0, 0)
         """The cluster time when it was opened."""
 
-    async def open(
-        self, start: Mapping[str, object], *, not_after: ClusterTime | None = None
-    ) -> None:
-        """Open the cursor.
+    async def open(self, start: Start | None) -> ResumeToken:
+        """Open the cursor, without `start` at the current time; return its first token.
 
-        Raises ForeignPositionError if `not_after` is in the server's future, and SourceError.
+        Raises ForeignPositionError if `start` is in the server's future, and SourceError.
         """
-        now = await self._in_thread(lambda: self._open(start), opening=True)
-        self.opened_at = _token(self._after)
+        where: Mapping[str, object] = {}
+        if isinstance(start, StartAt):
+            where, self._reached = _at(start.cluster_time), start.reached
+        elif isinstance(start, StartAfter):
+            where = {"startAfter": _document(start.token)}
+        now = await self._in_thread(partial(self._open, where), opening=True)
         if now is not None:
             self.opening_time = ClusterTime(now.time, now.inc)
-        if now and not_after and not_after.seconds > now.time + _FUTURE_SLACK_S:
+        latest_s = inf if now is None else now.time + _FUTURE_SLACK_S
+        if isinstance(start, StartAt) and start.cluster_time.seconds > latest_s:
             # MongoDB accepts it, and would deliver nothing until then.
             raise ForeignPositionError(
                 "the position to resume from lies in the future of this MongoDB cluster",
                 remedy="check that MONGO_URI names the cluster that the stream was filled from",
             )
+        return _token(self._after)
 
     async def next_reply(self, *, batch_size: int) -> Reply:
         """Wait for events and return at most `batch_size` of them, or none after a while.
@@ -422,8 +417,7 @@ class MongoChangeStream:
         filters, user_stages = self._filters(start), self._user_stages
         match start:
             case {"startAfter": {"_data": token}} if len(token) > _LONG_TOKEN:
-                time = ResumeToken(token).cluster_time
-                start = {"startAtOperationTime": Timestamp(time.seconds, time.increment)}
+                start = _at(ResumeToken(token).cluster_time)
             case {"startAfter": {"_data": token}}:
                 # MongoDB resumes after a token only if its event passes the pipeline once more. If
                 # `$match` tests the looked-up document, that may have changed since.
@@ -483,7 +477,7 @@ class MongoChangeStream:
         """Read on after an event has made a mongos's reply fail."""
         resume = {"startAfter": self._after}
         now = cast(Timestamp, self._open(resume))  # a mongos always has it
-        found = read_before_failure(
+        found = read_around_failure(
             self._make_cursor,
             self._pipeline(resume),
             filters=self._filters(resume),
@@ -492,18 +486,12 @@ class MongoChangeStream:
             batch_size=batch_size,
             is_from_event=self._is_from_event,
         )
-        if isinstance(found, Failure):
-            if found.error.code not in TOO_LARGE:
-                raise found.error
-            found = read_large_event(self._make_cursor, found.pipeline, max_replies=MAX_REPLIES)
-            if not found.events:  # its own token may be after events that the pipeline leaves out
-                found = replace(found, token=self._after)
         self._open({"startAfter": found.token})
         return found
 
     def _has_passed_unreadable(self) -> bool:
         """Open the cursor after an entry that MongoDB can't read, if nobody needs its events."""
-        after = max(_token(self._after), self.reached or ResumeToken(""))
+        after = max(_token(self._after), self._reached or ResumeToken(""))
         stages = self._stages
         if self._database != ALL_DATABASES:
             stages = [{"$match": {"ns.db": self._database}}, *stages]
@@ -519,17 +507,11 @@ class MongoChangeStream:
         return is_missing and self._leave_member()
 
     def _leave_member(self, *, missing: float = inf) -> bool:
-        """See `ReadMember.leave`."""
-        topology = self._connection.client.topology_description
-        return self._member.leave(topology, missing=missing)
+        return self._member.leave(self._connection.client.topology_description, missing=missing)
 
     def _is_from_event(self, error: OperationFailure) -> bool:
-        if error.code in TOO_LARGE | IMAGE_MISSING | UNREADABLE:
-            return True
-        return self._failed_pipeline(error, opening=False) is not None
-
-    def _failed_pipeline(self, error: PyMongoError, *, opening: bool) -> SourceError | None:
-        return pipeline_error(error, opening=opening) if self._user_stages else None
+        is_pipeline = bool(self._user_stages) and pipeline_error(error) is not None
+        return is_pipeline or error.code in TOO_LARGE | IMAGE_MISSING | UNREADABLE
 
     async def _in_thread(
         self, function: Callable[[], _T], *, opening: bool = False, abandon: bool = False
@@ -542,17 +524,8 @@ class MongoChangeStream:
             raise self._explained(error, opening=opening) from error
 
     def _explained(self, error: PyMongoError, *, opening: bool = False) -> SourceError:
-        return self._failed_pipeline(error, opening=opening) or source_error(error)
-
-
-def _stage(options: CaptureOptions) -> dict[str, object]:
-    """Return the arguments of `$changeStream` for `options`."""
-    full_document = options.full_document
-    return {
-        "fullDocument": "default" if full_document == "off" else full_document,
-        "fullDocumentBeforeChange": options.before_change,
-        "showExpandedEvents": options.expanded_events,
-    }
+        failed = pipeline_error(error, opening=opening) if self._user_stages else None
+        return failed or source_error(error)
 
 
 def _stages(names: Collection[str], *, database: str | None, tokens: str = "") -> Sequence[Stage]:
@@ -579,6 +552,10 @@ def _emptying(token: str) -> Stage:
     """
     is_other = {"$ne": ["$_id._data", token]}
     return {"$set": {name: {"$cond": [is_other, f"${name}", "$$REMOVE"]} for name in LARGE_FIELDS}}
+
+
+def _at(time: ClusterTime) -> Mapping[str, object]:
+    return {"startAtOperationTime": Timestamp(time.seconds, time.increment)}
 
 
 def _token(document: Document) -> ResumeToken:

@@ -4,9 +4,8 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
-from bson.timestamp import Timestamp
 from pymongo.errors import OperationFailure, PyMongoError
 
 from mnc.config import Selection, Selections, SuspiciousEntry, suspicious_entries
@@ -14,7 +13,7 @@ from mnc.config.change_streams import CaptureOptions
 from mnc.errors import SourceRefusedError
 from mnc.finding import Check, Finding
 from mnc.model import ALL_DATABASES, ClusterTime, Namespace, ResumeToken
-from mnc.mongo.change_stream import MongoChangeSource, MongoChangeStream
+from mnc.mongo.change_stream import MongoChangeSource, MongoChangeStream, StartAt
 from mnc.mongo.connection import Client, MongoConnection
 from mnc.mongo.cursor import Stage
 from mnc.mongo.documents import collection_kinds
@@ -73,7 +72,7 @@ class MongoDiscoverySource:
 
         databases: Sequence[str] = [self._database]
         if self._database == ALL_DATABASES:
-            databases = await self._connection.ask_source(self._list_databases)
+            databases = await self._connection.ask_source(_databases, self._connection.client)
         parts = range(0, len(databases), _LISTED_TOGETHER)
         await for_each([databases[at : at + _LISTED_TOGETHER] for at in parts], find)
         names = (namespace.name_in(self._database) for namespace in found)
@@ -93,17 +92,12 @@ class MongoDiscoverySource:
             {"$project": {"ns": 1, "to": 1, "operationType": 1}},
         ]
         stream = MongoChangeStream(self._connection, stages, options=self._options)
-        at = Timestamp(since.seconds, since.increment)
         try:
-            await stream.open({"startAtOperationTime": at}, not_after=since)
+            await stream.open(StartAt(since))
         except BaseException:
             await stream.aclose()
             raise
         return stream
-
-    def _list_databases(self) -> Sequence[str]:
-        found = self._connection.client.list_databases(nameOnly=True, authorizedDatabases=True)
-        return [each["name"] for each in found]
 
     def _list(self, databases: Iterable[str]) -> Sequence[Namespace]:
         return [
@@ -115,6 +109,11 @@ class MongoDiscoverySource:
                 authorizedCollections=True,
             )
         ]
+
+
+def _databases(client: Client, **options: Any) -> Sequence[str]:
+    found = client.list_databases(nameOnly=True, authorizedDatabases=True, **options)
+    return [each["name"] for each in found]
 
 
 def _filter(pattern: str, known: Collection[str], *, database: str) -> Mapping[str, object]:
@@ -135,12 +134,10 @@ def _filter(pattern: str, known: Collection[str], *, database: str) -> Mapping[s
 
 def missing_databases(client: Client, databases: Collection[str]) -> Sequence[str]:
     """Return those of `databases` that don't exist. Blocking. Raises PyMongoError."""
-    wanted = {"name": {"$in": list(databases)}}
     try:
-        found = client.list_databases(filter=wanted, nameOnly=True, authorizedDatabases=True)
+        existing = set(_databases(client, filter={"name": {"$in": list(databases)}}))
     except OperationFailure:
         return ()
-    existing = {each["name"] for each in found}
     return [name for name in databases if name not in existing]
 
 
@@ -163,8 +160,7 @@ def list_suspicious_entries(client: Client, selections: Selections) -> Sequence[
 def _in_other_capitals(client: Client, selections: Selections) -> Iterator[SuspiciousEntry]:
     named = {selections.home, *selections.named_databases}
     alike = [{"name": re.compile(f"^{re.escape(name)}$", re.IGNORECASE)} for name in named]
-    found = client.list_databases(filter={"$or": alike}, nameOnly=True, authorizedDatabases=True)
-    existing = {each["name"].lower(): each["name"] for each in found}
+    existing = {name.lower(): name for name in _databases(client, filter={"$or": alike})}
     for name in sorted(named):
         other = existing.get(name.lower(), name)
         if other != name:
@@ -180,10 +176,7 @@ def _in_other_capitals(client: Client, selections: Selections) -> Iterator[Suspi
 async def find_unwatchable(
     connection: MongoConnection, database: str, names: Collection[str]
 ) -> Sequence[SourceRefusedError]:
-    """Return an error for each of these collections that has no change events.
-
-    Raises SourceError.
-    """
+    """Return an error for each of these collections without change events. Raises SourceError."""
     try:
         kinds = await connection.run(collection_kinds, connection.client, database, names)
     except OperationFailure:
@@ -212,16 +205,13 @@ async def find_absent_fields(
     Raises SourceError.
     """
     absent, present = dict[str, None](), set[str]()
-    try:
-        for namespace, paths in islice(fields.items(), _COLLECTIONS):
-            has = partial(_has, connection, namespace)
-            if bool(paths) and await connection.run(has, "_id"):
-                for path in paths:
-                    if path not in present and await connection.run(has, path):
-                        present.add(path)
-                    absent[path] = None
-    except PyMongoError as error:
-        raise source_error(error) from error
+    for namespace, paths in islice(fields.items(), _COLLECTIONS):
+        has = partial(_has, connection, namespace)
+        if bool(paths) and await connection.ask_source(has, "_id"):
+            for path in paths:
+                if path not in present and await connection.ask_source(has, path):
+                    present.add(path)
+                absent[path] = None
     return [
         Check("MongoDB", "hidden fields").warning(
             f"no document has the field {path}, so hiding it hides nothing",

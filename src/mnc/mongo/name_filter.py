@@ -7,7 +7,7 @@ the oplog. With a query, it would make a regular expression of each name, and tr
 So this builds a binary search, which takes 0.02 ms.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from typing import Final
 
 from mnc.model import ALL_DATABASES
@@ -40,12 +40,9 @@ def has_collection(test: _Expression, *, database: str | None) -> _Expression:
 
 def is_among(names: Collection[str]) -> _Expression:
     """Return a test for `has_collection`: whether NAME is one of `names`."""
-    return _search(sorted(names))  # in the order of their bytes, as MongoDB compares them
-
-
-def _search(names: Sequence[str]) -> _Expression:
-    if len(names) <= _MAX_COMPARED:
-        return {"$in": [NAME, {"$literal": names}]}
-    half = len(names) // 2
-    is_before = {"$lt": [NAME, {"$literal": names[half]}]}
-    return {"$cond": [is_before, _search(names[:half]), _search(names[half:])]}
+    ordered = sorted(names)  # by their bytes, as MongoDB compares them
+    if len(ordered) <= _MAX_COMPARED:
+        return {"$in": [NAME, {"$literal": ordered}]}
+    half = len(ordered) // 2
+    is_before = {"$lt": [NAME, {"$literal": ordered[half]}]}
+    return {"$cond": [is_before, is_among(ordered[:half]), is_among(ordered[half:])]}

@@ -103,7 +103,7 @@ class ShardedEvents:
             except _TooLargeError:
                 parts[-1:] = _halves(parts[-1], raws)
             except OperationFailure as error:
-                if len(raws) == 1 or not pipeline_error(error, opening=False):
+                if len(raws) == 1 or not pipeline_error(error):
                     raise
                 # The events before the one at which the pipeline fails can still be published.
                 parts[-1:] = _halves(parts[-1], raws)
@@ -174,7 +174,7 @@ class ShardedEvents:
     ) -> Mapping[str, RawDocument]:
         """Return the documents of these events that exist, by their keys."""
         keys = {_key_of(event) for event in changes}
-        time = ResumeToken(_token(changes[-1])).cluster_time
+        time = _time(changes[-1])
         since = Timestamp(time.seconds, time.increment)
         find = {
             "find": collection,

@@ -24,7 +24,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import replace
 from math import isqrt
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, cast
 
 from bson.raw_bson import RawBSONDocument
 from bson.timestamp import Timestamp
@@ -50,15 +50,7 @@ _QUIET_S: Final = 30.0
 _Read = Callable[[int], CursorReply | OperationFailure]
 
 
-class Failure(NamedTuple):
-    """The next event fails."""
-
-    error: OperationFailure
-    pipeline: Sequence[Stage]
-    """Reads no events of a later time."""
-
-
-def read_before_failure(
+def read_around_failure(
     make_cursor: Callable[[], ChangeCursor],
     pipeline: Sequence[Stage],
     *,
@@ -67,13 +59,15 @@ def read_before_failure(
     now: Timestamp,
     batch_size: int,
     is_from_event: Callable[[OperationFailure], bool],
-) -> CursorReply | Failure:
-    """Return some events of `pipeline` before the first one that fails, if there are any.
+) -> CursorReply:
+    """Return some events of `pipeline` before the first one that fails, or else that one.
 
     `pipeline` begins at the token `after`, and its first stages are `$changeStream` and `filters`.
     The event that fails isn't later than `now`, and `is_from_event` says whether an event has
-    caused an error. If none fails any more, the reply may be empty. Raises PyMongoError.
+    caused an error. If none fails any more, the reply may be empty. Raises PyMongoError, also that
+    of the next event unless it is only too large.
     """
+    # The server's tokens are replaced, because they may be after events that were left out here.
     first, *others = pipeline
     options = cast(Document, first["$changeStream"])
     no_images = {"fullDocument": "default", "fullDocumentBeforeChange": "off"}
@@ -88,7 +82,6 @@ def read_before_failure(
                 while time.monotonic() < deadline:
                     reply = cursor.get_more(batch_size, await_ms=_AWAIT_MS)
                     if events := list(reply.events):
-                        # The reply's own token may be after events that the pipeline has left out.
                         return replace(reply, events=events, token=events[-1]["_id"])
                     if _number(reply.token) > until:
                         return reply
@@ -101,10 +94,17 @@ def read_before_failure(
     def read_tokens(moment: int) -> CursorReply | OperationFailure:
         return read([start, _until(moment), *filters, {"$project": {"_id": 1}}], moment)
 
+    def read_failing(error: OperationFailure, moment: int) -> CursorReply:
+        if error.code not in TOO_LARGE:
+            raise error
+        stages = [first, _until(moment), *others]
+        reply = read_large_event(make_cursor, stages, max_replies=_MAX_REPLIES)
+        return reply if reply.events else replace(reply, token=after)
+
     end = now.time * _SECOND + now.inc
     listed, moment = _search(read_tokens, _number(after), end, middle=_middle_time)
     if isinstance(listed, OperationFailure):
-        return Failure(listed, [first, _until(moment), *others])
+        return read_failing(listed, moment)
     tokens = [event["_id"] for event in listed.events]
     if not tokens:
         return replace(listed, token=after)
@@ -116,7 +116,7 @@ def read_before_failure(
 
     found, last = _search(read_part, 0, len(tokens) - 1, middle=lambda a, b: (a + b) // 2)
     if isinstance(found, OperationFailure):
-        return Failure(found, [first, _until(_number(tokens[last])), *others])
+        return read_failing(found, _number(tokens[last]))
     return found if found.events else replace(found, token=tokens[last])
 
 
@@ -157,7 +157,7 @@ def _middle_time(first: int, last: int) -> int:
 
 LARGE_FIELDS: Final = ("fullDocument", "fullDocumentBeforeChange", "updateDescription")
 
-MAX_REPLIES: Final = 200
+_MAX_REPLIES: Final = 200
 """How many replies to wait for an event that has been read before."""
 
 
@@ -183,9 +183,7 @@ def read_large_event(
     for field in LARGE_FIELDS:
         try:
             with closing(make_cursor()) as cursor:
-                found, found_bytes = _read_again(
-                    cursor, pipeline, rest["_id"]["_data"], field=field
-                )
+                found, found_bytes = _read_again(cursor, pipeline, rest["_id"]["_data"], field)
         except OperationFailure as error:
             if error.code not in TOO_LARGE:
                 raise
@@ -199,7 +197,7 @@ def read_large_event(
 
 
 def _read_again(
-    cursor: ChangeCursor, pipeline: Sequence[Stage], token: str, *, field: str
+    cursor: ChangeCursor, pipeline: Sequence[Stage], token: str, field: str
 ) -> tuple[ChangeEvent, int]:
     """Return a field of the event with this token, and the size of the reply.
 
@@ -208,7 +206,7 @@ def _read_again(
     # MongoDB also has to find the event of the token at which the pipeline begins.
     until = {"$match": {"_id._data": {"$lte": token}}}
     cursor.open([*pipeline, until, {"$project": {field: 1}}])
-    for _ in range(MAX_REPLIES):
+    for _ in range(_MAX_REPLIES):
         reply = cursor.get_more(1, await_ms=_AWAIT_MS)
         for found in reply.events:
             if found["_id"]["_data"] == token:
@@ -301,13 +299,11 @@ class MissingImages:
         keeps, until = self._keeps.get((database, collection), (False, 0.0))
         if time.monotonic() >= until:
             try:
-                found = self._connection.client[database].list_collections(
-                    filter={"name": collection}
+                wanted = {"name": collection}
+                keeps = any(
+                    each["options"].get("changeStreamPreAndPostImages", {}).get("enabled")
+                    for each in self._connection.client[database].list_collections(filter=wanted)
                 )
-                options = [
-                    each["options"].get("changeStreamPreAndPostImages", {}) for each in found
-                ]
-                keeps = any(each.get("enabled", False) for each in options)
             except OperationFailure:  # the user may not list them
                 keeps = False
             self._keeps[database, collection] = keeps, time.monotonic() + _KNOWN_S
