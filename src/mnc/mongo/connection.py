@@ -22,7 +22,6 @@ from importlib.util import find_spec
 from typing import Any, Final, ParamSpec, TypeVar
 
 import pymongo
-import pymongo.errors
 import structlog
 import trio
 from pymongo.client_session import ClientSession
@@ -39,6 +38,7 @@ from pymongo.errors import (
 )
 from pymongo.read_preferences import ReadPreference
 from pymongo.server_description import ServerDescription
+from pymongo.server_selectors import Selection
 
 from mnc.config.credentials import mongo_options
 from mnc.errors import ConfigError, Reason
@@ -53,7 +53,7 @@ from mnc.mongo.failures import (
     is_login_refused,
     source_error,
 )
-from mnc.mongo.read_member import Address, ReadMember, ReplicaSet, check_preference, why_late
+from mnc.mongo.read_member import LOAD_BALANCER, ROUTERS, Address, ReadMember, ReplicaSet, why_late
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -111,9 +111,6 @@ _HARMLESS = ("Unsupported compressor", "Wire protocol compression")
 """The beginnings of harmless warnings. All others are about options that pymongo would ignore,
 such as `tls=ture`, which would leave the connection unencrypted."""
 
-_LOAD_BALANCER = "LoadBalancer"
-"""What pymongo calls a server that it reaches with loadBalanced=true, which is always a mongos."""
-
 _CLOSE_S = 1.0
 """How long the client of a cursor may take to close."""
 
@@ -135,7 +132,6 @@ class MongoConnection:
             options["appName"] = app_name
         self._connect = partial(Client, uri, **(options | dict(_FIXED)))
         self.replica_set = ReplicaSet(restarted=self._end_calls)
-        """What its members say."""
         try:
             with warnings.catch_warnings(record=True) as caught:
                 warnings.simplefilter("always")
@@ -143,9 +139,10 @@ class MongoConnection:
                 """The pymongo client. By default, it reads as MONGO_URI says."""
             _check_warnings(caught)
             self.database: Database[Document] = self.client.get_default_database()
-            check_preference(self.client)
+            # pymongo would notice a wrong maxStalenessSeconds only when it chooses a member.
+            self.client.read_preference(Selection(self.client.topology_description, [], None, None))
         except (ConfigurationError, InvalidURI, ValueError) as error:
-            remedy = OIDC_ENVIRONMENTS if "a callback or a environment" in str(error) else ""
+            remedy = _OIDC_ENVIRONMENTS if "a callback or a environment" in str(error) else ""
             raise ConfigError(
                 "MONGO_URI", f"MongoDB's client refuses it ({error})", remedy=remedy
             ) from error
@@ -175,7 +172,7 @@ class MongoConnection:
 
         pymongo's `is_mongos` waits for a primary.
         """
-        return not self._server_types().isdisjoint(("Mongos", _LOAD_BALANCER))
+        return not self._server_types().isdisjoint(ROUTERS)
 
     def _server_types(self) -> frozenset[str]:
         if not self.client.topology_description.has_known_servers:
@@ -190,7 +187,7 @@ class MongoConnection:
         another one for each connection, so behind it, each cursor has a client with a single
         connection. Blocks until a server answers; raises PyMongoError.
         """
-        if _LOAD_BALANCER not in self._server_types():
+        if LOAD_BALANCER not in self._server_types():
             return self.client.start_session()
         return self._connect(**_OF_CURSOR).start_session()
 
@@ -261,10 +258,7 @@ class MongoConnection:
                 return None
 
     async def run(self, function: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        """Run a short blocking function in a thread; at most eight run at once.
-
-        Otherwise like `run_in_thread`.
-        """
+        """Run a short function as `run_in_thread` does; at most eight run at once."""
         return await self.run_in_thread(partial(function, *args, **kwargs), limiter=self._work)
 
     async def run_in_thread(
@@ -274,10 +268,9 @@ class MongoConnection:
         limiter: trio.CapacityLimiter,
         timeout_s: float = _SHORT_CALL_S,
     ) -> _T:
-        """Run a blocking function in a thread.
+        """Run a blocking function in a thread. Raises pymongo's errors.
 
-        All its calls together have `timeout_s`, including the search for a server. Raises pymongo's
-        errors.
+        All its calls together have `timeout_s`, including the search for a server.
 
         Cancellation: returns at once. The function may still take effect.
         """
@@ -358,21 +351,18 @@ _NO_AWS_CREDENTIALS: Final = Reason(
     "give its pod, task or machine an IAM role, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
 )
 
-OIDC_ENVIRONMENTS: Final = (
+_OIDC_ENVIRONMENTS: Final = (
     "add authMechanismProperties=ENVIRONMENT:k8s, or ENVIRONMENT:azure,TOKEN_RESOURCE:<audience>, "
     "or the same with gcp"
 )
 """What a login with OIDC lacks if pymongo refuses the URI."""
 
 
-def explain_login(mechanism: str, error: Exception) -> pymongo.errors.PyMongoError | None:
-    """Return an error that says why a login without a password has failed.
-
-    Returns None if `error` has another reason.
-    """
+def explain_login(mechanism: str, error: Exception) -> PyMongoError | None:
+    """Return why a login without a password has failed, or None for other errors."""
     if mechanism == _AWS and "credentials could not be obtained" in str(error):
         return ExplainedError(_NO_AWS_CREDENTIALS)
-    if isinstance(error, pymongo.errors.PyMongoError):
+    if isinstance(error, PyMongoError):
         is_refused = mechanism in _REFUSED and is_login_refused(error)
         return LoginRefusedError(_REFUSED[mechanism]) if is_refused else None
     if mechanism == _OIDC and isinstance(error, OSError | ValueError):

@@ -25,14 +25,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import structlog
 from bson.timestamp import Timestamp
-from pymongo import MongoClient
 from pymongo.monitoring import (
     ServerHeartbeatFailedEvent,
     ServerHeartbeatListener,
     ServerHeartbeatStartedEvent,
     ServerHeartbeatSucceededEvent,
 )
-from pymongo.read_preferences import Nearest, ReadPreference
+from pymongo.read_preferences import Nearest, ReadPreference, SecondaryPreferred
 from pymongo.server_description import ServerDescription
 from pymongo.server_selectors import Selection
 from pymongo.topology_description import TopologyDescription
@@ -48,14 +47,15 @@ Address = tuple[str, int | None]
 _Place = Address | int | None
 """A member, or behind a mongos the mode of a read preference."""
 
-_ROUTERS: Final = ("Mongos", "LoadBalancer")
+LOAD_BALANCER: Final = "LoadBalancer"
+"""What pymongo calls a server that it reaches with loadBalanced=true, which is always a mongos."""
+
+ROUTERS: Final = ("Mongos", LOAD_BALANCER)
 
 _ROUTES: Final[Mapping[_Place, Preference]] = {
     it.mode: it for it in (ReadPreference.PRIMARY, ReadPreference.SECONDARY_PREFERRED)
 }
 """What leads to other members behind a mongos. Some shards may have no secondary."""
-
-_SECONDARY_PREFERRED: Final = ReadPreference.SECONDARY_PREFERRED.mode
 
 _LATE_S: Final = 15.0
 """How far a member may be behind others. An idle primary writes every ten seconds, so members that
@@ -124,7 +124,7 @@ class ReadMember(Nearest):
         `missing` is the part of them that is. Returns False if no other member has more of them.
         """
         servers = topology.known_servers
-        if any(it.server_type_name in _ROUTERS for it in servers):
+        if any(it.server_type_name in ROUTERS for it in servers):
             here: _Place = self._current.mode
             places: Sequence[_Place] = list(_ROUTES)
         else:
@@ -154,14 +154,6 @@ class ReadMember(Nearest):
         return self._preference if self._detour is None else self._detour
 
 
-def check_preference(client: MongoClient[Any]) -> None:
-    """Raise ConfigurationError if a client's read preference is wrong.
-
-    pymongo would notice a wrong maxStalenessSeconds only when it chooses a member.
-    """
-    client.read_preference(Selection(client.topology_description, [], None, None))
-
-
 def why_late(topology: TopologyDescription, preference: Preference) -> Reason | None:
     """Return a sentence if all members that match a read preference are behind the primary."""
     best = topology.apply_selector(partial(_choose, preference=preference))
@@ -187,7 +179,7 @@ def _choose(
     if not found and primary is not None and len(primary.all_hosts) == 1:
         found = [primary]  # without other members, there is nothing to spare it for
     # With secondaryPreferred, the primary is better than secondaries that are late.
-    spare = [primary] if primary and preference.mode == _SECONDARY_PREFERRED else []
+    spare = [primary] if primary and isinstance(preference, SecondaryPreferred) else []
     newest_s = max(map(_written_at_s, [*found, *spare]), default=0.0)
     in_time = [
         it
@@ -202,7 +194,6 @@ def _choose(
 
 
 def _written_at_s(member: ServerDescription) -> float:
-    """Return the time of the last write that a member has."""
     return member.last_write_date or 0.0
 
 
@@ -236,10 +227,7 @@ class MajorityWait(NamedTuple):
 def majority_wait(
     hello: Mapping[str, Any], before: MajorityWait | None, *, now: float
 ) -> MajorityWait | None:
-    """Return what a primary's reply to `hello` says, or None if it doesn't say it.
-
-    `before` comes from its previous reply.
-    """
+    """Return the wait after a primary's next reply to `hello`, or None if that doesn't say."""
     written = hello.get("lastWrite", {})
     if "majorityOpTime" not in written:
         return None
@@ -262,10 +250,7 @@ class CommitPoint(NamedTuple):
 def commit_point(
     hello: Mapping[str, Any], before: CommitPoint | None, *, now: float
 ) -> CommitPoint | None:
-    """Return the commit point in a primary's reply to `hello`, or None if it doesn't say.
-
-    `before` is its previous one.
-    """
+    """Return the commit point in a primary's next reply to `hello`, or None if it has none."""
     late_s = majority_lag_s(hello)
     if late_s is None:
         return None
@@ -303,10 +288,8 @@ class ReplicaSet(ServerHeartbeatListener):
         """The id of each server's process, also of those that don't answer now."""
         self._hellos: dict[object, Mapping[str, Any]] = {}
         """The last reply of each server that answers, by its address."""
-        self._commit_points: dict[object, CommitPoint] = {}
+        self._majorities: dict[object, tuple[CommitPoint, MajorityWait]] = {}
         """As the primary says; its address is the key."""
-        self._waits: dict[object, MajorityWait] = {}
-        """The same."""
         self._missed: Timestamp | None = None
         """The commit point that the log calls late."""
 
@@ -317,16 +300,22 @@ class ReplicaSet(ServerHeartbeatListener):
 
     def not_ready_because(self) -> Reason | None:
         """Return a sentence if changes wait for a majority, or None."""
-        stuck_s = max((each.stuck_s for each in list(self._commit_points.values())), default=0.0)
+        stuck_s = max((point.stuck_s for point, _ in list(self._majorities.values())), default=0.0)
         return _describe(stuck_s) if stuck_s >= _STUCK_S else None
 
     def warnings(self) -> Sequence[Reason]:
         """Return a sentence if changes come late because a majority gets them late."""
-        if self.not_ready_because() is not None:
+        waits = [wait for _, wait in list(self._majorities.values())]
+        late_s = max((max(wait.waited_s, wait.previous_s) for wait in waits), default=0.0)
+        if late_s < _SLOW_S or self.not_ready_because() is not None:
             return ()
-        waits_s = (max(each.waited_s, each.previous_s) for each in list(self._waits.values()))
-        late_s = max(waits_s, default=0.0)
-        return [_explain_lag(late_s)] if late_s >= _SLOW_S else ()
+        return [
+            Reason(
+                f"events are at least {late_s:.0f} s late because a majority of MongoDB's members "
+                "gets changes that late, which writers with w:1 don't notice",
+                "rs.printSecondaryReplicationInfo() shows the members that are behind",
+            )
+        ]
 
     def started(self, event: ServerHeartbeatStartedEvent) -> None:
         """See `ServerHeartbeatListener`."""
@@ -339,23 +328,19 @@ class ReplicaSet(ServerHeartbeatListener):
         if self._processes.get(address) not in (None, process):
             self._restarted(address)
         self._processes[address] = process
-        before = self._commit_points.get(address)
-        point = commit_point(hello, before, now=time.monotonic())
-        wait = majority_wait(hello, self._waits.get(address), now=time.monotonic())
+        point, wait = self._majorities.get(address, (None, None))
+        point = commit_point(hello, point, now=time.monotonic())
+        wait = majority_wait(hello, wait, now=time.monotonic())
         if point is None or wait is None or not event.reply.is_writable:
-            self._forget(address)
+            self._majorities.pop(address, None)
             return
-        self._commit_points[address], self._waits[address] = point, wait
+        self._majorities[address] = point, wait
         self._log(point)
 
     def failed(self, event: ServerHeartbeatFailedEvent) -> None:
         """See `ServerHeartbeatListener`."""
         self._hellos.pop(event.connection_id, None)
-        self._forget(event.connection_id)
-
-    def _forget(self, address: object) -> None:
-        self._commit_points.pop(address, None)
-        self._waits.pop(address, None)
+        self._majorities.pop(event.connection_id, None)
 
     def _log(self, point: CommitPoint) -> None:
         if self._missed is None and point.stuck_s >= _STUCK_S:
@@ -364,14 +349,6 @@ class ReplicaSet(ServerHeartbeatListener):
         elif self._missed is not None and point.time > self._missed:
             self._missed = None
             structlog.get_logger().info("mongo.majority_back")
-
-
-def _explain_lag(late_s: float) -> Reason:
-    return Reason(
-        f"events are at least {late_s:.0f} s late because a majority of MongoDB's members gets "
-        "changes that late, which writers with w:1 don't notice",
-        "rs.printSecondaryReplicationInfo() shows the members that are behind",
-    )
 
 
 def _describe(stuck_s: float) -> Reason:
