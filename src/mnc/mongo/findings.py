@@ -13,7 +13,6 @@ from mnc.errors import SourceError, SourceLimitError
 from mnc.finding import (
     Check,
     Finding,
-    Level,
     format_bytes,
     format_databases,
     format_duration,
@@ -40,10 +39,6 @@ _OPLOG_MIN_S = 24 * 3600.0
 
 _OPLOG_FULL = 0.9
 """Only when an oplog is nearly full does its window show how long entries stay."""
-
-_NO_STREAMS = "which has no change streams"
-
-_ATLAS_HOST = ".mongodb.net"
 
 _CLOCK_MAX_S = 1.0
 """Beyond this, the measured lag depends more on the clocks than on the connector."""
@@ -86,8 +81,9 @@ def topology(hello: Mapping[str, Any]) -> Finding:
     judged = Check("MongoDB", "topology")
     if is_documentdb(hello):
         owner = "Azure " if "azuredocumentdb" in str(hello["internal"]) else ""
-        has_streams = "operationTime" in hello
-        fault = "whose change streams have no cluster times" if has_streams else _NO_STREAMS
+        fault = "which has no change streams"
+        if "operationTime" in hello:
+            fault = "whose change streams have no cluster times"
         return judged.problem(
             f"{owner}DocumentDB, {fault}",
             "use MongoDB: mnc reads change streams, and resumes them at a cluster time",
@@ -96,7 +92,7 @@ def topology(hello: Mapping[str, Any]) -> Finding:
         return judged.ok("a sharded cluster")
     if "setName" not in hello:
         return judged.problem(
-            f"a standalone server, {_NO_STREAMS}",
+            "a standalone server, which has no change streams",
             "make it a replica set, of which one member is enough: start mongod with "
             "--replSet, and call rs.initiate() in mongosh",
         )
@@ -176,7 +172,7 @@ def change_streams(
         else:
             yield judged.problem(f"{where}: {message}", remedy)
     if not databases_of:
-        if _ATLAS_HOST in address:
+        if ".mongodb.net" in address:
             needs += "; Atlas allows 5 on an M0, 10 on a Flex cluster, 100 on M10 and M20"
         yield judged.ok(f"can be opened on {format_databases(databases)}; {needs}")
 
@@ -267,9 +263,8 @@ def collections(
     """
     judged = Check("MongoDB", "collections")
     for entry in sorted(suspicious, key=lambda it: not it.is_sure):
-        level: Level = "problem" if entry.is_sure else "warning"
         remedy = f"in {entry.setting}, {entry.remedy}"
-        return judged.at(level, entry.problem, remedy)
+        return judged.at("problem" if entry.is_sure else "warning", entry.problem, remedy)
     if kinds is None:
         return judged.unknown("this user may not list collections")
     others = [

@@ -15,7 +15,7 @@ import pymongo
 import trio
 from bson.codec_options import CodecOptions
 from bson.timestamp import Timestamp
-from pymongo.errors import OperationFailure, PyMongoError
+from pymongo.errors import PyMongoError
 from pymongo.read_preferences import ReadPreference
 
 from mnc.config import Settings
@@ -75,15 +75,12 @@ async def check_mongo(
     Cancellation: waits until the change streams that are being opened are open.
     """
     checks = _Checks(connection, settings, watched)
-    found: Iterable[Finding] = ()
     error: SourceError = SourceUnavailableError(f"MongoDB doesn't answer within {timeout_s:g} s")
     try:
         with trio.move_on_after(timeout_s + _SLACK_S), pymongo.timeout(timeout_s):
-            found = await checks.run()
+            return await checks.run(), checks.positions
     except SourceError as failure:
         error = failure
-    if found:
-        return [*found], checks.positions
     return [Check("MongoDB", "reachable").problem(error.message, error.remedy)], KnownPositions()
 
 
@@ -102,7 +99,7 @@ class _Checks:
         home = self._settings.mongo_database
         return {key: Namespace.of(key, home=home) for key in self._watched}
 
-    async def run(self) -> Sequence[Finding]:
+    async def run(self) -> list[Finding]:
         """Run the checks that fit to the kind of server. Raises SourceError."""
         hello, asked_at_s, answered_at_s = await self._connection.ask_source(self._greet)
         refusal = not_a_member(hello)
@@ -149,8 +146,7 @@ class _Checks:
         try:
             return await self._connection.ask_source(question)
         except SourceError as error:
-            cause = error.__cause__
-            if isinstance(cause, OperationFailure) and cause.code in _DENIED:
+            if error.code in _DENIED:
                 return None
             raise
 

@@ -7,7 +7,6 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from typing import Any, Final
 
 from pymongo.errors import OperationFailure, PyMongoError
@@ -107,8 +106,6 @@ class MongoRequests:
         self._stream_of = stream_of
         self._documents = token_documents(connection, collection)
 
-    # --- for operators -----------------------------------------------------------------------
-
     async def snapshot(
         self, namespace: Namespace, *, where: str = "", documents_per_s: int | None = None
     ) -> bool:
@@ -204,8 +201,6 @@ class MongoRequests:
             published=found.get(PUBLISHED),
         )
 
-    # -----------------------------------------------------------------------------------------
-
     async def _check_query(self, namespace: Namespace, where: str) -> None:
         """Let MongoDB plan a query, because a wrong one would stop the collection."""
         # In the order of a snapshot, for which there is always an index.
@@ -241,7 +236,7 @@ class MongoRequests:
             "oplog.rs", read_preference=ReadPreference.PRIMARY
         )
         try:
-            first = await self._connection.run(partial(oplog.find_one, sort=[("$natural", 1)]))
+            first = await self._connection.run(oplog.find_one, sort=[("$natural", 1)])
         except PyMongoError:
             return None
         return None if first is None else first["ts"].as_datetime()
