@@ -9,15 +9,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NewType, get_args
+from typing import Any, Final, Literal, NamedTuple, NewType, get_args
 
 from mnc.errors import MncError
+from mnc.raft import NodeId
 from mnc.resume_token import CUT, TOKEN_LIMIT, ClusterTime, ResumeToken
 
 __all__ = ["TOKEN_LIMIT", "ClusterTime", "ResumeToken"]  # others import them from here
-
-if TYPE_CHECKING:
-    from mnc.raft import NodeId
 
 StreamSeq = NewType("StreamSeq", int)
 """The sequence number of a message in its JetStream stream."""
@@ -337,12 +335,9 @@ class Position:
         event = self.known_event
         if event is None:
             return None
-        is_token_known = event == self.quiet_from.event_time
-        return (
-            self.quiet_from
-            if is_token_known
-            else ResumeToken.before(event.seconds, event.increment)
-        )
+        if event == self.quiet_from.event_time:
+            return self.quiet_from
+        return ResumeToken.before(event.seconds, event.increment)
 
     def advance(self, token: ResumeToken) -> Position:
         """Return the position after a time without changes of the collection."""

@@ -9,7 +9,6 @@ has lost, if the settings allow it.
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
 from secrets import token_hex
-from typing import NoReturn
 
 import trio
 
@@ -75,17 +74,15 @@ class Acquisition:
 
         Cancellation: a first checkpoint and a marker with `epoch` may have been stored.
         """
-        attempt = 0
-        while True:
+        attempt, acquired = 0, None
+        while acquired is None:
             attempt += 1
             try:
                 acquired = await self._acquire(observer)
             except FenceLostError:
-                if attempt == _ACQUIRING_ATTEMPTS:
+                if attempt >= _ACQUIRING_ATTEMPTS:
                     raise
-                continue
-            if acquired is not None:
-                return acquired
+        return acquired
 
     async def _acquire(self, observer: LaneTelemetry) -> Checkpoint | None:
         """Try it once, like `run`; return None if the stream has changed meanwhile.
@@ -101,7 +98,11 @@ class Acquisition:
                 await check_mongodb(marker.position, self.source, self.namespace)
         reached = await self._where(marker, stored, requests)
         if requests.must_pause:
-            await self._stay_paused(marker, reached)
+            if marker is None or not marker.position.is_paused:  # it outlives a dropped database
+                paused = replace(reached.position, database=self.namespace.database, is_paused=True)
+                await self._mark(marker, paused)
+            await self.store.finish(self.namespace, Requests(pause="pause"))
+            raise paused_error(self.namespace)
         check_epoch(reached.position, self.epoch)
         position, answered = await self._carry_out(reached.position, requests, observer)
         has_changed = position != reached.position
@@ -169,14 +170,6 @@ class Acquisition:
             await self._read()
         except StreamMissingError:
             await self._create(None, None)
-
-    async def _stay_paused(self, marker: Checkpoint | None, reached: Checkpoint) -> NoReturn:
-        """Raise PausedError, after noting in the marker, too, that the collection is paused."""
-        if marker is None or not marker.position.is_paused:
-            position = replace(reached.position, database=self.namespace.database, is_paused=True)
-            await self._mark(marker, position)
-        await self.store.finish(self.namespace, Requests(pause="pause"))
-        raise paused_error(self.namespace)
 
     async def _read(self) -> tuple[Checkpoint | None, Checkpoint, Requests]:
         """Return the marker, the token document and its requests. Creates a missing document."""

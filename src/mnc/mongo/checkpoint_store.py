@@ -118,11 +118,7 @@ class MongoCheckpointStore:
 
         Raises CheckpointError.
         """
-
-        def find() -> list[TokenDocument]:
-            return list(self._documents.find(_REQUESTED, hint=BY_ID))
-
-        found = await self._connection.ask_store(find)
+        found = await self._search(_REQUESTED)
         home, requests = self._connection.database.name, dict[str, Requests]()
         for document in found:
             if it := watched_namespace(document["_id"], self._stream_of):
@@ -199,13 +195,8 @@ class MongoCheckpointStore:
         Raises CheckpointError.
         """
         query = {} if database == ALL_DATABASES else {"_id.database": database}
-
-        def find() -> Sequence[object]:
-            found = self._documents.find(query, ["_id"], hint=BY_ID)
-            return [each["_id"] for each in found]
-
-        keys = await self._connection.ask_store(find)
-        found = (watched_namespace(key, self._stream_of) for key in keys)
+        documents = await self._search(query, ["_id"])
+        found = (watched_namespace(it["_id"], self._stream_of) for it in documents)
         return [namespace.name_in(database) for namespace in found if namespace]
 
     async def create(
@@ -276,14 +267,17 @@ class MongoCheckpointStore:
         if error is not None:
             raise error
 
+    async def _search(
+        self, query: Mapping[str, object], fields: Sequence[str] | None = None
+    ) -> Sequence[TokenDocument]:
+        return await self._connection.ask_store(
+            lambda: list(self._documents.find(query, fields, hint=BY_ID))
+        )
+
     async def _find_all(self, calls: Sequence[Sequence[_Key]]) -> Sequence[Sequence[TokenDocument]]:
         """Return the existing documents for the keys of each call."""
         wanted = {"_id": {"$in": [key for keys in calls for key in keys]}}
-
-        def find() -> Mapping[tuple[str, ...], TokenDocument]:
-            return {tuple(it["_id"].values()): it for it in self._documents.find(wanted)}
-
-        found = await self._connection.ask_store(find)
+        found = {tuple(it["_id"].values()): it for it in await self._search(wanted)}
         return [
             [found[name] for key in keys if (name := tuple(key.values())) in found]
             for keys in calls
@@ -354,7 +348,7 @@ def _errors(error: BulkWriteError, *, count: int) -> Sequence[PyMongoError | Non
 _SCAN_S: Final = 60.0
 """There is no index, and ten million documents take about ten seconds."""
 
-_NOTHING: Final = {"documents": 0, "readable": 0, "newest": None}
+_NOTHING: Final[dict[str, Any]] = {"documents": 0, "readable": 0, "newest": None}
 
 _SUMMARY: list[dict[str, Any]] = [
     # mnc's own documents may be in the same collection, but have other ids.
@@ -402,13 +396,11 @@ async def earlier_tokens(connection: MongoConnection, place: str) -> EarlierToke
     documents = connection.client[database].get_collection(
         name, read_preference=ReadPreference.PRIMARY, read_concern=ReadConcern("majority")
     )
-
-    def summarize() -> dict[str, Any]:
-        return next(documents.aggregate(_SUMMARY), _NOTHING)
-
     try:
         found = await connection.run_in_thread(
-            summarize, limiter=trio.CapacityLimiter(1), timeout_s=_SCAN_S
+            lambda: next(documents.aggregate(_SUMMARY), _NOTHING),
+            limiter=trio.CapacityLimiter(1),
+            timeout_s=_SCAN_S,
         )
     except PyMongoError as error:
         if isinstance(error, OperationFailure) and error.code == UNAUTHORIZED:

@@ -212,46 +212,51 @@ def plan_bucket(
     `has_payloads` whether large documents were stored, which earlier versions let expire.
     """
     refusal = _unusable(events.config, wanted.template)
+    ttls = {"allow_msg_ttl": True} if has_ttls else {}
+
+    def noted(number: int, since: StreamSeq) -> Mapping[str, str]:
+        return {
+            **_metadata(found.config if found else {}),
+            _COLLECTION: wanted.namespace,
+            _CREATED: events.created,
+            _NUMBER: str(number),
+            _SINCE: str(since),
+            _FORM: form.id,
+        }
+
     if found is None:
-        if refusal is not None:
-            return BucketPlan(refusal=refusal)
-        return BucketPlan(_new_config(wanted, events, form, has_ttls=has_ttls))
+        new = _new_config(wanted, events, form) | ttls | {"metadata": noted(0, NO_MESSAGE)}
+        return BucketPlan(new) if refusal is None else BucketPlan(refusal=refusal)
     if taken := _taken(found, wanted, was_right=was_right):
         return BucketPlan(refusal=taken)
     config = {**found.config, **_NEEDED}
     if not found.is_noted:
-        config["metadata"] = _noted(found.config, wanted, events, form, 0, since=NO_MESSAGE)
-    noted = found.form_id
-    if noted is None and form.id == form.digest:  # an earlier version has filled it
+        config["metadata"] = noted(0, NO_MESSAGE)
+    form_id = found.form_id
+    if form_id is None and form.id == form.digest:  # an earlier version has filled it
         config["metadata"] = {**_metadata(config), _FORM: form.id}
-        noted = form.id
+        form_id = form.id
     if refusal is not None:
         # What spoils the bucket isn't copied. It gets a new source when the stream is right again.
         config["sources"] = None
         return BucketPlan(config if _sources(found.config) else None, refusal=refusal)
-    is_right = is_sound and noted == form.id and _is_filled_from(found, events, wanted)
+    is_right = is_sound and form_id == form.id and _is_filled_from(found, events, wanted)
     is_needed = not is_right or any(found.config.get(name) != _NEEDED[name] for name in _NEEDED)
     if not is_right or (has_payloads and not found.is_noted):
         number = _noted_number(found.config, _NUMBER) + 1
         config["sources"] = [_source(wanted, form, number=number)]
-        since = found.last_seq
-        config["metadata"] = _noted(found.config, wanted, events, form, number, since=since)
-    config["duplicate_window"] = _SHORTEST_WINDOW_NS
-    if has_ttls:
-        config["allow_msg_ttl"] = True
+        config["metadata"] = noted(number, found.last_seq)
+    config |= {"duplicate_window": _SHORTEST_WINDOW_NS, **ttls}
     return BucketPlan(None if config == found.config else config, is_needed)
 
 
-def _new_config(
-    wanted: WantedBucket, events: StreamInfo, form: Form, *, has_ttls: bool
-) -> Mapping[str, Any]:
-    config: dict[str, Any] = {
+def _new_config(wanted: WantedBucket, events: StreamInfo, form: Form) -> dict[str, Any]:
+    return {
         **_NEEDED,
         "name": wanted.bucket_stream,
         "description": f"The documents of {wanted.collection}, kept by mnc",
         "subjects": [f"{wanted.keys}.>"],
         "sources": [_source(wanted, form, number=0)],
-        "metadata": _noted({}, wanted, events, form, 0, since=NO_MESSAGE),
         "max_msgs_per_subject": 1,
         "max_bytes": wanted.max_bytes or -1,
         "duplicate_window": _SHORTEST_WINDOW_NS,
@@ -260,9 +265,6 @@ def _new_config(
         "allow_direct": True,
         "deny_delete": True,
     }
-    if has_ttls:
-        config["allow_msg_ttl"] = True
-    return config
 
 
 def _source(wanted: WantedBucket, form: Form, *, number: int) -> Mapping[str, Any]:
@@ -287,26 +289,6 @@ def _transforms(wanted: WantedBucket, stream: str) -> list[Mapping[str, str]]:
         }
         for operation, key in (keys | BOUNDARY_KEYS).items()
     ]
-
-
-def _noted(
-    config: Mapping[str, Any],
-    wanted: WantedBucket,
-    events: StreamInfo,
-    form: Form,
-    number: int,
-    *,
-    since: StreamSeq,
-) -> Mapping[str, str]:
-    """Return the metadata of `config` with those of a new source."""
-    return {
-        **_metadata(config),
-        _COLLECTION: wanted.namespace,
-        _CREATED: events.created,
-        _NUMBER: str(number),
-        _SINCE: str(since),
-        _FORM: form.id,
-    }
 
 
 def _is_filled_from(found: StreamInfo, events: StreamInfo, wanted: WantedBucket) -> bool:

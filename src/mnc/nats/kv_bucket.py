@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
@@ -195,11 +195,10 @@ class KvBucket:
         connected_at_s = self._session.connected_at_s
         info = await self._api.info()
         found = None if info is None else StreamInfo.of(info)
-        events = await self._info_of_events()
         plan = plan_bucket(
             self._wanted,
             found,
-            events,
+            await self._info_of_events(),
             form=form,
             has_ttls=await self._may_have_ttls(found),
             is_sound=found is None or await self._is_sound(found, last_change),
@@ -263,9 +262,10 @@ class KvBucket:
         # The last change has to follow, unless it has expired before there was room for it.
         return await self._last_event() > number
 
-    async def _last_event(self) -> StreamSeq:
+    async def _last_event(
+        self, operations: Iterable[str] = (*OF_DOCUMENTS, *BOUNDARY_KEYS)
+    ) -> StreamSeq:
         """Return the number of the last event to copy, or 0."""
-        operations = (*OF_DOCUMENTS, *BOUNDARY_KEYS)
         found = await self._events.last_messages(list(map(self._wanted.events, operations)))
         return max(map(_seq, found), default=NO_MESSAGE)
 
@@ -323,9 +323,7 @@ class KvBucket:
 
     async def last_boundary(self) -> StreamSeq:
         """Return the number in the stream of events of the last such event to copy, or 0."""
-        subjects = list(map(self._wanted.events, BOUNDARY_KEYS))
-        found = await self._events.last_messages(subjects)
-        last = max((it.stream_seq for it in found if it is not None), default=NO_MESSAGE)
+        last = await self._last_event(BOUNDARY_KEYS)
         is_copied = self._found is not None and last >= self._found.copied_from
         return last if is_copied else NO_MESSAGE
 
@@ -364,10 +362,10 @@ class KvBucket:
         """
         if not self._has_ttls:
             return 0
-        (event,) = await self._events.last_messages([self._wanted.events("delete")])
+        deleted = await self._last_event(["delete"])
         (note,) = await self._api.last_messages([f"{self._keys}.{EXPIRING_KEY}"])
         state = Expiring.of(note, since=self._since)
-        if event is None or event.stream_seq <= state.copied:
+        if deleted <= state.copied:
             return 0
         last = await self._last_event()
         with trio.move_on_after(_CATCH_UP_S) as behind:

@@ -92,7 +92,9 @@ async def last_positions(
     such events that are known in case the stream has forgotten the marker.
     """
     namespace = Namespace.of(collection, home=subjects.template_of(collection).home)
-    names = _names_of_marker(collection, namespace)
+    # A name with a dot always has its database.
+    has_two = namespace.database and "." not in namespace.collection
+    names = (namespace.collection, str(namespace)) if has_two else (collection,)
     filters = subjects.of(collection)
     # Where subjects have another form, the common one may also find events of others.
     common = common_events(api.stream, collection)
@@ -109,14 +111,9 @@ async def last_positions(
         earlier = {*fields.get("earlier", ()), after} - {filters[0]}
         marker = replace(marker, is_renamed=name != collection and after != filters[0])
         if after not in searched:
-            searched.append(after)
             found = [*found, *await api.last_messages([after])]
     # Settings may have changed, so an event of another collection may look like one of this.
-    about = [
-        event
-        for events, event in zip(searched, found, strict=True)
-        if event is not None and is_about(event, namespace)
-    ]
+    about = [event for event in found if event is not None and is_about(event, namespace)]
     last = max(about, key=lambda message: message.stream_seq, default=None)
     return LastPositions(
         name=name,
@@ -124,12 +121,6 @@ async def last_positions(
         event=last and Checkpoint(position=position_in(last), stream_seq=last.stream_seq),
         earlier=sorted(earlier),
     )
-
-
-def _names_of_marker(collection: str, namespace: Namespace) -> Collection[str]:
-    if "." in namespace.collection or not namespace.database:
-        return (collection,)  # it always has the database, or that isn't known
-    return (namespace.collection, str(namespace))
 
 
 def _last_marker(
@@ -191,25 +182,18 @@ def _plain(value: object) -> object:
 def read_marker(message: StreamMessage) -> Checkpoint:
     """Return the position in a marker. Raises SinkRefusedError if the message isn't one."""
     try:
-        position = _decode_position(message.payload)
+        fields = {**from_json(message.payload)}
+        type_bits, event = fields.get("typeBits"), fields.get("lastEvent")
+        fields["typeBits"] = None if type_bits is None else base64.b64decode(type_bits)
+        fields["lastEvent"] = None if event is None else ClusterTime(event["t"], event["i"])
+        position = read_position(fields, database=fields.get("database"))
     except (KeyError, TypeError, ValueError) as error:
         raise SinkRefusedError(
             f"the last message of {message.subject} isn't a position marker",
             remedy="if a person published it, remove it: mnc continues from its token document",
         ) from error
+    position = replace(position, is_paused=bool(fields.get("paused")))
     return Checkpoint(position=position, stream_seq=message.stream_seq)
-
-
-def _decode_position(payload: bytes) -> Position:
-    """Decode a marker's payload. Raises KeyError, TypeError or ValueError."""
-    fields = from_json(payload)
-    if not isinstance(fields, dict):
-        raise TypeError("a position marker must be a JSON object")
-    type_bits, event = fields.get("typeBits"), fields.get("lastEvent")
-    fields["typeBits"] = None if type_bits is None else base64.b64decode(type_bits)
-    fields["lastEvent"] = None if event is None else ClusterTime(event["t"], event["i"])
-    position = read_position(fields, database=fields.get("database"))
-    return replace(position, is_paused=bool(fields.get("paused")))
 
 
 class StoredEvent(NamedTuple):

@@ -189,7 +189,7 @@ class DatabaseDiscovery:
             for namespace in map(self._namespace, await self.store.watched(ALL_DATABASES)):
                 if namespace.collection == DISCOVERY_NAME:
                     single = await self.store.load(namespace)
-                    found.append(single and single.position)
+                    found.append(None if single is None else single.position)
         return [it.token for it in found if it is not None]
 
     async def _newest_kept(self, tokens: Collection[ResumeToken]) -> Checkpoint | None:
