@@ -30,6 +30,7 @@ import zlib
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
+from io import FileIO
 from pathlib import Path
 from typing import Final, Self
 
@@ -63,6 +64,7 @@ InThread = Callable[[Callable[[], None]], Awaitable[None]]
 """Run a blocking method of Storage in a thread, one at a time."""
 
 
+@dataclass(eq=False)
 class Storage:
     """A member's disk. Every method blocks until its data is synced.
 
@@ -73,14 +75,11 @@ class Storage:
     process finds out.
     """
 
-    def __init__(
-        self, path: Path, database: sqlite3.Connection, counter: _SaveCounter, state: _State
-    ) -> None:
-        self._path = path
-        self._database = database
-        self._counter = counter
-        self._state = state
-        self._trusted = True
+    _path: Path
+    _database: sqlite3.Connection
+    _counter: FileIO
+    _state: _State
+    _trusted: bool = True
 
     @classmethod
     def open(cls, path: Path) -> Self:
@@ -100,13 +99,13 @@ class Storage:
                 )
                 opened.enter_context(closing(database))
                 state = _open_state(path, database)
-                counter = opened.enter_context(closing(_open_counter(path, state)))
+                counter = _open_counter(path, state, opened)
                 # If a process was killed during a save, its last writes may exist only in the
                 # kernel's memory. Sync them before messages depend on them: a checkpoint syncs the
                 # write-ahead log and then the database.
                 database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
-                counter.write(state.saves)
-                counter.sync()
+                os.pwrite(counter.fileno(), _counter_line(state), 0)
+                os.fsync(counter.fileno())
                 opened.pop_all()
         except _FAILURES as error:
             raise _unusable(path, error) from error
@@ -137,10 +136,9 @@ class Storage:
 
         Raises ClusterError, as do `save` and `compact`.
         """
-        with self._transaction():
-            self._state = replace(self._state, group=group)
-            checksum = self._replace_log(persisted.snapshot, persisted.entries)
-            self._store_state(checksum, persisted.hard_state)
+        with self._transaction(persisted.hard_state):
+            self._state.group = group
+            self._replace_log(persisted.snapshot, persisted.entries)
 
     def save(self, ready: Ready) -> None:
         """Store the hard state, the snapshot and the entries of `ready` in one transaction.
@@ -150,19 +148,17 @@ class Storage:
         self._require_trust()
         if ready.hard_state is None and ready.snapshot is None and not ready.entries:
             return
-        with self._transaction():
-            checksum = self._state.log_checksum
+        with self._transaction(ready.hard_state):
             if ready.snapshot is not None:
-                checksum = self._replace_log(ready.snapshot, ())
+                self._replace_log(ready.snapshot, ())
             if ready.entries:
-                checksum = self._append(ready.entries)
-            self._store_state(checksum, ready.hard_state)
+                self._append(ready.entries)
 
     def compact(self, snapshot: Snapshot) -> None:
         """Replace the entries up to `snapshot` by it, in one transaction."""
         entries = [entry for entry in self.load().entries if entry.index > snapshot.index]
         with self._transaction():
-            self._store_state(self._replace_log(snapshot, entries))
+            self._replace_log(snapshot, entries)
 
     def close(self) -> None:
         """Move the write-ahead log into the database, and unlock it. More than once is harmless."""
@@ -189,30 +185,29 @@ class Storage:
         self._trusted = True
 
     @contextmanager
-    def _transaction(self) -> Iterator[None]:
-        """Commit and sync everything that the body stores."""
+    def _transaction(self, hard_state: HardState | None = None) -> Iterator[None]:
+        """Commit and sync everything that the body stores, with the state, and count the save."""
         with self._access():
-            self._counter.require_unchanged()
+            counter, line = self._counter.fileno(), _counter_line(self._state)
+            if os.pread(counter, len(line), 0) != line:  # a network file system may ignore locks
+                raise OSError("another process stores in the same folder")
             self._database.execute("BEGIN IMMEDIATE")
             yield
+            self._state.saves += 1
+            if hard_state is not None:
+                self._state.term, self._state.vote = hard_state.term, hard_state.vote
+            _write_state(self._database, self._state)
             self._database.execute("COMMIT")
-            self._counter.write(self._state.saves)  # AFTER the commit, so that it is never too high
+            # AFTER the commit, so that it is never too high. A sync would double the time of a
+            # save, so after a power cut it may be too low, which does no harm.
+            os.pwrite(counter, _counter_line(self._state), 0)
 
-    def _store_state(self, log_checksum: int, hard_state: HardState | None = None) -> None:
-        """Store the state and count the save. Call it last in a transaction."""
-        state = replace(self._state, saves=self._state.saves + 1, log_checksum=log_checksum)
-        if hard_state is not None:
-            state = replace(state, term=hard_state.term, vote=hard_state.vote)
-        self._state = state
-        _write_state(self._database, self._state)
-
-    def _replace_log(self, snapshot: Snapshot, entries: Iterable[Entry]) -> int:
-        """Replace the whole log; return the last checksum."""
+    def _replace_log(self, snapshot: Snapshot, entries: Iterable[Entry]) -> None:
         self._database.execute("DELETE FROM entry")
-        return self._write_entries(entries, _write_snapshot(self._database, snapshot))
+        self._write_entries(entries, _write_snapshot(self._database, snapshot))
 
-    def _append(self, entries: Sequence[Entry]) -> int:
-        """Replace the log from the first entry's index on; return the last checksum."""
+    def _append(self, entries: Sequence[Entry]) -> None:
+        """Replace the log from the first entry's index on."""
         first_index = entries[0].index
         self._database.execute("DELETE FROM entry WHERE position >= ?", (first_index,))
         [(checksum,)] = self._database.execute(
@@ -220,17 +215,17 @@ class Storage:
             " UNION ALL SELECT checksum FROM snapshot WHERE position = :previous",
             {"previous": first_index - 1},
         )
-        return self._write_entries(entries, checksum)
+        self._write_entries(entries, checksum)
 
-    def _write_entries(self, entries: Iterable[Entry], checksum: int) -> int:
-        """Store entries after a row with this checksum; return the last checksum."""
+    def _write_entries(self, entries: Iterable[Entry], checksum: int) -> None:
+        """Store entries after a row with this checksum, as the end of the log."""
         rows = []
         for entry in entries:
             fields = (entry.index, entry.term, encode_payload(entry.payload))
             checksum = _checksum(checksum, *fields)
             rows.append((*fields, checksum))
         self._database.executemany("INSERT INTO entry VALUES (?, ?, ?, ?)", rows)
-        return checksum
+        self._state.log_checksum = checksum
 
     def _read_log(self) -> tuple[Snapshot, list[Entry]]:
         """Return the snapshot and the entries. Raises ValueError if they are damaged."""
@@ -274,11 +269,13 @@ def _open_state(path: Path, database: sqlite3.Connection) -> _State:
     [(found,)] = database.execute("PRAGMA quick_check(1)")
     if found != "ok":
         raise _damaged(path, found)
-    row = database.execute("SELECT content, checksum FROM state").fetchone()
-    try:
-        return _read_state(row)
-    except ValueError as error:
-        raise _damaged(path, str(error)) from error
+    match database.execute("SELECT content, checksum FROM state").fetchone():
+        case (bytes(content), int(checksum)) if checksum == _checksum(content):
+            try:
+                return read(_State, from_json(content))
+            except ValueError as error:
+                raise _damaged(path, str(error)) from error
+    raise _damaged(path, "the state is damaged")
 
 
 def _create(path: Path, database: sqlite3.Connection) -> _State:
@@ -301,25 +298,39 @@ def _create(path: Path, database: sqlite3.Connection) -> _State:
     return state
 
 
-def _open_counter(path: Path, state: _State) -> _SaveCounter:
-    """Return the save counter, and check that the database has all saves."""
+def _open_counter(path: Path, state: _State, opened: ExitStack) -> FileIO:
+    """Open the save counter in `opened`, and check that the database has all saves."""
     file = path / _COUNTER
     if state.saves == 0 and not file.exists():
         # AFTER the database: `_create` takes a counter without a database for a loss.
-        return _SaveCounter.create(file, state.node)
+        unfinished = file.with_suffix(".new")
+        with unfinished.open("wb") as new:
+            new.write(_counter_line(state))
+            new.flush()
+            os.fsync(new.fileno())
+        unfinished.replace(file)
+        _sync_folder(path)
     try:
-        counter = _SaveCounter(file, state.node)
+        counter = opened.enter_context(file.open("r+b", buffering=0))
+        line = counter.read()
+        fields = line.decode("ascii", "replace").split()
+        saves = int(fields[1]) if len(fields) > 1 and fields[1].isdigit() else 0
     except (FileNotFoundError, ValueError) as error:
         raise _damaged(path, str(error)) from error
-    if counter.saves > state.saves:
-        counter.close()
-        raise _damaged(
-            path, f"the last {counter.saves - state.saves} of {counter.saves} saves are missing"
-        )
+    if line != _counter_line(replace(state, saves=saves)):
+        raise _damaged(path, f"{_COUNTER} is damaged or belongs to another node")
+    if saves > state.saves:
+        raise _damaged(path, f"the last {saves - state.saves} of {saves} saves are missing")
     return counter
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+def _counter_line(state: _State) -> bytes:
+    """Return the content of the counter: the node, the number of the last save, and a checksum."""
+    text = f"{state.node} {state.saves:020}"
+    return f"{text} {zlib.crc32(text.encode()):08x}\n".encode()
+
+
+@dataclass(slots=True, kw_only=True)
 class _State:
     """The row that changes with every save. The names of its fields are part of the format."""
 
@@ -336,15 +347,6 @@ def _write_state(database: sqlite3.Connection, state: _State) -> None:
     content = to_json(state)
     row = (content, _checksum(content))
     database.execute("INSERT OR REPLACE INTO state VALUES (1, ?, ?)", row)
-
-
-def _read_state(row: object) -> _State:
-    """Read a state. Raises ValueError if it is damaged."""
-    match row:
-        case (bytes(content), int(checksum)) if checksum == _checksum(content):
-            return read(_State, from_json(content))
-        case _:
-            raise ValueError("the state is damaged")
 
 
 def _write_snapshot(database: sqlite3.Connection, snapshot: Snapshot) -> int:
@@ -366,8 +368,7 @@ def _read_snapshot(row: object) -> Snapshot:
             return Snapshot(
                 index=index, term=term, configuration=decode_configuration(configuration), data=data
             )
-        case _:
-            raise ValueError("the snapshot is damaged")
+    raise ValueError("the snapshot is damaged")
 
 
 def _read_entry(row: object, previous_checksum: int) -> Entry:
@@ -377,8 +378,7 @@ def _read_entry(row: object, previous_checksum: int) -> Entry:
             previous_checksum, index, term, payload
         ):
             return Entry(index=index, term=term, payload=decode_payload(payload))
-        case _:
-            raise ValueError("an entry of the log is damaged")
+    raise ValueError("an entry of the log is damaged")
 
 
 def _checksum(*fields: int | bytes) -> int:
@@ -388,69 +388,6 @@ def _checksum(*fields: int | bytes) -> int:
         data = field if isinstance(field, bytes) else b"%d" % field
         value = zlib.crc32(data, zlib.crc32(b"%d:" % len(data), value))
     return value
-
-
-class _SaveCounter:
-    """A small file with the number of the last save, overwritten after each.
-
-    It is a line of text: the node, the number in 20 digits, and a checksum of both.
-
-    Syncing it with each save would double the time of a save. So after a power cut its number may
-    be too low, which does no harm.
-
-    Invariants: the number is never higher than that of the last committed save.
-    """
-
-    def __init__(self, path: Path, node: NodeId) -> None:
-        """Open the file. Raises OSError, or ValueError if it is damaged or another node's."""
-        self._node = node
-        self._file = path.open("r+b", buffering=0)
-        line = self._file.read()
-        fields = line.decode("ascii", "replace").split()
-        self.saves = int(fields[1]) if len(fields) > 1 and fields[1].isdigit() else 0
-        """The number of the last save."""
-        if line != _line(node, self.saves):
-            self._file.close()
-            raise ValueError(f"{path.name} is damaged or belongs to another node")
-
-    @classmethod
-    def create(cls, path: Path, node: NodeId) -> Self:
-        """Make the file of a new node. Raises OSError."""
-        unfinished = path.with_suffix(".new")
-        with unfinished.open("wb") as file:
-            file.write(_line(node, 0))
-            file.flush()
-            os.fsync(file.fileno())
-        unfinished.replace(path)
-        _sync_folder(path.parent)
-        return cls(path, node)
-
-    def require_unchanged(self) -> None:
-        """Raise OSError if another process has changed the file.
-
-        The lock of the database prevents that, except on network file systems that ignore locks.
-        """
-        line = _line(self._node, self.saves)
-        if os.pread(self._file.fileno(), len(line), 0) != line:
-            raise OSError("another process stores in the same folder")
-
-    def write(self, saves: int) -> None:
-        """Write the number of a committed save, without a sync. Raises OSError."""
-        self.saves = saves
-        os.pwrite(self._file.fileno(), _line(self._node, saves), 0)
-
-    def sync(self) -> None:
-        """Sync the file. Raises OSError."""
-        os.fsync(self._file.fileno())
-
-    def close(self) -> None:
-        """Close the file. More than once is harmless."""
-        self._file.close()
-
-
-def _line(node: NodeId, saves: int) -> bytes:
-    text = f"{node} {saves:020}"
-    return f"{text} {zlib.crc32(text.encode()):08x}\n".encode()
 
 
 def _sync_folder(folder: Path) -> None:
