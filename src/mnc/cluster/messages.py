@@ -151,38 +151,24 @@ def encode(message: ClusterMessage, *, group: GroupId | None, stamp: Stamp) -> b
 def decode(data: bytes, *, stamp: Stamp) -> Heard:
     """Read a message. Raises ForeignMessageError if the stamp or the version is another one."""
     try:
-        value = from_json(data)
+        envelope = from_json(data)
     except ValueError as error:
         raise ForeignMessageError(_NOT_UNDERSTOOD, sender=None) from error
-    envelope = value if isinstance(value, dict) else {}
-    sender = envelope.get("sender")
+    sender = envelope.get("sender") if isinstance(envelope, dict) else None
     if not isinstance(sender, str) or not _NODE.fullmatch(sender):
         raise ForeignMessageError(_NOT_UNDERSTOOD, sender=None)
-    difference = _difference(envelope, stamp)
-    if difference is not None:
-        raise ForeignMessageError(difference, sender=sender)
-    match envelope:
-        case {"group": (str() | None) as group, "kind": str(kind), "message": dict(body)}:
-            with suppress(KeyError, ValueError):
-                message = read(_KINDS[kind], {**body, "sender": sender})
-                sender_group = None if group is None else GroupId(group)
-                return Heard(group=sender_group, message=message)
-    raise ForeignMessageError(_NOT_UNDERSTOOD, sender=sender)
-
-
-def _difference(envelope: Mapping[str, object], stamp: Stamp) -> str | None:
-    """Return in which setting the sender differs from us, or None."""
     match envelope:
         case {"version": int(version)} if version != _VERSION:
-            return f"other version: {version}"
+            raise ForeignMessageError(f"other version: {version}", sender=sender)
         case {"size": int(size)} if size != stamp.size:
-            return f"other size: {size}"
+            raise ForeignMessageError(f"other size: {size}", sender=sender)
         case {"scope": str(scope)} if scope != stamp.scope:
-            return "other scope"
-        case {"version": int(), "size": int(), "scope": str()}:
-            return None
-        case _:
-            return _NOT_UNDERSTOOD
+            raise ForeignMessageError("other scope", sender=sender)
+        case {"version": int(), "size": int(), "scope": str(), "group": str() | None}:
+            with suppress(KeyError, TypeError, ValueError):
+                message = read(_KINDS[envelope["kind"]], {**envelope["message"], "sender": sender})
+                return Heard(group=envelope["group"], message=message)
+    raise ForeignMessageError(_NOT_UNDERSTOOD, sender=sender)
 
 
 VERSION: Final = 1

@@ -254,9 +254,11 @@ class Node:
                 try:
                     record = await self._check_register()
                 except (CheckpointError, SinkError) as error:
-                    self._note_register(error)
+                    if self._register_error is None:
+                        self._log.warning("cluster.register_unreachable", error=str(error))
+                    self._register_error = error
                 else:
-                    self._note_register(None)
+                    self._register_error = None
                     if record is not None:
                         return record
 
@@ -294,11 +296,6 @@ class Node:
             if wanted.voters:  # a new group, not a removed record that is restored
                 wanted = with_epochs_after(await self.newest_epoch(), wanted)
             record = await self.register.store(wanted)
-
-    def _note_register(self, error: CheckpointError | SinkError | None) -> None:
-        if error is not None and self._register_error is None:
-            self._log.warning("cluster.register_unreachable", error=str(error))
-        self._register_error = error
 
     def _hello(self) -> Hello:
         replica = self._replica
@@ -355,15 +352,12 @@ def decide(
 
     Raises ClusterError if a newer version of mnc wrote the record.
     """
-    if own.group is not None:
-        kept = GroupRecord(
-            group=own.group,
-            generation=0 if state is None else state.generation,
-            voters=frozenset(),
-            state=b"",
+    state = state or ClusterState(generation=0, next_epoch=0)
+    if own.group is not None and (record is None or record.generation < state.generation):
+        # Somebody removed the document, so restore it.
+        return GroupRecord(
+            group=own.group, generation=state.generation, voters=frozenset(), state=b""
         )
-        if record is None or record.generation < kept.generation:
-            return kept  # somebody removed the document, so restore it
     if record is not None and record.group != own.group:
         return record
     met = [own, *hellos]
@@ -373,16 +367,11 @@ def decide(
     first_epoch = now_ms
     if record is not None and record.state:
         first_epoch = max(now_ms, decode_state(record.state).next_epoch)
-    first = (
-        ClusterState(generation=generation, next_epoch=first_epoch)
-        if state is None
-        else carried_over(state, generation, first_epoch=first_epoch)
-    )
     return GroupRecord(
         group=new_group,
         generation=generation,
         voters=frozenset(sorted(hello.sender for hello in met)[:size]),
-        state=encode_state(first),
+        state=encode_state(carried_over(state, generation, first_epoch=first_epoch)),
     )
 
 

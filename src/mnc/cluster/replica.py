@@ -196,8 +196,7 @@ class Replica:
     @property
     def has_left(self) -> bool:
         """Whether this instance has left, and owns nothing."""
-        owns = any(assignment.owner == self.node for assignment in self.state.assignments.values())
-        return not self.has_joined and not owns
+        return not self.has_joined and not self.state.owned_by(self.node)
 
     def resign(self) -> bool:
         """Transfer the leadership to the most complete voter; return whether that takes longer."""
@@ -209,11 +208,9 @@ class Replica:
         ]
         if not successors:
             return False  # nobody could take it
-        try:
+        with suppress(RefusedError):  # the transfer has begun already
             self.raft.transfer_leadership(max(successors, key=match_index.__getitem__))
-        except RefusedError:
-            return True  # the transfer has begun already
-        self._wake()
+            self._wake()
         return True
 
     # --- what happens ------------------------------------------------------------------------
@@ -440,14 +437,11 @@ class Replica:
             names={node: member.name for node, member in self.state.members.items()},
             answers_within_s=self._detector.silent_after * self._timing.tick_s,
         )
-        if change is None:
-            return
-        try:
-            raft.change_membership(change)
-        except RefusedError:
-            return  # the last change isn't committed yet
-        self._log.info("cluster.membership_changed", change=str(change))
-        self._wake()
+        if change is not None:
+            with suppress(RefusedError):  # the last change isn't committed yet
+                raft.change_membership(change)
+                self._log.info("cluster.membership_changed", change=str(change))
+                self._wake()
 
     def _rebalance(self) -> None:
         term = self.raft.soft_state.term
@@ -473,12 +467,10 @@ class Replica:
         if assign is None:
             self._balanced = self.state, collections, live
             return
-        try:
+        with suppress(RefusedError):
             self.raft.propose(encode_command(assign))
-        except RefusedError:
-            return
-        self._rebalanced = (term, self.state.revision)
-        self._wake()
+            self._rebalanced = (term, self.state.revision)
+            self._wake()
 
     def _answers(self, node: NodeId) -> bool:
         return node == self.node or self._detector.answers(node, self._turn)
@@ -488,7 +480,7 @@ class Replica:
 
         On a machine that is too busy, each take-over would make it busier and silence the next one.
         """
-        owned = sum(assignment.owner == node for assignment in self.state.assignments.values())
+        owned = len(self.state.owned_by(node))
         silent_s = self._detector.silent_turns(node, self._turn) * self._timing.tick_s
         return node not in self._detector.gone and silent_s < owned * _TAKEOVER_S
 
@@ -498,18 +490,14 @@ class Replica:
         A new leader gives the others time to answer, except for the previous leader, which has
         already been silent for too long.
         """
-        leader = self.raft.soft_state.leader
+        leader, term = self.raft.soft_state.leader, self.raft.soft_state.term
         if leader == self._leader:
             return
         if leader is None:
-            self._log.info("cluster.leader_lost", term=self.raft.soft_state.term)
+            self._log.info("cluster.leader_lost", term=term)
         else:
-            self._log.info(
-                "cluster.leader_elected",
-                leader=leader,
-                name=self._name_of(leader),
-                term=self.raft.soft_state.term,
-            )
+            name = self.state.name_of(leader)
+            self._log.info("cluster.leader_elected", leader=leader, name=name, term=term)
         members = self.raft.configuration.members
         if self._leader == self.node:
             self._detector.cease_to_lead(members - {self.node}, self._turn)
@@ -523,9 +511,5 @@ class Replica:
     def _log_gone(self, node: NodeId) -> None:
         """Log that a member's process has ended: a warning, unless it had left the group."""
         (self._log.warning if node in self.state.members else self._log.info)(
-            "cluster.member_gone", node=node, name=self._name_of(node)
+            "cluster.member_gone", node=node, name=self.state.name_of(node)
         )
-
-    def _name_of(self, node: NodeId) -> str | None:
-        member = self.state.members.get(node)
-        return member.name if member else None

@@ -66,8 +66,7 @@ Command = Assign | Join | Leave | Release
 
 def encode_command(command: Command) -> bytes:
     """Write a command for the log."""
-    document = {"version": VERSION, type(command).__name__: command}
-    return write(document)
+    return write({"version": VERSION, type(command).__name__: command})
 
 
 def decode_command(data: bytes) -> Command:
@@ -122,6 +121,14 @@ class ClusterState:
     """The instances that have joined and not left."""
     assignments: Mapping[str, Assignment] = field(default_factory=dict)
     """By collection. The others have no owner."""
+
+    def name_of(self, node: NodeId) -> str | None:
+        """Return a member's name for people, or None if the node hasn't joined."""
+        return self.members[node].name if node in self.members else None
+
+    def owned_by(self, node: NodeId) -> Mapping[str, Assignment]:
+        """Return the collections of a node, including those that it is releasing."""
+        return {name: each for name, each in self.assignments.items() if each.owner == node}
 
 
 def carried_over(state: ClusterState, generation: int, *, first_epoch: int) -> ClusterState:
@@ -204,10 +211,8 @@ class _Draft:
 
     def release(self, command: Release) -> bool:
         assignment = self.assignments.get(command.collection)
-        if assignment is None or (assignment.owner, assignment.epoch) != (
-            command.node,
-            command.epoch,
-        ):
+        ended = command.node, command.epoch
+        if assignment is None or (assignment.owner, assignment.epoch) != ended:
             return False
         if assignment.heir is not None and assignment.heir in self.members:
             self.grant({command.collection: assignment.heir})
@@ -270,11 +275,8 @@ class Proposals:
         """Return the collections that this process should publish, with their epochs."""
         if not self.has_joined(state):
             return {}
-        return {
-            name: assignment.epoch
-            for name, assignment in state.assignments.items()
-            if assignment.owner == self._node and assignment.heir is None
-        }
+        mine = state.owned_by(self._node)
+        return {name: each.epoch for name, each in mine.items() if each.heir is None}
 
     def note_published(self, owned: Mapping[str, Epoch]) -> None:
         """Note which collections this process publishes. It will release them itself."""
@@ -289,11 +291,7 @@ class Proposals:
 
         An earlier process on this disk may have ended in the middle of a handover.
         """
-        mine = {
-            (name, assignment.epoch)
-            for name, assignment in state.assignments.items()
-            if assignment.owner == self._node
-        }
+        mine = {(name, each.epoch) for name, each in state.owned_by(self._node).items()}
         self._published &= mine
         if self._is_leaving or self.has_joined(state):
             unknown = mine - self._published - set(self.owned(state).items())

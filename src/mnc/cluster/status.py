@@ -54,24 +54,17 @@ class ClusterView:
         }
 
     @property
-    def owned(self) -> AbstractSet[str]:
-        """The collections that this instance owns, including those that it is releasing."""
-        assignments = self.state.assignments.items()
-        return {name for name, assignment in assignments if assignment.owner == self.node}
-
-    @property
     def role(self) -> str:
         """One of Raft's roles, or SPARE."""
         is_voter = self.node in self.configuration.voters
         return self.soft_state.role.value if is_voter else SPARE
 
     def _member(self, node: NodeId) -> Member:
-        joined = self.state.members.get(node)
         since = self.silent_since.get(node)
         return {
             "node": node,
-            "name": joined.name if joined else None,
-            "joined": joined is not None,
+            "name": self.state.name_of(node),
+            "joined": node in self.state.members,
             "votes": node in self.configuration.voters,
             "silent_since": None if since is None else since.isoformat(timespec="seconds"),
         }
@@ -132,7 +125,7 @@ class ClusterTelemetry:
             if led != self._led:
                 self._led = led
                 self._elections.inc()
-        owned = view.owned if view else frozenset[str]()
+        owned = view.state.owned_by(view.node).keys() if view else frozenset[str]()
         self._owned.set(len(owned))
         self._moves.labels("gained").inc(len(owned - self._known))
         self._moves.labels("lost").inc(len(self._known - owned))

@@ -18,8 +18,9 @@ mnc don't listen.
 `mnc check` only listens to the messages of a cluster, and judges whether enough instances run.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
 from typing import Final
@@ -134,15 +135,12 @@ class NatsTransport:
 
         Cancellation: ends the subscriptions, so the others learn that this node is unreachable.
         """
-        own, common = self._subject_of(self._node), f"{self._subjects}.hello"
-        async with AsyncExitStack() as stack:
-            for subject, receive in (
-                # The inbox first, because a received message may cause one to a node that is gone.
-                (f"{self._inbox}.*", self._on_undelivered),
-                (own, self._on_message),
-                (common, self._on_message),
-            ):
-                await stack.enter_async_context(self._session.subscription(subject, receive))
+        async with (
+            # The inbox first, because a received message may cause one to a node that is gone.
+            self._session.subscription(f"{self._inbox}.*", self._on_undelivered),
+            self._session.subscription(self._subject_of(self._node), self._on_message),
+            self._session.subscription(f"{self._subjects}.hello", self._on_message),
+        ):
             task_status.started()
             while True:
                 await trio.sleep(_SUBSCRIBE_AGAIN_S)
@@ -173,13 +171,10 @@ class NatsTransport:
                     max_payload_bytes=max_payload,
                 )
             return b""
-        match message:
-            case Hello():
-                subject, reply = f"{self._subjects}.hello", ""
-            case _:
-                subject = self._subject_of(message.receiver)
-                reply = f"{self._inbox}.{message.receiver}"
-        return self._session.encode(subject, data, inbox=reply)
+        if isinstance(message, Hello):
+            return self._session.encode(f"{self._subjects}.hello", data)
+        reply = f"{self._inbox}.{message.receiver}"
+        return self._session.encode(self._subject_of(message.receiver), data, inbox=reply)
 
     def _is_denied(self) -> bool:
         subject = self._subject_of(self._node)
@@ -256,13 +251,25 @@ class StatusExchange:
 
     async def ask(self, nodes: Collection[NodeId]) -> Mapping[NodeId, Sequence[CollectionStatus]]:
         """Return the collections of each of `nodes` that answers within a second."""
-        answers = _Answers(nodes)
+        received = defaultdict[NodeId, list[CollectionStatus]](list)
+        complete: dict[NodeId, Sequence[CollectionStatus]] = {}
+        all_complete = trio.Event()
+
+        def receive(part: Msg) -> None:
+            node = NodeId(part.subject.rpartition(".")[2])
+            if part.data:
+                received[node] += from_json(b"[%b]" % part.data)
+            else:
+                complete[node] = received[node]
+                if complete.keys() >= set(nodes):
+                    all_complete.set()
+
         inbox = f"{self.subject}.{self.node}.{next(self._numbers)}"
-        async with self.session.subscription(f"{inbox}.*", answers.receive):
+        async with self.session.subscription(f"{inbox}.*", receive):
             with suppress(SinkError), trio.move_on_after(_PATIENCE_S):
                 self.session.send_now([self.session.encode(self.subject, b"", inbox=inbox)])
-                await answers.all_complete.wait()
-        return answers.complete
+                await all_complete.wait()
+        return complete
 
     async def _answer(self, subject: str) -> None:
         items = map(to_json, self.collections())
@@ -278,26 +285,6 @@ class StatusExchange:
         if is_ours and not message.reply.startswith(f"{self.subject}.{self.node}."):
             with suppress(trio.WouldBlock):
                 self._note.send_nowait(message.reply)
-
-
-class _Answers:
-    def __init__(self, nodes: Collection[NodeId]) -> None:
-        self.complete: dict[NodeId, Sequence[CollectionStatus]] = {}
-        self.all_complete = trio.Event()
-        self._missing = set(nodes)
-        self._received: dict[NodeId, list[CollectionStatus]] = {}
-
-    def receive(self, message: Msg) -> None:
-        """Read a part of an answer. It runs in the asyncio loop."""
-        node = NodeId(message.subject.rpartition(".")[2])
-        received = self._received.setdefault(node, [])
-        if message.data:
-            received += from_json(b"[%b]" % message.data)
-        else:
-            self.complete[node] = received
-            self._missing.discard(node)
-            if not self._missing:
-                self.all_complete.set()
 
 
 def in_parts(items: Iterable[bytes], *, max_bytes: int) -> Iterator[bytes]:
