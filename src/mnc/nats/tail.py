@@ -10,8 +10,8 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import Any, Final, Protocol
+from dataclasses import KW_ONLY, dataclass
+from typing import Any, Final, Literal, Protocol
 
 import trio
 from nats.aio.msg import Msg
@@ -68,26 +68,38 @@ class MessageSource(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+_End = Literal["full", "no more", "too large", "broken"]
+"""Why a request has ended. "too large" is about the next message, which doesn't fit into the batch.
+After "broken", messages may have been missed."""
+
+
+@dataclass(slots=True, kw_only=True)
 class _Consumer:
     name: str
     max_messages: int
     """How many messages a request may ask for."""
     delivered: int = 0
-    """How many messages it has delivered."""
+
+    def read(self, answers: Sequence[Msg]) -> tuple[list[StreamMessage], _End]:
+        """Return the messages in the answers to a request, and count them as delivered."""
+        messages: list[StreamMessage] = []
+        for answer in answers:
+            headers = answer.headers or {}
+            if not answer.reply:  # the status that ends the request
+                if headers.get("Description") == _TOO_LARGE:
+                    return messages, "too large"
+                return messages, "no more" if headers.get("Status") in _COMPLETE else "broken"
+            stream_seq, consumer_seq, stored_at_s = _numbers(answer.reply)
+            if consumer_seq != self.delivered + 1:
+                return messages, "broken"
+            self.delivered = consumer_seq
+            if not is_delete_marker(headers):
+                found = StreamMessage(answer.subject, stream_seq, stored_at_s, headers, answer.data)
+                messages.append(found)
+        return messages, "full"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Pulled:
-    messages: list[StreamMessage]
-    consumer: _Consumer | None
-    """None if messages may have been missed."""
-    too_large: bool = False
-    """Whether the next message is larger than a batch may be."""
-    is_last: bool = False
-    """Whether there were no more messages."""
-
-
+@dataclass(eq=False)
 class StreamFollower:
     """Reads a stream from a position on, and waits for new messages.
 
@@ -95,31 +107,21 @@ class StreamFollower:
     and created again, it continues with the first message of the new one.
     """
 
-    def __init__(
-        self,
-        session: NatsSession,
-        *,
-        stream: str,
-        subject_filters: Sequence[str],
-        start: StreamSeq | None,
-        headers_only: bool = False,
-        waits: bool = True,
-        until_now: bool = False,
-    ) -> None:
-        """Follow `stream` from the sequence number `start`, or from its end if that is None.
+    session: NatsSession
+    _: KW_ONLY
+    stream: str
+    subject_filters: Sequence[str]
+    start: StreamSeq | None
+    """None for the end of the stream."""
+    headers_only: bool = False
+    waits: bool = True
+    """If not, an empty batch comes at once if there is no further message."""
+    until_now: bool = False
+    """Whether to end with the last message that the stream has at the first look."""
 
-        With `headers_only`, the messages have no payload. Without `waits`, an empty batch comes at
-        once if there is no further message. With `until_now`, later messages than the stream has
-        at the first look aren't returned.
-        """
-        self._session = session
-        self._stream = stream
-        self._api = StreamApi(session, stream=stream)
-        self._filters = subject_filters
-        self._next_seq = start
-        self._headers_only = headers_only
-        self._waits = waits and not until_now
-        self._until_now = until_now
+    def __post_init__(self) -> None:
+        self._api = StreamApi(self.session, stream=self.stream)
+        self._next_seq = self.start
         self._end = math.inf
         """The last sequence number to return."""
         self._inactive_ns = _INACTIVE_NS
@@ -137,11 +139,22 @@ class StreamFollower:
         Otherwise the first `next_batch` does it. Raises the same errors.
         """
         try:
-            self._next_seq, self._created = await self._locate()
+            info = await self._api.query("STREAM.INFO")
         except StreamMissingError:
             if self._next_seq is None or self._created is not None:
                 self._next_seq, self._created = _FIRST, None  # all messages of a later one are new
             raise
+        created, last_seq = info["created"], info["state"]["last_seq"]
+        self._transform = SubjectTransform.of(info["config"], self.subject_filters)
+        limits = info["config"].get("consumer_limits") or {}
+        self._inactive_ns = min(limits.get("inactive_threshold") or _INACTIVE_NS, _INACTIVE_NS)
+        if self.until_now and self._end == math.inf:
+            self._end = last_seq
+        if self._next_seq is None:
+            self._next_seq = StreamSeq(last_seq + 1)
+        elif self._created not in {None, created}:  # it is another stream
+            self._next_seq = _FIRST
+        self._created = created
 
     async def next_batch(self) -> list[StreamMessage]:
         """See `MessageSource.next_batch`."""
@@ -160,33 +173,19 @@ class StreamFollower:
                 self.is_at_end = True
                 return []
             consumer = await self._create_consumer()
-        pulled = await self._pull(consumer, batch=consumer.max_messages, max_bytes=_BATCH_BYTES)
-        if pulled.too_large and pulled.consumer is not None and not pulled.messages:
-            pulled = await self._pull(pulled.consumer, batch=1)
-        self._consumer = pulled.consumer
-        if pulled.consumer or pulled.messages:
+        messages, end = await self._pull(consumer, consumer.max_messages, max_bytes=_BATCH_BYTES)
+        if end == "too large" and not messages:
+            messages, end = await self._pull(consumer, 1)
+        self._consumer = None if end == "broken" else consumer
+        if self._consumer or messages:
             self._useless, self._next_consumer_at = 0, -math.inf
-        if pulled.messages:
-            self._next_seq = StreamSeq(pulled.messages[-1].stream_seq + 1)
-        self.is_at_end = pulled.is_last or self._is_after_end()
-        return [message for message in pulled.messages if message.stream_seq <= self._end]
+        if messages:
+            self._next_seq = StreamSeq(messages[-1].stream_seq + 1)
+        self.is_at_end = end == "no more" or self._is_after_end()
+        return [self._as_sent(message) for message in messages if message.stream_seq <= self._end]
 
     def _is_after_end(self) -> bool:
         return self._next_seq is not None and self._next_seq > self._end
-
-    async def _locate(self) -> tuple[StreamSeq, str]:
-        """Return the next sequence number, and when the stream was created."""
-        info = await self._api.query("STREAM.INFO")
-        created, last_seq = info["created"], info["state"]["last_seq"]
-        self._transform = SubjectTransform.of(info["config"], self._filters)
-        limits = info["config"].get("consumer_limits") or {}
-        self._inactive_ns = min(limits.get("inactive_threshold") or _INACTIVE_NS, _INACTIVE_NS)
-        if self._until_now and self._end == math.inf:
-            self._end = last_seq
-        if self._next_seq is None:
-            return StreamSeq(last_seq + 1), created
-        is_another = self._created not in {None, created}
-        return _FIRST if is_another else self._next_seq, created
 
     async def _create_consumer(self) -> _Consumer:
         config = {
@@ -194,12 +193,12 @@ class StreamFollower:
             "opt_start_seq": self._next_seq,
             "filter_subjects": self._stored_at(),
             "ack_policy": "none",
-            "headers_only": self._headers_only,
+            "headers_only": self.headers_only,
             "inactive_threshold": self._inactive_ns,
             "mem_storage": True,
             "num_replicas": 1,
         }
-        body = {"stream_name": self._stream, "config": config}
+        body = {"stream_name": self.stream, "config": config}
         self._useless += 1  # until it has answered
         self._next_consumer_at = trio.current_time() + _NEXT_CONSUMER.longest_s(self._useless)
         created = await self._api.query("CONSUMER.CREATE", body)
@@ -209,102 +208,59 @@ class StreamFollower:
     def _stored_at(self) -> Sequence[str]:
         """Return the subjects at which the stream keeps what to read. Raises SinkRefusedError."""
         if self._transform is None:
-            return self._filters
+            return self.subject_filters
         if not self._transform.is_reversible:
             raise SinkRefusedError(
-                f"stream {self._stream} moves events to {self._transform.destination}, which "
+                f"stream {self.stream} moves events to {self._transform.destination}, which "
                 "doesn't tell the original subjects",
                 remedy="let its subject_transform keep each wildcard, as from cs.> to events.>",
             )
-        return self._transform.stored_at(self._filters)
+        return self._transform.stored_at(self.subject_filters)
 
-    async def _pull(self, consumer: _Consumer, *, batch: int, **bounds: int) -> _Pulled:
+    async def _pull(
+        self, consumer: _Consumer, batch: int, **bounds: int
+    ) -> tuple[list[StreamMessage], _End]:
         """Request messages and return them. Waits only for the first one."""
         request = {"batch": batch, **bounds, "no_wait": True}
-        if self._waits:
+        if self.waits and not self.until_now:
             request["expires"] = int(_WAIT_S * _NS)
-        answers = _Answers(limit=batch)
-        subject = f"$JS.API.CONSUMER.MSG.NEXT.{self._stream}.{consumer.name}"
-        inbox = f"{self._session.inbox_prefix}.{NUID().next().decode()}"
-        async with self._session.subscription(inbox, answers.receive):
-            self._session.send_now([self._session.encode(subject, to_json(request), inbox=inbox)])
-            if not await answers.wait():
-                raise self._session.denial([subject]) or self._incomplete(answers.messages)
-        return self._sent_to(_read_answers(answers.messages, consumer))
+        answers: list[Msg] = []
+        complete = trio.Event()
 
-    def _sent_to(self, pulled: _Pulled) -> _Pulled:
-        """Add the original subjects to the headers if the stream has moved messages."""
+        def receive(answer: Msg) -> None:
+            if not complete.is_set():  # a status may still follow after the last message
+                answers.append(answer)
+                if not answer.reply or len(answers) == batch:  # a status wants no reply
+                    complete.set()
+
+        subject = f"$JS.API.CONSUMER.MSG.NEXT.{self.stream}.{consumer.name}"
+        inbox = f"{self.session.inbox_prefix}.{NUID().next().decode()}"
+        async with self.session.subscription(inbox, receive):
+            self.session.send_now([self.session.encode(subject, to_json(request), inbox=inbox)])
+            while not complete.is_set():
+                received = len(answers)
+                with trio.move_on_after(_WAIT_S + ANSWER_TIMEOUT_S):
+                    await complete.wait()
+                if len(answers) == received:
+                    raise self.session.denial([subject]) or self._incomplete(answers)
+        return consumer.read(answers)
+
+    def _as_sent(self, message: StreamMessage) -> StreamMessage:
+        """Add the original subject to the headers if the stream moves messages."""
         if self._transform is None:
-            return pulled
-        messages = [
-            message._replace(
-                # A dead letter has it already.
-                headers={SUBJECT_HEADER: self._transform.sent_to(message.subject)}
-                | dict(message.headers)
-            )
-            for message in pulled.messages
-        ]
-        return replace(pulled, messages=messages)
+            return message
+        original = {SUBJECT_HEADER: self._transform.sent_to(message.subject)}
+        return message._replace(headers={**original, **message.headers})  # a dead letter has it
 
     def _incomplete(self, answers: Sequence[Msg]) -> SinkError:
         """Return the error for a request whose answer didn't end."""
-        if answers and not self._session.api.is_local:
+        if answers and not self.session.api.is_local:
             return SinkRefusedError(
-                f"only the first message of stream {self._stream} arrived",
+                f"only the first message of stream {self.stream} arrived",
                 remedy="let the account with the stream export $JS.API.> with response_type: "
                 "stream",
             )
-        return SinkUnavailableError(f"stream {self._stream} doesn't answer")
-
-
-class _Answers:
-    """The messages that answer a request, up to a status or `limit`."""
-
-    def __init__(self, *, limit: int) -> None:
-        self.messages: list[Msg] = []
-        self._limit = limit
-        self._complete = trio.Event()
-
-    def receive(self, message: Msg) -> None:
-        """Receive a message. A status may still follow after the last one, and isn't kept."""
-        if self._complete.is_set():
-            return
-        self.messages.append(message)
-        if not message.reply or len(self.messages) == self._limit:  # a status wants no reply
-            self._complete.set()
-
-    async def wait(self) -> bool:
-        """Wait until all are there. Returns False if none came for some seconds."""
-        received = -1
-        while received < len(self.messages) and not self._complete.is_set():
-            received = len(self.messages)
-            with trio.move_on_after(_WAIT_S + ANSWER_TIMEOUT_S):
-                await self._complete.wait()
-        return self._complete.is_set()
-
-
-def _read_answers(answers: Sequence[Msg], consumer: _Consumer) -> _Pulled:
-    messages: list[StreamMessage] = []
-    delivered = consumer.delivered
-    for message in answers:
-        headers = message.headers or {}
-        if not message.reply:  # the status that ends the request
-            too_large = headers.get("Description") == _TOO_LARGE
-            is_complete = too_large or headers.get("Status") in _COMPLETE
-            return _Pulled(
-                messages=messages,
-                consumer=replace(consumer, delivered=delivered) if is_complete else None,
-                too_large=too_large,
-                is_last=is_complete and not too_large,
-            )
-        stream_seq, consumer_seq, stored_at_s = _numbers(message.reply)
-        if consumer_seq != delivered + 1:
-            return _Pulled(messages=messages, consumer=None)
-        delivered = consumer_seq
-        if not is_delete_marker(headers):
-            found = StreamMessage(message.subject, stream_seq, stored_at_s, headers, message.data)
-            messages.append(found)
-    return _Pulled(messages=messages, consumer=replace(consumer, delivered=delivered))
+        return SinkUnavailableError(f"stream {self.stream} doesn't answer")
 
 
 def _numbers(reply: str) -> tuple[StreamSeq, int, float]:
