@@ -9,6 +9,7 @@ from typing import Any, assert_never
 from mnc.config import OversizePolicy
 from mnc.errors import SinkError
 from mnc.finding import Check, Finding, format_bytes, format_duration, format_names, format_version
+from mnc.nats import stream_config
 from mnc.nats.stream_config import RECOMMENDED_NATS, SAFE_COPIES, keep_all_events, more_consumers
 
 Config = Mapping[str, Any]
@@ -100,26 +101,24 @@ def publishing(
 
 
 def stream(
-    name: str,
-    messages: int | None,
-    *,
-    lacks: Sequence[str] = (),
-    obstacle: tuple[str, str] | None = None,
-    intrusion: tuple[str, str] | None = None,
+    name: str, info: Config | None, stored: Sequence[str], *, flags: Sequence[str], may_add: bool
 ) -> Finding:
-    """Judge whether a stream, with so many messages or None if it doesn't exist, is usable.
+    """Judge whether a stream is usable, which needs the `stored` subjects and the `flags`.
 
-    `lacks` has what `mnc serve` will add, if it is allowed to.
+    `info` is the answer to STREAM.INFO, or None if the stream doesn't exist.
     """
     judged = Check("NATS", "stream")
-    if messages is None:
+    if info is None:
         return judged.ok(f"{name} doesn't exist yet; mnc serve will create it")
-    if obstacle is not None:
+    config = info["config"]
+    if obstacle := stream_config.obstacle(config):
         return judged.problem(f"{name} {obstacle[0]}", obstacle[1])
-    if intrusion is not None:
+    amended = stream_config.amended_config(config, stored, flags=flags) or config
+    if intrusion := stream_config.intrusion(config, amended):
         return judged.warning(f"{name} {intrusion[0]}", intrusion[1])
+    lacks = stream_config.lacking(config, stored, flags=flags) if may_add else ()
     adds = f"; if it is allowed to, mnc serve will add {', '.join(lacks)}" if lacks else ""
-    return judged.ok(f"{name} has {messages} messages{adds}")
+    return judged.ok(f"{name} has {info['state']['messages']} messages{adds}")
 
 
 def subjects(
@@ -204,10 +203,8 @@ def limits(config: Config, *, consumers: int = 0) -> Finding:
             f"if consumers need all of them, run: {keep_all_events(name)}",
         )
     messages, size = _limit(config["max_msgs"]), _limit(config["max_bytes"])
-    sizes = [
-        *([f"{messages} messages"] if messages else []),
-        *([format_bytes(size)] if size else []),
-    ]
+    sizes = [f"{messages} messages"] if messages else []
+    sizes += [format_bytes(size)] if size else []
     if sizes and config["discard"] == "old":
         return judged.warning(
             f"beyond {' or '.join(sizes)} it drops the oldest events (discard old)",

@@ -5,14 +5,14 @@ until the deadline.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import Any
 
 import trio
 from nats.aio.msg import Msg
 
 from mnc.config import OversizePolicy, Settings
-from mnc.encode.subject import StreamSubjects, marker_subject
+from mnc.encode.subject import marker_subject
 from mnc.errors import SinkError, SinkRefusedError, SinkUnavailableError, StreamMissingError
 from mnc.finding import Check, Finding
 from mnc.json_text import from_json, to_json
@@ -32,10 +32,9 @@ from mnc.nats.stream_config import (
     amended_config,
     common,
     covers,
-    intrusion,
+    lacking,
     moves,
     new_config,
-    obstacle,
     overlap,
     takes,
     update_command,
@@ -75,24 +74,19 @@ async def check_nats(
         remedy = "" if "NATS_" in reason else "start it, or correct NATS_SERVER_URL"
         error = SinkUnavailableError(f"NATS can't be reached: {reason}", remedy=remedy)
         return [findings.problem("reachable", error)], None
-    streams = {
-        name: _StreamChecks(session, settings, settings.subjects_of(name), deadline)
-        for name in settings.streams
-    }
+    streams = {name: _StreamChecks(session, settings, name, deadline) for name in settings.streams}
     for key in watched:
         streams[settings.for_collection(key).nats_stream_name].watched.append(key)
     # Before the requests, because the session may reconnect if they aren't answered.
-    address = await session.call(_address)
-    version, max_payload_bytes = session.server_version, session.max_payload_bytes
+    found, max_payload_bytes = await session.call(_server), session.max_payload_bytes
     async with trio.open_nursery() as nursery:
         for checks in streams.values():
             nursery.start_soon(checks.run)
-    found = [Check("NATS", "reachable").ok(f"connected to {address}"), findings.version(version)]
     for name, checks in streams.items():
         prefix = f"stream {name}: " if len(streams) > 1 else ""
         found += (replace(it, found=prefix + it.found) for it in checks.findings)
-    of_all = {policy for checks in streams.values() for policy in checks.oversizes}
-    found.append(findings.max_payload(max_payload_bytes, _riskiest(of_all)))
+    riskiest = min((checks.oversize for checks in streams.values()), key=_RISKS.index)
+    found.append(findings.max_payload(max_payload_bytes, riskiest))
     answered = {name: checks for name, checks in streams.items() if checks.markers is not None}
     accounts = [checks.account for checks in answered.values() if checks.account is not None]
     if accounts:
@@ -111,42 +105,36 @@ async def check_nats(
     return found, markers
 
 
-@dataclass(slots=True)
 class _StreamChecks:
     """The checks of one stream, and what they have found."""
 
-    _session: NatsSession
-    _settings: Settings
-    _subjects: StreamSubjects
-    _deadline: float
-    watched: list[str] = field(default_factory=list)
-    findings: list[Finding] = field(default_factory=list)
-    markers: Markers | None = None
-    """None if JetStream doesn't answer."""
-    config: Mapping[str, Any] | None = None
-    """The stream's configuration; None if it doesn't exist."""
-    account: _Answer | None = None
-    """The answer to $JS.API.INFO; None if this user may not know it."""
-
-    @property
-    def _stream(self) -> str:
-        return self._subjects.stream
-
-    @property
-    def oversizes(self) -> Collection[OversizePolicy]:
-        """The policies of the stream's collections."""
-        sections = self._settings.for_sections
-        return {it.nats_oversize for it in sections if it.nats_stream_name == self._stream}
-
-    @property
-    def keeps_payloads(self) -> bool:
-        """Whether the stream has a bucket for large payloads."""
-        return "objectstore" in self.oversizes
+    def __init__(
+        self, session: NatsSession, settings: Settings, stream: str, deadline: float
+    ) -> None:
+        self._session = session
+        self._settings = settings
+        self._stream = stream
+        self._deadline = deadline
+        self._subjects = settings.subjects_of(stream)
+        sections = settings.for_sections
+        oversizes = {it.nats_oversize for it in sections if it.nats_stream_name == stream}
+        self.oversize = min(oversizes, key=_RISKS.index)
+        self.keeps_payloads = "objectstore" in oversizes
+        self.watched: list[str] = []
+        self.findings: list[Finding] = []
+        self.markers: Markers | None = None
+        """None if JetStream doesn't answer."""
+        self.config: Mapping[str, Any] | None = None
+        """The stream's configuration; None if it doesn't exist."""
+        self.account: _Answer | None = None
+        """The answer to $JS.API.INFO; None if this user may not know it."""
+        self._user: _Answer = {}
+        """What the server says about the user and itself, if anything."""
 
     async def run(self) -> None:
         """Ask everything about the stream, and judge the answers."""
         stored = self._subjects.stored
-        user, info, streams, found, *names = await self._ask_all(
+        user, account, streams, found, *names = await self._ask_all(
             [
                 (_USER_INFO, b""),
                 ("$JS.API.INFO", b""),
@@ -155,30 +143,31 @@ class _StreamChecks:
                 *(("$JS.API.STREAM.NAMES", to_json({"subject": subject})) for subject in stored),
             ]
         )
+        self._user = {} if isinstance(user, SinkError) else user
+        self.account = None if isinstance(account, SinkError) else account
         others = await self._streams(streams)
         plan = await self._plan_batches(found)
-        flags = () if plan.refusal else BATCH_FLAGS
-        refused: SinkError | None = None
-        if isinstance(found, SinkError):
-            refused = None if isinstance(found, StreamMissingError) else found
-        else:
+        info, refused = None, None
+        if not isinstance(found, SinkError):
             try:
                 await check_way(self._session, self._stream, stored)
+                info = found
             except SinkError as error:
                 refused = error
-        config = self.config = None if refused or isinstance(found, SinkError) else found["config"]
-        self.account = None if isinstance(info, SinkError) else info
+        elif not isinstance(found, StreamMissingError):
+            refused = found
+        config = self.config = None if info is None else info["config"]
         needed = self._needed(config, has_markers=not plan.waits_for_upgrade)
         for_payloads = self._needed_for_payloads(others) if self.keeps_payloads else ()
-        self.findings.append(
-            findings.permissions(self._denied(user, needed), self._denied(user, for_payloads))
-        )
+        self.findings.append(findings.permissions(self._denied(needed), self._denied(for_payloads)))
         if refused is not None:
             self.findings.append(findings.problem("JetStream", refused))
             return
         self.markers = {} if config is None else await self._read_markers()
         moved_to = config["subject_transform"]["dest"] if config and moves(config, stored) else ""
-        without_batches = plan.refusal or self._may_not_add(user, config)
+        without_batches = plan.refusal or self._may_not_add(config)
+        flags = () if plan.refusal else BATCH_FLAGS
+        configs = [other["config"] for other in others]
         self.findings += [
             findings.jetstream(self.account),
             findings.publishing(
@@ -186,46 +175,26 @@ class _StreamChecks:
                 require_fencing=self._settings.nats_require_fencing,
                 moved_to=moved_to,
             ),
-            self._existence(found, flags=flags, without_batches=without_batches),
+            findings.stream(self._stream, info, stored, flags=flags, may_add=not without_batches),
             findings.subjects(stored, self._overlapping(names), moved_to=moved_to),
-            *findings.copies(
-                self._stream, copies_of(self._stream, [it["config"] for it in others])
-            ),
-            findings.replicas(self._stream, config, is_clustered=_is_clustered(user, found)),
+            *findings.copies(self._stream, copies_of(self._stream, configs)),
+            findings.replicas(self._stream, config, is_clustered=_is_clustered(self._user, info)),
         ]
-        if not isinstance(found, SinkError):
-            takes_batches = plan.refusal is None and not self._lacks_for_batches(found["config"])
-            has_full_disk = takes_batches and await self._has_full_disk(user)
-            self.findings += self._contents(found, has_full_disk=has_full_disk)
-        self.findings += (
-            findings.problem("buckets", it) for it in self._refused_buckets(user, found, others)
-        )
-
-    def _existence(
-        self, found: _Answer | SinkError, *, flags: Sequence[str], without_batches: SinkError | None
-    ) -> Finding:
-        if isinstance(found, SinkError):
-            return findings.stream(self._stream, None)
-        config, stored = found["config"], self._subjects.stored
-        amended = amended_config(config, stored, flags=flags) or config
-        return findings.stream(
-            self._stream,
-            found["state"]["messages"],
-            lacks=() if without_batches else lacking(config, stored, flags=flags),
-            obstacle=obstacle(config),
-            intrusion=intrusion(config, amended),
-        )
+        if info is not None:
+            takes_batches = plan.refusal is None and not self._lacks_for_batches(info["config"])
+            has_full_disk = takes_batches and await self._has_full_disk()
+            self.findings += self._contents(info, has_full_disk=has_full_disk)
+            self.findings += self._buckets(info, others)
 
     def _contents(self, found: _Answer, *, has_full_disk: bool) -> Iterator[Finding]:
         """Judge what the stream keeps."""
         config, consumers = found["config"], found["state"].get("consumer_count", 0)
-        of_account = [] if self.account is None else _all_limits(self.account)
-        limits = (config, *of_account)
+        limits = [config] if self.account is None else [config, *_all_limits(self.account)]
         allowed = [it for each in limits if (it := each.get("max_consumers", 0)) > 0]
         yield findings.storage(config, has_full_disk=has_full_disk)
         yield findings.limits(config, consumers=consumers)
         yield from findings.consumers(self._stream, consumers, limit=min(allowed, default=0))
-        yield findings.message_size(config, _riskiest(self.oversizes))
+        yield findings.message_size(config, self.oversize)
         yield findings.window(config)
 
     def _lacks_for_batches(self, config: Mapping[str, Any]) -> bool:
@@ -242,15 +211,8 @@ class _StreamChecks:
             (page,) = await self._ask_all([(_STREAMS, to_json({"offset": len(found)}))])
         return found
 
-    def _refused_buckets(
-        self,
-        user: _Answer | SinkError,
-        found: _Answer | SinkError,
-        others: Sequence[Mapping[str, Any]],
-    ) -> Collection[SinkRefusedError]:
+    def _buckets(self, found: _Answer, others: Sequence[Mapping[str, Any]]) -> Sequence[Finding]:
         """Return why `mnc serve` can't keep key-value buckets, each reason once."""
-        if isinstance(found, SinkError):
-            return ()
         events = StreamInfo.of(found)
         infos = {other["config"]["name"]: StreamInfo.of(other) for other in others}
         refusals = {}
@@ -261,14 +223,14 @@ class _StreamChecks:
             plan = plan_bucket(wanted, bucket, events, form=form)
             change = f"$JS.API.STREAM.{'UPDATE' if bucket else 'CREATE'}.{wanted.bucket_stream}"
             refusal = plan.refusal
-            if refusal is None and plan.config and plan.is_needed and self._denied(user, [change]):
+            if refusal is None and plan.config and plan.is_needed and self._denied([change]):
                 refusal = SinkRefusedError(
                     f"the bucket {wanted.name} isn't right, and this user may not change that",
                     remedy=f"permit it to publish to {self._session.api.sent(change)}",
                 )
             if refusal is not None:
                 refusals[refusal.message] = refusal
-        return refusals.values()
+        return [findings.problem("buckets", refusal) for refusal in refusals.values()]
 
     async def _plan_batches(self, found: _Answer | SinkError) -> BatchPlan:
         """Return whether the servers allow atomic batches; yes if JetStream doesn't answer."""
@@ -305,13 +267,13 @@ class _StreamChecks:
                 nursery.start_soon(read, name)
         return {name: position for name, position in found.items() if position is not None}
 
-    async def _has_full_disk(self, user: _Answer | SinkError) -> bool:
+    async def _has_full_disk(self) -> bool:
         """Say whether the server fails to write an atomic batch to its disk.
 
         It is never stored, because it is for another stream.
         """
         subject = marker_subject(self._stream, next(iter(self.watched), ""))
-        if self._denied(user, [subject]):
+        if self._denied([subject]):
             return False
         batch = {"Nats-Batch-Id": "mnc check", "Nats-Batch-Sequence": "1", "Nats-Batch-Commit": "1"}
         try:
@@ -355,21 +317,19 @@ class _StreamChecks:
             bucket.all_metas,
         ]
 
-    def _denied(self, user: _Answer | SinkError, needed: Iterable[str]) -> Collection[str] | None:
-        if isinstance(user, SinkError) or "data" not in user:
+    def _denied(self, needed: Iterable[str]) -> Collection[str] | None:
+        if "data" not in self._user:
             return None
-        permissions = user["data"].get("permissions") or {}
+        permissions = self._user["data"].get("permissions") or {}
         sent = map(self._session.api.sent, needed)
         return denied_subjects(permissions.get("publish") or {}, sent)
 
-    def _may_not_add(
-        self, user: _Answer | SinkError, config: Mapping[str, Any] | None
-    ) -> SinkRefusedError | None:
+    def _may_not_add(self, config: Mapping[str, Any] | None) -> SinkRefusedError | None:
         """Return an error if the stream lacks something and the user may not add it, or None."""
         if config is None or not self._lacks_for_batches(config):
             return None
         update = self._session.api.sent(f"$JS.API.STREAM.UPDATE.{self._stream}")
-        if not self._denied(user, [update]):
+        if not self._denied([update]):
             return None
         stored = self._subjects.stored
         return SinkRefusedError(
@@ -415,21 +375,6 @@ class _StreamChecks:
         return max(self._deadline - trio.current_time(), _ANSWER_MIN_S)
 
 
-def lacking(
-    config: Mapping[str, Any], stored: Sequence[str], *, flags: Sequence[str] = BATCH_FLAGS
-) -> Sequence[str]:
-    """Return the subjects and flags that `mnc serve` would add to a stream. Pure."""
-    amended = amended_config(config, stored, flags=flags) or config
-    return [
-        *(f"subject {s}" for s in amended["subjects"] if s not in config.get("subjects", ())),
-        *(name for name, value in amended.items() if value is True and not config.get(name)),
-    ]
-
-
-def _riskiest(policies: Collection[OversizePolicy]) -> OversizePolicy:
-    return next(policy for policy in _RISKS if policy in policies)
-
-
 def copies_of(stream: str, configs: Iterable[Mapping[str, Any]]) -> Mapping[str, bool]:
     """Return which streams copy `stream`, and whether they pile up its position markers. Pure.
 
@@ -469,10 +414,9 @@ def _all_limits(info: _Answer) -> Sequence[_Answer]:
     return [info["limits"], *(tier["limits"] for tier in (info.get("tiers") or {}).values())]
 
 
-def _is_clustered(user: _Answer | SinkError, stream: _Answer | SinkError) -> bool:
+def _is_clustered(user: _Answer, stream: _Answer | None) -> bool:
     # Without a cluster, a server names itself as the leader of a stream, but names no cluster.
-    of_stream = stream.get("cluster", {}) if isinstance(stream, dict) else {}
-    of_server = user.get("server", {}) if isinstance(user, dict) else {}
+    of_stream, of_server = (stream or {}).get("cluster", {}), user.get("server", {})
     # A leaf node is a cluster of its own, with its own name.
     return any(
         name not in {None, of_server.get("name")}
@@ -480,9 +424,11 @@ def _is_clustered(user: _Answer | SinkError, stream: _Answer | SinkError) -> boo
     )
 
 
-async def _address(client: PatchedClient) -> str:
-    url = client.connected_url
-    if url is None:
-        return ""
+async def _server(client: PatchedClient) -> list[Finding]:
+    url, version = client.connected_url, client.connected_server_version
     # `netloc` contains the password.
-    return f"{url.hostname}:{url.port or WEBSOCKET_PORTS.get(url.scheme)}"
+    address = f"{url.hostname}:{url.port or WEBSOCKET_PORTS.get(url.scheme)}" if url else ""
+    return [
+        Check("NATS", "reachable").ok(f"connected to {address}"),
+        findings.version((version.major, version.minor, version.patch)),
+    ]

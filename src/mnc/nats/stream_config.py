@@ -86,6 +86,17 @@ def amended_config(
     return None if amended == dict(config) else amended
 
 
+def lacking(
+    config: Mapping[str, Any], stored: Sequence[str], *, flags: Sequence[str] = BATCH_FLAGS
+) -> Sequence[str]:
+    """Return the subjects and flags that `mnc serve` would add to a stream."""
+    amended = amended_config(config, stored, flags=flags) or config
+    return [
+        *(f"subject {s}" for s in amended["subjects"] if s not in config.get("subjects", ())),
+        *(name for name, value in amended.items() if value is True and not config.get(name)),
+    ]
+
+
 def intrusion(config: Mapping[str, Any], amended: Mapping[str, Any]) -> tuple[str, str] | None:
     """Return which subjects `amended` adds to a stream of somebody else, and the remedy, or None.
 

@@ -37,6 +37,11 @@ def _account(limit):
     return {"storage": 2048, "limits": {"max_storage": limit}}
 
 
+def _stream(flags=(), subjects=("cs.>",), **changes):
+    info = {"config": _config(subjects=subjects, **changes), "state": {"messages": 5}}
+    return findings.stream("cs", info, ["cs.>"], flags=flags, may_add=True)
+
+
 def _replicas(config, *, is_clustered=True):
     return findings.replicas("cs", config, is_clustered=is_clustered)
 
@@ -58,19 +63,11 @@ def _replicas(config, *, is_clustered=True):
         (findings.publishing(_OLD, require_fencing=True), "problem", "NATS_REQUIRE_FENCING"),
         # `mnc serve` would refuse the stream.
         (findings.publishing(_OLD, moved_to="x.>"), "problem", "run a newer one"),
-        (findings.stream("cs", None), "ok", "will create it"),
-        (findings.stream("cs", 5), "ok", "cs has 5 messages;"),
-        (findings.stream("cs", 5, lacks=["allow_atomic"]), "ok", "will add allow_atomic"),
-        (
-            findings.stream("cs", 5, obstacle=("is sealed", "take another")),
-            "problem",
-            "cs is sealed",
-        ),
-        (
-            findings.stream("cs", 5, intrusion=("is another's", "rename")),
-            "warning",
-            "cs is another's",
-        ),
+        (findings.stream("cs", None, [], flags=[], may_add=True), "ok", "will create it"),
+        (_stream(), "ok", "cs has 5 messages;"),
+        (_stream(flags=["allow_atomic"]), "ok", "will add allow_atomic"),
+        (_stream(sealed=True), "problem", "cs is sealed"),
+        (_stream(subjects=["other"]), "warning", "cs wasn't made by mnc"),
         (findings.subjects(["cs.>"], [], moved_to="x.>"), "ok", "consumers find events at x.>"),
         (findings.subjects(["cs.>"], None), "unknown", ""),
         (findings.subjects(["cs.>"], {"b", "a"}), "problem", "those of stream a, b"),

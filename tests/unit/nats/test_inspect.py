@@ -3,7 +3,8 @@
 import pytest
 
 from mnc.encode.subject import StreamSubjects
-from mnc.nats.inspect import copies_of, denied_subjects, lacking
+from mnc.nats.inspect import copies_of, denied_subjects
+from mnc.nats.stream_config import lacking
 
 
 @pytest.mark.parametrize(
