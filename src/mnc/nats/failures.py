@@ -40,6 +40,9 @@ _MAX_QUOTED_CHARS = 120
 _WRONG_NAME = {62, 64}
 """X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH of OpenSSL."""
 
+VAGUE = (ConnectionResetError, BrokenPipeError, nats.errors.UnexpectedEOF)
+"""An earlier error of the same outage is more helpful than these."""
+
 
 class NoWebSocketError(nats.errors.Error):
     """Something else than a WebSocket answers, perhaps with this HTTP status."""
@@ -86,11 +89,6 @@ def describe(
         case _:
             text = type(error).__name__
     return text
-
-
-def is_vague(error: Exception) -> bool:
-    """Say whether an earlier error of the same outage is more helpful than this one."""
-    return isinstance(error, ConnectionResetError | BrokenPipeError | nats.errors.UnexpectedEOF)
 
 
 def translated(error: Exception) -> SinkError:

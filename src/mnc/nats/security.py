@@ -39,14 +39,9 @@ def connect_options(servers: Sequence[str], security: NatsSecurity) -> dict[str,
 
 def demands_tls(servers: Sequence[str], security: NatsSecurity) -> bool:
     """Say whether the settings require TLS."""
-    return any(server.startswith(("tls://", "wss://")) for server in servers) or any(
-        (
-            security.nats_tls_ca_file,
-            security.nats_tls_cert_file,
-            security.nats_tls_hostname,
-            security.nats_tls_handshake_first,
-        )
-    )
+    by_url = any(server.startswith(("tls://", "wss://")) for server in servers)
+    named = security.nats_tls_ca_file or security.nats_tls_cert_file or security.nats_tls_hostname
+    return by_url or bool(named) or security.nats_tls_handshake_first
 
 
 def login_in_use(servers: Sequence[str], security: NatsSecurity) -> str | None:
@@ -120,12 +115,9 @@ def _add_client_certificate(context: ssl.SSLContext, cert_path: str, key_path: s
         try:
             context.load_cert_chain(cert_path, key_path, password="")
         except ssl.SSLError as error:
-            is_another = error.reason == "KEY_VALUES_MISMATCH"
-            problem = (
-                "is not the key of the certificate in NATS_TLS_CERT_FILE"
-                if is_another
-                else f"can't be used with NATS_TLS_CERT_FILE: {error.reason}"
-            )
+            problem = f"can't be used with NATS_TLS_CERT_FILE: {error.reason}"
+            if error.reason == "KEY_VALUES_MISMATCH":
+                problem = "is not the key of the certificate in NATS_TLS_CERT_FILE"
         else:
             return
     raise ConfigError("NATS_TLS_KEY_FILE", f"{shown_path(key_path)} {problem}")

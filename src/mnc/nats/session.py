@@ -15,7 +15,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar
+from typing import Any, Final, TypeVar, TypeVarTuple
 
 import nats.errors
 import structlog
@@ -27,20 +27,19 @@ from trio_util import AsyncValue
 from mnc.config import NatsSecurity
 from mnc.errors import (
     ConfigError,
-    MncError,
     OutcomeUnknownError,
     SinkError,
     SinkUnavailableError,
     isolated,
 )
 from mnc.nats.client import PatchedClient
-from mnc.nats.failures import PermissionViolations, describe, is_vague, translated
+from mnc.nats.failures import VAGUE, PermissionViolations, describe, translated
 from mnc.nats.python314 import trio_asyncio
 from mnc.nats.security import connect_options, login_in_use
 from mnc.nats.subscriptions import PendingRequests, Receive, Subscriptions
 from mnc.nats.wire_format import ApiSubjects, encode_request
 
-_P = ParamSpec("_P")
+_Args = TypeVarTuple("_Args")
 _T = TypeVar("_T")
 
 _CONNECT_TIMEOUT_S = 3
@@ -78,7 +77,7 @@ class NatsSession:
         self._security = security
         self._name = name
         self.api = ApiSubjects(security.js_api_prefix)
-        self._loop: trio_asyncio.TrioEventLoop | None = None
+        self._loop: trio_asyncio.TrioEventLoop  # `run` opens it before there is a client
         self._client: PatchedClient | None = None
         self._connected = AsyncValue(False)
         self.connected_at_s = -math.inf
@@ -87,7 +86,7 @@ class NatsSession:
         self.inbox_prefix = security.nats_inbox_prefix
         """The first tokens of the subjects that receive answers."""
         self._pending = PendingRequests(self.inbox_prefix)
-        self._subscriptions.add(self._pending.subject, self._pending.receive)
+        self._subscriptions.wanted[self._pending.subject] = self._pending.receive
         self._scope = trio.CancelScope()
         self._last_error: str | None = None
         self._logged: set[str] = set()
@@ -118,30 +117,21 @@ class NatsSession:
         """The id of the connected server."""
         return self._require_client().server_id
 
-    @property
-    def server_version(self) -> tuple[int, int, int]:
-        """The version of the connected server."""
-        version = self._require_client().connected_server_version
-        return version.major, version.minor, version.patch
-
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Stay connected until cancelled. Reports started before there is a connection.
 
         Cancellation: closes the client within two seconds.
         """
-        async with trio_asyncio.open_loop() as loop:
+        async with trio_asyncio.open_loop() as self._loop:
             # Otherwise, an error in any task of nats-py would end the process.
-            loop.set_exception_handler(self._on_loop_error)
-            self._loop = loop
-            try:
-                task_status.started()
-                while True:
-                    with isolated() as outcome:
-                        await self._run_client(loop)
-                    if outcome.error is not None:
-                        await self._note_unexpected(outcome.error)
-            finally:
-                self._loop = None
+            self._loop.set_exception_handler(self._on_loop_error)
+            task_status.started()
+            while True:
+                with isolated() as outcome:
+                    await self._run_client()
+                if outcome.error is not None:
+                    self._note_waiting(outcome.error.fields)
+                    await trio.sleep(_RETRY_S)
 
     async def wait_connected(self) -> None:
         """Wait for a connection."""
@@ -165,20 +155,17 @@ class NatsSession:
         A new connection subscribes before it sends anything. Messages that are published without a
         connection are lost. A subject can have one subscription at a time.
         """
-        self._subscriptions.add(subject, receive)
+        self._subscriptions.wanted[subject] = receive
         try:
             await self._apply_subscriptions()
             yield
         finally:
-            self._subscriptions.remove(subject)
+            del self._subscriptions.wanted[subject]
             with trio.move_on_after(_CLOSE_S, shield=True):  # the client may live on
                 await self._apply_subscriptions()
 
     async def call(
-        self,
-        function: Callable[Concatenate[PatchedClient, _P], Awaitable[_T]],
-        *args: _P.args,
-        **kwargs: _P.kwargs,
+        self, function: Callable[[PatchedClient, *_Args], Awaitable[_T]], *args: *_Args
     ) -> _T:
         """Call an asyncio function with the client.
 
@@ -188,13 +175,8 @@ class NatsSession:
         Cancellation: cancels the function, which may already have sent something.
         """
         client = self._require_client()
-        loop = self._loop
-        if loop is None:
-            raise SinkUnavailableError("the connection to NATS is closed")
         try:
-            result: _T = await trio_asyncio.aio_as_trio(function, loop=loop)(
-                client, *args, **kwargs
-            )
+            result: _T = await trio_asyncio.aio_as_trio(function, loop=self._loop)(client, *args)
         except SinkError:
             raise
         except (OSError, nats.errors.Error) as error:
@@ -300,7 +282,6 @@ class NatsSession:
         return [self._received(answer, subject) for answer in answers]
 
     def _too_slow(self, subject: str) -> SinkError:
-        """Return the error for a request to `subject` that had no answer in time."""
         return self.denial([subject]) or translated(nats.errors.TimeoutError())
 
     def _received(self, answer: Msg | None, subject: str) -> Msg:
@@ -336,12 +317,11 @@ class NatsSession:
 
         Cancellation: the subscriptions may be missing until the next client.
         """
-        with suppress(SinkError):  # the next connection subscribes
-            await self.call(self._subscriptions.renew, prefix)
+        await self._apply_subscriptions(again=(prefix,))
 
-    async def _apply_subscriptions(self) -> None:
+    async def _apply_subscriptions(self, again: tuple[str, ...] = ()) -> None:
         with suppress(SinkError):  # the next connection subscribes
-            await self.call(self._subscriptions.apply)
+            await self.call(self._subscriptions.apply, again)
 
     def _require_client(self) -> PatchedClient:
         if self._client is None or not self._connected.value:
@@ -353,7 +333,7 @@ class NatsSession:
         self._connected.value = False
         self._scope.cancel()
 
-    async def _run_client(self, loop: trio_asyncio.TrioEventLoop) -> None:
+    async def _run_client(self) -> None:
         """Connect a new client, and keep it until it has given up or has to be replaced."""
         try:
             options = connect_options(self._servers, self._security)
@@ -361,12 +341,11 @@ class NatsSession:
             self._note(error)
             await trio.sleep(_RETRY_S)
             return
-        client = PatchedClient()
-        self._client = client
+        self._client = client = PatchedClient()
         self._violations = PermissionViolations(self.inbox_prefix, self.api)
         with trio.CancelScope() as self._scope:
             try:
-                await self._connect(client, options, loop)
+                await self._connect(client, options)
                 await trio.sleep_forever()
             except (OSError, nats.errors.Error) as error:
                 self._note(error)
@@ -377,13 +356,11 @@ class NatsSession:
                 self._pending.fail()
                 # Otherwise the client's tasks would reconnect beside its successor.
                 with trio.move_on_after(_CLOSE_S, shield=True):
-                    await trio_asyncio.aio_as_trio(client.close, loop=loop)()
+                    await trio_asyncio.aio_as_trio(client.close, loop=self._loop)()
         await trio.sleep(_RECONNECT_WAIT_S)  # the server may close each connection after the login
 
-    async def _connect(
-        self, client: PatchedClient, options: Mapping[str, Any], loop: trio_asyncio.TrioEventLoop
-    ) -> None:
-        await trio_asyncio.aio_as_trio(client.connect, loop=loop)(
+    async def _connect(self, client: PatchedClient, options: Mapping[str, Any]) -> None:
+        await trio_asyncio.aio_as_trio(client.connect, loop=self._loop)(
             **options,
             name=self._name,
             inbox_prefix=self.inbox_prefix,
@@ -399,7 +376,7 @@ class NatsSession:
             reconnected_cb=partial(self._on_reconnected, client),
             closed_cb=partial(self._on_closed, client),
         )
-        await trio_asyncio.aio_as_trio(self._on_reconnected, loop=loop)(client)
+        await trio_asyncio.aio_as_trio(self._on_reconnected, loop=self._loop)(client)
 
     async def _has_old_limits(self, client: Client) -> bool:
         """Compare the limits with those of a second connection, so that no request is disturbed."""
@@ -470,27 +447,23 @@ class NatsSession:
             "nats.loop_error", error=type(error).__name__ if error else context.get("message")
         )
 
-    async def _note_unexpected(self, error: MncError) -> None:
-        """Log an error that has ended a client, once in an outage, and wait a moment."""
-        self._last_error = str(error)
-        if self._last_error not in self._logged:
-            self._logged.add(self._last_error)
-            self._log.warning("nats.waiting", **error.fields)
-        await trio.sleep(_RETRY_S)
-
     def _note(self, error: Exception, *, greeting: bool = False) -> None:
-        """Remember a connection error, and log it once in an outage."""
-        if self._logged and is_vague(error):
+        if self._logged and isinstance(error, VAGUE):
             return
-        self._last_error = describe(
+        text = describe(
             error,
             greeting=greeting,
             login=login_in_use(self._servers, self._security),
             handshake_first=self._security.nats_tls_handshake_first,
         )
+        self._note_waiting({"error": text})
+
+    def _note_waiting(self, fields: Mapping[str, str]) -> None:
+        """Remember a connection error, and log it once in an outage."""
+        self._last_error = fields["error"]
         if self._last_error not in self._logged and not self._connected.value:
             self._logged.add(self._last_error)
-            self._log.warning("nats.waiting", error=self._last_error)
+            self._log.warning("nats.waiting", **fields)
 
 
 async def _ignore(_: Exception) -> None:

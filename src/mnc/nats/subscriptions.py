@@ -50,38 +50,27 @@ class Subscriptions:
     """
 
     def __init__(self) -> None:
-        self._wanted: dict[str, Receive] = {}
+        self.wanted: dict[str, Receive] = {}
+        """The only receiver of each subject, which may have wildcards."""
         self._client: Client | None = None
         self._made: dict[str, Subscription] = {}
         self._lock = asyncio.Lock()
 
-    def add(self, subject: str, receive: Receive) -> None:
-        """Add a subject, which may have wildcards, with its only receiver."""
-        self._wanted[subject] = receive
+    async def apply(self, client: Client, again: tuple[str, ...] = ()) -> None:
+        """Subscribe the client to all wanted subjects, and to no others. Runs in asyncio.
 
-    def remove(self, subject: str) -> None:
-        """Remove a subject."""
-        del self._wanted[subject]
-
-    async def apply(self, client: Client) -> None:
-        """Subscribe the client to all wanted subjects, and to no others. Runs in asyncio."""
+        Subscriptions to subjects with a prefix in `again` are repeated.
+        """
         async with self._lock:
             if client is not self._client:
                 self._client, self._made = client, {}
-            for subject in self._made.keys() - self._wanted.keys():
+            ended = [it for it in self._made if it not in self.wanted or it.startswith(again)]
+            for subject in ended:
                 await self._made.pop(subject).unsubscribe()
-            while missing := self._wanted.keys() - self._made.keys():
+            while missing := self.wanted.keys() - self._made.keys():
                 subject = min(missing)
-                receiver = Receiver(self._wanted[subject])
+                receiver = Receiver(self.wanted[subject])
                 self._made[subject] = await client.subscribe(subject, future=receiver)
-
-    async def renew(self, client: Client, prefix: str) -> None:
-        """Repeat the subscriptions to subjects with this prefix. Runs in asyncio."""
-        async with self._lock:
-            if client is self._client:
-                for subject in [each for each in self._made if each.startswith(prefix)]:
-                    await self._made.pop(subject).unsubscribe()
-        await self.apply(client)
 
 
 _LATE_SHARE = 0.4

@@ -139,7 +139,7 @@ class _Client(Client):
 async def _received(pieces):
     came = []
     subscriptions, client = Subscriptions(), _Client()
-    subscriptions.add(">", came.append)
+    subscriptions.wanted[">"] = came.append
     await subscriptions.apply(client)
     for piece in pieces:
         await client.receive(piece)
@@ -209,7 +209,7 @@ def test_a_receiver_that_fails_does_not_stop_reading():
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(lambda _, context: errors.append(context["exception"]))
         subscriptions, client = Subscriptions(), _Client()
-        subscriptions.add(">", receive)
+        subscriptions.wanted[">"] = receive
         await subscriptions.apply(client)
         await client.receive(b"MSG s 1 1\r\n1\r\nMSG s 1 1\r\nx\r\nMSG s 1 1\r\n2\r\n")
 
@@ -230,7 +230,7 @@ async def _read_after_asyncio():
 
     came = []
     subscriptions, client = Subscriptions(), _Client()
-    subscriptions.add(">", came.append)
+    subscriptions.wanted[">"] = came.append
     await subscriptions.apply(client)
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         connected = TcpTransport()
