@@ -22,9 +22,10 @@ import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from datetime import UTC, datetime
-from itertools import islice
+from functools import partial
+from itertools import islice, takewhile
 from typing import Final
 
 import nats.errors
@@ -187,34 +188,29 @@ _MAX_REMOVED: Final = 1000
 """The limit for objects, and also for chunk subjects, in one sweep. It takes two seconds."""
 
 
+@dataclass(eq=False)
 class JetStreamPayloadStore:
     """Stores the large payloads of one stream. It creates the bucket when it is first needed.
 
     Several instances may also sweep it at the same time.
     """
 
-    def __init__(
-        self,
-        session: NatsSession,
-        *,
-        stream: str,
-        ack_timeout_s: float = ANSWER_TIMEOUT_S,
-        max_bytes: int | None = None,
-        has_keys: bool = False,
-    ) -> None:
-        """`max_bytes` is the size of the bucket if it is created here.
+    session: NatsSession
+    _: KW_ONLY
+    stream: str
+    ack_timeout_s: float = ANSWER_TIMEOUT_S
+    max_bytes: int | None = None
+    """The size of the bucket if it is created here."""
+    has_keys: bool = False
+    """Whether key-value buckets copy the stream."""
 
-        `has_keys` says whether key-value buckets copy the stream.
-        """
-        self._session = session
-        self._stream = stream
-        self._max_bytes = max_bytes
-        self._has_keys = has_keys
-        self._bucket = Bucket.of_stream(stream)
-        self._of_stream = StreamApi(session, stream=stream, timeout_s=ack_timeout_s)
-        self._of_bucket = StreamApi(session, stream=self._bucket.stream, timeout_s=ack_timeout_s)
+    def __post_init__(self) -> None:
+        self._bucket = Bucket.of_stream(self.stream)
+        api = partial(StreamApi, self.session, timeout_s=self.ack_timeout_s)
+        self._of_stream = api(stream=self.stream)
+        self._of_bucket = api(stream=self._bucket.stream)
         self._nuid = NUID()
-        self._log = structlog.get_logger().bind(stream=stream)
+        self._log = structlog.get_logger().bind(stream=self.stream)
 
     async def put(self, name: str, payload: bytes, *, key: str = "") -> PayloadReference:
         """Store `payload` as `name`, unless it is there already, and return a reference to it.
@@ -243,7 +239,11 @@ class JetStreamPayloadStore:
         )
 
     async def _put(self, name: str, payload: bytes, digest: str, key: str) -> None:
-        found = await self._find(name)
+        try:
+            found = await self._find(self._bucket.meta_subject(name))
+        except StreamMissingError:
+            await self._create_bucket()
+            found = None
         if (
             found is not None
             and (found.size_bytes, found.digest) == (len(payload), digest)
@@ -252,7 +252,7 @@ class JetStreamPayloadStore:
             return
         # A new subject, because another instance may store the same payload now.
         chunks_subject = self._bucket.chunks_subject(name, self._nuid.next().decode())
-        size = min(_CHUNK_BYTES, self._session.max_payload_bytes * 15 // 16)
+        size = min(_CHUNK_BYTES, self.session.max_payload_bytes * 15 // 16)
         chunks, whole = range(0, len(payload), size), memoryview(payload)
         try:
             for begin in chunks:
@@ -277,18 +277,12 @@ class JetStreamPayloadStore:
         if found is not None:
             await self._of_bucket.purge(found.chunks_subject)
 
-    async def _find(self, name: str) -> StoredObject | None:
-        """Return the object with this name, or None. Creates the bucket if necessary."""
-        try:
-            meta = await self._of_bucket.find({"last_by_subj": self._bucket.meta_subject(name)})
-        except StreamMissingError:
-            await self._create_bucket()
-            return None
-        return self._bucket.read_meta(meta)
+    async def _find(self, meta_subject: str | None) -> StoredObject | None:
+        return self._bucket.read_meta(await self._of_bucket.find({"last_by_subj": meta_subject}))
 
     async def _create_bucket(self) -> None:
         of_stream = (await self._of_stream.query("STREAM.INFO"))["config"]
-        config = self._bucket.config(of_stream, max_bytes=self._max_bytes, has_keys=self._has_keys)
+        config = self._bucket.config(of_stream, max_bytes=self.max_bytes, has_keys=self.has_keys)
         try:
             await self._of_bucket.query("STREAM.CREATE", config)
         except SinkRefusedError as error:
@@ -302,7 +296,7 @@ class JetStreamPayloadStore:
     async def keep_sweeping(self) -> None:
         """Sweep now and then every ten minutes, until cancelled. Logs failures."""
         while True:
-            await self._session.wait_connected()
+            await self.session.wait_connected()
             try:
                 removed = await self.sweep()
             except SinkUnavailableError as error:
@@ -324,7 +318,7 @@ class JetStreamPayloadStore:
             info = await self._of_bucket.query("STREAM.INFO")
         except StreamMissingError:
             return 0
-        if self._has_keys and info["config"].get("max_age"):
+        if self.has_keys and info["config"].get("max_age"):
             await self._keep_for_ever(info["config"])
         now_s = datetime.fromisoformat(info["ts"]).timestamp()
         oldest_s = await self._oldest_message_at_s(now_s)
@@ -365,7 +359,7 @@ class JetStreamPayloadStore:
         if not stored.key:
             return False
         bucket = stored.key.removeprefix("$KV.").partition(".")[0]
-        api = StreamApi(self._session, stream=f"KV_{bucket}")
+        api = StreamApi(self.session, stream=f"KV_{bucket}")
         try:
             (value,) = await api.last_messages([stored.key])
         except StreamMissingError:
@@ -378,7 +372,7 @@ class JetStreamPayloadStore:
         Only position markers never do. Others can have any subject, because a subject_transform
         may have moved them.
         """
-        next_seq, markers = 1, marker_subject(self._stream)
+        next_seq, markers = 1, marker_subject(self.stream)
         while found := await self._of_stream.find({"seq": next_seq, "next_by_subj": ">"}):
             if not covers(markers, found.subject):
                 return min(default, found.stored_at_s)
@@ -394,8 +388,7 @@ class JetStreamPayloadStore:
             last = await self._of_bucket.find({"last_by_subj": subject})
             if last is None or last.stored_at_s > before_s:
                 continue
-            owner = self._bucket.owner_of_chunks(subject)
-            stored = self._bucket.read_meta(await self._of_bucket.find({"last_by_subj": owner}))
+            stored = await self._find(self._bucket.owner_of_chunks(subject))
             if stored is None or subject != stored.chunks_subject:
                 await self._of_bucket.purge(subject)
                 removed += 1
@@ -434,13 +427,10 @@ class CompleteMessages:
         if not self._waiting:
             self._waiting = await self._source.next_batch()
         waiting = self._waiting
-        plain = next(
-            (at for at, message in enumerate(waiting) if PAYLOAD_HEADER in message.headers),
-            len(waiting),
-        )
+        plain = list(takewhile(lambda message: PAYLOAD_HEADER not in message.headers, waiting))
         if plain or not waiting:
-            self._waiting = waiting[plain:]
-            return waiting[:plain]
+            self._waiting = waiting[len(plain) :]
+            return plain
         if self._session.api.is_local:
             payload = await self._session.call(_payload, waiting[0])
         else:

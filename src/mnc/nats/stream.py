@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from operator import attrgetter
-from typing import Any, Final, NamedTuple, Self, assert_never
+from typing import Any, Final, NamedTuple, Self
 
 import structlog
 import trio
@@ -322,11 +322,9 @@ class JetStream:
         """
         while True:
             await trio.sleep(_WATCH_S)
+            positions = self._positions
             with suppress(SinkError):
-                if (
-                    isinstance(self._positions, MarkedPositions)
-                    and await self._positions.has_forgotten()
-                ):
+                if isinstance(positions, MarkedPositions) and await positions.has_forgotten():
                     self.doubt()
 
     # --- creating and updating the stream -------------------------------------------------------
@@ -361,21 +359,16 @@ class JetStream:
         if (mode, chains, keeps) == (self.mode, self._takes_chains, self._keeps_markers):
             return
         self._takes_chains, self._keeps_markers = chains, keeps
-        match mode:
-            case PublishingMode.ATOMIC:
-                self._positions = marked = MarkedPositions(
-                    self._api, self._subjects, keeps_messages=keeps
-                )
-                writer = MarkedWriter(self._api, marked, chains=chains)
-                self._writer = writer if keeps else WorkQueueWriter(writer, marked)
-            case PublishingMode.CHAINED:
-                self._positions = unmarked = UnmarkedPositions(self._api, self._subjects)
-                self._writer = UnmarkedWriter(self._api, unmarked)
-            case PublishingMode.SEQUENTIAL:
-                self._positions = unmarked = UnmarkedPositions(self._api, self._subjects)
-                self._writer = SequentialWriter(self._api, unmarked)
-            case _:
-                assert_never(mode)
+        if mode is PublishingMode.ATOMIC:
+            self._positions = marked = MarkedPositions(
+                self._api, self._subjects, keeps_messages=keeps
+            )
+            writer = MarkedWriter(self._api, marked, chains=chains)
+            self._writer = writer if keeps else WorkQueueWriter(writer, marked)
+        else:
+            self._positions = unmarked = UnmarkedPositions(self._api, self._subjects)
+            kind = UnmarkedWriter if mode is PublishingMode.CHAINED else SequentialWriter
+            self._writer = kind(self._api, unmarked)
         if because is not None:
             self._log.warning(
                 "stream.mode_chosen",
@@ -421,7 +414,7 @@ class JetStream:
         plan = await plan_for(self._session, {"config": config}, subjects=subjects)
         if plan.refusal is None:
             config |= dict.fromkeys(BATCH_FLAGS, True)
-        return await self._change("CREATE", config)
+        return await self._change("CREATE", config, BATCH_FLAGS)
 
     async def _update(
         self,
@@ -452,9 +445,7 @@ class JetStream:
             self._log.warning("stream.subjects_added", reason=reason, remedy=remedy)
         return config
 
-    async def _change(
-        self, verb: str, config: Mapping[str, Any], flags: Sequence[str] = BATCH_FLAGS
-    ) -> _Info:
+    async def _change(self, verb: str, config: Mapping[str, Any], flags: Sequence[str]) -> _Info:
         try:
             return await self._api.ask(f"STREAM.{verb}", config)
         except SinkRefusedError as error:
@@ -535,7 +526,15 @@ async def check_way(session: NatsSession, stream: str, subjects: Sequence[str]) 
         return
     await _check_only_stream(session, stream)
     for subject in subjects:
-        await _check_received(session, subject)
+        example = subject.replace("*", "mnc")
+        try:
+            await session.request(example, b"", timeout_s=_TIMEOUT_S, headers=REFUSED)
+        except SinkUnavailableError as error:
+            raise SinkUnavailableError(
+                f"the API of JetStream answers, but nobody receives messages to {subject}",
+                remedy="let the account with the stream export this subject as a service, and the "
+                "account of mnc import it under the same name",
+            ) from error
 
 
 async def _check_only_stream(session: NatsSession, stream: str) -> None:
@@ -564,19 +563,6 @@ async def _check_only_stream(session: NatsSession, stream: str) -> None:
             remedy=f"delete that stream, or its subjects that begin with {stream}, or unset "
             f"{setting}",
         )
-
-
-async def _check_received(session: NatsSession, subject: str) -> None:
-    """Send a message that no stream stores."""
-    example = subject.replace("*", "mnc")
-    try:
-        await session.request(example, b"", timeout_s=_TIMEOUT_S, headers=REFUSED)
-    except SinkUnavailableError as error:
-        raise SinkUnavailableError(
-            f"the API of JetStream answers, but nobody receives messages to {subject}",
-            remedy="let the account with the stream export this subject as a service, and the "
-            "account of mnc import it under the same name",
-        ) from error
 
 
 _MARKERS_AT_ONCE = 64

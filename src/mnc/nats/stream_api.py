@@ -1,7 +1,5 @@
 """Requests to JetStream's API about one stream."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
@@ -64,7 +62,9 @@ class StreamApi:
         self.session = session
         self._timeout_s = timeout_s
         self._find_all = BatchedCalls(self._find_each)
-        self._dropping: _Dropping | None = None
+        self._dropping: tuple[object, object] | None = None
+        """The server, if it has a cluster, and the last message there when it dropped one."""
+        self._dropping_since = 0.0
 
     async def query(self, verb: str, body: object = None) -> dict[str, Any]:
         """Send a request and return the answer. Raises OutcomeUnknownError if there is none."""
@@ -119,19 +119,16 @@ class StreamApi:
         """Remove all messages of a subject. Raises like `query`."""
         await self.query("STREAM.PURGE", {"filter": subject})
 
-    async def info(self) -> dict[str, Any] | None:
+    async def info(self, body: object = None) -> dict[str, Any] | None:
         """Return what JetStream says about the stream, or None if it doesn't exist."""
         try:
-            return await self.ask("STREAM.INFO")
+            return await self.ask("STREAM.INFO", body)
         except StreamMissingError:
             return None
 
     async def subjects(self, matching: str) -> Mapping[str, int]:
         """Return the subjects that have messages, and how many; none if there is no stream."""
-        try:
-            info = await self.ask("STREAM.INFO", {"subjects_filter": matching})
-        except StreamMissingError:
-            return {}
+        info = await self.info({"subjects_filter": matching}) or {"state": {}}
         return info["state"].get("subjects") or {}
 
     async def last_seq(self) -> StreamSeq:
@@ -173,24 +170,18 @@ class StreamApi:
 
         The subject may have wildcards.
         """
-        length = _FIRST_SEARCHED
-        while end > 1:
-            begin = max(end - length, 1)
-            if (found := await self._search(subject, begin, end)) is not None:
-                return found
-            end, length = StreamSeq(begin), _SEARCH_GROWTH * length
-        return None
-
-    async def _search(self, subject: str, begin: int, end: int) -> StreamMessage | None:
-        """Do the same as `_last_within`, in several parts at the same time."""
         found: list[StreamMessage] = []
 
         async def search(part: tuple[int, int]) -> None:
             if (last := await self._last_within(subject, *part)) is not None:
                 found.append(last)
 
-        bounds = [*range(begin, end, max((end - begin) // _SEARCHED_AT_ONCE, 1)), end]
-        await for_each(list(pairwise(bounds)), search)
+        length = _FIRST_SEARCHED
+        while end > 1 and not found:
+            begin = max(end - length, 1)
+            bounds = [*range(begin, end, max((end - begin) // _SEARCHED_AT_ONCE, 1)), end]
+            await for_each(list(pairwise(bounds)), search)
+            end, length = StreamSeq(begin), _SEARCH_GROWTH * length
         return max(found, key=attrgetter("stream_seq"), default=None)
 
     async def _last_within(self, subject: str, begin: int, end: int) -> StreamMessage | None:
@@ -264,17 +255,21 @@ class StreamApi:
         reason if the same server dropped an earlier message, too, and has stored nothing since.
         """
         try:
-            state = _UnreplicatedState.of(await self.ask("STREAM.INFO"))
+            info = await self.ask("STREAM.INFO")
             answer = await self.session.request(
                 subject, b"", timeout_s=self._timeout_s, headers=REFUSED
             )
-            if state is None or error_code(parse_reply(answer.data)) != WRONG_STREAM:
-                return None
+            code = error_code(parse_reply(answer.data))
         except SinkError:
             return None
-        if self._dropping is None or self._dropping.state != state:
-            self._dropping = _Dropping(state, trio.current_time())
-        if sent_at < self._dropping.noticed_at:
+        cluster = info.get("cluster") or {}
+        # A stream also has a Raft group while it moves.
+        if code != WRONG_STREAM or info["config"]["num_replicas"] > 1 or cluster.get("raft_group"):
+            return None
+        state = cluster.get("leader"), info["state"]["last_seq"]
+        if state != self._dropping:
+            self._dropping, self._dropping_since = state, trio.current_time()
+        if sent_at < self._dropping_since:
             return OutcomeUnknownError(
                 f"nats-server has dropped a message for stream {self.stream}; it is sent again"
             )
@@ -282,29 +277,6 @@ class StreamApi:
             f"stream {self.stream} stores nothing: nats-server could not write to its disk",
             remedy="make room on the disk, then restart nats-server: until then it stores nothing",
         )
-
-
-class _UnreplicatedState(NamedTuple):
-    """The only server of a stream, and the last message there."""
-
-    server: object
-    """None if the server has no cluster."""
-    last_seq: object
-
-    @classmethod
-    def of(cls, info: dict[str, Any]) -> _UnreplicatedState | None:
-        """Read a STREAM.INFO answer; return None if the stream has replicas, or is moving."""
-        cluster = info.get("cluster") or {}
-        if info["config"]["num_replicas"] > 1 or cluster.get("raft_group"):
-            return None
-        return cls(cluster.get("leader"), info["state"]["last_seq"])
-
-
-class _Dropping(NamedTuple):
-    """When it was first noticed that a stream in this state drops messages."""
-
-    state: _UnreplicatedState
-    noticed_at: float
 
 
 def is_delete_marker(headers: Mapping[str, str]) -> bool:
