@@ -21,8 +21,6 @@ from bson.errors import BSONError
 
 NO_PIPELINE: Final = "[]"
 
-_SEPARATORS: Final = (",", ":")
-
 _OPTIONS: Final = json_util.JSONOptions(
     datetime_conversion=DatetimeConversion.DATETIME_AUTO, tz_aware=False
 )
@@ -45,7 +43,7 @@ def check_pipeline(text: str) -> str:
         raise ValueError("it isn't an array")  # noqa: TRY004 - a value
     for number, stage in enumerate(stages, 1):
         _check_stage(stage, f"stage {number}")
-    return json.dumps(json.loads(text), separators=_SEPARATORS, ensure_ascii=False)
+    return json.dumps(json.loads(text), separators=(",", ":"), ensure_ascii=False)
 
 
 def pipeline_stages(text: str) -> Sequence[Mapping[str, object]]:
@@ -124,18 +122,18 @@ def _check_stage(stage: object, place: str) -> None:
         case "$match", dict():
             pass
         case "$unset", str(path):
-            _check_removed(path, place)
+            _check_path(path, place, is_removed=True)
         case "$unset", [_, *_]:
             for path in spec:
-                _check_removed(path, place)
+                _check_path(path, place, is_removed=True)
         case "$project", dict(fields) if fields:
             for path, value in _leaves(fields):
                 if not isinstance(value, bool | int | float) or value:
                     raise ValueError(f"{place}: {path!r} must be 0, which leaves the field out")
-                _check_removed(path, place)
+                _check_path(path, place, is_removed=True)
         case "$addFields" | "$set", dict(fields) if fields:
             for path in fields:
-                _check_set(path, place)
+                _check_path(path, place, is_removed=False)
         case "$match" | "$unset" | "$project" | "$addFields" | "$set", _:
             raise ValueError(f"{place}: {name} is empty or has a value of the wrong type")
         case _:
@@ -151,20 +149,14 @@ def _leaves(fields: Mapping[str, object], above: str = "") -> Iterator[tuple[str
             yield f"{above}{name}", value
 
 
-def _check_removed(path: object, place: str) -> None:
-    match _names(path):
-        case ["updateDescription"] | ["updateDescription", _]:
-            pass
-        case _:
-            _check_set(path, place)
-
-
-def _check_set(path: object, place: str) -> None:
+def _check_path(path: object, place: str, *, is_removed: bool) -> None:
     # Hiding fields relies on the form of the other parts of updateDescription.
-    match _names(path):
+    match path.split(".") if isinstance(path, str) else ():
         case ["fullDocument" | "fullDocumentBeforeChange", *_]:
             pass
         case ["updateDescription", "updatedFields", *_]:
+            pass
+        case ["updateDescription"] | ["updateDescription", _] if is_removed:
             pass
         case _:
             raise ValueError(
@@ -172,7 +164,3 @@ def _check_set(path: object, place: str) -> None:
                 "fullDocumentBeforeChange and updateDescription.updatedFields, and leave out parts "
                 "of updateDescription"
             )
-
-
-def _names(path: object) -> Sequence[str]:
-    return path.split(".") if isinstance(path, str) else ()

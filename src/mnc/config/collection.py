@@ -1,32 +1,20 @@
-"""The settings that may differ between collections, and the sections of a TOML file that set them.
-
-A section `[[collections]]` matches collections with the syntax of MONGO_WATCH_COLLECTIONS. Only the
-first section that matches a collection counts, and it inherits the settings that it doesn't have.
-"""
+"""The settings that may differ between collections, and the sections `[[collections]]` for that."""
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
-from functools import cache, cached_property, partial
+from functools import cached_property
 from typing import Annotated, Final, Literal, NamedTuple, get_args
 
-from pydantic import (
-    AfterValidator,
-    BaseModel,
-    BeforeValidator,
-    ConfigDict,
-    Field,
-    WithJsonSchema,
-    field_validator,
-)
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, WithJsonSchema
 
 from mnc.config.aggregation_pipeline import NO_PIPELINE, check_pipeline
-from mnc.config.selection import Selections, check_entry
+from mnc.config.selection import check_entries
 from mnc.encode.subject import PLACEHOLDERS, SubjectTemplate
 from mnc.json_text import from_json
 from mnc.model import OPERATIONS_OF_COPIES, BeforeChange, FullDocument, Operation, PayloadForm
@@ -36,8 +24,6 @@ from mnc.model import OPERATIONS_OF_COPIES, BeforeChange, FullDocument, Operatio
 _STREAM_FORBIDS = frozenset(" .*>/\\")
 _STREAM_MAX_BYTES = 255
 _BUCKET = re.compile(r"[A-Za-z0-9_-]{0,40}\{collection\}[A-Za-z0-9_-]{0,40}|")
-_CLUSTER = re.compile(r"[A-Za-z0-9_-]{1,64}")
-_NODE_NAME_MAX = 255
 
 Mask = Literal["hash", "redact"]
 """Replaces a value with its keyed hash, or with a fixed word."""
@@ -111,25 +97,10 @@ def check_stream(name: str) -> str:
     return name
 
 
-def check_bucket(template: str) -> str:
-    """Check the template of a key-value bucket's name."""
+def _check_bucket(template: str) -> str:
     if not _BUCKET.fullmatch(template):
         raise ValueError("it lacks {collection}, or has a character that isn't allowed")
     return template
-
-
-def check_cluster(name: str) -> str:
-    """Check the name of a cluster, which is a token of NATS subjects."""
-    if not _CLUSTER.fullmatch(name):
-        raise ValueError("it is empty, too long, or has a character that isn't allowed")
-    return name
-
-
-def check_node_name(name: str) -> str:
-    """Check the name of an instance."""
-    if not name.isprintable() or len(name) > _NODE_NAME_MAX:
-        raise ValueError("it is too long or has an unprintable character")
-    return name
 
 
 def check_unique(names: tuple[str, ...]) -> tuple[str, ...]:
@@ -140,25 +111,15 @@ def check_unique(names: tuple[str, ...]) -> tuple[str, ...]:
     return names
 
 
-def check_paths(paths: tuple[str, ...]) -> tuple[str, ...]:
-    """Check the paths of fields to leave out."""
+def _check_paths(paths: tuple[str, ...]) -> tuple[str, ...]:
     _check_apart([_check_path(path) for path in paths])
     return paths
 
 
-def check_masks(entries: tuple[str, ...]) -> tuple[str, ...]:
-    """Check entries such as `email:hash`."""
+def _check_masks(entries: tuple[str, ...]) -> tuple[str, ...]:
     for entry in entries:
         split_mask(entry)
     return entries
-
-
-def check_hidden(excluded: Iterable[str], masks: Iterable[str], *, has_key: bool) -> None:
-    """Check that no field is hidden in two ways, and that hashing has its key."""
-    split = [split_mask(entry) for entry in masks]
-    _check_apart([*excluded, *(path for path, _ in split)])
-    if any(mask == "hash" for _, mask in split) and not has_key:
-        raise ValueError("hashing needs MONGO_MASK_KEY")
 
 
 def _check_path(path: str) -> str:
@@ -210,15 +171,6 @@ def _check_payload(form: str) -> str:
     return f"field:{path}"
 
 
-Payload = Annotated[
-    str,
-    any_case(PayloadForm),
-    AfterValidator(_check_payload),
-    WithJsonSchema({"type": "string", "pattern": _PAYLOAD_PATTERN}),
-]
-"""A PayloadForm, or `field:PATH`."""
-
-
 # --- the settings --------------------------------------------------------------------------------
 
 HistoryPolicy = Literal["stop", "snapshot", "now"]
@@ -264,14 +216,14 @@ class CollectionSettings(BaseModel):
     mongo_exclude_fields: Annotated[
         tuple[str, ...],
         CommaSeparated,
-        AfterValidator(check_paths),
+        AfterValidator(_check_paths),
         Allowed("paths such as name or address.street, separated by commas, none of _id"),
     ] = ()
     """Fields to leave out of events."""
     mongo_mask_fields: Annotated[
         tuple[str, ...],
         CommaSeparated,
-        AfterValidator(check_masks),
+        AfterValidator(_check_masks),
         Allowed("paths with :hash or :redact behind them, separated by commas, none of _id"),
     ] = ()
     """Fields whose values are masked in events."""
@@ -306,7 +258,11 @@ class CollectionSettings(BaseModel):
     """The JetStream stream, which mnc creates if it is missing, and the first token of its
     subjects."""
     nats_payload: Annotated[
-        Payload, Allowed("event, canonical, document, debezium or field:PATH, such as field:body")
+        str,
+        any_case(PayloadForm),
+        AfterValidator(_check_payload),
+        WithJsonSchema({"type": "string", "pattern": _PAYLOAD_PATTERN}),
+        Allowed("event, canonical, document, debezium or field:PATH, such as field:body"),
     ] = "event"
     """What a message contains: MongoDB's change event as relaxed or canonical Extended JSON, the
     document as plain JSON, the envelope of Debezium's connector for MongoDB, or the value of a
@@ -315,7 +271,7 @@ class CollectionSettings(BaseModel):
     """Whether messages with change events have CloudEvents headers. Other payloads always come with
     them."""
     nats_kv_bucket: Annotated[
-        Annotated[str, AfterValidator(check_bucket)] | None,
+        Annotated[str, AfterValidator(_check_bucket)] | None,
         Allowed("{collection}, also with letters, digits, - and _ around it"),
     ] = None
     """The key-value bucket that mnc keeps for each collection, with its documents by id. It goes
@@ -361,8 +317,7 @@ class CollectionSettings(BaseModel):
     @property
     def lost_history(self) -> LostHistory:
         """What to do if its position is no longer in the oplog."""
-        is_open = self.mongo_on_history_lost == "stop"
-        if is_open and self.mongo_snapshot == "when_needed":
+        if self.mongo_on_history_lost == "stop" and self.mongo_snapshot == "when_needed":
             return "when_needed"
         return self.mongo_on_history_lost
 
@@ -386,65 +341,51 @@ class CollectionSettings(BaseModel):
         """Yield what doesn't go together. `has_mask_key` says whether values can be hashed."""
         hidden = "mongo_mask_fields", "mongo_exclude_fields"
         documents = "mongo_full_document", "mongo_watch_operations"
-        of_subject = "nats_subject", *hidden, "mongo_full_document_before_change", *documents
-        checks: Mapping[Sequence[str], Callable[[], None]] = {
-            hidden: partial(
-                check_hidden,
-                self.mongo_exclude_fields,
-                self.mongo_mask_fields,
-                has_key=has_mask_key,
-            ),
-            ("mongo_snapshot", "mongo_on_history_lost"): self._check_history,
-            ("nats_payload", *documents): self._check_payload,
-            of_subject: self._check_subject,
-            ("nats_kv_bucket", "nats_payload", "mongo_snapshot", "nats_subject"): (
-                self._check_bucket
-            ),
-        }
-        for settings, check in checks.items():
-            try:
-                check()
-            except ValueError as error:
-                yield Contradiction(settings, str(error))
+        try:
+            _check_apart(self.hidden_fields)
+        except ValueError as error:
+            yield Contradiction(hidden, str(error))
+        if not has_mask_key and any(it.endswith(":hash") for it in self.mongo_mask_fields):
+            yield Contradiction(hidden, "hashing needs MONGO_MASK_KEY")
 
-    def _check_payload(self) -> None:
-        """Raise ValueError if updates have no document to publish, or might lack it."""
-        lacks_document = self.mongo_full_document in {"off", "whenAvailable"}
-        has_it = self.has_change_events or self.nats_payload == "debezium"
-        needs_it = not has_it and "update" in self.operations
-        if needs_it and lacks_document:
-            raise ValueError(
-                "a payload of documents needs MONGO_FULL_DOCUMENT=updateLookup (the default) or "
-                "required, or MONGO_WATCH_OPERATIONS without update"
-            )
-
-    def _check_subject(self) -> None:
-        """Raise ValueError if events may lack a value for their subject, or if it is hidden."""
-        SubjectTemplate(self.nats_subject).check(
-            operations=self.mongo_watch_operations,
-            full_document=self.mongo_full_document,
-            before_change=self.mongo_full_document_before_change,
-            hidden=self.hidden_fields,
-        )
-
-    def _check_history(self) -> None:
         if self.mongo_snapshot == "when_needed" and self.mongo_on_history_lost == "now":
-            raise ValueError("MONGO_ON_HISTORY_LOST=now continues without a snapshot")
+            problem = "MONGO_ON_HISTORY_LOST=now continues without a snapshot"
+            yield Contradiction(("mongo_snapshot", "mongo_on_history_lost"), problem)
 
-    def _check_bucket(self) -> None:
-        """Raise ValueError if a key-value bucket wouldn't have exactly the documents."""
-        if not self.nats_kv_bucket:
-            return
-        if self.nats_payload != "document":
-            raise ValueError(
-                "a bucket contains documents: set NATS_PAYLOAD=document, too, or in a section "
-                'without a bucket, nats_kv_bucket = ""'
+        is_document = not self.has_change_events and self.nats_payload != "debezium"
+        may_lack_it = self.mongo_full_document in {"off", "whenAvailable"}
+        if is_document and may_lack_it and "update" in self.operations:
+            yield Contradiction(
+                ("nats_payload", *documents),
+                "a payload of documents needs MONGO_FULL_DOCUMENT=updateLookup (the default) or "
+                "required, or MONGO_WATCH_OPERATIONS without update",
             )
-        if self.mongo_snapshot != "when_needed":
-            raise ValueError("a bucket contains all documents: set MONGO_SNAPSHOT=when_needed, too")
+
         template = SubjectTemplate(self.nats_subject)
-        if not (template.has_operation and template.has_id):
-            raise ValueError("a bucket needs {operation} and {id} in NATS_SUBJECT")
+        try:
+            template.check(
+                operations=self.mongo_watch_operations,
+                full_document=self.mongo_full_document,
+                before_change=self.mongo_full_document_before_change,
+                hidden=self.hidden_fields,
+            )
+        except ValueError as error:
+            settings = "nats_subject", *hidden, "mongo_full_document_before_change", *documents
+            yield Contradiction(settings, str(error))
+
+        if self.nats_kv_bucket:
+            bucket = "nats_kv_bucket", "nats_payload", "mongo_snapshot", "nats_subject"
+            if self.nats_payload != "document":
+                yield Contradiction(
+                    bucket,
+                    "a bucket contains documents: set NATS_PAYLOAD=document, too, or in a section "
+                    'without a bucket, nats_kv_bucket = ""',
+                )
+            elif self.mongo_snapshot != "when_needed":
+                problem = "a bucket contains all documents: set MONGO_SNAPSHOT=when_needed, too"
+                yield Contradiction(bucket, problem)
+            elif not (template.has_operation and template.has_id):
+                yield Contradiction(bucket, "a bucket needs {operation} and {id} in NATS_SUBJECT")
 
 
 class Contradiction(NamedTuple):
@@ -463,7 +404,7 @@ class Section(CollectionSettings):
     """
 
     # They inherit what isn't in `model_fields_set`, although it has a value here.
-    match: Entries
+    match: Annotated[Entries, AfterValidator(lambda entries: check_entries(entries, home=""))]
     """Names, globs and exclusions, as in MONGO_WATCH_COLLECTIONS."""
 
     def __eq__(self, other: object) -> bool:
@@ -473,30 +414,8 @@ class Section(CollectionSettings):
 
     __hash__ = CollectionSettings.__hash__
 
-    @field_validator("match")
-    @classmethod
-    def _are_entries(cls, entries: tuple[str, ...]) -> tuple[str, ...]:
-        for entry in entries:
-            check_entry(entry)
-        Selections.of(entries, home="")
-        return entries
-
     def over(self, general: CollectionSettings) -> CollectionSettings:
         """Return the settings of a collection that this section matches."""
-        own = self.model_fields_set
-        return CollectionSettings.model_construct(
-            **{
-                name: getattr(self if name in own else general, name)
-                for name in CollectionSettings.model_fields
-            }
-        )
-
-    def matches(self, collection: str, *, home: str) -> bool:
-        """Return whether the section matches `collection`. `home` is the database in MONGO_URI."""
-        return _selections(self.match, home).wants(collection)
-
-
-@cache
-def _selections(match: tuple[str, ...], home: str) -> Selections:
-    """Return what a section matches. Cached, because there may be thousands of collections."""
-    return Selections.of(match, home=home)
+        own, names = self.model_fields_set, CollectionSettings.model_fields
+        values = {name: getattr(self if name in own else general, name) for name in names}
+        return CollectionSettings.model_construct(**values)

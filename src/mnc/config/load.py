@@ -17,14 +17,7 @@ from mnc.config.collection import Section, unquoted
 from mnc.config.credentials import mask_credentials, mask_uri, read_secret, read_text
 from mnc.config.nats import read_context
 from mnc.config.selection import can_overlap
-from mnc.config.settings import (
-    ContradictionError,
-    Problem,
-    SettingDescription,
-    Settings,
-    format_value,
-    setting_descriptions,
-)
+from mnc.config.settings import Settings, format_value, setting_descriptions
 from mnc.errors import ConfigError
 
 CONFIG: Final = "MNC_CONFIG"
@@ -76,7 +69,6 @@ class SettingInForce:
     """As a user would write it, with secrets masked; None if it is unset."""
     source: SettingSource
     path: str | None
-    """The file that it comes from, or None."""
 
 
 def config_path(environ: Mapping[str, str]) -> str:
@@ -121,9 +113,7 @@ def _find(environ: Mapping[str, str]) -> Mapping[str, _Found]:
 
 def _checked(environ: Mapping[str, str], found: Mapping[str, _Found]) -> Settings:
     values = {field: item.value for field, item in found.items()}
-    secret_files = {
-        field: item.path for field, item in found.items() if item.source == "secret file"
-    }
+    secret_files = {field: it.path for field, it in found.items() if it.source == "secret file"}
     try:
         return Settings.model_validate(values, context=secret_files)
     except ValidationError as error:
@@ -134,17 +124,15 @@ def _checked(environ: Mapping[str, str], found: Mapping[str, _Found]) -> Setting
 
 
 def _from_environment(environ: Mapping[str, str]) -> dict[str, _Found]:
-    values = {field: _value(environ, row.name, row) for field, row in _ROWS.items()}
-    return {field: _Found(value, "environment") for field, value in values.items() if value}
-
-
-def _value(environ: Mapping[str, str], name: str, row: SettingDescription) -> str:
-    """Return a variable's value without the quotation marks that `docker run --env-file` keeps.
-
-    A password or a key keeps them, because they may belong to it.
-    """
-    value = environ.get(name, "").strip()
-    return value if row.is_secret and row.field not in _URIS else unquoted(value)
+    found = {}
+    for field, row in _ROWS.items():
+        value = environ.get(row.name, "").strip()
+        # `docker run --env-file` keeps quotation marks. Those of a password may belong to it.
+        if not row.is_secret or field in _URIS:
+            value = unquoted(value)
+        if value:
+            found[field] = _Found(value, "environment")
+    return found
 
 
 def _from_secret_files(environ: Mapping[str, str]) -> dict[str, _Found]:
@@ -174,9 +162,9 @@ def _from_context(environ: Mapping[str, str], own: Mapping[str, _Found]) -> dict
     """Return what the user's `own` settings leave to the context that they name."""
     if _CONTEXT not in own:
         return {}
-    context = read_context(str(own[_CONTEXT].value), environ)
-    values = context.beside({field: item.value for field, item in own.items()})
-    found = {field: _Found(value, "NATS context", context.path) for field, value in values.items()}
+    own_values = {field: item.value for field, item in own.items()}
+    path, values = read_context(str(own[_CONTEXT].value), environ, own_values)
+    found = {field: _Found(value, "NATS context", path) for field, value in values.items()}
     if _SEED in values:
         path = str(values[_SEED])
         found[_SEED] = _Found(read_secret(_CONTEXT.upper(), path), "secret file", path)
@@ -206,16 +194,13 @@ def _problems(
     problems: dict[str, str] = {}
     for detail in error.errors(include_url=False, include_input=False):
         reason = detail.get("ctx", {}).get("error")
-        places: Sequence[Problem] = [(detail["loc"], reason)]
-        if isinstance(reason, ContradictionError):
-            places = reason.problems
-        for (field, *place), why in places:
-            if field == _SECTIONS:
-                name, text = _problem_of_section(found[_SECTIONS], place, why)
-            else:
-                name = _ROWS[str(field)].name
-                text = _problem(str(field), found.get(str(field)), why, variables.get(name))
-            problems.setdefault(name, text)
+        field, *place = detail["loc"]
+        if field == _SECTIONS:
+            name, text = _problem_of_section(found[_SECTIONS], place, reason)
+        else:
+            name = _ROWS[str(field)].name
+            text = _problem(str(field), found.get(str(field)), reason, variables.get(name))
+        problems.setdefault(name, text)
     return problems
 
 
@@ -244,9 +229,8 @@ def _problem_of_section(
             value, allowed = section.get(key), _ROWS[_LIKE.get(key, key)].allowed
         case _:
             name, value, allowed = f"[[{_SECTIONS}]]", found.value, "sections of a TOML file"
-    return name, _sentence(
-        "is not set" if value is None else f"found {_shown(value)} in {found.path}", reason, allowed
-    )
+    what = "is not set" if value is None else f"found {_shown(value)} in {found.path}"
+    return name, _sentence(what, reason, allowed)
 
 
 def _sentence(what: str, reason: object, allowed: str) -> str:
@@ -260,13 +244,9 @@ def _shown(value: object) -> str:
 
 
 def _shown_value(name: str, value: object) -> str | None:
-    match value:
-        case None | ():
-            return None
-        case SecretStr():
-            return mask_uri(value.get_secret_value()) if name.lower() in _URIS else "***"
-        case _:
-            return format_value(value)
+    if isinstance(value, SecretStr):
+        return mask_uri(value.get_secret_value()) if name.lower() in _URIS else "***"
+    return None if value in (None, ()) else format_value(value)
 
 
 def unknown_variables(environ: Mapping[str, str]) -> dict[str, str]:
@@ -309,12 +289,8 @@ class Doubt(NamedTuple):
 def find_doubts(environ: Mapping[str, str], settings: Settings) -> Iterator[Doubt]:
     """Yield what is doubtful in `settings`, which were read from `environ`."""
     for name, meant in unknown_variables(environ).items():
-        yield Doubt(
-            "misspelt",
-            f"the variable {name} isn't a setting",
-            f"if you mean {meant}, rename it",
-            {"found": name, "meant": meant},
-        )
+        problem, remedy = f"the variable {name} isn't a setting", f"if you mean {meant}, rename it"
+        yield Doubt("misspelt", problem, remedy, {"found": name, "meant": meant})
     others = _from_secret_files(environ) | _from_environment(environ)
     for name in _from_toml(environ):
         if name in others:

@@ -11,18 +11,9 @@ import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Final
 
-from pydantic import (
-    AfterValidator,
-    BaseModel,
-    ConfigDict,
-    Field,
-    PrivateAttr,
-    SecretStr,
-    ValidationInfo,
-    field_validator,
-)
+from pydantic import BaseModel, ConfigDict, Field, SecretStr, ValidationInfo, field_validator
 
 from mnc.config.collection import Allowed
 from mnc.config.credentials import nats_servers, read_secret, read_text, split_nats_login
@@ -36,12 +27,7 @@ _SUBJECT_PART = r"[^\s.*>]+"
 _LOGINS = ("nats_creds_file", "nats_nkey_seed", "nats_user", "nats_token")
 _PARTNERS = {"nats_password": "nats_user", "nats_tls_key_file": "nats_tls_cert_file"}
 
-
-def check_context(name: str) -> str:
-    """Check the name of a context of the `nats` command, which is the name of its file."""
-    if not name.isprintable() or ".." in name or {"/", "\\"} & set(name):
-        raise ValueError("it has an unprintable character, a slash or ..")
-    return name
+_Text = Annotated[str | None, Field(min_length=1)]
 
 
 class NatsSecurity(BaseModel):
@@ -55,18 +41,13 @@ class NatsSecurity(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
 
-    nats_context: Annotated[
-        Annotated[str, AfterValidator(check_context)] | None,
-        Allowed("a name that nats context ls shows"),
-    ] = None
+    nats_context: Annotated[str | None, Allowed("a name that nats context ls shows")] = None
     """The context of the nats command to connect with. Settings of mnc win over its values."""
-    nats_creds_file: Annotated[
-        str | None, Field(min_length=1), Allowed("the path of a .creds file")
-    ] = None
+    nats_creds_file: Annotated[_Text, Allowed("the path of a .creds file")] = None
     """A .creds file with the JWT and the nkey to log in with."""
     nats_nkey_seed: Annotated[SecretStr | None, Allowed("SU and 56 more letters and digits")] = None
     """The seed of the nkey to log in with."""
-    nats_user: Annotated[str | None, Field(min_length=1), Allowed("a name")] = None
+    nats_user: Annotated[_Text, Allowed("a name")] = None
     """The user to log in as, with NATS_PASSWORD."""
     nats_password: Annotated[
         SecretStr | None, Field(min_length=1, validate_default=True), Allowed("a password")
@@ -94,14 +75,12 @@ class NatsSecurity(BaseModel):
     ] = None
     """The prefix of JetStream's API if another account has the stream; unset, $JS.API."""
     nats_tls_ca_file: Annotated[
-        str | None,
-        Field(min_length=1),
-        Allowed("the path of a PEM file with one or more certificates"),
+        _Text, Allowed("the path of a PEM file with one or more certificates")
     ] = None
     """The authorities to trust for the servers' certificates; unset, those of the system."""
-    nats_tls_cert_file: Annotated[
-        str | None, Field(min_length=1), Allowed("the path of a PEM file with a certificate")
-    ] = None
+    nats_tls_cert_file: Annotated[_Text, Allowed("the path of a PEM file with a certificate")] = (
+        None
+    )
     """The client certificate, followed by any intermediate ones."""
     nats_tls_key_file: Annotated[
         str | None,
@@ -109,16 +88,14 @@ class NatsSecurity(BaseModel):
         Allowed("the path of a PEM file with a private key that is not encrypted"),
     ] = None
     """The private key of NATS_TLS_CERT_FILE."""
-    nats_tls_hostname: Annotated[
-        str | None, Field(min_length=1), Allowed("a host name or an IP address")
-    ] = None
+    nats_tls_hostname: Annotated[_Text, Allowed("a host name or an IP address")] = None
     """The name in the servers' certificates; unset, the one in NATS_SERVER_URL."""
     nats_tls_handshake_first: Annotated[
         bool, Allowed("true or false, as handshake_first in the servers' configuration")
     ] = False
     """Whether TLS begins before the server's greeting."""
 
-    _secret_files: Mapping[str, str] = PrivateAttr(default_factory=dict)
+    _secret_files: Mapping[str, str] = {}
     """The files with secrets, by the name of their field."""
 
     def model_post_init(self, context: object, /) -> None:
@@ -221,8 +198,7 @@ def split_creds(text: str) -> tuple[str, str]:
     try:
         return jwt[1], check_user_seed(seed[1])
     except ValueError as error:
-        problem = f"its USER NKEY SEED is wrong: {error}"
-    raise ValueError(problem)
+        raise ValueError(f"its USER NKEY SEED is wrong: {error}") from None
 
 
 # --- contexts of the `nats` command --------------------------------------------------------------
@@ -269,30 +245,31 @@ _ALTERNATIVES: Final = (
 """If one of these is set elsewhere, the context's others don't count."""
 
 
-class NatsContext(NamedTuple):
-    """A saved context."""
+def read_context(
+    name: str, environ: Mapping[str, str], own: Mapping[str, object]
+) -> tuple[str, Mapping[str, object]]:
+    """Return a context's path, and its values that count beside a user's `own`. Raises ConfigError.
 
-    path: str
-    values: Mapping[str, object]
-    """By the names of settings; that of `nats_nkey_seed` is a path."""
-
-    def beside(self, own: Mapping[str, object]) -> Mapping[str, object]:
-        """Return the values that still count beside a user's own settings."""
-        replaced = {name for names in _ALTERNATIVES if names & own.keys() for name in names}
-        if "@" in str(own.get("nats_server_url", "")):
-            replaced |= _ALTERNATIVES[0]
-        values = {name: value for name, value in self.values.items() if name not in replaced}
-        if _ALTERNATIVES[0] & own.keys() and "nats_server_url" in values:
-            servers, _ = split_nats_login(nats_servers(str(values["nats_server_url"])))
-            values["nats_server_url"] = ",".join(servers)
-        return values
+    They have the names of settings; that of `nats_nkey_seed` is a path.
+    """
+    path = _find_context(name, environ)
+    replaced = {name for names in _ALTERNATIVES if names & own.keys() for name in names}
+    if "@" in str(own.get("nats_server_url", "")):
+        replaced |= _ALTERNATIVES[0]
+    values = {name: value for name, value in _values_in(path).items() if name not in replaced}
+    if _ALTERNATIVES[0] & own.keys() and "nats_server_url" in values:
+        servers, _ = split_nats_login(nats_servers(str(values["nats_server_url"])))
+        values["nats_server_url"] = ",".join(servers)
+    return str(path), values
 
 
-def read_context(name: str, environ: Mapping[str, str]) -> NatsContext:
-    """Read a context by its name. Raises ConfigError."""
+def _find_context(name: str, environ: Mapping[str, str]) -> Path:
+    if not name.isprintable() or ".." in name or {"/", "\\"} & set(name):
+        problem = f"found {name!r}: it has an unprintable character, a slash or .."
+        raise ConfigError(_CONTEXT, problem)
     root = environ.get("XDG_CONFIG_HOME") or Path("~/.config").expanduser()
     folder = Path(root) / "nats" / "context"
-    path = folder / f"{_checked(name)}.json"
+    path = folder / f"{name}.json"
     if not path.exists():
         others = ", ".join(sorted(it.stem for it in folder.glob("*.json"))) or "none"
         raise ConfigError(
@@ -300,6 +277,10 @@ def read_context(name: str, environ: Mapping[str, str]) -> NatsContext:
             f"there is no context {name!r} in {folder}; found: {others}",
             remedy="list them with: nats context ls",
         )
+    return path
+
+
+def _values_in(path: Path) -> Mapping[str, object]:
     try:
         fields = json.loads(read_text(_CONTEXT, str(path)))
     except ValueError:
@@ -307,29 +288,22 @@ def read_context(name: str, environ: Mapping[str, str]) -> NatsContext:
     if not isinstance(fields, dict):
         raise ConfigError(_CONTEXT, f"{path} is no context: it isn't a JSON object")
     found = {key: value for key, value in fields.items() if value}
-    for key in _NOT_POSSIBLE:
-        if key in found:
-            raise _not_possible(path, key)
+    unusable = [
+        *(key for key in _NOT_POSSIBLE if key in found),
+        *(key for key in _FILES if _scheme(found.get(key, "")) not in {"", "file"}),
+        *(key for key in ("password", "token") if _scheme(found.get(key, "")) in _SECRET_SCHEMES),
+    ]
+    if unusable:
+        raise ConfigError(
+            _CONTEXT,
+            f"the context in {path} has a value for {unusable[0]!r} that mnc can't use",
+            remedy="log in and connect by settings of mnc instead of NATS_CONTEXT, or save a "
+            f"context without {unusable[0]}",
+        )
     if "jetstream_domain" in found:
         found.pop("jetstream_api_prefix", None)  # as for the command
-    values = {setting: found[key] for key, setting in _SETTINGS.items() if key in found}
-    for key, setting in _FILES.items():
-        if key in found:
-            if _scheme(found[key]) not in {"", "file"}:
-                raise _not_possible(path, key)
-            values[setting] = _expanded(str(found[key]))
-    for key in ("password", "token"):
-        if _scheme(found.get(key, "")) in _SECRET_SCHEMES:
-            raise _not_possible(path, key)
-    return NatsContext(str(path), values)
-
-
-def _checked(name: str) -> str:
-    try:
-        return check_context(name)
-    except ValueError as error:
-        problem = f"found {name!r}: {error}"
-    raise ConfigError(_CONTEXT, problem)
+    files = {name: _expanded(str(found[key])) for key, name in _FILES.items() if key in found}
+    return {name: found[key] for key, name in _SETTINGS.items() if key in found} | files
 
 
 def _scheme(reference: object) -> str:
@@ -341,12 +315,3 @@ def _expanded(path: str) -> str:
     """Return a path as the command reads it."""
     bare = re.sub("^file://", "", path, flags=re.IGNORECASE)
     return os.path.expanduser(os.path.expandvars(bare))  # noqa: PTH111 - a text
-
-
-def _not_possible(path: Path, key: str) -> ConfigError:
-    return ConfigError(
-        _CONTEXT,
-        f"the context in {path} has a value for {key!r} that mnc can't use",
-        remedy="log in and connect by settings of mnc instead of NATS_CONTEXT, or save a context "
-        f"without {key}",
-    )

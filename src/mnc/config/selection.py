@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, cached_property
-from itertools import product, starmap
+from itertools import product
 from typing import Final, NamedTuple
 
 from mnc.model import ALL_DATABASES, Namespace, collection_key
@@ -62,46 +62,36 @@ class Selection:
     """
 
     @classmethod
-    def of(cls, entries: Iterable[str], *, reserved: Sequence[str] = ()) -> Selection:
+    def of(cls, entries: Collection[str], *, reserved: Sequence[str] = ()) -> Selection:
         """Parse entries without their database, in any order.
 
         Globs never match the names in `reserved`, which are the connector's own collections.
         """
-        entries = tuple(entries)
         excluded = [_pattern(entry[1:]) for entry in entries if entry.startswith(_EXCLUDE)]
         is_excluded = re.compile(_matching(excluded))
         wanted = [entry for entry in entries if not entry.startswith(_EXCLUDE)]
         names = (e for e in wanted if not _is_glob(e) and not is_excluded.match(e))
         globs = tuple(entry for entry in wanted if _is_glob(entry))
         never = (*_NEVER, *excluded, *map(_pattern, reserved))
-        return cls(
-            names=tuple(dict.fromkeys(names)),
-            globs=globs,
-            pattern=_matching(map(_pattern, globs), unless=never),
-        )
+        pattern = _matching(map(_pattern, globs), unless=never)
+        return cls(names=tuple(dict.fromkeys(names)), globs=globs, pattern=pattern)
 
     @classmethod
     def of_databases(
-        cls, globs: Iterable[str], *, excluded: Iterable[str], reserved: Sequence[str] = ()
+        cls, globs: Collection[str], *, excluded: Iterable[str], reserved: Sequence[str] = ()
     ) -> Selection:
         """Parse entries with a glob before the dot, and entries that exclude some of the rest.
 
         All have a database, and none its `!`.
         """
-        globs = tuple(globs)
         never = (*_NEVER, *map(_pattern, reserved))
-        return cls(
-            names=(),
-            globs=globs,
-            pattern=_matching(
-                map(_pattern_with_database, globs),
-                unless=(
-                    rf"(?:{'|'.join(sorted(INTERNAL_DATABASES))})\..*",
-                    rf"[^.]*\.(?:{'|'.join(never)})",
-                    *map(_pattern_with_database, excluded),
-                ),
-            ),
+        unless = (
+            rf"(?:{'|'.join(sorted(INTERNAL_DATABASES))})\..*",
+            rf"[^.]*\.(?:{'|'.join(never)})",
+            *map(_pattern_with_database, excluded),
         )
+        pattern = _matching(map(_pattern_with_database, globs), unless=unless)
+        return cls(names=(), globs=tuple(globs), pattern=pattern)
 
     def wants(self, name: str) -> bool:
         """Return whether the collection `name` is watched if it exists."""
@@ -119,8 +109,7 @@ class Selections:
     home: str
     """The database in MONGO_URI."""
     databases: Mapping[str, Selection]
-    """Only databases with names or globs. ALL_DATABASES has the entries with a glob for databases.
-    """
+    """Only those with names or globs. ALL_DATABASES has the entries with a glob for databases."""
     settings_of: Callable[[str], object] = field(default=lambda _: None, compare=False)
     """Returns the settings of a collection, which may have changed together with these."""
 
@@ -195,18 +184,13 @@ def can_overlap(entries: Iterable[str], others: Iterable[str], *, home: str) -> 
 
     Leaves exclusions out of account.
     """
-    wanted, wanted_by_others = (
-        [
-            (home if database is None else database, pattern)
-            for mark, database, pattern in map(_split, each)
-            if not mark
-        ]
-        for each in (entries, others)
-    )
-    return any(
-        all(starmap(_globs_overlap, zip(one, other, strict=True)))
-        for one, other in product(wanted, wanted_by_others)
-    )
+
+    def wanted(of: Iterable[str]) -> list[tuple[str, str]]:
+        parts = map(_split, of)
+        return [(home if named is None else named, rest) for mark, named, rest in parts if not mark]
+
+    pairs = product(wanted(entries), wanted(others))
+    return any(all(map(_globs_overlap, one, other)) for one, other in pairs)
 
 
 @cache
@@ -217,6 +201,12 @@ def _globs_overlap(one: str, other: str) -> bool:
     if one[0] == "*" or other[0] == "*":
         return _globs_overlap(one[1:], other) or _globs_overlap(one, other[1:])
     return (one[0] == other[0] or "?" in (one[0], other[0])) and _globs_overlap(one[1:], other[1:])
+
+
+def check_entries(entries: tuple[str, ...], *, home: str) -> tuple[str, ...]:
+    """Check each entry, and that they leave something to watch. Raises ValueError."""
+    Selections.of([check_entry(entry, home=home) for entry in entries], home=home)
+    return entries
 
 
 def check_entry(entry: str, *, home: str = "") -> str:
@@ -233,10 +223,8 @@ def check_entry(entry: str, *, home: str = "") -> str:
     except ValueError:
         if plain == pattern and not mark:
             raise
-        problem = f"{entry!r} matches no name that a collection can have"
-    else:
-        return entry
-    raise ValueError(problem)
+        raise ValueError(f"{entry!r} matches no name that a collection can have") from None
+    return entry
 
 
 def _split(entry: str) -> tuple[str, str | None, str]:

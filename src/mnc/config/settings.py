@@ -7,6 +7,7 @@ schemas and docs/settings.md come from these declarations. After a change, run `
 
 import ast
 import inspect
+import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, cached_property
@@ -19,6 +20,7 @@ from pydantic import (
     ByteSize,
     Field,
     SecretStr,
+    ValidationError,
     ValidationInfo,
     field_validator,
     model_validator,
@@ -33,12 +35,10 @@ from mnc.config.collection import (
     Group,
     Section,
     any_case,
-    check_cluster,
-    check_node_name,
 )
 from mnc.config.credentials import mongo_database, nats_servers, split_nats_login
 from mnc.config.nats import NatsSecurity, login_setting
-from mnc.config.selection import Selections, check_collection, check_entry
+from mnc.config.selection import Selections, check_collection, check_entries
 from mnc.encode.subject import StreamSubjects, SubjectTemplate
 from mnc.model import Namespace, collection_key
 
@@ -51,16 +51,27 @@ _MIB = 1024 * 1024
 _SECRET_MIN = 16
 """A shorter key could be guessed from a known value and its hash, and a token by trying."""
 
-Problem = tuple[tuple[str | int, ...], object]
-"""The path to a setting, as pydantic has it, and what is wrong with it."""
+_Secret = Annotated[
+    SecretStr | None,
+    Field(min_length=_SECRET_MIN),
+    Allowed(f"{_SECRET_MIN} characters or more; the same on all instances"),
+]
+
+_NODE_NAME_MAX = 255
+
+_matched = cache(Selections.of)  # there may be thousands of collections
 
 
-class ContradictionError(ValueError):
-    """Settings that are valid alone don't go together."""
+def _check_cluster(name: str) -> str:
+    if not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name):  # it is a token of NATS subjects
+        raise ValueError("it is empty, too long, or has a character that isn't allowed")
+    return name
 
-    def __init__(self, problems: Sequence[Problem]) -> None:
-        super().__init__("; ".join(str(text) for _, text in problems))
-        self.problems = problems
+
+def _check_node_name(name: str) -> str:
+    if not name.isprintable() or len(name) > _NODE_NAME_MAX:
+        raise ValueError("it is too long or has an unprintable character")
+    return name
 
 
 class Settings(NatsSecurity, CollectionSettings):
@@ -99,12 +110,7 @@ class Settings(NatsSecurity, CollectionSettings):
     ] = 3
     """How many instances vote. A majority of them has to run; 1 is a single instance without a
     cluster."""
-    mongo_mask_key: Annotated[
-        SecretStr | None,
-        Group.CONTENT,
-        Field(min_length=_SECRET_MIN),
-        Allowed(f"{_SECRET_MIN} characters or more; the same on all instances"),
-    ] = None
+    mongo_mask_key: Annotated[_Secret, Group.CONTENT] = None
     """The key for the hashes of MONGO_MASK_FIELDS. Anyone who knows it can guess values by
     trying."""
     mongo_snapshot_documents_per_s: Annotated[
@@ -122,13 +128,13 @@ class Settings(NatsSecurity, CollectionSettings):
     raft_cluster_name: Annotated[
         str,
         Group.CLUSTER,
-        AfterValidator(check_cluster),
+        AfterValidator(_check_cluster),
         Allowed("letters, digits, - and _, up to 64 of them"),
     ] = "connector"
     """The name that the instances of a cluster share. Two clusters on one NATS account need two
     names."""
     raft_node_name: Annotated[
-        Annotated[str, AfterValidator(check_node_name)] | None,
+        Annotated[str, AfterValidator(_check_node_name)] | None,
         Group.CLUSTER,
         Allowed("up to 255 printable characters; no two instances of a cluster have the same"),
     ] = None
@@ -166,11 +172,7 @@ class Settings(NatsSecurity, CollectionSettings):
         int, Field(ge=0, le=65535), Allowed("a number from 0 to 65535; 0 takes a free port")
     ] = 3000
     """The port of the HTTP server."""
-    http_admin_token: Annotated[
-        SecretStr | None,
-        Field(min_length=_SECRET_MIN),
-        Allowed(f"{_SECRET_MIN} characters or more; the same on all instances"),
-    ] = None
+    http_admin_token: _Secret = None
     """The password with which people can pause, resume, rewind and snapshot collections on the page
     of the HTTP server; unset, nobody can."""
     http_show_documents: bool = False
@@ -185,14 +187,10 @@ class Settings(NatsSecurity, CollectionSettings):
     """The memory for events between MongoDB and the stream. It should hold two of the largest
     events."""
     # nats-server allows 50 for each stream, and other programs may publish, too.
-    publish_max_inflight_batches: Annotated[
-        int, Field(ge=1, le=40), Allowed("a number from 1 to 40")
-    ] = 8
+    publish_max_inflight_batches: Annotated[int, Field(ge=1, le=40)] = 8
     """How many batches may await their acknowledgement, for each stream. Each of more than six
     instances has fewer, because a stream takes 50 in all."""
-    nats_ack_timeout_s: Annotated[
-        float, Field(ge=0.1, le=60), Allowed("seconds, from 0.1 to 60")
-    ] = 5.0
+    nats_ack_timeout_s: Annotated[float, Field(ge=0.1, le=60)] = 5.0
     """How long to wait for the acknowledgement of a batch."""
     nats_stream_max_bytes: Annotated[
         ByteSize | None,
@@ -204,13 +202,9 @@ class Settings(NatsSecurity, CollectionSettings):
         str, Allowed("the name of a collection that is not watched")
     ] = "cs_resume_tokens"
     """The collection that stores resume tokens, in the database of MONGO_URI."""
-    checkpoint_interval_s: Annotated[
-        float, Field(ge=0, le=60), Allowed("seconds, from 0 to 60")
-    ] = 0.5
+    checkpoint_interval_s: Annotated[float, Field(ge=0, le=60)] = 0.5
     """The shortest time between two writes of a collection's resume token."""
-    shutdown_timeout_s: Annotated[float, Field(ge=0, le=600), Allowed("seconds, from 0 to 600")] = (
-        20.0
-    )
+    shutdown_timeout_s: Annotated[float, Field(ge=0, le=600)] = 20.0
     """How long a shutdown may take to publish what was read. Keep it below the time after which a
     supervisor kills the process."""
 
@@ -226,18 +220,16 @@ class Settings(NatsSecurity, CollectionSettings):
     @cached_property
     def selections(self) -> Selections:
         """The watched collections."""
-        watched = Selections.of(
-            self.mongo_watch_collections,
-            home=self.mongo_database,
-            reserved=(self.mongo_resume_tokens_collection,),
-        )
+        home, reserved = self.mongo_database, (self.mongo_resume_tokens_collection,)
+        watched = Selections.of(self.mongo_watch_collections, home=home, reserved=reserved)
         return replace(watched, settings_of=self.for_collection)
 
     def for_collection(self, collection: str) -> CollectionSettings:
         """Return the settings in force for a collection, with those of its section."""
-        home = self.mongo_database
-        matching = (own for own, it in self._of_sections if it.matches(collection, home=home))
-        return next(matching, self._general)
+        for own, section in self._of_sections:
+            if _matched(section.match, home=self.mongo_database).wants(collection):
+                return own
+        return self._general
 
     @property
     def for_sections(self) -> Collection[CollectionSettings]:
@@ -306,11 +298,7 @@ class Settings(NatsSecurity, CollectionSettings):
     @field_validator("mongo_watch_collections")
     @classmethod
     def _are_collections(cls, names: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
-        home = _database(info)
-        for name in names:
-            check_entry(name, home=home)
-        Selections.of(names, home=home)
-        return names
+        return check_entries(names, home=_database(info))
 
     @field_validator("mongo_resume_tokens_collection")
     @classmethod
@@ -337,7 +325,7 @@ class Settings(NatsSecurity, CollectionSettings):
     def _fit_together(self) -> Self:
         """Check the settings in force for each collection."""
         has_key = self.mongo_mask_key is not None
-        problems: list[Problem] = [
+        problems: list[tuple[tuple[str | int, ...], str]] = [
             ((settings[0],), problem)
             for settings, problem in self.contradictions(has_mask_key=has_key)
         ]
@@ -353,7 +341,12 @@ class Settings(NatsSecurity, CollectionSettings):
                 if chosen := [name for name in settings if name in section.model_fields_set]:
                     problems.append((("collections", index, chosen[0]), problem))
         if problems:
-            raise ContradictionError(problems)
+            # Pydantic takes these errors over, each with the path to its setting.
+            errors: list[Any] = [
+                {"type": "value_error", "loc": path, "input": None, "ctx": {"error": problem}}
+                for path, problem in problems
+            ]
+            raise ValidationError.from_exception_data("Settings", errors)
         return self
 
 
@@ -392,7 +385,7 @@ def setting_descriptions() -> tuple[SettingDescription, ...]:
             field=name,
             is_secret=SecretStr in (field.annotation, *get_args(field.annotation)),
             default=None if field.is_required() else format_value(field.default),
-            allowed=_allowed(field),
+            allowed=_allowed(name, field),
             group=_group(name, field),
             is_for_sections=name in CollectionSettings.model_fields,
         )
@@ -411,11 +404,14 @@ def _group(name: str, field: FieldInfo) -> Group:
     return next((rule for rule in field.metadata if isinstance(rule, Group)), usual)
 
 
-def _allowed(field: FieldInfo) -> str:
-    """Return the allowed values in words, which needn't be declared if there are only a few."""
+def _allowed(name: str, field: FieldInfo) -> str:
+    """Return the allowed values in words. Two bounds or a few choices need no `Allowed`."""
     for rule in field.metadata:
         if isinstance(rule, Allowed):
             return rule.text
+    if field.annotation in (int, float):
+        least, most = (rule for rule in field.metadata if not isinstance(rule, Group))
+        return f"{'seconds,' if name.endswith('_s') else 'a number'} from {least.ge} to {most.le}"
     *others, last = ("true", "false") if field.annotation is bool else get_args(field.annotation)
     return f"{', '.join(others)} or {last}"
 
