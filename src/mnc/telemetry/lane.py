@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import cached_property
 from operator import attrgetter
@@ -29,6 +29,7 @@ from mnc.model import (
 )
 from mnc.telemetry.metrics import Metrics
 from mnc.telemetry.status import (
+    STALLED_AFTER_S,
     Capturing,
     CollectionStatus,
     Copying,
@@ -45,10 +46,8 @@ from mnc.telemetry.status import (
     Stopped,
     Trouble,
     as_trouble,
-    current_error,
-    current_problem,
 )
-from mnc.telemetry.tracing import UNTRACED, LaneTracer, Tracing
+from mnc.telemetry.tracing import UNTRACED, Tracing
 
 _PROGRESS_S = 10.0
 """How often the log shows the progress of a snapshot."""
@@ -78,16 +77,12 @@ _REMEDY = (
 
 @dataclass(eq=False)
 class Lanes:
-    """The telemetry of each owned collection, from `open` to `close`.
-
-    Afterwards a collection has no gauges, but its counters remain for a while, so that Prometheus
-    can read their last values.
-    """
+    """The telemetry of each owned collection, from `open` to `close`."""
 
     home: str
     """The database in MONGO_URI."""
     metrics: Metrics
-    tracing: Tracing = field(default_factory=Tracing)
+    tracing: Tracing = UNTRACED
 
     def __post_init__(self) -> None:
         self._lanes: dict[str, LaneTelemetry] = {}
@@ -97,15 +92,13 @@ class Lanes:
         if collection not in self._lanes:
             namespace = Namespace.of(collection, home=self.home)
             self.metrics.keep(namespace.database, namespace.collection)
-            self._lanes[collection] = LaneTelemetry(
-                namespace, self.metrics, tracer=self.tracing.lane(namespace)
-            )
+            tracer = self.tracing.lane(namespace)
+            self._lanes[collection] = LaneTelemetry(namespace, self.metrics, tracer)
         return self._lanes[collection]
 
     def close(self, collection: str) -> None:
         """Remove an open collection."""
         lane = self._lanes.pop(collection)
-        lane.close()
         self.metrics.forget_later(lane.namespace.database, lane.namespace.collection)
 
     def current(self) -> Sequence[LaneTelemetry]:
@@ -120,9 +113,7 @@ class Lanes:
 class LaneTelemetry:
     """Hears what happens to a collection, and keeps its state."""
 
-    def __init__(
-        self, namespace: Namespace, metrics: Metrics, *, tracer: LaneTracer = UNTRACED
-    ) -> None:
+    def __init__(self, namespace: Namespace, metrics: Metrics, tracer: Tracing = UNTRACED) -> None:
         self.namespace = namespace
         self.tracer = tracer
         self._metrics = metrics
@@ -139,10 +130,8 @@ class LaneTelemetry:
         self._checkpoint_error: MncError | None = None
         self._counts: Counter[str] = Counter()
         self._untold: Counter[str] = Counter()
-        self._uncheckpointed = 0
         self._lag_s: float | None = None
         self._stored_until: Callable[[], ResumeToken | None] = lambda: None
-        """See `watch_frontier`."""
         self._recent = RecentEvents()
         self.boundaries = 0
         """How many events were stored that concern the whole collection."""
@@ -162,7 +151,13 @@ class LaneTelemetry:
     @property
     def error(self) -> MncError | None:
         """The error because of which the collection doesn't advance, or None."""
-        return current_error(self.state, self._trouble)
+        match self.state:
+            case Starting(after=error) | Restarting(error=error) | Stopped(error=error):
+                return error
+            case Copying(refusal=MncError() as refusal):
+                return refusal
+            case _:
+                return None if self._trouble is None else self._trouble.error
 
     def enter(self, state: LaneState) -> None:
         """Change the state, and log what an operator should know about it."""
@@ -187,10 +182,9 @@ class LaneTelemetry:
                 self._log.info("capture.ended")
             case Restarting(error=error, retry_at=retry_at):
                 self._series.restarts.inc()
-                self._count_error(error)
                 if isinstance(error, SinkError | UnexpectedError):
                     self._note_trouble(error, ended_a_lane=True)
-                is_new, fields = self._compare(error)
+                is_new, fields = self._note_failure(error)
                 (self._log.warning if is_new else self._log.debug)(
                     "lane.failed", **fields, retry_in_s=round(retry_at - trio.current_time(), 2)
                 )
@@ -214,7 +208,21 @@ class LaneTelemetry:
         return sentence if error is None else f"{sentence}: {error}"
 
     def _problem(self) -> tuple[str, MncError | None] | None:
-        return current_problem(self.state, self._trouble, now=trio.current_time())
+        """Return what it does instead of advancing, and because of which error; or None."""
+        now, trouble = trio.current_time(), self._trouble
+        match self.state:
+            case Starting(after=error):
+                return ("is starting" if error is None else "is starting again, after"), error
+            case Restarting(error=error, retry_at=retry_at):
+                return f"failed, next try in {max(retry_at - now, 0):.1f} s", error
+            case Stopped(error=error):
+                return "is stopped", error
+        if trouble is None:
+            return None if self.error is None else ("", self.error)  # a snapshot waits
+        lasted_s = now - trouble.since
+        if not trouble.ended_a_lane and lasted_s <= STALLED_AFTER_S:
+            return None
+        return f"has not been able to publish for {lasted_s:.0f} s", trouble.error
 
     def status(self) -> CollectionStatus:
         """Return what `/status` shows of this collection."""
@@ -231,7 +239,7 @@ class LaneTelemetry:
             "recent": recent,
         }
         if isinstance(self.state, Copying):
-            status["snapshot"] = self._counts_of(self.state)
+            status["snapshot"] = self.state.progress
         if isinstance(self.state, Rewinding):
             status["rewind"] = {"events": self.state.events}
         troubles = [] if status["reason"] is None else [self._why_not_ready()]
@@ -253,19 +261,6 @@ class LaneTelemetry:
             return as_trouble("error", error, state=state.removesuffix(", after"))
         level = "starting" if isinstance(self.state, Starting) else "error"
         return as_trouble(level, Reason(state))
-
-    def close(self) -> None:
-        """Remove the gauges, which only the collection's owner has."""
-        metrics = self._metrics
-        for gauge in (
-            metrics.capturing,
-            metrics.paused,
-            metrics.lane_inflight_bytes,
-            metrics.stalled_seconds,
-            metrics.snapshot_documents,
-            metrics.snapshot_estimated_documents,
-        ):
-            gauge.remove(*self._labels)
 
     # --- acquiring and capture ----------------------------------------------------------------
 
@@ -361,7 +356,7 @@ class LaneTelemetry:
         self._copy(state)
 
     def backfill_progressed(self, backfill: Backfill, /) -> None:
-        """Show how far a backfill is."""
+        """Show how far a backfill is, unless the lane is draining."""
         match self.state, backfill:
             case Rewinding(), Rewind(events=events):
                 self.state = Rewinding(events=events)
@@ -370,8 +365,6 @@ class LaneTelemetry:
                 if trio.current_time() >= self._next_progress_at:
                     self._log.info("snapshot.progressed", **self._progress(state))
                 self._copy(state)
-            case _:
-                return  # the lane is draining
 
     def backfill_completed(self, backfill: Backfill, /) -> None:
         """Note that everything is stored."""
@@ -381,43 +374,33 @@ class LaneTelemetry:
             return
         self.ended = EndedBackfill(kind="snapshot", messages=backfill.documents)
         self._log.info("snapshot.completed", documents=backfill.documents)
-        for gauge in self._series.snapshot_gauges:
-            gauge.set(0)
+        self._series.snapshot_documents.set(0)
+        self._series.snapshot_estimated.set(0)
         if isinstance(self.state, Copying):
             self.enter(Capturing())
 
     def snapshot_refused(self, error: MncError, /) -> None:
         """Show that a snapshot waits for a person until it goes on, and log each error once."""
-        self._count_error(error)
-        is_new, fields = self._compare(error)
+        is_new, fields = self._note_failure(error)
         (self._log.warning if is_new else self._log.debug)("snapshot.refused", **fields)
         state = self.state if isinstance(self.state, Copying) else Copying()
         self._copy(replace(state, refusal=error))
 
     def _copy(self, state: Copying) -> None:
         self.state = state
-        for gauge, count in zip(
-            self._series.snapshot_gauges, (state.documents, state.estimated), strict=True
-        ):
-            gauge.set(count)
+        self._series.snapshot_documents.set(state.documents)
+        self._series.snapshot_estimated.set(state.estimated)
 
     def _progress(self, state: Copying) -> Progress:
         """Return what the log shows now, and note when to show it again."""
         self._next_progress_at = trio.current_time() + _PROGRESS_S
-        return self._counts_of(state)
-
-    @staticmethod
-    def _counts_of(state: Copying) -> Progress:
-        return {"documents": state.documents, "estimated": state.estimated}
+        return state.progress
 
     # --- publishing and checkpoints ----------------------------------------------------------
 
     def published(self, events: Sequence[EncodedEvent], /, *, ack_s: float) -> None:
         """Count a batch that was acknowledged after `ack_s` seconds, and note how late it was."""
-        self.current()
-        self.caught_up()
-        size_bytes = _payload_bytes(events)
-        self._count_stored(events, size_bytes)
+        size_bytes = self._note_stored(events)
         self._series.ack_seconds.observe(ack_s)
         self._metrics.batch_events.observe(len(events))
         self._metrics.batch_bytes.observe(size_bytes)
@@ -427,9 +410,7 @@ class LaneTelemetry:
 
     def recovered(self, events: Sequence[EncodedEvent], /) -> None:
         """Count events that are in the stream although no acknowledgement came."""
-        self.current()
-        self.caught_up()
-        self._count_stored(events, _payload_bytes(events))
+        self._note_stored(events)
         self._series.recovered.inc(len(events))
         self._log.info("publish.recovered", events=len(events))
 
@@ -455,9 +436,8 @@ class LaneTelemetry:
             self._checkpoint_error = None
             self._log.info("checkpoint.recovered")
         self._series.checkpoints.inc()
-        self._series.checkpointed.inc(self._uncheckpointed)
-        self._counts["checkpointed"] += self._uncheckpointed
-        self._uncheckpointed = 0
+        self._series.checkpointed.inc(self._counts["published"] - self._counts["checkpointed"])
+        self._counts["checkpointed"] = self._counts["published"]
 
     def checkpoint_failed(self, error: MncError, /) -> None:
         """Show that writing the token document failed, and log the first error of several."""
@@ -466,12 +446,10 @@ class LaneTelemetry:
             self._checkpoint_error = error
             self._log.warning("checkpoint.failing", **error.fields)
 
-    def _compare(self, error: MncError) -> tuple[bool, Mapping[str, str]]:
-        """Return whether an error is a new one, and its fields, with a traceback only then.
-
-        Otherwise, a server that is down for a day would fill the log.
-        """
-        is_new = str(error) != self._logged_failure
+    def _note_failure(self, error: MncError) -> tuple[bool, Mapping[str, str]]:
+        """Count an error. Return whether it is new, and its fields, with a traceback only then."""
+        self._count_error(error)
+        is_new = str(error) != self._logged_failure  # a long outage would fill the log
         self._logged_failure = str(error)
         return is_new, error.fields if is_new else {"kind": error.kind, "error": str(error)}
 
@@ -480,7 +458,6 @@ class LaneTelemetry:
         self._trouble = PublishTrouble(error=error, since=since, ended_a_lane=ended_a_lane)
 
     def _stalled_s(self) -> float:
-        """Return for how long publishing has been failing."""
         return trio.current_time() - self._trouble.since if self._trouble else 0.0
 
     def _current_lag_s(self, *, is_quiet: bool) -> float | None:
@@ -493,14 +470,17 @@ class LaneTelemetry:
             return None
         return round(max(self._lag_s or 0.0, self._stalled_s()), 4)
 
-    def _count_stored(self, events: Sequence[EncodedEvent], size_bytes: int) -> None:
+    def _note_stored(self, events: Sequence[EncodedEvent]) -> int:
+        """Count events, and return the size of their payloads."""
+        self.current()
+        self.caught_up()
+        size_bytes = sum(map(len, map(attrgetter("payload"), events)))
         for operation, count in Counter(map(attrgetter("operation"), events)).items():
             self._metrics.published.labels(*self._labels, operation).inc(count)
             self.boundaries += count * (operation not in DOCUMENT_OPERATIONS)
         self._series.published_bytes.inc(size_bytes)
         self._counts["published"] += len(events)
         self._recent.add(len(events), time.monotonic())
-        self._uncheckpointed += len(events)
         for event in events:
             if event.dead_letter is not None:
                 kind, error = event.dead_letter.kind, event.dead_letter.message
@@ -509,6 +489,7 @@ class LaneTelemetry:
                 self._log.error(
                     "publish.dead_lettered", operation=event.operation, kind=kind, error=error
                 )
+        return size_bytes
 
     def _count_error(self, error: MncError) -> None:
         self._metrics.errors.labels(*self._labels, error.kind).inc()
@@ -531,14 +512,8 @@ class _Series:
         self.restarts = metrics.restarts.labels(*labels)
         self.capturing = metrics.capturing.labels(*labels)
         self.paused = metrics.paused.labels(*labels)
-        self.snapshot_gauges = (
-            metrics.snapshot_documents.labels(*labels),
-            metrics.snapshot_estimated_documents.labels(*labels),
-        )
-
-
-def _payload_bytes(events: Sequence[EncodedEvent]) -> int:
-    return sum(map(len, map(attrgetter("payload"), events)))
+        self.snapshot_documents = metrics.snapshot_documents.labels(*labels)
+        self.snapshot_estimated = metrics.snapshot_estimated_documents.labels(*labels)
 
 
 class DiscoveryTelemetry:

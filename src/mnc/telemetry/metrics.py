@@ -14,7 +14,6 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache, partial
 from itertools import accumulate, chain, islice, takewhile
-from typing import Any, ClassVar, Generic, TypeVar
 
 from prometheus_client import (
     CollectorRegistry,
@@ -45,11 +44,7 @@ _FORGOTTEN_AT_ONCE = 100
 MAX_LINES = 400
 """Writing this many lines takes less than half a millisecond."""
 
-_HAS_CREATED = os.environ.get("PROMETHEUS_DISABLE_CREATED_SERIES", "").lower() not in (
-    "true",
-    "1",
-    "t",
-)
+_HIDES_CREATED = os.getenv("PROMETHEUS_DISABLE_CREATED_SERIES", "").lower() in ("true", "1", "t")
 """The Prometheus client's variable for the series with the creation time of counters."""
 
 
@@ -60,44 +55,41 @@ class Metrics:
         self._clock = clock
         self._left_at: dict[tuple[str, str], float] = {}
         """When collections moved away, the earliest first."""
-        self.by_collection: list[Family[Any]] = []
-        """The metrics that each collection has."""
         self.registry = registry = CollectorRegistry()
         """The metrics without a collection. Other modules may add some."""
-        histogram, gauge = partial(Histogram, registry=registry), partial(Gauge, registry=registry)
         ProcessCollector(registry=registry)
-        Info("mnc_build", "The version that runs.", registry=registry).info(
-            {"version": __version__}
-        )
-        self.captured = self._counter("mnc_events_captured", "Change events read from MongoDB.")
-        self.incomplete = self._counter(
+        build = Info("mnc_build", "The version that runs.", registry=registry)
+        build.info({"version": __version__})
+        histogram, gauge = partial(Histogram, registry=registry), partial(Gauge, registry=registry)
+        self.captured = _counter("mnc_events_captured", "Change events read from MongoDB.")
+        self.incomplete = _counter(
             "mnc_events_incomplete",
             "Change events without a document, or with an inexact one, by field and reason.",
             "field",
             "reason",
         )
-        self.untold = self._counter(
+        self.untold = _counter(
             "mnc_events_untold",
             "Drops and renames of collections without an event, because of MONGO_WATCH_OPERATIONS.",
             "operation",
         )
-        self.published = self._counter(
+        self.published = _counter(
             "mnc_events_published", "Change events stored in the stream, by operation.", "operation"
         )
-        self.published_bytes = self._counter(
+        self.published_bytes = _counter(
             "mnc_published_bytes", "Payload bytes stored in the stream."
         )
-        self.recovered = self._counter(
+        self.recovered = _counter(
             "mnc_events_recovered",
             "Events that were stored although their acknowledgement never came.",
         )
-        self.dead_lettered = self._counter(
+        self.dead_lettered = _counter(
             "mnc_events_dead_lettered", "Events that became dead letters, by cause.", "kind"
         )
-        self.checkpoints = self._counter(
+        self.checkpoints = _counter(
             "mnc_checkpoints_written", "Token documents written to MongoDB."
         )
-        self.checkpointed = self._counter(
+        self.checkpointed = _counter(
             "mnc_events_checkpointed", "Stored events that a token document covers."
         )
         self.batch_events = histogram(
@@ -106,48 +98,48 @@ class Metrics:
         self.batch_bytes = histogram(
             "mnc_batch_bytes", "Payload bytes in a published batch.", buckets=_BYTES_BUCKETS
         )
-        self.ack_seconds = self._histogram(
+        self.ack_seconds = _histogram(
             "mnc_ack_seconds",
             "Time from sending a batch to its acknowledgement.",
-            _LATENCY_BUCKETS_S,
+            bounds=_LATENCY_BUCKETS_S,
         )
-        self.lag_seconds = self._histogram(
+        self.lag_seconds = _histogram(
             "mnc_lag_seconds",
             "Time from the commit in MongoDB to the acknowledgement, for a batch's oldest event.",
-            _LAG_BUCKETS_S,
+            bounds=_LAG_BUCKETS_S,
         )
-        self.restarts = self._counter("mnc_lane_restarts", "Restarts of a collection's lane.")
-        self.errors = self._counter(
+        self.restarts = _counter("mnc_lane_restarts", "Restarts of a collection's lane.")
+        self.errors = _counter(
             "mnc_errors", "Errors by kind, including those that a retry solved.", "kind"
         )
-        self.positions_renewed = self._counter(
+        self.positions_renewed = _counter(
             "mnc_positions_renewed",
             "How often lost changes were skipped, as MONGO_ON_HISTORY_LOST allows.",
         )
-        self.snapshot_documents = self._gauge(
+        self.snapshot_documents = _gauge(
             "mnc_snapshot_documents",
             "Documents that the current snapshot has read; 0 if there is none.",
         )
-        self.snapshot_estimated_documents = self._gauge(
+        self.snapshot_estimated_documents = _gauge(
             "mnc_snapshot_estimated_documents",
             "The approximate number of documents in the current snapshot; 0 if there is none.",
         )
-        self.paused = self._gauge("mnc_lane_paused", "1 while the collection is paused.")
-        self.capturing = self._gauge(
+        self.paused = _gauge("mnc_lane_paused", "1 while the collection is paused.")
+        self.capturing = _gauge(
             "mnc_lane_capturing", "1 while the collection's changes are being captured."
         )
-        self.capture_waits = self._counter(
+        self.capture_waits = _counter(
             "mnc_capture_waits_seconds",
             "Time that captured events waited for room in the byte budget.",
         )
-        self.detachments = self._counter(
+        self.detachments = _counter(
             "mnc_lane_detachments",
             "How often the collection got a change stream of its own, because it delayed others.",
         )
-        self.lane_inflight_bytes = self._gauge(
+        self.lane_inflight_bytes = _gauge(
             "mnc_lane_inflight_bytes", "The collection's part of mnc_inflight_bytes."
         )
-        self.stalled_seconds = self._gauge(
+        self.stalled_seconds = _gauge(
             "mnc_stalled_seconds", "How long publishing has been failing; 0 if it works."
         )
         self.inflight_bytes = gauge(
@@ -168,6 +160,8 @@ class Metrics:
             "1 for the mode in which a stream's events are published; /status has its guarantees.",
             ("stream", "mode"),
         )
+        self.by_collection = [each for each in vars(self).values() if isinstance(each, Family)]
+        """The metrics that each collection has."""
 
     def watch_budget(self, used_bytes: Callable[[], float], *, limit_bytes: int) -> None:
         """Show how full the byte budget is. `used_bytes` is called at each scrape."""
@@ -179,7 +173,10 @@ class Metrics:
         self._left_at.pop((database, collection), None)
 
     def forget_later(self, database: str, collection: str) -> None:
-        """Remove the counters of a collection that has moved away after `_KEPT_S`."""
+        """Remove the gauges of a collection that has moved away, and its counters after a while."""
+        for family in self.by_collection:
+            if family.kind == "gauge":
+                family.remove(database, collection)
         self.keep(database, collection)
         self._left_at[database, collection] = self._clock()
         self._forget()
@@ -202,101 +199,45 @@ class Metrics:
             for family in self.by_collection:
                 family.remove(*name)
 
-    def _counter(self, name: str, help_text: str, *more: str) -> Family[CounterSeries]:
-        return self._add(Family(CounterSeries, name, help_text, *more))
-
-    def _gauge(self, name: str, help_text: str) -> Family[GaugeSeries]:
-        return self._add(Family(GaugeSeries, name, help_text))
-
-    def _histogram(
-        self, name: str, help_text: str, bounds: Sequence[float]
-    ) -> Family[HistogramSeries]:
-        return self._add(Family(HistogramSeries, name, help_text, bounds=bounds))
-
-    def _add(self, family: Family[SeriesT]) -> Family[SeriesT]:
-        self.by_collection.append(family)
-        return family
-
 
 class Series:
-    """One collection's values of a metric."""
+    """One collection's value of a metric. That of a histogram is the sum of its observations."""
 
-    __slots__ = ("_labels", "created_at_s", "value")
-    kind: ClassVar[str]
+    __slots__ = ("_bounds", "_counts", "_labels", "_read", "created_at_s", "value")
 
-    def __init__(self, labels: str, _bounds: Sequence[float], /) -> None:
+    def __init__(self, labels: str, bounds: Sequence[float]) -> None:
         self._labels = labels
+        self._bounds = bounds
+        if bounds:
+            self._counts = [0] * (len(bounds) + 1)
+        self._read: Callable[[], float] | None = None
         self.value = 0.0
         # Whole seconds, so that the series of a start have few different ones to write.
         self.created_at_s = int(time.time())
 
-    def text(self, name: str, /) -> str:
-        """Return the lines of the metric `name`, with line breaks."""
-        raise NotImplementedError
-
-    def created(self, name: str, /) -> str:
-        """Return the line with the creation time."""
-        return f"{name}_created{{{self._labels}}} {_number(self.created_at_s)}\n"
-
-
-class CounterSeries(Series):
-    """A number that only grows."""
-
-    __slots__ = ()
-    kind = "counter"
-
     def inc(self, amount: float = 1) -> None:
-        """Add `amount`, which must not be negative."""
+        """Add to a counter. `amount` must not be negative."""
         self.value += amount
 
-    def text(self, name: str, /) -> str:
-        """See `Series`."""
-        return f"{name}_total{{{self._labels}}} {_number(self.value)}\n"
-
-
-class GaugeSeries(Series):
-    """A number that can go up and down."""
-
-    __slots__ = ("_read",)
-    kind = "gauge"
-
-    def __init__(self, labels: str, bounds: Sequence[float], /) -> None:
-        super().__init__(labels, bounds)
-        self._read: Callable[[], float] | None = None
-
     def set(self, value: float) -> None:
-        """Set the value."""
+        """Set a gauge."""
         self.value = value
 
     def set_function(self, read: Callable[[], float]) -> None:
-        """Call `read` for the value at each scrape."""
+        """Call `read` for the value of a gauge at each scrape."""
         self._read = read
 
-    def text(self, name: str, /) -> str:
-        """See `Series`."""
-        value = self.value if self._read is None else self._read()
-        return f"{name}{{{self._labels}}} {_number(value)}\n"
-
-
-class HistogramSeries(Series):
-    """Counts observations in buckets. Its value is their sum."""
-
-    __slots__ = ("_bounds", "_counts")
-    kind = "histogram"
-
-    def __init__(self, labels: str, bounds: Sequence[float], /) -> None:
-        super().__init__(labels, bounds)
-        self._bounds = bounds
-        self._counts = [0] * (len(bounds) + 1)
-
     def observe(self, value: float) -> None:
-        """Count a value."""
+        """Count a value in a histogram."""
         self._counts[bisect_left(self._bounds, value)] += 1
         self.value += value
 
-    def text(self, name: str, /) -> str:
-        """See `Series`."""
+    def text(self, name: str) -> str:
+        """Return the lines of the metric `name`, with line breaks."""
         labels = self._labels
+        value = _number(self.value if self._read is None else self._read())
+        if not self._bounds:
+            return f"{name}{{{labels}}} {value}\n"
         counts = [_number(count) for count in accumulate(self._counts)]
         bucket = f'{name}_bucket{{{labels},le="'
         lines = [
@@ -304,40 +245,35 @@ class HistogramSeries(Series):
             for bound, count in zip(_bound_labels(self._bounds), counts, strict=True)
         ]
         lines.append(f"{name}_count{{{labels}}} {counts[-1]}\n")
-        lines.append(f"{name}_sum{{{labels}}} {_number(self.value)}\n")
+        lines.append(f"{name}_sum{{{labels}}} {value}\n")
         return "".join(lines)
 
+    def created(self, name: str) -> str:
+        """Return the line with the creation time."""
+        return f"{name}{{{self._labels}}} {_number(self.created_at_s)}\n"
 
-SeriesT = TypeVar("SeriesT", bound=Series)
 
-
-class Family(Generic[SeriesT]):
+class Family:
     """The series of one metric, by database, collection, and other labels if it has any."""
 
     def __init__(
-        self,
-        of: type[SeriesT],
-        name: str,
-        help_text: str,
-        *more_labels: str,
-        bounds: Sequence[float] = (),
+        self, kind: str, name: str, help_text: str, *labels: str, bounds: Sequence[float] = ()
     ) -> None:
-        """Start without series. `bounds` are the buckets of a histogram."""
-        self._of = of
-        self.kind = of.kind
+        """`kind` is the type in Prometheus, and `bounds` are the buckets of a histogram."""
+        self.kind = kind
         self.name = name
         self.help_text = help_text
-        self.label_names = ("database", "collection", *more_labels)
+        self.label_names = ("database", "collection", *labels)
         self._bounds = tuple(bounds)
-        self._series: dict[tuple[str, str], dict[tuple[str, ...], SeriesT]] = {}
+        self._series: dict[tuple[str, str], dict[tuple[str, ...], Series]] = {}
 
-    def labels(self, database: str, collection: str, *more: str) -> SeriesT:
+    def labels(self, database: str, collection: str, *more: str) -> Series:
         """Return the series with these labels, and create it if it is missing."""
         of_collection = self._series.setdefault((database, collection), {})
         series = of_collection.get(more)
         if series is None:
             labels = _label_text(self.label_names, (database, collection, *more))
-            series = of_collection[more] = self._of(labels, self._bounds)
+            series = of_collection[more] = Series(labels, self._bounds)
         return series
 
     def remove(self, database: str, collection: str) -> None:
@@ -346,17 +282,19 @@ class Family(Generic[SeriesT]):
 
     def text(self) -> Iterator[str]:
         """Yield Prometheus's text in chunks of at most `MAX_LINES` lines."""
-        name, kind = self.name, self.kind
-        yield _head(f"{name}_total" if kind == "counter" else name, self.help_text, kind)
+        kind = self.kind
+        name = f"{self.name}_total" if kind == "counter" else self.name
+        yield f"# HELP {name} {self.help_text}\n# TYPE {name} {kind}\n"
         lines_each = len(self._bounds) + 3 if kind == "histogram" else 1
         for chunk in self._chunks(MAX_LINES // lines_each):
             yield "".join([each.text(name) for each in chunk])
-        if self._series and kind != "gauge" and _HAS_CREATED:
-            yield _head(f"{name}_created", self.help_text, "gauge")
+        if self._series and kind != "gauge" and not _HIDES_CREATED:
+            name = f"{self.name}_created"
+            yield f"# HELP {name} {self.help_text}\n# TYPE {name} gauge\n"
             for chunk in self._chunks(MAX_LINES):
                 yield "".join([each.created(name) for each in chunk])
 
-    def _chunks(self, size: int) -> Iterator[Sequence[SeriesT]]:
+    def _chunks(self, size: int) -> Iterator[Sequence[Series]]:
         """Yield all series. Others may come between two chunks."""
         # To look at each of thousands of collections at once would take milliseconds.
         of_collections = (tuple(each.values()) for each in tuple(self._series.values()))
@@ -365,8 +303,9 @@ class Family(Generic[SeriesT]):
             yield chunk
 
 
-def _head(name: str, help_text: str, kind: str) -> str:
-    return f"# HELP {name} {help_text}\n# TYPE {name} {kind}\n"
+_counter = partial(Family, "counter")
+_gauge = partial(Family, "gauge")
+_histogram = partial(Family, "histogram")
 
 
 @lru_cache(maxsize=1024)  # it takes ten times as long as the rest of a line

@@ -4,11 +4,11 @@ The SDK reads its standard variables, and exports in a thread of its own. Spans 
 exceptions, because messages of client libraries may quote documents.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from copy import copy
+from typing import Self
 
 import structlog
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
@@ -16,26 +16,28 @@ from opentelemetry.propagate import inject
 from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
-from opentelemetry.trace import SpanKind, StatusCode, Tracer
+from opentelemetry.trace import SpanKind, StatusCode
 
 from mnc import __version__
 from mnc.errors import MncError
 from mnc.model import EncodedEvent, Namespace
-from mnc.telemetry.tracing import LaneTracer, Tracing
+from mnc.telemetry.tracing import Tracing
 
 _REPEATING = ("opentelemetry.exporter", "opentelemetry.sdk._shared_internal")
 """These loggers repeat themselves every few seconds while the collector is down."""
 
 
 class OpenTelemetryTracing(Tracing):
-    """Traces the process."""
+    """Traces the process, or one of its lanes."""
 
     def __init__(self, provider: TracerProvider) -> None:
+        self.source: Mapping[str, str] = {}
+        """The attributes that name a lane's collection."""
         self._provider = provider
         self._tracer = provider.get_tracer("mnc", __version__)
 
     @classmethod
-    def from_environment(cls) -> OpenTelemetryTracing:
+    def from_environment(cls) -> Self:
         """Configure the SDK with its standard variables."""
         for name in _REPEATING:
             logging.getLogger(name).setLevel(logging.CRITICAL)
@@ -46,13 +48,51 @@ class OpenTelemetryTracing(Tracing):
         provider.add_span_processor(BatchSpanProcessor(ReportingExporter(OTLPSpanExporter())))
         return cls(provider)
 
-    def lane(self, namespace: Namespace, /) -> _LaneTracer:
+    def lane(self, namespace: Namespace, /) -> Self:
         """See `Tracing.lane`."""
-        return _LaneTracer(self._tracer, namespace)
+        names = {"db.namespace": namespace.database, "db.collection.name": namespace.collection}
+        lane = copy(self)
+        lane.source = {"db.system.name": "mongodb", **names}
+        return lane
 
     def close(self) -> None:
         """See `Tracing.close`."""
         self._provider.shutdown()
+
+    def batch(self, events: Sequence[EncodedEvent], /) -> AbstractContextManager[None]:
+        """See `Tracing.batch`."""
+        return self._span("mnc.batch", SpanKind.INTERNAL, _size(events))
+
+    @contextmanager
+    def publish(self, events: Sequence[EncodedEvent], /) -> Iterator[Mapping[str, str]]:
+        """See `Tracing.publish`."""
+        attributes = {"messaging.system": "nats", "messaging.operation.type": "send"}
+        with self._span("mnc.publish", SpanKind.PRODUCER, {**attributes, **_size(events)}):
+            headers: dict[str, str] = {}
+            inject(headers)
+            yield headers
+
+    def checkpoint(self) -> AbstractContextManager[None]:
+        """See `Tracing.checkpoint`."""
+        return self._span("mnc.checkpoint", SpanKind.CLIENT, {})
+
+    @contextmanager
+    def _span(
+        self, name: str, kind: SpanKind, attributes: Mapping[str, str | int]
+    ) -> Iterator[None]:
+        with self._tracer.start_as_current_span(
+            name,
+            kind=kind,
+            attributes={**self.source, **attributes},
+            record_exception=False,
+            set_status_on_exception=False,
+        ) as span:
+            try:
+                yield
+            except MncError as error:
+                span.set_attribute("error.type", error.kind)
+                span.set_status(StatusCode.ERROR, error.message)
+                raise
 
 
 class ReportingExporter(SpanExporter):
@@ -77,48 +117,6 @@ class ReportingExporter(SpanExporter):
     def shutdown(self) -> None:
         """Shut down the wrapped exporter."""
         self._exporter.shutdown()
-
-
-class _LaneTracer(LaneTracer):
-    def __init__(self, tracer: Tracer, namespace: Namespace) -> None:
-        self._tracer = tracer
-        self._source = {
-            "db.system.name": "mongodb",
-            "db.namespace": namespace.database,
-            "db.collection.name": namespace.collection,
-        }
-
-    def batch(self, events: Sequence[EncodedEvent], /) -> AbstractContextManager[None]:
-        return self._span("mnc.batch", SpanKind.INTERNAL, _size(events))
-
-    @contextmanager
-    def publish(self, events: Sequence[EncodedEvent], /) -> Iterator[Mapping[str, str]]:
-        attributes = {"messaging.system": "nats", "messaging.operation.type": "send"}
-        with self._span("mnc.publish", SpanKind.PRODUCER, {**attributes, **_size(events)}):
-            headers: dict[str, str] = {}
-            inject(headers)
-            yield headers
-
-    def checkpoint(self) -> AbstractContextManager[None]:
-        return self._span("mnc.checkpoint", SpanKind.CLIENT, {})
-
-    @contextmanager
-    def _span(
-        self, name: str, kind: SpanKind, attributes: Mapping[str, str | int]
-    ) -> Iterator[None]:
-        with self._tracer.start_as_current_span(
-            name,
-            kind=kind,
-            attributes={**self._source, **attributes},
-            record_exception=False,
-            set_status_on_exception=False,
-        ) as span:
-            try:
-                yield
-            except MncError as error:
-                span.set_attribute("error.type", error.kind)
-                span.set_status(StatusCode.ERROR, error.message)
-                raise
 
 
 def _size(events: Sequence[EncodedEvent]) -> Mapping[str, str | int]:

@@ -47,9 +47,8 @@ class StallWatch(trio.abc.Instrument):
         now = clock()
         self._turn_began_at = self._step_began_at = self._window_began_at = now
         self._longest_step_s = 0.0
-        """The longest step of the current turn."""
         self._longest_task: Task | None = None
-        """The task that took it."""
+        """The task with the longest step of the current turn."""
         self._longest_in_window = _NONE
         self.longest = _NONE
 

@@ -6,7 +6,7 @@ unknown fields, and does without those that are NotRequired. The states of a lan
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Annotated, Literal, NotRequired, assert_never
+from typing import Annotated, Literal, NotRequired
 from uuid import uuid4
 
 from pydantic import Field
@@ -65,7 +65,7 @@ class CollectionStatus(TypedDict):
     """How late the last events were stored, or how late the waiting ones are by now; 0 if none were
     stored lately and none wait."""
     recent: NotRequired[object]
-    """The rate and a small chart; see `mnc.telemetry.status.Recent`."""
+    """The rate and a small chart; see `Recent`."""
     snapshot: NotRequired[Progress]
     rewind: NotRequired[dict[str, int]]
     """How many events a rewind has read."""
@@ -182,6 +182,11 @@ class Copying:
     refusal: MncError | None = None
     """Why it waits for a person, although new changes are published."""
 
+    @property
+    def progress(self) -> Progress:
+        """The counts for `/status` and the log."""
+        return {"documents": self.documents, "estimated": self.estimated}
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rewinding:
@@ -239,40 +244,6 @@ class PublishTrouble:
     error: MncError
     since: float
     ended_a_lane: bool = False
-
-
-def current_error(state: LaneState, trouble: PublishTrouble | None) -> MncError | None:
-    """Return the error because of which a collection doesn't advance, or None."""
-    match state:
-        case Starting(after=error) | Restarting(error=error) | Stopped(error=error):
-            return error
-        case Copying(refusal=MncError() as refusal):
-            return refusal
-        case _:
-            return None if trouble is None else trouble.error
-
-
-def current_problem(
-    state: LaneState, trouble: PublishTrouble | None, *, now: float
-) -> tuple[str, MncError | None] | None:
-    """Return what a collection does instead of advancing, and because of which error; or None."""
-    match state:
-        case Starting(after=error):
-            return ("is starting" if error is None else "is starting again, after"), error
-        case Restarting(error=error, retry_at=retry_at):
-            return f"failed, next try in {max(retry_at - now, 0):.1f} s", error
-        case Stopped(error=error):
-            return "is stopped", error
-        case Capturing() | Copying() | Rewinding() | Paused() | Draining():
-            if trouble is None:
-                refusal = state.refusal if isinstance(state, Copying) else None
-                return None if refusal is None else ("", refusal)
-            lasted_s = now - trouble.since
-            if not trouble.ended_a_lane and lasted_s <= STALLED_AFTER_S:
-                return None
-            return f"has not been able to publish for {lasted_s:.0f} s", trouble.error
-        case _:
-            assert_never(state)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

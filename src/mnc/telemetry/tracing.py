@@ -5,22 +5,27 @@ token document is a span of its own. Messages carry the context of their attempt
 consumers can continue the trace. OpenTelemetry is only imported if it is used.
 """
 
-import importlib
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from typing import Self
 
 import structlog
 
 from mnc.model import EncodedEvent, Namespace
 
+_ENDPOINTS = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
 _PROTOCOL = "http/protobuf"
 
 _NOTHING = nullcontext()
 _NO_HEADERS = nullcontext[Mapping[str, str]]({})
 
 
-class LaneTracer:
-    """Traces one collection. This one traces nothing; others note the error that ends a block."""
+class Tracing:
+    """Traces nothing. `mnc.telemetry.otel` has a class that does, with the error of each block."""
+
+    def lane(self, _: Namespace, /) -> Self:
+        """Return the tracing for a collection's lane."""
+        return self
 
     def batch(self, _: Sequence[EncodedEvent], /) -> AbstractContextManager[None]:
         """Trace a batch until it is stored."""
@@ -34,19 +39,11 @@ class LaneTracer:
         """Trace a write of the token document."""
         return _NOTHING
 
-
-UNTRACED = LaneTracer()
-
-
-class Tracing:
-    """Traces the process. This one traces nothing; `mnc.telemetry.otel` has another."""
-
-    def lane(self, _: Namespace, /) -> LaneTracer:
-        """Return the tracer for a collection's lane."""
-        return UNTRACED
-
     def close(self) -> None:
         """Send the remaining spans. Blocks until the collector answers or the SDK gives up."""
+
+
+UNTRACED = Tracing()
 
 
 def open_tracing(environ: Mapping[str, str]) -> Tracing:
@@ -55,33 +52,23 @@ def open_tracing(environ: Mapping[str, str]) -> Tracing:
     If that isn't possible, it logs a warning and traces nothing, because the variables may be
     meant for other programs, and events matter more than traces.
     """
-    if not _is_asked_for(environ):
-        return Tracing()
+    exporters = environ.get("OTEL_TRACES_EXPORTER")
+    is_disabled = environ.get("OTEL_SDK_DISABLED", "").lower() == "true" or exporters == "none"
+    if is_disabled or not (exporters or any(map(environ.get, _ENDPOINTS))):
+        return UNTRACED
     if problem := _unsupported(environ):
         structlog.get_logger().warning("tracing.unavailable", reason=problem)
-        return Tracing()
+        return UNTRACED
     try:
-        otel = importlib.import_module("mnc.telemetry.otel")
+        from mnc.telemetry.otel import OpenTelemetryTracing  # noqa: PLC0415
     except ModuleNotFoundError:
         structlog.get_logger().warning(
             "tracing.unavailable",
             reason="OTEL_ variables ask for traces, but OpenTelemetry isn't installed",
             remedy="install mnc[otel], or set OTEL_SDK_DISABLED=true",
         )
-        return Tracing()
-    tracing: Tracing = otel.OpenTelemetryTracing.from_environment()
-    return tracing
-
-
-def _is_asked_for(environ: Mapping[str, str]) -> bool:
-    exporters = environ.get("OTEL_TRACES_EXPORTER", "")
-    if environ.get("OTEL_SDK_DISABLED", "").lower() == "true" or exporters == "none":
-        return False
-    return bool(
-        exporters
-        or environ.get("OTEL_EXPORTER_OTLP_ENDPOINT")
-        or environ.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
-    )
+        return UNTRACED
+    return OpenTelemetryTracing.from_environment()
 
 
 def _unsupported(environ: Mapping[str, str]) -> str | None:

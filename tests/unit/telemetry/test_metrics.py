@@ -14,7 +14,7 @@ from mnc.errors import PayloadTooLargeError, SinkUnavailableError
 from mnc.model import Position, StreamSeq
 from mnc.nats.writers import Batch
 from mnc.telemetry.lane import Lanes, LaneTelemetry
-from mnc.telemetry.metrics import CounterSeries, Family, GaugeSeries, HistogramSeries, Metrics
+from mnc.telemetry.metrics import Family, Metrics
 from mnc.telemetry.status import Capturing, Starting
 
 _LANE = {"database", "collection"}
@@ -176,11 +176,11 @@ def test_the_text_equals_that_of_the_prometheus_client():
         client.Counter("mnc_e", "Has no series.", labels, registry=registry),
     )
     ours = (
-        Family(CounterSeries, "mnc_a", "Counts.", "kind"),
-        Family(GaugeSeries, "mnc_b", "Is."),
-        Family(GaugeSeries, "mnc_c", "Is asked."),
-        Family(HistogramSeries, "mnc_d", "Spreads.", bounds=bounds),
-        Family(CounterSeries, "mnc_e", "Has no series."),
+        Family("counter", "mnc_a", "Counts.", "kind"),
+        Family("gauge", "mnc_b", "Is."),
+        Family("gauge", "mnc_c", "Is asked."),
+        Family("histogram", "mnc_d", "Spreads.", bounds=bounds),
+        Family("counter", "mnc_e", "Has no series."),
     )
     for counter, gauge, asked, histogram, _ in (theirs, ours):
         for name in _NAMES:
