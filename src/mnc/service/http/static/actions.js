@@ -1,13 +1,13 @@
 // What people can do once they are signed in. The server checks all of it.
 
-const byId = (id) => document.getElementById(id);
+export const byId = (id) => document.getElementById(id);
 
 let known = []; // the collections that are shown
 let chosen = null; // the name of the one in the dialog
 const pauses = new Map(); // whether somebody has just paused or resumed it, until its state shows that
 
 // `refresh` shows the new state of the instance.
-export function setUp(refresh) {
+export function setUpActions(refresh) {
   byId("sign").addEventListener("click", async () => {
     if (!document.body.classList.contains("signed-in")) return byId("sign-in").showModal();
     await post("sign-out", {});
@@ -35,7 +35,8 @@ export function setUp(refresh) {
     if (target.dataset.agoS) return choose(Date.now() - target.dataset.agoS * 1000);
     if (action === "rewind" && !byId("since").reportValidity()) return;
     tell(byId("change"), "…");
-    const details = action === "rewind" ? { to: instant(byId("since").value) } : {};
+    // The field has a local time, and the server wants one with a time zone.
+    const details = action === "rewind" ? { to: new Date(byId("since").value).toISOString() } : {};
     const problem = await post("actions", { action, collection: chosen, ...details });
     if (!problem && (action === "pause" || action === "resume")) pauses.set(chosen, action === "pause");
     const waits = isPaused() && (action === "snapshot" || action === "rewind");
@@ -61,7 +62,7 @@ async function signInByAddress() {
 }
 
 // `isSignedIn` is null if nobody can sign in.
-export function show(isSignedIn, collections) {
+export function showActions(isSignedIn, collections) {
   byId("sign").hidden = isSignedIn === null;
   byId("sign").textContent = isSignedIn ? "Sign out" : "Sign in";
   document.body.classList.toggle("signed-in", Boolean(isSignedIn));
@@ -90,11 +91,6 @@ function showPause() {
 function choose(then) {
   const local = then - new Date(then).getTimezoneOffset() * 60000;
   byId("since").valueAsNumber = Math.floor(local / 1000) * 1000;
-}
-
-// The field has a local time, and the server wants one with a time zone.
-function instant(local) {
-  return new Date(local).toISOString();
 }
 
 function tell(dialog, text) {

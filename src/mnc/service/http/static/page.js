@@ -1,15 +1,12 @@
 // Asks the instance for its state every two seconds, and shows it. Names and ids are users' text:
 // they are only ever set as text.
 
-import * as actions from "./actions.js";
+import { byId, setUpActions, showActions } from "./actions.js";
 
 const INTERVAL_MS = 2000;
 const TIMEOUT_MS = 5000;
 const ROWS = 50;
 const EVENTS = 20;
-
-const byId = (id) => document.getElementById(id);
-const copyOf = (template) => byId(template).content.firstElementChild.cloneNode(true);
 
 const numbers = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
 const rates = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
@@ -56,23 +53,20 @@ function verdict({ levels, paused, troubles, total }) {
 
 // --- parts of the page ---------------------------------------------------------------------------
 
-function showHealth(state) {
-  const [level, text, summary] = verdict(state);
+function showHealth([level, text, summary], troubles, title = text) {
   byId("health").dataset.level = level;
-  setText(byId("verdict"), text);
-  setText(byId("summary"), summary);
-  document.title = `${text} – mnc`;
-  const shown = state.troubles.filter((trouble) => trouble.level !== "starting");
+  setTexts(document, { "#verdict": text, "#summary": summary });
+  document.title = `${title} – mnc`;
+  const shown = troubles.filter((trouble) => trouble.level !== "starting");
   byId("troubles").replaceChildren(...shown.map(troubleItem));
 }
 
 function troubleItem({ level, problem, remedy, state, collections, others }) {
-  const item = copyOf("trouble");
   const names = collections.join(", ") + (others ? ` and ${numbers.format(others)} more` : "");
-  item.dataset.level = level;
   // The state is a sentence about one collection.
-  item.querySelector(".who").textContent = collections.length === 1 ? `${names} ${state}` : names;
-  item.querySelector(".problem").textContent = problem;
+  const who = collections.length === 1 ? `${names} ${state}` : names;
+  const item = copyOf("trouble", { ".who": who, ".problem": problem });
+  item.dataset.level = level;
   item.querySelector(".remedy").append(...remedy.split("`").map(codeIfOdd));
   return item;
 }
@@ -80,21 +74,18 @@ function troubleItem({ level, problem, remedy, state, collections, others }) {
 // Commands in a remedy stand between backticks.
 function codeIfOdd(text, index) {
   if (index % 2 === 0) return text;
-  const code = document.createElement("code");
-  code.textContent = text;
-  return code;
+  return Object.assign(document.createElement("code"), { textContent: text });
 }
 
 function showInstances({ instance, members }) {
   const here = members.find((member) => member.is_here);
   const facts = [here?.name ?? "a single instance", `stream ${instance.stream}`, `version ${instance.version}`];
-  setText(byId("facts"), facts.filter(Boolean).join(" · "));
+  setTexts(document, { "#facts": facts.filter(Boolean).join(" · ") });
   byId("cluster").hidden = !members.length;
   byId("members").replaceChildren(...members.map(memberItem));
 }
 
 function memberItem(member) {
-  const item = copyOf("member");
   const facts = [
     member.is_here && "this one",
     member.leads && "leads",
@@ -102,9 +93,8 @@ function memberItem(member) {
     count(member.collections, "collection"),
     member.silent_since && `silent since ${times.format(new Date(member.silent_since))}`,
   ];
+  const item = copyOf("member", { strong: member.name, span: facts.filter(Boolean).join(", ") });
   item.dataset.level = member.silent_since ? "error" : "well";
-  item.querySelector("strong").textContent = member.name;
-  item.querySelector("span").textContent = facts.filter(Boolean).join(", ");
   return item;
 }
 
@@ -127,7 +117,7 @@ function showCollections({ collections, matching, total }) {
     rows.delete(name);
   }
   const all = numbers.format(total);
-  setText(byId("found"), matching === total ? all : `${numbers.format(matching)} of ${all}`);
+  setTexts(document, { "#found": matching === total ? all : `${numbers.format(matching)} of ${all}` });
   byId("more").hidden = matching <= collections.length;
 }
 
@@ -137,16 +127,20 @@ function fillRow(row, status) {
   const { dead_letters, snapshot, rewind, problem, recent } = status;
   const at = (selector) => row.querySelector(selector);
   row.dataset.level = level;
-  setText(at(".name"), name);
   const notes = [
     problem,
     snapshot && snapshotText(snapshot),
     rewind && `${count(rewind.events, "event")} so far`,
     dead_letters && count(dead_letters, "dead letter"),
   ];
-  setText(at(".note"), notes.filter(Boolean).join(", "));
-  setText(at(".owner"), owner ? `on ${owner}` : "");
-  setText(at(".state span"), state);
+  setTexts(row, {
+    ".name": name,
+    ".note": notes.filter(Boolean).join(", "),
+    ".owner": owner ? `on ${owner}` : "",
+    ".state span": state,
+    ".rate": recent ? `${rates.format(recent.per_s).toLowerCase()}/s` : "",
+    ".lag": duration(lag_s),
+  });
   const progress = at("progress");
   progress.hidden = !snapshot;
   if (snapshot) {
@@ -156,8 +150,6 @@ function fillRow(row, status) {
   }
   const path = chart(recent?.counts ?? []);
   if (at("path").getAttribute("d") !== path) at("path").setAttribute("d", path);
-  setText(at(".rate"), recent ? `${rates.format(recent.per_s).toLowerCase()}/s` : "");
-  setText(at(".lag"), duration(lag_s));
   at(".change button").setAttribute("aria-label", `Change ${name}`);
 }
 
@@ -178,27 +170,35 @@ function showEvents(events) {
   if (added.length) lastEvent = added[0].number;
   byId("stored").prepend(...added.map(eventItem));
   while (byId("stored").children.length > EVENTS) byId("stored").lastElementChild.remove();
-  setText(byId("quiet"), events.problem ?? (byId("stored").children.length ? "" : "None yet."));
+  const quiet = byId("stored").children.length ? "" : "None yet.";
+  setTexts(document, { "#quiet": events.problem ?? quiet });
 }
 
 function eventItem({ stored_at_s, collection, operation, is_dead_letter, document_id, payload }) {
-  const item = copyOf("event");
-  item.querySelector("time").textContent = times.format(new Date(stored_at_s * 1000));
-  item.querySelector(".operation").textContent = operation;
-  item.querySelector(".source").textContent = is_dead_letter ? `${collection}, dead letter` : collection;
+  const item = copyOf("event", {
+    time: times.format(new Date(stored_at_s * 1000)),
+    ".operation": operation,
+    ".source": is_dead_letter ? `${collection}, dead letter` : collection,
+    summary: document_id,
+    pre: payload,
+  });
   if (is_dead_letter) item.dataset.level = "warning";
-  if (document_id === null) return item;
-  const details = document.createElement("details");
-  details.append(document.createElement("summary"), document.createElement("pre"));
-  details.firstElementChild.textContent = document_id;
-  details.lastElementChild.textContent = payload;
-  item.append(details);
+  if (document_id === null) item.querySelector("details").remove();
   return item;
 }
 
-// Unchanged text isn't set again, so that a screen reader doesn't repeat it.
-function setText(element, text) {
-  if (element.textContent !== text) element.textContent = text;
+function copyOf(template, texts = {}) {
+  const copy = byId(template).content.firstElementChild.cloneNode(true);
+  setTexts(copy, texts);
+  return copy;
+}
+
+// `texts` are by selector. Unchanged text isn't set again, so that a screen reader doesn't repeat it.
+function setTexts(parent, texts) {
+  for (const [selector, text] of Object.entries(texts)) {
+    const element = parent.querySelector(selector);
+    if (element.textContent !== text) element.textContent = text;
+  }
 }
 
 // --- asking --------------------------------------------------------------------------------------
@@ -208,6 +208,7 @@ async function ask() {
   request?.abort();
   const current = new AbortController();
   const { signal } = current;
+  const isReplaced = () => signal.aborted && signal.reason !== "late"; // by a newer request
   request = current;
   const query = new URLSearchParams({ name: byId("name").value.trim(), rows: wantedRows });
   if (byId("live").checked) query.set("after", lastEvent);
@@ -216,39 +217,32 @@ async function ask() {
     const answer = await fetch(`page.json?${query}`, { signal });
     if (!answer.ok) throw new Error(answer.statusText);
     show(await answer.json());
-  } catch (error) {
-    if (signal.aborted && signal.reason !== "late") return; // a newer request has replaced it
-    showSilence();
+  } catch {
+    if (!isReplaced()) showSilence();
   } finally {
     clearTimeout(late);
   }
-  const isReplaced = signal.aborted && signal.reason !== "late";
-  if (!isReplaced && !document.hidden) timer = setTimeout(ask, INTERVAL_MS);
+  if (!isReplaced() && !document.hidden) timer = setTimeout(ask, INTERVAL_MS);
 }
 
 function show(state) {
   failures = 0;
   answeredAt = Date.now();
   document.body.classList.remove("stale");
-  showHealth(state);
+  showHealth(verdict(state), state.troubles);
   showInstances(state);
   showCollections(state);
   showEvents(state.events);
-  actions.show(state.is_signed_in, state.collections);
+  showActions(state.is_signed_in, state.collections);
 }
 
 function showSilence() {
   failures += 1;
   if (failures < 2) return; // a connection may break now and then
   document.body.classList.add("stale");
-  byId("health").dataset.level = "error";
-  setText(byId("verdict"), "This instance doesn't answer");
-  setText(
-    byId("summary"),
-    `The last answer came at ${times.format(answeredAt)}. If it doesn't restart by itself, its log says why.`,
-  );
-  document.title = "No answer – mnc";
-  byId("troubles").replaceChildren();
+  const last = `The last answer came at ${times.format(answeredAt)}.`;
+  const summary = `${last} If it doesn't restart by itself, its log says why.`;
+  showHealth(["error", "This instance doesn't answer", summary], [], "No answer");
 }
 
 byId("name").addEventListener("input", () => {
@@ -264,4 +258,4 @@ document.addEventListener("visibilitychange", () => {
   if (document.hidden) clearTimeout(timer);
   else ask();
 });
-actions.setUp(ask);
+setUpActions(ask);
