@@ -263,8 +263,15 @@ class UnexpectedError(MncError, recovery=Recovery.UNKNOWN):
     """Stands for an exception that isn't an MncError."""
 
     def __init__(self, error: BaseException) -> None:
+        """Name the type of the first unexpected error, and where in mnc it comes from."""
+        leaf = next(leaf for leaf in leaves_of(error) if not isinstance(leaf, MncError))
+        places = [
+            f" in {module}, line {line}"
+            for frame, line in traceback.walk_tb(leaf.__traceback__)
+            if (module := str(frame.f_globals.get("__name__"))).startswith("mnc.")
+        ]
         super().__init__(
-            f"unexpected {_describe(error)}",
+            f"unexpected {type(leaf).__name__}{''.join(places[-1:])}",
             remedy="it is tried again, and nothing is skipped; if it lasts, update mnc, report the "
             "traceback in the log, or remove the collection's position to go on without an event "
             "that causes it",
@@ -308,17 +315,6 @@ def leaves_of(error: BaseException) -> Iterator[BaseException]:
             yield from leaves_of(part)
     else:
         yield error
-
-
-def _describe(error: BaseException) -> str:
-    """Return the type of the first unexpected error, and where in mnc it comes from."""
-    leaf = next(leaf for leaf in leaves_of(error) if not isinstance(leaf, MncError))
-    places = [
-        f" in {module}, line {line}"
-        for frame, line in traceback.walk_tb(leaf.__traceback__)
-        if (module := str(frame.f_globals.get("__name__"))).startswith("mnc.")
-    ]
-    return type(leaf).__name__ + "".join(places[-1:])
 
 
 def traceback_of(error: BaseException) -> str:

@@ -10,7 +10,7 @@ from typing import Final
 from uuid import uuid4
 
 import trio
-from trio_util import AsyncValue, run_and_cancelling
+from trio_util import AsyncValue
 
 from mnc.cluster.leader_duties import Timing
 from mnc.cluster.messages import Stamp, scope
@@ -33,7 +33,6 @@ from mnc.raft import NodeId, Role
 from mnc.service.discovery import Assign, Discovery, Ownership
 from mnc.tasks import CachedAnswer, for_each, keep_running, run_with_each
 from mnc.telemetry.lane import Lanes
-from mnc.telemetry.metrics import Metrics
 from mnc.telemetry.status import ClusterStatus, CollectionStatus, as_trouble
 
 _STREAMS_S: Final = 5.0
@@ -49,19 +48,17 @@ class ClusterMember(Ownership):
     def __init__(
         self,
         settings: Settings,
-        *,
         mongo: MongoConnection,
-        metrics: Metrics,
-        http_port: int,
         discovery: Discovery,
+        *,
         builder: LaneBuilder,
-        store: MongoCheckpointStore,
         lanes: Lanes,
+        http_port: int,
     ) -> None:
         """Open the Raft folder. Raises ConfigError or ClusterError if it can't be used."""
         path = settings.raft_log_path or Path("mnc-raft") / str(settings.http_port)
         self._storage = Storage.open(path)
-        self._telemetry = ClusterTelemetry(metrics.registry)
+        self._telemetry = ClusterTelemetry(lanes.metrics.registry)
         # A separate connection, so that heartbeats don't wait behind large batches.
         self._session = NatsSession(settings.nats_servers, name="mnc-cluster", security=settings)
         self._home = settings.mongo_database
@@ -81,7 +78,7 @@ class ClusterMember(Ownership):
         self._answers = CachedAnswer(self._ask_owners)
         super().__init__(discovery)
         self._builder = builder
-        self._first_positions = FirstPositions(discovery, begin=builder.begin, store=store)
+        self._first_positions = FirstPositions(discovery, begin=builder.begin, store=builder.store)
         self._leads = AsyncValue(False)
         self._has_completed_streams = False
         self._register = MongoGroupRegister(
@@ -123,7 +120,7 @@ class ClusterMember(Ownership):
                 await nursery.start(self._session.run)
                 await nursery.start(self._transport.run)
                 nursery.start_soon(keep_running, self._exchange.run)
-                nursery.start_soon(self._serve_while_leading)
+                nursery.start_soon(run_with_each, self._leads, self._serve)
                 nursery.start_soon(self._first_positions.run)
                 await self._node.run(assign)
         finally:
@@ -181,15 +178,10 @@ class ClusterMember(Ownership):
         in_streams = [await newest_epoch(stream) for stream in self._streams.values()]
         return max(await self._register.newest_epoch(), *in_streams)
 
-    async def _serve_while_leading(self) -> None:
-        """Do what one instance does for the whole cluster."""
-        while True:
-            await self._leads.wait_value(True)
-            async with run_and_cancelling(self._serve):
-                await self._leads.wait_value(False)
-
-    async def _serve(self) -> None:
-        """Complete the streams, then run discovery, which the next leader continues."""
+    async def _serve(self, leads: bool) -> None:
+        """As the leader, complete the streams and run discovery, which the next one continues."""
+        if not leads:
+            return
         if not self._has_completed_streams:
             with trio.move_on_after(_STREAMS_S):
                 await self._complete_streams()

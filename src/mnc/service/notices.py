@@ -11,7 +11,7 @@ import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, Final, Literal, NamedTuple
+from typing import Final, Literal
 
 import structlog
 import trio
@@ -46,8 +46,7 @@ _INTERVAL_S: Final = 3.0
 _CHECK_PAUSED_S: Final = 60.0
 
 _LEAST_MARGIN_S: Final = 3600
-"""How much further than to a position the oplog has to reach back, or half of the position's age.
-"""
+"""How far the oplog has to reach back beyond a position, or half of the position's age."""
 
 _MOST: Final = 20
 """How many are looked at, because each takes a query of the oplog."""
@@ -56,10 +55,7 @@ _MOST: Final = 20
 async def watch_requests(
     store: MongoCheckpointStore, lanes: Supervisor, source: MongoChangeSource, home: str
 ) -> None:
-    """Pass on the requests every three seconds, and warn before MongoDB loses a paused position.
-
-    `home` is the database that MONGO_URI names.
-    """
+    """Pass on the requests every three seconds, and warn before MongoDB loses a paused position."""
     log = structlog.get_logger()
     is_failing = False
     next_check_at = trio.current_time()
@@ -70,11 +66,11 @@ async def watch_requests(
             if paused and trio.current_time() >= next_check_at:
                 next_check_at = trio.current_time() + _CHECK_PAUSED_S
                 found = await store.load_all(Namespace.of(name, home=home) for name in paused)
-                for oldest in (await endangered(found, source))[:1]:
+                for namespace, _, age_s in (await endangered(found, source))[:1]:
                     log.warning(
                         "pause.too_long",
-                        collection=str(oldest.namespace),
-                        paused_s=oldest.age_s,
+                        collection=str(namespace),
+                        paused_s=age_s,
                         remedy="resume it, or enlarge the oplog: soon MongoDB won't have its "
                         "changes any more",
                     )
@@ -88,12 +84,12 @@ async def watch_requests(
 
 async def endangered(
     waiting: Mapping[Namespace, Checkpoint | CheckpointError], source: MongoChangeSource
-) -> Sequence[Endangered]:
-    """Return the collections among the `waiting` ones that are in danger, the oldest first.
+) -> Sequence[tuple[Namespace, ResumeToken, int]]:
+    """Return those in danger with their position and its age in seconds, the oldest first.
 
     There are some at most. If MongoDB doesn't answer, which the lanes report, some may be missing.
     """
-    found = list[Endangered]()
+    found = []
     positions = sorted(
         (checkpoint.position.token, str(namespace), namespace)
         for namespace, checkpoint in waiting.items()
@@ -106,20 +102,12 @@ async def endangered(
             margin_s = max((now - since) // 2, _LEAST_MARGIN_S)
             await source.check_history(ClusterTime(since - margin_s, 0))
         except PositionLostError:
-            found.append(Endangered(namespace, token, now - since))
+            found.append((namespace, token, now - since))
         except SourceError:
             break
         else:
             break  # the others are younger
     return found
-
-
-class Endangered(NamedTuple):
-    """A collection that waits for too long."""
-
-    namespace: Namespace
-    position: ResumeToken
-    age_s: int
 
 
 _LASTING_S: Final = 60.0
@@ -147,7 +135,6 @@ class _Watched:
     """The id of the last backfill that was told."""
 
     def look(self, now: float) -> None:
-        """Note how the collection is."""
         if self.lane.error is not None:
             self.well_since = None
             if self.failing_since is None:
@@ -239,11 +226,11 @@ class Notices:
         """Tell that a backfill has ended, or that the collection has stopped."""
         namespace, ended = watched.lane.namespace, watched.lane.ended
         if ended is not None and ended.id != watched.ended:
-            await self.stream.tell(namespace, backfill_ended(namespace, ended))
+            await self.stream.tell(namespace, _backfill_ended(namespace, ended))
             watched.ended = ended.id
         error = watched.lasting_error(now)
         if error is not None and watched.told != "stopped":
-            await self.stream.tell(namespace, stopped(namespace, error))
+            await self.stream.tell(namespace, _stopped(namespace, error))
             watched.told = "stopped"
 
     async def _tell_recovered(self, now: float) -> None:
@@ -255,7 +242,9 @@ class Notices:
         for watched in well:
             namespace = watched.lane.namespace
             if self.stream.subject(namespace, "state") in told:
-                await self.stream.tell(namespace, recovered(namespace), after="stopped")
+                text = f"{namespace} is being published again"
+                notice = Notice("recovered", "state", text, id="recovered")
+                await self.stream.tell(namespace, notice, after="stopped")
             watched.told = "recovered"
 
     async def _tell_history(self) -> None:
@@ -267,14 +256,10 @@ class Notices:
         }
         if not waiting:
             return
-        for found in await endangered(await self.positions.load_all(waiting), self.source):
-            notice = history_ending(
-                found.namespace,
-                position=found.position,
-                age_s=found.age_s,
-                error=waiting[found.namespace].error,
-            )
-            await self.stream.tell(found.namespace, notice)
+        found = await endangered(await self.positions.load_all(waiting), self.source)
+        for namespace, position, age_s in found:
+            notice = _history_ending(namespace, position, age_s, waiting[namespace].error)
+            await self.stream.tell(namespace, notice)
 
 
 _ID: Final = "Mnc-Notice"
@@ -349,7 +334,7 @@ class NoticeStream:
 
     async def _create(self) -> None:
         events = (await self._events.ask("STREAM.INFO"))["config"]
-        config: dict[str, Any] = {
+        config = {
             "name": self._api.stream,
             "description": "Notices of mnc for people",
             "subjects": [f"{self._api.stream}.*.*"],
@@ -363,45 +348,31 @@ class NoticeStream:
         await self._api.ask("STREAM.CREATE", config)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Notice:
     """A notice about a collection, which isn't told if the last one of its topic has its id."""
 
     event: Literal["stopped", "recovered", "history_ending", "snapshot_ended", "rewind_ended"]
     topic: Literal["state", "history", "backfill"]
-    id: str
     text: str
     """All in a sentence, for a chat."""
+    id: str
     reason: str = ""
     remedy: str = ""
 
 
-def stopped(collection: Namespace, error: MncError) -> Notice:
-    """Say that a collection doesn't advance."""
+def _stopped(collection: Namespace, error: MncError) -> Notice:
     remedy = error.remedy or "mnc tries again; `mnc status` shows whether it succeeds"
-    return Notice(
-        event="stopped",
-        topic="state",
-        id="stopped",
-        text=f"{collection} is not being published: {error.message}; {remedy}",
-        reason=error.message,
-        remedy=remedy,
-    )
+    text = f"{collection} is not being published: {error.message}; {remedy}"
+    return Notice("stopped", "state", text, id="stopped", reason=error.message, remedy=remedy)
 
 
-def recovered(collection: Namespace) -> Notice:
-    """Say that a collection advances again."""
-    text = f"{collection} is being published again"
-    return Notice(event="recovered", topic="state", id="recovered", text=text)
-
-
-def history_ending(
-    collection: Namespace, *, position: ResumeToken, age_s: float, error: MncError | None
+def _history_ending(
+    collection: Namespace, position: ResumeToken, age_s: float, error: MncError | None
 ) -> Notice:
     """Say that MongoDB will soon lose changes. `error` is None if the collection is paused."""
-    reason = (
-        f"changes have been waiting for {format_duration(age_s)}, and the oplog soon loses them"
-    )
+    age = format_duration(age_s)
+    reason = f"changes have been waiting for {age}, and the oplog soon loses them"
     is_paused = error is None or isinstance(error, PausedError)
     what = "resume the collection" if is_paused else "remove what stops the collection"
     return Notice(
@@ -414,8 +385,7 @@ def history_ending(
     )
 
 
-def backfill_ended(collection: Namespace, ended: EndedBackfill) -> Notice:
-    """Say that a snapshot or a rewind has ended."""
+def _backfill_ended(collection: Namespace, ended: EndedBackfill) -> Notice:
     unit = "documents" if ended.kind == "snapshot" else "changes"
     published = f"{ended.messages:,} {unit} published"
     error = ended.error

@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -45,17 +45,15 @@ class ServiceProbes:
     mongo: MongoConnection
     session: NatsSession
     streams: Mapping[str, JetStream]
-    """Each stream by its name."""
     names: SelectionCheck
     buckets: KvBuckets
     ownership: Ownership
     lanes: Lanes
     stalls: StallWatch
-    metrics: Callable[[], Iterator[bytes]]
-    """Yields Prometheus's text; each piece takes less than a millisecond to build."""
     file: SettingsFile | None
 
     def __post_init__(self) -> None:
+        self.metrics = self.lanes.metrics.exposition
         self._started_at = time.time()
         self._begins_until = trio.current_time() + _BEGIN_S
         self._dead_letters = CachedAnswer(self._count_dead_letters)
@@ -156,7 +154,6 @@ class ServiceProbes:
 
 def _publishing(mode: PublishingMode | None) -> Publishing:
     """Return how events are published, and which guarantees are missing."""
-    return {
-        "mode": None if mode is None else mode.value,
-        "not_promised": [] if mode is None else list(mode.not_promised),
-    }
+    if mode is None:
+        return {"mode": None, "not_promised": []}
+    return {"mode": mode.value, "not_promised": list(mode.not_promised)}

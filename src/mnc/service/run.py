@@ -49,7 +49,7 @@ from mnc.tasks import keep_running
 from mnc.telemetry.lane import DiscoveryTelemetry, Lanes
 from mnc.telemetry.metrics import Metrics
 from mnc.telemetry.stalls import StallWatch
-from mnc.telemetry.tracing import Tracing, open_tracing
+from mnc.telemetry.tracing import open_tracing
 
 _LAST_TRACES_S = 2.0
 """How long a shutdown waits for the last traces to be sent."""
@@ -93,8 +93,7 @@ async def run_service(
     streams = _streams(settings, session, metrics)
     budget = ByteBudget(settings.publish_max_inflight_bytes)
     metrics.watch_budget(lambda: budget.used_bytes, limit_bytes=budget.limit_bytes)
-    tracing = open_tracing(os.environ)
-    lanes = Lanes(settings.mongo_database, metrics, tracing)
+    lanes = Lanes(settings.mongo_database, metrics, open_tracing(os.environ))
     # Cached, because each checkpoint needs it.
     stream_of = cache(settings.stream_of)
     tokens = settings.mongo_resume_tokens_collection
@@ -103,9 +102,6 @@ async def run_service(
     )
     requests = MongoRequests(mongo, collection=tokens, stream_of=stream_of)
     selections = AsyncValue(settings.selections)
-    discovery = _discovery(
-        settings, selections, mongo=mongo, store=store, streams=streams, metrics=metrics
-    )
     builder = LaneBuilder(
         home=settings.mongo_database,
         # Cached, so that collections with the same options send their queries together.
@@ -121,51 +117,37 @@ async def run_service(
         checkpoint_interval_s=settings.checkpoint_interval_s,
         documents_per_s=settings.mongo_snapshot_documents_per_s,
     )
+    discovery = Discovery(selections, _search(settings, mongo, builder, metrics))
     ownership = Ownership(discovery)
     if settings.raft_cluster_size > 1:
         # Imported here, because a single instance starts faster without it.
         from mnc.service.cluster_member import ClusterMember  # noqa: PLC0415
 
         ownership = ClusterMember(
-            settings,
-            mongo=mongo,
-            metrics=metrics,
-            http_port=http_port,
-            discovery=discovery,
-            builder=builder,
-            store=store,
-            lanes=lanes,
+            settings, mongo, discovery, builder=builder, lanes=lanes, http_port=http_port
         )
     supervisor = Supervisor(lanes=lanes, builder=builder, released=ownership.released)
     supervisor.assign(ownership.initial)
-    names = SelectionCheck(mongo, selections, lanes)
-    stalls = StallWatch(metrics.stall_seconds.observe)
-    buckets = KvBuckets(settings, session, lanes=lanes, requests=requests)
     probes = ServiceProbes(
         settings=settings,
         mongo=mongo,
         session=session,
         streams=streams,
-        names=names,
-        buckets=buckets,
+        names=SelectionCheck(mongo, selections, lanes),
+        buckets=KvBuckets(settings, session, lanes=lanes, requests=requests),
         ownership=ownership,
         lanes=lanes,
-        stalls=stalls,
-        metrics=metrics.exposition,
+        stalls=StallWatch(metrics.stall_seconds.observe),
         file=file,
     )
     events = followed_events(settings, session)
+    app = build_app(probes, events=events, admin=_admin(settings, requests))
     source = MongoChangeSource(mongo, options=CaptureOptions(), tokens=tokens)
-    notices = Notices(
-        lanes,
-        stream=NoticeStream(session, stream=settings.nats_stream_name, home=lanes.home),
-        positions=store,
-        source=source,
-    )
+    told = NoticeStream(session, stream=settings.nats_stream_name, home=lanes.home)
+    notices = Notices(lanes, stream=told, positions=store, source=source)
+    created = {name: stream.created for name, stream in streams.items()}
     async with trio.open_nursery() as http:
-        await http.start(
-            serve, build_app(probes, events=events, admin=_admin(settings, requests)), listening
-        )
+        await http.start(serve, app, listening)
         log.info("service.started", version=__version__, http_port=http_port)
         async with trio.open_nursery() as clients:
             await clients.start(session.run)
@@ -174,39 +156,28 @@ async def run_service(
                 helpers: list[Callable[[], Awaitable[None]]] = [
                     *(store.keep_sweeping for store in _payload_stores(settings, session)),
                     *(stream.watch for stream in streams.values()),
-                    *(stalls.run, names.run, events.run, buckets.run),
+                    *(probes.stalls.run, probes.names.run, events.run, probes.buckets.run),
                     *([notices.run] if settings.nats_notices else []),
                     partial(watch_requests, store, supervisor, source, settings.mongo_database),
-                    partial(
-                        watch_shared_documents,
-                        mongo,
-                        collection=tokens,
-                        created={name: stream.created for name, stream in streams.items()},
-                    ),
+                    partial(watch_shared_documents, mongo, collection=tokens, created=created),
                     *([] if file is None else [partial(file.follow, selections)]),
                 ]
                 for run in helpers:
                     beside.start_soon(keep_running, run, name=run)
                 # Not this one: an instance with a wrong idea of its cluster must end.
                 beside.start_soon(ownership.run, supervisor.assign)
-                await _watch(
-                    supervisor,
-                    ownership,
-                    selections,
-                    shutdown=shutdown,
-                    timeout_s=settings.shutdown_timeout_s,
-                )
+                await _watch(supervisor, ownership, selections, shutdown, settings)
                 await ownership.finish_leaving()
                 beside.cancel_scope.cancel()
             clients.cancel_scope.cancel()
         await mongo.close()
-        await _send_traces(tracing)
+        with trio.move_on_after(_LAST_TRACES_S):
+            await trio.to_thread.run_sync(lanes.tracing.close, abandon_on_cancel=True)
         http.cancel_scope.cancel()
     log.info("service.stopped")
 
 
 def _admin(settings: Settings, requests: MongoRequests) -> Admin | None:
-    """Return what people can do on the page, or None if they can't do anything."""
     if settings.http_admin_token is None:
         return None
     login = Login(settings.http_admin_token.get_secret_value())
@@ -215,17 +186,11 @@ def _admin(settings: Settings, requests: MongoRequests) -> Admin | None:
 
 def _payload_stores(settings: Settings, session: NatsSession) -> Sequence[JetStreamPayloadStore]:
     """Return the store of each stream that may have large payloads."""
+    storing = (each for each in settings.for_sections if each.nats_oversize == "objectstore")
     return [
         JetStreamPayloadStore(session, stream=name, has_keys=name in settings.streams_with_buckets)
-        for name in {
-            it.nats_stream_name for it in settings.for_sections if it.nats_oversize == "objectstore"
-        }
+        for name in {each.nats_stream_name for each in storing}
     ]
-
-
-async def _send_traces(tracing: Tracing) -> None:
-    with trio.move_on_after(_LAST_TRACES_S):
-        await trio.to_thread.run_sync(tracing.close, abandon_on_cancel=True)
 
 
 def _streams(settings: Settings, session: NatsSession, metrics: Metrics) -> Mapping[str, JetStream]:
@@ -242,15 +207,12 @@ def _uses(stream: JetStream, mode: PublishingMode) -> bool:
     return stream.mode is mode
 
 
-def _discovery(
-    settings: Settings,
-    selections: AsyncValue[Selections],
-    *,
-    mongo: MongoConnection,
-    store: MongoCheckpointStore,
-    streams: Mapping[str, JetStream],
-    metrics: Metrics,
-) -> Discovery:
+def _search(
+    settings: Settings, mongo: MongoConnection, builder: LaneBuilder, metrics: Metrics
+) -> Callable[[str, Selection, Collection[str]], DatabaseDiscovery]:
+    """Return what builds the search for new collections in a database."""
+    streams = builder.streams
+
     async def markers() -> Sequence[Position]:
         return [position for stream in streams.values() for position in await stream.markers()]
 
@@ -260,25 +222,24 @@ def _discovery(
             known=frozenset(known),
             wants=selection.wants,
             source=MongoDiscoverySource(mongo, selection, database=database),
-            store=store,
+            store=builder.store,
             settings_of=settings.of_namespace,
             observer=DiscoveryTelemetry(database, metrics),
             markers=markers,
         )
 
-    return Discovery(selections, build)
+    return build
 
 
 async def _watch(
     supervisor: Supervisor,
     ownership: Ownership,
     selections: AsyncValue[Selections],
-    *,
     shutdown: trio.Event,
-    timeout_s: float,
+    settings: Settings,
 ) -> None:
-    """Run the supervisor. After `shutdown`, give the lanes `timeout_s` seconds to publish."""
-    log = structlog.get_logger()
+    """Run the supervisor. After `shutdown`, give the lanes SHUTDOWN_TIMEOUT_S to publish."""
+    log, timeout_s = structlog.get_logger(), settings.shutdown_timeout_s
 
     async def stop_when_told(scope: trio.CancelScope) -> None:
         await shutdown.wait()

@@ -76,14 +76,11 @@ class SettingsFile:
             for name in Settings.model_fields
             if name != _LIVE and getattr(new, name) != getattr(self._settings, name)
         )
-        restart = Reason(f"{waiting} changed in {self._path}", "restart mnc")
-        self._problem = restart if waiting else None
+        self._problem = None
         if waiting:
-            self._log.warning(
-                "settings.need_restart",
-                settings=waiting,
-                remedy="restart mnc, so that these changes of the file count",
-            )
+            self._problem = Reason(f"{waiting} changed in {self._path}", "restart mnc")
+            remedy = "restart mnc, so that these changes of the file count"
+            self._log.warning("settings.need_restart", settings=waiting, remedy=remedy)
 
 
 def _identity(path: str) -> tuple[int, int, int] | None:
@@ -127,14 +124,27 @@ class SelectionCheck:
             nursery.start_soon(self._check_kinds)
 
     async def _check(self, selections: Selections) -> None:
+        mongo, home = self._mongo, selections.home
+        others = [name for name in selections.named_databases if name != home]
+        missing: Sequence[str] = ()
         while True:
             try:
-                missing = await self._missing_databases(selections)
+                if others:
+                    missing = await mongo.ask_source(missing_databases, mongo.client, others)
                 await self._find_suspicious_entries(selections)
                 break
             except SourceError:  # the lanes report it
                 await trio.sleep(_RETRY_S)
-        self._warn(missing, home=selections.home)
+        log = structlog.get_logger()
+        for entry in self._suspicious_entries:
+            log.warning("settings.misread", problem=entry.problem, remedy=entry.remedy)
+        for database in missing:
+            log.warning(
+                "mongo.database_missing",
+                database=database,
+                remedy="in MONGO_WATCH_COLLECTIONS, the part before the first dot is a database; "
+                f"write a collection of {home} with a dot in its name as {home}.{database}.NAME",
+            )
         while any(entry.is_sure for entry in self._suspicious_entries):
             await trio.sleep(_RETRY_S)
             with suppress(SourceError):
@@ -154,24 +164,7 @@ class SelectionCheck:
                     self._unwatchable[database] = found
                 await trio.sleep(_PAUSE_S)
 
-    async def _missing_databases(self, selections: Selections) -> Sequence[str]:
-        others = [name for name in selections.named_databases if name != selections.home]
-        ask, client = self._mongo.ask_source, self._mongo.client
-        return await ask(missing_databases, client, others) if others else ()
-
     async def _find_suspicious_entries(self, selections: Selections) -> None:
         self._suspicious_entries = await self._mongo.ask_source(
             list_suspicious_entries, self._mongo.client, selections
         )
-
-    def _warn(self, missing: Sequence[str], *, home: str) -> None:
-        log = structlog.get_logger()
-        for entry in self._suspicious_entries:
-            log.warning("settings.misread", problem=entry.problem, remedy=entry.remedy)
-        for database in missing:
-            log.warning(
-                "mongo.database_missing",
-                database=database,
-                remedy="in MONGO_WATCH_COLLECTIONS, the part before the first dot is a database; "
-                f"write a collection of {home} with a dot in its name as {home}.{database}.NAME",
-            )

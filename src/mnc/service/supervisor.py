@@ -26,6 +26,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import takewhile
+from typing import Literal
 
 import structlog
 import trio
@@ -92,11 +93,6 @@ class Waiting:
 
 
 @dataclass(frozen=True, slots=True)
-class Due:
-    """Its lane starts as soon as it is its turn."""
-
-
-@dataclass(frozen=True, slots=True)
 class Acquiring:
     """Its position is being acquired, within `scope`."""
 
@@ -111,22 +107,18 @@ class Running:
     lane: Lane
 
 
-@dataclass(frozen=True, slots=True)
-class Resting:
-    """It is paused, or has failed in a way that only a person can mend."""
+Stage = Waiting | Acquiring | Running | Literal["due", "resting"]
+"""A due lane starts as soon as it is its turn. A resting one is paused, or has failed in a way that
+only a person can mend."""
 
 
-Stage = Waiting | Due | Acquiring | Running | Resting
-
-
-@dataclass(slots=True, kw_only=True, eq=False)
+@dataclass(slots=True, eq=False)
 class OwnedCollection:
     """A collection that this instance owns in one epoch, with what its next lane has to know."""
 
     collection: str
     epoch: Epoch
     telemetry: LaneTelemetry
-    """Shows people the state of the lane."""
     stage: Stage
     started_at: float = 0.0
     """When the last lane became due."""
@@ -139,18 +131,12 @@ class OwnedCollection:
     suspects: int = 0
     """How many lanes the last reader had, if one of them may have made it fail; 0 otherwise."""
 
-    def may_share_reader(self, other: OwnedCollection) -> bool:
-        """Whether two may start together, so that neither makes the other fail without need."""
-        return (self.is_suspect, self.suspects) == (other.is_suspect, other.suspects)
-
     @property
     def is_suspect(self) -> bool:
         """Whether it may make the reader of its next lane fail, too."""
-        match self.failure:
-            case None | SinkError() | CheckpointError():
-                return False
-            case error:
-                return not error.may_pass
+        if self.failure is None or isinstance(self.failure, SinkError | CheckpointError):
+            return False
+        return not self.failure.may_pass
 
 
 @dataclass(kw_only=True, eq=False, repr=False)  # the names of tasks contain its repr
@@ -178,7 +164,6 @@ class Supervisor:
         self._refused_at = -math.inf
         """When MongoDB last refused a change stream."""
         self._preparing = trio.CancelScope()
-        self._log = structlog.get_logger()
 
     def assign(self, wanted: Mapping[str, Epoch]) -> None:
         """Run the lanes of exactly these collections. Never waits.
@@ -194,12 +179,8 @@ class Supervisor:
                 self._withdraw(owned, drain_until=now + _DRAIN_S)
         for name, epoch in wanted.items():
             if name not in self._owned:
-                self._owned[name] = OwnedCollection(
-                    collection=name,
-                    epoch=epoch,
-                    telemetry=self.lanes.open(name),
-                    stage=Waiting(now),
-                )
+                telemetry = self.lanes.open(name)
+                self._owned[name] = OwnedCollection(name, epoch, telemetry, Waiting(now))
         for reader in self._readers:
             reader.narrow_filter()
         self._wake()
@@ -226,7 +207,7 @@ class Supervisor:
                 case Running(lane=lane) if asked.must_pause or has_effect(lane.position, asked):
                     lane.route.end()
                     has_changed = True
-                case Waiting() | Resting() if has_news:
+                case Waiting() | "resting" if has_news:
                     owned.stage = Waiting(trio.current_time())
                     has_changed = True
         if has_changed:
@@ -269,9 +250,8 @@ class Supervisor:
                     if prepared := await self._prepare(due):
                         nursery.start_soon(self._start, nursery, prepared)
                     continue
-                changed, wake_at = self._changed, self._next_start_at()
-                with trio.move_on_at(wake_at):
-                    await changed.wait()
+                with trio.move_on_at(self._next_start_at()):
+                    await self._changed.wait()
 
     # --- assignment --------------------------------------------------------------------------
 
@@ -287,7 +267,7 @@ class Supervisor:
                 owned.telemetry.enter(Draining())
                 lane.route.end()
                 scope.deadline = drain_until
-            case Waiting() | Due() | Resting():
+            case Waiting() | "due" | "resting":
                 self._release(owned)
 
     def _release_withdrawn(self, owned: OwnedCollection) -> None:
@@ -328,10 +308,12 @@ class Supervisor:
             return []
         due = [owned for start_at, owned in self._waiting() if start_at <= now + _COALESCE_S]
         first = due[0]
-        alike = [owned for owned in due if owned.may_share_reader(first)]
+        # So that none makes another fail without need.
+        suspicion = first.is_suspect, first.suspects
+        alike = [owned for owned in due if (owned.is_suspect, owned.suspects) == suspicion]
         taken = alike[: math.ceil(first.suspects / _GROUPS) or None]
         for owned in taken:
-            owned.stage, owned.started_at, owned.suspects = Due(), now, 0
+            owned.stage, owned.started_at, owned.suspects = "due", now, 0
         return taken
 
     async def _show_start(self, due: Iterable[OwnedCollection]) -> None:
@@ -342,7 +324,7 @@ class Supervisor:
         """
         await trio.sleep(_SHOW_START_S)
         async for owned in in_turns(due):
-            if owned.stage == Due() and self._is_current(owned):
+            if owned.stage == "due" and self._is_current(owned):
                 owned.telemetry.enter(Starting(after=owned.failure))
 
     async def _prepare(self, due: Iterable[OwnedCollection]) -> Sequence[OwnedCollection]:
@@ -381,10 +363,8 @@ class Supervisor:
                     alike[route.options].append(route)
             ready.clear()
             for options, routes in alike.items():
-                if options in readers and readers[options].add(routes):
-                    continue
-                readers[options] = reader = self._add_reader(nursery, routes)
-                nursery.start_soon(self._run_reader, reader)
+                if options not in readers or not readers[options].add(routes):
+                    readers[options] = self._start_reader(nursery, routes)
 
         async def read_in_groups() -> None:
             wait_s = _FIRST_GROUP_S
@@ -426,8 +406,7 @@ class Supervisor:
                     owned.collection, owned.epoch, owned.telemetry, after=owned.failure
                 )
                 acquired_at[stream] = trio.current_time()
-            if outcome.error is not None:
-                error = outcome.error
+            if (error := outcome.error) is not None:
                 if error.recovery is Recovery.RECONNECT and began_at > acquired_at[stream]:
                     unreachable[stream] = error
                 self._note_failure(owned, error)
@@ -444,11 +423,11 @@ class Supervisor:
 
     # --- readers -----------------------------------------------------------------------------
 
-    def _add_reader(self, nursery: trio.Nursery, routes: Iterable[Route]) -> Reader:
-        reader = self.builder.build_reader(
-            routes, merge=self._merge, detach=partial(self._detach, nursery)
-        )
-        self._readers.append(reader)
+    def _start_reader(self, nursery: trio.Nursery, routes: Iterable[Route]) -> Reader:
+        detach = partial(self._detach, nursery)
+        reader = self.builder.build_reader(routes, merge=self._merge, detach=detach)
+        self._readers.append(reader)  # not in the new task, because `stop` has to find it
+        nursery.start_soon(self._run_reader, reader)
         return reader
 
     async def _run_reader(self, reader: Reader) -> None:
@@ -462,11 +441,10 @@ class Supervisor:
         if isinstance(failure, SourceLimitError) and self._take_back(reader, failure):
             return
         routes = [route for route in reader.routes if route.is_open]
-        is_shared = len(routes) > 1
         async for route in in_turns(routes):
             if not route.is_open:
                 continue
-            if failure is not None and not failure.may_pass and is_shared:
+            if failure is not None and not failure.may_pass and len(routes) > 1:
                 self._owned[route.collection].suspects = len(routes)
             route.end(failure)
 
@@ -479,7 +457,7 @@ class Supervisor:
         """Let another reader go back for the routes of one that MongoDB refused."""
         now = trio.current_time()
         if now - self._refused_at > 2 * _NONE_DETACHED_S:  # otherwise it was logged recently
-            self._log.warning("mongo.stream_refused", error=str(error))
+            structlog.get_logger().warning("mongo.stream_refused", error=str(error))
         self._refused_at = now
         if any(self._owned[it.collection].is_suspect for it in reader.routes if it.is_open):
             return False
@@ -495,9 +473,7 @@ class Supervisor:
             return False
         if len(self._alike(route.options)) >= MAX_READERS:
             return False
-        # Not in the new task, because `stop` has to find the reader.
-        reader = self._add_reader(nursery, [route])
-        nursery.start_soon(self._run_reader, reader)
+        self._start_reader(nursery, [route])
         route.observer.detached()
         return True
 
@@ -526,7 +502,7 @@ class Supervisor:
 
     def _note_failure(self, owned: OwnedCollection, error: MncError) -> None:
         """Decide when a collection starts again."""
-        owned.stage = Resting()
+        owned.stage = "resting"
         if isinstance(error, PausedError):
             owned.failure = None
             owned.telemetry.enter(Paused())
@@ -538,9 +514,8 @@ class Supervisor:
             )
         owned.failure = error
         now = trio.current_time()
-        attempt = count_failures(
-            error, previous=owned.failures[error.recovery], ran_s=now - owned.started_at
-        )
+        previous, ran_s = owned.failures[error.recovery], now - owned.started_at
+        attempt = count_failures(error, previous=previous, ran_s=ran_s)
         owned.failures[error.recovery] = attempt
         lost_history = self.builder.settings.of(owned.collection).lost_history
         # A lane that ended with others gets another chance without them, whatever the error.

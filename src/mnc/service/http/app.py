@@ -19,7 +19,7 @@ from starlette.types import Receive, Scope, Send
 from mnc.errors import MncError
 from mnc.json_text import to_json
 from mnc.service.http.admin import Admin
-from mnc.service.http.page import LINKED, FollowedEvents, Page
+from mnc.service.http.page import LINKED, FollowedEvents, Page, static_file
 from mnc.service.readiness import ServiceProbes
 from mnc.tasks import CachedAnswer
 
@@ -37,7 +37,7 @@ _INDEX = {
 }
 
 CHECK_DEADLINE_S = 2.0
-"""How long a server may take to answer a check.
+"""A server that takes longer to answer a check counts as down.
 
 The time-out of a probe should be longer, so that it learns which server is down.
 """
@@ -50,26 +50,23 @@ _Show = Callable[[Request], Awaitable[object]]
 
 
 def build_app(
-    probes: ServiceProbes,
-    *,
-    events: FollowedEvents | None = None,
-    admin: Admin | None = None,
-    check_deadline_s: float = CHECK_DEADLINE_S,
+    probes: ServiceProbes, *, events: FollowedEvents | None = None, admin: Admin | None = None
 ) -> Starlette:
     """Return the ASGI app that serves `probes`. It needs no lifespan events.
 
-    Browsers get a page at `/`, with the latest `events` and the actions of `admin` if they are
-    given. If a health check takes longer than `check_deadline_s`, its server counts as down.
+    Browsers get a page at `/`, with the latest `events` and the actions of `admin`, if given.
     """
-    health = CachedAnswer(partial(ask_servers, probes.checks, deadline_s=check_deadline_s))
+    health = CachedAnswer(partial(ask_servers, probes.checks, deadline_s=CHECK_DEADLINE_S))
     scrapes = CachedAnswer(partial(in_pieces, probes.metrics), reuse_s=0)
-    page = Page(probes, events, admin)
 
     async def show_index(request: Request) -> Response:
         wants_page = prefers_html(request.headers.get("accept", ""))
-        response = page.html() if wants_page else _json({"paths": _INDEX})
+        response = static_file("page.html") if wants_page else _json({"paths": _INDEX})
         response.headers["Vary"] = "Accept"
         return response
+
+    async def show_linked(request: Request) -> Response:
+        return static_file(request.url.path[1:])
 
     async def show_health(_: Request) -> Response:
         states = await health.get()
@@ -85,25 +82,21 @@ def build_app(
     async def show_metrics(_: Request) -> Response:
         return _InPieces(await scrapes.get(), media_type=_METRICS_MEDIA_TYPE)
 
-    changing = (
-        {}
-        if admin is None
-        else {"/sign-in": admin.sign_in, "/sign-out": admin.sign_out, "/actions": admin.act}
-    )
-    app = Starlette(
-        routes=[
-            *(Route(path, _endpoint(do), methods=["POST"]) for path, do in changing.items()),
-            Route("/", _endpoint(show_index)),
-            *(Route(path, _endpoint(page.linked)) for path in LINKED),
-            Route("/page.json", _endpoint(page.state)),
-            Route("/health", _endpoint(show_health)),
-            Route("/livez", _endpoint(show_liveness)),
-            Route("/readyz", _endpoint(show_readiness)),
-            Route("/metrics", _endpoint(show_metrics)),
-            Route("/status", _endpoint(lambda _: probes.status())),
-        ],
-        exception_handlers={HTTPException: _refuse},
-    )
+    shown: dict[str, _Show] = {
+        "/": show_index,
+        **{f"/{name}": show_linked for name in LINKED},
+        "/page.json": Page(probes, events, admin).state,
+        "/health": show_health,
+        "/livez": show_liveness,
+        "/readyz": show_readiness,
+        "/metrics": show_metrics,
+        "/status": lambda _: probes.status(),
+    }
+    routes = [Route(path, _endpoint(show)) for path, show in shown.items()]
+    if admin is not None:
+        changing = {"/sign-in": admin.sign_in, "/sign-out": admin.sign_out, "/actions": admin.act}
+        routes += [Route(path, _endpoint(do), methods=["POST"]) for path, do in changing.items()]
+    app = Starlette(routes=routes, exception_handlers={HTTPException: _refuse})
     # Otherwise "/health/" would redirect to the host that the client names.
     app.router.redirect_slashes = False
     return app

@@ -5,14 +5,13 @@ Its files are in the folder `static`. The streams are followed only while somebo
 
 from __future__ import annotations
 
-import itertools
 import re
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain
+from itertools import chain, count
 from pathlib import Path
 from typing import Any, Final
 
@@ -35,11 +34,7 @@ from mnc.terminal import ReadSubject, read_event
 
 _FILES: Final = Path(__file__).with_name("static")
 
-LINKED: Final = {
-    "/page.css": "text/css",
-    "/page.js": "text/javascript",
-    "/actions.js": "text/javascript",
-}
+LINKED = {"page.css": "text/css", "page.js": "text/javascript", "actions.js": "text/javascript"}
 """The files that the page needs, with their types."""
 
 _HEADERS: Final = {
@@ -95,15 +90,6 @@ class Page:
         self._admin = admin
         self._overview = CachedAnswer(self._read)
 
-    def html(self) -> Response:
-        """Return the page itself, which then asks for its `state`."""
-        return _file("page.html", "text/html")
-
-    async def linked(self, request: Request) -> Response:
-        """Return one of the LINKED files."""
-        path = request.url.path
-        return _file(path[1:], LINKED[path])
-
     async def state(self, request: Request) -> Mapping[str, object]:
         """Return what the page shows now: the collections that match a filter, and new events."""
         query = request.query_params
@@ -111,19 +97,17 @@ class Page:
         limit = min(_number(query.get("rows", ""), _ROWS), _MAX_ROWS)
         seen = await self._overview.get()
         matching = [row for row in seen["collections"] if name in row["collection"].casefold()]
+        events = None
+        if self._events is not None and "after" in query:
+            new = self._events.after(_number(query["after"], 0))
+            events = {"new": new, "problem": self._events.problem}
         return {
             **seen,
             "matching": len(matching),
             "collections": matching[:limit],
             "is_signed_in": self._admin and self._admin.is_signed_in(request),
-            "events": self._new_events(query.get("after")),
+            "events": events,
         }
-
-    def _new_events(self, after: str | None) -> Mapping[str, object] | None:
-        """Return the events behind a number; None if nobody wants any."""
-        if self._events is None or after is None:
-            return None
-        return {"new": self._events.after(_number(after, 0)), "problem": self._events.problem}
 
     async def _read(self) -> Mapping[str, Any]:
         status = await self._probes.status()
@@ -161,9 +145,7 @@ def overview(status: Status, rows: Iterable[Row]) -> Mapping[str, Any]:
     Each of the `troubles` comes once, with the collections that have it.
     """
     rows = sorted(rows, key=lambda it: (_LEVELS.index(it["level"]), it["collection"]))
-    levels = dict.fromkeys(_LEVELS, 0)
-    for row in rows:
-        levels[row["level"]] += 1
+    levels = dict.fromkeys(_LEVELS, 0) | Counter(row["level"] for row in rows)
     own = [_shown(each) for each in _own_troubles(status, is_stuck=levels["error"] > 0)]
     troubles = sorted([*own, *_grouped(rows)], key=lambda it: _LEVELS.index(it["level"]))
     members = _members(status["cluster"]) if status["cluster"] else ()
@@ -188,11 +170,8 @@ def _own_troubles(status: Status, *, is_stuck: bool) -> Iterator[Trouble]:
         return
     for member in _members(cluster):
         if member["silent_since"] is not None:
-            silent = Reason(
-                f"instance {member['name']} doesn't answer",
-                "look at its log, and start it again; the others take over its collections",
-            )
-            yield as_trouble("warning", silent)
+            remedy = "look at its log, and start it again; the others take over its collections"
+            yield as_trouble("warning", Reason(f"instance {member['name']} doesn't answer", remedy))
     for stranger, reason in cluster.get("strangers", {}).items():
         yield as_trouble("warning", Reason(f"{stranger} can't join the cluster: {reason}"))
 
@@ -231,7 +210,9 @@ def _number(text: str, default: int) -> int:
     return int(text) if re.fullmatch("[0-9]{1,15}", text) else default
 
 
-def _file(name: str, media_type: str) -> Response:
+def static_file(name: str) -> Response:
+    """Return `page.html`, which then asks for its `state`, or one of the LINKED files."""
+    media_type = "text/html" if name == "page.html" else LINKED[name]  # and no other file
     return Response((_FILES / name).read_bytes(), headers=_HEADERS, media_type=media_type)
 
 
@@ -284,7 +265,7 @@ class FollowedEvents:
     def __post_init__(self) -> None:
         self._events: deque[StoredEvent] = deque(maxlen=_KEPT)
         # After a restart, the numbers continue above those that browsers have seen.
-        self._numbers = itertools.count(int(time.time() * 1000))
+        self._numbers = count(int(time.time() * 1000))
         self._asked = trio.Event()
         self._watched = trio.CancelScope()
         """In force while somebody looks."""
@@ -365,9 +346,5 @@ def followed_events(settings: Settings, session: NatsSession) -> FollowedEvents:
             headers_only=not shows_documents,
         )
 
-    return FollowedEvents(
-        [partial(follow, name) for name in settings.streams],
-        read_subject=read_subject,
-        home=settings.mongo_database,
-        shows_documents=shows_documents,
-    )
+    streams = [partial(follow, name) for name in settings.streams]
+    return FollowedEvents(streams, read_subject, settings.mongo_database, shows_documents)

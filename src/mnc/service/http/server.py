@@ -54,32 +54,20 @@ def bind(host: str, port: int) -> socket.socket:
 
 
 def _explain(error: OSError, host: str, port: int) -> ConfigError:
-    match error.errno:
-        case errno.EADDRINUSE:
-            return ConfigError(
-                "HTTP_PORT",
-                f"port {port} is in use by another process",
-                remedy="end that process, or set HTTP_PORT to a free port",
-            )
-        case errno.EACCES | errno.EPERM:
-            return ConfigError(
-                "HTTP_PORT",
-                f"this process may not listen on port {port}",
-                remedy="set HTTP_PORT to 1024 or more",
-            )
-        case _:
-            return ConfigError(
-                "HTTP_HOST",
-                f"this machine can't listen on {host!r}",
-                remedy="set HTTP_HOST to an address of this machine, or to 0.0.0.0 for all",
-            )
+    if error.errno == errno.EADDRINUSE:
+        remedy = "end that process, or set HTTP_PORT to a free port"
+        return ConfigError("HTTP_PORT", f"port {port} is in use by another process", remedy=remedy)
+    if error.errno in (errno.EACCES, errno.EPERM):
+        problem = f"this process may not listen on port {port}"
+        return ConfigError("HTTP_PORT", problem, remedy="set HTTP_PORT to 1024 or more")
+    remedy = "set HTTP_HOST to an address of this machine, or to 0.0.0.0 for all"
+    return ConfigError("HTTP_HOST", f"this machine can't listen on {host!r}", remedy=remedy)
 
 
 async def serve(
     app: ASGIApp,
     listening: socket.socket,
     *,
-    max_connections: int = MAX_CONNECTIONS,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve `app` until cancelled, and then close `listening`.
@@ -90,7 +78,7 @@ async def serve(
     Cancellation: closes idle connections at once, and the others after their response, or after two
     seconds.
     """
-    served = _Connections(app, max_connections=max_connections)
+    served = _Connections(app)
     listener = trio.SocketListener(trio.socket.from_stdlib_socket(listening))
     stopped = trio.Event()
 
@@ -111,7 +99,7 @@ async def serve(
 
 
 class _Connections:
-    def __init__(self, app: ASGIApp, *, max_connections: int) -> None:
+    def __init__(self, app: ASGIApp) -> None:
         # Hypercorn has its own types for the ASGI interface.
         self._app = ASGIWrapper(cast("ASGIFramework", app))
         self._config = Config()
@@ -119,13 +107,12 @@ class _Connections:
         self._config.include_server_header = False
         self._config.errorlog = None
         self.context = WorkerContext(max_requests=None)
-        self._max_connections = max_connections
         self._open: dict[trio.CancelScope, None] = {}
         """The scope of each connection, beginning with the oldest."""
 
     async def handle(self, stream: trio.SocketStream) -> None:
         """Serve one connection. Raises no errors, whatever the client sends."""
-        if len(self._open) == self._max_connections:
+        if len(self._open) == MAX_CONNECTIONS:
             oldest = next(iter(self._open))
             del self._open[oldest]
             oldest.cancel()

@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from math import sin
 
 import httpx
@@ -95,11 +94,10 @@ class FakeProbes:
         return iter(self.exposition)
 
 
-async def start_server(nursery, app=None, *, max_connections=100):
+async def start_server(nursery, app=None):
     listening = bind("127.0.0.1", 0)
     port = listening.getsockname()[1]
-    app = app or build_app(FakeProbes())
-    await nursery.start(partial(serve, app, listening, max_connections=max_connections))
+    await nursery.start(serve, app or build_app(FakeProbes()), listening)
     return port
 
 

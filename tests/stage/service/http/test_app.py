@@ -27,9 +27,10 @@ def probes():
 
 
 @pytest.fixture
-async def ask(probes, nursery):
+async def ask(probes, nursery, monkeypatch):
     """Return a function that sends one request to a server of `probes`."""
-    port = await start_server(nursery, build_app(probes, check_deadline_s=0.1))
+    monkeypatch.setattr("mnc.service.http.app.CHECK_DEADLINE_S", 0.1)
+    port = await start_server(nursery, build_app(probes))
 
     async def request(path, method="GET"):
         with trio.fail_after(30):

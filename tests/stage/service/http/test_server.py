@@ -93,7 +93,8 @@ def _has_ipv6_loopback():
 async def test_oldest_connection_makes_room_at_the_bound(nursery, connect, monkeypatch):
     """At the bound a newcomer is served, the oldest connection is closed and the others stay."""
     monkeypatch.setattr(server, "_KEEP_ALIVE_S", 60)  # or others may be idle for too long
-    port = await start_server(nursery, max_connections=3)
+    monkeypatch.setattr(server, "MAX_CONNECTIONS", 3)
+    port = await start_server(nursery)
     with trio.fail_after(30):
         oldest, *others = [await connect(port) for _ in range(3)]
         assert await is_alive(port)
