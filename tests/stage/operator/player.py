@@ -286,6 +286,8 @@ class _Player:
         earlier = {name: self._stream_of(name) for name in WATCHED}
         is_at_home, self._start = start.home == self._start.home, start
         self._homes.add(start.home)
+        if not is_at_home:
+            self.promises.drop()
         begun = self._forget_beginnings()
         moved = {name for name in WATCHED if earlier[name] != self._stream_of(name)}
         for name in begun & moved:

@@ -109,7 +109,7 @@ class Promises:
                 self.purge()
 
     def drop(self):
-        """Hear that somebody drops the database, and with it the token documents."""
+        """Hear that the token documents are dropped with their database, or left behind in it."""
         self.doubt()
         self._is_dropped = True
         if self.has_harm:
@@ -396,7 +396,8 @@ class Promises:
             if times > sum(each <= seconds for each in since_s):
                 self.broken.append(f"a change of {name} was rewound {times} times")
                 break
-        for cancel in self._of(Cancel, name, stream):
+        # If a stream forgets the end of a rewind, that goes on.
+        for cancel in () if self.has_harm else self._of(Cancel, name, stream):
             later = any(it.asked_at > cancel.asked_at for it in rewinds)
             if cancel.done and not later and any(it.seq > cancel.done for it in messages):
                 self.broken.append(f"{cancel} says that it is done, and a rewind goes on")
