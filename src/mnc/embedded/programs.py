@@ -1,10 +1,8 @@
 """Find the programs of the servers. MongoDB's are installed from conda-forge if they are missing.
 
-`python -m mnc.embedded.programs 8.0` installs a release, too, and prints its folder. This is
-the only place that knows which versions are used.
+This is the only place that knows which versions are used.
 """
 
-import argparse
 import fcntl
 import json
 import os
@@ -138,20 +136,3 @@ def _not_installed(version: str, reason: str) -> ServerNotFoundError:
         f"MongoDB {version} can't be installed from conda-forge: {reason}",
         remedy="try again with a network, or install mongod and put it on PATH",
     )
-
-
-def _main() -> None:
-    parser = argparse.ArgumentParser(
-        prog="python -m mnc.embedded.programs",
-        description="Install mongod and mongos, and print their folder.",
-    )
-    parser.add_argument("release", nargs="?", choices=RELEASES, default=CURRENT)
-    try:
-        folder = install(parser.parse_args().release)
-    except ServerNotFoundError as error:
-        sys.exit(f"mnc: {error}")
-    sys.stdout.write(f"{folder}\n")
-
-
-if __name__ == "__main__":
-    _main()
