@@ -1,9 +1,8 @@
 """Write sample users and movies to MongoDB, and change them a few times a second."""
 
 import random
-from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any, NamedTuple
 
 import structlog
 import trio
@@ -30,9 +29,9 @@ async def write_demo(uri: str, *, collections: Collection[str], rng: random.Rand
     try:
         while True:
             try:
-                writer = await trio.to_thread.run_sync(SampleWriter, database, collections, rng)
+                changes = sample_changes(database, collections, rng)
                 while True:
-                    await trio.to_thread.run_sync(writer.write)
+                    await trio.to_thread.run_sync(next, changes)
                     await trio.sleep(_PAUSE_S)
             except PyMongoError as error:
                 structlog.get_logger().warning("demo.failed", error=type(error).__name__)
@@ -42,37 +41,27 @@ async def write_demo(uri: str, *, collections: Collection[str], rng: random.Rand
             await trio.to_thread.run_sync(client.close)
 
 
-class SampleWriter:
-    """Changes documents at random; the same seed gives the same changes. Its methods block."""
-
-    def __init__(
-        self, database: Database[dict[str, Any]], collections: Collection[str], rng: random.Random
-    ) -> None:
-        self._database = database
-        self._rng = rng
-        self._ids = {name: database[name].distinct("_id") for name in collections}
-        """The existing documents of each collection."""
-
-    def write(self) -> None:
-        """Make one change. Raises PyMongoError, after which a new writer has to look again."""
-        rng = self._rng
-        name = rng.choice(list(self._ids))
-        sample, ids, collection = SAMPLES[name], self._ids[name], self._database[name]
+def sample_changes(
+    database: Database[dict[str, Any]], collections: Collection[str], rng: random.Random
+) -> Iterator[None]:
+    """Make a random change in each step, which blocks; the same seed gives the same changes."""
+    existing = {name: database[name].distinct("_id") for name in collections}
+    while True:
+        name = rng.choice(list(existing))
+        sample, ids, collection = SAMPLES[name], existing[name], database[name]
         weights = (3, 4, 2, 2 if len(ids) < _MANY else 4)
         operations = ("insert", "update", "replace", "delete")
         operation = "insert" if len(ids) < _FEW else rng.choices(operations, weights)[0]
-        if operation == "insert":
-            ids.append(collection.insert_one(sample.document(rng)).inserted_id)
-            return
-        changed = {"_id": rng.choice(ids)}
         match operation:
+            case "insert":
+                ids.append(collection.insert_one(sample.document(rng)).inserted_id)
             case "update":
-                collection.update_one(changed, sample.operators(rng))
+                collection.update_one({"_id": rng.choice(ids)}, sample.operators(rng))
             case "replace":
-                collection.replace_one(changed, sample.document(rng))
+                collection.replace_one({"_id": rng.choice(ids)}, sample.document(rng))
             case "delete":
-                collection.delete_one(changed)
-                ids.remove(changed["_id"])
+                collection.delete_one({"_id": ids.pop(rng.randrange(len(ids)))})
+        yield
 
 
 _FIRST_NAMES = (
@@ -90,8 +79,7 @@ _NOUNS = ("Bridge", "City", "Garden", "Harbour", "Island", "Letter", "Mountain",
 _GENRES = ("comedy", "crime", "drama", "family", "mystery", "romance", "thriller", "western")
 
 
-@dataclass(frozen=True, slots=True)
-class _Sample:
+class _Sample(NamedTuple):
     """Creates a collection's documents, and updates for them."""
 
     document: Callable[[random.Random], dict[str, Any]]

@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any
 
 from pymongo import MongoClient
-from pymongo.errors import PyMongoError
 
 from mnc.embedded.programs import RELEASES, find_mongod, install
 from mnc.embedded.servers import MongodProcess, ServerFailedError, start_mongod
@@ -157,23 +156,14 @@ def _open_with_release_before(program: Path, data_dir: Path, data: str, *, port:
 
 
 def _mark(server: MongodProcess) -> tuple[str, str]:
-    """Mark the data with the server's release; return the release before and now.
-
-    Raises ServerFailedError.
-    """
-    try:
-        with MongoClient[dict[str, Any]](server.uri) as client:
-            run = client.admin.command
-            mark = run("getParameter", featureCompatibilityVersion=1)["featureCompatibilityVersion"]
-            release = _release(run("buildInfo")["version"])
-            if mark != {"version": release}:  # an interrupted upgrade has left other fields
-                run("setFeatureCompatibilityVersion", release, confirm=True)
-    except PyMongoError as error:
-        server.kill()
-        raise server.failure(f"the data can't be upgraded: {error}") from error
-    except BaseException:
-        server.kill()
-        raise
+    """Mark the data with the server's release; return the release before and now."""
+    problem = "the data can't be upgraded"
+    with server.killed_after_error(problem), MongoClient[dict[str, Any]](server.uri) as client:
+        run = client.admin.command
+        mark = run("getParameter", featureCompatibilityVersion=1)["featureCompatibilityVersion"]
+        release = _release(run("buildInfo")["version"])
+        if mark != {"version": release}:  # an interrupted upgrade has left other fields
+            run("setFeatureCompatibilityVersion", release, confirm=True)
     return mark["version"], release
 
 

@@ -27,10 +27,9 @@ def find_nats_server() -> Path:
 
     Raises ServerNotFoundError.
     """
-    program = find("nats-server")
-    if program is None:
-        raise missing("nats-server")
-    return program
+    if program := find("nats-server"):
+        return program
+    raise missing("nats-server")
 
 
 def find(program: str) -> Path | None:
@@ -92,10 +91,14 @@ def install(release: str = CURRENT) -> Path:
     folder = in_environment if is_own else in_cache
     try:
         install_packages([f"mongodb={version}"], folder, title=f"MongoDB {version} (about 110 MB)")
-    except OSError as error:
-        raise _not_installed(version, f"{error.filename}: {error.strerror}") from error
-    except subprocess.CalledProcessError as error:
-        raise _not_installed(version, "the reason is above") from error
+    except (OSError, subprocess.CalledProcessError) as error:
+        reason = "the reason is above"
+        if isinstance(error, OSError):
+            reason = f"{error.filename}: {error.strerror}"
+        raise ServerNotFoundError(
+            f"MongoDB {version} can't be installed from conda-forge: {reason}",
+            remedy="try again with a network, or install mongod and put it on PATH",
+        ) from error
     return folder
 
 
@@ -129,10 +132,3 @@ def _command(packages: Sequence[str], folder: Path) -> Sequence[str | Path]:
         return [sys.executable, "-P", _INSTALL_WITH_RATTLER, folder, *packages]
     options = ("--yes", "--log-level=error", "--skip-run-link-scripts", "--override-channels")
     return [micromamba, "create", *options, "--channel=conda-forge", "--prefix", folder, *packages]
-
-
-def _not_installed(version: str, reason: str) -> ServerNotFoundError:
-    return ServerNotFoundError(
-        f"MongoDB {version} can't be installed from conda-forge: {reason}",
-        remedy="try again with a network, or install mongod and put it on PATH",
-    )

@@ -1,11 +1,10 @@
 """Start a mongod or a nats-server, for `mnc up` and for the tests.
 
-Functions block, so call them outside of the event loop, from the main thread. Servers only listen
-on 127.0.0.1. A server can be started again on its data folder, on any port.
+Servers only listen on 127.0.0.1. A server can be started again on its data folder, on any port.
 
 A server is a child process that never outlives this one. Children have sessions of their own, so
 that Ctrl-C only reaches mnc, which stops them in order. On Linux the kernel kills a child when the
-*thread* that started it ends, so start servers from the main thread.
+*thread* that started it ends, so call these functions, which block, from the main thread.
 """
 
 import itertools
@@ -15,7 +14,8 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial, wraps
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
@@ -33,6 +33,9 @@ therefore always restart on its port."""
 next_ports = itertools.cycle(random.sample(PORTS, len(PORTS)))
 """What `free_port` tries next. No port comes twice, because the first server on it may be down only
 for a moment."""
+
+_START_TIMEOUT_S = 60.0
+"""Recovery may take this long on a slow disk. With an empty folder, a start takes a second."""
 
 _PORT_ATTEMPTS = 20
 _POLL_INTERVAL_S = 0.01
@@ -109,7 +112,7 @@ class ServerProcess:
             log.seek(max(self._log_start, end - _LOG_TAIL_BYTES))
             return log.read().decode(errors="replace")
 
-    def wait_until(self, ready: Callable[[], bool], *, timeout_s: float) -> None:
+    def wait_until(self, ready: Callable[[], bool], *, timeout_s: float = _START_TIMEOUT_S) -> None:
         """Block until `ready()` is true.
 
         Raises ServerFailedError if the process ends, or after `timeout_s` seconds, when it kills
@@ -138,6 +141,17 @@ class ServerProcess:
         self._popen.kill()
         self._popen.wait()
 
+    @contextmanager
+    def killed_after_error(self, problem: str = "") -> Iterator[None]:
+        """Kill the server if the block fails. Errors of pymongo are reported as `problem`."""
+        try:
+            yield
+        except BaseException as error:
+            self.kill()
+            if isinstance(error, PyMongoError):
+                raise self.failure(f"{problem}: {error}") from error
+            raise
+
     def failure(self, message: str) -> ServerFailedError:
         """Return an error with `message` and the end of the log."""
         return ServerFailedError(message, log_path=self.log_path, log_text=self.log_text())
@@ -146,8 +160,6 @@ class ServerProcess:
 _HOST = "127.0.0.1"
 _NOT_YET_INITIALIZED = 94
 _ALREADY_INITIALIZED = 23
-_START_TIMEOUT_S = 60.0
-"""Recovery may take this long on a slow disk. With an empty folder, a start takes a second."""
 
 
 class MongodProcess(ServerProcess):
@@ -186,15 +198,14 @@ def on_any_port(start: Callable[_P, _Server]) -> Callable[_P, _Server]:
     def start_somewhere(*args: _P.args, **kwargs: _P.kwargs) -> _Server:
         if kwargs.get("port"):
             return start(*args, **kwargs)
-        attempt = 1
+        attempts = itertools.count(1)
         while True:
             kwargs["port"] = free_port()
             try:
                 return start(*args, **kwargs)
             except ServerFailedError as error:
-                if not error.port_taken or attempt == _PORT_ATTEMPTS:
+                if not error.port_taken or next(attempts) == _PORT_ATTEMPTS:
                     raise
-            attempt += 1
 
     return start_somewhere
 
@@ -229,31 +240,19 @@ def start_mongod(
             *("--setParameter", "diagnosticDataCollectionEnabled=false"),
             # At SIGTERM a primary waits 15 s for a successor, which can't exist here.
             *("--setParameter", "shutdownTimeoutMillisForSignaledShutdown=0"),
-            *(() if repl_set is None else ("--replSet", repl_set)),
-            *(() if repl_set is None else ("--oplogSize", str(oplog_size_mb))),
+            *(("--replSet", repl_set, "--oplogSize", str(oplog_size_mb)) if repl_set else ()),
             *extra_args,
         ],
         port=port,
         data_dir=data_dir,
         repl_set=repl_set,
     )
-    try:
-        server.wait_until(
-            lambda: server.has_logged('"Waiting for connections"'), timeout_s=_START_TIMEOUT_S
-        )
+    with server.killed_after_error("the replica set can't be initiated"):
+        server.wait_until(lambda: server.has_logged('"Waiting for connections"'))
         with MongoClient[dict[str, Any]](_HOST, port, directConnection=True) as client:
             if repl_set is not None:
-                server.wait_until(
-                    partial(configure, client, repl_set, f"{_HOST}:{port}"),
-                    timeout_s=_START_TIMEOUT_S,
-                )
-            server.wait_until(partial(_is_writable, client), timeout_s=_START_TIMEOUT_S)
-    except PyMongoError as error:
-        server.kill()
-        raise server.failure(f"the replica set can't be initiated: {error}") from error
-    except BaseException:
-        server.kill()
-        raise
+                server.wait_until(partial(configure, client, repl_set, f"{_HOST}:{port}"))
+            server.wait_until(partial(_is_writable, client))
     return server
 
 
@@ -286,11 +285,8 @@ def start_nats_server(
         port=port,
         data_dir=data_dir,
     )
-    try:
-        server.wait_until(lambda: server.has_logged("Server is ready"), timeout_s=_START_TIMEOUT_S)
-    except BaseException:
-        server.kill()
-        raise
+    with server.killed_after_error():
+        server.wait_until(lambda: server.has_logged("Server is ready"))
     return server
 
 

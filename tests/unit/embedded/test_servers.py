@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from pymongo.errors import AutoReconnect, OperationFailure
 
-from mnc.embedded.demo import SampleWriter
+from mnc.embedded.demo import sample_changes
 from mnc.embedded.folder import open_data_folder
 from mnc.embedded.servers import configure
 from mnc.errors import ConfigError
@@ -129,12 +129,12 @@ def test_a_demo_shows_every_operation_and_stays_small():
     runs = []
     for _ in range(2):
         database = {"users": _Collection(), "movies": _Collection()}
-        writer = SampleWriter(database, list(database), random.Random(1))
+        changes = sample_changes(database, list(database), random.Random(1))
         for _ in range(200):
-            writer.write()
+            next(changes)
         assert [len(it.changes) for it in database.values()] == [4, 4]
         for _ in range(5000):
-            writer.write()
+            next(changes)
         assert all(len(it.documents) < 100 for it in database.values())
         runs.append([it.documents for it in database.values()])
     assert runs[0] == runs[1]
