@@ -5,6 +5,7 @@ writing. It bypasses Python's buffers, whose locks would keep the interpreter fr
 thread never returns.
 """
 
+import math
 import os
 import select
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -97,21 +98,11 @@ def read_event(message: StreamMessage, read_subject: ReadSubject) -> ShownEvent:
 
 
 def plain_line(event: ShownEvent) -> str:
-    """Return time, collection, operation, id and lag in ms, separated by tabs.
-
-    An unknown lag is `-`.
-    """
+    """Return time, collection, operation, id and lag in ms or `-`, separated by tabs."""
     stored_at = datetime.fromtimestamp(event.stored_at_s, UTC)
-    lag = "-" if event.lag_s is None else f"{event.lag_s * 1000:.0f}"
-    return "\t".join(
-        (
-            f"{stored_at:%Y-%m-%dT%H:%M:%S}.{stored_at.microsecond // 1000:03}Z",
-            event.collection,
-            event.operation,
-            format_id(event),
-            lag,
-        )
-    )
+    time = f"{stored_at:%Y-%m-%d}T{_time_of_day(stored_at)}Z"
+    lag = _NOTHING if event.lag_s is None else f"{event.lag_s * 1000:.0f}"
+    return "\t".join((time, event.collection, event.operation, format_id(event), lag))
 
 
 def json_line(event: ShownEvent) -> str:
@@ -198,12 +189,12 @@ def _parts(
 
 def document_id_in(change: object) -> object:
     """Return the document's `_id`. Raises ValueError if this is no change event with one."""
-    try:
-        fields = _fields(change)
-        _ = fields["operationType"]  # a document could have a field `documentKey`
-        return from_extended_json(_fields(fields["documentKey"])["_id"])
-    except (LookupError, TypeError) as error:
-        raise ValueError("no change event of a document") from error
+    match change:
+        # A document could have a field `documentKey`, too.
+        case {"operationType": _, "documentKey": {"_id": document_id}}:
+            with suppress(LookupError, TypeError):
+                return from_extended_json(document_id)
+    raise ValueError("no change event of a document")
 
 
 def id_in_payload(change: object) -> str | None:
@@ -242,16 +233,13 @@ def _written_at_s(change: ChangeEvent) -> float | None:
     """Return when MongoDB wrote the change: to the millisecond if possible, or else the second."""
     match change:
         case {"wallTime": {"$date": str(date)}}:
-            try:
+            with suppress(ValueError):
                 return datetime.fromisoformat(date).timestamp()
-            except ValueError:
-                return None
         case {"wallTime": {"$date": {"$numberLong": str(ms)}}} if ms.isdecimal():
             return int(ms) / 1000
         case {"clusterTime": {"$timestamp": {"t": int(seconds)}}}:
             return float(seconds)
-        case _:
-            return None
+    return None
 
 
 _NOTICE_AFTER_S = 2.0
@@ -259,42 +247,34 @@ _NOTICE_AFTER_S = 2.0
 
 _RETRY_S = 0.1
 
+Notice = Callable[[str], Awaitable[None]]
 
-async def follow(
+
+async def next_events(
     source: MessageSource,
-    *,
     read_subject: ReadSubject,
-    show: Callable[[Sequence[ShownEvent]], Awaitable[bool]],
-    notice: Callable[[str], Awaitable[None]],
+    notice: Notice,
     last_error: Callable[[], str | None] = lambda: None,
-) -> None:
-    """Pass the events of `source` to `show` in batches, until it returns False.
+) -> Sequence[ShownEvent]:
+    """Return the next events of `source`, or none after about a second.
 
-    While nothing happens, `show` gets an empty batch about once a second. If the stream can't be
-    read, `notice` gets each reason once. `last_error` may return why there is no connection. Raises
-    what these raise.
+    While the stream can't be read, this waits, and `notice` gets each reason once. `last_error` may
+    return why there is no connection.
     """
-    noticed = set[str]()
-    failing_since: float | None = None
+    noticed, notice_at = set[str](), math.inf
     while True:
         try:
-            messages = await source.next_batch()
+            return [read_event(message, read_subject) for message in await source.next_batch()]
         except SinkError as error:
-            now = trio.current_time()
-            failing_since = now if failing_since is None else failing_since
             reason = f"waiting: {error}"
             if isinstance(error, StreamMissingError):
                 reason = f"waiting until the stream exists ({error})"
-            reason = ": ".join(filter(None, (reason, last_error())))
-            if now - failing_since >= _NOTICE_AFTER_S and reason not in noticed:
-                noticed.add(reason)
-                await notice(reason)
-            await trio.sleep(_RETRY_S)
-            continue
-        noticed.clear()
-        failing_since = None
-        if not await show([read_event(message, read_subject) for message in messages]):
-            return
+        reason = ": ".join(filter(None, (reason, last_error())))
+        notice_at = min(notice_at, trio.current_time() + _NOTICE_AFTER_S)
+        if trio.current_time() >= notice_at and reason not in noticed:
+            noticed.add(reason)
+            await notice(reason)
+        await trio.sleep(_RETRY_S)
 
 
 class DocumentMessages:
@@ -334,7 +314,7 @@ class DocumentMessages:
         return id_in_payload(parsed(message.payload)) in self._ids
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class SelectedMessages:
     """The messages of another source that `wants` selects."""
 
@@ -383,10 +363,6 @@ class Output:
 
 
 OPERATION_STYLES = {"insert": "green", "update": "yellow", "replace": "cyan", "delete": "red"}
-_TIME_WIDTH = 12
-_COLLECTION_WIDTH = 16
-_OPERATION_WIDTH = 7
-_LAG_WIDTH = 9
 
 
 def text_table(header: Sequence[str], rows: Iterable[Sequence[str | Text]]) -> Table:
@@ -408,15 +384,16 @@ def event_table(events: Iterable[ShownEvent], *, today: datetime) -> Table:
     `today`; events of other days show their date instead.
     """
     table = Table.grid(padding=(0, 2, 0, 0), expand=True)
-    table.add_column(width=_TIME_WIDTH, style="dim", no_wrap=True)
-    table.add_column(width=_COLLECTION_WIDTH, no_wrap=True)
-    table.add_column(width=_OPERATION_WIDTH, no_wrap=True)
+    table.add_column(width=len("23:59:59.999"), style="dim", no_wrap=True)
+    table.add_column(width=16, no_wrap=True)
+    table.add_column(width=len("replace"), no_wrap=True)
     table.add_column(ratio=1, no_wrap=True)
-    table.add_column(width=_LAG_WIDTH, no_wrap=True, justify="right")
+    table.add_column(width=len("10,000 ms"), no_wrap=True, justify="right")
     for event in events:
+        time = datetime.fromtimestamp(event.stored_at_s, today.tzinfo)
         # As Text, because rich would interpret markup in a string.
         table.add_row(
-            _time_text(datetime.fromtimestamp(event.stored_at_s, today.tzinfo), today),
+            _time_of_day(time) if time.date() == today.date() else f"{time:%Y-%m-%d}",
             Text(event.collection),
             Text(event.operation, OPERATION_STYLES.get(event.operation, "")),
             Text(format_id(event)),
@@ -425,7 +402,5 @@ def event_table(events: Iterable[ShownEvent], *, today: datetime) -> Table:
     return table
 
 
-def _time_text(stored_at: datetime, today: datetime) -> str:
-    if stored_at.date() != today.date():
-        return f"{stored_at:%Y-%m-%d}"
-    return f"{stored_at:%H:%M:%S}.{stored_at.microsecond // 1000:03}"
+def _time_of_day(time: datetime) -> str:
+    return f"{time:%H:%M:%S}.{time.microsecond // 1000:03}"

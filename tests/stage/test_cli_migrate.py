@@ -9,12 +9,7 @@ from tests.fakes.tokens import event_token
 from tests.fakes.values import NAMESPACE
 from tests.fakes.virtual_time import virtual_time
 
-from mnc.cli.migrate import (
-    KnownPositions,
-    StreamMovedError,
-    lost_positions,
-    migrate_collection,
-)
+from mnc.cli.migrate import KnownPositions, StreamMovedError, lost_positions, take_over
 from mnc.errors import SourceUnavailableError
 from mnc.lane.resume_position import resume_from
 from mnc.model import ClusterTime, Position, StreamSeq
@@ -36,7 +31,7 @@ def known(newest, *, event=None):
 
 async def apply(stream, store, start):
     """Take `users` over, to go on after `start`."""
-    await migrate_collection(known(start), start, database=DATABASE, stream=stream, store=store)
+    await take_over("users", start, DATABASE, stream=stream, store=store)
 
 
 async def mark(stream, position):

@@ -11,7 +11,7 @@ import pytest
 
 from mnc import __version__
 from mnc.cli import main, run
-from mnc.cli.shared import SettingsCommand
+from mnc.cli.serve import SettingsCommand
 from mnc.config import setting_descriptions
 from mnc.errors import ConfigError, SinkUnavailableError, SourceUnavailableError
 

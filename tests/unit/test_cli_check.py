@@ -6,12 +6,15 @@ import pytest
 from tests.fakes.values import checkpoint
 
 from mnc.cli.check import position_findings
+from mnc.config import load_settings
 from mnc.errors import CheckpointRefusedError, SinkRefusedError
 from mnc.model import Checkpoint, ClusterTime, Position, ResumeToken, StreamSeq
+from mnc.mongo.inspect import KnownPositions
 
 _NOW = ClusterTime(1_800_000_000, 1)
 _WEEK_AGO = ClusterTime(_NOW.seconds - 7 * 86400, 1)
 _MONTH_S = 30 * 86400
+_WATCHED = {"MONGO_WATCH_COLLECTIONS": "users,movies"}
 
 
 def _at(age_s):
@@ -19,9 +22,10 @@ def _at(age_s):
     return Checkpoint(position=Position(token=token), stream_seq=StreamSeq(7))
 
 
-def _judge(stored=(), markers=(), **changes):
-    usual = {"home": "shop", "now": _NOW, "oldest": _WEEK_AGO}
-    return position_findings(["users", "movies"], dict(markers), dict(stored), **usual | changes)
+def _judge(stored=(), markers=(), oldest=_WEEK_AGO, **environ):
+    settings = load_settings({"MONGO_URI": "mongodb://127.0.0.1/shop", **_WATCHED, **environ})
+    in_mongo = KnownPositions(now=_NOW, oldest=oldest, stored=dict(stored))
+    return list(position_findings(settings, ["users", "movies"], dict(markers), in_mongo))
 
 
 @pytest.mark.parametrize(
@@ -95,7 +99,7 @@ def test_other_positions_are_judged_if_one_is_unreadable():
 
 def test_a_snapshot_of_a_known_collection_has_its_command():
     """MONGO_SNAPSHOT is only for new collections."""
-    known, new = _judge({"users": _at(60)}, takes_snapshots=lambda _: True)
+    known, new = _judge({"users": _at(60)}, MONGO_SNAPSHOT="initial")
     assert "mnc snapshot users" in known.remedy
     assert not new.remedy
     assert not _judge({"users": _at(60)})[0].remedy

@@ -3,30 +3,25 @@
 import io
 import os
 from collections import Counter
-from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
+import pytest
 from rich.console import Console
 
-from mnc.cli.up import Addresses, dashboard, show_dashboard
+from mnc.cli.up import addresses_of, dashboard, show_dashboard
+from mnc.config import load_settings
 from mnc.model import StreamSeq
 from mnc.terminal import Output, ShownEvent, event_table
 
 NOON = datetime(2026, 5, 4, 12, tzinfo=UTC)
-ADDRESSES = Addresses(
-    mongo_uri="mongodb://127.0.0.1:27017/mnc?replicaSet=mnc",
-    nats_url="nats://127.0.0.1:4222",
-    stream="cs",
-    collections=["users", "movies"],
-    http_port=3000,
-    data_dir=Path("/data/.mnc"),
-)
+SETTINGS = load_settings({"MONGO_URI": "mongodb://127.0.0.1/mnc", "MONGO_WATCH_COLLECTIONS": "a"})
+ADDRESSES = addresses_of(SETTINGS, 3000, Path("/data/.mnc"))
 
 
 def test_the_demo_leads_to_a_page_that_signs_people_in():
     """The token is in the part of the address that no server and no log sees."""
-    pages = [dict(it.rows())["HTTP"] for it in (ADDRESSES, replace(ADDRESSES, token="it"))]  # noqa: S106 - no password
+    pages = [addresses_of(SETTINGS, 3000, Path(), it).by_name["HTTP"] for it in ("", "it")]
     assert pages == [f"http://127.0.0.1:3000/{it} in a browser" for it in ("", "#it")]
 
 
@@ -86,13 +81,13 @@ def drained(reader, writer):
 async def test_the_live_view_is_drawn_a_few_times_a_second():
     """A burst is drawn a few times a second, and once more when it is over."""
     reader, writer = os.pipe()
+    batches = [[], *([event(number)] for number in range(6))]
 
-    async def follow_events(*, show, notice):
-        for number in range(6):
-            await show([event(number)])
-        await show([])
+    async def read(_):
+        return batches.pop()
 
-    await show_dashboard(Output(writer), ADDRESSES, follow_events)
+    with pytest.raises(IndexError):
+        await show_dashboard(Output(writer), ADDRESSES, read)
     drawn = drained(reader, writer)
     assert "6 events" in drawn
     assert drawn.count("MongoDB -> JetStream") < 6

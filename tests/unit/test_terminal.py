@@ -17,9 +17,9 @@ from mnc.nats.stream_api import StreamMessage
 from mnc.terminal import (
     DocumentMessages,
     Output,
-    follow,
     format_lag,
     json_line,
+    next_events,
     plain_line,
     read_event,
 )
@@ -166,19 +166,14 @@ class _Source:
 
 async def _notices(*answers, **options):
     """Follow a stream with these answers, and return what the user is told."""
-    notices, wanted = [], answers.count(_EVENT)
-
-    async def show(_):
-        nonlocal wanted
-        await trio.lowlevel.checkpoint()
-        wanted -= 1
-        return wanted > 0
+    notices, source = [], _Source(*answers)
 
     async def notice(sentence):
         await trio.lowlevel.checkpoint()
         notices.append(sentence)
 
-    await follow(_Source(*answers), read_subject=READ_SUBJECT, show=show, notice=notice, **options)
+    for _ in range(answers.count(_EVENT)):
+        await next_events(source, READ_SUBJECT, notice, **options)
     return notices
 
 

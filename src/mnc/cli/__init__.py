@@ -72,8 +72,6 @@ class _Commands(click.Group):
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002 click's signature
         with formatter.section("Commands"):
             formatter.write_dl(list(_COMMANDS.items()))
-
-    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002 click's signature
         with formatter.section("First steps"):
             formatter.write_dl(_FIRST_STEPS)
         with formatter.section("Exit codes"):
@@ -126,10 +124,6 @@ def _explain(errors: list[BaseException]) -> int | None:
         return _EXIT_INTERRUPTED
     if expected:
         return _EXIT_CONFIG if any(isinstance(e, ConfigError) for e in expected) else _EXIT_FAILURE
-    _discard_stdout()
-    return _EXIT_FAILURE
-
-
-def _discard_stdout() -> None:
-    """Redirect standard output, whose reader is gone, so that Python's last flush succeeds."""
+    # The reader of standard output is gone, and Python's last flush would fail.
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    return _EXIT_FAILURE

@@ -3,7 +3,7 @@
 import os
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from itertools import groupby
@@ -18,7 +18,7 @@ from rich.text import Text
 from mnc.cli.shared import SETTINGS_HELP, command_settings, hidden_fields, timeout_option
 from mnc.cluster.messages import Stamp, scope
 from mnc.cluster.transport import check_instances
-from mnc.config import Doubt, SettingInForce, Settings, find_doubts, settings_in_force
+from mnc.config import Settings, find_doubts, settings_in_force
 from mnc.errors import CheckpointError, MncError, Recovery, SinkError, SinkRefusedError, SourceError
 from mnc.finding import Check, Finding, Level, format_databases, format_duration, format_names
 from mnc.json_text import to_indented_json
@@ -28,10 +28,8 @@ from mnc.model import Checkpoint, ClusterTime, Namespace
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.discovery import existing_collections, find_absent_fields
 from mnc.mongo.inspect import KnownPositions, check_mongo
-from mnc.nats.inspect import check_nats
+from mnc.nats.inspect import Markers, check_nats
 from mnc.nats.session import NatsSession
-
-_EXIT_PROBLEM = 1
 
 _MONGO_MIN_S = 1.0
 """MongoDB gets at least this time, even if listing its collections has used up the time-out."""
@@ -50,12 +48,7 @@ def check(timeout_s: float, *, as_json: bool) -> int:
     The exit code is 1 if a problem keeps `mnc serve` from working, and 2 if a setting is wrong.
     """
     settings = command_settings()
-    findings = [
-        *settings_findings(
-            settings, find_doubts(os.environ, settings), in_force=settings_in_force(os.environ)
-        ),
-        *trio.run(_ask_servers, settings, timeout_s),
-    ]
+    findings = [*_settings_findings(settings), *trio.run(_ask_servers, settings, timeout_s)]
     if as_json:
         click.echo(to_indented_json({"findings": [asdict(finding) for finding in findings]}))
     elif sys.stdout.isatty():
@@ -63,7 +56,7 @@ def check(timeout_s: float, *, as_json: bool) -> int:
     else:
         for it in findings:
             click.echo("\t".join((it.level, it.area, it.check, it.found, it.remedy)).rstrip("\t"))
-    return _EXIT_PROBLEM if any(finding.level == "problem" for finding in findings) else 0
+    return 1 if any(finding.level == "problem" for finding in findings) else 0
 
 
 async def _ask_servers(settings: Settings, timeout_s: float) -> list[Finding]:
@@ -73,7 +66,7 @@ async def _ask_servers(settings: Settings, timeout_s: float) -> list[Finding]:
     session = NatsSession(settings.nats_servers, name="mnc check", security=settings)
     watched: Sequence[str] = settings.selections.names
     positions, markers = KnownPositions(), None
-    found = dict[str, Sequence[Finding]]()
+    found = dict[str, Iterable[Finding]]()
 
     async def ask_mongo() -> None:
         nonlocal positions
@@ -85,10 +78,8 @@ async def _ask_servers(settings: Settings, timeout_s: float) -> list[Finding]:
         found["nats"], markers = await check_nats(session, settings, watched, timeout_s=timeout_s)
 
     async def find_absent() -> None:
-        collections = [Namespace.of(key, home=settings.mongo_database) for key in watched]
         with suppress(SourceError), trio.move_on_after(timeout_s):  # `ask_mongo` reports errors
-            fields = hidden_fields(settings, collections)
-            found["hidden"] = [*await find_absent_fields(mongo, fields)]
+            found["hidden"] = await find_absent_fields(mongo, hidden_fields(settings, watched))
 
     async def listen() -> None:
         """Judge how many instances of the cluster run."""
@@ -113,16 +104,8 @@ async def _ask_servers(settings: Settings, timeout_s: float) -> list[Finding]:
             asking.start_soon(find_absent)
         nursery.cancel_scope.cancel()
     await mongo.close()
-    if markers is not None and positions.stored is not None and positions.now is not None:
-        found["positions"] = position_findings(
-            watched,
-            markers,
-            positions.stored,
-            home=settings.mongo_database,
-            now=positions.now,
-            oldest=positions.oldest,
-            takes_snapshots=lambda key: settings.for_collection(key).takes_snapshots,
-        )
+    if markers is not None:
+        found["positions"] = position_findings(settings, watched, markers, positions)
     areas = ("instances", "mongo", "hidden", "positions", "nats")
     return [finding for area in areas for finding in found.get(area, ())]
 
@@ -134,22 +117,15 @@ _positions = Check("MongoDB", "positions")
 
 
 def position_findings(
-    watched: Sequence[str],
-    markers: Mapping[str, Checkpoint | SinkError],
-    stored: Mapping[str, Checkpoint | CheckpointError],
-    *,
-    home: str,
-    now: ClusterTime,
-    oldest: ClusterTime | None,
-    takes_snapshots: Callable[[str], bool] = lambda _: False,
-) -> list[Finding]:
-    """Compare the positions of the `watched` collections with the oplog, by their keys.
+    settings: Settings, watched: Sequence[str], markers: Markers, in_mongo: KnownPositions
+) -> Iterator[Finding]:
+    """Compare the positions of the `watched` collections with the oplog.
 
-    `markers` has the positions in the streams, and `stored` those in MongoDB. `now` is the time of
-    the last change, and `oldest` that of the first one that a member has; None if this user may not
-    know it. `home` is the database in MONGO_URI. If a known collection `takes_snapshots`, a remedy
-    says how to get one, because MONGO_SNAPSHOT only takes those of new collections.
+    Each collection is in one finding, unless MongoDB tells too little for any.
     """
+    stored, now, oldest = in_mongo.stored, in_mongo.now, in_mongo.oldest
+    if stored is None or now is None:
+        return
     reached: dict[str, ClusterTime] = {}
     errors: dict[str, MncError] = {}
     foreign: dict[str, SinkRefusedError] = {}
@@ -157,7 +133,7 @@ def position_findings(
         marker, document = markers.get(name), stored.get(name)
         if isinstance(marker, Checkpoint):
             try:
-                check_database(marker.position, Namespace.of(name, home=home))
+                check_database(marker.position, Namespace.of(name, home=settings.mongo_database))
             except SinkRefusedError as error:
                 foreign[name] = error
                 continue
@@ -167,42 +143,12 @@ def position_findings(
             errors[name] = document
         elif checkpoint := resume_from(marker, document):
             reached[name] = checkpoint.position.token.cluster_time
-    return [
-        *_unreadable(errors),
-        *(_positions.problem(it.message, it.remedy) for it in foreign.values()),
-        *_judge(
-            [name for name in watched if name not in {*errors, *foreign}],
-            reached,
-            now=now,
-            oldest=oldest,
-            takes_snapshots=takes_snapshots,
-        ),
-    ]
-
-
-def _unreadable(errors: Mapping[str, MncError]) -> Iterator[Finding]:
-    """Yield one finding for all positions that can't be read, with the first reason."""
-    for name, error in errors.items():
-        others = f", nor those of {len(errors) - 1:,} more" if len(errors) > 1 else ""
-        level: Level = "problem" if error.recovery is Recovery.WAIT else "unknown"
-        found = f"the position of {name} can't be read{others}: {error.message}"
-        yield _positions.at(level, found, error.remedy)
-        return
-
-
-def _judge(
-    watched: Sequence[str],
-    reached: Mapping[str, ClusterTime],
-    *,
-    now: ClusterTime,
-    oldest: ClusterTime | None,
-    takes_snapshots: Callable[[str], bool],
-) -> Iterator[Finding]:
-    """Yield a finding for each group of collections; no collection is in two."""
-    new = [name for name in watched if name not in reached]
+    if errors:
+        yield _unreadable(errors)
+    yield from (_positions.problem(it.message, it.remedy) for it in foreign.values())
     ahead = [name for name, time in reached.items() if time.seconds > now.seconds + _FUTURE_SLACK_S]
     lost = [name for name, time in reached.items() if oldest is not None and time < oldest]
-    gone = {*ahead, *lost}
+    gone, found = {*ahead, *lost}, {*reached, *errors, *foreign}
     known = [name for name in reached if name not in gone]
     if ahead:
         yield _positions.problem(
@@ -216,7 +162,7 @@ def _judge(
             "if it does, events are lost, and MONGO_ON_HISTORY_LOST decides how to continue",
         )
     if known:
-        example = next(filter(takes_snapshots, known), None)
+        example = next((it for it in known if settings.for_collection(it).takes_snapshots), None)
         age_s = max(now.seconds - min(reached[name].seconds for name in known), 0)
         yield _positions.ok(
             f"{format_names(known)}: the oldest is from {format_duration(age_s)} ago",
@@ -224,24 +170,26 @@ def _judge(
             if example
             else "",
         )
-    if new:
+    if new := [name for name in watched if name not in found]:
         yield _positions.ok(f"{format_names(new)}: none yet; the first start stores one")
 
 
-_STYLES: dict[Level, str] = {
-    "ok": "green",
-    "unknown": "cyan",
-    "warning": "yellow",
-    "problem": "bold red",
-}
+def _unreadable(errors: Mapping[str, MncError]) -> Finding:
+    """Return one finding for all positions that can't be read, with the first reason."""
+    (name, error), *more = errors.items()
+    others = f", nor those of {len(more):,} more" if more else ""
+    level: Level = "problem" if error.recovery is Recovery.WAIT else "unknown"
+    found = f"the position of {name} can't be read{others}: {error.message}"
+    return _positions.at(level, found, error.remedy)
+
+
+_STYLES = {"ok": "green", "unknown": "cyan", "warning": "yellow", "problem": "bold red"}
 
 
 def terminal_report(findings: Sequence[Finding]) -> RenderableType:
     """Return a table for each area, with each remedy below its finding."""
-    return Group(
-        *(_area_table(area, list(group)) for area, group in groupby(findings, attrgetter("area"))),
-        Text(f"\n{_conclusion(findings)}", style="bold"),
-    )
+    tables = (_area_table(area, group) for area, group in groupby(findings, attrgetter("area")))
+    return Group(*tables, Text(f"\n{_conclusion(findings)}", style="bold"))
 
 
 def _conclusion(findings: Sequence[Finding]) -> str:
@@ -254,7 +202,7 @@ def _conclusion(findings: Sequence[Finding]) -> str:
     return f"{problems} and {warnings}: solve the problems before you run `mnc serve`."
 
 
-def _area_table(area: str, findings: Sequence[Finding]) -> Table:
+def _area_table(area: str, findings: Iterable[Finding]) -> Table:
     table = Table.grid(padding=(0, 2, 0, 0))
     table.title, table.title_justify, table.title_style = area, "left", "bold"
     table.add_column(no_wrap=True, min_width=len("problem"))
@@ -269,37 +217,23 @@ def _area_table(area: str, findings: Sequence[Finding]) -> Table:
     return table
 
 
-def settings_findings(
-    settings: Settings, doubts: Iterable[Doubt], *, in_force: Sequence[SettingInForce] = ()
-) -> list[Finding]:
-    """Summarize what is watched, and warn about `doubts`.
-
-    `in_force` tells which settings come from a context of the `nats` command.
-    """
-    from_context = [it for it in in_force if it.source == "NATS context"]
+def _settings_findings(settings: Settings) -> Iterator[Finding]:
+    """Summarize what is watched, and warn about what may be a mistake."""
     asked_for = (
         f"{', '.join(settings.mongo_watch_operations)} of "
         f"{format_names(settings.mongo_watch_collections)} in "
         f"{format_databases(tuple(settings.selections.databases))}, "
         f"into stream{'s' if len(settings.streams) > 1 else ''} {format_names(settings.streams)}"
     )
-    return [
-        Check("settings", "watched").ok(asked_for, _about_drops(settings)),
-        *(
-            Check("settings", "context").ok(
-                f"{format_names([it.name for it in from_context])} from {first.path}"
-            )
-            for first in from_context[:1]
-        ),
-        *(Check("settings", it.kind).warning(it.problem, it.remedy) for it in doubts),
-    ]
-
-
-def _about_drops(settings: Settings) -> str:
-    """Return how to publish drops and renames, or nothing if they are published."""
-    if "drop" in settings.mongo_watch_operations:
-        return ""
-    return (
-        "if consumers keep copies of collections, add drop,rename,dropDatabase to "
-        "MONGO_WATCH_OPERATIONS, so that they learn about dropped and renamed ones"
-    )
+    remedy = ""
+    if "drop" not in settings.mongo_watch_operations:
+        remedy = (
+            "if consumers keep copies of collections, add drop,rename,dropDatabase to "
+            "MONGO_WATCH_OPERATIONS, so that they learn about dropped and renamed ones"
+        )
+    yield Check("settings", "watched").ok(asked_for, remedy)
+    if from_context := [it for it in settings_in_force(os.environ) if it.source == "NATS context"]:
+        names = format_names([it.name for it in from_context])
+        yield Check("settings", "context").ok(f"{names} from {from_context[0].path}")
+    for doubt in find_doubts(os.environ, settings):
+        yield Check("settings", doubt.kind).warning(doubt.problem, doubt.remedy)

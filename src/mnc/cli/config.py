@@ -9,10 +9,9 @@ from typing import Any, Final
 
 import click
 from rich.console import Console
-from rich.table import Table
 from rich.text import Text
 
-from mnc.cli.shared import SETTINGS_HELP, key_of, watched
+from mnc.cli.shared import SETTINGS_HELP, tell, watched
 from mnc.config import (
     NO_PIPELINE,
     CollectionSettings,
@@ -53,30 +52,25 @@ def config(*, as_json: bool, schema: bool, events: str | None) -> None:
         return
     if events is not None:
         settings = load_settings(os.environ)
-        (namespace,) = watched(settings, [events])
-        own = settings.for_collection(key_of(namespace, settings))
-        click.echo(json.dumps(event_schema(own), indent=2))
+        (key,) = watched(settings, [events])
+        click.echo(json.dumps(event_schema(settings.for_collection(key)), indent=2))
         return
     in_force = settings_in_force(os.environ)
     for doubt in find_doubts(os.environ, load_settings(os.environ)):
-        click.echo(f"mnc: {doubt.problem}; {doubt.remedy}", err=True)
+        tell(f"{doubt.problem}; {doubt.remedy}")
     if as_json:
         click.echo(to_indented_json({"settings": [asdict(setting) for setting in in_force]}))
     elif sys.stdout.isatty():
-        Console().print(_table(in_force))
+        Console().print(text_table(("setting", "value", "source"), map(_row, in_force)))
     else:
         for setting in in_force:
             click.echo("\t".join(_cells(setting)).rstrip("\t"))
 
 
-def _table(settings: Sequence[SettingInForce]) -> Table:
-    """Return a table in which defaults are dimmed."""
-    rows = []
-    for setting in settings:
-        name, value, source, path = _cells(setting)
-        style = "dim" if setting.source == "default" else ""
-        rows.append([Text(cell, style) for cell in (name, value, f"{source} {path}")])
-    return text_table(("setting", "value", "source"), rows)
+def _row(setting: SettingInForce) -> Sequence[Text]:
+    name, value, source, path = _cells(setting)
+    style = "dim" if source == "default" else ""
+    return [Text(cell, style) for cell in (name, value, f"{source} {path}")]
 
 
 def _cells(setting: SettingInForce) -> Sequence[str]:
@@ -171,13 +165,6 @@ def _changes(own: CollectionSettings, namespace: Schema) -> Sequence[Schema]:
     if own.mongo_full_document_before_change != "off":
         common["fullDocumentBeforeChange_"] = _or_null(_DOCUMENT)
     end = "" if own.mongo_pipeline == NO_PIPELINE else "_"  # which may remove these
-    document = {f"fullDocument{end}": _DOCUMENT}
-    if own.mongo_full_document == "off":
-        updated = {}
-    elif own.mongo_full_document == "required":
-        updated = document
-    else:
-        updated = {f"fullDocument{end}": _or_null(_DOCUMENT)}
     description = _object(
         **{
             f"updatedFields{end}": {"type": "object", "additionalProperties": True},
@@ -185,11 +172,14 @@ def _changes(own: CollectionSettings, namespace: Schema) -> Sequence[Schema]:
         },
         truncatedArrays_=_list(_ANY),
     )
-    updated = {**updated, f"updateDescription{end}": description}
+    updated = {}
+    if own.mongo_full_document != "off":
+        is_required = own.mongo_full_document == "required"
+        updated[f"fullDocument{end}"] = _DOCUMENT if is_required else _or_null(_DOCUMENT)
+    updated[f"updateDescription{end}"] = description
+    written = {"enum": ["insert", "replace", "read"]}
     return [
-        _object(
-            "Written", operationType={"enum": ["insert", "replace", "read"]}, **common, **document
-        ),
+        _object("Written", operationType=written, **common, **{f"fullDocument{end}": _DOCUMENT}),
         _object("Updated", operationType={"const": "update"}, **common, **updated),
         _object("Deleted", operationType={"const": "delete"}, **common),
     ]

@@ -1,10 +1,8 @@
 """`mnc dead-letters`: list, remove and publish again the events that could not be published."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -17,11 +15,11 @@ from rich.console import Console
 
 from mnc.cli.requests import Request, carry_out
 from mnc.cli.shared import (
-    as_key,
+    collection_option,
     command_settings,
     connected_stream,
-    key_of,
     nats_settings,
+    tell,
     timeout_option,
     watched,
 )
@@ -50,9 +48,6 @@ from mnc.terminal import (
     text_table,
 )
 
-_FIRST = StreamSeq(1)
-_DONE = "published again"
-
 _AT_ONCE: Final = 50
 """How many dead letters to retry together."""
 
@@ -60,13 +55,7 @@ _IDS_BYTES: Final = 4000
 """How long the ids of these may be, because the length of a query is limited."""
 
 _COLUMNS = ("seq", "time", "collection", "id", "cause", "explanation")
-_collection_option = click.option(
-    "--collection",
-    metavar="NAME",
-    callback=as_key,
-    help="Only those of this collection. Write DATABASE.NAME if its database isn't the one in "
-    "MONGO_URI, or if its name contains a dot.",
-)
+_collection_option = collection_option("Only those of this collection.")
 _answer_option = timeout_option("How long NATS may take to answer.")
 _json_option = click.option("--json", "as_json", is_flag=True, help="Print lines of JSON.")
 
@@ -97,12 +86,7 @@ def dead_letters(
 @_answer_option
 @_json_option
 def discard(
-    sequences: tuple[int, ...],
-    collection: str | None,
-    timeout_s: float,
-    *,
-    is_all: bool,
-    as_json: bool,
+    sequences: Sequence[int], is_all: bool, collection: str | None, timeout_s: float, as_json: bool
 ) -> None:
     """Remove dead letters by their sequence numbers, or all of them.
 
@@ -125,12 +109,7 @@ def discard(
 @_answer_option
 @_json_option
 def retry(
-    sequences: tuple[int, ...],
-    collection: str | None,
-    timeout_s: float,
-    *,
-    is_all: bool,
-    as_json: bool,
+    sequences: Sequence[int], is_all: bool, collection: str | None, timeout_s: float, as_json: bool
 ) -> int:
     """Publish the documents of dead letters as they are now, and remove the dead letters.
 
@@ -153,38 +132,18 @@ def retry(
             f"message {min(missing)} is no dead letter", remedy="`mnc dead-letters` lists them"
         )
     if not wanted:
-        click.echo("mnc: there are no dead letters", err=True)
-    retried = retry_dead_letters(settings, wanted, timeout_s=timeout_s)
-    again, _ = trio.run(_find, settings, collection, timeout_s)
+        tell("there are no dead letters")
     read_subject = settings.subjects_of(settings.nats_stream_name).read
+    retried = _retry_all(settings, wanted, read_subject, timeout_s)
+    again, _ = trio.run(_find, settings, collection, timeout_s)
     failed = Counter(
         read_event(it, read_subject).collection for it in again if it.stream_seq > last
     )
     for name in sorted({read_event(it, read_subject).collection for it in wanted}):
-        _report(name, retried, failed[name], as_json=as_json)
+        retried[name].report(name, failed[name], as_json=as_json)
     if failed:
-        text = f"{failed.total()} became dead letters again; `mnc dead-letters` says why"
-        click.echo(f"mnc: {text}", err=True)
-    return int(bool(failed or retried.kept))
-
-
-def _report(name: str, retried: Retried, failed: int, *, as_json: bool) -> None:
-    removed = retried.published[name] + retried.outdated[name]
-    state = _DONE if retried.published[name] else "removed" if removed else "kept"
-    line: dict[str, object] = {
-        "collection": name,
-        "state": state,
-        "retried": removed,
-        "failed": failed,
-    }
-    kept = retried.kept.get(name, {})
-    if kept:
-        line["kept"] = sorted(chain.from_iterable(kept.values()))
-    click.echo(to_json(line) if as_json else f"{name}: {state}")
-    for why, numbers in kept.items():
-        discard = f"`mnc dead-letters discard {' '.join(map(str, numbers))}`"
-        count = f"{len(numbers)} dead letter{'s stay' if len(numbers) > 1 else ' stays'}"
-        click.echo(f"mnc: {name}: {count}: {why}, then run {discard}", err=True)
+        tell(f"{failed.total()} became dead letters again; `mnc dead-letters` says why")
+    return 1 if failed or any(it.kept for it in retried.values()) else 0
 
 
 async def _batches(
@@ -195,7 +154,7 @@ async def _batches(
         api.session,
         stream=api.stream,
         subject_filters=[dead_letter_subject(api.stream, collection)],
-        start=_FIRST,
+        start=StreamSeq(1),
         headers_only=headers_only,
         until_now=True,
     )
@@ -229,11 +188,11 @@ async def _list(
                 cells = _cells(message, subjects.read)
                 click.echo(_as_json(message, subjects.read) if as_json else "\t".join(cells))
     if not count:
-        click.echo("mnc: there are no dead letters", err=True)
+        tell("there are no dead letters")
 
 
 async def _discard(
-    settings: Settings, sequences: tuple[int, ...], collection: str | None, timeout_s: float
+    settings: Settings, sequences: Sequence[int], collection: str | None, timeout_s: float
 ) -> int:
     """Remove dead letters, or all of them without `sequences`; return how many."""
     async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
@@ -244,53 +203,57 @@ async def _discard(
         return len(wanted)
 
 
-@dataclass(frozen=True, slots=True)
-class Retried:
-    """What has become of dead letters, by their collections."""
+@dataclass(slots=True)
+class _Retried:
+    """What has become of the dead letters of a collection."""
 
-    published: Counter[str] = field(default_factory=Counter)
-    """How many were removed because their documents were published again."""
-    outdated: Counter[str] = field(default_factory=Counter)
-    """How many were removed because the stream has later events about their documents."""
-    kept: dict[str, dict[str, list[StreamSeq]]] = field(
-        default_factory=lambda: defaultdict(lambda: defaultdict(list))
-    )
+    is_published: bool = False
+    removed: int = 0
+    """Their documents were published again, or the stream has later events about them."""
+    kept: dict[str, list[StreamSeq]] = field(default_factory=lambda: defaultdict(list))
     """The others, by the reason, which says what to do."""
+
+    def report(self, name: str, failed: int, *, as_json: bool) -> None:
+        state = "published again" if self.is_published else "removed" if self.removed else "kept"
+        line = {"collection": name, "state": state, "retried": self.removed, "failed": failed}
+        if self.kept:
+            line["kept"] = sorted(chain.from_iterable(self.kept.values()))
+        click.echo(to_json(line) if as_json else f"{name}: {state}")
+        for why, numbers in self.kept.items():
+            discard = f"`mnc dead-letters discard {' '.join(map(str, numbers))}`"
+            count = f"{len(numbers)} dead letter{'s stay' if len(numbers) > 1 else ' stays'}"
+            tell(f"{name}: {count}: {why}, then run {discard}")
 
 
 class _Letter(NamedTuple):
-    message: StreamMessage
+    stream_seq: StreamSeq
     collection: str
     document_id: object
 
+    @property
+    def token(self) -> str:
+        return encode_document_id(self.document_id)
 
-def retry_dead_letters(
-    settings: Settings, messages: Sequence[StreamMessage], *, timeout_s: float
-) -> Retried:
-    """Publish the documents of dead letters as they are now, and remove the dead letters.
 
-    A dead letter is kept if its document no longer exists and consumers may not know it.
-
-    Raises ConfigError if a collection isn't watched; SinkError, SourceError, CheckpointError or a
-    group of them.
-    """
-    retried = Retried()
-    subjects = settings.subjects_of(settings.nats_stream_name)
+def _retry_all(
+    settings: Settings, messages: Sequence[StreamMessage], read: ReadSubject, timeout_s: float
+) -> Mapping[str, _Retried]:
+    """Retry dead letters, and return what has become of them, by their collections."""
+    retried = defaultdict[str, _Retried](_Retried)
     letters: list[_Letter] = []
     for message in messages:
-        name = read_event(message, subjects.read).collection
         try:
-            document = document_of(message, subjects.read)
-            letters.append(_Letter(message, *document))
+            letters.append(_Letter(message.stream_seq, *document_of(message, read)))
         except ValueError as error:
-            retried.kept[name][str(error)].append(message.stream_seq)
+            name = read_event(message, read).collection
+            retried[name].kept[str(error)].append(message.stream_seq)
     watched(settings, [letter.collection for letter in letters])
     done = 0
     while part := _first_of(letters[done:]):
         try:
-            _retry(settings, part, retried, timeout_s=timeout_s)
+            trio.run(_retry, settings, part, retried, timeout_s)
         except (MncError, ExceptionGroup):
-            click.echo(f"mnc: {done} of {len(messages)} dead letters were retried", err=True)
+            tell(f"{done} of {len(messages)} dead letters were retried")
             raise
         done += len(part)
     return retried
@@ -302,80 +265,61 @@ def _first_of(letters: Sequence[_Letter]) -> Sequence[_Letter]:
     return letters[: max(sum(size <= _IDS_BYTES for size in sizes), 1)]
 
 
-def _retry(
-    settings: Settings, letters: Sequence[_Letter], retried: Retried, *, timeout_s: float
+async def _retry(
+    settings: Settings,
+    letters: Sequence[_Letter],
+    retried: Mapping[str, _Retried],
+    timeout_s: float,
 ) -> None:
     """Retry a few dead letters, and add to `retried` what has become of them."""
-    queries = _queries(letters)
-    existing = trio.run(_existing, settings, queries)
-    if found := [name for name in queries if existing[name]]:
-        request = Request(
-            store=lambda requests, namespace: requests.snapshot(
-                namespace, where=queries[key_of(namespace, settings)]
-            ),
-            is_done=lambda state: not state.is_copying,
-            needs_idle=True,
-        )
-        trio.run(carry_out, settings, found, request)
-    published = [it for it in letters if _token(it) in existing[it.collection]]
-    gone = [it for it in letters if _token(it) not in existing[it.collection]]
-    outdated = trio.run(_remove, settings, published, gone, timeout_s)
-    retried.published.update(it.collection for it in published)
-    retried.outdated.update(it.collection for it in outdated)
-    for it in gone:
-        if it not in outdated:
-            why = _why_kept(it.collection, settings)
-            retried.kept[it.collection][why].append(it.message.stream_seq)
-
-
-def _queries(letters: Sequence[_Letter]) -> Mapping[str, str]:
-    ids = defaultdict[str, dict[str, object]](dict)
-    for letter in letters:
-        ids[letter.collection][_token(letter)] = letter.document_id
-    return {
-        name: to_extended_json({"_id": {"$in": [*found.values()]}}).decode()
-        for name, found in sorted(ids.items())
-    }
-
-
-async def _existing(
-    settings: Settings, queries: Mapping[str, str]
-) -> Mapping[str, Collection[str]]:
-    """Return the ids of the documents that exist, as in subjects, by collection."""
-    mongo = MongoConnection(settings.mongo_uri.get_secret_value(), app_name="mnc")
-    documents = MongoDocuments(mongo)
-    existing = {}
-    for name, query in queries.items():
-        namespace = Namespace.of(name, home=settings.mongo_database)
-        found = await documents.ids(namespace, where=query)
-        existing[name] = {encode_document_id(document_id) for document_id in found}
-    await mongo.close()
-    return existing
-
-
-async def _remove(
-    settings: Settings, published: Sequence[_Letter], gone: Sequence[_Letter], timeout_s: float
-) -> Sequence[_Letter]:
-    """Remove dead letters, and those of `gone` documents with later events; return the latter."""
-    subjects = settings.subjects_of(settings.nats_stream_name)
-    with_id = [it for it in gone if subjects.template_of(it.collection).has_id]
+    published = await _publish(settings, letters)
+    gone = [it for it in letters if it not in published]
     async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
-        last = await api.last_messages(
-            [
-                subjects.template_of(it.collection).matching(
-                    subjects.stream, it.collection, document_id=_token(it)
-                )
-                for it in with_id
-            ]
+        removed = [*published, *await _outdated(settings, api, gone)]
+        await discard_dead_letters(api, [it.stream_seq for it in removed])
+    for letter in letters:
+        of_collection = retried[letter.collection]
+        of_collection.is_published |= letter in published
+        if letter in removed:
+            of_collection.removed += 1
+        else:
+            of_collection.kept[_why_kept(letter.collection, settings)].append(letter.stream_seq)
+
+
+async def _publish(settings: Settings, letters: Sequence[_Letter]) -> Sequence[_Letter]:
+    """Publish the documents that still exist, and return their dead letters."""
+    mongo = MongoConnection(settings.mongo_uri.get_secret_value(), app_name="mnc")
+    queries, existing = {}, set[tuple[str, str]]()
+    for name in sorted({it.collection for it in letters}):
+        namespace = Namespace.of(name, home=settings.mongo_database)
+        ids = {it.token: it.document_id for it in letters if it.collection == name}
+        queries[namespace] = to_extended_json({"_id": {"$in": [*ids.values()]}}).decode()
+        found = await MongoDocuments(mongo).ids(namespace, where=queries[namespace])
+        existing |= {(name, encode_document_id(document_id)) for document_id in found}
+    await mongo.close()
+    if existing:
+        request = Request(
+            store=lambda requests, it: requests.snapshot(it, where=queries[it]), needs_idle=True
         )
-        outdated = [
-            letter
-            for letter, event in zip(with_id, last, strict=True)
-            if event is not None and event.stream_seq > letter.message.stream_seq
-        ]
-        removed = [it.message.stream_seq for it in (*published, *outdated)]
-        await discard_dead_letters(api, removed)
-    return outdated
+        await carry_out(settings, sorted({name for name, _ in existing}), request)
+    return [it for it in letters if (it.collection, it.token) in existing]
+
+
+async def _outdated(
+    settings: Settings, api: StreamApi, letters: Sequence[_Letter]
+) -> list[_Letter]:
+    """Return the dead letters about whose documents the stream has later events."""
+    template_of = settings.subjects_of(api.stream).template_of
+    with_id = [it for it in letters if template_of(it.collection).has_id]
+    subjects = [
+        template_of(it.collection).matching(api.stream, it.collection, document_id=it.token)
+        for it in with_id
+    ]
+    return [
+        letter
+        for letter, event in zip(with_id, await api.last_messages(subjects), strict=True)
+        if event is not None and event.stream_seq > letter.stream_seq
+    ]
 
 
 def _why_kept(collection: str, settings: Settings) -> str:
@@ -385,10 +329,6 @@ def _why_kept(collection: str, settings: Settings) -> str:
     return f"the document no longer exists, but consumers may still have it; {remedy}"
 
 
-def _token(letter: _Letter) -> str:
-    return encode_document_id(letter.document_id)
-
-
 def _as_json(message: StreamMessage, read_subject: ReadSubject) -> str:
     """Return a dead letter as one line of JSON, with the document's id in Extended JSON.
 
@@ -396,9 +336,8 @@ def _as_json(message: StreamMessage, read_subject: ReadSubject) -> str:
     """
     cells = dict(zip(_COLUMNS, _cells(message, read_subject), strict=True))
     token = _id_of(message, read_subject)
-    return to_json(
-        {**cells, "seq": message.stream_seq, "id": None if token is None else id_in_subject(token)}
-    ).decode()
+    document_id = None if token is None else id_in_subject(token)
+    return to_json({**cells, "seq": message.stream_seq, "id": document_id}).decode()
 
 
 def document_of(message: StreamMessage, read_subject: ReadSubject) -> tuple[str, object]:

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from typing import Literal, NamedTuple, get_args
@@ -42,6 +41,9 @@ from mnc.nats.stream import JetStream
 from mnc.nats.stream_api import StreamApi
 
 _EXIT_REFUSED = 2
+
+_Lost = Mapping[ResumeToken, SourceError]
+"""The positions that MongoDB can't resume from, and why."""
 
 
 def _place(_: click.Context, __: click.Parameter, value: str | None) -> str | None:
@@ -99,10 +101,10 @@ def migrate(
             "stream and MONGO_WATCH_COLLECTIONS to its collections",
         )
     plan = trio.run(_migrate, settings, place, earlier_streams, timeout_s, is_applied)
-    for known, decision in plan:
-        cells = decision.word, known.collection, decision.found, decision.remedy
+    for collection, decision in plan.items():
+        cells = decision.word, collection, decision.found, decision.remedy
         click.echo("\t".join(filter(None, cells)))
-    if any(decision.word == "refuse" for _, decision in plan):
+    if any(decision.word == "refuse" for decision in plan.values()):
         click.echo("Nothing was changed.", err=True)
         return _EXIT_REFUSED
     if is_applied:
@@ -118,77 +120,55 @@ async def _migrate(
     earlier_streams: str | None,
     timeout_s: float,
     is_applied: bool,
-) -> Sequence[tuple[KnownPositions, Decision]]:
+) -> Mapping[str, Decision]:
     """Return the decision for each collection, after applying it if `is_applied`."""
     mongo = MongoConnection(settings.mongo_uri.get_secret_value(), app_name="mnc migrate")
     store = MongoCheckpointStore(
         mongo, collection=settings.mongo_resume_tokens_collection, stream_of=settings.stream_of
     )
+    database = settings.mongo_database
+    place = place or f"{database}.{settings.mongo_resume_tokens_collection}"
+    places = {name: place.replace("*", name) for name in settings.selections.names}
     async with connected_stream(settings, "mnc migrate", timeout_s) as api:
         await mongo.check()  # the calls below may wait much longer for a server
-        default_place = f"{settings.mongo_database}.{settings.mongo_resume_tokens_collection}"
-        last = partial(
-            last_published, api.session, database=settings.mongo_database, timeout_s=timeout_s
-        )
-        places = {
-            name: (place or default_place).replace("*", name) for name in settings.selections.names
-        }
-        earlier = {
-            each: await earlier_tokens(mongo, each) for each in dict.fromkeys(places.values())
-        }
-        positions = [
-            KnownPositions(
-                collection=name,
-                earlier=earlier[places[name]],
-                published=await last(name, streams=earlier_streams) if earlier_streams else None,
-                **await _positions(settings, name, api=api, store=store),
-            )
-            for name in settings.selections.names
-        ]
+        earlier = {it: await earlier_tokens(mongo, it) for it in dict.fromkeys(places.values())}
+        last = partial(last_published, api.session, database=database, timeout_s=timeout_s)
+        positions = []
+        for name in places:
+            published = await last(name, streams=earlier_streams) if earlier_streams else None
+            event, own = await _positions(settings, name, api=api, store=store)
+            positions.append(KnownPositions(name, earlier[places[name]], published, event, own))
         source = MongoChangeSource(mongo, options=CaptureOptions(full_document="off"))
         lost = await lost_positions(source, positions)
-        plan = [(known, decide(known, lost)) for known in positions]
-        if is_applied and not any(decision.word == "refuse" for _, decision in plan):
-            await _apply(settings, plan, session=api.session, store=store)
+        plan = {known.collection: decide(known, lost) for known in positions}
+        if is_applied and not any(decision.word == "refuse" for decision in plan.values()):
+            stream = JetStream.of(settings, api.stream, api.session)
+            await stream.ensure()
+            for name, decision in plan.items():
+                if decision.token is not None:
+                    await take_over(name, decision.token, database, stream=stream, store=store)
     await mongo.close()
     return plan
 
 
 async def _positions(
     settings: Settings, collection: str, *, api: StreamApi, store: MongoCheckpointStore
-) -> dict[str, ResumeToken | None]:
+) -> tuple[ResumeToken | None, ResumeToken | None]:
     """Return the last event in the stream, and where `mnc serve` would continue."""
     document = await store.load(Namespace.of(collection, home=settings.mongo_database))
-    found = {"event": None, "own": document}
+    event, own = None, document
     with suppress(StreamMissingError):
         last = await last_positions(api, settings.subjects_of(api.stream), collection)
-        is_watched = document is not None or last.marker is not None
-        own = resume_from(last.fenced_by_marker, document) if is_watched else None
-        found = {"event": last.event, "own": own}
-    return {name: None if it is None else it.position.token for name, it in found.items()}
-
-
-async def _apply(
-    settings: Settings,
-    plan: Sequence[tuple[KnownPositions, Decision]],
-    *,
-    session: NatsSession,
-    store: MongoCheckpointStore,
-) -> None:
-    stream = JetStream.of(settings, settings.nats_stream_name, session)
-    await stream.ensure()
-    for known, decision in plan:
-        if decision.token is not None:
-            await migrate_collection(
-                known, decision.token, database=settings.mongo_database, stream=stream, store=store
-            )
+        event = last.event
+        if document is not None or last.marker is not None:
+            own = resume_from(last.fenced_by_marker, document)
+    return event.position.token if event else None, own.position.token if own else None
 
 
 # --- the decision --------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class KnownPositions:
+class KnownPositions(NamedTuple):
     """A collection's positions from all sources."""
 
     collection: str
@@ -223,8 +203,8 @@ def candidates(positions: Iterable[KnownPositions]) -> set[ResumeToken]:
     }
 
 
-def decide(known: KnownPositions, lost: Mapping[ResumeToken, SourceError]) -> Decision:
-    """Decide where a collection continues. `lost` are positions that MongoDB can't resume from."""
+def decide(known: KnownPositions, lost: _Lost) -> Decision:
+    """Decide where a collection continues."""
     earlier, event, own = known.earlier, known.event, known.own
     if earlier.unreadable:
         return Decision(
@@ -241,41 +221,31 @@ def decide(known: KnownPositions, lost: Mapping[ResumeToken, SourceError]) -> De
             remedy="check --tokens and MONGO_URI; if the earlier connector never published an "
             "event of this collection, leave it out of MONGO_WATCH_COLLECTIONS for this command",
         )
-    start, found = _start(known, earlier.newest, event, lost)
+    start, found = _start(known, earlier.newest, lost)
     if own is None or (own in lost and own <= start):
         if start in lost:
-            return Decision("refuse", lost[start].message, _LOST)
+            return Decision("refuse", lost[start].message, _AFTER_A_LOSS)
         return Decision("take over", found, token=start)
     return _keep(own, start, event, lost)
 
 
-_LOST = (
+_AFTER_A_LOSS = (
     "the events in between are lost: `mnc check` shows how far the oplog reaches back, "
     "docs/deployment.md how to continue from now"
 )
 
 
-def _start(
-    known: KnownPositions,
-    newest: ResumeToken,
-    event: ResumeToken | None,
-    lost: Mapping[ResumeToken, SourceError],
-) -> tuple[ResumeToken, str]:
+def _start(known: KnownPositions, newest: ResumeToken, lost: _Lost) -> tuple[ResumeToken, str]:
     """Return the token to continue after, and a description of it."""
+    event, published = known.event, known.published
     if event is not None and (event >= newest or event not in lost):
         return event, f"after its last event in the stream, of {_time(event)}"
-    published = known.published
     if published is not None and published > newest:
         return published, f"after its last event in the earlier stream, of {_time(published)}"
     return newest, f"after the newest token in {known.earlier.place}, of {_time(newest)}"
 
 
-def _keep(
-    own: ResumeToken,
-    start: ResumeToken,
-    event: ResumeToken | None,
-    lost: Mapping[ResumeToken, SourceError],
-) -> Decision:
+def _keep(own: ResumeToken, start: ResumeToken, event: ResumeToken | None, lost: _Lost) -> Decision:
     """Keep mnc's own position if it is as good as the earlier connector's."""
     if own in lost:  # it is in the future
         return Decision("refuse", lost[own].message, lost[own].remedy)
@@ -300,9 +270,7 @@ class StreamMovedError(MncError, kind="standing_moved"):
     """The stream has new events, so the earlier connector still publishes."""
 
 
-async def lost_positions(
-    source: MongoChangeSource, positions: Sequence[KnownPositions]
-) -> Mapping[ResumeToken, SourceError]:
+async def lost_positions(source: MongoChangeSource, positions: Sequence[KnownPositions]) -> _Lost:
     """Return the candidates that MongoDB can't resume from, and why. Raises other SourceErrors."""
     collections = [known.collection for known in positions]
     ascending = sorted(candidates(positions))
@@ -318,13 +286,8 @@ async def lost_positions(
     return lost
 
 
-async def migrate_collection(
-    known: KnownPositions,
-    token: ResumeToken,
-    *,
-    database: str,
-    stream: JetStream,
-    store: MongoCheckpointStore,
+async def take_over(
+    name: str, token: ResumeToken, database: str, *, stream: JetStream, store: MongoCheckpointStore
 ) -> None:
     """Store the token from which the next `mnc serve` continues. Safe to repeat.
 
@@ -332,28 +295,25 @@ async def migrate_collection(
 
     Cancellation: the token document may have been written.
     """
-    fence = await stream.read_position(known.collection)
+    fence = await stream.read_position(name)
     if fence is not None and fence.position.token > token:
         raise StreamMovedError(
-            f"{known.collection}: another event was stored in the meantime",
+            f"{name}: another event was stored in the meantime",
             remedy="stop the earlier connector, and run this command again",
         )
     # All earlier changes are published, so the last event in the stream mustn't win over it.
-    position = Position(token=token)
-    if fence is not None:
-        position = fence.position.advance(token)
+    position = fence.position.advance(token) if fence else Position(token=token)
     reached = Checkpoint(position=position, stream_seq=fence.stream_seq if fence else NO_MESSAGE)
-    await store.save(Namespace.of(known.collection, home=database), reached)
+    await store.save(Namespace.of(name, home=database), reached)
 
 
 async def _loss(
     source: MongoChangeSource, collections: Collection[str], token: ResumeToken
 ) -> SourceError | None:
     """Return why MongoDB can't resume from `token`, or None if it can."""
+    start = StartAt(token.cluster_time)
     try:
-        async with aclosing(
-            await source.open(collections, start=StartAt(token.cluster_time))
-        ) as stream:
+        async with aclosing(await source.open(collections, start=start)) as stream:
             # Opening always succeeds. Only the first reply shows whether the position is lost.
             await stream.next_reply(batch_size=1)
     except (ForeignPositionError, PositionLostError) as error:
@@ -379,11 +339,5 @@ async def last_published(
             f"there is no stream {stream}", remedy="correct --published-to", code=error.code
         ) from error
     wanted = {"db": database, "coll": collection}
-    return max(
-        (
-            read_event(message).token
-            for message in found
-            if message is not None and from_json(message.payload).get("ns") == wanted
-        ),
-        default=None,
-    )
+    events = [it for it in found if it is not None and from_json(it.payload).get("ns") == wanted]
+    return max((read_event(it).token for it in events), default=None)

@@ -1,7 +1,6 @@
 """`mnc preview`: print the messages that the settings would publish."""
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
@@ -14,7 +13,7 @@ from mnc.cli.shared import (
     as_duration,
     command_settings,
     hidden_fields,
-    key_of,
+    tell,
     watched,
 )
 from mnc.config import Settings
@@ -64,55 +63,43 @@ def preview(
     misspelt one hides nothing.
     """
     settings = command_settings()
-    show = _json_line if as_json else _text
-    shown = _Preview(settings=settings, ago=ago, count=count, show=show)
-    trio.run(shown.run, watched(settings, collections))
+    keys = list(watched(settings, collections))
+    trio.run(_Preview(settings, count).run, keys, ago, as_json)
 
 
-@dataclass(kw_only=True)
 class _Preview:
-    settings: Settings
-    ago: timedelta | None
-    count: int
-    show: Callable[[str, EncodedEvent], str]
-
-    def __post_init__(self) -> None:
-        settings = self.settings
+    def __init__(self, settings: Settings, count: int) -> None:
+        self._settings = settings
+        self._count = count
         self._mongo = MongoConnection(settings.mongo_uri.get_secret_value(), app_name="mnc preview")
         session = NatsSession(settings.nats_servers, name="mnc preview", security=settings)
         self._lane_settings = LaneSettings(settings, session)
 
-    async def run(self, collections: Sequence[Namespace]) -> None:
-        """Show `collections`, or all that are watched if there are none. Raises SourceError."""
+    async def run(self, keys: Sequence[str], ago: timedelta | None, as_json: bool) -> None:
+        """Show collections, or all that are watched if there are no `keys`. Raises SourceError."""
         await self._mongo.check()  # the calls below may wait much longer for a server
-        selections = self.settings.selections
-        collections = collections or [
-            Namespace.of(name, home=selections.home)
-            for name in await watched_collections(self._mongo, selections)
-        ]
-        for namespace in collections:
-            name = key_of(namespace, self.settings)
-            if self.ago is None:
-                events, what = await self._of_documents(namespace, name), "documents"
+        keys = keys or await watched_collections(self._mongo, self._settings.selections)
+        for name in keys:
+            if ago is None:
+                events, what = await self._of_documents(name), "documents"
             else:
-                events, what = await self._of_changes(name, self.ago), "changes since then"
-            for event in events[: self.count]:
-                click.echo(self.show(name, event))
+                events, what = await self._of_changes(name, ago), "changes since then"
+            for event in events[: self._count]:
+                click.echo(_json_line(name, event) if as_json else _text(event))
             if not events:
-                click.echo(f"mnc: {name} has no {what}", err=True)
-        fields = hidden_fields(self.settings, collections)
-        for finding in await find_absent_fields(self._mongo, fields):
-            click.echo(f"mnc: {finding.found}; {finding.remedy}", err=True)
+                tell(f"{name} has no {what}")
+        for finding in await find_absent_fields(self._mongo, hidden_fields(self._settings, keys)):
+            tell(f"{finding.found}; {finding.remedy}")
         await self._mongo.close()
 
-    async def _of_documents(self, namespace: Namespace, name: str) -> Sequence[EncodedEvent]:
+    async def _of_documents(self, name: str) -> Sequence[EncodedEvent]:
         """Return the events of the first documents, as in a snapshot."""
         chunk = await MongoDocuments(self._mongo).read(
-            namespace,
+            Namespace.of(name, home=self._settings.mongo_database),
             after="",
             since=ClusterTime(1, 1),
-            limit=self.count,
-            pipeline=self.settings.for_collection(name).mongo_pipeline,
+            limit=self._count,
+            pipeline=self._settings.for_collection(name).mongo_pipeline,
         )
         now, snapshot = datetime.now(UTC).replace(tzinfo=None), Snapshot(_BEFORE_ALL)
         return [
@@ -138,7 +125,7 @@ class _Preview:
                 while not (is_complete or invalidated):
                     reply = await stream.next_reply(batch_size=FIRST_BATCH_SIZE)
                     events += self._encode(name, reply)
-                    is_complete = len(events) >= self.count or reply.token.cluster_time >= end
+                    is_complete = len(events) >= self._count or reply.token.cluster_time >= end
                     invalidated, start = reply.invalidated, StartAfter(reply.token)
             except PositionLostError as error:
                 raise PositionLostError(
@@ -153,7 +140,7 @@ class _Preview:
         found = demultiplex(
             reply.events,
             frontiers={name: _BEFORE_ALL},
-            home=self.settings.mongo_database,
+            home=self._settings.mongo_database,
             operations=lambda key: self._lane_settings.of(key).operations,
             encode=self._lane_settings.encode,
         ).get(name, CollectionEvents())
@@ -172,7 +159,7 @@ def _json_line(collection: str, event: EncodedEvent) -> str:
     return to_json(line).decode()
 
 
-def _text(_: str, event: EncodedEvent) -> str:
+def _text(event: EncodedEvent) -> str:
     """Return a message as the `nats` command shows it."""
     headers = (f"{name}: {value}" for name, value in event_headers(event, {}).items())
     return "\n".join([event.subject, *headers, "", event.payload.decode(errors="replace"), ""])

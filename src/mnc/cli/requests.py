@@ -14,14 +14,14 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Final
 
 import click
 import trio
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from mnc.cli.shared import SETTINGS_HELP, as_duration, command_settings, key_of, watched
+from mnc.cli.shared import SETTINGS_HELP, as_duration, command_settings, tell, watched
 from mnc.config import Settings, parse_query
 from mnc.errors import CheckpointRefusedError, CheckpointUnavailableError, MncError
 from mnc.json_text import to_json
@@ -34,37 +34,26 @@ _POLL_S: Final = 0.5
 _PATIENCE_S: Final = 10.0
 """After this time without an answer, the command says what it waits for."""
 
-_REQUESTED: Final = "requested"
-
-_MAYBE_REQUESTED: Final = "maybe requested"
-"""MongoDB didn't answer."""
-
-_NOT_REQUESTED: Final = "not requested"
-
 _LINE_S: Final = 5.0
 """How often there is a line."""
 
+_REQUESTED: Final = "requested"
+_NOT_REQUESTED: Final = "not requested"
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_Command = TypeVar("_Command", bound=Callable[..., Any])
-collections_argument = click.argument(
-    "collections", nargs=-1, required=True, metavar="COLLECTION..."
+
+_collections = click.argument("collections", nargs=-1, required=True, metavar="COLLECTION...")
+_no_wait = click.option(
+    "--no-wait", is_flag=True, help="Only store the request, and don't wait until it is done."
+)
+_json = click.option(
+    "--json", "as_json", is_flag=True, help="Print a line of JSON for each collection."
 )
 
 
-def request_options(command: _Command) -> _Command:
-    """Add the options of all commands that wait for the owner."""
-    no_wait = click.option(
-        "--no-wait", is_flag=True, help="Only store the request, and don't wait until it is done."
-    )
-    as_json = click.option(
-        "--json", "as_json", is_flag=True, help="Print a line of JSON for each collection."
-    )
-    return no_wait(as_json(command))
-
-
 @click.command(epilog=SETTINGS_HELP)
-@collections_argument
-@request_options
+@_collections
+@_no_wait
+@_json
 def pause(collections: tuple[str, ...], *, no_wait: bool, as_json: bool) -> None:
     """Stop collections until `mnc resume`, also over restarts.
 
@@ -85,13 +74,12 @@ def _is_paused(state: RequestState) -> bool:
 
 
 @click.command(epilog=SETTINGS_HELP)
-@collections_argument
-@request_options
+@_collections
+@_no_wait
+@_json
 def resume(collections: tuple[str, ...], *, no_wait: bool, as_json: bool) -> None:
     """Let paused collections continue where they stopped."""
-    request = Request(
-        store=MongoRequests.resume, is_done=lambda state: state.is_running, done="resumed"
-    )
+    request = Request(store=MongoRequests.resume, is_done=lambda it: it.is_running, done="resumed")
     ask(collections, request, no_wait=no_wait, as_json=as_json)
 
 
@@ -106,12 +94,13 @@ def _time(_: click.Context, __: click.Parameter, value: str | None) -> datetime 
 
 
 @click.command(epilog=SETTINGS_HELP)
-@collections_argument
+@_collections
 @click.option("--to", metavar="TIME", callback=_time, help="Begin at this time.")
 @click.option(
     "--ago", metavar="DURATION", callback=as_duration, help="Begin this long ago: 20m, 2h."
 )
-@request_options
+@_no_wait
+@_json
 def rewind(
     collections: tuple[str, ...],
     to: datetime | None,
@@ -128,16 +117,12 @@ def rewind(
         raise click.UsageError("say since when, with either --to or --ago")
     if to is not None and not _EPOCH < to <= datetime.now(UTC):
         raise click.BadParameter("it lies in the future, or before 1970", param_hint="--to")
-    request = Request(
-        store=partial(MongoRequests.rewind, to=to or ago or timedelta()),
-        is_done=_is_done,
-        done="published again",
-        needs_idle=True,
-    )
+    store = partial(MongoRequests.rewind, to=to or ago or timedelta())
+    request = Request(store=store, is_done=_is_rewound, done="published again", needs_idle=True)
     ask(collections, request, no_wait=no_wait, as_json=as_json)
 
 
-def _is_done(state: RequestState) -> bool:
+def _is_rewound(state: RequestState) -> bool:
     """Return whether a rewind is complete. Raises CheckpointRefusedError if it never will be."""
     if not state.is_copying and state.rewind_error:
         raise CheckpointRefusedError(state.rewind_error)
@@ -152,7 +137,7 @@ def _query(_: click.Context, __: click.Parameter, value: str) -> str:
 
 
 @click.command(epilog=SETTINGS_HELP)
-@collections_argument
+@_collections
 @click.option(
     "--where",
     metavar="QUERY",
@@ -172,7 +157,7 @@ def _query(_: click.Context, __: click.Parameter, value: str) -> str:
 @click.option(
     "--wait/--no-wait", help="Wait until it is done, or only store the request, as by default."
 )
-@click.option("--json", "as_json", is_flag=True, help="Print a line of JSON for each collection.")
+@_json
 def snapshot(
     collections: tuple[str, ...],
     where: str,
@@ -199,7 +184,6 @@ def snapshot(
     make = partial(MongoRequests.snapshot, where=where, documents_per_s=documents_per_s)
     request = Request(
         store=_cancel if cancel else make,
-        is_done=lambda state: not state.is_copying,
         done="cancelled" if cancel else "published",
         counts_documents=not cancel,
         needs_idle=bool(where),
@@ -211,18 +195,17 @@ async def _cancel(requests: MongoRequests, namespace: Namespace) -> bool:
     """Request the end of a snapshot or a rewind, and say what follows."""
     state = await requests.state(namespace)
     if state is not None and state.is_rewinding:
-        click.echo(
-            f"mnc: {namespace}: unless only inserts are published, a snapshot follows, so that the "
-            "last message of each document is its latest version; if you cancel that, too, old "
-            "versions remain",
-            err=True,
+        tell(
+            f"{namespace}: unless only inserts are published, a snapshot follows, so that the last "
+            "message of each document is its latest version; if you cancel that, too, old versions "
+            "remain"
         )
     return await requests.cancel(namespace)
 
 
 async def _show_status(settings: Settings, collections: Sequence[str], as_json: bool) -> None:
-    async with open_requests(settings) as requests:
-        for namespace in watched(settings, collections):
+    async with _open_requests(settings) as requests:
+        for name, namespace in watched(settings, collections).items():
             state = await requests.state(namespace)
             is_copying = state is not None and state.is_copying
             if as_json:
@@ -234,8 +217,8 @@ async def _show_status(settings: Settings, collections: Sequence[str], as_json: 
                 }
                 click.echo(to_json(found))
                 continue
-            progress = describe_progress(state) if state and is_copying else "no snapshot"
-            click.echo(f"{key_of(namespace, settings)}: {progress}")
+            progress = _progress(state) if state and is_copying else "no snapshot"
+            click.echo(f"{name}: {progress}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -244,7 +227,7 @@ class Request:
 
     store: Callable[[MongoRequests, Namespace], Awaitable[bool]]
     """Stores it for a collection, and returns whether that is watched."""
-    is_done: Callable[[RequestState], bool]
+    is_done: Callable[[RequestState], bool] = lambda state: not state.is_copying
     """Raises CheckpointRefusedError if it never will be."""
     done: str = "done"
     """What to report then."""
@@ -263,7 +246,7 @@ def ask(collections: Sequence[str], request: Request, *, no_wait: bool, as_json:
         if documents is not None:
             found["documents"] = documents
             state += f" {documents:,} document{'' if documents == 1 else 's'}"
-        name = key_of(namespace, settings)
+        name = namespace.key(home=settings.mongo_database)
         click.echo(to_json(found) if as_json else f"{name}: {state}")
 
     trio.run(partial(carry_out, settings, collections, request, no_wait=no_wait, report=report))
@@ -285,9 +268,9 @@ async def carry_out(
     Raises ConfigError if a collection isn't among the watched ones, and CheckpointError or an
     ExceptionGroup of them.
     """
-    names = {it: key_of(it, settings) for it in watched(settings, collections)}
+    names = {namespace: key for key, namespace in watched(settings, collections).items()}
     states = dict.fromkeys(names, _NOT_REQUESTED)  # of those that weren't reported yet
-    async with open_requests(settings) as requests:
+    async with _open_requests(settings) as requests:
         store = await _check(requests, names, request, settings)
 
         def is_done(state: RequestState) -> bool:
@@ -300,7 +283,7 @@ async def carry_out(
                 try:
                     is_watched = await request.store(requests, namespace)
                 except CheckpointUnavailableError:
-                    states[namespace] = _MAYBE_REQUESTED
+                    states[namespace] = "maybe requested"
                     raise
                 if not is_watched:
                     raise _unwatched(name, settings.stream_of(namespace))
@@ -308,8 +291,7 @@ async def carry_out(
             for namespace, name in names.items():
                 state = await requests.state(namespace)
                 if state is not None and state.is_paused and not is_done(state):
-                    text = f"{name} is paused, so this waits for `mnc resume`"
-                    click.echo(f"mnc: {text}", err=True)
+                    tell(f"{name} is paused, so this waits for `mnc resume`")
             for namespace, name in names.items():
                 if no_wait:
                     report(namespace, _REQUESTED, None)
@@ -328,10 +310,7 @@ async def carry_out(
 async def _check(
     requests: MongoRequests, names: Mapping[Namespace, str], request: Request, settings: Settings
 ) -> str | None:
-    """Return the id of the token documents.
-
-    Raises an ExceptionGroup if a collection has to be refused.
-    """
+    """Return the id of the token documents. Raises an ExceptionGroup of the refusals, if any."""
     refusals, store = [], None
     for namespace, name in names.items():
         state = await requests.state(namespace)
@@ -340,15 +319,12 @@ async def _check(
             continue
         store = state.store
         if request.needs_idle and state.is_copying:
-            refusals.append(
-                CheckpointRefusedError(
-                    f"{name} has a snapshot or a rewind in progress",
-                    remedy="wait until it has ended; `mnc status` shows how far it is",
-                )
-            )
+            problem = f"{name} has a snapshot or a rewind in progress"
+            remedy = "wait until it has ended; `mnc status` shows how far it is"
+            refusals.append(CheckpointRefusedError(problem, remedy=remedy))
     if refusals:
         if len(names) > 1:
-            click.echo("mnc: nothing was requested", err=True)
+            tell("nothing was requested")
         raise ExceptionGroup("nothing was requested", refusals)
     return store
 
@@ -372,18 +348,18 @@ async def _wait(
     Raises CheckpointError if it never will be.
     """
     ask_at = trio.current_time() + _PATIENCE_S
-    with shown_progress(name) as show:
-        while (state := await requests.state(namespace)) is None or not is_done(state):
-            if state is None:
-                raise _dropped()
+    with _shown_progress(name) as show:
+        while (state := await requests.state(namespace)) is not None:
+            if is_done(state):
+                return state
             show(state)
             if trio.current_time() >= ask_at:
                 ask_at = math.inf
                 if not (state.copied or state.is_paused):
                     text = "is `mnc serve` running? The request is stored, so you can stop waiting"
-                    click.echo(f"mnc: {name} hasn't answered yet: {text}", err=True)
+                    tell(f"{name} hasn't answered yet: {text}")
             await trio.sleep(_POLL_S)
-    return state
+    raise _dropped()
 
 
 def _dropped() -> CheckpointRefusedError:
@@ -393,8 +369,7 @@ def _dropped() -> CheckpointRefusedError:
 
 
 @asynccontextmanager
-async def open_requests(settings: Settings) -> AsyncIterator[MongoRequests]:
-    """Connect to MongoDB, where the requests are."""
+async def _open_requests(settings: Settings) -> AsyncIterator[MongoRequests]:
     mongo = MongoConnection(settings.mongo_uri.get_secret_value(), app_name="mnc")
     yield MongoRequests(
         mongo, collection=settings.mongo_resume_tokens_collection, stream_of=settings.stream_of
@@ -403,16 +378,12 @@ async def open_requests(settings: Settings) -> AsyncIterator[MongoRequests]:
 
 
 @contextmanager
-def shown_progress(name: str) -> Iterator[Callable[[RequestState], None]]:
+def _shown_progress(name: str) -> Iterator[Callable[[RequestState], None]]:
     """Return a function that shows the progress of a collection on stderr."""
     if sys.stderr.isatty():
-        columns = (BarColumn(), MofNCompleteColumn(), TextColumn("left:"), TimeRemainingColumn())
-        with Progress(
-            TextColumn("{task.description}", markup=False),
-            *columns,
-            console=Console(stderr=True),
-            transient=True,
-        ) as bars:
+        title, left = TextColumn("{task.description}", markup=False), TextColumn("left:")
+        columns = (title, BarColumn(), MofNCompleteColumn(), left, TimeRemainingColumn())
+        with Progress(*columns, console=Console(stderr=True), transient=True) as bars:
             bar = bars.add_task(name, total=None)
             yield lambda state: bars.update(bar, completed=state.copied, total=state.estimated)
         return
@@ -422,12 +393,11 @@ def shown_progress(name: str) -> Iterator[Callable[[RequestState], None]]:
         nonlocal next_line_at
         if state.copied and time.monotonic() >= next_line_at:
             next_line_at += _LINE_S
-            click.echo(f"mnc: {name}: {describe_progress(state)}", err=True)
+            tell(f"{name}: {_progress(state)}")
 
     yield show
 
 
-def describe_progress(state: RequestState) -> str:
-    """Say how much is stored so far."""
+def _progress(state: RequestState) -> str:
     total = "" if state.estimated is None else f" of about {state.estimated:,}"
     return f"{state.copied:,}{total} stored so far"

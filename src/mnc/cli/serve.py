@@ -7,11 +7,30 @@ import click
 import structlog
 import trio
 
-from mnc.cli.shared import SettingsCommand, shut_down_on_signals
-from mnc.config import Settings, config_path, find_doubts, load_settings
+from mnc.cli.shared import shut_down_on_signals
+from mnc.config import Settings, config_path, find_doubts, load_settings, setting_descriptions
 from mnc.process import configure_allocator, switch_threads_often
 from mnc.service import SettingsFile, run_service
 from mnc.telemetry.logging import configure_logging, log_stray_errors, written_in_thread
+
+
+class SettingsCommand(click.Command):
+    """A command whose `--help` ends with the list of settings."""
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the settings and their defaults after the options."""
+        super().format_epilog(ctx, formatter)
+        settings = []
+        others = [("MNC_CONFIG", "A TOML file with the same names in lower case.")]
+        for row in setting_descriptions():
+            default = "required" if row.default is None else f"default {row.default}"
+            settings.append((row.name, f"{row.description} [{default}]"))
+            if row.is_secret:
+                others.append((f"{row.name}_FILE", f"A file with the value of {row.name}."))
+        with formatter.section("Settings, from the environment"):
+            formatter.write_dl(settings)
+        with formatter.section("Other sources"):
+            formatter.write_dl(others)
 
 
 @click.command(cls=SettingsCommand)
@@ -44,7 +63,7 @@ async def _serve(settings: Settings) -> None:
         scope = nursery.cancel_scope
         nursery.start_soon(shut_down_on_signals, shutdown, scope, file and file.asked)
         await run_service(settings, shutdown=shutdown, file=file)
-        nursery.cancel_scope.cancel()
+        scope.cancel()
 
 
 def _load_again() -> Settings:

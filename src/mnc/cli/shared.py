@@ -12,9 +12,9 @@ from typing import Any, Final, TypeVar
 
 import click
 import trio
-from trio_util import AsyncValue
+from trio_util import AsyncValue, run_and_cancelling
 
-from mnc.config import Settings, load_settings, setting_descriptions
+from mnc.config import Settings, load_settings
 from mnc.config.credentials import UNKNOWN_MONGO_URI
 from mnc.errors import ConfigError, SinkUnavailableError
 from mnc.model import Namespace
@@ -29,34 +29,9 @@ _UNUSED = {"MONGO_URI": UNKNOWN_MONGO_URI, **_UNUSED_NAMES}
 """Required settings that a command without MongoDB doesn't use."""
 
 
-class SettingsCommand(click.Command):
-    """A command whose `--help` ends with the list of settings."""
-
-    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the settings and their defaults after the options."""
-        super().format_epilog(ctx, formatter)
-        with formatter.section("Settings, from the environment"):
-            formatter.write_dl(
-                [
-                    (row.name, f"{row.description} [{_default(row.default)}]")
-                    for row in setting_descriptions()
-                ]
-            )
-        with formatter.section("Other sources"):
-            formatter.write_dl(
-                [
-                    ("MNC_CONFIG", "A TOML file with the same names in lower case."),
-                    *(
-                        (f"{row.name}_FILE", f"A file with the value of {row.name}.")
-                        for row in setting_descriptions()
-                        if row.is_secret
-                    ),
-                ]
-            )
-
-
-def _default(default: str | None) -> str:
-    return "required" if default is None else f"default {default}"
+def tell(text: str) -> None:
+    """Print a remark on standard error, where it doesn't disturb scripts."""
+    click.echo(f"mnc: {text}", err=True)
 
 
 def command_settings(load: Callable[[Mapping[str, str]], Settings] = load_settings) -> Settings:
@@ -97,8 +72,8 @@ def nats_settings(environ: Mapping[str, str]) -> Settings:
     return settings_without_mongo(environ, "NATS_", *needed)
 
 
-def watched(settings: Settings, collections: Sequence[str]) -> Sequence[Namespace]:
-    """Return the collections that a user names, each once.
+def watched(settings: Settings, collections: Sequence[str]) -> Mapping[str, Namespace]:
+    """Return the collections that a user names, by the keys with which all commands print them.
 
     Raises ConfigError if one isn't among the watched ones.
     """
@@ -115,22 +90,17 @@ def watched(settings: Settings, collections: Sequence[str]) -> Sequence[Namespac
                 remedy=f"did you mean {close[0]!r}?" if close else "",
             )
     home = settings.mongo_database
-    return list(dict.fromkeys(Namespace.of(name, home=home) for name in collections))
+    namespaces = (Namespace.of(name, home=home) for name in collections)
+    return {it.key(home=home): it for it in namespaces}
 
 
-def hidden_fields(
-    settings: Settings, collections: Sequence[Namespace]
-) -> Mapping[Namespace, Sequence[str]]:
+def hidden_fields(settings: Settings, keys: Sequence[str]) -> Mapping[Namespace, Sequence[str]]:
     """Return the paths that are left out or masked, by collection."""
-    return {it: settings.for_collection(key_of(it, settings)).hidden_fields for it in collections}
+    home = settings.mongo_database
+    return {Namespace.of(it, home=home): settings.for_collection(it).hidden_fields for it in keys}
 
 
-def key_of(namespace: Namespace, settings: Settings) -> str:
-    """Return the key of a collection, by which all commands name it in their output."""
-    return namespace.key(home=settings.mongo_database)
-
-
-def as_key(_: click.Context, __: click.Parameter, name: str | None) -> str | None:
+def _as_key(_: click.Context, __: click.Parameter, name: str | None) -> str | None:
     """Return the key of a collection, which may be named with the database in MONGO_URI.
 
     Without valid settings, which commands for NATS don't need, `name` has to be the key.
@@ -138,17 +108,24 @@ def as_key(_: click.Context, __: click.Parameter, name: str | None) -> str | Non
     if name is None:
         return None
     try:
-        settings = load_settings({**_UNUSED_NAMES, **os.environ})
+        home = load_settings({**_UNUSED_NAMES, **os.environ}).mongo_database
     except ConfigError:
         return name
-    return key_of(Namespace.of(name, home=settings.mongo_database), settings)
+    return Namespace.of(name, home=home).key(home=home)
 
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
-_SINCE_1970: Final = timedelta(seconds=time.time())
-
 _UNITS: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
+
+
+def collection_option(help_text: str) -> Callable[[_Command], _Command]:
+    """Return a decorator that adds `--collection`, as its key."""
+    help_text += (
+        " Write DATABASE.NAME if its database isn't the one in MONGO_URI, or if its name contains "
+        "a dot."
+    )
+    return click.option("--collection", metavar="NAME", callback=_as_key, help=help_text)
 
 
 def timeout_option(help_text: str, *, default_s: float = 5.0) -> Callable[[_Command], _Command]:
@@ -173,17 +150,20 @@ def as_duration(_: click.Context, __: click.Parameter, value: str | None) -> tim
     parts = re.findall(r"(\d+)([smhd])", value)
     with suppress(OverflowError):
         each = (timedelta(**{_UNITS[unit]: int(number)}) for number, unit in parts)
-        if (duration := sum(each, timedelta())) < _SINCE_1970:
+        if (duration := sum(each, timedelta())) < timedelta(seconds=time.time()):
             return duration
     raise click.BadParameter("no MongoDB has changes from before 1970")
 
 
 @asynccontextmanager
-async def connected(session: NatsSession, *, timeout_s: float) -> AsyncIterator[None]:
-    """Keep a session connected while the block runs.
+async def connected_stream(
+    settings: Settings, command: str, timeout_s: float
+) -> AsyncIterator[StreamApi]:
+    """Let a command ask the stream NATS_STREAM_NAME while the block runs.
 
     Raises SinkUnavailableError if there is no connection after `timeout_s`.
     """
+    session = NatsSession(settings.nats_servers, name=command, security=settings)
     async with trio.open_nursery() as nursery:
         await nursery.start(session.run)
         with trio.move_on_after(timeout_s) as scope:
@@ -193,21 +173,8 @@ async def connected(session: NatsSession, *, timeout_s: float) -> AsyncIterator[
                 f"NATS can't be reached: {session.last_error or 'no answer in time'}",
                 remedy="run `mnc check`",
             )
-        yield
-        nursery.cancel_scope.cancel()
-
-
-@asynccontextmanager
-async def connected_stream(
-    settings: Settings, command: str, timeout_s: float
-) -> AsyncIterator[StreamApi]:
-    """Let a command ask the stream NATS_STREAM_NAME while the block runs; see `connected`."""
-    session = NatsSession(settings.nats_servers, name=command, security=settings)
-    async with connected(session, timeout_s=timeout_s):
         yield StreamApi(session, stream=settings.nats_stream_name, timeout_s=timeout_s)
-
-
-_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+        nursery.cancel_scope.cancel()
 
 
 async def shut_down_on_signals(
@@ -219,7 +186,7 @@ async def shut_down_on_signals(
     it in `hangups` instead, if that is given.
     """
     has_terminal = _has_terminal()
-    with trio.open_signal_receiver(*_SIGNALS) as signals:
+    with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
         async for number in signals:
             if number == signal.SIGHUP and hangups is not None and not has_terminal:
                 hangups.value += 1
@@ -243,18 +210,16 @@ async def run_until_signal(function: Callable[[], Awaitable[None]]) -> int:
 
     Unlike a KeyboardInterrupt, this lets a client of NATS close its connection.
     """
-    exit_code = 0
+    exit_code, scope = 0, trio.CancelScope()
 
-    async def end_at_signal(scope: trio.CancelScope) -> None:
+    async def end_at_signal() -> None:
         nonlocal exit_code
         with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
             async for number in signals:
                 exit_code = 128 + number  # as a shell reports it
                 scope.cancel()
 
-    async with trio.open_nursery() as nursery:
-        with trio.CancelScope() as scope:
-            nursery.start_soon(end_at_signal, scope)
+    async with run_and_cancelling(end_at_signal):
+        with scope:
             await function()
-        nursery.cancel_scope.cancel()
     return exit_code

@@ -6,7 +6,7 @@ The instance may run another version; `mnc.telemetry.status` says what that mean
 import os
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
 from http import HTTPStatus
 from http.client import HTTPException, HTTPResponse
@@ -27,7 +27,6 @@ from mnc.errors import ConfigError, InstanceError
 from mnc.telemetry.status import ClusterStatus, CollectionStatus, Member, Status
 from mnc.terminal import format_lag, printable, text_table
 
-_EXIT_NOT_READY = 1
 _ALL_ADDRESSES = ("0.0.0.0", "::")
 _ANSWER_MAX_BYTES = 32 * 1024 * 1024
 """Much more than the status of ten thousand collections."""
@@ -83,7 +82,7 @@ def status(url: str | None, timeout_s: float, *, as_json: bool) -> int:
     The exit code is 0 if this instance is ready, 1 if it isn't ready or doesn't answer, and 2 if a
     setting or an argument is wrong.
     """
-    base = url or _own_url(os.environ)
+    base = url or _own_url()
     raw = _ask(f"{base}/status", timeout_s)
     found: Status = read_answer(Status, raw)
     if as_json:
@@ -92,18 +91,18 @@ def status(url: str | None, timeout_s: float, *, as_json: bool) -> int:
         reasons = []
         if not found["ready"]:
             reasons = read_answer(Readiness, _ask(f"{base}/readyz", timeout_s))["reasons"]
-        shown = list(sections(found, reasons))
+        shown = sections(found, reasons)
         if sys.stdout.isatty():
             Console().print(terminal_status(shown))
         else:
             for line in plain_status(shown):
                 click.echo(line)
-    return 0 if found["ready"] else _EXIT_NOT_READY
+    return 0 if found["ready"] else 1
 
 
-def _own_url(environ: Mapping[str, str]) -> str:
+def _own_url() -> str:
     """Return the address of an instance with these settings. Raises ConfigError."""
-    settings = settings_without_mongo(environ, "HTTP_HOST", "HTTP_PORT")
+    settings = settings_without_mongo(os.environ, "HTTP_HOST", "HTTP_PORT")
     host, port = settings.http_host, settings.http_port
     if port == 0:
         raise ConfigError("HTTP_PORT", "0 means any free port", remedy="set --url")
@@ -121,10 +120,8 @@ def _ask(url: str, timeout_s: float) -> bytes:
             while chunk := answer.read1(_CHUNK_BYTES):
                 data += chunk
                 if len(data) > _ANSWER_MAX_BYTES:
-                    raise InstanceError(
-                        f"the answer of {url} is larger than {_ANSWER_MAX_BYTES} bytes",
-                        remedy=_REMEDY,
-                    )
+                    problem = f"the answer of {url} is larger than {_ANSWER_MAX_BYTES} bytes"
+                    raise InstanceError(problem, remedy=_REMEDY)
                 if time.monotonic() > deadline:
                     raise TimeoutError(f"no complete answer after {timeout_s:g} s")
     except (OSError, HTTPException) as error:
@@ -199,21 +196,18 @@ def sections(status: Status, reasons: Sequence[str]) -> Iterator[Section]:
         yield from _cluster(cluster)
     header = ("collection", "state", "captured", "published", "checkpointed", "dead", "lag")
     yield Section("collections of this instance", header, [_collection(each, home) for each in own])
-    yield Section(
-        "collections of other instances",
-        (*header, "owner"),
-        [(*_collection(each, home), each.get("owner", "")) for each in others],
-    )
+    rows = [(*_collection(each, home), each.get("owner", "")) for each in others]
+    yield Section("collections of other instances", (*header, "owner"), rows)
 
 
-def plain_status(shown: Sequence[Section]) -> Iterator[str]:
+def plain_status(shown: Iterable[Section]) -> Iterator[str]:
     """Yield a line for each row: the section's title and the cells, separated by tabs."""
     for section in shown:
         for row in section.rows:
             yield "\t".join(printable(cell) for cell in (section.title, *row))
 
 
-def terminal_status(shown: Sequence[Section]) -> RenderableType:
+def terminal_status(shown: Iterable[Section]) -> RenderableType:
     """Return a table for each section that has rows."""
     return Group(*(_table(section) for section in shown if section.rows))
 
@@ -262,34 +256,21 @@ def _cluster(cluster: ClusterStatus) -> Iterator[Section]:
     strangers = cluster.get("strangers", {})
     rows += [("stranger", f"{sender}: {reason}") for sender, reason in strangers.items()]
     yield Section("cluster", ("", ""), rows)
-    yield Section(
-        "members",
-        ("name", "node", "vote", "leader", "state"),
-        [
-            (
-                name_of(member["node"]),
-                member["node"],
-                "votes" if member["votes"] else "spare",
-                "leader" if member["node"] == leader else "",
-                _member_state(member),
-            )
-            for member in members
-        ],
-    )
-    yield Section(
-        "assignment",
-        ("collection", "owner", "epoch", "heir"),
-        [
-            (it["collection"], name_of(it["owner"]), str(it["epoch"]), name_of(it["heir"]))
-            for it in cluster.get("assignment", ())
-        ],
-    )
+    header = ("name", "node", "vote", "leader", "state")
+    yield Section("members", header, [_member(it, name_of(it["node"]), leader) for it in members])
+    assignment = [
+        (it["collection"], name_of(it["owner"]), str(it["epoch"]), name_of(it["heir"]))
+        for it in cluster.get("assignment", ())
+    ]
+    yield Section("assignment", ("collection", "owner", "epoch", "heir"), assignment)
 
 
-def _member_state(member: Member) -> str:
+def _member(member: Member, name: str, leader: str | None) -> Sequence[str]:
+    node, state = member["node"], "joined" if member["joined"] else ""
     if (since := member.get("silent_since")) is not None:
-        return f"silent since {since}"
-    return "joined" if member["joined"] else ""
+        state = f"silent since {since}"
+    vote = "votes" if member["votes"] else "spare"
+    return name, node, vote, "leader" if node == leader else "", state
 
 
 def _named(text: str, home: str) -> str:

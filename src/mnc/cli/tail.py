@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -12,11 +12,12 @@ import trio
 from rich.console import Console
 
 from mnc.cli.shared import (
-    as_key,
+    collection_option,
     command_settings,
     connected_stream,
     nats_settings,
     run_until_signal,
+    tell,
     watched,
 )
 from mnc.config import Settings, load_settings
@@ -33,16 +34,14 @@ from mnc.nats.tail import MessageSource, StreamFollower
 from mnc.terminal import (
     DocumentMessages,
     Output,
-    ReadSubject,
     SelectedMessages,
     ShownEvent,
     event_table,
-    follow,
     json_line,
+    next_events,
     plain_line,
 )
 
-_FIRST = StreamSeq(1)
 _ANSWER_S = 5.0
 
 
@@ -51,8 +50,8 @@ def _start(_: click.Context, __: click.Parameter, value: str) -> StreamSeq | Non
     if value == "now":
         return None
     if value == "start":
-        return _FIRST
-    if value.isdecimal() and int(value) >= _FIRST:
+        return StreamSeq(1)
+    if value.isdecimal() and int(value) >= 1:
         return StreamSeq(int(value))
     raise click.BadParameter("allowed are start, now, or a stream sequence of at least 1")
 
@@ -67,13 +66,7 @@ def _start(_: click.Context, __: click.Parameter, value: str) -> StreamSeq | Non
     callback=_start,
     help="Where to begin in the stream.",
 )
-@click.option(
-    "--collection",
-    metavar="NAME",
-    callback=as_key,
-    help="Only show this collection. Write DATABASE.NAME if its database isn't the one in "
-    "MONGO_URI, or if its name contains a dot.",
-)
+@collection_option("Only show this collection.")
 @click.option(
     "--id",
     "document_id",
@@ -124,24 +117,47 @@ def tail(
     follower = StreamFollower(
         session, stream=stream, subject_filters=filters, start=start, until_now=until_now
     )
-    source: MessageSource = follower
-    if wants is not None:
-        source = SelectedMessages(source=follower, wants=wants)
+    source: MessageSource = follower if wants is None else SelectedMessages(follower, wants)
     if as_json:  # no other form shows the payload
         source = CompleteMessages(source, session)
-    return trio.run(
-        run_until_signal,
-        partial(
-            _tail,
-            session,
-            source,
-            subjects.read,
-            form=_form(as_json=as_json),
-            count=count,
-            until_now=until_now,
-            why_quiet=partial(_why_quiet, session, subjects, collection),
-        ),
-    )
+    show = partial(_show, session, source, subjects, collection, count or sys.maxsize)
+    return trio.run(run_until_signal, partial(show, until_now=until_now, as_json=as_json))
+
+
+async def _show(
+    session: NatsSession,
+    source: MessageSource,
+    subjects: StreamSubjects,
+    collection: str | None,
+    count: int,
+    *,
+    until_now: bool,
+    as_json: bool,
+) -> None:
+    """Print at most `count` events."""
+    output = Output(sys.stdout.fileno(), encoding=sys.stdout.encoding)
+    read = partial(next_events, source, subjects.read, _notice, lambda: session.last_error)
+    form, shown = _form(as_json=as_json), 0
+    async with trio.open_nursery() as nursery:
+        await nursery.start(session.run)
+        events = await read()
+        if not events and (reason := await _why_quiet(session, subjects, collection)):
+            tell(reason)
+        while True:
+            output.check_reader()
+            if events := events[: count - shown]:
+                shown += len(events)
+                await output.write(form(events))
+            if shown == count or (until_now and source.is_at_end):
+                break
+            events = await read()
+        nursery.cancel_scope.cancel()
+    if until_now and not shown:
+        tell("there are no such events")
+
+
+async def _notice(sentence: str) -> None:
+    tell(sentence)
 
 
 async def _last_positions(
@@ -153,7 +169,7 @@ async def _last_positions(
         async with connected_stream(settings, "mnc tail", _ANSWER_S) as api:
             last = await last_positions(api, subjects, collection)
     except* SinkError:
-        pass  # `follow` tells it
+        pass  # `next_events` tells it
     return last
 
 
@@ -184,54 +200,7 @@ async def _why_quiet(session: NatsSession, subjects: StreamSubjects, collection:
         except ConfigError as error:
             return str(error)
     api = StreamApi(session, stream=subjects.stream, timeout_s=_ANSWER_S)
-    with suppress(SinkError):  # `follow` tells it
+    with suppress(SinkError):  # `next_events` tells it
         if not any(await api.last_messages(subjects.of(collection))):
             return f"stream {subjects.stream} has no events of {collection} yet"
     return ""
-
-
-async def _tail(
-    session: NatsSession,
-    source: MessageSource,
-    read_subject: ReadSubject,
-    *,
-    form: Callable[[Sequence[ShownEvent]], str],
-    count: int | None,
-    until_now: bool,
-    why_quiet: Callable[[], Awaitable[str]],
-) -> None:
-    """Print events, at most `count` if that isn't None.
-
-    If nothing comes at first, `why_quiet` may know the reason.
-    """
-    output = Output(sys.stdout.fileno(), encoding=sys.stdout.encoding)
-    left, is_first, has_shown = count, True, False
-
-    async def show(events: Sequence[ShownEvent]) -> bool:
-        nonlocal left, is_first, has_shown
-        if is_first and not events and (reason := await why_quiet()):
-            await notice(reason)
-        is_first = False
-        output.check_reader()
-        if events := events[:left]:
-            has_shown = True
-            await output.write(form(events))
-        if left is not None:
-            left -= len(events)
-        return left != 0 and not (until_now and source.is_at_end)
-
-    async def notice(sentence: str) -> None:
-        click.echo(f"mnc: {sentence}", err=True)
-
-    async with trio.open_nursery() as nursery:
-        await nursery.start(session.run)
-        await follow(
-            source,
-            read_subject=read_subject,
-            show=show,
-            notice=notice,
-            last_error=lambda: session.last_error,
-        )
-        nursery.cancel_scope.cancel()
-    if until_now and not has_shown:
-        await notice("there are no such events")

@@ -13,13 +13,12 @@ import shlex
 import signal
 import sys
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 import structlog
@@ -36,7 +35,7 @@ from mnc.config import CollectionSettings, Settings, load_settings
 from mnc.config.collection import check_unique
 from mnc.config.selection import check_collection
 from mnc.embedded.demo import SAMPLES, write_demo
-from mnc.embedded.folder import DataFolder, open_data_folder, start_upgraded
+from mnc.embedded.folder import open_data_folder, start_upgraded
 from mnc.embedded.servers import ServerProcess, is_port_taken, start_nats_server
 from mnc.encode.subject import all_events
 from mnc.errors import ConfigError, SinkError
@@ -46,19 +45,20 @@ from mnc.service import RunningService, run_service
 from mnc.telemetry.logging import configure_logging
 from mnc.terminal import (
     OPERATION_STYLES,
+    Notice,
     Output,
-    ReadSubject,
     ShownEvent,
     event_table,
-    follow,
     format_lag,
+    next_events,
     plain_line,
     text_table,
 )
 
+_TITLE = f"mnc {__version__}: MongoDB -> JetStream"
 _DATABASE = "mnc"
 _STREAM = "cs"
-_MONGO_PORT, _NATS_PORT, _HTTP_PORT = 27017, 4222, 3000
+_PORTS = {"mongo": 27017, "nats": 4222, "http": 3000}
 
 _SEED = 872
 """With this seed, the first changes soon include every operation."""
@@ -85,12 +85,9 @@ _OTHER_LINES = 6
 """The dashboard's lines other than events, addresses and commands."""
 
 
-def _port_option(
-    name: str, whose: str, standard: int, *, envvar: str | None = None
-) -> Callable[..., Any]:
-    """Return the option for the port of a server."""
-    text = f"{whose} port.  [default: {standard}, or a free one]"
-    return click.option(name, type=click.IntRange(0, 65535), envvar=envvar, help=text)
+def _port_option(server: str, whose: str, *, envvar: str | None = None) -> Callable[..., Any]:
+    text = f"{whose} port.  [default: {_PORTS[server]}, or a free one]"
+    return click.option(f"--{server}-port", type=click.IntRange(0, 65535), envvar=envvar, help=text)
 
 
 def _collections(_: click.Context, __: click.Parameter, value: str) -> tuple[str, ...]:
@@ -121,9 +118,9 @@ def _collections(_: click.Context, __: click.Parameter, value: str) -> tuple[str
     help="The folder for the servers' data.",
 )
 @click.option("--reset", is_flag=True, help="Remove the data of earlier runs first.")
-@_port_option("--mongo-port", "MongoDB's", _MONGO_PORT)
-@_port_option("--nats-port", "The NATS server's", _NATS_PORT)
-@_port_option("--http-port", "The connector's", _HTTP_PORT, envvar="HTTP_PORT")
+@_port_option("mongo", "MongoDB's")
+@_port_option("nats", "The NATS server's")
+@_port_option("http", "The connector's", envvar="HTTP_PORT")
 def up(
     *,
     demo: bool,
@@ -152,13 +149,9 @@ def up(
     # SIGTERM acts like Ctrl-C, so that a server that is just starting is stopped, too.
     signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
     with open_data_folder(data_dir, reset=reset) as folder, ExitStack() as resources:
-        mongod = start_upgraded(
-            folder.mongod_dir, port=_port("--mongo-port", mongo_port, standard=_MONGO_PORT)
-        )
+        mongod = start_upgraded(folder.mongod_dir, port=_port("mongo", mongo_port))
         resources.callback(mongod.stop)
-        nats_server = start_nats_server(
-            folder.nats_dir, port=_port("--nats-port", nats_port, standard=_NATS_PORT)
-        )
+        nats_server = start_nats_server(folder.nats_dir, port=_port("nats", nats_port))
         resources.callback(nats_server.stop)
         shown = {"HTTP_SHOW_DOCUMENTS": "true", "HTTP_ADMIN_TOKEN": secrets.token_urlsafe(12)}
         settings = load_settings(
@@ -171,7 +164,7 @@ def up(
                 "NATS_STREAM_NAME": _STREAM,
                 "RAFT_CLUSTER_SIZE": "1",
                 "HTTP_HOST": "127.0.0.1",
-                "HTTP_PORT": str(_port("--http-port", http_port, standard=_HTTP_PORT)),
+                "HTTP_PORT": str(_port("http", http_port)),
             }
         )
         if sys.stdout.isatty():
@@ -179,20 +172,18 @@ def up(
             configure_logging("info", "console", log)
         else:
             configure_logging("warning", "auto")
-        trio.run(
-            partial(_up, settings, servers=[mongod, nats_server], folder=folder, samples=samples)
-        )
+        trio.run(_up, settings, [mongod, nats_server], folder.path, samples)
     with suppress(OSError):  # sys.stderr would fail at its last flush if the terminal is gone
         os.write(sys.stderr.fileno(), f"mnc: stopped; the data stays in {folder.path}\n".encode())
 
 
-def _port(option: str, asked: int | None, *, standard: int) -> int:
+def _port(server: str, asked: int | None) -> int:
     """Return the port to use; 0 means any free one. Raises ConfigError if it is taken."""
     if asked is None:
-        return 0 if is_port_taken(standard) else standard
+        return 0 if is_port_taken(_PORTS[server]) else _PORTS[server]
     if asked and is_port_taken(asked):
         raise ConfigError(
-            option,
+            f"--{server}-port",
             f"another process uses port {asked}",
             remedy="choose another port, or 0 for any free one",
         )
@@ -200,21 +191,21 @@ def _port(option: str, asked: int | None, *, standard: int) -> int:
 
 
 async def _up(
-    settings: Settings,
-    *,
-    servers: Sequence[ServerProcess],
-    folder: DataFolder,
-    samples: Sequence[str],
+    settings: Settings, servers: Sequence[ServerProcess], data_dir: Path, samples: Sequence[str]
 ) -> None:
     """Run the connector, the view and the sample changes until a signal, and drain."""
-    stream = settings.nats_stream_name
     is_own_token = not samples or "HTTP_ADMIN_TOKEN" in os.environ  # which needn't be shown
-    token = None if is_own_token else settings.http_admin_token
+    secret = None if is_own_token else settings.http_admin_token
+    token = secret.get_secret_value() if secret else ""
     shutdown = trio.Event()
     session = NatsSession(settings.nats_servers, name="mnc up")
-    follower = StreamFollower(
-        session, stream=stream, subject_filters=all_events(stream), start=None
-    )
+    filters = all_events(_STREAM)
+    follower = StreamFollower(session, stream=_STREAM, subject_filters=filters, start=None)
+
+    async def serve(task_status: trio.TaskStatus[RunningService]) -> None:
+        await run_service(settings, shutdown=shutdown, task_status=task_status)
+        nursery.cancel_scope.cancel()
+
     async with trio.open_nursery() as nursery:
         nursery.start_soon(shut_down_on_signals, shutdown, nursery.cancel_scope)
         nursery.start_soon(_watch_servers, servers)
@@ -222,21 +213,11 @@ async def _up(
         await session.wait_connected()
         with suppress(SinkError):
             await follower.open()  # BEFORE the connector starts, so that no event is missed
-        running: RunningService = await nursery.start(
-            _serve, settings, shutdown, nursery.cancel_scope
-        )
-        addresses = Addresses(
-            mongo_uri=settings.mongo_uri.get_secret_value(),
-            nats_url=settings.nats_server_url.get_secret_value(),
-            stream=stream,
-            collections=settings.mongo_watch_collections,
-            http_port=running.http_port,
-            token=token.get_secret_value() if token else "",
-            data_dir=folder.path,
-        )
+        running: RunningService = await nursery.start(serve)
         if samples:
-            nursery.start_soon(_write_samples, running, addresses, samples, shutdown)
-        await _show(follower, settings.subjects_of(stream).read, addresses, shutdown)
+            nursery.start_soon(_write_samples, running, settings, samples, shutdown)
+        read = partial(next_events, follower, settings.subjects_of(_STREAM).read)
+        await _show(read, addresses_of(settings, running.http_port, data_dir, token), shutdown)
 
 
 async def _watch_servers(servers: Sequence[ServerProcess]) -> None:
@@ -248,20 +229,8 @@ async def _watch_servers(servers: Sequence[ServerProcess]) -> None:
         await trio.sleep(_CHECK_INTERVAL_S)
 
 
-async def _serve(
-    settings: Settings,
-    shutdown: trio.Event,
-    scope: trio.CancelScope,
-    *,
-    task_status: trio.TaskStatus[RunningService],
-) -> None:
-    """Run the connector, and cancel `scope` when it has drained."""
-    await run_service(settings, shutdown=shutdown, task_status=task_status)
-    scope.cancel()
-
-
 async def _write_samples(
-    running: RunningService, addresses: Addresses, samples: Sequence[str], shutdown: trio.Event
+    running: RunningService, settings: Settings, samples: Sequence[str], shutdown: trio.Event
 ) -> None:
     """Change sample documents until `shutdown`. Starts when every collection is being captured."""
     async with move_on_when(shutdown.wait):
@@ -269,89 +238,78 @@ async def _write_samples(
         while running.readiness():  # noqa: ASYNC110 - this takes a second
             await trio.sleep(_READY_INTERVAL_S)
         rng = random.Random(_SEED)  # noqa: S311 - sample data
-        await write_demo(addresses.mongo_uri, collections=samples, rng=rng)
+        await write_demo(settings.mongo_uri.get_secret_value(), collections=samples, rng=rng)
 
 
-async def _show(
-    follower: StreamFollower, read_subject: ReadSubject, addresses: Addresses, shutdown: trio.Event
-) -> None:
+async def _show(read: _Read, addresses: Addresses, shutdown: trio.Event) -> None:
     """Show the events until cancelled. If that fails, the connector keeps running."""
     output = Output(sys.stdout.fileno(), encoding=sys.stdout.encoding)
     view = show_dashboard if sys.stdout.isatty() else show_lines
     try:
-        await view(output, addresses, partial(follow, follower, read_subject=read_subject))
+        await view(output, addresses, read)
     except BrokenPipeError:
         shutdown.set()  # the reader has seen enough, as in `mnc up --demo | head`
     except Exception:  # noqa: BLE001 - a terminal's problem must not end the connector
         structlog.get_logger().exception("view.failed")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Addresses:
+class Addresses(NamedTuple):
     """The addresses of what one `mnc up` runs."""
 
-    mongo_uri: str
-    nats_url: str
-    stream: str
-    collections: Sequence[str]
-    http_port: int
-    data_dir: Path
-    token: str = ""
-    """With it, the page signs people in."""
-
-    def rows(self) -> tuple[tuple[str, str], ...]:
-        """Return pairs of a name and an address."""
-        page = f"http://127.0.0.1:{self.http_port}/{self.token and f'#{self.token}'}"
-        return (
-            ("MongoDB", self.mongo_uri),
-            ("NATS", f"{self.nats_url}, stream {self.stream}"),
-            ("HTTP", f"{page} in a browser"),
-            ("data", str(self.data_dir)),
-        )
-
-    def commands(self) -> tuple[str, ...]:
-        """Return settings for all commands of mnc, and commands to explore the servers with."""
-        return (
-            f'export MONGO_URI="{self.mongo_uri}"',
-            f"export MONGO_WATCH_COLLECTIONS={shlex.quote(','.join(self.collections))}",
-            f"export NATS_SERVER_URL={self.nats_url} HTTP_PORT={self.http_port}",
-            "mnc tail --from start --json",
-            'mongosh "$MONGO_URI"',
-            f"nats --server {self.nats_url} stream view {self.stream}",
-        )
+    by_name: Mapping[str, str]
+    commands: Sequence[str]
+    """Settings for all commands of mnc, and commands to explore the servers with."""
 
 
-Follow = Callable[..., Awaitable[None]]
-"""Follows the stream with `show` and `notice`, as `mnc.terminal.follow` does."""
+def addresses_of(settings: Settings, http_port: int, data_dir: Path, token: str = "") -> Addresses:
+    """Return the addresses. With a `token`, that of the page signs people in."""
+    mongo_uri = settings.mongo_uri.get_secret_value()
+    nats_url = settings.nats_server_url.get_secret_value()
+    by_name = {
+        "MongoDB": mongo_uri,
+        "NATS": f"{nats_url}, stream {_STREAM}",
+        "HTTP": f"http://127.0.0.1:{http_port}/{token and f'#{token}'} in a browser",
+        "data": str(data_dir),
+    }
+    commands = (
+        f'export MONGO_URI="{mongo_uri}"',
+        f"export MONGO_WATCH_COLLECTIONS={shlex.quote(','.join(settings.mongo_watch_collections))}",
+        f"export NATS_SERVER_URL={nats_url} HTTP_PORT={http_port}",
+        "mnc tail --from start --json",
+        'mongosh "$MONGO_URI"',
+        f"nats --server {nats_url} stream view {_STREAM}",
+    )
+    return Addresses(by_name, commands)
 
 
-async def show_lines(output: Output, addresses: Addresses, follow_events: Follow) -> None:
+_Read = Callable[[Notice], Awaitable[Sequence[ShownEvent]]]
+"""See `mnc.terminal.next_events`."""
+
+
+async def show_lines(output: Output, addresses: Addresses, read: _Read) -> None:
     """Write addresses and commands, and then a line for each event. Notices go to the log."""
-    header = [
-        f"mnc {__version__}: MongoDB -> JetStream",
-        *(f"{name:<9}{address}" for name, address in addresses.rows()),
-        "try:",
-        *(f"  {command}" for command in addresses.commands()),
-        "time, collection, operation, id and lag in ms of each event:",
-    ]
-    await output.write(_lines(header))
-
-    async def show(events: Sequence[ShownEvent]) -> bool:
-        output.check_reader()
-        if events:
-            await output.write(_lines(map(plain_line, events)))
-        return True
 
     async def notice(sentence: str) -> None:
         await trio.lowlevel.checkpoint()
         structlog.get_logger().warning("view.waiting", reason=sentence)
 
-    await follow_events(show=show, notice=notice)
+    lines = [
+        _TITLE,
+        *(f"{name:<9}{address}" for name, address in addresses.by_name.items()),
+        "try:",
+        *(f"  {command}" for command in addresses.commands),
+        "time, collection, operation, id and lag in ms of each event:",
+    ]
+    while True:
+        if lines:
+            await output.write("".join(f"{line}\n" for line in lines))
+        lines = [plain_line(event) for event in await read(notice)]
+        output.check_reader()
 
 
-async def show_dashboard(output: Output, addresses: Addresses, follow_events: Follow) -> None:
+async def show_dashboard(output: Output, addresses: Addresses, read: _Read) -> None:
     """Show a dashboard, which remains on the terminal afterwards."""
-    buffer = _Buffer()
+    buffer = io.StringIO()  # rich's output that hasn't been written to the terminal yet
     counts, newest = Counter[str](), deque[ShownEvent](maxlen=_NEWEST_KEPT)
     live = Live(
         console=Console(file=buffer, force_terminal=True),
@@ -362,44 +320,32 @@ async def show_dashboard(output: Output, addresses: Addresses, follow_events: Fo
     )
     next_refresh = trio.current_time()
 
+    async def flush() -> None:
+        text = buffer.getvalue()
+        buffer.seek(0)
+        buffer.truncate()
+        await output.write(text)
+
     async def refresh(notice: str) -> None:
         nonlocal next_refresh
         height, today = live.console.height, datetime.now().astimezone()
         view = dashboard(addresses, counts, newest, notice=notice, height=height, today=today)
         live.update(view, refresh=True)
-        await output.write(buffer.take())
+        await flush()
         next_refresh = trio.current_time() + _REFRESH_INTERVAL_S
 
-    async def show(events: Sequence[ShownEvent]) -> bool:
-        counts.update(event.operation for event in events)
-        newest.extend(events)
-        if not events or trio.current_time() >= next_refresh:
-            await refresh("")
-        return True
-
-    live.start()
     try:
-        await follow_events(show=show, notice=refresh)
+        with live:
+            while True:
+                events = await read(refresh)
+                counts.update(event.operation for event in events)
+                newest.extend(events)
+                if not events or trio.current_time() >= next_refresh:
+                    await refresh("")
     finally:
-        live.stop()
         # The last output makes the cursor visible again.
         with trio.move_on_after(_RESTORE_S, shield=True), suppress(OSError):
-            await output.write(buffer.take())
-
-
-class _Buffer(io.StringIO):
-    """Rich's output that hasn't been written to the terminal yet."""
-
-    def take(self) -> str:
-        """Return the output and clear the buffer."""
-        text = self.getvalue()
-        self.seek(0)
-        self.truncate()
-        return text
-
-
-def _lines(lines: Iterable[str]) -> str:
-    return "".join(f"{line}\n" for line in lines)
+            await flush()
 
 
 def dashboard(
@@ -417,7 +363,7 @@ def dashboard(
     order. `notice` is a message about the view itself, or empty. Times are in the time zone of
     `today`.
     """
-    rows, commands = addresses.rows(), addresses.commands()
+    rows, commands = addresses
     room = max(height - len(rows) - len(commands) - _OTHER_LINES, _FEWEST_ROWS)
     shown = list(newest)[-room:]
     waiting = notice or ("" if shown else "waiting for the first event")
@@ -428,8 +374,8 @@ def dashboard(
     lag = Text(f"lag {format_lag(shown[-1].lag_s if shown else None)}")
     total = Text(f"{counts.total():,} events", "bold")
     return Group(
-        Rule(Text(f"mnc {__version__}: MongoDB -> JetStream", "bold"), align="left"),
-        text_table(("", ""), [(Text(name, "dim"), address) for name, address in rows]),
+        Rule(Text(_TITLE, "bold"), align="left"),
+        text_table(("", ""), [(Text(name, "dim"), address) for name, address in rows.items()]),
         Text("try", "dim"),
         *(Text(f"  {command}", "cyan", overflow="fold") for command in commands),
         Rule(Text("   ").join([total, *parts, lag]), align="left"),

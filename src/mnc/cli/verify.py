@@ -6,11 +6,11 @@ import hashlib
 import shlex
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import click
 import trio
@@ -18,9 +18,9 @@ import trio
 from mnc.cli.shared import (
     SETTINGS_HELP,
     command_settings,
-    connected,
-    key_of,
+    connected_stream,
     run_until_signal,
+    tell,
     timeout_option,
     watched,
 )
@@ -44,7 +44,7 @@ from mnc.nats.stream_config import disjoint
 from mnc.nats.tail import MessageSource, StreamFollower
 from mnc.process import configure_allocator
 from mnc.terminal import SelectedMessages, id_in_subject, printable, readable_id
-from mnc.verification.notes import Difference, Notes, Result
+from mnc.verification.notes import DEAD_LETTER, Difference, MessageReader, Notes, Result
 from mnc.verification.verify import Verification
 
 _EXIT_CODES = {"different": 1, "unknown": 3, "equal": 0}
@@ -93,57 +93,56 @@ def verify(
     """
     configure_allocator()
     settings = command_settings()
-    keys = [key_of(it, settings) for it in watched(settings, collections)]
-    comparison = _Comparison(settings, state_dir, timeout_s, as_json=as_json)
-    code = trio.run(run_until_signal, partial(comparison.run, keys))
-    if code:
-        click.echo(f"mnc: run the command again to continue; its state is in {state_dir}", err=True)
+    keys = list(watched(settings, collections))
+    results = set[str]()
+
+    async def compare_all() -> None:
+        mongo = MongoConnection(settings.mongo_uri.get_secret_value(), app_name="mnc verify")
+        async with connected_stream(settings, "mnc verify", timeout_s) as api:
+            comparison = _Comparison(settings, mongo, api.session, state_dir, timeout_s, as_json)
+            for collection in keys or await watched_collections(mongo, settings.selections):
+                outcome = await comparison.compare(collection)
+                click.echo(outcome.lines(collection, as_json=as_json))
+                results.add(outcome.result)
+        await mongo.close()
+
+    if code := trio.run(run_until_signal, compare_all):
+        tell(f"run the command again to continue; its state is in {state_dir}")
         return code
-    return next((_EXIT_CODES[it] for it in _EXIT_CODES if it in comparison.results), 0)
+    return next((_EXIT_CODES[it] for it in _EXIT_CODES if it in results), 0)
 
 
+@dataclass
 class _Comparison:
-    """Compares collections one after the other, and prints what it finds."""
+    """Compares collections one after the other, and prints the documents that differ."""
 
-    def __init__(
-        self, settings: Settings, state_dir: Path, timeout_s: float, *, as_json: bool
-    ) -> None:
-        self.results: set[str] = set()
-        self._settings = settings
-        self._state_dir = state_dir
-        self._timeout_s = timeout_s
-        self._as_json = as_json
-        self._mongo = MongoConnection(settings.mongo_uri.get_secret_value(), app_name="mnc verify")
-        self._session = NatsSession(settings.nats_servers, name="mnc verify", security=settings)
-        self._lane_settings = LaneSettings(settings, self._session)
+    _settings: Settings
+    _mongo: MongoConnection
+    _session: NatsSession
+    _state_dir: Path
+    _timeout_s: float
+    _as_json: bool
+
+    def __post_init__(self) -> None:
+        self._lane_settings = LaneSettings(self._settings, self._session)
         self._silence_s = _FIRST_REPORT_S
         self._report_at_s = time.monotonic() + self._silence_s
 
-    async def run(self, collections: Sequence[str]) -> None:
-        """Compare `collections`, or all that are watched if there are none."""
-        async with connected(self._session, timeout_s=self._timeout_s):
-            for collection in collections or await watched_collections(
-                self._mongo, self._settings.selections
-            ):
-                outcome = await self._compare(collection)
-                click.echo(outcome_lines(outcome, as_json=self._as_json))
-                self.results.add(outcome.result)
-        await self._mongo.close()
-
-    async def _compare(self, collection: str) -> Outcome:
+    async def compare(self, collection: str) -> Outcome:
         settings, own = self._settings, self._settings.for_collection(collection)
         namespace = Namespace.of(collection, home=settings.mongo_database)
         api = StreamApi(self._session, stream=own.nats_stream_name, timeout_s=_ANSWER_S)
         info = await api.ask("STREAM.INFO")
         config = info["config"]
         if reason := _why_incomparable(own, config):
-            return Outcome(collection=collection, reason=reason)
+            return Outcome(reason=reason)
+        shown = printable(collection)
         name = hashlib.sha256(f"{own.nats_stream_name} {namespace}".encode()).hexdigest()[:16]
         # Notes belong to a stream since its creation, and to the form of its messages.
         identity = f"{info['created']} {own.model_dump_json()}"
         with Notes.open(self._state_dir / f"{name}.db", identity=identity) as notes:
             if notes.progress.documents:
-                self._tell(f"{collection}: continuing after {notes.progress.documents} documents")
+                tell(f"{shown}: continuing after {notes.progress.documents} documents")
             # nats-server finds messages several times as fast if a consumer has a single filter.
             follower = partial(
                 StreamFollower, self._session, stream=own.nats_stream_name, waits=False
@@ -151,22 +150,17 @@ class _Comparison:
             subjects = settings.subjects_of(own.nats_stream_name)
             events, dead_letters = subjects.of(collection)
             earlier = (await last_positions(api, subjects, collection)).earlier
-            messages: MessageSource = CompleteMessages(
-                follower(
-                    subject_filters=disjoint([events, *earlier]), start=notes.progress.next_seq
-                ),
-                self._session,
-            )
+            filters = disjoint([events, *earlier])
+            stored = follower(subject_filters=filters, start=notes.progress.next_seq)
+            messages: MessageSource = CompleteMessages(stored, self._session)
             if earlier:
-                messages = SelectedMessages(
-                    source=messages, wants=partial(is_about, namespace=namespace)
-                )
+                messages = SelectedMessages(messages, partial(is_about, namespace=namespace))
             verification = Verification(
                 collection=collection,
                 namespace=namespace,
                 settings=own,
                 template=subjects.template_of(collection),
-                are_mixed=bool(earlier),
+                reader=MessageReader(own, None if earlier else subjects.template_of(collection)),
                 messages=messages,
                 dead_letters=follower(
                     subject_filters=[dead_letters], start=StreamSeq(1), headers_only=True
@@ -191,19 +185,19 @@ class _Comparison:
                 await verification.run()
                 outcome = self._print(collection, notes, own, config)
             except PausedError as error:
-                outcome = Outcome(collection=collection, reason=str(error))
+                outcome = Outcome(reason=str(error))
             notes.remove()
             return outcome
 
     def _print(
-        self, collection: str, notes: Notes, own: CollectionSettings, config: Mapping[str, object]
+        self, collection: str, notes: Notes, own: CollectionSettings, config: Mapping[str, Any]
     ) -> Outcome:
         """Print the differences, and return what was found."""
         counts, dead_letters = Counter[Result](), Counter[Result]()
         unknown = Counter(notes.unknown())
         for difference in notes.differences():
             counts[difference.result] += 1
-            if difference.is_dead_letter:
+            if difference.explanation.startswith(DEAD_LETTER):
                 dead_letters[difference.result] += 1
             if self._as_json or counts[difference.result] <= _SHOWN:
                 click.echo(difference_line(collection, difference, as_json=self._as_json))
@@ -215,7 +209,6 @@ class _Comparison:
                 click.echo(f"{printable(collection)}\t{result}\t{others}")
         del counts["unknown"]
         return Outcome(
-            collection=collection,
             documents=notes.progress.documents,
             differences=counts.total(),
             unknown=unknown,
@@ -225,15 +218,12 @@ class _Comparison:
     def _report(self, collection: str, text: str) -> None:
         """Tell from time to time how far a comparison is."""
         if time.monotonic() >= self._report_at_s:
-            self._tell(f"{collection}: {text}")
+            tell(printable(f"{collection}: {text}"))
             self._silence_s = min(2 * self._silence_s, _LONGEST_SILENCE_S)
             self._report_at_s = time.monotonic() + self._silence_s
 
-    def _tell(self, text: str) -> None:
-        click.echo(f"mnc: {printable(text)}", err=True)
 
-
-def _why_incomparable(own: CollectionSettings, config: Mapping[str, object]) -> str:
+def _why_incomparable(own: CollectionSettings, config: Mapping[str, Any]) -> str:
     """Return why nobody can have a copy of a collection, or an empty string."""
     if config["retention"] != "limits":
         return f"stream {own.nats_stream_name} removes messages that were consumed"
@@ -251,7 +241,7 @@ def _hints(
     counts: Counter[Result],
     dead_letters: Counter[Result],
     own: CollectionSettings,
-    config: Mapping[str, object],
+    config: Mapping[str, Any],
 ) -> Iterator[str]:
     """Yield what may have caused the differences, and what repairs them."""
     name = shlex.quote(collection)
@@ -261,7 +251,9 @@ def _hints(
             "publishes the documents of dead letters, or says what to do"
         )
     counts = counts - dead_letters
-    limits = [name for name in ("max_age", "max_bytes", "max_msgs") if _is_limited(config, name)]
+    # Other limits than the age may let a stream refuse new messages instead.
+    drops = ["max_age", "max_bytes", "max_msgs"] if config.get("discard") == "old" else ["max_age"]
+    limits = [it for it in drops if config.get(it, 0) > 0]
     if counts["missing"] and limits:
         yield f"stream {own.nats_stream_name} drops old messages ({', '.join(limits)})"
     if counts["missing"]:
@@ -274,18 +266,10 @@ def _hints(
         yield f"`mnc snapshot {name}` publishes all documents again"
 
 
-def _is_limited(config: Mapping[str, object], limit: str) -> bool:
-    """Return whether a limit lets a stream drop its oldest messages."""
-    value = config.get(limit)
-    drops = limit == "max_age" or config.get("discard") == "old"
-    return drops and isinstance(value, int) and value > 0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Outcome:
-    """What was found out about a collection."""
+    """What was found out about a collection. Its fields are those of the line of JSON."""
 
-    collection: str
     documents: int = 0
     differences: int = 0
     unknown: Mapping[str, int] = field(default_factory=dict)
@@ -302,6 +286,19 @@ class Outcome:
             return "different"
         return "unknown" if self.unknown or self.reason else "equal"
 
+    def lines(self, collection: str, *, as_json: bool) -> str:
+        """Return the last lines about a collection; as JSON, it is a single one."""
+        if as_json:
+            return to_json({"collection": collection, "result": self.result, **vars(self)}).decode()
+        name = printable(collection)
+        counts = f"{self.documents} document{'s' * (self.documents != 1)}"
+        if self.differences:
+            counts += f", {self.differences} difference{'s' * (self.differences != 1)}"
+        lines = [f"{name}\t{self.result}\t{self.reason or counts}"]
+        lines += [f"{name}\tunknown\t{count}\t{why}" for why, count in self.unknown.items()]
+        lines += [f"{name}\thint\t{hint}" for hint in self.hints]
+        return "\n".join(lines)
+
 
 def difference_line(collection: str, difference: Difference, *, as_json: bool) -> str:
     """Return collection, result, id and explanation, separated by tabs or as JSON."""
@@ -316,26 +313,3 @@ def difference_line(collection: str, difference: Difference, *, as_json: bool) -
         }
         return to_json(line).decode()
     return "\t".join((printable(collection), result, readable_id(key), explanation))
-
-
-def outcome_lines(outcome: Outcome, *, as_json: bool) -> str:
-    """Return the last lines about a collection; as JSON, it is a single one."""
-    if as_json:
-        line = {
-            "collection": outcome.collection,
-            "result": outcome.result,
-            "documents": outcome.documents,
-            "differences": outcome.differences,
-            "unknown": outcome.unknown,
-            "reason": outcome.reason,
-            "hints": outcome.hints,
-        }
-        return to_json(line).decode()
-    name = printable(outcome.collection)
-    counts = f"{outcome.documents} document{'s' * (outcome.documents != 1)}"
-    if outcome.differences:
-        counts += f", {outcome.differences} difference{'s' * (outcome.differences != 1)}"
-    lines = [f"{name}\t{outcome.result}\t{outcome.reason or counts}"]
-    lines += [f"{name}\tunknown\t{count}\t{why}" for why, count in outcome.unknown.items()]
-    lines += [f"{name}\thint\t{hint}" for hint in outcome.hints]
-    return "\n".join(lines)

@@ -11,11 +11,10 @@ import shutil
 import sqlite3
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
-from dataclasses import asdict, dataclass
 from hashlib import blake2b
 from itertools import chain
 from pathlib import Path
-from typing import Final, Literal, NamedTuple, Self, TypeVar
+from typing import Any, Final, Literal, NamedTuple, Self
 
 from mnc.config import CollectionSettings
 from mnc.encode.bson_json import to_extended_json
@@ -32,7 +31,7 @@ from mnc.encode.subject import SubjectTemplate
 from mnc.errors import ConfigError
 from mnc.json_text import Object, Raw, field, from_json, reader_of, to_json
 from mnc.model import DOCUMENT_OPERATIONS, NO_MESSAGE, ChangeEvent, StreamSeq
-from mnc.resolve import PAYLOAD_HEADER, read_reference
+from mnc.resolve import read_reference
 
 Content = bytes | str
 """The digest of a document, or GONE; or, as text, why the document isn't known."""
@@ -170,8 +169,6 @@ def _id_in_any_subject(subject: str, headers: Mapping[str, str]) -> str | None:
 
 def _is_elsewhere(headers: Mapping[str, str], payload: bytes) -> bool:
     """Return whether a message still refers to its payload, because that couldn't be read."""
-    if PAYLOAD_HEADER not in headers:
-        return False
     try:
         return read_reference(headers, payload) is not None
     except ValueError:
@@ -181,8 +178,6 @@ def _is_elsewhere(headers: Mapping[str, str], payload: bytes) -> bool:
 def _digest(document: bytes) -> bytes:
     return blake2b(document, digest_size=_DIGEST_BYTES).digest()
 
-
-_FIRST: Final = StreamSeq(1)
 
 DEAD_LETTER: Final = "its last change is the dead letter"
 """How the explanation of a difference begins if the stream has a dead letter instead."""
@@ -194,11 +189,10 @@ Result = Literal["missing", "extra", "changed", "unknown"]
 """
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Progress:
+class Progress(NamedTuple):
     """How far a verification is."""
 
-    next_seq: StreamSeq = _FIRST
+    next_seq: StreamSeq = StreamSeq(1)
     """The first message that wasn't read yet."""
     emptied_at: StreamSeq = NO_MESSAGE
     """The message after which nothing was left of the documents before it."""
@@ -241,21 +235,16 @@ class Difference(NamedTuple):
     stream_seq: StreamSeq = NO_MESSAGE
     """The last message about it; 0 if there is none."""
 
-    @property
-    def is_dead_letter(self) -> bool:
-        """Whether the stream has a dead letter instead of its last change."""
-        return self.explanation.startswith(DEAD_LETTER)
-
 
 _FREE_BYTES: Final = 100 * 1024 * 1024
 """How much of the disk to leave free: others may need it more, such as an instance's Raft state."""
 
-_SETUP: Final = (
-    "PRAGMA locking_mode = EXCLUSIVE",
-    "PRAGMA journal_mode = WAL",
-    "PRAGMA synchronous = OFF",
-    "PRAGMA cache_size = -8192",  # in KiB
-)
+_SETUP: Final = """
+PRAGMA locking_mode = EXCLUSIVE;
+PRAGMA journal_mode = WAL;
+PRAGMA synchronous = OFF;
+PRAGMA cache_size = -8192; -- in KiB
+"""
 
 _FORMAT: Final = 2
 """The version of these tables. Notes of another one aren't continued."""
@@ -283,12 +272,10 @@ SELECT json_group_array(column1) FROM (VALUES {rows}) JOIN document
 ON key = column2 AND content = column3 AND seq > ?
 """
 
-_EQUAL: Final = "UPDATE document SET is_equal = 1 WHERE key IN ({keys})"
+_EQUAL: Final = "UPDATE document SET is_equal = 1 WHERE key IN ({rows})"
 
 _ROWS: Final = 500
 """How many rows a statement has. With one for each, Python's lock would change hands each time."""
-
-_Row = TypeVar("_Row")
 
 
 class Notes:
@@ -303,7 +290,8 @@ class Notes:
         self._path = path
         self._database = database
         self._identity = f"{_FORMAT} {identity}"
-        self.progress = Progress()
+        with _translated(path):
+            self.progress = self._load()
 
     @classmethod
     @contextmanager
@@ -315,10 +303,7 @@ class Notes:
                 path, timeout=1, isolation_level=None, check_same_thread=False
             )
         with closing(database):
-            notes = cls(path, database, identity)
-            with _translated(path):
-                notes._load()
-            yield notes
+            yield cls(path, database, identity)
 
     def remove(self) -> None:
         """Remove the file, and its folder if nothing else is in it."""
@@ -332,20 +317,14 @@ class Notes:
         """Store what messages say about documents."""
         with self._transaction(progress):
             rows = [(version.key, seq, version.content) for seq, version in versions]
-            for part in _parts(rows):
-                statement = _STORE.format(rows=_marks("(?,?,?,0)", len(part)))
-                self._database.execute(statement, [*chain.from_iterable(part)])
+            self._execute_with_rows(_STORE, "(?,?,?,0)", rows)
 
     def match(self, documents: Sequence[tuple[str, bytes]]) -> Sequence[bool]:
         """Say which documents the stream has with this content."""
-        equal = set[int]()
         numbered = [(number, *document) for number, document in enumerate(documents)]
-        for part in _parts(numbered):
-            statement = _MATCH.format(rows=_marks("(?,?,?)", len(part)))
-            values = [*chain.from_iterable(part), self.progress.emptied_at]
-            with _translated(self._path):
-                ((found,),) = self._database.execute(statement, values)
-            equal.update(from_json(found))
+        with _translated(self._path):
+            found = self._execute_with_rows(_MATCH, "(?,?,?)", numbered, self.progress.emptied_at)
+        equal = {number for (numbers,) in found for number in from_json(numbers)}
         return [number in equal for number in range(len(documents))]
 
     def find(self, keys: Iterable[str]) -> Mapping[str, Stored]:
@@ -357,9 +336,7 @@ class Notes:
             for key in keys:
                 row = self._database.execute(query, (key,)).fetchone()
                 stored = Stored() if row is None else Stored(*row)
-                if stored.stream_seq < emptied_at:
-                    stored = stored._replace(stream_seq=emptied_at, content=GONE)
-                found[key] = stored
+                found[key] = Stored(emptied_at, GONE) if stored.stream_seq < emptied_at else stored
         return found
 
     def compared(
@@ -367,8 +344,7 @@ class Notes:
     ) -> None:
         """Note which documents are equal and which have to be looked at again."""
         with self._transaction(progress):
-            self._note_equal(equal)
-            self._note_suspects(suspects)
+            self._note(equal, suspects)
 
     def suspect_others(self) -> None:
         """Suspect all documents that the stream has and that weren't equal yet."""
@@ -405,18 +381,17 @@ class Notes:
         been repaired.
         """
         with self._transaction(self.progress):
-            self._note_equal(equal)
             keys = [(key,) for key in equal]
             self._database.executemany("DELETE FROM suspect WHERE key = ?", keys)
-            self._note_suspects(suspects)
+            self._note(equal, suspects)
             self._database.executemany("INSERT INTO difference VALUES (?, ?, ?, ?)", differences)
 
-    def explain(self, key: str, explanation: str, *, stream_seq: StreamSeq) -> None:
-        """Replace the explanation of a difference whose last message is before `stream_seq`."""
+    def note_dead_letter(self, key: str, stream_seq: StreamSeq) -> None:
+        """Explain a difference by a dead letter, if that is later than its last message."""
         with self._transaction(self.progress):
             self._database.execute(
                 "UPDATE difference SET explanation = ? WHERE key = ? AND seq < ?",
-                (explanation, key, stream_seq),
+                (f"{DEAD_LETTER} {stream_seq}", key, stream_seq),
             )
 
     def differences(self) -> Iterator[Difference]:
@@ -428,34 +403,39 @@ class Notes:
     def unknown(self) -> Mapping[str, int]:
         """Return the reasons for which equal documents have an unknown content, with counts."""
         with _translated(self._path):
-            return dict(
-                self._database.execute(
-                    "SELECT content, count(*) FROM document "
-                    "WHERE is_equal AND typeof(content) = 'text' AND seq > ? GROUP BY content",
-                    (self.progress.emptied_at,),
-                ).fetchall()
+            rows = self._database.execute(
+                "SELECT content, count(*) FROM document "
+                "WHERE is_equal AND typeof(content) = 'text' AND seq > ? GROUP BY content",
+                (self.progress.emptied_at,),
             )
+            return dict(rows)
 
-    def _note_equal(self, keys: Collection[str]) -> None:
-        for part in _parts(list(keys)):
-            self._database.execute(_EQUAL.format(keys=_marks("?", len(part))), part)
-
-    def _note_suspects(self, suspects: Iterable[Suspect]) -> None:
+    def _note(self, equal: Collection[str], suspects: Iterable[Suspect]) -> None:
+        self._execute_with_rows(_EQUAL, "?", [(key,) for key in equal])
         rows = ((key, written, *stored, content) for key, written, stored, content in suspects)
         self._database.executemany("INSERT OR REPLACE INTO suspect VALUES (?, ?, ?, ?, ?)", rows)
 
-    def _load(self) -> None:
-        for statement in _SETUP:
-            self._database.execute(statement)
-        self._database.executescript(_TABLES)
+    def _execute_with_rows(
+        self, statement: str, of_row: str, rows: Sequence[Sequence[object]], *values: object
+    ) -> Sequence[Any]:
+        """Run a statement with `_ROWS` at a time in place of `{rows}`, and return what it finds."""
+        found = []
+        for begin in range(0, len(rows), _ROWS):
+            part = rows[begin : begin + _ROWS]
+            text = statement.format(rows=",".join([of_row] * len(part)))
+            found += self._database.execute(text, [*chain.from_iterable(part), *values]).fetchall()
+        return found
+
+    def _load(self) -> Progress:
+        self._database.executescript(_SETUP + _TABLES)
         row = self._database.execute("SELECT identity, content FROM progress").fetchone()
         if row is not None and row[0] == self._identity:
-            self.progress = Progress(**from_json(row[1]))
             self._database.execute("DELETE FROM difference")
-            return
+            return Progress(**from_json(row[1]))
         for table in ("progress", "document", "suspect", "difference"):
             self._database.execute(f"DROP TABLE {table}")
         self._database.executescript(_TABLES)
+        return Progress()
 
     @contextmanager
     def _transaction(self, progress: Progress) -> Iterator[None]:
@@ -468,18 +448,9 @@ class Notes:
                 yield
                 self._database.execute(
                     "INSERT OR REPLACE INTO progress VALUES (?, ?)",
-                    (self._identity, to_json(asdict(progress))),
+                    (self._identity, to_json(progress._asdict())),
                 )
         self.progress = progress
-
-
-def _parts(rows: Sequence[_Row]) -> Iterator[Sequence[_Row]]:
-    """Yield so many rows at a time as a statement may have."""
-    return (rows[begin : begin + _ROWS] for begin in range(0, len(rows), _ROWS))
-
-
-def _marks(of_row: str, rows: int) -> str:
-    return ",".join([of_row] * rows)
 
 
 @contextmanager
@@ -488,11 +459,8 @@ def _translated(path: Path) -> Iterator[None]:
         yield
     except (sqlite3.Error, OSError) as error:
         if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_BUSY:
-            raise ConfigError(
-                "--state-dir", f"another process uses {path}", remedy="wait for its end"
-            ) from error
-        raise ConfigError(
-            "--state-dir",
-            f"can't use {path}: {error}",
-            remedy="name a folder on a disk with room, 100 bytes for each document",
-        ) from error
+            problem, remedy = f"another process uses {path}", "wait for its end"
+        else:
+            problem = f"can't use {path}: {error}"
+            remedy = "name a folder on a disk with room, 100 bytes for each document"
+        raise ConfigError("--state-dir", problem, remedy=remedy) from error

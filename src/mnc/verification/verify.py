@@ -15,12 +15,12 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import aclosing, asynccontextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 from itertools import count
 from operator import attrgetter
-from typing import Final, ParamSpec, TypeVar
+from typing import Final, ParamSpec, TypeVar, cast
 
 import trio
 from trio_util import run_and_cancelling
@@ -53,7 +53,6 @@ from mnc.nats.tail import MessageSource
 from mnc.requests import paused_error
 from mnc.tasks import Backoff, run_encoding
 from mnc.verification.notes import (
-    DEAD_LETTER,
     GONE,
     Content,
     Difference,
@@ -95,8 +94,7 @@ class Verification:
     settings: CollectionSettings
     template: SubjectTemplate
     """That of its subjects."""
-    are_mixed: bool
-    """Whether earlier messages have other subjects."""
+    reader: MessageReader
     messages: MessageSource
     """The messages of the collection from `notes.progress.next_seq` on, which doesn't wait."""
     dead_letters: MessageSource
@@ -112,9 +110,6 @@ class Verification:
     """How long to wait for a server, or for a stream that doesn't advance."""
     report: Callable[[str], None]
     """Tells how far it is."""
-
-    def __post_init__(self) -> None:
-        self._reader = MessageReader(self.settings, self.template, are_mixed=self.are_mixed)
 
     async def run(self) -> None:
         """Find all differences and note them."""
@@ -153,18 +148,18 @@ class Verification:
         versions = []
         for message in messages:
             subject = message.headers.get(SUBJECT_HEADER, message.subject)
-            version = self._reader.read(subject, message.headers, message.payload)
+            version = self.reader.read(subject, message.headers, message.payload)
             if version.key is not None:
                 versions.append((message.stream_seq, version))
             elif version.operation in ENDINGS:
-                progress = replace(progress, emptied_at=message.stream_seq)
+                progress = progress._replace(emptied_at=message.stream_seq)
             elif version.operation == "snapshotBegin":
-                progress = replace(progress, snapshot_at=message.stream_seq)
+                progress = progress._replace(snapshot_at=message.stream_seq)
             elif version.operation == "snapshotEnd":
                 emptied_at = max(progress.emptied_at, progress.snapshot_at)
-                progress = replace(progress, emptied_at=emptied_at)
+                progress = progress._replace(emptied_at=emptied_at)
         next_seq = StreamSeq(messages[-1].stream_seq + 1)
-        self.notes.store(versions, replace(progress, next_seq=next_seq))
+        self.notes.store(versions, progress._replace(next_seq=next_seq))
 
     async def _read_dead_letters(self) -> None:
         """Explain differences by the dead letters that consumers got instead of changes."""
@@ -172,10 +167,7 @@ class Verification:
             for message in await self._patiently(self.dead_letters.next_batch):
                 parts = self.template.read(message.headers.get(SUBJECT_HEADER, ""))
                 if parts is not None and parts.document_id is not None:
-                    explanation = f"{DEAD_LETTER} {message.stream_seq}"
-                    self.notes.explain(
-                        parts.document_id, explanation, stream_seq=message.stream_seq
-                    )
+                    self.notes.note_dead_letter(parts.document_id, message.stream_seq)
 
     # --- the collection --------------------------------------------------------------------------
 
@@ -194,27 +186,22 @@ class Verification:
         """Yield the documents that weren't compared yet, and an empty chunk at the end."""
         if self.notes.progress.is_read:
             return
+        read = partial(self.documents.read, self.namespace, since=since)
         after, limit = self.notes.progress.after, FIRST_BATCH_SIZE
+        pipeline = self.settings.mongo_pipeline
         while True:
-            chunk = await self._patiently(
-                self.documents.read,
-                self.namespace,
-                after=after,
-                since=since,
-                limit=limit,
-                pipeline=self.settings.mongo_pipeline,
-            )
+            chunk = await self._patiently(read, after=after, limit=limit, pipeline=pipeline)
             yield chunk
             if not chunk.documents:
                 return
-            after, read = chunk.documents[-1].key, len(chunk.documents)
-            limit = next_batch_size(limit, events=read, size_bytes=chunk.size_bytes)
+            after = chunk.documents[-1].key
+            limit = next_batch_size(limit, events=len(chunk.documents), size_bytes=chunk.size_bytes)
 
     def _compare(self, chunk: Chunk) -> None:
         progress = self.notes.progress
         if not chunk.documents:
             self.notes.suspect_others()
-            self.notes.compared((), (), replace(progress, is_read=True))
+            self.notes.compared((), (), progress._replace(is_read=True))
             return
         equal, others = self._match(_changes(chunk))
         found: dict[str, tuple[Content, ChangeEvent]] = {}
@@ -228,19 +215,15 @@ class Verification:
                 equal.append(key)
             else:
                 suspects.append(Suspect(key, _written(_id(change))))
-        progress = replace(
-            progress,
-            after=chunk.documents[-1].key,
-            documents=progress.documents + len(chunk.documents),
-        )
-        self.notes.compared(equal, suspects, progress)
+        after, documents = chunk.documents[-1].key, progress.documents + len(chunk.documents)
+        self.notes.compared(equal, suspects, progress._replace(after=after, documents=documents))
 
     def _match(self, changes: Sequence[ChangeEvent]) -> tuple[list[str], Sequence[ChangeEvent]]:
         """Return the keys of documents that are certainly equal, and all other documents.
 
         Most are equal, and that shows in a fraction of the time that it takes to encode a message.
         """
-        read = [self._reader.read_document(change) for change in changes]
+        read = [self.reader.read_document(change) for change in changes]
         matches = iter(self.notes.match([document for document in read if document]))
         equal, others = [], []
         for change, document in zip(changes, read, strict=True):
@@ -257,7 +240,7 @@ class Verification:
             event = self.encode(change, self.collection)
         except MncError:
             return encode_document_id(_id(change)), _UNENCODABLE
-        version = self._reader.read(event.subject, decode_headers(event.headers), event.payload)
+        version = self.reader.read(event.subject, decode_headers(event.headers), event.payload)
         if event.dead_letter is not None or version.key is None:
             return encode_document_id(_id(change)), _UNENCODABLE
         return version.key, version.content
@@ -328,6 +311,7 @@ class Verification:
         """Return the present contents of suspects in the collection."""
         contents: dict[str, Content] = {}
         left = {it.key: it.document_id or _id_in_subject(it.key) for it in suspects}
+        read = partial(self.documents.read, self.namespace, after="", since=since, limit=_AT_ONCE)
         for pipeline in dict.fromkeys((self.settings.mongo_pipeline, NO_PIPELINE)):
             after, is_last = "", False
             while not is_last and (ids := ",".join(filter(None, left.values()))):
@@ -335,15 +319,7 @@ class Verification:
                 found = await self._patiently(search.next, after, since=since, limit=_AT_ONCE)
                 after, is_last, keys = found.after, found.is_last, found.keys
                 while keys:
-                    chunk = await self._patiently(
-                        self.documents.read,
-                        self.namespace,
-                        after="",
-                        since=since,
-                        limit=_AT_ONCE,
-                        pipeline=pipeline,
-                        keys=keys,
-                    )
+                    chunk = await self._patiently(read, pipeline=pipeline, keys=keys)
                     keys = chunk.rest_of(keys)
                     for change in _changes(chunk):
                         key, content = self._content(change)
@@ -414,9 +390,8 @@ class Verification:
     ) -> _T:
         """Call a function again while a server is away. Raises its last error."""
         give_up_at = trio.current_time() + self.patience_s
-        attempt = 0
+        attempts = count(1)
         while True:
-            attempt += 1
             try:
                 return await call(*args, **kwargs)
             except MncError as error:
@@ -424,7 +399,7 @@ class Verification:
                 if not may_pass or trio.current_time() >= give_up_at:
                     raise
                 self.report(f"waiting: {error.message}")
-            await trio.sleep(_PAUSE.longest_s(attempt))
+            await trio.sleep(_PAUSE.longest_s(next(attempts)))
 
 
 _ANY: Final = Snapshot(since=ResumeToken.before(0))
@@ -456,9 +431,7 @@ def _difference(key: str, result: Result, stored: Stored, content: Content) -> D
 
 
 def _id(change: ChangeEvent) -> object:
-    key = change["documentKey"]
-    assert isinstance(key, Mapping)  # noqa: S101 - for mypy
-    return key["_id"]
+    return cast("Mapping[str, object]", change["documentKey"])["_id"]
 
 
 def _id_in_subject(key: str) -> str:

@@ -14,10 +14,11 @@ from mnc.encode.subject import SubjectTemplate
 from mnc.model import Checkpoint, Position, StreamSeq
 from mnc.nats.position_markers import LastPositions
 from mnc.nats.stream_api import StreamMessage
-from mnc.verification.notes import Notes
+from mnc.verification.notes import MessageReader, Notes
 from mnc.verification.verify import Verification
 
 _ENVIRON = {"MONGO_URI": "mongodb://127.0.0.1/test", "MONGO_WATCH_COLLECTIONS": "users"}
+_SETTINGS = load_settings(_ENVIRON).for_collection("users")
 
 _QUIET_S = 10.0
 
@@ -93,10 +94,10 @@ async def _verify(cluster, notes, *, twins=()):
     documents = FakeDocuments(cluster)
     documents.twins = set(twins)
     verification = Verification(
-        are_mixed=False,
+        reader=MessageReader(_SETTINGS, SubjectTemplate()),
         collection="users",
         namespace=NAMESPACE,
-        settings=load_settings(_ENVIRON).for_collection("users"),
+        settings=_SETTINGS,
         template=SubjectTemplate(),
         messages=cluster.messages,
         dead_letters=_Messages(),
