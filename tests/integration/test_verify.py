@@ -152,4 +152,5 @@ def test_of_many_differences_the_first_are_printed(deploy, tmp_path):
         ["users", "different", "15 documents, 15 differences"],
     ]
     assert "`mnc snapshot users`" in lines[-1]
+    deployment.settings["MONGO_EXCLUDE_FIELDS"] = os.fsdecode(b"\xff")  # JSON can't express it
     assert len(deployment.run(*command, "--json").stdout.splitlines()) == 16

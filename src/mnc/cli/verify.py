@@ -138,8 +138,9 @@ class _Comparison:
             return Outcome(reason=reason)
         shown = printable(collection)
         name = hashlib.sha256(f"{own.nats_stream_name} {namespace}".encode()).hexdigest()[:16]
-        # Notes belong to a stream since its creation, and to the form of its messages.
-        identity = f"{info['created']} {own.model_dump_json()}"
+        # Notes belong to a stream since its creation, and to the form of its messages. Not as JSON,
+        # which can't express every setting.
+        identity = f"{info['created']} {own!r}"
         with Notes.open(self._state_dir / f"{name}.db", identity=identity) as notes:
             if notes.progress.documents:
                 tell(f"{shown}: continuing after {notes.progress.documents} documents")
