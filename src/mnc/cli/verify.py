@@ -156,12 +156,13 @@ class _Comparison:
             messages: MessageSource = CompleteMessages(stored, self._session)
             if earlier:
                 messages = SelectedMessages(messages, partial(is_about, namespace=namespace))
+            template = subjects.template_of(collection)
             verification = Verification(
                 collection=collection,
                 namespace=namespace,
                 settings=own,
-                template=subjects.template_of(collection),
-                reader=MessageReader(own, None if earlier else subjects.template_of(collection)),
+                template=template,
+                reader=MessageReader(own, template, are_mixed=bool(earlier)),
                 messages=messages,
                 dead_letters=follower(
                     subject_filters=[dead_letters], start=StreamSeq(1), headers_only=True
