@@ -30,7 +30,8 @@ from mnc.nats.session import NatsSession
 from mnc.nats.stream import newest_epoch
 from mnc.nats.stream_api import StreamApi
 from mnc.raft import NodeId, Role
-from mnc.service.discovery import Assign, Discovery, Ownership
+from mnc.service.discovery import Discovery
+from mnc.service.ownership import Assign, Ownership
 from mnc.tasks import CachedAnswer, for_each, keep_running, run_with_each
 from mnc.telemetry.lane import Lanes
 from mnc.telemetry.status import ClusterStatus, CollectionStatus, as_trouble

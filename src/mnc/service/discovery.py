@@ -13,12 +13,10 @@ Several instances can run discovery at the same time, because they store the sam
 Dropping the database in MONGO_URI also drops these documents. A running connector writes them
 again. One that was down begins a minute before the newest marker, but has lost the list of what it
 had found: it publishes earlier changes of a collection once that exists again.
-
-Without a cluster, the instance owns all watched collections; see `Ownership`.
 """
 
 import random
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -34,11 +32,9 @@ from mnc.lane.resume_position import resume_from
 from mnc.model import (
     ALL_DATABASES,
     NO_MESSAGE,
-    SINGLE_INSTANCE,
     ChangeEvent,
     Checkpoint,
     ClusterTime,
-    Epoch,
     Namespace,
     Position,
     ResumeToken,
@@ -49,7 +45,6 @@ from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.discovery import MongoDiscoverySource
 from mnc.tasks import count_failures, for_each, restart_delay_s, run_with_each
 from mnc.telemetry.lane import DiscoveryTelemetry
-from mnc.telemetry.status import ClusterStatus, CollectionStatus
 
 DISCOVERY_NAME = ""
 """The collection name in discovery's own token document. No collection has an empty name."""
@@ -380,51 +375,3 @@ class Discovery:
             for database, selection in selections.databases.items()
             if selection.globs
         }
-
-
-Assign = Callable[[Mapping[str, Epoch]], None]
-"""Receives all collections that this instance owns from now on, with their epochs."""
-
-
-class Ownership:
-    """Owns all collections. `ClusterMember` owns those that the cluster assigns."""
-
-    def __init__(self, discovery: Discovery) -> None:
-        self._discovery = discovery
-
-    @property
-    def initial(self) -> Mapping[str, Epoch]:
-        """The collections that this instance owns from the start."""
-        return dict.fromkeys(self._discovery.known, SINGLE_INSTANCE)
-
-    async def run(self, assign: Assign, /) -> None:
-        """Call `assign` whenever they change, until cancelled. Raises ClusterError."""
-        await self._discovery.run(lambda: assign(self.initial))
-
-    def released(self, collection: str, epoch: Epoch, /) -> None:
-        """Note that this instance no longer publishes a collection in this epoch."""
-
-    def begin_to_leave(self) -> None:
-        """Accept no more collections, because the process is about to end."""
-
-    async def finish_leaving(self) -> None:
-        """Wait until others have taken over, for two seconds at most."""
-
-    def not_ready_because(self) -> Reason | None:
-        """Return a sentence if this instance can't own collections now, or None.
-
-        Also returns one while there may be collections whose later changes nobody would publish.
-        """
-        return self._discovery.not_ready_because()
-
-    def status(self) -> ClusterStatus | None:
-        """Return the `cluster` part of `/status`; None without a cluster."""
-        return None
-
-    async def other_collections(self) -> Sequence[CollectionStatus]:
-        """Return the status of the collections that other instances own.
-
-        Each has the name of its `owner`. If that doesn't answer within a second, the state is
-        `unknown`.
-        """
-        return ()

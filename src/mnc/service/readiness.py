@@ -18,8 +18,8 @@ from mnc.nats.publishing_mode import PublishingMode
 from mnc.nats.session import NatsSession
 from mnc.nats.stream import JetStream
 from mnc.nats.stream_api import StreamApi, count_dead_letters
-from mnc.service.discovery import Ownership
 from mnc.service.kv_buckets import KvBuckets
+from mnc.service.ownership import Ownership
 from mnc.service.selections import SelectionCheck, SettingsFile
 from mnc.tasks import CachedAnswer, in_turns
 from mnc.telemetry.lane import Lanes

@@ -35,13 +35,14 @@ from mnc.nats.large_payloads import JetStreamPayloadStore
 from mnc.nats.publishing_mode import PublishingMode
 from mnc.nats.session import NatsSession
 from mnc.nats.stream import JetStream
-from mnc.service.discovery import DatabaseDiscovery, Discovery, Ownership
+from mnc.service.discovery import DatabaseDiscovery, Discovery
 from mnc.service.http.admin import Admin, Login
 from mnc.service.http.app import build_app
 from mnc.service.http.page import followed_events
 from mnc.service.http.server import bind, serve
 from mnc.service.kv_buckets import KvBuckets
 from mnc.service.notices import Notices, NoticeStream, watch_requests
+from mnc.service.ownership import Ownership
 from mnc.service.readiness import ServiceProbes
 from mnc.service.selections import SelectionCheck, SettingsFile
 from mnc.service.supervisor import Supervisor

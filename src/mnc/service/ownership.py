@@ -1,0 +1,55 @@
+"""Which collections an instance owns: without a cluster, all that are watched."""
+
+from collections.abc import Callable, Mapping, Sequence
+
+from mnc.errors import Reason
+from mnc.model import SINGLE_INSTANCE, Epoch
+from mnc.service.discovery import Discovery
+from mnc.telemetry.status import ClusterStatus, CollectionStatus
+
+Assign = Callable[[Mapping[str, Epoch]], None]
+"""Receives all collections that this instance owns from now on, with their epochs."""
+
+
+class Ownership:
+    """Owns all collections. `ClusterMember` owns those that the cluster assigns."""
+
+    def __init__(self, discovery: Discovery) -> None:
+        self._discovery = discovery
+
+    @property
+    def initial(self) -> Mapping[str, Epoch]:
+        """The collections that this instance owns from the start."""
+        return dict.fromkeys(self._discovery.known, SINGLE_INSTANCE)
+
+    async def run(self, assign: Assign, /) -> None:
+        """Call `assign` whenever they change, until cancelled. Raises ClusterError."""
+        await self._discovery.run(lambda: assign(self.initial))
+
+    def released(self, collection: str, epoch: Epoch, /) -> None:
+        """Note that this instance no longer publishes a collection in this epoch."""
+
+    def begin_to_leave(self) -> None:
+        """Accept no more collections, because the process is about to end."""
+
+    async def finish_leaving(self) -> None:
+        """Wait until others have taken over, for two seconds at most."""
+
+    def not_ready_because(self) -> Reason | None:
+        """Return a sentence if this instance can't own collections now, or None.
+
+        Also returns one while there may be collections whose later changes nobody would publish.
+        """
+        return self._discovery.not_ready_because()
+
+    def status(self) -> ClusterStatus | None:
+        """Return the `cluster` part of `/status`; None without a cluster."""
+        return None
+
+    async def other_collections(self) -> Sequence[CollectionStatus]:
+        """Return the status of the collections that other instances own.
+
+        Each has the name of its `owner`. If that doesn't answer within a second, the state is
+        `unknown`.
+        """
+        return ()
