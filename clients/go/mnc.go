@@ -96,7 +96,7 @@ func (f *Follower) next(ctx context.Context) ([]jetstream.Msg, error) {
 	if err != nil || last.Sequence.Consumer != f.count {
 		return nil, errNothingNew // some were lost on the way
 	}
-	f.Position = fmt.Sprintf("%d@%d", last.Sequence.Stream, f.created)
+	f.Position = fmt.Sprintf("%d@%d@%d", last.Sequence.Stream, f.created, last.Timestamp.Unix())
 	return messages, nil
 }
 
@@ -104,16 +104,19 @@ func (f *Follower) next(ctx context.Context) ([]jetstream.Msg, error) {
 func (f *Follower) begin(ctx context.Context) error {
 	f.began, f.count, f.quietAt = time.Now(), 0, ""
 	var seq uint64
-	var known int64
-	fmt.Sscanf(f.Position, "%d@%d", &seq, &known)
+	var known, stored int64
+	fmt.Sscanf(f.Position, "%d@%d@%d", &seq, &known, &stored)
 	stream, err := f.JetStream.Stream(ctx, f.Stream)
 	if err != nil {
 		return err
 	}
-	state := stream.CachedInfo().State
-	f.created = stream.CachedInfo().Created.Unix()
+	info := stream.CachedInfo()
+	state, maxAge := info.State, info.Config.MaxAge
+	f.created = info.Created.Unix()
 	isKept := state.FirstSeq <= seq+1 && seq <= state.LastSeq && f.created == known
-	if f.Position != "" && !isKept {
+	// The markers of mnc never expire, so the first sequence number doesn't show that events have.
+	isOld := maxAge > 0 && info.TimeStamp.Sub(time.Unix(max(stored, known), 0)) >= maxAge
+	if f.Position != "" && (!isKept || (isOld && seq < state.LastSeq)) {
 		return ErrChangesLost
 	}
 	f.changes, err = stream.CreateConsumer(ctx, jetstream.ConsumerConfig{
@@ -124,13 +127,13 @@ func (f *Follower) begin(ctx context.Context) error {
 		InactiveThreshold: time.Minute,
 	})
 	areCurrent := true
-	if cluster := stream.CachedInfo().Cluster; cluster != nil {
-		for _, replica := range cluster.Replicas {
+	if info.Cluster != nil {
+		for _, replica := range info.Cluster.Replicas {
 			areCurrent = areCurrent && replica.Current
 		}
 	}
-	if state.LastSeq > seq && areCurrent {
-		f.quietAt = fmt.Sprintf("%d@%d", state.LastSeq, f.created)
+	if areCurrent && (state.LastSeq > seq || maxAge > 0) {
+		f.quietAt = fmt.Sprintf("%d@%d@%d", state.LastSeq, f.created, info.TimeStamp.Unix())
 	}
 	return err
 }

@@ -27,11 +27,13 @@ export async function* follow(connection, stream, { subject = ">", position = ""
     const began = Date.now();
     let count = 0;
     try {
-      const [seq, known] = position ? position.split("@").map(Number) : [0, 0];
-      const { created, state, cluster } = await manager.streams.info(stream);
-      const made = Math.floor(Date.parse(created) / 1000);
+      const [seq, known, stored = known] = position ? position.split("@").map(Number) : [0, 0];
+      const { created, ts, config, state, cluster } = await manager.streams.info(stream);
+      const [made, now] = [created, ts].map((time) => Math.floor(Date.parse(time) / 1000));
       const isKept = state.first_seq - 1 <= seq && seq <= state.last_seq && made === known;
-      if (position && !isKept) {
+      // The markers of mnc never expire, so the first sequence number doesn't show that events have.
+      const isOld = config.max_age > 0 && now - stored >= config.max_age / 1e9;
+      if (position && (!isKept || (isOld && seq < state.last_seq))) {
         throw new ChangesLostError(`the stream ${stream} may lack changes after ${position}`);
       }
       const { name } = await manager.consumers.add(stream, {
@@ -49,8 +51,8 @@ export async function* follow(connection, stream, { subject = ">", position = ""
           const info = await changes.info().catch(() => null);
           const isQuiet = info?.num_pending === 0 && info.delivered.consumer_seq === 0;
           const isLong = Date.now() - began > QUIET_MS / 2;
-          if (isQuiet && isLong && areCurrent && state.last_seq > seq) {
-            position = `${state.last_seq}@${made}`;
+          if (isQuiet && isLong && areCurrent && (state.last_seq > seq || config.max_age)) {
+            position = `${state.last_seq}@${made}@${now}`;
             yield { messages: [], position };
           }
           break;
@@ -62,7 +64,7 @@ export async function* follow(connection, stream, { subject = ">", position = ""
         const last = messages.at(-1);
         count += messages.length;
         if (last.info.deliverySequence !== count) break; // some were lost on the way
-        position = `${last.seq}@${made}`;
+        position = `${last.seq}@${made}@${Math.floor(last.info.timestampNanos / 1e9)}`;
         yield { messages, position };
       }
     } catch (error) {

@@ -16,7 +16,7 @@ from urllib.parse import quote, unquote
 from nats.aio.msg import Msg
 from nats.errors import ConnectionClosedError, Error, NoRespondersError
 from nats.js import JetStreamContext
-from nats.js.api import AckPolicy, ConsumerConfig, DeliverPolicy
+from nats.js.api import AckPolicy, ConsumerConfig, DeliverPolicy, StreamInfo
 from nats.js.errors import NotFoundError, ServiceUnavailableError
 
 QUIET_S = 30
@@ -40,11 +40,10 @@ async def follow(
     while True:
         changes, count, began_s = None, 0, time.monotonic()
         try:
-            seq, known = map(int, position.split("@")) if position else (0, 0)
+            seq, now_s = int(position.partition("@")[0] or 0), int(time.time())
             info = await jetstream.stream_info(stream)
             created = int(info.created.timestamp()) if info.created else 0
-            is_kept = info.state.first_seq - 1 <= seq <= info.state.last_seq and created == known
-            if position and not is_kept:
+            if position and not _is_kept(info, created, position):
                 raise ChangesLostError(f"the stream {stream} may lack changes after {position}")
             start = ConsumerConfig(
                 ack_policy=AckPolicy.NONE,
@@ -58,7 +57,8 @@ async def follow(
                 count += len(messages)
                 if not messages or messages[-1].metadata.sequence.consumer != count:
                     break  # nothing is new, or some were lost on the way
-                position = f"{messages[-1].metadata.sequence.stream}@{created}"
+                last = messages[-1].metadata
+                position = f"{last.sequence.stream}@{created}@{int(last.timestamp.timestamp())}"
                 yield messages, position
         except TimeoutError:
             pass  # nothing is new, or NATS is away
@@ -72,7 +72,8 @@ async def follow(
                     await changes.unsubscribe()
         if changes and not count and time.monotonic() - began_s > QUIET_S / 2:
             replicas = (info.cluster and info.cluster.replicas) or []
-            is_quiet = info.state.last_seq > seq and all(replica.current for replica in replicas)
+            is_behind = info.state.last_seq > seq or bool(info.config.max_age)
+            is_quiet = is_behind and all(replica.current for replica in replicas)
             try:  # messages may also be on the way
                 state = await changes.consumer_info()
                 delivered = state.delivered and state.delivered.consumer_seq
@@ -80,8 +81,18 @@ async def follow(
             except Error:
                 is_quiet = False
             if is_quiet:
-                position = f"{info.state.last_seq}@{created}"
+                position = f"{info.state.last_seq}@{created}@{now_s}"
                 yield [], position
+
+
+def _is_kept(info: StreamInfo, created: int, position: str) -> bool:
+    """Say whether the stream has all messages after a position: sequence@created@stored."""
+    numbers = [int(each) for each in position.split("@")]
+    seq, known, stored_s = numbers[0], numbers[1], numbers[-1]
+    # The markers of mnc never expire, so the first sequence number doesn't show that events have.
+    if seq < info.state.last_seq and 0 < (info.config.max_age or 0) <= time.time() - stored_s:
+        return False
+    return info.state.first_seq - 1 <= seq <= info.state.last_seq and created == known
 
 
 async def read(jetstream: JetStreamContext, data: bytes) -> bytes:

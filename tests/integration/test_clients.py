@@ -165,6 +165,22 @@ def test_lost_changes_are_told(start_own_nats, monkeypatch):
         _next(url, position)
 
 
+def test_a_marker_hides_no_expired_change(start_own_nats, monkeypatch):
+    """Markers never expire, so the stream's first message may be older than what it has lost."""
+    monkeypatch.setattr("mnc_client.QUIET_S", 1)
+    url = start_own_nats().url
+    _make(url, "cs", "cs.>", max_age=3 * 10**9, allow_msg_ttl=True)
+    publish_message(url, "cs.marker", headers={"Nats-TTL": "never"})
+    publish_message(url, "cs.users.insert.1")
+    _, position = _next(url)
+    time.sleep(3)
+    assert _next(url, position)[0] == []  # an old position is good if nothing came after it
+    publish_message(url, "cs.users.insert.2")
+    time.sleep(3.5)
+    with pytest.raises(ChangesLostError):
+        _next(url, position)
+
+
 def test_a_server_that_stands_still_hides_no_message(start_own_nats, monkeypatch):
     """A message that is late isn't taken for none, or the position would move past it."""
     monkeypatch.setattr("mnc_client.QUIET_S", 1)
