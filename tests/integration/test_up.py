@@ -153,8 +153,10 @@ def test_data_of_mongodb_6_is_taken_along(tmp_path):
 
 
 def test_settings_of_collections_count(tmp_path):
-    """A wrong one is refused rather than ignored."""
-    refused = run_mnc(*_command(tmp_path / "data"), env={**_ENVIRON, "NATS_SUBJECT": "users"})
+    """A wrong one is refused rather than ignored, and those that don't count are named."""
+    settings = {"NATS_SUBJECT": "users", "NATS_NOTICES": "true"}
+    refused = run_mnc(*_command(tmp_path / "data"), env=_ENVIRON | settings)
+    assert "up ignores NATS_NOTICES;" in refused.stderr
     assert refused.returncode == 2
     assert "NATS_SUBJECT: " in refused.stderr
 

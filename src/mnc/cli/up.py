@@ -146,6 +146,9 @@ def up(
         raise click.UsageError(
             f"--demo changes {' and '.join(SAMPLES)}, so --collections needs one of them"
         )
+    ignored = {name.upper() for name in Settings.model_fields} - {*_PASSED_ON, "HTTP_PORT"}
+    if names := [name for name in (*sorted(ignored), "MNC_CONFIG") if os.environ.get(name)]:
+        click.echo(f"mnc: up ignores {', '.join(names)}; mnc serve uses all settings", err=True)
     # SIGTERM acts like Ctrl-C, so that a server that is just starting is stopped, too.
     signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
     with open_data_folder(data_dir, reset=reset) as folder, ExitStack() as resources:
