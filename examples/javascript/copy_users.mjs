@@ -8,7 +8,7 @@ if (!path) throw new Error("usage: copy_users.mjs NATS_URL FILE");
 const client = await connect({ servers: url, maxReconnectAttempts: -1 });
 
 async function copy() {
-  const documents = {};
+  const documents = Object.create(null); // a key may be __proto__
   for await (const { messages } of follow(client, "KV_users")) {
     for (const { subject, headers, data } of messages) {
       const key = subject.slice("$KV.users.".length);

@@ -1,52 +1,57 @@
-"""Keep the table `users` equal to the collection: copy_table.py NATS_URL POSTGRES_URL."""
+"""Keep a table equal to a collection. Usage: copy_table.py NATS_URL POSTGRES_URL [COLLECTION]."""
 
 import asyncio
+import os
 import sys
 
 import nats
 import psycopg
 from mnc_client import ChangesLostError, follow, read
 
-TABLES = """select pg_advisory_lock(hashtext('copy users'));
-create table if not exists users (id text primary key, document json not null, seq bigint not null);
-create table if not exists progress (position text not null, snapshot bigint not null);
-insert into progress select '', 0 where not exists (select from progress)"""
-UPSERT = """insert into users values (%s, %s, %s)
+STREAM = os.environ.get("NATS_STREAM_NAME") or "cs"
+NAME = sys.argv[3] if len(sys.argv) > 3 else "users"  # as in subjects
+TABLE, PROGRESS = f'"{NAME}"'.replace("%", "_"), f'"{NAME}_progress"'.replace("%", "_")
+TABLES = f"""select pg_advisory_lock(hashtext('copy {NAME}'));
+create table if not exists {TABLE} (id text primary key, document json not null, seq bigint);
+create table if not exists {PROGRESS} (position text not null, snapshot bigint not null);
+insert into {PROGRESS} select '', 0 where not exists (select from {PROGRESS})"""
+UPSERT = f"""insert into {TABLE} values (%s, %s, %s)
 on conflict (id) do update set document = excluded.document, seq = excluded.seq"""
+RESET = f"update {TABLE} set seq = 0; update {PROGRESS} set position = '', snapshot = 0"
 
 
-async def apply(jetstream, table, message):
+async def apply(jetstream, db, message):
     _, _, operation, key = message.subject.split(".")
     seq = message.metadata.sequence.stream
     if operation in ("drop", "rename", "dropDatabase"):
-        table.execute("delete from users")
+        db.execute(f"delete from {TABLE}")
     elif operation == "snapshotBegin":
-        table.execute("update progress set snapshot = %s", [seq])
+        db.execute(f"update {PROGRESS} set snapshot = %s", [seq])
     elif operation == "snapshotEnd":  # what it didn't have is gone
-        table.execute("delete from users where seq < (select snapshot from progress)")
+        db.execute(f"delete from {TABLE} where seq < (select snapshot from {PROGRESS})")
     elif document := await read(jetstream, message.data):
-        table.execute(UPSERT, [key, document.decode(), seq])
+        db.execute(UPSERT, [key, document.decode(), seq])
     else:
-        table.execute("delete from users where id = %s", [key])
+        db.execute(f"delete from {TABLE} where id = %s", [key])
 
 
 async def main(nats_url, postgres_url):
     jetstream = (await nats.connect(nats_url, max_reconnect_attempts=-1)).jetstream()
-    table = psycopg.connect(postgres_url, autocommit=True)
-    table.execute(TABLES)
+    db = psycopg.connect(postgres_url, autocommit=True)
+    db.execute(TABLES)  # waits while another copier runs
     while True:
-        (stored,) = table.execute("select position from progress").fetchone()
+        (stored,) = db.execute(f"select position from {PROGRESS}").fetchone()
         try:
-            async for messages, position in follow(jetstream, "cs", "cs.users.>", stored):
-                with table.transaction():
+            async for messages, position in follow(jetstream, STREAM, f"{STREAM}.{NAME}.>", stored):
+                with db.transaction():
                     for message in messages:
-                        await apply(jetstream, table, message)
-                    table.execute("update progress set position = %s", [position])
+                        await apply(jetstream, db, message)
+                    db.execute(f"update {PROGRESS} set position = %s", [position])
         except ChangesLostError as error:
-            print(f"{error}: run `mnc snapshot users`", file=sys.stderr)
-            table.execute(
-                "update users set seq = 0; update progress set position = '', snapshot = 0"
-            )
+            print(f"{error}: run `mnc snapshot {NAME}`", file=sys.stderr)
+            db.execute(RESET)
 
 
-asyncio.run(main(*sys.argv[1:]))
+if len(sys.argv) not in (3, 4):
+    sys.exit(__doc__)
+asyncio.run(main(*sys.argv[1:3]))

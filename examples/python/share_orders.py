@@ -7,13 +7,14 @@ import asyncio
 import sys
 
 import nats
+from mnc_client import read
 from nats.js.api import ConsumerConfig
 
 PARTITIONS = 8  # as in NATS_SUBJECT
 
 
-async def apply(message):
-    print(message.subject, message.headers["Nats-Msg-Id"], flush=True)
+async def apply(message, payload):
+    print(message.subject, message.headers["Nats-Msg-Id"], len(payload), flush=True)
 
 
 async def work(jetstream, partition):
@@ -31,7 +32,7 @@ async def work(jetstream, partition):
     while True:
         try:
             for message in await changes.fetch(1, timeout=60):
-                await apply(message)
+                await apply(message, await read(jetstream, message.data))
                 await message.ack()
         except nats.errors.TimeoutError:
             pass  # nothing has changed for a minute
@@ -43,4 +44,6 @@ async def main(url, worker, workers):
     await asyncio.gather(*(work(jetstream, partition) for partition in mine))
 
 
+if len(sys.argv) != 4:
+    sys.exit(__doc__)
 asyncio.run(main(*sys.argv[1:]))

@@ -32,4 +32,6 @@ async def main(url, webhook):
             await notice.ack()
 
 
+if len(sys.argv) != 3:
+    sys.exit(__doc__)
 asyncio.run(main(*sys.argv[1:]))

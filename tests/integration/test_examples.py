@@ -11,7 +11,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from bson import Binary, Decimal128, Int64, ObjectId
+from bson import Binary, Code, DBRef, Decimal128, Int64, MaxKey, MinKey, ObjectId, Regex, Timestamp
 from tests.consumers import install_example
 from tests.jetstream import ask_jetstream
 from tests.waiting import wait_until
@@ -20,17 +20,19 @@ from mnc.embedded.servers import free_port
 from mnc.encode.bson_json import to_plain_json
 from mnc.encode.document_id import encode_document_id, to_key
 
-_IDS = [
-    "user:42",
-    {"tenant": 1, "name": "Ann"},
-    2.5,
-    True,
-    Int64(2**53 + 1),
-    Decimal128("1.10"),
-    ObjectId(),
-    Binary(b"0123456789abcdef", 4),
-    datetime(2026, 1, 2, tzinfo=UTC),
+IDS = [
+    *("user:42", "ann@example.com", "42", "", "__proto__", "long" * 60),
+    *(2.5, float("inf"), Int64(2**53 + 1), Decimal128("1.10")),
+    *(True, None, MinKey(), MaxKey()),
+    *(ObjectId(), Binary(b"0123456789abcdef", 4), b"\0\xff"),
+    *(datetime(2026, 1, 2, tzinfo=UTC), datetime(1969, 1, 2, tzinfo=UTC), Timestamp(1, 2)),
+    *({"tenant": 1, "key": [1, Regex("^a")]}, DBRef("users", 1), Code("f()"), Code("f", {"n": 1})),
 ]
+"""An `_id` of each kind."""
+
+_ONCE = """create function again() returns trigger language plpgsql as 'begin raise ''again''; end';
+create trigger once before update on people for each row when (new.seq between 1 and old.seq)
+execute function again()"""
 
 
 @pytest.fixture
@@ -86,7 +88,7 @@ def test_a_copy_equals_its_collection(language, deploy, start_own_nats, tmp_path
         MONGO_SNAPSHOT="when_needed",
     )
     users = deployment.db["users"]
-    users.insert_many({"_id": each, "n": 0} for each in (*range(20), *_IDS))
+    users.insert_many({"_id": each, "n": 0} for each in (*range(20), *IDS))
     users.insert_one({"_id": "large", "text": "x" * 1_200_000})
     deployment.start_ready()
     copy = tmp_path / "users.json"
@@ -118,10 +120,11 @@ def test_a_copy_equals_its_collection(language, deploy, start_own_nats, tmp_path
 
 
 def test_a_table_equals_its_collection(deploy, start_own_nats, table, tmp_path):
-    """Exactly, through kills of the consumer, a drop, a rename and a snapshot."""
+    """Exactly once, through kills of the consumer, a rename, snapshots, lost changes and a drop."""
     nats = start_own_nats()
     deployment = deploy(
         nats_server=nats,
+        collections=["people"],
         make_stream=False,
         NATS_STREAM_NAME="cs",
         NATS_PAYLOAD="document",
@@ -129,47 +132,53 @@ def test_a_table_equals_its_collection(deploy, start_own_nats, table, tmp_path):
         MONGO_WATCH_OPERATIONS="insert,update,replace,delete,drop,rename,dropDatabase,"
         "snapshotBegin,snapshotEnd",
     )
-    users, staging = deployment.db["users"], deployment.db["staging"]
-    users.insert_many({"_id": each, "n": 0} for each in (*range(20), *_IDS))
+    users, staging = deployment.db["people"], deployment.db["staging"]
+    users.insert_many({"_id": each, "n": 0} for each in (*range(20), *IDS))
     connector = deployment.start_ready(NATS_PAYLOAD="event", MONGO_SNAPSHOT="never")
     users.update_one({"_id": 1}, {"$inc": {"n": 1}})
     wait_until(lambda: connector.counted("events_published"), what="an event")
     connector.kill()
     deployment.start_ready()
-    assert deployment.run("snapshot", "users").returncode == 0  # as the manual says
-    command = [*install_example("python", tmp_path, "copy_table.py"), nats.url, table.info.dsn]
+    assert deployment.run("snapshot", "people").returncode == 0  # as the manual says
+    command = install_example("python", tmp_path, "copy_table.py")
+    command += [nats.url, table.info.dsn, "people"]
 
     def equals():
         documents = {
             encode_document_id(document["_id"]): json.loads(to_plain_json(document))
-            for document in deployment.db["users"].find()
+            for document in users.find()
         }
         try:
-            return dict(table.execute("select id, document from users").fetchall()) == documents
+            return dict(table.execute("select id, document from people").fetchall()) == documents
         except psycopg.errors.UndefinedTable:
             return False
 
-    def change(number):
-        users.update_many({"_id": {"$lt": 10}}, {"$inc": {"n": 1}})
+    def position():
+        return table.execute("select position from people_progress").fetchone()
+
+    with running(command):
+        wait_until(equals, timeout_s=60, what="a first copy")
+    table.execute(_ONCE)  # a change that comes again ends the consumer
+    for number in range(3):  # each is killed with changes left to do
         users.insert_one({"_id": f"large {number}", "text": "x" * 1_200_000})
         users.delete_one({"_id": number})
-
-    for number in range(3):  # each ends in the middle of the changes
+        for _ in range(30):
+            users.update_many({"text": None}, {"$inc": {"n": 1}})
+        before = position()
         with running(command):
-            change(number)
-            wait_until(
-                lambda: table.execute("select 1 from pg_tables where tablename = 'users'").rowcount,
-                timeout_s=30,
-                what="the table",
-            )
-    with running(command):
+            wait_until(lambda before=before: position() != before, timeout_s=30, what="progress")
+    with running(command), running(command):  # the second one waits
         wait_until(equals, timeout_s=60, what="the copy")
     staging.insert_many({"_id": number, "n": 1} for number in range(15, 30))
-    staging.rename("users", dropTarget=True)
+    staging.rename("people", dropTarget=True)
     with running(command):
         wait_until(equals, timeout_s=60, what="the renamed collection")
-        table.execute("insert into users values ('stale', '{}', 1)")
-        assert deployment.run("snapshot", "users", "--wait").returncode == 0
+    users.delete_one({"_id": 15})  # which the consumer never learns, because of the purge
+    assert deployment.run("snapshot", "people", "--wait").returncode == 0
+    last_seq = ask_jetstream(nats.url, "STREAM.INFO.cs")["state"]["last_seq"]
+    assert ask_jetstream(nats.url, "STREAM.PURGE.cs", {"seq": last_seq})["purged"]  # and the delete
+    with running(command):
+        assert deployment.run("snapshot", "people", "--wait").returncode == 0
         wait_until(equals, timeout_s=60, what="the snapshot")
         users.drop()
         wait_until(equals, timeout_s=60, what="an empty table")

@@ -67,12 +67,15 @@ def test_a_cluster_tells_once(deploy, start_own_nats, tmp_path, chat):
         wait_until(lambda: told() == [("snapshot_ended", "users")], timeout_s=30, what="its end")
         wait_until(lambda: texts, timeout_s=30, what="the chat")
         assert texts[0].endswith(".users has ended: 2 documents published")
-        config = ask_jetstream(server.url, "STREAM.INFO.cs")["config"]
-        # The stream is full.
-        full = {**config, "max_bytes": 1, "discard": "new"}
-        assert "error" not in ask_jetstream(server.url, "STREAM.UPDATE.cs", full)
-        deployment.db["movies"].insert_one({})
-        wait_until(lambda: ("stopped", "movies") in told(), timeout_s=60, what="the notice")
+        info = "CONSUMER.INFO.cs_notices.chat"
+        wait_until(lambda: not ask_jetstream(server.url, info)["num_ack_pending"], what="an ack")
+    config = ask_jetstream(server.url, "STREAM.INFO.cs")["config"]
+    # The stream is full, while the example is killed.
+    full = {**config, "max_bytes": 1, "discard": "new"}
+    assert "error" not in ask_jetstream(server.url, "STREAM.UPDATE.cs", full)
+    deployment.db["movies"].insert_one({})
+    wait_until(lambda: ("stopped", "movies") in told(), timeout_s=60, what="the notice")
+    with running([sys.executable, _EXAMPLE], server.url, url):
         cluster.kill(failing()[0])
         wait_until(failing, timeout_s=60, what="another owner")
         time.sleep(_TOLD_AGAIN_S)

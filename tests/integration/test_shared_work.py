@@ -2,17 +2,16 @@
 
 import random
 import subprocess
-import sys
 from collections import defaultdict
-from pathlib import Path
 
 import pytest
+from tests.consumers import install_example
+from tests.integration.test_examples import IDS
 from tests.soak import SOAK
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
-_EXAMPLE = Path(__file__).parents[2] / "examples" / "python" / "share_orders.py"
 _WORKERS = 4
 _DOCUMENTS = 50
 _TIMEOUT_S = {500: 60, 100_000: 1200}
@@ -29,17 +28,19 @@ def test_each_document_is_changed_in_order(deploy, start_own_nats, tmp_path, cha
         NATS_SUBJECT="{stream}.{collection}.{partition:8}.{operation}.{id}",
     )
     deployment.start_ready()
-    workers = []
+    example = install_example("python", tmp_path, "share_orders.py")
+    workers, sizes = [], set()
 
     def start(worker):
         with (tmp_path / f"applied-{len(workers)}").open("wb") as file:
-            command = [sys.executable, _EXAMPLE, nats.url, str(worker), str(_WORKERS)]
+            command = [*example, nats.url, str(worker), str(_WORKERS)]
             workers.append(subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file))
 
     rng = random.Random(1)
     restarted = {changes // 3: 0, changes // 2: 1}
     orders = deployment.db["orders"]
     orders.insert_many({"_id": number, "n": 0} for number in range(_DOCUMENTS))
+    orders.insert_many([*({"_id": each} for each in IDS), {"_id": "large", "x": "x" * 1_200_000}])
     try:
         for worker in range(_WORKERS):
             start(worker)
@@ -54,16 +55,18 @@ def test_each_document_is_changed_in_order(deploy, start_own_nats, tmp_path, cha
             for number in range(len(workers)):  # a worker's successor comes after it
                 *lines, _ = (tmp_path / f"applied-{number}").read_text().split("\n")
                 for line in lines:
-                    subject, token = line.split()
+                    subject, token, size = line.split()
+                    sizes.add(int(size))
                     found[subject.rpartition(".")[2]].append(token)
             return found
 
         wait_until(
-            lambda: len(set().union(*tokens().values())) == _DOCUMENTS + changes,
+            lambda: len(set().union(*tokens().values())) == _DOCUMENTS + len(IDS) + 1 + changes,
             timeout_s=_TIMEOUT_S[changes],
             what="all changes",
         )
         assert all(each == sorted(each) for each in tokens().values())
+        assert max(sizes) > 1_200_000
     finally:
         for worker in workers:
             worker.kill()
