@@ -16,28 +16,14 @@ reduced, silent voters are removed without a replacement. Only silent voters are
 learners that answer are promoted, so a live majority stays one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Self
 
 from mnc.cluster.replicated_state import Assign, Assignment, ClusterState
-from mnc.raft import (
-    AddLearner,
-    Appended,
-    AppendEntries,
-    Change,
-    Configuration,
-    Message,
-    NodeId,
-    Promote,
-    Raft,
-    RaftSettings,
-    Remove,
-)
+from mnc.raft import AddLearner, Change, Configuration, NodeId, Promote, RaftSettings, Remove
 
 _LONGEST_TICK_S = 0.125
 """The leader sends a heartbeat every tick, and the others notice within a tick that a process has
@@ -59,7 +45,7 @@ class Timing:
     raft: RaftSettings
 
     @classmethod
-    def of(cls, election_timeout_s: float) -> Timing:
+    def of(cls, election_timeout_s: float) -> Self:
         """Return the timing with which followers wait this long for a silent leader.
 
         A longer time-out has more ticks, not longer ones, so ended processes are noticed as soon.
@@ -71,31 +57,11 @@ class Timing:
         )
 
 
-def is_only_heartbeat(message: Message, raft: Raft) -> bool:
-    """Return whether a message, or the answer to one, tells `raft` only that its sender lives.
-
-    Call it before `raft.step(message)`.
-    """
-    match message:
-        case AppendEntries(
-            term=term, previous_index=index, previous_term=index_term, entries=(), commit_index=done
-        ):
-            known = raft.soft_state.term, raft.soft_state.leader, raft.commit_index, raft.last_entry
-            return known == (term, message.sender, done, (index_term, index))
-        case Appended(term=term, sender=sender, match_index=index):
-            return term == raft.soft_state.term and raft.match_index.get(sender) == index
-        case _:
-            return False
-
-
 class FailureDetector:
     """What one member knows about the silence of the others."""
 
     def __init__(self, *, silent_after: int, answers_within: int) -> None:
-        """Know nothing yet. A member counts as silent after `silent_after` turns.
-
-        It may hold back an answer for `answers_within` turns.
-        """
+        """In turns: when a member counts as silent, and how long it may hold back an answer."""
         self.silent_after = silent_after
         self._answers_within = answers_within
         self._heard: dict[NodeId, int] = {}

@@ -21,14 +21,7 @@ from datetime import UTC, datetime
 import structlog
 import trio
 
-from mnc.cluster.leader_duties import (
-    FailureDetector,
-    Follower,
-    Timing,
-    is_only_heartbeat,
-    next_change,
-    rebalance,
-)
+from mnc.cluster.leader_duties import FailureDetector, Follower, Timing, next_change, rebalance
 from mnc.cluster.messages import ClusterMessage, Hello, Probe, Propose
 from mnc.cluster.replicated_state import (
     ClusterState,
@@ -65,8 +58,7 @@ _DUTY_TURNS = 5
 """How often a leader looks for duties while nothing happens, such as new collections."""
 
 _PROBE_TURNS = 30
-"""How often a follower asks the broker which other followers are connected. It needs that only for
-`/status`."""
+"""How often a follower asks the broker which other followers are connected, only for `/status`."""
 
 _TAKEOVER_S = 0.005
 """What it costs another instance to take over a collection."""
@@ -89,8 +81,7 @@ class Instance:
     size: int
     """How many members may vote."""
     wanted: Callable[[AbstractSet[str]], AbstractSet[str]]
-    """Returns the collections that should have owners, given those that have one. Leaders ask
-    it."""
+    """Tells a leader which collections should have owners, given those that have one."""
     assignment: AssignmentPolicy
     timing: Timing
 
@@ -260,7 +251,7 @@ class Replica:
             case Probe():
                 return  # meant for the broker
             case _:
-                if not is_only_heartbeat(message, self.raft):
+                if not self.raft.is_only_heartbeat(message):
                     self._wake()
                 elif isinstance(message, AppendEntries):
                     self._begin_turn_early()
@@ -373,10 +364,8 @@ class Replica:
             self.state = decode_state(ready.snapshot.data)
             self._applied_term = ready.snapshot.term
         if ready.committed:
-            commands = [entry.payload for entry in ready.committed]
-            self.state = apply(
-                self.state, *(decode_command(each) for each in commands if isinstance(each, bytes))
-            )
+            commands = [it.payload for it in ready.committed if isinstance(it.payload, bytes)]
+            self.state = apply(self.state, *map(decode_command, commands))
             self._applied_term = ready.committed[-1].term
         self.raft.advance()
         if self.raft.applied_index - self.raft.snapshot.index >= _COMPACT_AFTER:

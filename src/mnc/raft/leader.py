@@ -10,7 +10,7 @@ delay commits while it catches up (§4.2.1).
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import assert_never
 
 from mnc.raft.log import (
@@ -85,18 +85,14 @@ Change = AddLearner | Promote | Remove
 
 def changed(configuration: Configuration, change: Change) -> Configuration:
     """Return the configuration after `change`, which must apply to it."""
-    node = frozenset({change.node})
+    voters, learners = configuration.voters, configuration.learners
     match change:
-        case AddLearner():
-            return replace(configuration, learners=configuration.learners | node)
-        case Promote():
-            return Configuration(
-                voters=configuration.voters | node, learners=configuration.learners - node
-            )
-        case Remove():
-            return Configuration(
-                voters=configuration.voters - node, learners=configuration.learners - node
-            )
+        case AddLearner(node):
+            return Configuration(voters=voters, learners=learners | {node})
+        case Promote(node):
+            return Configuration(voters=voters | {node}, learners=learners - {node})
+        case Remove(node):
+            return Configuration(voters=voters - {node}, learners=learners - {node})
         case _:
             assert_never(change)
 
@@ -166,7 +162,7 @@ class Leadership:
     """
 
     def __init__(
-        self, *, node: NodeId, term: int, log: Log, settings: RaftSettings, outbox: list[Message]
+        self, node: NodeId, *, term: int, log: Log, settings: RaftSettings, outbox: list[Message]
     ) -> None:
         self._node = node
         self._term = term
@@ -336,9 +332,8 @@ class Leadership:
         last_index = self._last_index_for(follower)
         while progress.next_index <= last_index and progress.may_send:
             unsent = last_index + 1 - progress.next_index
-            self._send(
-                follower, progress, max_entries=min(unsent, self._settings.max_entries_per_append)
-            )
+            max_entries = min(unsent, self._settings.max_entries_per_append)
+            self._send(follower, progress, max_entries=max_entries)
 
     def _last_index_for(self, follower: NodeId) -> int:
         """Return the last entry that a follower may have now.
@@ -368,15 +363,8 @@ class Leadership:
                 )
             )
             return
-        entries = (
-            log.batch(
-                progress.next_index,
-                max_entries=max_entries,
-                max_bytes=self._settings.max_append_bytes,
-            )
-            if max_entries
-            else ()
-        )
+        max_bytes = self._settings.max_append_bytes
+        entries = log.batch(progress.next_index, max_entries=max_entries, max_bytes=max_bytes)
         self._outbox.append(
             AppendEntries(
                 sender=self._node,

@@ -1,7 +1,4 @@
-"""What a node stores, and what nodes tell one another.
-
-A node stores its term and vote, the log, and a snapshot of the log's beginning.
-"""
+"""What a node stores (term, vote, log and snapshot), and what nodes tell one another."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -123,8 +120,6 @@ class Log:
         self._entries: list[Entry] = []
         self._configurations = [(snapshot.index, snapshot.configuration)]
         """The configuration of the snapshot, then those in the log, each with its index."""
-        self._handed_index = snapshot.index
-        """The last committed entry that `take_committed` has returned."""
         self._extend(entries)
         self.unstable_index = self.last_index + 1
         """The first entry that `take_unstable` has not returned."""
@@ -154,7 +149,7 @@ class Log:
     def batch(self, first_index: int, *, max_entries: int, max_bytes: int) -> tuple[Entry, ...]:
         """Return the entries from `first_index` on that fit into one message.
 
-        There is at least one, however large. Only the bytes of commands count, the rest is small.
+        The first one fits, however large. Only the bytes of commands count, the rest is small.
         """
         entries = self.slice(first_index, max_entries)
         size_bytes = 0
@@ -226,16 +221,12 @@ class Log:
 
     def take_unstable(self) -> tuple[Entry, ...]:
         """Return the entries to store that haven't been returned yet."""
-        if self.unstable_index > self.last_index:
-            return ()
         first, self.unstable_index = self.unstable_index, self.last_index + 1
         return self.slice(first, self.last_index + 1 - first)
 
-    def take_committed(self) -> tuple[Entry, ...]:
-        """Return the committed entries to apply that haven't been returned yet."""
-        if self._handed_index >= self.commit_index:
-            return ()
-        first, self._handed_index = self._handed_index + 1, self.commit_index
+    def committed_after(self, index: int) -> tuple[Entry, ...]:
+        """Return the committed entries after `index` that aren't in the snapshot."""
+        first = max(index, self.snapshot.index) + 1
         return self.slice(first, self.commit_index + 1 - first)
 
     def _extend(self, entries: Sequence[Entry]) -> None:
@@ -298,10 +289,7 @@ class RequestVote(_Sent):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Vote(_Sent):
-    """Answer `RequestVote`.
-
-    The term is the requested one if the vote is granted, otherwise the voter's own.
-    """
+    """Answer `RequestVote`: with the requested term if granted, otherwise with the voter's own."""
 
     ballot: Ballot
     granted: bool
@@ -314,8 +302,7 @@ class AppendEntries(NamedTuple):
     receiver: NodeId
     term: int
     round: int
-    """The leader's tick at that time. The answer repeats it, and only that leader understands
-    it."""
+    """The leader's tick at that time, which only it understands. The answer repeats it."""
     previous_index: int
     previous_term: int
     entries: tuple[Entry, ...]

@@ -1,7 +1,4 @@
-"""One member of a Raft group, without clock, randomness or I/O.
-
-The package's docstring shows how to drive it.
-"""
+"""One member of a Raft group, without clock, randomness or I/O. `mnc.raft` shows its use."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -113,13 +110,6 @@ class LeaderLease:
 
 
 @dataclass(slots=True, kw_only=True)
-class _Following:
-    """Follows `leader`, or waits for one."""
-
-    leader: NodeId | None
-
-
-@dataclass(slots=True, kw_only=True)
 class _Polling:
     """Campaigns, and collects votes."""
 
@@ -127,20 +117,8 @@ class _Polling:
     granted: set[NodeId]
 
 
-_State = _Following | _Polling | Leadership
-
-
-def _describe(state: _State, *, node: NodeId, term: int) -> SoftState:
-    """Return a state as the driver sees it."""
-    match state:
-        case _Following(leader=leader):
-            return SoftState(term=term, role=Role.FOLLOWER, leader=leader)
-        case _Polling(ballot=Ballot.PRE_VOTE):
-            return SoftState(term=term, role=Role.PRE_CANDIDATE, leader=None)
-        case _Polling():
-            return SoftState(term=term, role=Role.CANDIDATE, leader=None)
-        case Leadership():
-            return SoftState(term=term, role=Role.LEADER, leader=node)
+_State = _Polling | Leadership | None
+"""What a role needs besides the soft state; a follower needs nothing."""
 
 
 class Raft:
@@ -180,22 +158,21 @@ class Raft:
         """The last entry that the driver has applied."""
         self._handed_index = persisted.snapshot.index
         self._lease = LeaderLease(duration_ticks=settings.min_election_ticks)
-        self._state: _State = _Following(leader=None)
-        self.soft_state = self._handed_soft_state = _describe(
-            self._state, node=node, term=self._term
-        )
+        self._state: _State = None
+        self.soft_state = SoftState(term=self._term, role=Role.FOLLOWER, leader=None)
+        self._handed_soft_state = self.soft_state
         self._restart_timer()
 
     # Input
 
     def tick(self) -> None:
-        """Count one tick of time.
-
-        After a pause, call it for each missed tick BEFORE anything else.
-        """
+        """Count a tick. After a pause, call it for each missed tick BEFORE anything else."""
         self._lease.tick()
         if isinstance(self._state, Leadership):
-            self._tick_leader(self._state)
+            self._state.tick()
+            if self._state.has_lost_quorum:
+                self._restart_timer()
+                self._become(Role.FOLLOWER)
             return
         self._ticks_waited += 1
         if self._ticks_waited >= self._timeout_ticks:
@@ -203,7 +180,7 @@ class Raft:
             if self.node in self._log.configuration.voters:
                 self._campaign(Ballot.PRE_VOTE)
             else:
-                self._become(_Following(leader=None))
+                self._become(Role.FOLLOWER)
 
     def step(self, message: Message) -> None:
         """Handle a message from another node."""
@@ -234,9 +211,9 @@ class Raft:
         only then does it end the leader's lease, answer a candidate that it has ignored, or
         campaign itself. A wrong report costs one election at most.
         """
-        if not isinstance(self._state, _Following) or self._state.leader != node:
+        if not self._follows(node):
             return
-        self._become(_Following(leader=None))
+        self._become(Role.FOLLOWER)
         self._restart_timer()
         ignored = self._lease.end()
         if ignored is not None:
@@ -307,7 +284,7 @@ class Raft:
             snapshot=self._installed,
             entries=log.take_unstable(),
             messages=tuple(self._outbox),
-            committed=log.take_committed(),
+            committed=log.committed_after(self._handed_index),
             soft_state=self.soft_state,
         )
         self._outbox.clear()
@@ -353,6 +330,17 @@ class Raft:
             return {}
         return {node: progress.match_index for node, progress in state.followers.items()}
 
+    def is_only_heartbeat(self, message: Message) -> bool:
+        """Return whether a message says only that its sender lives. Call it before `step`."""
+        match message:
+            case AppendEntries(entries=(), previous_term=term, previous_index=index):
+                known = self._term, self.soft_state.leader, self.commit_index, self.last_entry
+                return known == (message.term, message.sender, message.commit_index, (term, index))
+            case Appended(term=term, sender=sender, match_index=index):
+                return term == self._term and self.match_index.get(sender) == index
+            case _:
+                return False
+
     # Elections
 
     def _campaign(self, ballot: Ballot) -> None:
@@ -360,7 +348,8 @@ class Raft:
         if ballot is not Ballot.PRE_VOTE:
             self._term += 1
             self._vote = self.node
-        self._become(_Polling(ballot=ballot, granted=set()))
+        role = Role.PRE_CANDIDATE if ballot is Ballot.PRE_VOTE else Role.CANDIDATE
+        self._become(role, _Polling(ballot=ballot, granted=set()))
         term = self._term + (ballot is Ballot.PRE_VOTE)
         for voter in sorted(self._log.configuration.voters - {self.node}):
             self._outbox.append(
@@ -441,17 +430,18 @@ class Raft:
 
     # Following
 
+    def _follows(self, node: NodeId) -> bool:
+        return self._state is None and self.soft_state.leader == node
+
     def _hears(self, message: AppendEntries | InstallSnapshot) -> bool:
         """Follow the sender if it is the leader of this term or of a later one (paper §5.1)."""
-        if message.term != self._term:
-            if message.term < self._term:
-                self._outbox.append(
-                    StaleTerm(sender=self.node, receiver=message.sender, term=self._term)
-                )
-                return False
-            self._see_term(message.term)
-        if not isinstance(self._state, _Following) or self._state.leader != message.sender:
-            self._become(_Following(leader=message.sender))
+        if message.term < self._term:
+            stale = StaleTerm(sender=self.node, receiver=message.sender, term=self._term)
+            self._outbox.append(stale)
+            return False
+        self._see_term(message.term)
+        if not self._follows(message.sender):
+            self._become(Role.FOLLOWER, leader=message.sender)
         self._lease.renew()
         self._ticks_waited = 0
         return True
@@ -506,37 +496,23 @@ class Raft:
 
     def _on_timeout_now(self, message: TimeoutNow) -> None:
         is_follower = not isinstance(self._state, Leadership)
-        if (
-            message.term == self._term
-            and is_follower
-            and self.node in self._log.configuration.voters
-        ):
+        is_voter = self.node in self._log.configuration.voters
+        if message.term == self._term and is_follower and is_voter:
             self._restart_timer()
             self._campaign(Ballot.HANDOVER)
 
     # Leading
 
     def _lead(self) -> None:
-        self._become(
-            Leadership(
-                node=self.node,
-                term=self._term,
-                log=self._log,
-                settings=self._settings,
-                outbox=self._outbox,
-            )
+        leadership = Leadership(
+            self.node, term=self._term, log=self._log, settings=self._settings, outbox=self._outbox
         )
+        self._become(Role.LEADER, leadership, leader=self.node)
 
     def _leadership(self) -> Leadership:
         if not isinstance(self._state, Leadership):
             raise RefusedError("this node is not the leader")
         return self._state
-
-    def _tick_leader(self, leadership: Leadership) -> None:
-        leadership.tick()
-        if leadership.has_lost_quorum:
-            self._restart_timer()
-            self._become(_Following(leader=None))
 
     # Terms, states and time-outs
 
@@ -546,11 +522,11 @@ class Raft:
             self._term = term
             self._vote = None
             self._restart_timer()
-            self._become(_Following(leader=None))
+            self._become(Role.FOLLOWER)
 
-    def _become(self, state: _State) -> None:
+    def _become(self, role: Role, state: _State = None, *, leader: NodeId | None = None) -> None:
         self._state = state
-        described = _describe(state, node=self.node, term=self._term)
+        described = SoftState(term=self._term, role=role, leader=leader)
         if described != self.soft_state:
             self.soft_state = described
 
