@@ -3,13 +3,11 @@
 They are immutable, and don't depend on the clients of MongoDB and NATS.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from operator import attrgetter
-from typing import Any, Final, Literal, NamedTuple, NewType, get_args
+from typing import Any, Final, Literal, NamedTuple, NewType, Self, get_args
 
 from mnc.errors import MncError
 from mnc.raft import NodeId
@@ -77,12 +75,10 @@ PayloadForm = Literal["event", "canonical", "document", "debezium"]
 document, or Debezium's envelope."""
 
 EVENT_OVERHEAD_BYTES = 512
-"""The memory for an event without payload and headers: 460 bytes of Python objects were measured.
-"""
+"""The memory for an event without payload and headers. Its Python objects measure 460 bytes."""
 
 ALL_DATABASES: Final = ""
-"""In place of a database's name: all databases of the deployment. MongoDB's privileges write it in
-the same way."""
+"""In place of a database's name: all databases of the deployment, as in MongoDB's privileges."""
 
 _TEXTS = (attrgetter("payload"), attrgetter("short_payload"), attrgetter("headers"))
 
@@ -101,7 +97,7 @@ class Namespace:
     collection: str
 
     @classmethod
-    def of(cls, key: str, *, home: str) -> Namespace:
+    def of(cls, key: str, *, home: str) -> Self:
         """Return the collection with this key; see `collection_key`."""
         database, dot, collection = key.partition(".")
         if not dot:
@@ -113,7 +109,7 @@ class Namespace:
         return collection_key(self.database, self.collection, home=home)
 
     @classmethod
-    def within(cls, database: str, name: str) -> Namespace:
+    def within(cls, database: str, name: str) -> Self:
         """Return the collection `name` of a database; see `name_in`."""
         if database == ALL_DATABASES:
             database, _, name = name.partition(".")
@@ -339,7 +335,7 @@ class Position:
             return self.quiet_from
         return ResumeToken.before(event.seconds, event.increment)
 
-    def advance(self, token: ResumeToken) -> Position:
+    def advance(self, token: ResumeToken) -> Self:
         """Return the position after a time without changes of the collection."""
         event = self.known_event
         return replace(self, token=token, quiet_since=self.quiet_from, last_event=event)
@@ -349,11 +345,11 @@ class Position:
         """`quiet_since`, or `token` if that is None."""
         return self.quiet_since or self.token
 
-    def begin(self, backfill: Backfill) -> Position:
+    def begin(self, backfill: Backfill) -> Self:
         """Return the position at which a backfill begins."""
         return replace(self.advance(backfill.token), backfill=backfill)
 
-    def end_backfill(self) -> Position:
+    def end_backfill(self) -> Self:
         """Return the position after the backfill in progress, without its rest."""
         if self.backfill is None:
             return self

@@ -7,11 +7,9 @@ event. MongoDB 6.0 writes version 1, whose details are the document key. Since 7
 digits, and both occur after an upgrade or in a replica set with different versions.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Self
 
 TOKEN_LIMIT: Final = 512
 """How many hexadecimal digits of a resume token to keep.
@@ -81,7 +79,7 @@ class ResumeToken:
         self.type_bits = type_bits
 
     @classmethod
-    def before(cls, seconds: int, increment: int = 0) -> ResumeToken:
+    def before(cls, seconds: int, increment: int = 0) -> Self:
         """Return a token before everything that was committed at a cluster time."""
         return cls(f"82{seconds:08X}{increment:08X}")
 
@@ -107,7 +105,7 @@ class ResumeToken:
         digits = values[3].removeprefix("2C0100")[:-2]
         return int(digits[2:] or "0", 16) // 2  # after the number of its bytes
 
-    def may_be(self, event: ResumeToken) -> bool:
+    def may_be(self, event: Self) -> bool:
         """Say whether both are tokens of the same event. One of them may only have its time.
 
         Two clusters often have changes at the same time, but not of the same collection.
@@ -125,17 +123,17 @@ class ResumeToken:
         mine, theirs = _comparable(self.data, other.data)
         return mine == theirs
 
-    def __lt__(self, other: ResumeToken) -> bool:
+    def __lt__(self, other: Self) -> bool:
         mine, theirs = _comparable(self.data, other.data)
         return mine < theirs
 
-    def __le__(self, other: ResumeToken) -> bool:
+    def __le__(self, other: Self) -> bool:
         return not other < self
 
-    def __gt__(self, other: ResumeToken) -> bool:
+    def __gt__(self, other: Self) -> bool:
         return other < self
 
-    def __ge__(self, other: ResumeToken) -> bool:
+    def __ge__(self, other: Self) -> bool:
         return not self < other
 
 

@@ -108,7 +108,7 @@ class Stamp:
 def scope(*, database: str, stream: str) -> str:
     """Return a short digest of the database that a cluster reads and the stream that it fills."""
     names = to_json([database, stream])
-    return hashlib.sha256(names).hexdigest()[:_SCOPE_DIGITS]
+    return hashlib.sha256(names).hexdigest()[:16]
 
 
 class ForeignMessageError(Exception):
@@ -129,7 +129,6 @@ _NODE = re.compile(r"[A-Za-z0-9_-]{1,64}")
 """A node's name becomes part of a subject, and a malformed subject could end the connection."""
 
 _KINDS = {kind.__name__: kind for kind in get_args(ClusterMessage)}
-_SCOPE_DIGITS = 16
 _NOT_UNDERSTOOD = "not understood"
 
 

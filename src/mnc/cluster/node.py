@@ -15,8 +15,6 @@ decide when somebody tries to store one.
 The old group may still work somewhere out of hearing. Replacing it is harmless: it ends when its
 members read the record, and until then the fence in the stream prefers the higher epochs of the new
 group.
-
-In a group, `Replica` does the work.
 """
 
 import math
@@ -54,11 +52,7 @@ _REREAD_S = 10.0
 """How often a member checks whether its group has been replaced."""
 
 _WAITING_S = 3.0
-"""How long to wait for other instances before a warning. Those that start together have met by
-then."""
-
-_LEAVE_S = 1.0
-"""How long an instance that stops waits for the others to take over."""
+"""How long to wait for other instances before a warning. Those that start together meet sooner."""
 
 MEETING_S: Final = 2.0
 """Instances count as present for so long after their Hello. They repeat it four times in this time,
@@ -142,7 +136,7 @@ class Node:
         replica = self._replica
         if replica is None:
             return
-        with trio.move_on_after(_LEAVE_S):
+        with trio.move_on_after(1):
             while not replica.has_left:
                 await self._changed.wait()
             while replica.resign():

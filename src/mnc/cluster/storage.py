@@ -20,8 +20,6 @@ synced data in a power cut, if it loses the counter as well. The kernel writes t
 minute late.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets
@@ -47,13 +45,6 @@ _COUNTER = "raft.mark"
 _FORMAT = 1
 """The version of the tables and their content, in `PRAGMA user_version`."""
 
-_LOCK_TIMEOUT_S = 2.0
-"""How long to wait for an earlier process to end."""
-
-_NODE_BYTES = 6
-"""Random bytes in a node's name. Among a million nodes, the chance of two equal ones is 1 in
-500."""
-
 _TABLES = (
     "CREATE TABLE state (id INTEGER PRIMARY KEY, content, checksum)",
     "CREATE TABLE snapshot (id INTEGER PRIMARY KEY, position, term, configuration, data, checksum)",
@@ -62,6 +53,19 @@ _TABLES = (
 
 InThread = Callable[[Callable[[], None]], Awaitable[None]]
 """Run a blocking method of Storage in a thread, one at a time."""
+
+
+@dataclass(slots=True, kw_only=True)
+class _State:
+    """The row that changes with every save. The names of its fields are part of the format."""
+
+    node: NodeId
+    group: GroupId | None
+    saves: int
+    term: int
+    vote: NodeId | None
+    log_checksum: int
+    """The last checksum of the chain."""
 
 
 @dataclass(eq=False)
@@ -93,7 +97,7 @@ class Storage:
             with ExitStack() as opened:
                 database = sqlite3.connect(
                     path / _DATABASE,
-                    timeout=_LOCK_TIMEOUT_S,
+                    timeout=2.0,  # seconds to wait for an earlier process to end
                     isolation_level=None,
                     check_same_thread=False,
                 )
@@ -285,7 +289,8 @@ def _create(path: Path, database: sqlite3.Connection) -> _State:
     for table in _TABLES:
         database.execute(table)
     state = _State(
-        node=NodeId(secrets.token_hex(_NODE_BYTES)),
+        # Among a million nodes, the chance of two equal names is 1 in 500.
+        node=NodeId(secrets.token_hex(6)),
         group=None,
         saves=0,
         term=0,
@@ -328,19 +333,6 @@ def _counter_line(state: _State) -> bytes:
     """Return the content of the counter: the node, the number of the last save, and a checksum."""
     text = f"{state.node} {state.saves:020}"
     return f"{text} {zlib.crc32(text.encode()):08x}\n".encode()
-
-
-@dataclass(slots=True, kw_only=True)
-class _State:
-    """The row that changes with every save. The names of its fields are part of the format."""
-
-    node: NodeId
-    group: GroupId | None
-    saves: int
-    term: int
-    vote: NodeId | None
-    log_checksum: int
-    """The last checksum of the chain."""
 
 
 def _write_state(database: sqlite3.Connection, state: _State) -> None:
@@ -399,8 +391,6 @@ def _sync_folder(folder: Path) -> None:
         os.close(fd)
 
 
-_Failure = sqlite3.Error | OSError | UnicodeDecodeError
-
 _FAILURES: Final = (sqlite3.Error, OSError, UnicodeDecodeError)
 """What an access to the disk may raise. UnicodeDecodeError comes from messages of SQLite that quote
 damaged text."""
@@ -431,7 +421,7 @@ def _damaged(path: Path, found: str) -> ClusterError:
     return ClusterError(f"the Raft state in {path} can't be trusted: {found}", remedy=_START_EMPTY)
 
 
-def _failed(path: Path, error: _Failure) -> ClusterError:
+def _failed(path: Path, error: Exception) -> ClusterError:
     """Return the error for a failed access to the folder `path`."""
     if not isinstance(error, OSError) and _result(error) in _DAMAGED:
         return _damaged(path, str(error))
@@ -444,7 +434,7 @@ def _failed(path: Path, error: _Failure) -> ClusterError:
     )
 
 
-def _unusable(path: Path, error: _Failure) -> ConfigError | ClusterError:
+def _unusable(path: Path, error: Exception) -> ConfigError | ClusterError:
     """Return the error for a folder `path` that couldn't be opened."""
     if _result(error) == sqlite3.SQLITE_BUSY:
         return ConfigError(
@@ -465,7 +455,7 @@ def _unusable(path: Path, error: _Failure) -> ConfigError | ClusterError:
     return _failed(path, error)
 
 
-def _result(error: _Failure) -> int | None:
+def _result(error: Exception) -> int | None:
     """Return SQLite's primary result code, or None if the error is Python's own."""
     code: int | None = getattr(error, "sqlite_errorcode", None)
     return None if code is None else code & 0xFF

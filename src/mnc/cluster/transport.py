@@ -28,16 +28,8 @@ from typing import Final
 import structlog
 import trio
 
-from mnc.cluster.messages import (
-    Arrival,
-    ClusterMessage,
-    ForeignMessageError,
-    Hello,
-    Stamp,
-    Unreachable,
-    decode,
-    encode,
-)
+from mnc.cluster import messages
+from mnc.cluster.messages import Arrival, ClusterMessage, Hello, Stamp, Unreachable
 from mnc.errors import SinkError
 from mnc.finding import Check, Finding
 from mnc.json_text import from_json, to_json
@@ -55,10 +47,7 @@ _CAPACITY_FOR_HELLO = _CAPACITY // 2
 """Leaves room for the messages of the group if too many instances look for one."""
 
 _RECONNECTING_S = 1.0
-"""How long "no responders" is ignored after connecting.
-
-If the server was down, the other instances need up to a second to reconnect and subscribe.
-"""
+"""How long "no responders" is ignored after connecting, while others reconnect and subscribe."""
 
 _SUBSCRIBE_AGAIN_S = 2.0
 """How often a denied subscription is repeated, in case it is permitted now."""
@@ -147,7 +136,7 @@ class NatsTransport:
                 if self._is_denied():
                     await self._session.subscribe_again(f"{self._subjects}.")
 
-    async def send(self, messages: Sequence[ClusterMessage], *, group: GroupId | None) -> None:
+    async def send(self, outgoing: Sequence[ClusterMessage], *, group: GroupId | None) -> None:
         """Send what can be sent now, and drop the rest without an error.
 
         A receiver that isn't connected arrives as Unreachable.
@@ -157,10 +146,10 @@ class NatsTransport:
         await trio.lowlevel.checkpoint_if_cancelled()
         with suppress(SinkError):
             max_payload = self._session.max_payload_bytes
-            self._session.send_now([self._encode(each, group, max_payload) for each in messages])
+            self._session.send_now([self._encode(each, group, max_payload) for each in outgoing])
 
     def _encode(self, message: ClusterMessage, group: GroupId | None, max_payload: int) -> bytes:
-        data = encode(message, group=group, stamp=self._stamp)
+        data = messages.encode(message, group=group, stamp=self._stamp)
         if len(data) > max_payload:  # the server would end the connection
             if (kind := type(message).__name__) not in self._too_large:  # they are repeated
                 self._too_large.add(kind)
@@ -187,8 +176,8 @@ class NatsTransport:
 
     def _on_message(self, message: Msg) -> None:
         try:
-            heard = decode(message.data, stamp=self._stamp)
-        except ForeignMessageError as error:
+            heard = messages.decode(message.data, stamp=self._stamp)
+        except messages.ForeignMessageError as error:
             if self._foreign.note(error.sender, error.reason, now_s=trio.current_time()):
                 self._log.warning("cluster.stranger", sender=error.sender, reason=error.reason)
             return
@@ -223,9 +212,6 @@ _PATIENCE_S: Final = 1.0
 _PART_BYTES: Final = 16 * 1024
 """About fifty collections. Building them takes a millisecond, which delays no heartbeat."""
 
-_MAX_QUESTIONS: Final = 16
-"""How many questions may wait: more than a cluster has instances."""
-
 
 @dataclass(eq=False)
 class StatusExchange:
@@ -239,7 +225,8 @@ class StatusExchange:
     """Yields the status of the own ones."""
 
     def __post_init__(self) -> None:
-        self._note, self._questions = trio.open_memory_channel[str](_MAX_QUESTIONS)
+        # There is room for more questions than a cluster has instances.
+        self._note, self._questions = trio.open_memory_channel[str](16)
         self._numbers = count(1)
 
     async def run(self) -> None:
@@ -320,8 +307,8 @@ async def check_instances(session: NatsSession, *, cluster: str, stamp: Stamp) -
 
     def receive(message: Msg) -> None:
         try:
-            envelope = decode(message.data, stamp=stamp)
-        except ForeignMessageError:
+            envelope = messages.decode(message.data, stamp=stamp)
+        except messages.ForeignMessageError:
             return
         senders.add(envelope.message.sender)
         if envelope.group is not None:
