@@ -31,33 +31,16 @@ from mnc.config import pipeline_stages
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import ForeignPositionError, ImageMissingError, PositionLostError, SourceError
 from mnc.model import ALL_DATABASES, ChangeEvent, ClusterTime, Namespace, ResumeToken
+from mnc.mongo import failures, unreadable_events
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.cursor import ChangeCursor, CursorReply, Stage
 from mnc.mongo.decoding import Document, Events
-from mnc.mongo.failures import (
-    IMAGE_MISSING,
-    TOO_LARGE,
-    UNREADABLE,
-    pipeline_error,
-    shard_removed,
-    source_error,
-)
 from mnc.mongo.name_filter import has_collection, is_among
 from mnc.mongo.read_member import ReadMember
 from mnc.mongo.sharded_events import ShardedEvents, passing
-from mnc.mongo.unreadable_events import (
-    LARGE_FIELDS,
-    MissingImages,
-    read_around_failure,
-    read_large_event,
-    time_after_unreadable,
-)
 from mnc.tasks import BatchedCalls
 
 _T = TypeVar("_T")
-
-_CLOCKS_S = 5
-"""How far the clocks of a sharded cluster's servers may differ."""
 
 _FUTURE_SLACK_S = 10
 """How far a position may be ahead of the server's clock. A token of "now" is one tick ahead."""
@@ -208,12 +191,12 @@ class MongoChangeSource:
         """
         if not self._connection.is_sharded:
             return
-        later = datetime.fromtimestamp(since.seconds + _CLOCKS_S, UTC)
+        later = datetime.fromtimestamp(since.seconds + 5, UTC)  # the servers' clocks may differ
         changelog = self._connection.client.config.changelog
         removal = {"what": "removeShard", "time": {"$gt": later}}
         with suppress(PyMongoError):
             if await self._connection.run(changelog.find_one, removal):
-                raise shard_removed()
+                raise failures.shard_removed()
 
     async def _read_once(self, read: Callable[[ChangeCursor], Awaitable[_T]]) -> _T:
         """Return what `read` does with a cursor, which is closed then. Raises SourceError.
@@ -226,7 +209,7 @@ class MongoChangeSource:
             try:
                 return await read(cursor)
             except PyMongoError as error:
-                reason = source_error(error)
+                reason = failures.source_error(error)
                 topology = self._connection.client.topology_description
                 if not (isinstance(reason, PositionLostError) and member.leave(topology)):
                     raise reason from error
@@ -283,7 +266,7 @@ class MongoChangeStream:
         )
         self._cursor = self._make_cursor()
         self._sharded = ShardedEvents(connection, options)
-        self._images = MissingImages(connection, options)
+        self._images = unreadable_events.MissingImages(connection, options)
         self._stage = {
             "fullDocument": "default" if options.full_document == "off" else options.full_document,
             "fullDocumentBeforeChange": options.before_change,
@@ -423,7 +406,7 @@ class MongoChangeStream:
                 # `$match` tests the looked-up document, that may have changed since.
                 user_stages = [passing({"_id._data": token}, stage) for stage in user_stages]
                 if self._connection.is_sharded:
-                    user_stages.append(_emptying(token))
+                    user_stages.append(unreadable_events.emptying(token))
         user_stages = self._sharded.marking(user_stages)
         return [{"$changeStream": {**self._stage, **start}}, *filters, *user_stages]
 
@@ -433,8 +416,7 @@ class MongoChangeStream:
             case {"startAfter": {"_data": token}} if len(token) > _LONG_TOKEN:
                 is_later = {"$match": {"_id._data": {"$gt": ResumeToken(token).data}}}
                 return [*self._stages, is_later]
-            case _:
-                return self._stages
+        return self._stages
 
     def _read(self, batch_size: int) -> CursorReply:
         if self._member.is_outdone(self._connection.client.topology_description):
@@ -464,11 +446,11 @@ class MongoChangeStream:
             self._single_reads = size
             self._open(resume)
             return self._read(batch_size)
-        if error.code in UNREADABLE and self._has_passed_unreadable():
+        if error.code in failures.UNREADABLE and self._has_passed_unreadable():
             return CursorReply(events=(), token=self._after, size_bytes=0, is_last=False)
-        if error.code not in TOO_LARGE:
+        if error.code not in failures.TOO_LARGE:
             raise error
-        found = read_large_event(self._make_cursor, self._pipeline(resume))
+        found = unreadable_events.read_large_event(self._make_cursor, self._pipeline(resume))
         self._open({"startAfter": found.token})
         self._single_reads = 0
         return found
@@ -477,7 +459,7 @@ class MongoChangeStream:
         """Read on after an event has made a mongos's reply fail."""
         resume = {"startAfter": self._after}
         now = cast(Timestamp, self._open(resume))  # a mongos always has it
-        found = read_around_failure(
+        found = unreadable_events.read_around_failure(
             self._make_cursor,
             self._pipeline(resume),
             filters=self._filters(resume),
@@ -495,7 +477,7 @@ class MongoChangeStream:
         stages = self._stages
         if self._database != ALL_DATABASES:
             stages = [{"$match": {"ns.db": self._database}}, *stages]
-        time = time_after_unreadable(self._connection, stages, after=after)
+        time = unreadable_events.time_after_unreadable(self._connection, stages, after=after)
         if time is not None:
             self._open({"startAtOperationTime": time})
             self._single_reads = 0
@@ -503,15 +485,15 @@ class MongoChangeStream:
 
     def _may_be_elsewhere(self, error: OperationFailure) -> bool:
         """Return whether to look for a position or an image on another member."""
-        is_missing = isinstance(source_error(error), PositionLostError | ImageMissingError)
+        is_missing = isinstance(failures.source_error(error), PositionLostError | ImageMissingError)
         return is_missing and self._leave_member()
 
     def _leave_member(self, *, missing: float = inf) -> bool:
         return self._member.leave(self._connection.client.topology_description, missing=missing)
 
     def _is_from_event(self, error: OperationFailure) -> bool:
-        is_pipeline = bool(self._user_stages) and pipeline_error(error) is not None
-        return is_pipeline or error.code in TOO_LARGE | IMAGE_MISSING | UNREADABLE
+        is_pipeline = bool(self._user_stages) and failures.pipeline_error(error) is not None
+        return is_pipeline or error.code in failures.FROM_EVENT
 
     async def _in_thread(
         self, function: Callable[[], _T], *, opening: bool = False, abandon: bool = False
@@ -524,8 +506,8 @@ class MongoChangeStream:
             raise self._explained(error, opening=opening) from error
 
     def _explained(self, error: PyMongoError, *, opening: bool = False) -> SourceError:
-        failed = pipeline_error(error, opening=opening) if self._user_stages else None
-        return failed or source_error(error)
+        failed = failures.pipeline_error(error, opening=opening) if self._user_stages else None
+        return failed or failures.source_error(error)
 
 
 def _stages(names: Collection[str], *, database: str | None, tokens: str = "") -> Sequence[Stage]:
@@ -543,15 +525,6 @@ def _stages(names: Collection[str], *, database: str | None, tokens: str = "") -
     ]
     is_other = {"$ne": ["$ns.coll", {"$literal": tokens}]}
     return [{"$match": {"$expr": {"$and": [is_other, {"$or": wanted}]}}}]
-
-
-def _emptying(token: str) -> Stage:
-    """Return a stage that leaves out the documents in the event of `token`.
-
-    Shards return this event once more to a mongos, which fails again if it is too large.
-    """
-    is_other = {"$ne": ["$_id._data", token]}
-    return {"$set": {name: {"$cond": [is_other, f"${name}", "$$REMOVE"]} for name in LARGE_FIELDS}}
 
 
 def _at(time: ClusterTime) -> Mapping[str, object]:

@@ -11,48 +11,20 @@ from typing import Any, Final
 
 import trio
 from pymongo import UpdateOne
-from pymongo.errors import (
-    BulkWriteError,
-    OperationFailure,
-    PyMongoError,
-    WriteConcernError,
-    WriteError,
-)
+from pymongo.errors import BulkWriteError, OperationFailure, PyMongoError
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import ReadPreference
 
 from mnc.errors import CheckpointError, CheckpointRefusedError, MncError, isolated
 from mnc.model import ALL_DATABASES, SINGLE_INSTANCE, Checkpoint, Namespace, Position, ResumeToken
+from mnc.mongo import own_documents
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.failures import UNAUTHORIZED, checkpoint_error
-from mnc.mongo.own_documents import (
-    BY_ID,
-    CANCEL,
-    PAUSED,
-    REWIND,
-    REWIND_ERROR,
-    SNAPSHOT,
-    STORE_KEY,
-    StreamOf,
-    TokenDocument,
-    document_key,
-    fields_of,
-    new_pause,
-    position_fields,
-    read_checkpoint,
-    read_requests,
-    removals,
-    token_documents,
-    watched_namespace,
-)
+from mnc.mongo.own_documents import PAUSED, STORE_KEY, StreamOf, TokenDocument, read_checkpoint
 from mnc.requests import NO_REQUESTS, Requests
 from mnc.tasks import BatchedCalls
 
 _DUPLICATE_KEY = 11000
-
-_REQUESTED: Final = {
-    "$or": [{field: {"$exists": True}} for field in (SNAPSHOT, REWIND, CANCEL, PAUSED)]
-}
 
 _Key = dict[str, str]
 
@@ -72,7 +44,7 @@ class MongoCheckpointStore:
         self._connection = connection
         self._connector = connector
         self._stream_of = stream_of
-        self._documents = token_documents(connection, collection)
+        self._documents = own_documents.token_documents(connection, collection)
         self._streams: Sequence[str] = ()
         """The streams that had documents at the first look-up."""
         self._finding_streams = trio.Lock()
@@ -94,7 +66,7 @@ class MongoCheckpointStore:
             return None, NO_REQUESTS
         checkpoint = read_checkpoint(document, store=store)
         self._loaded[namespace] = checkpoint.position.token
-        return checkpoint, read_requests(document)
+        return checkpoint, own_documents.read_requests(document)
 
     async def identity(self) -> str | None:
         """Return the random id that the first token document came with; None if there is none.
@@ -118,12 +90,12 @@ class MongoCheckpointStore:
 
         Raises CheckpointError.
         """
-        found = await self._search(_REQUESTED)
+        found = await self._search(own_documents.REQUESTED)
         home, requests = self._connection.database.name, dict[str, Requests]()
         for document in found:
-            if it := watched_namespace(document["_id"], self._stream_of):
+            if it := own_documents.watched_namespace(document["_id"], self._stream_of):
                 with isolated():  # its start says if they are damaged
-                    requests[it.key(home=home)] = read_requests(document)
+                    requests[it.key(home=home)] = own_documents.read_requests(document)
         return requests
 
     async def finish(self, namespace: Namespace, answered: Requests) -> None:
@@ -133,12 +105,12 @@ class MongoCheckpointStore:
 
         Cancellation: it can be repeated.
         """
-        for query, update in removals(answered):
+        for query, update in own_documents.removals(answered):
             await self._apply(UpdateOne({"_id": self._key(namespace), **query}, update))
 
     async def note_lost_rewind(self, namespace: Namespace, error: MncError) -> None:
         """Tell whoever asked for a rewind why it has ended early. Raises CheckpointError."""
-        note = {"$set": {REWIND_ERROR: str(error)}}
+        note = {"$set": {own_documents.REWIND_ERROR: str(error)}}
         await self._apply(UpdateOne({"_id": self._key(namespace)}, note))
 
     async def elsewhere(
@@ -161,16 +133,17 @@ class MongoCheckpointStore:
         Others may publish the collection, too, and be further on.
         """
         own = self._stream_of(namespace)
-        keys = [document_key(name, namespace) for name in await self._all_streams() if name != own]
+        streams = await self._all_streams()
+        keys = [own_documents.document_key(name, namespace) for name in streams if name != own]
         found = await self._find(keys) if keys else ()
-        own_documents = list(filter(self._is_own, found))
-        return max(own_documents or found, key=itemgetter("token"), default=None)
+        preferred = list(filter(self._is_own, found))
+        return max(preferred or found, key=itemgetter("token"), default=None)
 
     def _is_own(self, document: TokenDocument) -> bool:
         return self._connector is not None and document.get("connector") == self._connector
 
     def _fields(self, checkpoint: Checkpoint) -> TokenDocument:
-        return fields_of(checkpoint) | {"connector": self._connector}
+        return own_documents.fields_of(checkpoint) | {"connector": self._connector}
 
     async def load_all(
         self, namespaces: Iterable[Namespace]
@@ -196,7 +169,7 @@ class MongoCheckpointStore:
         """
         query = {} if database == ALL_DATABASES else {"_id.database": database}
         documents = await self._search(query, ["_id"])
-        found = (watched_namespace(it["_id"], self._stream_of) for it in documents)
+        found = (own_documents.watched_namespace(it["_id"], self._stream_of) for it in documents)
         return [namespace.name_in(database) for namespace in found if namespace]
 
     async def create(
@@ -209,11 +182,12 @@ class MongoCheckpointStore:
         It also does if it is paused in another stream. Raises CheckpointError.
         """
         query: dict[str, Any] = {"_id": self._key(namespace)}
-        first = self._fields(checkpoint) | {"first": position_fields(checkpoint.position)}
+        first = self._fields(checkpoint)
+        first["first"] = own_documents.position_fields(checkpoint.position)
         update: dict[str, Any] = {"$setOnInsert": first}
         if is_paused:
             query |= {PAUSED: {"$exists": False}}
-            update |= {"$set": {PAUSED: new_pause()}}
+            update |= {"$set": {PAUSED: own_documents.new_pause()}}
         elif (other := await self._latest_elsewhere(namespace)) and self._is_own(other):
             first |= {PAUSED: other[PAUSED]} if PAUSED in other else {}
         while True:
@@ -226,7 +200,7 @@ class MongoCheckpointStore:
             elif document is not None:
                 stored = read_checkpoint(document, store=store)
                 self._loaded[namespace] = stored.position.token
-                return stored, read_requests(document)
+                return stored, own_documents.read_requests(document)
 
     async def save(
         self, namespace: Namespace, checkpoint: Checkpoint, *, instead_of: Checkpoint | None = None
@@ -271,7 +245,7 @@ class MongoCheckpointStore:
         self, query: Mapping[str, object], fields: Sequence[str] | None = None
     ) -> Sequence[TokenDocument]:
         return await self._connection.ask_store(
-            lambda: list(self._documents.find(query, fields, hint=BY_ID))
+            lambda: list(self._documents.find(query, fields, hint=own_documents.BY_ID))
         )
 
     async def _find_all(self, calls: Sequence[Sequence[_Key]]) -> Sequence[Sequence[TokenDocument]]:
@@ -307,7 +281,7 @@ class MongoCheckpointStore:
         return [None] * len(writes)
 
     def _key(self, namespace: Namespace) -> _Key:
-        return document_key(self._stream_of(namespace), namespace)
+        return own_documents.document_key(self._stream_of(namespace), namespace)
 
 
 def _earlier_than(position: Position) -> Mapping[str, object]:
@@ -331,22 +305,16 @@ def _errors(error: BulkWriteError, *, count: int) -> Sequence[PyMongoError | Non
     """
     details: Mapping[str, Any] = error.details or {}
     # A missing confirmation by the majority concerns all writes.
-    unconfirmed = [
-        WriteConcernError(failure["errmsg"], failure["code"], failure)
-        for failure in details.get("writeConcernErrors", ())
-    ]
-    errors: list[PyMongoError | None] = [unconfirmed[0] if unconfirmed else None] * count
+    unconfirmed = details.get("writeConcernErrors")
+    failures = [unconfirmed[0] if unconfirmed else None] * count
     for failure in details.get("writeErrors", ()):
-        if failure["code"] == _DUPLICATE_KEY:
-            continue  # the upsert found no older document, because there is a newer one
-        errors[failure["index"]] = WriteError(failure["errmsg"], failure["code"], failure)
-    return errors
+        # With a duplicate key, the upsert found no older document because there is a newer one.
+        if failure["code"] != _DUPLICATE_KEY:
+            failures[failure["index"]] = failure
+    return [it and OperationFailure(it["errmsg"], it["code"], it) for it in failures]
 
 
 # --- earlier connectors --------------------------------------------------------------------------
-
-_SCAN_S: Final = 60.0
-"""There is no index, and ten million documents take about ten seconds."""
 
 _NOTHING: Final[dict[str, Any]] = {"documents": 0, "readable": 0, "newest": None}
 
@@ -400,7 +368,7 @@ async def earlier_tokens(connection: MongoConnection, place: str) -> EarlierToke
         found = await connection.run_in_thread(
             lambda: next(documents.aggregate(_SUMMARY), _NOTHING),
             limiter=trio.CapacityLimiter(1),
-            timeout_s=_SCAN_S,
+            timeout_s=60,  # there is no index, and ten million documents take about ten seconds
         )
     except PyMongoError as error:
         if isinstance(error, OperationFailure) and error.code == UNAUTHORIZED:

@@ -43,16 +43,8 @@ from pymongo.server_selectors import Selection
 from mnc.config.credentials import mongo_options
 from mnc.errors import ConfigError, Reason
 from mnc.model import Namespace
-from mnc.mongo.failures import (
-    BSON_OBJECT_TOO_LARGE,
-    LOGGED_OUT,
-    ExplainedError,
-    LoginRefusedError,
-    checkpoint_error,
-    is_logged_out,
-    is_login_refused,
-    source_error,
-)
+from mnc.mongo import failures
+from mnc.mongo.failures import ExplainedError, LoginRefusedError
 from mnc.mongo.read_member import LOAD_BALANCER, ROUTERS, Address, ReadMember, ReplicaSet, why_late
 
 _P = ParamSpec("_P")
@@ -110,9 +102,6 @@ _OF_CURSOR: Mapping[str, Any] = {
 _HARMLESS = ("Unsupported compressor", "Wire protocol compression")
 """The beginnings of harmless warnings. All others are about options that pymongo would ignore,
 such as `tls=ture`, which would leave the connection unencrypted."""
-
-_CLOSE_S = 1.0
-"""How long the client of a cursor may take to close."""
 
 _SHORT_CALL_S = 5.0
 """The deadline of short calls, including the acknowledgement by a majority."""
@@ -195,7 +184,7 @@ class MongoConnection:
         """End a session of `start_session`, although a thread may still be using its connection."""
         session.end_session()
         if session.client is not self.client:
-            with pymongo.timeout(_CLOSE_S):
+            with pymongo.timeout(seconds=1):
                 session.client.close()
 
     def read_member(self) -> ReadMember:
@@ -246,14 +235,14 @@ class MongoConnection:
     def _explain(self, error: Exception) -> PyMongoError | None:
         match error:
             case DocumentTooLarge():  # the command's, which isn't one of pymongo's PyMongoErrors
-                return OperationFailure(str(error), BSON_OBJECT_TOO_LARGE)
+                return OperationFailure(str(error), failures.BSON_OBJECT_TOO_LARGE)
             case NotPrimaryError() | ServerSelectionTimeoutError():
                 name = self.client.topology_description.replica_set_name
                 reason = self.replica_set.why_no_primary(name)
                 return None if reason is None else ExplainedError(reason)
-            case OperationFailure() if self._mechanism and is_logged_out(error):
+            case OperationFailure() if self._mechanism and failures.is_logged_out(error):
                 self.renew_connections()
-                return ExplainedError(LOGGED_OUT)
+                return ExplainedError(failures.LOGGED_OUT)
             case _:
                 return None
 
@@ -288,7 +277,7 @@ class MongoConnection:
         try:
             return await self.run(function, *args, **kwargs)
         except PyMongoError as error:
-            raise source_error(error) from error
+            raise failures.source_error(error) from error
 
     async def ask_store(
         self, function: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs
@@ -297,7 +286,7 @@ class MongoConnection:
         try:
             return await self.run(function, *args, **kwargs)
         except PyMongoError as error:
-            raise checkpoint_error(error) from error
+            raise failures.checkpoint_error(error) from error
 
     async def check(self) -> None:
         """Check that the primary answers within five seconds. Raises SourceError if it doesn't.
@@ -308,7 +297,7 @@ class MongoConnection:
         try:
             await self.run_in_thread(ping, limiter=self._checks)
         except PyMongoError as error:
-            raise source_error(error) from error
+            raise failures.source_error(error) from error
 
     async def close(self) -> None:
         """Close the client. All calls must have ended."""
@@ -363,7 +352,7 @@ def explain_login(mechanism: str, error: Exception) -> PyMongoError | None:
     if mechanism == _AWS and "credentials could not be obtained" in str(error):
         return ExplainedError(_NO_AWS_CREDENTIALS)
     if isinstance(error, PyMongoError):
-        is_refused = mechanism in _REFUSED and is_login_refused(error)
+        is_refused = mechanism in _REFUSED and failures.is_login_refused(error)
         return LoginRefusedError(_REFUSED[mechanism]) if is_refused else None
     if mechanism == _OIDC and isinstance(error, OSError | ValueError):
         cause = str(error).partition(", but was")[0]  # the token may follow

@@ -4,7 +4,7 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial
 from itertools import islice
-from typing import Any, Final
+from typing import Any
 
 from pymongo.errors import OperationFailure, PyMongoError
 
@@ -190,22 +190,16 @@ async def find_unwatchable(
     ]
 
 
-_DOCUMENTS: Final = 1000
-"""How many documents of a collection to look at. Reading them all could take hours."""
-
-_COLLECTIONS: Final = 20
-
-
 async def find_absent_fields(
     connection: MongoConnection, fields: Mapping[Namespace, Collection[str]]
 ) -> Sequence[Finding]:
     """Warn about hidden fields that no document has of the collections that they are given for.
 
-    It looks at a random sample of the first collections. Where these are empty, nothing is absent.
-    Raises SourceError.
+    It looks at a random sample of the first twenty collections. Where these are empty, nothing is
+    absent. Raises SourceError.
     """
     absent, present = dict[str, None](), set[str]()
-    for namespace, paths in islice(fields.items(), _COLLECTIONS):
+    for namespace, paths in islice(fields.items(), 20):
         has = partial(_has, connection, namespace)
         if bool(paths) and await connection.ask_source(has, "_id"):
             for path in paths:
@@ -224,7 +218,7 @@ async def find_absent_fields(
 
 def _has(connection: MongoConnection, namespace: Namespace, path: str) -> bool:
     stages: Sequence[Mapping[str, object]] = [
-        {"$sample": {"size": _DOCUMENTS}},
+        {"$sample": {"size": 1000}},  # reading all documents could take hours
         {"$match": {path: {"$exists": True}}},
         {"$limit": 1},
         {"$project": {"_id": 1}},

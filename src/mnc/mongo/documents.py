@@ -60,12 +60,6 @@ _FIRST_WINDOW: Final = 8192
 _UNLIMITED: Final = 2**31 - 1
 """A `batchSize` with which only the size of a reply leaves a cursor open."""
 
-_LENGTH_BYTES: Final = 4
-"""A BSON document begins with its length, and ends with a null byte."""
-
-_IN: Final = b"\x04$in\x00"
-"""What begins an array with this name."""
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Document:
@@ -396,8 +390,9 @@ def collection_kinds(client: Client, database: str, names: Collection[str]) -> M
 def among(keys: Sequence[str]) -> Mapping[str, object]:
     """Return the query for the documents with these keys, whose ids stay as they are."""
     named = (_named(key, str(number).encode()).raw for number, key in enumerate(keys))
-    ids = as_document(b"".join(document[_LENGTH_BYTES:-1] for document in named))
-    return {"_id": RawBSONDocument(as_document(_IN + ids))}
+    # A BSON document begins with four bytes of length, and ends with a null byte.
+    ids = as_document(b"".join(document[4:-1] for document in named))
+    return {"_id": RawBSONDocument(as_document(b"\x04$in\x00" + ids))}  # 4 is the type of arrays
 
 
 def _named(key: str, name: bytes) -> RawBSONDocument:

@@ -11,29 +11,15 @@ the position is lost. Opening the stream again shows whether it is (286).
 from collections.abc import Mapping
 from typing import Any
 
-from pymongo import errors
+import pymongo
 from pymongo.errors import OperationFailure, PyMongoError, ServerSelectionTimeoutError
 
-from mnc.errors import (
-    ChangeUnreadableError,
-    CheckpointError,
-    CheckpointRefusedError,
-    CheckpointUnavailableError,
-    EventTooLargeError,
-    ForeignPositionError,
-    ImageMissingError,
-    PipelineRefusedError,
-    PositionLostError,
-    Reason,
-    SourceError,
-    SourceLimitError,
-    SourceRefusedError,
-    SourceUnavailableError,
-)
+from mnc import errors
+from mnc.errors import CheckpointError, PipelineRefusedError, PositionLostError, Reason, SourceError
 from mnc.model import Namespace
 
 
-class ExplainedError(errors.AutoReconnect):
+class ExplainedError(pymongo.errors.AutoReconnect):
     """An error of pymongo whose reason `MongoConnection` has found out."""
 
     def __init__(self, reason: Reason) -> None:
@@ -65,14 +51,14 @@ _UNUSABLE: Mapping[int | None, tuple[type[SourceError], Reason]] = {
     260: (PositionLostError, _LOST),  # InvalidResumeToken
     280: (PositionLostError, _LOST),  # ChangeStreamFatalError
     9: (  # FailedToParse: the token is from another kind of MongoDB deployment
-        ForeignPositionError,
+        errors.ForeignPositionError,
         Reason(
             "the position to resume from belongs to another MongoDB",
             "check that MONGO_URI names the cluster that the stream was filled from",
         ),
     ),
     40415: (
-        ChangeUnreadableError,
+        errors.ChangeUnreadableError,
         Reason(
             "MongoDB can't read a change that a newer version has stored",
             "start that version again until the change is published; or set MONGO_ON_HISTORY_LOST "
@@ -90,6 +76,9 @@ event (over 64 MiB), or its resume token (over 16 MiB)."""
 
 IMAGE_MISSING = {47}
 """NoMatchingDocument: the event doesn't have the required image."""
+
+FROM_EVENT = TOO_LARGE | IMAGE_MISSING | UNREADABLE
+"""With these codes, a single event makes a whole reply fail."""
 
 _PIPELINE = {
     2,  # BadValue
@@ -279,16 +268,13 @@ _NOT_WRITABLE: Mapping[int | None, Reason] = {
 }
 """Errors that are caused by where token documents are stored, not by the user's privileges."""
 
-_BACKOFF_MS = 100
-"""The first back-off of MongoDB's drivers, unless the server asks for another one."""
-
 
 def source_error(error: PyMongoError) -> SourceError:
     """Translate an error from reading a change stream."""
     code, text = _code(error), str(error)
     # A failed look-up has the code of a dead token, or one of its own.
     if code is not None and "found more than one document matching" in text:
-        return SourceRefusedError(
+        return errors.SourceRefusedError(
             "two documents of a sharded collection have the same _id, so MongoDB can't look up the "
             f"changed one (code {code})",
             remedy="give one of them another _id; or set MONGO_FULL_DOCUMENT=whenAvailable, which "
@@ -303,7 +289,7 @@ def source_error(error: PyMongoError) -> SourceError:
         kind, reason = _UNUSABLE[code]
         return kind(f"{reason.message} (code {code})", remedy=reason.remedy, code=code)
     if code in TOO_LARGE:
-        return EventTooLargeError(
+        return errors.EventTooLargeError(
             "a change event is over MongoDB's limit of 16 MiB even without its documents",
             remedy="use shorter _ids; and set MONGO_ON_HISTORY_LOST to snapshot, or to now to "
             "continue without it",
@@ -312,13 +298,13 @@ def source_error(error: PyMongoError) -> SourceError:
     if code in IMAGE_MISSING:
         return _image_missing(text, code)
     if refusal := _REFUSED.get(code) or _refused_login(error) or _denied_stream(error):
-        kind, reason = SourceRefusedError, refusal
+        kind, reason = errors.SourceRefusedError, refusal
     elif code != _ATLAS:
-        kind, reason = SourceUnavailableError, _describe(error)
+        kind, reason = errors.SourceUnavailableError, _describe(error)
     elif any(words in text.lower() for words in _ATLAS_TIERS):
-        kind, reason = SourceRefusedError, _ATLAS_UNSUPPORTED
+        kind, reason = errors.SourceRefusedError, _ATLAS_UNSUPPORTED
     else:
-        kind, reason = SourceLimitError, _ATLAS_LIMIT
+        kind, reason = errors.SourceLimitError, _ATLAS_LIMIT
     return kind(reason.message, remedy=reason.remedy, code=code, backoff_s=_backoff_s(error))
 
 
@@ -407,24 +393,24 @@ def pipeline_error(error: PyMongoError, *, opening: bool = False) -> PipelineRef
     )
 
 
-def unwatchable(namespace: Namespace, *, kind: str) -> SourceRefusedError:
+def unwatchable(namespace: Namespace, *, kind: str) -> errors.SourceRefusedError:
     """Return an error for a collection that has documents, but no change events.
 
     `kind` is the type in MongoDB's list of collections, or `system`.
     """
-    return SourceRefusedError(
+    return errors.SourceRefusedError(
         f"{namespace} is {_UNWATCHABLE.get(kind, kind)}, whose changes MongoDB doesn't report",
         remedy="remove it from MONGO_WATCH_COLLECTIONS; instead of a view, watch its collection",
     )
 
 
-def _image_missing(text: str, code: int | None) -> ImageMissingError:
+def _image_missing(text: str, code: int | None) -> errors.ImageMissingError:
     # The text says which image is missing. It also names the collection, so don't quote it.
     is_before = "require a pre-image" in text
     image = "pre-image" if is_before else "post-image"
     setting = "MONGO_FULL_DOCUMENT_BEFORE_CHANGE" if is_before else "MONGO_FULL_DOCUMENT"
     other = "whenAvailable" if is_before else "updateLookup"
-    return ImageMissingError(
+    return errors.ImageMissingError(
         f"a change event has no {image}, and {setting}=required wants one (code {code})",
         remedy='for future changes, run db.getSiblingDB("<database>").runCommand({collMod: '
         '"<collection>", changeStreamPreAndPostImages: {enabled: true}}); '
@@ -446,9 +432,9 @@ def checkpoint_error(error: PyMongoError) -> CheckpointError:
     if refusal is None and code == _ATLAS:
         refusal = _ATLAS_FULL
     if refusal is not None:
-        return CheckpointRefusedError(refusal.message, remedy=refusal.remedy, code=code)
+        return errors.CheckpointRefusedError(refusal.message, remedy=refusal.remedy, code=code)
     reason = _describe(error)
-    return CheckpointUnavailableError(
+    return errors.CheckpointUnavailableError(
         reason.message, remedy=reason.remedy, code=code, backoff_s=_backoff_s(error)
     )
 
@@ -456,11 +442,10 @@ def checkpoint_error(error: PyMongoError) -> CheckpointError:
 def _backoff_s(error: PyMongoError) -> float:
     """Return how long an overloaded server asks to wait; 0 for any other error."""
     # Refused connections have the label, too, but no request of the server.
-    if not isinstance(error, OperationFailure) or not error.has_error_label(
-        "SystemOverloadedError"
-    ):
+    is_overloaded = error.has_error_label("SystemOverloadedError")
+    if not (is_overloaded and isinstance(error, OperationFailure)):
         return 0.0
-    first_ms: float = (error.details or {}).get("baseBackoffMS", _BACKOFF_MS)
+    first_ms: float = (error.details or {}).get("baseBackoffMS", 100)  # as in MongoDB's drivers
     return 2**3 * first_ms / 1000  # continue after pymongo's own two retries
 
 
@@ -483,16 +468,16 @@ def _is_unauthorized(error: PyMongoError) -> bool:
 def _describe(error: PyMongoError) -> Reason:
     """Describe an error without its text, which may contain documents and addresses."""
     match error:
-        case ServerSelectionTimeoutError() | errors.ConfigurationError():
+        case ServerSelectionTimeoutError() | pymongo.errors.ConfigurationError():
             reasons = (reason for words, reason in _WHY_NO_SERVER.items() if words in str(error))
             return next(reasons, _NO_SERVER)
-        case errors.ExecutionTimeout() | errors.NetworkTimeout():
+        case pymongo.errors.ExecutionTimeout() | pymongo.errors.NetworkTimeout():
             return Reason("MongoDB doesn't answer in time")
         case OperationFailure(code=code) if code is not None:
             return Reason(f"MongoDB answers {_code_name(error) or 'an error'} (code {code})")
-        case errors.NotPrimaryError():
+        case pymongo.errors.NotPrimaryError():
             return Reason("the MongoDB server has another role in its replica set now")
-        case errors.ConnectionFailure():
+        case pymongo.errors.ConnectionFailure():
             lost = Reason("the connection to MongoDB was lost")
             return error.reason if isinstance(error, ExplainedError) else lost
         case _:

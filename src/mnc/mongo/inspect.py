@@ -51,9 +51,6 @@ _DENIED = {
 }
 """The codes with which MongoDB refuses a command that the user may not run."""
 
-_MAX_OPENING = 8
-"""How many change streams to open at once. More wouldn't be faster."""
-
 
 @dataclass(slots=True, kw_only=True)
 class KnownPositions:
@@ -223,7 +220,7 @@ class _Checks:
 
         try:
             all_options = [it for it, count in streams.at_rest.items() for _ in range(count)]
-            await for_each(all_options, open_one, at_once=_MAX_OPENING)
+            await for_each(all_options, open_one, at_once=8)  # more wouldn't be faster
         finally:
             await for_each(opened, MongoChangeStream.aclose)
         databases = tuple(self._settings.selections.databases)

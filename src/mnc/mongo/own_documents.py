@@ -81,6 +81,10 @@ PAUSED: Final = "paused"
 
 OF_SNAPSHOTS: Final = (SNAPSHOT, SNAPSHOT_WHERE, SNAPSHOT_SPEED)
 
+OF_BACKFILLS: Final = (SNAPSHOT, REWIND, CANCEL)
+
+REQUESTED: Final = {"$or": [{field: {"$exists": True}} for field in (*OF_BACKFILLS, PAUSED)]}
+
 _RECORD: Final = ("quietSince", "form")
 """The fields that are in `record`."""
 

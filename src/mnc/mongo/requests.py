@@ -22,6 +22,7 @@ from mnc.mongo.cursor import RAW
 from mnc.mongo.failures import checkpoint_error
 from mnc.mongo.own_documents import (
     CANCEL,
+    OF_BACKFILLS,
     OF_SNAPSHOTS,
     PAUSED,
     PUBLISHED,
@@ -38,15 +39,9 @@ from mnc.mongo.own_documents import (
 )
 
 _MAX_QUERY_CHARS: Final = 16_000
-"""Earlier versions, which may run during an upgrade, put the query into a header of each message.
-"""
+"""Earlier versions, which may run during an upgrade, put the query into each message's headers."""
 
-_IDLE: Final = {
-    SNAPSHOT: {"$exists": False},
-    REWIND: {"$exists": False},
-    CANCEL: {"$exists": False},
-    "snapshot": None,
-}
+_IDLE: Final = {field: {"$exists": False} for field in OF_BACKFILLS} | {"snapshot": None}
 """No snapshot or rewind was requested or is in progress."""
 
 
@@ -193,7 +188,7 @@ class MongoRequests:
             store=documents[False]["id"] if False in documents else None,
             is_paused=pause is not None and pause["isDone"] and not pause["isResumed"],
             is_running=pause is None,
-            is_copying=bool(snapshot or found.keys() & {SNAPSHOT, REWIND, CANCEL}),
+            is_copying=bool(snapshot or found.keys() & OF_BACKFILLS),
             is_rewinding=snapshot is not None and "replayed" in snapshot,
             rewind_error=found.get(REWIND_ERROR, ""),
             copied=snapshot["documents"] if snapshot else 0,

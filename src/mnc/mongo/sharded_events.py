@@ -57,9 +57,6 @@ _COMMAND_BYTES: Final = 15 * 1024 * 1024
 _LARGE: Final = ("fullDocumentBeforeChange", "updateDescription")
 """What an event leaves out if it is too large for a command."""
 
-_READ_S = 60.0
-"""How long a look-up may take. It uses the index of `_id`, but the disk may be busy."""
-
 
 class _TooLargeError(Exception):
     """The documents of several events don't fit into one reply or command."""
@@ -205,7 +202,8 @@ class ShardedEvents:
         return {_token(event): event.raw for event in reply["cursor"]["firstBatch"]}
 
     def _run(self, database: str, command: dict[str, object]) -> RawDocument:
-        with pymongo.timeout(_READ_S), self._connection.explaining():
+        # A look-up uses the index of `_id`, but the disk may be busy.
+        with pymongo.timeout(seconds=60), self._connection.explaining():
             return self._connection.client[database].command(
                 command, codec_options=RAW, read_preference=ReadPreference.PRIMARY
             )
@@ -307,23 +305,14 @@ def _key(document: bytes) -> str:
     return base64.b64encode(document).decode()
 
 
-_EARLIER_S: Final = 60
-"""How far to look back. Shards that build an index take longer if they have more documents."""
-
-_REPLIES: Final = 20
-"""How many replies to wait for, half a second each."""
-
-_COMPARED: Final = ("operationType", "ns", "to", "operationDescription", "collectionUUID")
-"""What an event says. The shards have the same UUID for a sharded collection."""
-
-
 def is_repeated(connection: MongoConnection, event: Mapping[str, Any]) -> bool:
     """Return whether an event repeats the last one about the same collection. Blocking.
 
     Returns False if the oplog doesn't say it. Raises PyMongoError.
     """
     time = _time(event)
-    start = Timestamp(max(time.seconds - _EARLIER_S, 1), 0)
+    # Look back a minute: shards that build an index take longer if they have more documents.
+    start = Timestamp(max(time.seconds - 60, 1), 0)
     name = event["ns"]["coll"]
     about = {"$or": [{"ns.coll": name}, {"to.coll": name}], "documentKey": {"$exists": False}}
     stage = {"startAtOperationTime": start, "showExpandedEvents": True}
@@ -331,7 +320,7 @@ def is_repeated(connection: MongoConnection, event: Mapping[str, Any]) -> bool:
     found: list[Mapping[str, Any]] = []
     try:
         cursor.open([{"$changeStream": stage}, {"$match": about}])
-        for _ in range(_REPLIES):
+        for _ in range(20):  # half a second each
             reply = cursor.get_more(1000)
             found += reply.events
             if reply.is_last or (found and _time(found[-1]) >= time):
@@ -347,9 +336,11 @@ def is_repeated(connection: MongoConnection, event: Mapping[str, Any]) -> bool:
 
 def repeats_last(events: Iterable[Mapping[str, Any]], time: ClusterTime) -> bool:
     """Return whether the event at `time` says the same as the one before it."""
+    # The shards have the same UUID for a sharded collection.
+    compared = ("operationType", "ns", "to", "operationDescription", "collectionUUID")
     last = None
     for event in events:
-        said = [event.get(name) for name in _COMPARED]
+        said = [event.get(name) for name in compared]
         if _time(event) >= time:
             return said == last
         last = said

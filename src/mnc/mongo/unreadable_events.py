@@ -44,9 +44,6 @@ _SECOND: Final = 2**32
 
 _AWAIT_MS: Final = 50
 
-_QUIET_S: Final = 30.0
-"""How long to wait for a quiet shard. By default, each writes something every ten seconds."""
-
 _Read = Callable[[int], CursorReply | OperationFailure]
 
 
@@ -75,7 +72,7 @@ def read_around_failure(
 
     def read(stages: Sequence[Stage], until: int) -> CursorReply | OperationFailure:
         """Return the first events of a pipeline that ends at `until`, or why one of them fails."""
-        deadline = time.monotonic() + _QUIET_S
+        deadline = time.monotonic() + 30  # by default, a quiet shard writes every ten seconds
         with closing(make_cursor()) as cursor:
             try:
                 cursor.open(stages)
@@ -155,7 +152,7 @@ def _middle_time(first: int, last: int) -> int:
     return first_s * _SECOND + isqrt((first_inc + 1) * (last_inc + 1)) - 1
 
 
-LARGE_FIELDS: Final = ("fullDocument", "fullDocumentBeforeChange", "updateDescription")
+_LARGE_FIELDS: Final = ("fullDocument", "fullDocumentBeforeChange", "updateDescription")
 
 _MAX_REPLIES: Final = 200
 """How many replies to wait for an event that has been read before."""
@@ -170,7 +167,7 @@ def read_large_event(
     PyMongoError, with a code of TOO_LARGE if the rest is still too large.
     """
     with closing(make_cursor()) as cursor:
-        cursor.open([*pipeline, {"$project": dict.fromkeys(LARGE_FIELDS, 0)}])
+        cursor.open([*pipeline, {"$project": dict.fromkeys(_LARGE_FIELDS, 0)}])
         reply = cursor.get_more(1, await_ms=_AWAIT_MS)
         while not reply.events and (max_replies := max_replies - 1):
             reply = cursor.get_more(1, await_ms=_AWAIT_MS)
@@ -180,7 +177,7 @@ def read_large_event(
     event = merge_fields(rest, {})
     size_bytes = reply.size_bytes
     truncated = []
-    for field in LARGE_FIELDS:
+    for field in _LARGE_FIELDS:
         try:
             with closing(make_cursor()) as cursor:
                 found, found_bytes = _read_again(cursor, pipeline, rest["_id"]["_data"], field)
@@ -213,6 +210,15 @@ def _read_again(
                 return found, reply.size_bytes
     # The user's pipeline may test the looked-up document, which may have changed since.
     raise NetworkTimeout("an event can't be read again")
+
+
+def emptying(token: str) -> Stage:
+    """Return a stage that leaves out the documents in the event of `token`.
+
+    Shards return this event once more to a mongos, which fails again if it is too large.
+    """
+    is_other = {"$ne": ["$_id._data", token]}
+    return {"$set": {name: {"$cond": [is_other, f"${name}", "$$REMOVE"]} for name in _LARGE_FIELDS}}
 
 
 _DOT = {"$indexOfBytes": ["$o.applyOps.ns", "."]}
@@ -253,10 +259,6 @@ def time_after_unreadable(
         return None if list(oplog.aggregate(events)) else Timestamp(time.time, time.inc + 1)
     except PyMongoError:
         return None
-
-
-_KNOWN_S: Final = 60.0
-"""How long to remember whether a collection keeps images."""
 
 
 class MissingImages:
@@ -306,5 +308,5 @@ class MissingImages:
                 )
             except OperationFailure:  # the user may not list them
                 keeps = False
-            self._keeps[database, collection] = keeps, time.monotonic() + _KNOWN_S
+            self._keeps[database, collection] = keeps, time.monotonic() + 60  # for a minute
         return keeps
