@@ -9,13 +9,11 @@ after another stream was the source, or if the stream was deleted and created ag
 source has one more transform, of a subject that has no messages, with a number of its own.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Self
 
 from mnc.config import Settings
 from mnc.encode.subject import SubjectTemplate
@@ -95,7 +93,7 @@ class StreamInfo:
     """How many messages of its source it hasn't copied yet."""
 
     @classmethod
-    def of(cls, info: Mapping[str, Any]) -> StreamInfo:
+    def of(cls, info: Mapping[str, Any]) -> Self:
         """Read the answer to STREAM.INFO."""
         state = info["state"]
         return cls(
@@ -128,7 +126,7 @@ class StreamInfo:
         sources = _sources(self.config)
         return StreamSeq((sources and sources[0].get("opt_start_seq")) or 1)
 
-    def is_stuck(self, earlier: StreamInfo, *, largest_bytes: int) -> bool:
+    def is_stuck(self, earlier: Self, *, largest_bytes: int) -> bool:
         """Say whether a bucket has no room for the next event, and had none `earlier`."""
         has_room = not 0 < self.config.get("max_bytes", -1) < self.bytes + largest_bytes
         return bool(self.waiting) and self.last_seq == earlier.last_seq and not has_room
@@ -151,7 +149,7 @@ class WantedBucket:
     """The size if it is created."""
 
     @classmethod
-    def of(cls, settings: Settings, collection: str) -> WantedBucket | None:
+    def of(cls, settings: Settings, collection: str) -> Self | None:
         """Return the bucket of a collection with this key; None if it should have none."""
         own = settings.for_collection(collection)
         if not own.nats_kv_bucket:

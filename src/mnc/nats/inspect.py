@@ -17,7 +17,7 @@ from mnc.errors import SinkError, SinkRefusedError, SinkUnavailableError, Stream
 from mnc.finding import Check, Finding
 from mnc.json_text import from_json, to_json
 from mnc.model import Checkpoint, Form
-from mnc.nats import findings
+from mnc.nats import findings, stream_config
 from mnc.nats.bucket_config import StreamInfo, WantedBucket, plan_bucket
 from mnc.nats.client import WEBSOCKET_PORTS, PatchedClient
 from mnc.nats.failures import BATCH_INCOMPLETE, error_code, parse_reply, raise_error
@@ -27,18 +27,7 @@ from mnc.nats.publishing_mode import BatchPlan, plan_for
 from mnc.nats.session import NatsSession
 from mnc.nats.stream import check_way
 from mnc.nats.stream_api import REFUSED, StreamApi
-from mnc.nats.stream_config import (
-    BATCH_FLAGS,
-    amended_config,
-    common,
-    covers,
-    lacking,
-    moves,
-    new_config,
-    overlap,
-    takes,
-    update_command,
-)
+from mnc.nats.stream_config import BATCH_FLAGS, common, covers, moves, overlap
 from mnc.tasks import for_each
 
 _Answer = dict[str, Any]
@@ -199,7 +188,7 @@ class _StreamChecks:
 
     def _lacks_for_batches(self, config: Mapping[str, Any]) -> bool:
         """Say whether atomic batches need more; they do without the subject for dead letters."""
-        return amended_config(config, self._subjects.stored[:-1], flags=BATCH_FLAGS) is not None
+        return stream_config.amended_config(config, self._subjects.stored[:-1]) is not None
 
     async def _streams(self, page: _Answer | SinkError) -> Sequence[Mapping[str, Any]]:
         """Return what JetStream says about all streams. `page` is the first answer."""
@@ -235,7 +224,7 @@ class _StreamChecks:
     async def _plan_batches(self, found: _Answer | SinkError) -> BatchPlan:
         """Return whether the servers allow atomic batches; yes if JetStream doesn't answer."""
         if isinstance(found, StreamMissingError):
-            found = {"config": new_config(self._stream, self._subjects.stored)}
+            found = {"config": stream_config.new_config(self._stream, self._subjects.stored)}
         if isinstance(found, SinkError):
             return BatchPlan()
         return await plan_for(self._session, found, subjects=self._subjects.stored)
@@ -297,7 +286,7 @@ class _StreamChecks:
         verbs = ["INFO", "MSG.GET"]
         if config is None:
             verbs.append("CREATE")
-        elif not takes(config, self._subjects.wildcards):
+        elif not stream_config.takes(config, self._subjects.wildcards):
             verbs.append("UPDATE")
         markers = [marker_subject(self._stream, name) for name in self.watched]
         return [
@@ -331,10 +320,11 @@ class _StreamChecks:
         update = self._session.api.sent(f"$JS.API.STREAM.UPDATE.{self._stream}")
         if not self._denied([update]):
             return None
-        stored = self._subjects.stored
+        lacking = stream_config.lacking(config, self._subjects.stored)
+        command = stream_config.update_command(config, self._subjects.stored)
         return SinkRefusedError(
-            f"this user may not add to stream {self._stream}: {', '.join(lacking(config, stored))}",
-            remedy=f"permit it to publish to {update}, or run: {update_command(config, stored)}",
+            f"this user may not add to stream {self._stream}: {', '.join(lacking)}",
+            remedy=f"permit it to publish to {update}, or run: {command}",
         )
 
     async def _ask_all(

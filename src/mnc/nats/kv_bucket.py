@@ -9,14 +9,12 @@ before it no longer exist, and no event deletes them. `mnc` does, with a message
 whoever watches the bucket is told. It also lets the messages of deleted keys expire.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, replace
+from typing import Final, Self
 
 import structlog
 import trio
@@ -25,16 +23,8 @@ from mnc.encode.event import REWIND_HEADER, SNAPSHOT_HEADER
 from mnc.errors import FenceLostError, SinkRefusedError, StreamFullError, StreamMissingError
 from mnc.finding import format_version
 from mnc.model import NO_MESSAGE, Form, ResumeToken, StreamSeq
-from mnc.nats.bucket_config import (
-    BOUNDARY_KEYS,
-    EXPIRING_KEY,
-    OF_DOCUMENTS,
-    OWN_KEYS,
-    BucketPlan,
-    StreamInfo,
-    WantedBucket,
-    plan_bucket,
-)
+from mnc.nats import bucket_config
+from mnc.nats.bucket_config import BOUNDARY_KEYS, BucketPlan, StreamInfo, WantedBucket
 from mnc.nats.large_payloads import Bucket
 from mnc.nats.position_markers import position_in, read_event
 from mnc.nats.publishing_mode import all_have
@@ -80,7 +70,7 @@ class Boundaries:
         end: StreamMessage | None,
         *,
         since: StreamSeq,
-    ) -> Boundaries:
+    ) -> Self:
         """Read the messages of the three keys. The source began after the message `since`."""
         new = [it for it in (gone, begin, end) if it is not None and it.stream_seq > since]
         copied = max((copied_seq(it.headers) for it in new), default=NO_MESSAGE)
@@ -119,7 +109,7 @@ class Expiring:
     """That message, if it is a deletion."""
 
     @classmethod
-    def of(cls, note: StreamMessage | None, *, since: StreamSeq) -> Expiring:
+    def of(cls, note: StreamMessage | None, *, since: StreamSeq) -> Self:
         """Read the note of an earlier look. The source began after the message `since`."""
         found = _NOTE.fullmatch("" if note is None else note.headers.get(_EXPIRING_HEADER, ""))
         if note is None or found is None:
@@ -135,7 +125,7 @@ class Expiring:
         read = self.read if self.newest is None else self.newest.stream_seq - 1
         return {"KV-Operation": "DEL", _EXPIRING_HEADER: f"{read} {self.copied}"}
 
-    def after(self, messages: Sequence[StreamMessage]) -> tuple[Expiring, Sequence[StreamMessage]]:
+    def after(self, messages: Sequence[StreamMessage]) -> tuple[Self, Sequence[StreamMessage]]:
         """Return the state after the next messages, and the deletions to replace."""
         endless = []
         read, copied, newest = self.read, self.copied, self.newest
@@ -147,7 +137,7 @@ class Expiring:
                 newest = message if _is_endless(message) else None
             elif _is_endless(message):
                 endless.append(message)
-        return Expiring(read=read, copied=copied, newest=newest), endless
+        return replace(self, read=read, copied=copied, newest=newest), endless
 
 
 _DELETED_FOR: Final = "1h"
@@ -195,7 +185,7 @@ class KvBucket:
         connected_at_s = self._session.connected_at_s
         info = await self._api.info()
         found = None if info is None else StreamInfo.of(info)
-        plan = plan_bucket(
+        plan = bucket_config.plan_bucket(
             self._wanted,
             found,
             await self._info_of_events(),
@@ -263,7 +253,7 @@ class KvBucket:
         return await self._last_event() > number
 
     async def _last_event(
-        self, operations: Iterable[str] = (*OF_DOCUMENTS, *BOUNDARY_KEYS)
+        self, operations: Iterable[str] = (*bucket_config.OF_DOCUMENTS, *BOUNDARY_KEYS)
     ) -> StreamSeq:
         """Return the number of the last event to copy, or 0."""
         found = await self._events.last_messages(list(map(self._wanted.events, operations)))
@@ -363,7 +353,8 @@ class KvBucket:
         if not self._has_ttls:
             return 0
         deleted = await self._last_event(["delete"])
-        (note,) = await self._api.last_messages([f"{self._keys}.{EXPIRING_KEY}"])
+        key = f"{self._keys}.{bucket_config.EXPIRING_KEY}"
+        (note,) = await self._api.last_messages([key])
         state = Expiring.of(note, since=self._since)
         if deleted <= state.copied:
             return 0
@@ -381,7 +372,7 @@ class KvBucket:
             state, deletions = state.after(await follower.next_batch())
             await self._delete(deletions)
             replaced += len(deletions)
-        await self._api.store(f"{self._keys}.{EXPIRING_KEY}", b"", state.note)
+        await self._api.store(key, b"", state.note)
         return replaced
 
     @property
@@ -434,7 +425,7 @@ class KvBucket:
 def _is_endless(message: StreamMessage) -> bool:
     """Say whether a message is a document's deletion that never expires."""
     headers, key = message.headers, message.subject.rpartition(".")[2]
-    return is_deletion(headers) and _TTL_HEADER not in headers and key not in OWN_KEYS
+    return is_deletion(headers) and _TTL_HEADER not in headers and key not in bucket_config.OWN_KEYS
 
 
 def _is_event(message: StreamMessage) -> bool:

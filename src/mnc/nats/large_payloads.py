@@ -13,8 +13,6 @@ This doesn't use nats-py's object store, whose errors don't distinguish a broken
 missing permission.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re
@@ -26,7 +24,7 @@ from dataclasses import KW_ONLY, dataclass
 from datetime import UTC, datetime
 from functools import partial
 from itertools import islice, takewhile
-from typing import Final
+from typing import Final, Self
 
 import nats.errors
 import structlog
@@ -35,6 +33,7 @@ from nats.aio.client import Client
 from nats.aio.msg import Msg
 from nats.nuid import NUID
 
+from mnc import resolve
 from mnc.encode.subject import marker_subject
 from mnc.errors import (
     OutcomeUnknownError,
@@ -51,14 +50,7 @@ from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import ANSWER_TIMEOUT_S, StreamApi, StreamMessage
 from mnc.nats.stream_config import covers
 from mnc.nats.tail import MessageSource, StreamFollower
-from mnc.resolve import (
-    PAYLOAD_HEADER,
-    PayloadMismatchError,
-    PayloadReference,
-    checked,
-    read_reference,
-    resolve,
-)
+from mnc.resolve import PAYLOAD_HEADER, PayloadMismatchError, PayloadReference
 
 _KEY = "mnc.key"
 
@@ -87,7 +79,7 @@ class Bucket:
     name: str
 
     @classmethod
-    def of_stream(cls, stream: str) -> Bucket:
+    def of_stream(cls, stream: str) -> Self:
         """Return the bucket of a stream. Each stream has its own."""
         # The bucket's stream may have only 255 characters.
         return cls(f"{legal_name(stream, cut_at=184)}_payloads")
@@ -444,7 +436,7 @@ async def _payload(client: Client, message: StreamMessage) -> bytes:
         _client=client, subject=message.subject, data=message.payload, headers=dict(message.headers)
     )
     try:
-        return await resolve(client.jetstream(), stored)
+        return await resolve.resolve(client.jetstream(), stored)
     except (nats.errors.Error, PayloadMismatchError, TimeoutError, ValueError):
         return message.payload
 
@@ -452,7 +444,7 @@ async def _payload(client: Client, message: StreamMessage) -> bytes:
 async def _pulled_payload(session: NatsSession, message: StreamMessage) -> bytes:
     """Read a payload where nats-py can't: JetStream pushes no chunks into another account."""
     try:
-        reference = read_reference(message.headers, message.payload)
+        reference = resolve.read_reference(message.headers, message.payload)
         assert reference is not None  # noqa: S101 - the message has the header
         bucket = Bucket(reference.bucket)
         api = StreamApi(session, stream=bucket.stream)
@@ -471,6 +463,6 @@ async def _pulled_payload(session: NatsSession, message: StreamMessage) -> bytes
         while not chunks.is_at_end:
             for chunk in await chunks.next_batch():
                 payload += chunk.payload
-        return checked(bytes(payload), reference)
+        return resolve.checked(bytes(payload), reference)
     except (PayloadMismatchError, SinkRefusedError, ValueError):
         return message.payload

@@ -18,16 +18,10 @@ from nats.nuid import NUID
 
 from mnc.errors import OutcomeUnknownError, SinkRefusedError
 from mnc.finding import format_version
+from mnc.nats import stream_config
 from mnc.nats.failures import parse_reply
 from mnc.nats.session import NatsSession
-from mnc.nats.stream_config import (
-    ATOMIC_BATCHES,
-    BATCH_FLAGS,
-    RECOMMENDED_NATS,
-    Version,
-    noted,
-    update_command,
-)
+from mnc.nats.stream_config import ATOMIC_BATCHES, BATCH_FLAGS, RECOMMENDED_NATS, Version
 
 _Versions = Sequence[Version | None]
 """Those of the servers that can hold a stream. None stands for some that haven't told theirs."""
@@ -194,7 +188,7 @@ def plan_batches(
     Older servers couldn't hold it from then on. So after an upgrade of NATS, there is a day to go
     back, unless it `is_urgent`.
     """
-    note, command = noted(config), update_command(config, subjects)
+    note, command = stream_config.noted(config), stream_config.update_command(config, subjects)
     oldest = min(filter(None, versions), default=RECOMMENDED_NATS)
     if oldest < ATOMIC_BATCHES:
         found = f"nats-server {format_version(oldest)} has no atomic batches with message ids"

@@ -25,13 +25,7 @@ from nats.aio.msg import Msg
 from trio_util import AsyncValue
 
 from mnc.config import NatsSecurity
-from mnc.errors import (
-    ConfigError,
-    OutcomeUnknownError,
-    SinkError,
-    SinkUnavailableError,
-    isolated,
-)
+from mnc.errors import ConfigError, OutcomeUnknownError, SinkError, SinkUnavailableError, isolated
 from mnc.nats.client import PatchedClient
 from mnc.nats.failures import VAGUE, PermissionViolations, describe, translated
 from mnc.nats.python314 import trio_asyncio

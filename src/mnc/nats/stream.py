@@ -31,28 +31,13 @@ from mnc.errors import (
 )
 from mnc.json_text import to_json
 from mnc.model import SINGLE_INSTANCE, Checkpoint, EncodedEvent, Epoch, Position, StreamSeq
+from mnc.nats import publishing_mode, stream_config
 from mnc.nats.failures import SIZE_DEMANDED, parse_reply
 from mnc.nats.position_markers import read_marker
-from mnc.nats.publishing_mode import (
-    BatchPlan,
-    PublishingMode,
-    keeps_markers,
-    plan_for,
-    takes_chains,
-)
+from mnc.nats.publishing_mode import BatchPlan, PublishingMode, keeps_markers
 from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import REFUSED, StreamApi
-from mnc.nats.stream_config import (
-    BATCH_FLAGS,
-    amended_config,
-    command,
-    intrusion,
-    moves,
-    new_config,
-    obstacle,
-    takes,
-    with_note,
-)
+from mnc.nats.stream_config import BATCH_FLAGS, amended_config, moves, takes
 from mnc.nats.writers import (
     MAX_BATCH_BYTES,
     MAX_CHAIN_BYTES,
@@ -199,13 +184,13 @@ class JetStream:
         self._chosen_at = trio.current_time()
         info = await self._api.info() or await self._create()
         found = info["config"]
-        if blocked := obstacle(found):
+        if blocked := stream_config.obstacle(found):
             problem, remedy = blocked
             raise SinkRefusedError(f"stream {self._stream} {problem}", remedy=remedy)
         # Any stream of a NATS cluster can get replicas, and has some while it moves. A replica with
         # nats-server 2.14 or newer stops for good when it reads a broken chain.
         in_cluster = bool(info.get("cluster", {}).get("name"))
-        plan = await plan_for(
+        plan = await publishing_mode.plan_for(
             self._session,
             info,
             subjects=self._subjects.stored,
@@ -227,7 +212,7 @@ class JetStream:
             # A broken chain has no marker. Its last event is the position, and must be found.
             self._set_mode(
                 PublishingMode.ATOMIC,
-                chains=takes_chains(config, in_cluster=in_cluster)
+                chains=publishing_mode.takes_chains(config, in_cluster=in_cluster)
                 and not moves(config, self._subjects.stored),
                 keeps=keeps_markers(config),
             )
@@ -410,8 +395,8 @@ class JetStream:
     async def _create(self) -> _Info:
         """Create the stream; with what batches need, if each server is known to have them."""
         subjects = self._subjects.stored
-        config = new_config(self._stream, subjects, max_bytes=self._max_bytes)
-        plan = await plan_for(self._session, {"config": config}, subjects=subjects)
+        config = stream_config.new_config(self._stream, subjects, max_bytes=self._max_bytes)
+        plan = await publishing_mode.plan_for(self._session, {"config": config}, subjects=subjects)
         if plan.refusal is None:
             config |= dict.fromkeys(BATCH_FLAGS, True)
         return await self._change("CREATE", config, BATCH_FLAGS)
@@ -429,7 +414,8 @@ class JetStream:
         All subjects that batches need are added at once: a single nats-server may subscribe twice
         to those that several instances add at the same moment. But only the `needed` ones have to.
         """
-        wanted = with_note(amended_config(found, self._subjects.stored, flags=flags) or found, note)
+        amended = amended_config(found, self._subjects.stored, flags=flags) or found
+        wanted = stream_config.with_note(amended, note)
         if wanted == found:
             return found
         try:
@@ -439,7 +425,7 @@ class JetStream:
                 return found
             raise
         config: Mapping[str, Any] = info["config"]
-        if intruded := intrusion(found, config):
+        if intruded := stream_config.intrusion(found, config):
             reason, remedy = intruded
             reason = f"stream {self._stream} {reason}"
             self._log.warning("stream.subjects_added", reason=reason, remedy=remedy)
@@ -451,7 +437,7 @@ class JetStream:
         except SinkRefusedError as error:
             raise SinkRefusedError(
                 f"can't {verb.lower()} stream {self._stream}: {error.message}",
-                remedy=_remedy(error, verb, command(verb, config, flags)),
+                remedy=_remedy(error, verb, stream_config.command(verb, config, flags)),
                 code=error.code,
             ) from error
 

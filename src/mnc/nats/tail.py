@@ -5,13 +5,11 @@ position, and after any error or gap it creates another consumer there. If the s
 messages by a subject_transform, it asks for their new subjects, and returns the old ones.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, Final, Literal, Protocol
+from typing import Any, Final, Literal, Protocol, Self
 
 import trio
 from nats.aio.msg import Msg
@@ -291,7 +289,7 @@ class SubjectTransform:
     destination: str
 
     @classmethod
-    def of(cls, config: Mapping[str, Any], filters: Sequence[str]) -> SubjectTransform | None:
+    def of(cls, config: Mapping[str, Any], filters: Sequence[str]) -> Self | None:
         """Return that of a stream, or None if it moves nothing that was sent to these subjects."""
         if not moves(config, filters):
             return None

@@ -17,8 +17,6 @@ A collection that is no longer assigned, or has a new epoch, is *withdrawn*: cap
 the lane stores what was captured, and then the collection is released.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter, defaultdict

@@ -4,8 +4,6 @@ A session is a signed time in a cookie. All instances with the same token accept
 restart, so it doesn't matter which one answers.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import time
@@ -39,6 +37,49 @@ _WINDOW_S: Final = 60.0
 
 _MAX_ADDRESSES: Final = 1000
 """How many addresses with failures are remembered."""
+
+
+class Login:
+    """Checks tokens and sessions."""
+
+    def __init__(self, token: str, *, clock: Callable[[], float] = time.time) -> None:
+        """`clock` returns Unix time."""
+        self._token = token.encode()
+        # Slow on purpose, so that nobody finds the token by trying keys on a stolen cookie.
+        self._key = hashlib.scrypt(self._token, salt=b"mnc session", n=2**14, r=8, p=1)
+        self._clock = clock
+        self._failures: dict[str, tuple[float, int]] = {}
+        """When an address first failed, and how often since."""
+
+    def session(self, token: str, *, address: str) -> str:
+        """Return the cookie of a new session.
+
+        Raises HTTPException for a wrong token, and after several of them for any.
+        """
+        now = self._clock()
+        since, failures = self._failures.get(address, (now, 0))
+        if now - since >= _WINDOW_S:
+            since, failures = now, 0
+        if failures >= _MAX_FAILURES:
+            problem = "There were too many wrong tokens. Try again in a minute."
+            raise HTTPException(HTTPStatus.TOO_MANY_REQUESTS, problem)
+        if not hmac.compare_digest(token.encode(), self._token):
+            self._failures.pop(address, None)
+            if len(self._failures) == _MAX_ADDRESSES:
+                del self._failures[next(iter(self._failures))]
+            self._failures[address] = (since, failures + 1)
+            structlog.get_logger().warning("admin.refused", address=address)
+            raise HTTPException(HTTPStatus.FORBIDDEN, "This isn't HTTP_ADMIN_TOKEN.")
+        return self._signed(str(int(now) + SESSION_S))
+
+    def is_valid(self, cookie: str) -> bool:
+        """Say whether a cookie belongs to a session that hasn't ended."""
+        end = cookie.partition(".")[0]
+        is_genuine = hmac.compare_digest(cookie.encode(), self._signed(end).encode())
+        return is_genuine and int(end) > self._clock()
+
+    def _signed(self, end: str) -> str:
+        return f"{end}.{hmac.digest(self._key, end.encode(), 'sha256').hex()}"
 
 
 class Admin:
@@ -153,46 +194,3 @@ def _with_cookie(value: str, *, max_age: int) -> Response:
     response = Response("{}", media_type="application/json")
     response.set_cookie(_COOKIE, value, max_age=max_age, httponly=True, samesite="strict")
     return response
-
-
-class Login:
-    """Checks tokens and sessions."""
-
-    def __init__(self, token: str, *, clock: Callable[[], float] = time.time) -> None:
-        """`clock` returns Unix time."""
-        self._token = token.encode()
-        # Slow on purpose, so that nobody finds the token by trying keys on a stolen cookie.
-        self._key = hashlib.scrypt(self._token, salt=b"mnc session", n=2**14, r=8, p=1)
-        self._clock = clock
-        self._failures: dict[str, tuple[float, int]] = {}
-        """When an address first failed, and how often since."""
-
-    def session(self, token: str, *, address: str) -> str:
-        """Return the cookie of a new session.
-
-        Raises HTTPException for a wrong token, and after several of them for any.
-        """
-        now = self._clock()
-        since, failures = self._failures.get(address, (now, 0))
-        if now - since >= _WINDOW_S:
-            since, failures = now, 0
-        if failures >= _MAX_FAILURES:
-            problem = "There were too many wrong tokens. Try again in a minute."
-            raise HTTPException(HTTPStatus.TOO_MANY_REQUESTS, problem)
-        if not hmac.compare_digest(token.encode(), self._token):
-            self._failures.pop(address, None)
-            if len(self._failures) == _MAX_ADDRESSES:
-                del self._failures[next(iter(self._failures))]
-            self._failures[address] = (since, failures + 1)
-            structlog.get_logger().warning("admin.refused", address=address)
-            raise HTTPException(HTTPStatus.FORBIDDEN, "This isn't HTTP_ADMIN_TOKEN.")
-        return self._signed(str(int(now) + SESSION_S))
-
-    def is_valid(self, cookie: str) -> bool:
-        """Say whether a cookie belongs to a session that hasn't ended."""
-        end = cookie.partition(".")[0]
-        is_genuine = hmac.compare_digest(cookie.encode(), self._signed(end).encode())
-        return is_genuine and int(end) > self._clock()
-
-    def _signed(self, end: str) -> str:
-        return f"{end}.{hmac.digest(self._key, end.encode(), 'sha256').hex()}"
