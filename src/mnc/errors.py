@@ -130,10 +130,7 @@ class SourceRefusedError(SourceError, kind="source_refused", recovery=Recovery.W
 
 
 class SourceLimitError(SourceError, kind="source_limit"):
-    """MongoDB has reached a limit, such as that of open change streams.
-
-    It may pass when other clients close theirs.
-    """
+    """MongoDB is at a limit, such as that of open change streams, until others close theirs."""
 
 
 class EventTooLargeError(SourceError, kind="event_too_large", recovery=Recovery.WAIT):

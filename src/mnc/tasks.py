@@ -153,10 +153,7 @@ A thread would add a third of a millisecond, which is much for a single event.
 
 
 async def run_encoding(encode: Callable[[], _Result], *, size_bytes: int) -> _Result:
-    """Call `encode` where that delays others least, and return its result.
-
-    `size_bytes` is the size of what it encodes.
-    """
+    """Call `encode`, which encodes `size_bytes`, where that delays others least."""
     if size_bytes <= _INLINE_BYTES:
         return encode()
     # With a limiter of its own, it never waits for other threads.
@@ -225,32 +222,20 @@ class Backoff:
         return min(self.max_s, self.first_s * 2.0 ** min(attempt - 1, 64))
 
 
-_HEALTHY_RUN_PER_DELAY = 10
-"""A lane is also healthy if it ran ten times as long as its last delay."""
-
-_HEALTHY_S = 60.0
-"""A lane is healthy if it ran this long before it failed."""
-
-_OVERLOADED_MAX_S = 10.0
-"""The longest delay for an overloaded server, as in MongoDB's drivers."""
-
 RESTART: Final = Backoff(first_s=0.1, max_s=30.0)
-
-_RECONNECT: Final = Backoff(first_s=0.1, max_s=2.0)
-"""Shorter, because attempts to reconnect cost little."""
 
 
 def count_failures(error: MncError, *, previous: int, ran_s: float) -> int:
     """Return how many failures came in a row, including this one.
 
-    `previous` is the last result for an error with the same recovery. The row ends once a lane was
-    healthy. After a short delay, a short run is enough, so that a lane with unrelated faults waits
-    for a tenth of the time at most. An unexpected error is rarely unrelated to the last one.
+    `previous` is the last result for an error with the same recovery. The row ends once a lane has
+    run for a minute, or ten times as long as its last delay, so that a lane with unrelated faults
+    waits for a tenth of the time at most. An unexpected error is rarely unrelated to the last one.
     """
-    healthy_after_s = _HEALTHY_S
+    healthy_after_s = 60.0
     if error.recovery is not Recovery.UNKNOWN:
         delay_s = _backoff_of(error).longest_s(previous)
-        healthy_after_s = min(healthy_after_s, _HEALTHY_RUN_PER_DELAY * delay_s)
+        healthy_after_s = min(healthy_after_s, 10 * delay_s)
     return 1 if ran_s >= healthy_after_s else previous + 1
 
 
@@ -275,9 +260,11 @@ def restart_delay_s(
 
 
 def _backoff_of(error: MncError) -> Backoff:
-    if error.backoff_s:
-        return Backoff(first_s=error.backoff_s, max_s=_OVERLOADED_MAX_S)
-    return _RECONNECT if error.recovery is Recovery.RECONNECT else RESTART
+    if error.backoff_s:  # the server is overloaded
+        return Backoff(first_s=error.backoff_s, max_s=10.0)  # as in MongoDB's drivers
+    if error.recovery is Recovery.RECONNECT:
+        return Backoff(first_s=0.1, max_s=2.0)  # attempts to reconnect cost little
+    return RESTART
 
 
 async def keep_running(run: Callable[[], Awaitable[None]]) -> None:

@@ -39,18 +39,11 @@ OWN_KEYS: Final = frozenset({*BOUNDARY_KEYS.values(), EXPIRING_KEY})
 OF_DOCUMENTS: Final = ("insert", "update", "replace", "delete", "read")
 """Operations that concern a single document, and the read of a snapshot."""
 
-_SOURCE: Final = "source"
-"""The operation in the subject that tells the sources of a bucket apart."""
-
 _COLLECTION: Final = "mnc.collection"
 _CREATED: Final = "mnc.stream_created"
 _NUMBER: Final = "mnc.source"
 _SINCE: Final = "mnc.since"
 _FORM: Final = "mnc.form"
-
-_LEGAL: Final = re.compile(r"[A-Za-z0-9_-]{1,200}")
-_ILLEGAL: Final = re.compile(r"[^A-Za-z0-9_-]")
-_DIGEST_CHARS: Final = 16
 
 _NEEDED: Final[Mapping[str, Any]] = {
     "max_age": 0,
@@ -73,10 +66,10 @@ def bucket_name(template: str, collection: str) -> str:
 
 def legal_name(name: str, *, cut_at: int) -> str:
     """Return a name that a bucket may have. Where it needs a change, a digest keeps it unique."""
-    if _LEGAL.fullmatch(name):
+    if re.fullmatch(r"[A-Za-z0-9_-]{1,200}", name):
         return name
-    digest = hashlib.sha256(name.encode()).hexdigest()[:_DIGEST_CHARS]
-    return f"{_ILLEGAL.sub('-', name)[:cut_at]}-{digest}"
+    digest = hashlib.sha256(name.encode()).hexdigest()[:16]
+    return f"{re.sub('[^A-Za-z0-9_-]', '-', name)[:cut_at]}-{digest}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -268,11 +261,11 @@ def _new_config(wanted: WantedBucket, events: StreamInfo, form: Form) -> dict[st
 def _source(wanted: WantedBucket, form: Form, *, number: int) -> Mapping[str, Any]:
     stream = wanted.stream
     transforms = _transforms(wanted, stream)
-    if number:
+    if number:  # which tells the sources of a bucket apart
         unused = wanted.template.matching(
-            stream, wanted.collection, operation=_SOURCE, document_id=str(number)
+            stream, wanted.collection, operation="source", document_id=str(number)
         )
-        transforms.append({"src": unused, "dest": f"{wanted.keys}.={_SOURCE}"})
+        transforms.append({"src": unused, "dest": f"{wanted.keys}.=source"})
     return {"name": stream, "opt_start_seq": form.since + 1, "subject_transforms": transforms}
 
 

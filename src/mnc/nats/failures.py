@@ -8,6 +8,7 @@ these are only for events that no server would store.
 
 import ssl
 from collections.abc import Iterable, Mapping
+from http import HTTPStatus
 from typing import Any
 
 import nats.errors
@@ -31,9 +32,6 @@ from mnc.finding import format_names
 from mnc.json_text import from_json
 from mnc.nats.stream_config import keep_all_events, more_consumers
 from mnc.nats.wire_format import ApiSubjects
-
-_EMPTY = "empty response"
-"""nats-py's text for a connection that the server closed before its greeting."""
 
 _MAX_QUOTED_CHARS = 120
 
@@ -82,7 +80,7 @@ def describe(
             text = "connection refused"
         case OSError():
             text = (error.strerror or "can't connect").lower()
-        case nats.errors.Error() if words.startswith(_EMPTY):
+        case nats.errors.Error() if words.startswith("empty response"):  # closed before greeting
             text = _no_greeting(handshake_first=handshake_first)
         case nats.errors.Error() if words:
             text = _refused(words, login) if "auth" in words else words
@@ -302,9 +300,6 @@ _MEANINGS: Mapping[int, type[SinkError]] = {
 }
 """Other codes are temporary if their status says so, and otherwise need an operator."""
 
-_TEMPORARY = {429, 503}
-"""The statuses "too many requests" and "service unavailable"."""
-
 _STORE_FAILURES: Mapping[str, type[SinkError]] = {
     "message too large": PayloadTooLargeError,
     "store is closed": SinkUnavailableError,
@@ -315,9 +310,6 @@ _CONSUMERS_FULL = 10026
 
 _OFFLINE = 10194
 """The stream uses what the server doesn't know, because a newer one had it before."""
-
-_SUBJECT_FULL = "maximum messages per subject exceeded"
-"""The description if a stream refuses further messages of a subject (discard_new_per_subject)."""
 
 _MAKE_ROOM = "make room: raise the stream's limits, or remove messages from it"
 _MAKE_SPACE = (
@@ -362,11 +354,12 @@ def raise_error(reply: Mapping[str, Any], *, stream: str) -> None:
     if code is None:
         return
     described, status = reply["error"].get("description", ""), reply["error"].get("code")
-    kind = _MEANINGS.get(code, SinkUnavailableError if status in _TEMPORARY else SinkRefusedError)
+    is_temporary = status in {HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE}
+    kind = _MEANINGS.get(code, SinkUnavailableError if is_temporary else SinkRefusedError)
     if code == _STORING_FAILED:
         kind = _STORE_FAILURES.get(described, kind)
     remedy = _REMEDIES.get(code, _MAKE_ROOM if kind is StreamFullError else "")
-    if described == _SUBJECT_FULL:
+    if described == "maximum messages per subject exceeded":  # with discard_new_per_subject
         remedy = f"let it keep all events of a document; run: {keep_all_events(stream)}"
     elif code == _CONSUMERS_FULL:
         remedy = more_consumers(stream)

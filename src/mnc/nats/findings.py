@@ -44,10 +44,7 @@ def version(number: tuple[int, ...]) -> Finding:
 def permissions(
     denied: Collection[str] | None, denied_for_payloads: Collection[str] | None = ()
 ) -> Finding:
-    """Judge the subjects that `mnc` needs and the user may not publish to.
-
-    `denied_for_payloads` are those for large payloads, if they are stored.
-    """
+    """Judge the subjects that the user may not publish to, but `mnc` or large payloads need."""
     judged = Check("NATS", "permissions")
     remedy = "permit them to this user in nats-server's configuration"
     if denied is None:

@@ -40,9 +40,6 @@ _STREAMS = "$JS.API.STREAM.LIST"
 _ANSWER_MIN_S = 0.5
 """The time for a request after the deadline, if connecting took that long."""
 
-_READ_AT_ONCE = 100
-"""From how many collections positions are read at once. JetStream drops requests beyond 10,000."""
-
 _RISKS: tuple[OversizePolicy, ...] = ("stop", "deadletter", "objectstore")
 """The riskiest first."""
 
@@ -230,15 +227,12 @@ class _StreamChecks:
         return await plan_for(self._session, found, subjects=self._subjects.stored)
 
     async def _read_markers(self) -> Markers:
-        """Return the position of each collection that has one, or the error.
-
-        The first request without an answer ends the search.
-        """
+        """Return the positions that exist, or errors. An unanswered request ends the search."""
         not_read = SinkUnavailableError("JetStream didn't answer in time")
         found: dict[str, Checkpoint | SinkError | None] = dict.fromkeys(self.watched, not_read)
         timeout_s = self._left_s()
         api = StreamApi(self._session, stream=self._stream, timeout_s=timeout_s)
-        limiter = trio.CapacityLimiter(_READ_AT_ONCE)
+        limiter = trio.CapacityLimiter(100)  # JetStream drops requests beyond 10,000
 
         async def read(name: str) -> None:
             async with limiter:

@@ -33,16 +33,11 @@ from mnc.nats.stream_api import StreamApi, StreamMessage, is_delete_marker
 from mnc.nats.stream_config import BUCKETS, MESSAGE_TTLS
 from mnc.nats.tail import StreamFollower
 
-_SOURCE_HEADER: Final = "Nats-Stream-Source"
 _ID_HEADER: Final = "Nats-Msg-Id"
-_TTL_HEADER: Final = "Nats-TTL"
 _EXPIRING_HEADER: Final = "Mnc-Expiring"
 
 _SOURCE: Final = re.compile(r"\S+ (\d+)( |$)")
 """The name of the source, and the message's number there."""
-
-_NOTE: Final = re.compile(r"(\d+) (\d+)")
-"""`read` and `copied` of an Expiring."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,13 +106,12 @@ class Expiring:
     @classmethod
     def of(cls, note: StreamMessage | None, *, since: StreamSeq) -> Self:
         """Read the note of an earlier look. The source began after the message `since`."""
-        found = _NOTE.fullmatch("" if note is None else note.headers.get(_EXPIRING_HEADER, ""))
+        text = "" if note is None else note.headers.get(_EXPIRING_HEADER, "")
+        found = re.fullmatch(r"(\d+) (\d+)", text)
         if note is None or found is None:
             return cls()
-        is_of_source = note.stream_seq > since
-        return cls(
-            read=StreamSeq(int(found[1])), copied=StreamSeq(int(found[2]) if is_of_source else 0)
-        )
+        read, copied = (StreamSeq(int(number)) for number in found.groups())
+        return cls(read=read, copied=copied if note.stream_seq > since else NO_MESSAGE)
 
     @property
     def note(self) -> Mapping[str, str]:
@@ -139,9 +133,6 @@ class Expiring:
                 endless.append(message)
         return replace(self, read=read, copied=copied, newest=newest), endless
 
-
-_DELETED_FOR: Final = "1h"
-"""How long a deleted key is still there, for those who don't always watch the bucket."""
 
 _CATCH_UP_S: Final = 2.0
 """How long nats-server may take to copy what the stream has."""
@@ -418,14 +409,15 @@ class KvBucket:
             "KV-Operation": "PURGE",
             "Nats-Rollup": "sub",
             "Nats-Expected-Last-Subject-Sequence": str(of.stream_seq),
-            **({"Nats-TTL": _DELETED_FOR} if self._has_ttls else {}),
+            # The deleted key stays for an hour, for clients that don't always watch the bucket.
+            **({"Nats-TTL": "1h"} if self._has_ttls else {}),
         }
 
 
 def _is_endless(message: StreamMessage) -> bool:
     """Say whether a message is a document's deletion that never expires."""
     headers, key = message.headers, message.subject.rpartition(".")[2]
-    return is_deletion(headers) and _TTL_HEADER not in headers and key not in bucket_config.OWN_KEYS
+    return is_deletion(headers) and "Nats-TTL" not in headers and key not in bucket_config.OWN_KEYS
 
 
 def _is_event(message: StreamMessage) -> bool:
@@ -442,7 +434,7 @@ def _seq(message: StreamMessage | None) -> StreamSeq:
 
 def copied_seq(headers: Mapping[str, str]) -> StreamSeq:
     """Return the number in the stream of events of a message that nats-server has copied, or 0."""
-    found = _SOURCE.match(headers.get(_SOURCE_HEADER, ""))
+    found = _SOURCE.match(headers.get("Nats-Stream-Source", ""))
     return StreamSeq(int(found[1]) if found else 0)
 
 

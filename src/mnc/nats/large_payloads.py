@@ -54,9 +54,6 @@ from mnc.resolve import PAYLOAD_HEADER, PayloadMismatchError, PayloadReference
 
 _KEY = "mnc.key"
 
-_CHUNK_NAME = re.compile(r"(?P<object>[A-Za-z0-9:]+)-[A-Za-z0-9]+")
-"""The object's name, which is a message id, and a suffix for each attempt to store it."""
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredObject:
@@ -147,8 +144,9 @@ class Bucket:
 
     def owner_of_chunks(self, subject: str) -> str | None:
         """Return the subject of the chunks' meta, or None if `mnc` didn't store them."""
-        found = _CHUNK_NAME.fullmatch(subject.rpartition(".")[2])
-        return self.meta_subject(found["object"]) if found else None
+        # The object's name, which is a message id, and a suffix for each attempt to store it.
+        found = re.fullmatch(r"([A-Za-z0-9:]+)-[A-Za-z0-9]+", subject.rpartition(".")[2])
+        return self.meta_subject(found[1]) if found else None
 
     def doubtful_chunks(self, chunks: Sequence[str], metas: Sequence[str]) -> Sequence[str]:
         """Return the subjects of chunks that may be unused.
@@ -170,8 +168,6 @@ _CHUNK_BYTES = 960 * 1024
 
 REUSED_FOR_S = 600.0
 """An older object is stored again, because a sweep might be about to remove it."""
-
-_INTERVAL_S: Final = 600.0
 
 _MIN_AGE_S: Final = 3600.0
 """Much longer than `REUSED_FOR_S` and than an attempt to publish."""
@@ -298,7 +294,7 @@ class JetStreamPayloadStore:
             else:
                 if removed:
                     self._log.info("payloads.swept", removed=removed)
-            await trio.sleep(_INTERVAL_S)
+            await trio.sleep(10 * 60)
 
     async def sweep(self, min_age_s: float = _MIN_AGE_S) -> int:
         """Remove unused payloads; return the number of removed objects and chunk subjects.

@@ -83,11 +83,6 @@ _ANSWERS_S: Final = 2.0
 _QUIET_S: Final = 0.2
 """How long no further answer has come when all are there."""
 
-_SILENT: Final = (2, 10)
-"""The last version that doesn't say in STREAM.INFO which one it is."""
-
-_VERSION: Final = re.compile(r"(\d+)\.(\d+)\.(\d+)")
-
 
 async def plan_for(
     session: NatsSession,
@@ -126,7 +121,7 @@ def versions_in(info: Mapping[str, Any]) -> _Versions:
     if "state" not in info:
         return [None]
     metadata = info["config"].get("metadata") or {}
-    leader = _version(metadata.get("_nats.ver", "")) or _SILENT
+    leader = _version(metadata.get("_nats.ver", "")) or (2, 10)  # later versions say theirs
     return [leader, None] if info.get("cluster", {}).get("name") else [leader]
 
 
@@ -171,7 +166,7 @@ async def _ask_servers(
 
 
 def _version(text: str) -> Version | None:
-    found = _VERSION.match(text)
+    found = re.match(r"(\d+)\.(\d+)\.(\d+)", text)
     return None if found is None else (int(found[1]), int(found[2]), int(found[3]))
 
 

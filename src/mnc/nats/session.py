@@ -40,11 +40,6 @@ _CONNECT_TIMEOUT_S = 3
 _RECONNECT_WAIT_S = 0.25
 """How soon a restarted server is found again."""
 
-_PING_INTERVAL_S = 2
-_MAX_OUTSTANDING_PINGS = 1
-"""With the interval, a silent connection is given up after about three seconds. More pings wouldn't
-notice it much sooner, and are most of what an idle connection costs."""
-
 _CLOSE_S = 2.0
 
 _REFUSED_S = 2.0
@@ -361,8 +356,10 @@ class NatsSession:
             max_reconnect_attempts=-1,
             reconnect_time_wait=_RECONNECT_WAIT_S,
             connect_timeout=_CONNECT_TIMEOUT_S,
-            ping_interval=_PING_INTERVAL_S,
-            max_outstanding_pings=_MAX_OUTSTANDING_PINGS,
+            # So a silent connection is given up after about three seconds. More pings wouldn't
+            # notice it much sooner, and are most of what an idle connection costs.
+            ping_interval=2,
+            max_outstanding_pings=1,
             pending_size=0,  # fail while disconnected, rather than send messages late
             skip_subject_validation=True,  # mnc builds only valid ones
             error_cb=partial(self._on_error, client),

@@ -62,11 +62,6 @@ class _Limit(NamedTuple):
     remedy: str
 
 
-_MAX_PAYLOAD = (
-    "the broker's max_payload",
-    "raise max_payload, the server's (at most 64MB) and the account's",
-)
-
 _RECORD_BYTES = 31 * 1024 * 1024
 """JetStream's records on disk have at most 32 MiB, and may contain up to 256 KiB of other
 messages if there are replicas."""
@@ -79,9 +74,6 @@ _Info = Mapping[str, Any]
 
 _Writer = MarkedWriter | SequentialWriter | UnmarkedWriter | WorkQueueWriter
 _Positions = MarkedPositions | UnmarkedPositions
-
-_WATCH_S = 10.0
-"""How often to look whether the newest marker is still there."""
 
 
 class JetStream:
@@ -150,10 +142,7 @@ class JetStream:
         await self._session.wait_connected()
 
     async def check(self) -> None:
-        """Raise SinkError if JetStream can't be reached, or the stream has no leader.
-
-        The stream needn't exist yet.
-        """
+        """Raise SinkError if JetStream can't be reached, or the stream exists but has no leader."""
         info = await self._api.info() or {}
         # A server that has lost its cluster still answers, but after about 20 s it names no leader.
         if "cluster" in info and not info["cluster"].get("leader"):
@@ -162,9 +151,7 @@ class JetStream:
     async def prepare(self, failures: Collection[MncError]) -> None:
         """Call `ensure` unless the stream is known to be good, after what ended the last lanes.
 
-        Waits for a connection. Raises like `ensure`.
-
-        Cancellation: like `ensure`.
+        Waits for a connection. Errors and cancellation are as for `ensure`.
         """
         await self.wait_connected()
         if any(isinstance(failure, PayloadTooLargeError) for failure in failures):
@@ -301,12 +288,13 @@ class JetStream:
         return await read_markers(self._api)
 
     async def watch(self) -> None:
-        """Notice if the stream forgets messages while the connection lasts. Run it until cancelled.
+        """Look every ten seconds whether the newest marker is still there, until cancelled.
 
-        The server of the stream may be another one, behind a leaf node or in a cluster.
+        The stream may forget messages while the connection lasts, because its server may be another
+        one, behind a leaf node or in a cluster.
         """
         while True:
-            await trio.sleep(_WATCH_S)
+            await trio.sleep(10)
             positions = self._positions
             with suppress(SinkError):
                 if isinstance(positions, MarkedPositions) and await positions.has_forgotten():
@@ -454,7 +442,9 @@ class JetStream:
     def _check_sizes(self, batch: Batch) -> None:
         """Raise PayloadTooLargeError for an event that the server or the stream would refuse."""
         # The server would close the connection, or report an incomplete batch without the cause.
-        limits = [_Limit(self._session.max_payload_bytes, *_MAX_PAYLOAD), *self._limits]
+        remedy = "raise max_payload, the server's (at most 64MB) and the account's"
+        of_server = _Limit(self._session.max_payload_bytes, "the broker's max_payload", remedy)
+        limits = [of_server, *self._limits]
         # Twice, because a message of a chain also has the id of its predecessor.
         longest_id = _longest(batch.events, "message_id")
         shared = _HEADER_NAMES_BYTES + 2 * longest_id + len(encode_headers(batch.headers.items()))

@@ -36,10 +36,6 @@ REFUSED = {"Nats-Expected-Stream": "-"}
 """Headers that make every stream refuse a message. Its leader does so alone. After a wrong fence,
 up to version 2.11 each replica decides again, and newer ones store the message."""
 
-_FIRST_SEARCHED = 256
-_SEARCH_GROWTH = 4
-"""It begins with the last 256 messages, and then searches four times as many each time."""
-
 
 class StreamMessage(NamedTuple):
     """A stored message."""
@@ -166,22 +162,19 @@ class StreamApi:
         return last.stream_seq if last is not None and is_delete_marker(last.headers) else None
 
     async def last_before(self, subject: str, end: StreamSeq) -> StreamMessage | None:
-        """Return the last message of `subject` before the message `end`, except for delete markers.
-
-        The subject may have wildcards.
-        """
+        """Return the last message before `end` that matches `subject` and is no delete marker."""
         found: list[StreamMessage] = []
 
         async def search(part: tuple[int, int]) -> None:
             if (last := await self._last_within(subject, *part)) is not None:
                 found.append(last)
 
-        length = _FIRST_SEARCHED
+        length = 256  # the last messages first, then four times as many each time
         while end > 1 and not found:
             begin = max(end - length, 1)
             bounds = [*range(begin, end, max((end - begin) // _SEARCHED_AT_ONCE, 1)), end]
             await for_each(list(pairwise(bounds)), search)
-            end, length = StreamSeq(begin), _SEARCH_GROWTH * length
+            end, length = StreamSeq(begin), 4 * length
         return max(found, key=attrgetter("stream_seq"), default=None)
 
     async def _last_within(self, subject: str, begin: int, end: int) -> StreamMessage | None:
@@ -288,10 +281,7 @@ def is_delete_marker(headers: Mapping[str, str]) -> bool:
 
 
 async def count_dead_letters(api: StreamApi) -> Mapping[str, int]:
-    """Return how many dead letters the stream has now, by the collection's token in subjects.
-
-    Raises SinkError.
-    """
+    """Count the stream's dead letters, by the collection's token in subjects. Raises SinkError."""
     found = await api.subjects(dead_letter_subject(api.stream))
     return {subject.rpartition(".")[2]: count for subject, count in found.items()}
 
@@ -315,10 +305,7 @@ async def discard_dead_letters(api: StreamApi, stream_seqs: Sequence[StreamSeq])
 
 
 async def discard_all(api: StreamApi, collection: str | None) -> int:
-    """Remove the dead letters that the stream has now, of a collection or of all; return how many.
-
-    Raises SinkError.
-    """
+    """Remove the present dead letters of one or all collections; count them. Raises SinkError."""
     dead_letters = dead_letter_subject(api.stream, collection)
     after = await api.last_seq() + 1
     answer = await api.ask("STREAM.PURGE", {"filter": dead_letters, "seq": after})

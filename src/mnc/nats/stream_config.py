@@ -8,7 +8,6 @@ from itertools import combinations, zip_longest
 from typing import Any, Final
 
 from mnc.encode.subject import marker_subject
-from mnc.finding import format_version
 
 Version = tuple[int, ...]
 
@@ -28,9 +27,6 @@ batches."""
 SAFE_COPIES: Final = (2, 14, 0)
 """Until then, a server with a copy of the stream stops copying at the first position marker, unless
 the copy allows rollups, too."""
-
-_OTHER_CONSUMER_LIMITS: Final = (2, 12, 5)
-"""Since then, a stream's max_consumers can be changed."""
 
 RECOMMENDED_NATS: Final = (2, 14, 4)
 """Earlier versions have bugs that affect mnc; see docs/guarantees.md."""
@@ -244,8 +240,7 @@ def keep_all_events(stream: str) -> str:
 
 def more_consumers(stream: str) -> str:
     """Return what helps if a stream may have no further consumer."""
-    since = format_version(_OTHER_CONSUMER_LIMITS)
     return (
         "delete one that nobody needs, or raise max_consumers of the account, or of the stream: "
-        f"nats stream edit {stream} --max-consumers=-1 (since nats-server {since})"
+        f"nats stream edit {stream} --max-consumers=-1 (since nats-server 2.12.5)"
     )

@@ -73,10 +73,6 @@ class Subscriptions:
                 self._made[subject] = await client.subscribe(subject, future=receiver)
 
 
-_LATE_SHARE = 0.4
-"""An answer is late after this share of its time-out."""
-
-
 @dataclass(slots=True, eq=False)
 class _Request:
     accepts: Callable[[Msg], bool] | None = None
@@ -113,7 +109,7 @@ class PendingRequests:
         """
         request = self._requests[inbox] = _Request(accepts)
         # Each scope and each wait takes a hundredth of the CPU for an event.
-        first_s = timeout_s if explain is None else _LATE_SHARE * timeout_s
+        first_s = timeout_s if explain is None else 0.4 * timeout_s  # then the answer is late
         try:
             with trio.move_on_after(first_s):
                 await request.done.wait()

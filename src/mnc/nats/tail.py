@@ -42,11 +42,6 @@ _NEXT_CONSUMER = Backoff(first_s=0.1, max_s=30.0)
 _FIRST = StreamSeq(1)
 _NS = 1_000_000_000
 _SHORT_REPLY_TOKENS = 9
-_COMPLETE = ("404", "408")
-"""The statuses "no messages" and "request timeout", which end a request normally."""
-
-_TOO_LARGE = "Message Size Exceeds MaxBytes"
-"""nats-server's description of the 409 that ends a request because of `max_bytes`."""
 
 
 class MessageSource(Protocol):
@@ -84,9 +79,10 @@ class _Consumer:
         for answer in answers:
             headers = answer.headers or {}
             if not answer.reply:  # the status that ends the request
-                if headers.get("Description") == _TOO_LARGE:
+                if headers.get("Description") == "Message Size Exceeds MaxBytes":  # status 409
                     return messages, "too large"
-                return messages, "no more" if headers.get("Status") in _COMPLETE else "broken"
+                is_normal = headers.get("Status") in {"404", "408"}  # no messages, or timed out
+                return messages, "no more" if is_normal else "broken"
             stream_seq, consumer_seq, stored_at_s = _numbers(answer.reply)
             if consumer_seq != self.delivered + 1:
                 return messages, "broken"

@@ -6,7 +6,6 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Final
 from uuid import uuid4
 
 import trio
@@ -35,12 +34,6 @@ from mnc.service.ownership import Assign, Ownership
 from mnc.tasks import CachedAnswer, for_each, keep_running, run_with_each
 from mnc.telemetry.lane import Lanes
 from mnc.telemetry.status import ClusterStatus, CollectionStatus, as_trouble
-
-_STREAMS_S: Final = 5.0
-"""How long a new leader tries to complete the streams before it hands out new collections."""
-
-_FIRST_POSITIONS_S = 2.0
-"""How long to wait after first positions couldn't be stored."""
 
 
 class ClusterMember(Ownership):
@@ -184,7 +177,7 @@ class ClusterMember(Ownership):
         if not leads:
             return
         if not self._has_completed_streams:
-            with trio.move_on_after(_STREAMS_S):
+            with trio.move_on_after(5):  # new collections aren't handed out meanwhile
                 await self._complete_streams()
             self._has_completed_streams = True
         # No callback is needed, because the leader often reads `known`.
@@ -251,7 +244,7 @@ class FirstPositions:
                 self._complete_for = selections
             self._failure = outcome.error
             if self._failure is not None:
-                await trio.sleep(_FIRST_POSITIONS_S)
+                await trio.sleep(2)
 
 
 def watched_collections(

@@ -18,7 +18,7 @@ had found: it publishes earlier changes of a collection once that exists again.
 import random
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 
 import structlog
@@ -49,16 +49,10 @@ from mnc.telemetry.lane import DiscoveryTelemetry
 DISCOVERY_NAME = ""
 """The collection name in discovery's own token document. No collection has an empty name."""
 
-_BATCH_SIZE = 100
-"""Small, because only the first event of a collection matters."""
-
 _IDLE_SAVE_S = 10.0
 """How often the position is stored while nothing is found, so that it stays in the oplog."""
 
 _LAST_SAVE_S = 1.0
-
-_ADDED_AT_ONCE = 256
-"""How many collections get their token documents in one command."""
 
 _DROPPED_S = 60
 """How long before the last marker to begin if the position was dropped."""
@@ -93,11 +87,9 @@ class DatabaseDiscovery:
 
     def not_ready_because(self) -> Reason | None:
         """Return a sentence if collections may be missing from `known`, or None."""
-        match self._failure:
-            case None:
-                return None if self._is_complete else Reason("the collections are being looked for")
-            case error:
-                return Reason(f"new collections can't be found: {error.message}", error.remedy)
+        if (error := self._failure) is not None:
+            return Reason(f"new collections can't be found: {error.message}", error.remedy)
+        return None if self._is_complete else Reason("the collections are being looked for")
 
     async def run(self, changed: Callable[[], None]) -> None:
         """Look for collections until cancelled, and call `changed` when `known` has changed."""
@@ -109,9 +101,8 @@ class DatabaseDiscovery:
                 await self._discover(changed)
             error = outcome.error
             assert error is not None  # noqa: S101 - otherwise it goes on
-            attempt = count_failures(
-                error, previous=attempt, ran_s=trio.current_time() - started_at
-            )
+            ran_s = trio.current_time() - started_at
+            attempt = count_failures(error, previous=attempt, ran_s=ran_s)
             delay_s = restart_delay_s(
                 error, attempt=attempt, rng=self.rng, lost_history=self._lost_history
             )
@@ -143,11 +134,8 @@ class DatabaseDiscovery:
         changed()
         since = position.cluster_time
         while True:
-            stream = await self.source.open(self.known, since=since)
-            try:
+            async with aclosing(await self.source.open(self.known, since=since)) as stream:
                 reply = await self._watch(stream, after=position)
-            finally:
-                await stream.aclose()
             changed()
             position = reply.token
             since = position.cluster_time
@@ -198,10 +186,8 @@ class DatabaseDiscovery:
     async def _check_history(self, position: ResumeToken) -> None:
         """Raise PositionLostError if `position` is no longer in the oplog."""
         stream = await self.source.open(self.known, since=position.cluster_time)
-        try:
+        async with aclosing(stream):
             await stream.next_reply(batch_size=1)  # `open` may not notice it
-        finally:
-            await stream.aclose()
 
     async def _kept_or_renewed(self, position: ResumeToken) -> ResumeToken:
         """Return `position`, or now if it is lost and the settings allow to continue."""
@@ -223,7 +209,8 @@ class DatabaseDiscovery:
         saved_at = trio.current_time()
         while True:
             try:
-                reply = await stream.next_reply(batch_size=_BATCH_SIZE)
+                # A small batch, because only the first event of a collection matters.
+                reply = await stream.next_reply(batch_size=100)
             except trio.Cancelled:
                 # Collections that the next start adds begin here, and not some changes earlier.
                 if trio.current_time() - saved_at >= _IDLE_SAVE_S / 2:
@@ -273,7 +260,7 @@ class DatabaseDiscovery:
                 self.observer.found_late(namespace, lost=lost, found=begun.token)
 
         try:
-            await for_each(sorted(set(names) - self.known), add, at_once=_ADDED_AT_ONCE)
+            await for_each(sorted(set(names) - self.known), add, at_once=256)  # in one command
         finally:
             self.known |= set(added)
 
@@ -307,12 +294,9 @@ class Discovery:
         selections: AsyncValue[Selections],
         build: Callable[[str, Selection, Collection[str]], DatabaseDiscovery],
     ) -> None:
-        """Know what `selections` names, now and when it changes.
-
-        `build` gets a database, its selection and the names that are known.
-        """
+        """`build` gets a database, its selection and the names that are known."""
         self.current = selections
-        """What to watch."""
+        """What to watch; it may change."""
         self._build = build
         self._by_database: Mapping[str, DatabaseDiscovery] = {}
         self.selections = selections.value

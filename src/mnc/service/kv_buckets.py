@@ -23,19 +23,10 @@ from mnc.telemetry.lane import Lanes
 
 _INTERVAL_S: Final = 1.0
 
-_CHECK_S: Final = 60.0
-"""How often to check a bucket's configuration, which somebody may have changed."""
-
 _WAIT_S: Final = 10.0
 """How often to check whether a snapshot was cancelled. Its end is noticed at once."""
 
-_HELP_S: Final = 30.0
-"""How often to try again what a person has to solve."""
-
 _EXPIRE_S: Final = 600.0
-
-_AT_ONCE: Final = 8
-"""How many buckets are worked on at the same time."""
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
@@ -83,7 +74,7 @@ class KvBuckets:
         self._wanted = cache(partial(WantedBucket.of, self.settings))
         self._kept: dict[str, _Kept] = {}
         """By collection."""
-        self._limiter = trio.CapacityLimiter(_AT_ONCE)
+        self._limiter = trio.CapacityLimiter(8)
         self._log = structlog.get_logger()
 
     def not_ready_because(self) -> Reason | None:
@@ -145,7 +136,8 @@ class KvBuckets:
             kept.is_busy = False
         if (error := outcome.error) is not None:
             kept.check_at = -math.inf
-            kept.retry_at = trio.current_time() + (_INTERVAL_S if error.may_pass else _HELP_S)
+            delay_s = _INTERVAL_S if error.may_pass else 30  # it needs a person
+            kept.retry_at = trio.current_time() + delay_s
             if str(error) != str(kept.error):
                 passes = isinstance(error, SinkUnavailableError | StreamMissingError)
                 (self._log.debug if passes else self._log.warning)(
@@ -158,7 +150,7 @@ class KvBuckets:
         if kept.check_at <= now or not kept.bucket.is_checked:
             if await kept.bucket.ensure(kept.form, last_change=kept.last_change):
                 kept.look_at, kept.removed = -math.inf, NO_MESSAGE
-            kept.check_at = now + _CHECK_S
+            kept.check_at = now + 60  # somebody may change its configuration
         if kept.look_at <= now:
             kept.look_at, wait_s = math.inf, 0.0  # an event that comes meanwhile sets it again
             try:

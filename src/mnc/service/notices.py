@@ -5,8 +5,6 @@ which also says what was told, so a restart or another owner doesn't repeat it. 
 `<collection>.state`, `.history` and `.backfill`, and the messages JSON.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -48,9 +46,6 @@ _CHECK_PAUSED_S: Final = 60.0
 _LEAST_MARGIN_S: Final = 3600
 """How far the oplog has to reach back beyond a position, or half of the position's age."""
 
-_MOST: Final = 20
-"""How many are looked at, because each takes a query of the oplog."""
-
 
 async def watch_requests(
     store: MongoCheckpointStore, lanes: Supervisor, source: MongoChangeSource, home: str
@@ -87,7 +82,7 @@ async def endangered(
 ) -> Sequence[tuple[Namespace, ResumeToken, int]]:
     """Return those in danger with their position and its age in seconds, the oldest first.
 
-    There are some at most. If MongoDB doesn't answer, which the lanes report, some may be missing.
+    There are 20 at most. If MongoDB doesn't answer, which the lanes report, some may be missing.
     """
     found = []
     positions = sorted(
@@ -95,7 +90,7 @@ async def endangered(
         for namespace, checkpoint in waiting.items()
         if isinstance(checkpoint, Checkpoint)
     )
-    for token, _, namespace in positions[:_MOST]:
+    for token, _, namespace in positions[:20]:  # each takes a query of the oplog
         since = token.cluster_time.seconds
         try:
             now = (await source.current_token()).cluster_time.seconds
@@ -108,6 +103,101 @@ async def endangered(
         else:
             break  # the others are younger
     return found
+
+
+@dataclass(frozen=True, slots=True)
+class Notice:
+    """A notice about a collection, which isn't told if the last one of its topic has its id."""
+
+    event: Literal["stopped", "recovered", "history_ending", "snapshot_ended", "rewind_ended"]
+    topic: Literal["state", "history", "backfill"]
+    text: str
+    """All in a sentence, for a chat."""
+    id: str
+    reason: str = ""
+    remedy: str = ""
+
+
+_ID: Final = "Mnc-Notice"
+"""The header that says whether the last notice tells the same."""
+
+
+class NoticeStream:
+    """Stores notices. The methods raise SinkError."""
+
+    def __init__(self, session: NatsSession, *, stream: str, home: str) -> None:
+        """`stream` is that of the events, and `home` the database in MONGO_URI."""
+        self._home = home
+        self._session = session
+        self._events = StreamApi(session, stream=stream)
+        self._api = StreamApi(session, stream=f"{stream}_notices")
+
+    @property
+    def reachable_for_s(self) -> float:
+        """For how long there has been a connection."""
+        return self._session.connected_for_s
+
+    async def prepare(self) -> None:
+        """Create the stream if it is missing, so that it can be read before the first notice."""
+        if await self._api.info() is None:
+            await self._create()
+
+    async def told_of(self, topic: str) -> Collection[str]:
+        """Return the subjects with notices of a topic."""
+        return (await self._api.subjects(f"{self._api.stream}.*.{topic}")).keys()
+
+    def subject(self, namespace: Namespace, topic: str) -> str:
+        """Return the subject of the notices about a collection."""
+        return f"{self._api.stream}.{encode_name(namespace.key(home=self._home))}.{topic}"
+
+    async def tell(self, namespace: Namespace, notice: Notice, *, after: str | None = None) -> None:
+        """Store a notice, unless the last one of its topic has the same id.
+
+        With `after`, store it only if the last one has that id.
+        """
+        subject = self.subject(namespace, notice.topic)
+        try:
+            (last,) = await self._api.last_messages([subject])
+        except StreamMissingError:
+            if after is not None:
+                return
+            last = None
+            await self._create()
+        told = None if last is None else last.headers.get(_ID)
+        if told == notice.id or (after is not None and told != after):
+            return
+        fields = {
+            "event": notice.event,
+            "collection": str(namespace),
+            "time": datetime.now(UTC).isoformat(timespec="seconds"),
+            "reason": notice.reason,
+            "remedy": notice.remedy,
+            "text": notice.text,
+        }
+        # If two instances tell the same, one is refused.
+        fence = 0 if last is None else last.stream_seq
+        headers = {_ID: notice.id, "Nats-Expected-Last-Subject-Sequence": str(fence)}
+        try:
+            await self._api.store(subject, to_json(fields), headers)
+        except FenceLostError:
+            return  # another instance has told it
+        except OutcomeUnknownError as error:
+            raise SinkUnavailableError(error.message) from error  # the next attempt looks again
+
+    async def _create(self) -> None:
+        events = (await self._events.ask("STREAM.INFO"))["config"]
+        config = {
+            "name": self._api.stream,
+            "description": "Notices of mnc for people",
+            "subjects": [f"{self._api.stream}.*.*"],
+            "storage": "file",
+            "retention": "limits",
+            "discard": "old",
+            "max_bytes": 16 * 1024 * 1024,
+            "max_msgs_per_subject": 10,  # of each topic of a collection
+            "num_replicas": events.get("num_replicas", 1),
+        }
+        await self._api.ask("STREAM.CREATE", config)
 
 
 _LASTING_S: Final = 60.0
@@ -260,105 +350,6 @@ class Notices:
         for namespace, position, age_s in found:
             notice = _history_ending(namespace, position, age_s, waiting[namespace].error)
             await self.stream.tell(namespace, notice)
-
-
-_ID: Final = "Mnc-Notice"
-"""The header that says whether the last notice tells the same."""
-
-_MAX_BYTES: Final = 16 * 1024 * 1024
-_KEPT: Final = 10
-"""How many notices stay of each topic of a collection."""
-
-
-class NoticeStream:
-    """Stores notices. The methods raise SinkError."""
-
-    def __init__(self, session: NatsSession, *, stream: str, home: str) -> None:
-        """`stream` is that of the events, and `home` the database in MONGO_URI."""
-        self._home = home
-        self._session = session
-        self._events = StreamApi(session, stream=stream)
-        self._api = StreamApi(session, stream=f"{stream}_notices")
-
-    @property
-    def reachable_for_s(self) -> float:
-        """For how long there has been a connection."""
-        return self._session.connected_for_s
-
-    async def prepare(self) -> None:
-        """Create the stream if it is missing, so that it can be read before the first notice."""
-        if await self._api.info() is None:
-            await self._create()
-
-    async def told_of(self, topic: str) -> Collection[str]:
-        """Return the subjects with notices of a topic."""
-        return (await self._api.subjects(f"{self._api.stream}.*.{topic}")).keys()
-
-    def subject(self, namespace: Namespace, topic: str) -> str:
-        """Return the subject of the notices about a collection."""
-        return f"{self._api.stream}.{encode_name(namespace.key(home=self._home))}.{topic}"
-
-    async def tell(self, namespace: Namespace, notice: Notice, *, after: str | None = None) -> None:
-        """Store a notice, unless the last one of its topic has the same id.
-
-        With `after`, store it only if the last one has that id.
-        """
-        subject = self.subject(namespace, notice.topic)
-        try:
-            (last,) = await self._api.last_messages([subject])
-        except StreamMissingError:
-            if after is not None:
-                return
-            last = None
-            await self._create()
-        told = None if last is None else last.headers.get(_ID)
-        if told == notice.id or (after is not None and told != after):
-            return
-        fields = {
-            "event": notice.event,
-            "collection": str(namespace),
-            "time": datetime.now(UTC).isoformat(timespec="seconds"),
-            "reason": notice.reason,
-            "remedy": notice.remedy,
-            "text": notice.text,
-        }
-        # If two instances tell the same, one is refused.
-        fence = 0 if last is None else last.stream_seq
-        headers = {_ID: notice.id, "Nats-Expected-Last-Subject-Sequence": str(fence)}
-        try:
-            await self._api.store(subject, to_json(fields), headers)
-        except FenceLostError:
-            return  # another instance has told it
-        except OutcomeUnknownError as error:
-            raise SinkUnavailableError(error.message) from error  # the next attempt looks again
-
-    async def _create(self) -> None:
-        events = (await self._events.ask("STREAM.INFO"))["config"]
-        config = {
-            "name": self._api.stream,
-            "description": "Notices of mnc for people",
-            "subjects": [f"{self._api.stream}.*.*"],
-            "storage": "file",
-            "retention": "limits",
-            "discard": "old",
-            "max_bytes": _MAX_BYTES,
-            "max_msgs_per_subject": _KEPT,
-            "num_replicas": events.get("num_replicas", 1),
-        }
-        await self._api.ask("STREAM.CREATE", config)
-
-
-@dataclass(frozen=True, slots=True)
-class Notice:
-    """A notice about a collection, which isn't told if the last one of its topic has its id."""
-
-    event: Literal["stopped", "recovered", "history_ending", "snapshot_ended", "rewind_ended"]
-    topic: Literal["state", "history", "backfill"]
-    text: str
-    """All in a sentence, for a chat."""
-    id: str
-    reason: str = ""
-    remedy: str = ""
 
 
 def _stopped(collection: Namespace, error: MncError) -> Notice:

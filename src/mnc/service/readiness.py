@@ -4,7 +4,6 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
 
 import trio
 
@@ -26,16 +25,6 @@ from mnc.telemetry.lane import Lanes
 from mnc.telemetry.stalls import StallWatch
 from mnc.telemetry.status import CollectionStatus, Publishing, Starting, Status, as_trouble
 
-_ANSWER_S: Final = 1.0
-
-_BEGIN_S: Final = 1.0
-"""For how long after the start a health check waits until all collections have begun.
-
-Whoever writes as soon as the servers are healthy expects these changes in the stream.
-"""
-
-_LOOK_AGAIN_S: Final = 0.02
-
 
 @dataclass(kw_only=True, eq=False)
 class ServiceProbes:
@@ -55,7 +44,9 @@ class ServiceProbes:
     def __post_init__(self) -> None:
         self.metrics = self.lanes.metrics.exposition
         self._started_at = time.time()
-        self._begins_until = trio.current_time() + _BEGIN_S
+        self._begins_until = trio.current_time() + 1
+        """Until then, a health check waits for all collections to begin. A client that writes as
+        soon as the servers are healthy expects these changes in the stream."""
         self._dead_letters = CachedAnswer(self._count_dead_letters)
         self.checks: Mapping[str, Callable[[], Awaitable[None]]] = {
             "nats": self._check_streams,
@@ -74,7 +65,7 @@ class ServiceProbes:
             while any(  # noqa: ASYNC110
                 it.began is None and it.state == Starting() for it in self.lanes.current()
             ):
-                await trio.sleep(_LOOK_AGAIN_S)
+                await trio.sleep(0.02)
         for stream in self.streams.values():
             await stream.check()
 
@@ -145,7 +136,7 @@ class ServiceProbes:
         counts = Counter[str]()
         try:
             for name in self.streams:
-                api = StreamApi(self.session, stream=name, timeout_s=_ANSWER_S)
+                api = StreamApi(self.session, stream=name, timeout_s=1.0)
                 counts.update(await count_dead_letters(api))
         except SinkError:
             return None

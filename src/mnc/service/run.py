@@ -52,9 +52,6 @@ from mnc.telemetry.metrics import Metrics
 from mnc.telemetry.stalls import StallWatch
 from mnc.telemetry.tracing import open_tracing
 
-_LAST_TRACES_S = 2.0
-"""How long a shutdown waits for the last traces to be sent."""
-
 _STREAM_BATCHES = 50
 """How many batches nats-server takes for a stream at once. It refuses parts of further ones."""
 
@@ -172,7 +169,7 @@ async def run_service(
                 beside.cancel_scope.cancel()
             clients.cancel_scope.cancel()
         await mongo.close()
-        with trio.move_on_after(_LAST_TRACES_S):
+        with trio.move_on_after(2):  # for the last traces to be sent
             await trio.to_thread.run_sync(lanes.tracing.close, abandon_on_cancel=True)
         http.cancel_scope.cancel()
     log.info("service.stopped")

@@ -26,9 +26,6 @@ _POLL_S: Final = 2.0
 _LIVE: Final = "mongo_watch_collections"
 _RETRY_S = 5.0
 
-_PAUSE_S = 0.05
-"""How long to wait between two databases, of which there may be thousands."""
-
 
 class SettingsFile:
     """Follows the TOML file of a service that runs."""
@@ -162,7 +159,7 @@ class SelectionCheck:
                 with suppress(SourceError):
                     found = await find_unwatchable(self._mongo, database, collections)
                     self._unwatchable[database] = found
-                await trio.sleep(_PAUSE_S)
+                await trio.sleep(0.05)  # there may be thousands of databases
 
     async def _find_suspicious_entries(self, selections: Selections) -> None:
         self._suspicious_entries = await self._mongo.ask_source(

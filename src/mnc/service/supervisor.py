@@ -66,16 +66,6 @@ Of 4,000 lanes, that one is alone after four attempts. A change stream for each 
 MongoDB's CPU.
 """
 
-_SHOW_START_S = 1.0
-"""How long a collection may wait for its turn to start before its state is shown."""
-
-_FIRST_GROUP_S = 0.2
-"""When a reader starts with the lanes that are ready.
-
-The others join it in groups, each after twice the time, because each group costs a new change
-stream from the group's oldest position.
-"""
-
 _DRAIN_S = 5.0
 """How long a withdrawn collection may take to store what was captured.
 
@@ -315,12 +305,12 @@ class Supervisor:
         return taken
 
     async def _show_start(self, due: Iterable[OwnedCollection]) -> None:
-        """Show the collections that wait for their turn to start.
+        """Show the collections that still wait for their turn to start after a second.
 
         This creates their metrics, which takes a second for thousands. So it lets the first lanes
         open their change stream before.
         """
-        await trio.sleep(_SHOW_START_S)
+        await trio.sleep(1)
         async for owned in in_turns(due):
             if owned.stage == "due" and self._is_current(owned):
                 owned.telemetry.enter(Starting(after=owned.failure))
@@ -365,7 +355,9 @@ class Supervisor:
                     readers[options] = self._start_reader(nursery, routes)
 
         async def read_in_groups() -> None:
-            wait_s = _FIRST_GROUP_S
+            # A reader starts with the lanes that are ready. The others join it in groups, each
+            # after twice the time, because each costs a new change stream from its oldest position.
+            wait_s = 0.2
             while True:
                 await trio.sleep(wait_s)
                 if ready:

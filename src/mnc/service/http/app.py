@@ -23,9 +23,6 @@ from mnc.service.http.page import LINKED, FollowedEvents, Page, static_file
 from mnc.service.readiness import ServiceProbes
 from mnc.tasks import CachedAnswer
 
-_METRICS_MEDIA_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-"""Not prometheus-client's CONTENT_TYPE_LATEST, which is for format 1.0.0 since version 0.23."""
-
 _NOT_CACHED = {"Cache-Control": "no-store"}
 
 _INDEX = {
@@ -80,7 +77,8 @@ def build_app(
         return _json({"ready": not reasons, "reasons": reasons}, _ok_if(not reasons))
 
     async def show_metrics(_: Request) -> Response:
-        return _InPieces(await scrapes.get(), media_type=_METRICS_MEDIA_TYPE)
+        # Not prometheus-client's CONTENT_TYPE_LATEST, which is for format 1.0.0 since version 0.23.
+        return _InPieces(await scrapes.get(), media_type="text/plain; version=0.0.4; charset=utf-8")
 
     shown: dict[str, _Show] = {
         "/": show_index,

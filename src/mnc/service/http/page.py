@@ -220,15 +220,6 @@ _KEPT = 50
 _PAYLOAD_CHARS = 1000
 """How much of a payload is shown."""
 
-_WATCHED_S = 10.0
-"""How long the stream is followed after somebody has asked for events."""
-
-_INTERVAL_S = 1.0
-"""The pause between two batches, which bounds the work for a busy stream."""
-
-_LATEST = 100
-"""How many of the stream's last messages to begin with. Some of them are position markers."""
-
 _MANY = 200
 """After a batch with as many events, continue with the latest ones."""
 
@@ -274,7 +265,7 @@ class FollowedEvents:
 
     def after(self, number: int) -> Sequence[StoredEvent]:
         """Return the newest events whose number is greater, the oldest first."""
-        self._watched.deadline = trio.current_time() + _WATCHED_S
+        self._watched.deadline = trio.current_time() + 10  # unless somebody asks again
         self._asked.set()
         return [event for event in self._events if event.number > number]
 
@@ -305,7 +296,7 @@ class FollowedEvents:
                 self._events.extend(self._shown(messages[-_KEPT:]))
                 if len(messages) >= _MANY:
                     source = None
-            await trio.sleep(_INTERVAL_S)
+            await trio.sleep(1)  # this bounds the work for a busy stream
 
     def _shown(self, messages: Sequence[StreamMessage]) -> Iterator[StoredEvent]:
         for message in messages:
@@ -342,7 +333,7 @@ def followed_events(settings: Settings, session: NatsSession) -> FollowedEvents:
             session,
             stream=name,
             subject_filters=all_events(name),
-            start=StreamSeq(max(await api.last_seq() - _LATEST, 0) + 1),
+            start=StreamSeq(max(await api.last_seq() - 100, 0) + 1),  # some are position markers
             headers_only=not shows_documents,
         )
 

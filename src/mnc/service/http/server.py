@@ -34,8 +34,6 @@ _KEEP_ALIVE_S = 2.0
 _GRACE_S = 2.0
 """How long pending responses may take when the server stops. A health check takes up to 2 s."""
 
-_UNSPECIFIED = ("0.0.0.0", "::")
-
 
 def bind(host: str, port: int) -> socket.socket:
     """Return a socket that listens on `host`. Port 0 means any free port.
@@ -45,7 +43,7 @@ def bind(host: str, port: int) -> socket.socket:
     Raises ConfigError about HTTP_PORT or HTTP_HOST.
     """
     try:
-        if host in _UNSPECIFIED and socket.has_dualstack_ipv6():
+        if host in {"0.0.0.0", "::"} and socket.has_dualstack_ipv6():
             return socket.create_server(("::", port), family=socket.AF_INET6, dualstack_ipv6=True)
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         return socket.create_server((host, port), family=family)
