@@ -57,9 +57,8 @@ def test_a_section_matches_collections_of_any_database(toml):
     section = '[[collections]]\nmatch = ["crm.*", "shop.orders", "a"]\nnats_oversize = "stop"'
     settings = load_settings(toml(section))
     keys = ("a", "orders", "crm.a", "crm.a.b", "users", "shop.a.b", "hr.a")
-    assert [key for key in keys if settings.for_collection(key).nats_oversize == "stop"] == list(
-        keys[:4]
-    )
+    matched = [key for key in keys if settings.for_collection(key).nats_oversize == "stop"]
+    assert matched == list(keys[:4])
 
 
 def test_the_first_section_that_matches_counts(toml):
@@ -197,6 +196,7 @@ def test_a_wrong_section_is_explained(toml, section, key, problem):
         ('[[collections]]\nnats_oversize = "stop"', " 1 (None), match: is not set; allowed: names"),
         ("[[collections]]\nmatch = []", " 1 ([]), match: found [] in "),
         ('[[collections]]\nmatch = "!a"', " 1 ('!a'), match: found '!a' in "),
+        ('[[collections]]\nmatch = "a,!shop.a"', " 1 ('a,!shop.a'), match: found 'a,!shop.a' in "),
         ('[[collections]]\nmatch = "a$b"', " 1 ('a$b'), match: found 'a$b' in "),
         ("collections = 5", ": found 5 in "),
         ('collections = ["a"]', ": found ['a'] in "),

@@ -336,6 +336,10 @@ class Settings(NatsSecurity, CollectionSettings):
             if places.setdefault(stream, place) != place:
                 problem = f"{{collection}} is at another place than in other subjects of {stream}"
                 found.append(Contradiction(("nats_subject", "nats_stream_name"), problem))
+            try:  # only now is it known which entries mean the same database
+                _matched(section.match, home=self.mongo_database)
+            except ValueError as error:
+                found.append(Contradiction(("match",), str(error)))
             for settings, problem in found:
                 # Without any of them, the general settings are wrong.
                 if chosen := [name for name in settings if name in section.model_fields_set]:
