@@ -413,7 +413,8 @@ def test_what_cannot_be_used_is_named(save, values):
 
 
 @pytest.mark.parametrize(
-    ("name", "problem"), [("dev", "found: prod"), ("../prod", "a slash"), ("broken", "JSON")]
+    ("name", "problem"),
+    [("dev", "found: prod"), ("a" * 300, "no context"), ("../prod", "a slash"), ("broken", "JSON")],
 )
 def test_a_context_that_is_not_there_is_explained(save, tmp_path, name, problem):
     """The error names the contexts that are there."""

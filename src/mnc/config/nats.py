@@ -270,7 +270,7 @@ def _find_context(name: str, environ: Mapping[str, str]) -> Path:
     root = environ.get("XDG_CONFIG_HOME") or Path("~/.config").expanduser()
     folder = Path(root) / "nats" / "context"
     path = folder / f"{name}.json"
-    if not path.exists():
+    if not os.path.exists(path):  # noqa: PTH110 - Path.exists raises if the name is too long
         others = ", ".join(sorted(it.stem for it in folder.glob("*.json"))) or "none"
         raise ConfigError(
             _CONTEXT,
