@@ -1,7 +1,5 @@
 """The settings that may differ between collections, and the sections `[[collections]]` for that."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
@@ -9,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import cached_property
-from typing import Annotated, Final, Literal, NamedTuple, get_args
+from typing import Annotated, Final, Literal, get_args
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, WithJsonSchema
 
@@ -337,29 +335,29 @@ class CollectionSettings(BaseModel):
         """Whether messages have the headers of CloudEvents."""
         return self.nats_cloudevents or not self.has_change_events
 
-    def contradictions(self, *, has_mask_key: bool) -> Iterator[Contradiction]:
-        """Yield what doesn't go together. `has_mask_key` says whether values can be hashed."""
+    def contradictions(self, *, has_mask_key: bool) -> Iterator[tuple[Sequence[str], str]]:
+        """Yield settings that don't go together, and why. The first that is set is likely wrong."""
         hidden = "mongo_mask_fields", "mongo_exclude_fields"
         documents = "mongo_full_document", "mongo_watch_operations"
         try:
             _check_apart(self.hidden_fields)
         except ValueError as error:
-            yield Contradiction(hidden, str(error))
+            yield hidden, str(error)
         if not has_mask_key and any(it.endswith(":hash") for it in self.mongo_mask_fields):
-            yield Contradiction(hidden, "hashing needs MONGO_MASK_KEY")
+            yield hidden, "hashing needs MONGO_MASK_KEY"
 
         if self.mongo_snapshot == "when_needed" and self.mongo_on_history_lost == "now":
             problem = "MONGO_ON_HISTORY_LOST=now continues without a snapshot"
-            yield Contradiction(("mongo_snapshot", "mongo_on_history_lost"), problem)
+            yield ("mongo_snapshot", "mongo_on_history_lost"), problem
 
         is_document = not self.has_change_events and self.nats_payload != "debezium"
         may_lack_it = self.mongo_full_document in {"off", "whenAvailable"}
         if is_document and may_lack_it and "update" in self.operations:
-            yield Contradiction(
-                ("nats_payload", *documents),
+            problem = (
                 "a payload of documents needs MONGO_FULL_DOCUMENT=updateLookup (the default) or "
-                "required, or MONGO_WATCH_OPERATIONS without update",
+                "required, or MONGO_WATCH_OPERATIONS without update"
             )
+            yield ("nats_payload", *documents), problem
 
         template = SubjectTemplate(self.nats_subject)
         try:
@@ -371,29 +369,20 @@ class CollectionSettings(BaseModel):
             )
         except ValueError as error:
             settings = "nats_subject", *hidden, "mongo_full_document_before_change", *documents
-            yield Contradiction(settings, str(error))
+            yield settings, str(error)
 
         if self.nats_kv_bucket:
             bucket = "nats_kv_bucket", "nats_payload", "mongo_snapshot", "nats_subject"
             if self.nats_payload != "document":
-                yield Contradiction(
-                    bucket,
+                problem = (
                     "a bucket contains documents: set NATS_PAYLOAD=document, too, or in a section "
-                    'without a bucket, nats_kv_bucket = ""',
+                    'without a bucket, nats_kv_bucket = ""'
                 )
+                yield bucket, problem
             elif self.mongo_snapshot != "when_needed":
-                problem = "a bucket contains all documents: set MONGO_SNAPSHOT=when_needed, too"
-                yield Contradiction(bucket, problem)
+                yield bucket, "a bucket contains all documents: set MONGO_SNAPSHOT=when_needed, too"
             elif not (template.has_operation and template.has_id):
-                yield Contradiction(bucket, "a bucket needs {operation} and {id} in NATS_SUBJECT")
-
-
-class Contradiction(NamedTuple):
-    """Settings of a collection that don't go together."""
-
-    settings: Sequence[str]
-    """Of these, the first that somebody has set is probably wrong."""
-    problem: str
+                yield bucket, "a bucket needs {operation} and {id} in NATS_SUBJECT"
 
 
 class Section(CollectionSettings):

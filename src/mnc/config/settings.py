@@ -27,15 +27,7 @@ from pydantic import (
 )
 from pydantic.fields import FieldInfo
 
-from mnc.config.collection import (
-    Allowed,
-    CollectionSettings,
-    Contradiction,
-    Entries,
-    Group,
-    Section,
-    any_case,
-)
+from mnc.config.collection import Allowed, CollectionSettings, Entries, Group, Section, any_case
 from mnc.config.credentials import mongo_database, nats_servers, split_nats_login
 from mnc.config.nats import NatsSecurity, login_setting
 from mnc.config.selection import Selections, check_collection, check_entries
@@ -335,11 +327,11 @@ class Settings(NatsSecurity, CollectionSettings):
             stream, place = own.nats_stream_name, SubjectTemplate(own.nats_subject).place
             if places.setdefault(stream, place) != place:
                 problem = f"{{collection}} is at another place than in other subjects of {stream}"
-                found.append(Contradiction(("nats_subject", "nats_stream_name"), problem))
+                found.append((("nats_subject", "nats_stream_name"), problem))
             try:  # only now is it known which entries mean the same database
                 _matched(section.match, home=self.mongo_database)
             except ValueError as error:
-                found.append(Contradiction(("match",), str(error)))
+                found.append((("match",), str(error)))
             for settings, problem in found:
                 # Without any of them, the general settings are wrong.
                 if chosen := [name for name in settings if name in section.model_fields_set]:
