@@ -12,15 +12,8 @@ from rich.console import Console
 from rich.text import Text
 
 from mnc.cli.shared import SETTINGS_HELP, tell, watched
-from mnc.config import (
-    NO_PIPELINE,
-    CollectionSettings,
-    SettingInForce,
-    find_doubts,
-    load_settings,
-    settings_in_force,
-    toml_schema,
-)
+from mnc.config import NO_PIPELINE, CollectionSettings, toml_schema
+from mnc.config.load import SettingInForce, find_doubts, load_settings, settings_in_force
 from mnc.json_text import to_indented_json
 from mnc.model import DOCUMENT_OPERATIONS
 from mnc.terminal import printable, text_table

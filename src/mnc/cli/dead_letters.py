@@ -13,16 +13,9 @@ import click
 import trio
 from rich.console import Console
 
+from mnc import terminal
+from mnc.cli import shared
 from mnc.cli.requests import Request, carry_out
-from mnc.cli.shared import (
-    collection_option,
-    command_settings,
-    connected_stream,
-    nats_settings,
-    tell,
-    timeout_option,
-    watched,
-)
 from mnc.config import Settings
 from mnc.encode.bson_json import to_extended_json
 from mnc.encode.document_id import Digest, decode_document_id, encode_document_id
@@ -35,18 +28,7 @@ from mnc.mongo.connection import MongoConnection
 from mnc.mongo.documents import MongoDocuments
 from mnc.nats.stream_api import StreamApi, StreamMessage, discard_all, discard_dead_letters
 from mnc.nats.tail import StreamFollower
-from mnc.terminal import (
-    ReadSubject,
-    document_id_in,
-    id_in_payload,
-    id_in_subject,
-    parsed,
-    parts_of,
-    printable,
-    read_event,
-    readable_id,
-    text_table,
-)
+from mnc.terminal import ReadSubject
 
 _AT_ONCE: Final = 50
 """How many dead letters to retry together."""
@@ -55,8 +37,8 @@ _IDS_BYTES: Final = 4000
 """How long the ids of these may be, because the length of a query is limited."""
 
 _COLUMNS = ("seq", "time", "collection", "id", "cause", "explanation")
-_collection_option = collection_option("Only those of this collection.")
-_answer_option = timeout_option("How long NATS may take to answer.")
+_collection_option = shared.collection_option("Only those of this collection.")
+_answer_option = shared.timeout_option("How long NATS may take to answer.")
 _json_option = click.option("--json", "as_json", is_flag=True, help="Print lines of JSON.")
 
 
@@ -75,7 +57,7 @@ def dead_letters(
     they are separated by tabs.
     """
     if context.invoked_subcommand is None:
-        settings = command_settings(nats_settings)
+        settings = shared.command_settings(shared.nats_settings)
         trio.run(_list, settings, collection, timeout_s, as_json)
 
 
@@ -96,7 +78,7 @@ def discard(
         raise click.UsageError("name sequence numbers, or --all")
     if collection is not None and not is_all:
         raise click.UsageError("--collection goes with --all")
-    settings = command_settings(nats_settings)
+    settings = shared.command_settings(shared.nats_settings)
     removed = trio.run(_discard, settings, sequences, collection, timeout_s)
     text = f"removed {removed} dead letter{'s' * (removed != 1)}"
     click.echo(to_json({"removed": removed}) if as_json else text)
@@ -124,7 +106,7 @@ def retry(
     """
     if bool(sequences) == is_all:
         raise click.UsageError("name sequence numbers, or --all")
-    settings = command_settings()
+    settings = shared.command_settings()
     found, last = trio.run(_find, settings, collection, timeout_s)
     wanted = [it for it in found if is_all or it.stream_seq in sequences]
     if missing := {*sequences} - {it.stream_seq for it in wanted}:
@@ -132,17 +114,17 @@ def retry(
             f"message {min(missing)} is no dead letter", remedy="`mnc dead-letters` lists them"
         )
     if not wanted:
-        tell("there are no dead letters")
+        shared.tell("there are no dead letters")
     read_subject = settings.subjects_of(settings.nats_stream_name).read
     retried = _retry_all(settings, wanted, read_subject, timeout_s)
     again, _ = trio.run(_find, settings, collection, timeout_s)
     failed = Counter(
-        read_event(it, read_subject).collection for it in again if it.stream_seq > last
+        terminal.read_event(it, read_subject).collection for it in again if it.stream_seq > last
     )
-    for name in sorted({read_event(it, read_subject).collection for it in wanted}):
+    for name in sorted({terminal.read_event(it, read_subject).collection for it in wanted}):
         retried[name].report(name, failed[name], as_json=as_json)
     if failed:
-        tell(f"{failed.total()} became dead letters again; `mnc dead-letters` says why")
+        shared.tell(f"{failed.total()} became dead letters again; `mnc dead-letters` says why")
     return 1 if failed or any(it.kept for it in retried.values()) else 0
 
 
@@ -166,7 +148,7 @@ async def _find(
     settings: Settings, collection: str | None, timeout_s: float
 ) -> tuple[Sequence[StreamMessage], StreamSeq]:
     """Return the dead letters that the stream has now, and the number of its last message."""
-    async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
+    async with shared.connected_stream(settings, "mnc dead-letters", timeout_s) as api:
         last = await api.last_seq()
         return [it async for messages in _batches(api, collection) for it in messages], last
 
@@ -177,25 +159,25 @@ async def _list(
     subjects = settings.subjects_of(settings.nats_stream_name)
     headers_only = all(template.has_id for template in subjects.templates)
     count = 0
-    async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
+    async with shared.connected_stream(settings, "mnc dead-letters", timeout_s) as api:
         async for messages in _batches(api, collection, headers_only=headers_only):
             count += len(messages)
             if messages and sys.stdout.isatty() and not as_json:
                 rows = (_cells(message, subjects.read) for message in messages)
-                Console().print(text_table(_COLUMNS, rows))
+                Console().print(terminal.text_table(_COLUMNS, rows))
                 continue
             for message in messages:
                 cells = _cells(message, subjects.read)
                 click.echo(_as_json(message, subjects.read) if as_json else "\t".join(cells))
     if not count:
-        tell("there are no dead letters")
+        shared.tell("there are no dead letters")
 
 
 async def _discard(
     settings: Settings, sequences: Sequence[int], collection: str | None, timeout_s: float
 ) -> int:
     """Remove dead letters, or all of them without `sequences`; return how many."""
-    async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
+    async with shared.connected_stream(settings, "mnc dead-letters", timeout_s) as api:
         if not sequences:
             return await discard_all(api, collection)
         wanted = list(dict.fromkeys(map(StreamSeq, sequences)))
@@ -222,7 +204,7 @@ class _Retried:
         for why, numbers in self.kept.items():
             discard = f"`mnc dead-letters discard {' '.join(map(str, numbers))}`"
             count = f"{len(numbers)} dead letter{'s stay' if len(numbers) > 1 else ' stays'}"
-            tell(f"{name}: {count}: {why}, then run {discard}")
+            shared.tell(f"{name}: {count}: {why}, then run {discard}")
 
 
 class _Letter(NamedTuple):
@@ -245,15 +227,15 @@ def _retry_all(
         try:
             letters.append(_Letter(message.stream_seq, *document_of(message, read)))
         except ValueError as error:
-            name = read_event(message, read).collection
+            name = terminal.read_event(message, read).collection
             retried[name].kept[str(error)].append(message.stream_seq)
-    watched(settings, [letter.collection for letter in letters])
+    shared.watched(settings, [letter.collection for letter in letters])
     done = 0
     while part := _first_of(letters[done:]):
         try:
             trio.run(_retry, settings, part, retried, timeout_s)
         except (MncError, ExceptionGroup):
-            tell(f"{done} of {len(messages)} dead letters were retried")
+            shared.tell(f"{done} of {len(messages)} dead letters were retried")
             raise
         done += len(part)
     return retried
@@ -274,7 +256,7 @@ async def _retry(
     """Retry a few dead letters, and add to `retried` what has become of them."""
     published = await _publish(settings, letters)
     gone = [it for it in letters if it not in published]
-    async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
+    async with shared.connected_stream(settings, "mnc dead-letters", timeout_s) as api:
         removed = [*published, *await _outdated(settings, api, gone)]
         await discard_dead_letters(api, [it.stream_seq for it in removed])
     for letter in letters:
@@ -336,7 +318,7 @@ def _as_json(message: StreamMessage, read_subject: ReadSubject) -> str:
     """
     cells = dict(zip(_COLUMNS, _cells(message, read_subject), strict=True))
     token = _id_of(message, read_subject)
-    document_id = None if token is None else id_in_subject(token)
+    document_id = None if token is None else terminal.id_in_subject(token)
     return to_json({**cells, "seq": message.stream_seq, "id": document_id}).decode()
 
 
@@ -345,13 +327,13 @@ def document_of(message: StreamMessage, read_subject: ReadSubject) -> tuple[str,
 
     Raises ValueError if there is no such document, or if its `_id` is unknown, and says what to do.
     """
-    operation = read_event(message, read_subject).operation
+    operation = terminal.read_event(message, read_subject).operation
     if operation not in DOCUMENT_OPERATIONS:
         raise ValueError(f"{operation} is no event of a document; tell the consumers about it")
-    collection, parts = parts_of(message, read_subject, {})
+    collection, parts = terminal.parts_of(message, read_subject, {})
     if collection is not None:
         with suppress(ValueError):
-            return collection, document_id_in(parsed(message.payload))
+            return collection, terminal.document_id_in(terminal.parsed(message.payload))
         known = "" if parts is None or parts.document_id == NO_DOCUMENT else parts.document_id
         with suppress(ValueError):
             document_id = decode_document_id(known or "")
@@ -361,20 +343,20 @@ def document_of(message: StreamMessage, read_subject: ReadSubject) -> tuple[str,
 
 
 def _cells(message: StreamMessage, read_subject: ReadSubject) -> tuple[str, ...]:
-    event = read_event(message, read_subject)
+    event = terminal.read_event(message, read_subject)
     stored_at = datetime.fromtimestamp(message.stored_at_s, UTC)
     token = _id_of(message, read_subject)
     return (
         str(message.stream_seq),
         f"{stored_at:%Y-%m-%dT%H:%M:%SZ}",
         event.collection,
-        "-" if token is None else readable_id(token),
+        "-" if token is None else terminal.readable_id(token),
         event.dead_letter or "",
-        printable(message.headers.get(ERROR_HEADER, "")),
+        terminal.printable(message.headers.get(ERROR_HEADER, "")),
     )
 
 
 def _id_of(message: StreamMessage, read_subject: ReadSubject) -> str | None:
     """Return the document's id as in subjects; from the payload if that is there."""
     parts = read_subject(message.headers.get(SUBJECT_HEADER, ""))
-    return id_in_payload(parsed(message.payload)) or (parts and parts.document_id)
+    return terminal.id_in_payload(terminal.parsed(message.payload)) or (parts and parts.document_id)

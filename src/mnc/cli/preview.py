@@ -8,14 +8,7 @@ import click
 import trio
 
 from mnc.capture.demultiplex import FIRST_BATCH_SIZE, CollectionEvents, demultiplex
-from mnc.cli.shared import (
-    SETTINGS_HELP,
-    as_duration,
-    command_settings,
-    hidden_fields,
-    tell,
-    watched,
-)
+from mnc.cli import shared
 from mnc.config import Settings
 from mnc.encode.event import with_token
 from mnc.errors import PositionLostError
@@ -35,12 +28,12 @@ _BEFORE_ALL: Final = ResumeToken.before(0)
 """A token that sorts before those of all events."""
 
 
-@click.command(epilog=SETTINGS_HELP)
+@click.command(epilog=shared.SETTINGS_HELP)
 @click.argument("collections", nargs=-1, metavar="[COLLECTION]...")
 @click.option(
     "--ago",
     metavar="DURATION",
-    callback=as_duration,
+    callback=shared.as_duration,
     help="Show the changes since then, such as 20m or 2h, in place of existing documents.",
 )
 @click.option(
@@ -62,8 +55,8 @@ def preview(
     The command only asks MongoDB. It also names the hidden fields that no document has, because a
     misspelt one hides nothing.
     """
-    settings = command_settings()
-    keys = list(watched(settings, collections))
+    settings = shared.command_settings()
+    keys = list(shared.watched(settings, collections))
     trio.run(_Preview(settings, count).run, keys, ago, as_json)
 
 
@@ -87,9 +80,10 @@ class _Preview:
             for event in events[: self._count]:
                 click.echo(_json_line(name, event) if as_json else _text(event))
             if not events:
-                tell(f"{name} has no {what}")
-        for finding in await find_absent_fields(self._mongo, hidden_fields(self._settings, keys)):
-            tell(f"{finding.found}; {finding.remedy}")
+                shared.tell(f"{name} has no {what}")
+        hidden = shared.hidden_fields(self._settings, keys)
+        for finding in await find_absent_fields(self._mongo, hidden):
+            shared.tell(f"{finding.found}; {finding.remedy}")
         await self._mongo.close()
 
     async def _of_documents(self, name: str) -> Sequence[EncodedEvent]:

@@ -11,15 +11,8 @@ import click
 import trio
 from rich.console import Console
 
-from mnc.cli.shared import (
-    collection_option,
-    command_settings,
-    connected_stream,
-    nats_settings,
-    run_until_signal,
-    tell,
-    watched,
-)
+from mnc import terminal
+from mnc.cli import shared
 from mnc.config import Settings, load_settings
 from mnc.encode.document_id import ids_written_as
 from mnc.encode.subject import StreamSubjects, all_events
@@ -31,16 +24,7 @@ from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi, StreamMessage
 from mnc.nats.stream_config import disjoint
 from mnc.nats.tail import MessageSource, StreamFollower
-from mnc.terminal import (
-    DocumentMessages,
-    Output,
-    SelectedMessages,
-    ShownEvent,
-    event_table,
-    json_line,
-    next_events,
-    plain_line,
-)
+from mnc.terminal import DocumentMessages, Output, SelectedMessages, ShownEvent
 
 _ANSWER_S = 5.0
 
@@ -66,7 +50,7 @@ def _start(_: click.Context, __: click.Parameter, value: str) -> StreamSeq | Non
     callback=_start,
     help="Where to begin in the stream.",
 )
-@collection_option("Only show this collection.")
+@shared.collection_option("Only show this collection.")
 @click.option(
     "--id",
     "document_id",
@@ -97,7 +81,7 @@ def tail(
     """
     if until_now and start is None:
         raise click.UsageError("--until-now shows nothing without --from")
-    settings = command_settings(nats_settings)
+    settings = shared.command_settings(shared.nats_settings)
     stream = settings.nats_stream_name
     subjects = settings.subjects_of(stream)
     filters: Sequence[str] = all_events(stream) if collection is None else subjects.of(collection)
@@ -121,7 +105,7 @@ def tail(
     if as_json:  # no other form shows the payload
         source = CompleteMessages(source, session)
     show = partial(_show, session, source, subjects, collection, count or sys.maxsize)
-    return trio.run(run_until_signal, partial(show, until_now=until_now, as_json=as_json))
+    return trio.run(shared.run_until_signal, partial(show, until_now=until_now, as_json=as_json))
 
 
 async def _show(
@@ -136,13 +120,13 @@ async def _show(
 ) -> None:
     """Print at most `count` events."""
     output = Output(sys.stdout.fileno(), encoding=sys.stdout.encoding)
-    read = partial(next_events, source, subjects.read, _notice, lambda: session.last_error)
+    read = partial(terminal.next_events, source, subjects.read, _notice, lambda: session.last_error)
     form, shown = _form(as_json=as_json), 0
     async with trio.open_nursery() as nursery:
         await nursery.start(session.run)
         events = await read()
         if not events and (reason := await _why_quiet(session, subjects, collection)):
-            tell(reason)
+            shared.tell(reason)
         while True:
             output.check_reader()
             if events := events[: count - shown]:
@@ -153,11 +137,11 @@ async def _show(
             events = await read()
         nursery.cancel_scope.cancel()
     if until_now and not shown:
-        tell("there are no such events")
+        shared.tell("there are no such events")
 
 
 async def _notice(sentence: str) -> None:
-    tell(sentence)
+    shared.tell(sentence)
 
 
 async def _last_positions(
@@ -166,7 +150,7 @@ async def _last_positions(
     """Return what the stream says of a collection, or None if it can't be read."""
     last = None
     try:
-        async with connected_stream(settings, "mnc tail", _ANSWER_S) as api:
+        async with shared.connected_stream(settings, "mnc tail", _ANSWER_S) as api:
             last = await last_positions(api, subjects, collection)
     except* SinkError:
         pass  # `next_events` tells it
@@ -176,14 +160,14 @@ async def _last_positions(
 def _form(*, as_json: bool) -> Callable[[Sequence[ShownEvent]], str]:
     """Return a function that formats events as JSON, as columns on a terminal, or as lines."""
     if as_json:
-        return lambda events: "".join(f"{json_line(event)}\n" for event in events)
+        return lambda events: "".join(f"{terminal.json_line(event)}\n" for event in events)
     if not sys.stdout.isatty():
-        return lambda events: "".join(f"{plain_line(event)}\n" for event in events)
+        return lambda events: "".join(f"{terminal.plain_line(event)}\n" for event in events)
     console = Console()
 
     def columns(events: Sequence[ShownEvent]) -> str:
         with console.capture() as captured:
-            console.print(event_table(events, today=datetime.now().astimezone()))
+            console.print(terminal.event_table(events, today=datetime.now().astimezone()))
         return captured.get()
 
     return columns
@@ -196,7 +180,7 @@ async def _why_quiet(session: NatsSession, subjects: StreamSubjects, collection:
     with suppress(ConfigError):  # commands for NATS don't need the settings for MongoDB
         settings = load_settings(os.environ)
         try:
-            watched(settings, [collection])
+            shared.watched(settings, [collection])
         except ConfigError as error:
             return str(error)
     api = StreamApi(session, stream=subjects.stream, timeout_s=_ANSWER_S)

@@ -3,8 +3,6 @@
 On a terminal it shows a live view, and lines elsewhere.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import random
@@ -29,7 +27,7 @@ from rich.rule import Rule
 from rich.text import Text
 from trio_util import move_on_when
 
-from mnc import __version__
+from mnc import __version__, terminal
 from mnc.cli.shared import shut_down_on_signals
 from mnc.config import CollectionSettings, Settings, load_settings
 from mnc.config.collection import check_unique
@@ -43,17 +41,7 @@ from mnc.nats.session import NatsSession
 from mnc.nats.tail import StreamFollower
 from mnc.service import RunningService, run_service
 from mnc.telemetry.logging import configure_logging
-from mnc.terminal import (
-    OPERATION_STYLES,
-    Notice,
-    Output,
-    ShownEvent,
-    event_table,
-    format_lag,
-    next_events,
-    plain_line,
-    text_table,
-)
+from mnc.terminal import Notice, Output, ShownEvent
 
 _TITLE = f"mnc {__version__}: MongoDB -> JetStream"
 _DATABASE = "mnc"
@@ -219,7 +207,7 @@ async def _up(
         running: RunningService = await nursery.start(serve)
         if samples:
             nursery.start_soon(_write_samples, running, settings, samples, shutdown)
-        read = partial(next_events, follower, settings.subjects_of(_STREAM).read)
+        read = partial(terminal.next_events, follower, settings.subjects_of(_STREAM).read)
         await _show(read, addresses_of(settings, running.http_port, data_dir, token), shutdown)
 
 
@@ -242,18 +230,6 @@ async def _write_samples(
             await trio.sleep(_READY_INTERVAL_S)
         rng = random.Random(_SEED)  # noqa: S311 - sample data
         await write_demo(settings.mongo_uri.get_secret_value(), collections=samples, rng=rng)
-
-
-async def _show(read: _Read, addresses: Addresses, shutdown: trio.Event) -> None:
-    """Show the events until cancelled. If that fails, the connector keeps running."""
-    output = Output(sys.stdout.fileno(), encoding=sys.stdout.encoding)
-    view = show_dashboard if sys.stdout.isatty() else show_lines
-    try:
-        await view(output, addresses, read)
-    except BrokenPipeError:
-        shutdown.set()  # the reader has seen enough, as in `mnc up --demo | head`
-    except Exception:  # noqa: BLE001 - a terminal's problem must not end the connector
-        structlog.get_logger().exception("view.failed")
 
 
 class Addresses(NamedTuple):
@@ -289,6 +265,18 @@ _Read = Callable[[Notice], Awaitable[Sequence[ShownEvent]]]
 """See `mnc.terminal.next_events`."""
 
 
+async def _show(read: _Read, addresses: Addresses, shutdown: trio.Event) -> None:
+    """Show the events until cancelled. If that fails, the connector keeps running."""
+    output = Output(sys.stdout.fileno(), encoding=sys.stdout.encoding)
+    view = show_dashboard if sys.stdout.isatty() else show_lines
+    try:
+        await view(output, addresses, read)
+    except BrokenPipeError:
+        shutdown.set()  # the reader has seen enough, as in `mnc up --demo | head`
+    except Exception:  # noqa: BLE001 - a terminal's problem must not end the connector
+        structlog.get_logger().exception("view.failed")
+
+
 async def show_lines(output: Output, addresses: Addresses, read: _Read) -> None:
     """Write addresses and commands, and then a line for each event. Notices go to the log."""
 
@@ -306,7 +294,7 @@ async def show_lines(output: Output, addresses: Addresses, read: _Read) -> None:
     while True:
         if lines:
             await output.write("".join(f"{line}\n" for line in lines))
-        lines = [plain_line(event) for event in await read(notice)]
+        lines = [terminal.plain_line(event) for event in await read(notice)]
         output.check_reader()
 
 
@@ -372,17 +360,17 @@ def dashboard(
     waiting = notice or ("" if shown else "waiting for the first event")
     parts = [
         Text(f"{operation} {counts[operation]:,}", style)
-        for operation, style in OPERATION_STYLES.items()
+        for operation, style in terminal.OPERATION_STYLES.items()
     ]
-    lag = Text(f"lag {format_lag(shown[-1].lag_s if shown else None)}")
+    lag = Text(f"lag {terminal.format_lag(shown[-1].lag_s if shown else None)}")
     total = Text(f"{counts.total():,} events", "bold")
     return Group(
         Rule(Text(_TITLE, "bold"), align="left"),
-        text_table(("", ""), [(Text(name, "dim"), address) for name, address in rows.items()]),
+        terminal.text_table(("", ""), [(Text(name, "dim"), it) for name, it in rows.items()]),
         Text("try", "dim"),
         *(Text(f"  {command}", "cyan", overflow="fold") for command in commands),
         Rule(Text("   ").join([total, *parts, lag]), align="left"),
-        event_table(shown, today=today),
+        terminal.event_table(shown, today=today),
         Text(waiting, "yellow"),
         Text("Ctrl-C stops everything; the data stays", "dim"),
     )

@@ -1,7 +1,5 @@
 """`mnc verify`: compare the stream with the collections."""
 
-from __future__ import annotations
-
 import hashlib
 import shlex
 import time
@@ -15,15 +13,7 @@ from typing import Any, Literal
 import click
 import trio
 
-from mnc.cli.shared import (
-    SETTINGS_HELP,
-    command_settings,
-    connected_stream,
-    run_until_signal,
-    tell,
-    timeout_option,
-    watched,
-)
+from mnc.cli import shared
 from mnc.config import NO_PIPELINE, CollectionSettings, Settings
 from mnc.encode.payloads import VALUE
 from mnc.encode.subject import SubjectTemplate
@@ -60,7 +50,7 @@ _SHOWN = 10
 """How many documents with the same result to print for a collection."""
 
 
-@click.command(epilog=SETTINGS_HELP)
+@click.command(epilog=shared.SETTINGS_HELP)
 @click.argument("collections", nargs=-1, metavar="[COLLECTION]...")
 @click.option(
     "--state-dir",
@@ -70,7 +60,7 @@ _SHOWN = 10
     help="The folder for a digest of each document, about 100 bytes. It is removed at the end. "
     "After an interruption, the same command continues with it.",
 )
-@timeout_option(
+@shared.timeout_option(
     "How long to wait for a server, or for a stream that doesn't advance.", default_s=60.0
 )
 @click.option("--json", "as_json", is_flag=True, help="Print lines of JSON.")
@@ -92,13 +82,13 @@ def verify(
     an argument is wrong, and 3 if nothing differs, but something can't be compared.
     """
     configure_allocator()
-    settings = command_settings()
-    keys = list(watched(settings, collections))
+    settings = shared.command_settings()
+    keys = list(shared.watched(settings, collections))
     results = set[str]()
 
     async def compare_all() -> None:
         mongo = MongoConnection(settings.mongo_uri.get_secret_value(), app_name="mnc verify")
-        async with connected_stream(settings, "mnc verify", timeout_s) as api:
+        async with shared.connected_stream(settings, "mnc verify", timeout_s) as api:
             comparison = _Comparison(settings, mongo, api.session, state_dir, timeout_s, as_json)
             for collection in keys or await watched_collections(mongo, settings.selections):
                 outcome = await comparison.compare(collection)
@@ -106,10 +96,44 @@ def verify(
                 results.add(outcome.result)
         await mongo.close()
 
-    if code := trio.run(run_until_signal, compare_all):
-        tell(f"run the command again to continue; its state is in {state_dir}")
+    if code := trio.run(shared.run_until_signal, compare_all):
+        shared.tell(f"run the command again to continue; its state is in {state_dir}")
         return code
     return next((_EXIT_CODES[it] for it in _EXIT_CODES if it in results), 0)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outcome:
+    """What was found out about a collection. Its fields are those of the line of JSON."""
+
+    documents: int = 0
+    differences: int = 0
+    unknown: Mapping[str, int] = field(default_factory=dict)
+    """Why documents couldn't be compared, and how many."""
+    reason: str = ""
+    """Why the whole collection can't be compared."""
+    hints: tuple[str, ...] = ()
+    """What may have caused the differences."""
+
+    @property
+    def result(self) -> Literal["equal", "different", "unknown"]:
+        """The result for the whole collection."""
+        if self.differences:
+            return "different"
+        return "unknown" if self.unknown or self.reason else "equal"
+
+    def lines(self, collection: str, *, as_json: bool) -> str:
+        """Return the last lines about a collection; as JSON, it is a single one."""
+        if as_json:
+            return to_json({"collection": collection, "result": self.result, **vars(self)}).decode()
+        name = printable(collection)
+        counts = f"{self.documents} document{'s' * (self.documents != 1)}"
+        if self.differences:
+            counts += f", {self.differences} difference{'s' * (self.differences != 1)}"
+        lines = [f"{name}\t{self.result}\t{self.reason or counts}"]
+        lines += [f"{name}\tunknown\t{count}\t{why}" for why, count in self.unknown.items()]
+        lines += [f"{name}\thint\t{hint}" for hint in self.hints]
+        return "\n".join(lines)
 
 
 @dataclass
@@ -143,7 +167,7 @@ class _Comparison:
         identity = f"{info['created']} {own!r}"
         with Notes.open(self._state_dir / f"{name}.db", identity=identity) as notes:
             if notes.progress.documents:
-                tell(f"{shown}: continuing after {notes.progress.documents} documents")
+                shared.tell(f"{shown}: continuing after {notes.progress.documents} documents")
             # nats-server finds messages several times as fast if a consumer has a single filter.
             follower = partial(
                 StreamFollower, self._session, stream=own.nats_stream_name, waits=False
@@ -220,7 +244,7 @@ class _Comparison:
     def _report(self, collection: str, text: str) -> None:
         """Tell from time to time how far a comparison is."""
         if time.monotonic() >= self._report_at_s:
-            tell(printable(f"{collection}: {text}"))
+            shared.tell(printable(f"{collection}: {text}"))
             self._silence_s = min(2 * self._silence_s, _LONGEST_SILENCE_S)
             self._report_at_s = time.monotonic() + self._silence_s
 
@@ -266,40 +290,6 @@ def _hints(
         yield "MONGO_PIPELINE may have left out changes"
     if counts["missing"] or counts["changed"]:
         yield f"`mnc snapshot {name}` publishes all documents again"
-
-
-@dataclass(frozen=True, kw_only=True)
-class Outcome:
-    """What was found out about a collection. Its fields are those of the line of JSON."""
-
-    documents: int = 0
-    differences: int = 0
-    unknown: Mapping[str, int] = field(default_factory=dict)
-    """Why documents couldn't be compared, and how many."""
-    reason: str = ""
-    """Why the whole collection can't be compared."""
-    hints: tuple[str, ...] = ()
-    """What may have caused the differences."""
-
-    @property
-    def result(self) -> Literal["equal", "different", "unknown"]:
-        """The result for the whole collection."""
-        if self.differences:
-            return "different"
-        return "unknown" if self.unknown or self.reason else "equal"
-
-    def lines(self, collection: str, *, as_json: bool) -> str:
-        """Return the last lines about a collection; as JSON, it is a single one."""
-        if as_json:
-            return to_json({"collection": collection, "result": self.result, **vars(self)}).decode()
-        name = printable(collection)
-        counts = f"{self.documents} document{'s' * (self.documents != 1)}"
-        if self.differences:
-            counts += f", {self.differences} difference{'s' * (self.differences != 1)}"
-        lines = [f"{name}\t{self.result}\t{self.reason or counts}"]
-        lines += [f"{name}\tunknown\t{count}\t{why}" for why, count in self.unknown.items()]
-        lines += [f"{name}\thint\t{hint}" for hint in self.hints]
-        return "\n".join(lines)
 
 
 def difference_line(collection: str, difference: Difference, *, as_json: bool) -> str:

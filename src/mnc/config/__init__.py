@@ -3,14 +3,7 @@
 from mnc.config.aggregation_pipeline import NO_PIPELINE, parse_query, pipeline_stages
 from mnc.config.collection import CollectionSettings, LostHistory, OversizePolicy, PoisonPolicy
 from mnc.config.credentials import mask_credentials
-from mnc.config.load import (
-    Doubt,
-    SettingInForce,
-    config_path,
-    find_doubts,
-    load_settings,
-    settings_in_force,
-)
+from mnc.config.load import config_path, find_doubts, load_settings, settings_in_force
 from mnc.config.nats import NatsSecurity
 from mnc.config.selection import Selection, Selections, SuspiciousEntry, suspicious_entries
 from mnc.config.settings import (

@@ -1,11 +1,9 @@
 """Which collections can share a change stream, and how many the settings need. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Self
 
 from mnc.config import NO_PIPELINE, CollectionSettings, Selections, Settings
 from mnc.model import EXPANDED_OPERATIONS, BeforeChange, FullDocument, Namespace
@@ -36,9 +34,7 @@ class CaptureOptions:
     """The user's pipeline as text, because options must be hashable."""
 
     @classmethod
-    def of(
-        cls, collection: str, settings: CollectionSettings, selections: Selections
-    ) -> CaptureOptions:
+    def of(cls, collection: str, settings: CollectionSettings, selections: Selections) -> Self:
         """Return the options for the collection with the key `collection`."""
         database = selections.streaming_database(collection)
         return cls(

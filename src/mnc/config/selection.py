@@ -6,15 +6,13 @@ An entry that begins with `!` excludes what it matches, wherever it is in the li
 MongoDB evaluate globs with the same regular expression.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, cached_property
 from itertools import product
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Self
 
 from mnc.model import ALL_DATABASES, Namespace, collection_key
 
@@ -62,7 +60,7 @@ class Selection:
     """
 
     @classmethod
-    def of(cls, entries: Collection[str], *, reserved: Sequence[str] = ()) -> Selection:
+    def of(cls, entries: Collection[str], *, reserved: Sequence[str] = ()) -> Self:
         """Parse entries without their database, in any order.
 
         Globs never match the names in `reserved`, which are the connector's own collections.
@@ -79,7 +77,7 @@ class Selection:
     @classmethod
     def of_databases(
         cls, globs: Collection[str], *, excluded: Iterable[str], reserved: Sequence[str] = ()
-    ) -> Selection:
+    ) -> Self:
         """Parse entries with a glob before the dot, and entries that exclude some of the rest.
 
         All have a database, and none its `!`.
@@ -114,7 +112,7 @@ class Selections:
     """Returns the settings of a collection, which may have changed together with these."""
 
     @classmethod
-    def of(cls, entries: Iterable[str], *, home: str, reserved: Sequence[str] = ()) -> Selections:
+    def of(cls, entries: Iterable[str], *, home: str, reserved: Sequence[str] = ()) -> Self:
         """Parse the entries of MONGO_WATCH_COLLECTIONS, in any order.
 
         Globs never match a collection whose name is in `reserved`, in any database. Otherwise two

@@ -6,8 +6,6 @@ text, but a few hundred lines at a time. They have no locks, so only use them in
 event loop.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from bisect import bisect_left

@@ -5,15 +5,7 @@ may just have changed, so they are looked at again: when the stream has everythi
 the second look, and still no later message about the document, the difference is real.
 """
 
-from collections.abc import (
-    AsyncGenerator,
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Iterator,
-    Mapping,
-    Sequence,
-)
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -454,7 +446,7 @@ def _changes(chunk: Chunk) -> Sequence[ChangeEvent]:
 
 
 @asynccontextmanager
-async def _reading_ahead(items: AsyncGenerator[_T]) -> AsyncIterator[trio.MemoryReceiveChannel[_T]]:
+async def _reading_ahead(items: AsyncGenerator[_T]) -> AsyncGenerator[trio.abc.ReceiveChannel[_T]]:
     """Read the next item while the last one is used."""
     send, receive = trio.open_memory_channel[_T](0)
 
