@@ -22,18 +22,8 @@ Each page of a new mapping costs a page fault, so replies and batches of small e
 below. Otherwise, a document of 100 KB took twice the CPU.
 """
 
-_THRESHOLDS = (10_000, 10, 10)
-"""A reply of MongoDB creates up to 10,000 objects, which take a third of a millisecond to examine.
-With Python's default of 700, reading a backlog took 15 % more CPU."""
-
 _MANY_OBJECTS = 50_000
 """The collector needs a few milliseconds for these."""
-
-_FULL_COLLECTION_INTERVAL_S = 60.0
-"""A full collection takes 16 ms, so `collector_paused` runs one at most every minute."""
-
-_SWITCH_INTERVAL_S = 0.0005
-"""About as long as a turn of the event loop. If it were shorter, switching would cost too much."""
 
 _collect_at = 0.0
 
@@ -58,14 +48,12 @@ def configure_allocator() -> None:
 
 def collect_less_often() -> None:
     """Run the collector only after as many new objects as a reply of MongoDB creates."""
-    gc.set_threshold(*_THRESHOLDS)
+    # Examining 10,000 takes 0.3 ms. With Python's default of 700, a backlog took 15 % more CPU.
+    gc.set_threshold(10_000, 10, 10)
 
 
 def skip_final_collection() -> None:
-    """Exempt all objects before the process ends.
-
-    Otherwise Python examines them all at its end, which takes a quarter of the time of `mnc check`.
-    """
+    """Exempt all objects from the collection at exit, a quarter of the time of `mnc check`."""
     gc.freeze()
 
 
@@ -80,7 +68,7 @@ def collector_paused() -> Iterator[None]:
     global _collect_at  # noqa: PLW0603 - there is one collector in a process
     now = time.monotonic()
     if now >= _collect_at:
-        _collect_at = now + _FULL_COLLECTION_INTERVAL_S
+        _collect_at = now + 60.0  # a full collection takes 16 ms, so at most one a minute
         gc.unfreeze()
         gc.collect()
     gc.disable()
@@ -98,4 +86,4 @@ def switch_threads_often() -> None:
     The event loop releases the interpreter at each system call, and then has to wait for threads
     that decode or encode. On a busy machine, that delayed heartbeats by half a second.
     """
-    sys.setswitchinterval(_SWITCH_INTERVAL_S)
+    sys.setswitchinterval(0.0005)  # about a turn of the loop; more switches would cost too much

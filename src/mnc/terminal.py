@@ -68,10 +68,7 @@ class ShownEvent:
 
 
 def read_event(message: StreamMessage, read_subject: ReadSubject) -> ShownEvent:
-    """Read a message, which may come from another publisher than mnc.
-
-    A dead letter is shown as the event that it replaces.
-    """
+    """Read a message of any publisher. A dead letter is shown as the event that it replaces."""
     cause = message.headers.get(CAUSE_HEADER)
     change = parsed(message.payload)
     fields = _fields(change)

@@ -1,7 +1,4 @@
-"""The command line, with its exit codes.
-
-A command is imported when it runs, so that `mnc --help` doesn't load its libraries.
-"""
+"""The command line and its exit codes. To keep `--help` fast, it imports commands on demand."""
 
 import importlib
 import os
@@ -34,9 +31,6 @@ _COMMANDS = {
     "dead-letters": "List and remove the events that could not be published.",
 }
 
-_REQUESTS = ("snapshot", "rewind", "pause", "resume")
-"""These commands are all in `mnc.cli.requests`."""
-
 _FIRST_STEPS = [
     ("mnc up --demo", "see it work, without any settings or servers"),
     ("mnc serve --help", "read about the settings"),
@@ -65,7 +59,7 @@ class _Commands(click.Group):
         if cmd_name not in _COMMANDS:
             return None
         name = cmd_name.replace("-", "_")
-        module = "requests" if name in _REQUESTS else name
+        module = "requests" if name in {"snapshot", "rewind", "pause", "resume"} else name
         command: click.Command = getattr(importlib.import_module(f"mnc.cli.{module}"), name)
         return command
 

@@ -31,9 +31,6 @@ from mnc.mongo.inspect import KnownPositions, check_mongo
 from mnc.nats.inspect import Markers, check_nats
 from mnc.nats.session import NatsSession
 
-_MONGO_MIN_S = 1.0
-"""MongoDB gets at least this time, even if listing its collections has used up the time-out."""
-
 
 @click.command(epilog=SETTINGS_HELP)
 @timeout_option("How long each server may take to answer.")
@@ -70,7 +67,7 @@ async def _ask_servers(settings: Settings, timeout_s: float) -> list[Finding]:
 
     async def ask_mongo() -> None:
         nonlocal positions
-        left_s = max(deadline - trio.current_time(), _MONGO_MIN_S)
+        left_s = max(deadline - trio.current_time(), 1.0)  # listing may have used up the time-out
         found["mongo"], positions = await check_mongo(mongo, settings, watched, timeout_s=left_s)
 
     async def ask_nats() -> None:

@@ -312,10 +312,7 @@ def _why_kept(collection: str, settings: Settings) -> str:
 
 
 def _as_json(message: StreamMessage, read_subject: ReadSubject) -> str:
-    """Return a dead letter as one line of JSON, with the document's id in Extended JSON.
-
-    The id is null if neither the subject nor the payload has it.
-    """
+    """Return a line of JSON. Its id is Extended JSON, or null if subject and payload lack it."""
     cells = dict(zip(_COLUMNS, _cells(message, read_subject), strict=True))
     token = _id_of(message, read_subject)
     document_id = None if token is None else terminal.id_in_subject(token)

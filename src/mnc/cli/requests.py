@@ -31,9 +31,6 @@ from mnc.mongo.requests import MongoRequests, RequestState
 
 _POLL_S: Final = 0.5
 
-_PATIENCE_S: Final = 10.0
-"""After this time without an answer, the command says what it waits for."""
-
 _LINE_S: Final = 5.0
 """How often there is a line."""
 
@@ -347,7 +344,7 @@ async def _wait(
 
     Raises CheckpointError if it never will be.
     """
-    ask_at = trio.current_time() + _PATIENCE_S
+    ask_at = trio.current_time() + 10.0  # then the command says what it waits for
     with _shown_progress(name) as show:
         while (state := await requests.state(namespace)) is not None:
             if is_done(state):

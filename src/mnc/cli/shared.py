@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from difflib import get_close_matches
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 import click
 import trio
@@ -73,10 +73,7 @@ def nats_settings(environ: Mapping[str, str]) -> Settings:
 
 
 def watched(settings: Settings, collections: Sequence[str]) -> Mapping[str, Namespace]:
-    """Return the collections that a user names, by the keys with which all commands print them.
-
-    Raises ConfigError if one isn't among the watched ones.
-    """
+    """Return collections by the keys that commands print. Raises ConfigError for unwatched ones."""
     for name in collections:
         if "*" in name or "?" in name:
             raise click.UsageError(
@@ -116,8 +113,6 @@ def _as_key(_: click.Context, __: click.Parameter, name: str | None) -> str | No
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
-_UNITS: Final = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
-
 
 def collection_option(help_text: str) -> Callable[[_Command], _Command]:
     """Return a decorator that adds `--collection`, as its key."""
@@ -147,9 +142,10 @@ def as_duration(_: click.Context, __: click.Parameter, value: str | None) -> tim
         return None
     if not re.fullmatch(r"(\d+[smhd])+", value):
         raise click.BadParameter("write it as in 90s, 20m, 2h30m or 1d")
+    units = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
     parts = re.findall(r"(\d+)([smhd])", value)
     with suppress(OverflowError):
-        each = (timedelta(**{_UNITS[unit]: int(number)}) for number, unit in parts)
+        each = (timedelta(**{units[unit]: int(number)}) for number, unit in parts)
         if (duration := sum(each, timedelta())) < timedelta(seconds=time.time()):
             return duration
     raise click.BadParameter("no MongoDB has changes from before 1970")
@@ -159,10 +155,7 @@ def as_duration(_: click.Context, __: click.Parameter, value: str | None) -> tim
 async def connected_stream(
     settings: Settings, command: str, timeout_s: float
 ) -> AsyncIterator[StreamApi]:
-    """Let a command ask the stream NATS_STREAM_NAME while the block runs.
-
-    Raises SinkUnavailableError if there is no connection after `timeout_s`.
-    """
+    """Connect to the stream NATS_STREAM_NAME. Raises SinkUnavailableError after `timeout_s`."""
     session = NatsSession(settings.nats_servers, name=command, security=settings)
     async with trio.open_nursery() as nursery:
         await nursery.start(session.run)

@@ -1,7 +1,4 @@
-"""`mnc status`: show the status of an instance and its cluster.
-
-The instance may run another version; `mnc.telemetry.status` says what that means.
-"""
+"""`mnc status`: show an instance of any version and its cluster; see `mnc.telemetry.status`."""
 
 import os
 import sys
@@ -27,7 +24,6 @@ from mnc.errors import ConfigError, InstanceError
 from mnc.telemetry.status import ClusterStatus, CollectionStatus, Member, Status
 from mnc.terminal import format_lag, printable, text_table
 
-_ALL_ADDRESSES = ("0.0.0.0", "::")
 _ANSWER_MAX_BYTES = 32 * 1024 * 1024
 """Much more than the status of ten thousand collections."""
 _CHUNK_BYTES = 64 * 1024
@@ -106,7 +102,7 @@ def _own_url() -> str:
     host, port = settings.http_host, settings.http_port
     if port == 0:
         raise ConfigError("HTTP_PORT", "0 means any free port", remedy="set --url")
-    if host in _ALL_ADDRESSES:
+    if host in {"0.0.0.0", "::"}:  # all addresses
         host = "127.0.0.1"
     return f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}"
 

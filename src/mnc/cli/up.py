@@ -1,7 +1,4 @@
-"""`mnc up`: run the connector with its own servers, to try it or to develop with it.
-
-On a terminal it shows a live view, and lines elsewhere.
-"""
+"""`mnc up`: run the connector with its own servers, and show events in a live view or as lines."""
 
 import io
 import os
@@ -48,9 +45,6 @@ _DATABASE = "mnc"
 _STREAM = "cs"
 _PORTS = {"mongo": 27017, "nats": 4222, "http": 3000}
 
-_SEED = 872
-"""With this seed, the first changes soon include every operation."""
-
 _PASSED_ON = (
     *(name.upper() for name in CollectionSettings.model_fields if name != "nats_stream_name"),
     "MONGO_MASK_KEY",
@@ -63,9 +57,6 @@ _CHECK_INTERVAL_S = 0.5
 _READY_INTERVAL_S = 0.1
 _REFRESH_INTERVAL_S = 0.1
 _RESTORE_S = 1.0
-
-_NEWEST_KEPT = 200
-"""More rows than a terminal has."""
 
 _FEWEST_ROWS = 3
 
@@ -228,7 +219,7 @@ async def _write_samples(
         # Earlier changes would not become events.
         while running.readiness():  # noqa: ASYNC110 - this takes a second
             await trio.sleep(_READY_INTERVAL_S)
-        rng = random.Random(_SEED)  # noqa: S311 - sample data
+        rng = random.Random(872)  # noqa: S311 - with this seed, every operation soon occurs
         await write_demo(settings.mongo_uri.get_secret_value(), collections=samples, rng=rng)
 
 
@@ -301,7 +292,7 @@ async def show_lines(output: Output, addresses: Addresses, read: _Read) -> None:
 async def show_dashboard(output: Output, addresses: Addresses, read: _Read) -> None:
     """Show a dashboard, which remains on the terminal afterwards."""
     buffer = io.StringIO()  # rich's output that hasn't been written to the terminal yet
-    counts, newest = Counter[str](), deque[ShownEvent](maxlen=_NEWEST_KEPT)
+    counts, newest = Counter[str](), deque[ShownEvent](maxlen=200)  # more than a terminal shows
     live = Live(
         console=Console(file=buffer, force_terminal=True),
         auto_refresh=False,

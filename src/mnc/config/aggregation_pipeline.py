@@ -26,12 +26,6 @@ _OPTIONS: Final = json_util.JSONOptions(
 )
 """So that dates after the year 9999 or before the year 1 can be read, too."""
 
-_INT64_MIN: Final = -(2**63)
-_INT64_MAX: Final = 2**63 - 1
-
-_YEAR: Final = re.compile(r"\d{4}|[+-]\d{6}")
-"""MongoDB's shell writes years like JavaScript: with a sign and six digits if four don't do."""
-
 _PERIOD_YEARS: Final = 400
 _PERIOD_MS: Final = timedelta(days=146_097) // timedelta(milliseconds=1)
 
@@ -83,7 +77,7 @@ def _read(text: str) -> Any:
 def _integer(digits: str) -> int | float:
     """Return a number without a fraction. MongoDB reads one of more than 64 bits as a double."""
     number = int(digits)
-    return number if _INT64_MIN <= number <= _INT64_MAX else float(digits)
+    return number if -(2**63) <= number < 2**63 else float(digits)
 
 
 def _document(pairs: Sequence[tuple[str, object]]) -> object:
@@ -106,7 +100,8 @@ def _milliseconds(date: str) -> int:
     Python only has the years 1 to 9999, so this reads the date as if it were in another period of
     400 years, after which the calendar repeats.
     """
-    written = _YEAR.match(date)
+    # MongoDB's shell writes years like JavaScript: with a sign and six digits if four don't do.
+    written = re.match(r"\d{4}|[+-]\d{6}", date)
     if written is None:
         raise ValueError(f"{date!r} isn't a date in ISO 8601")
     periods, year = divmod(int(written[0]), _PERIOD_YEARS)

@@ -21,7 +21,6 @@ from mnc.model import OPERATIONS_OF_COPIES, BeforeChange, FullDocument, Operatio
 
 _STREAM_FORBIDS = frozenset(" .*>/\\")
 _STREAM_MAX_BYTES = 255
-_BUCKET = re.compile(r"[A-Za-z0-9_-]{0,40}\{collection\}[A-Za-z0-9_-]{0,40}|")
 
 Mask = Literal["hash", "redact"]
 """Replaces a value with its keyed hash, or with a fixed word."""
@@ -30,8 +29,6 @@ _MASKS: Final[dict[str, Mask]] = {mask: mask for mask in get_args(Mask)}
 
 OversizePolicy = Literal["objectstore", "deadletter", "stop"]
 PoisonPolicy = Literal["deadletter", "stop"]
-
-_QUOTES: Final = ("'", '"')
 
 
 class Group(StrEnum):
@@ -65,7 +62,7 @@ def any_case(choices: object, **synonyms: str) -> BeforeValidator:
 def unquoted(text: str) -> str:
     """Return `text` without quotation marks around all of it."""
     mark, inner = text[:1], text[1:-1].strip()
-    if len(text) < len("''") or mark not in _QUOTES or text[-1] != mark:
+    if len(text) < len("''") or mark not in {"'", '"'} or text[-1] != mark:
         return text
     # Keep "users","movies", but remove the outer marks of "[{"$match": ...}]".
     return text if mark in inner and not inner.startswith("[") else inner
@@ -96,7 +93,7 @@ def check_stream(name: str) -> str:
 
 
 def _check_bucket(template: str) -> str:
-    if not _BUCKET.fullmatch(template):
+    if not re.fullmatch(r"[A-Za-z0-9_-]{0,40}\{collection\}[A-Za-z0-9_-]{0,40}|", template):
         raise ValueError("it lacks {collection}, or has a character that isn't allowed")
     return template
 

@@ -13,8 +13,6 @@ from mnc.errors import ConfigError
 UNKNOWN_MONGO_URI: Final = "(unknown)"
 """Stands for the missing URI where only NATS is asked."""
 
-_MONGO_SCHEMES = ("mongodb", "mongodb+srv")
-_NATS_SCHEMES = ("nats", "tls")
 _WEBSOCKET_SCHEMES = ("ws", "wss")
 
 # From "://" to the last "@" before the next URI, white space or quote. Escaped characters, such as
@@ -23,8 +21,6 @@ _USER_INFO = re.compile(r'://(?:\\.|(?!://)[^\s"\\])*@')
 
 _PLAIN_HOST = re.compile(r"localhost|[a-z0-9-]+(\.[a-z0-9-]+)+|.+:\d+")
 """What is a host without a scheme. Other words may be misplaced secrets."""
-
-_PATH = re.compile(r"[\w./~%-]*", re.ASCII)
 
 _NKEY_SEED = re.compile(r"S[A-Z][A-Z2-7]{56}")
 
@@ -55,7 +51,7 @@ def mongo_database(uri: str) -> str:
     if uri == UNKNOWN_MONGO_URI:
         return ""
     scheme, separator, rest = uri.partition("://")
-    if not separator or scheme not in _MONGO_SCHEMES:
+    if not separator or scheme not in {"mongodb", "mongodb+srv"}:
         raise ValueError("it doesn't begin with mongodb:// or mongodb+srv://")
     authority, _, path = rest.partition("?")[0].partition("/")
     hosts = authority.rpartition("@")[2].split(",")
@@ -73,10 +69,7 @@ def mongo_options(uri: str) -> frozenset[str]:
 
 
 def nats_servers(urls: str) -> tuple[str, ...]:
-    """Split a comma-separated list of NATS URLs, and add a missing `nats://`.
-
-    Raises ValueError if a URL is wrong or there is none.
-    """
+    """Split NATS URLs at commas and add a missing `nats://`. Raises ValueError for a wrong list."""
     servers = tuple(_with_scheme(url.strip()) for url in urls.split(",") if url.strip())
     if not servers:
         raise ValueError("it has no server")
@@ -116,10 +109,10 @@ def _with_scheme(url: str) -> str:
 
 def _check_nats(url: str) -> None:
     scheme, separator, rest = url.partition("://")
-    if not separator or scheme not in (*_NATS_SCHEMES, *_WEBSOCKET_SCHEMES):
+    if not separator or scheme not in ("nats", "tls", *_WEBSOCKET_SCHEMES):
         raise ValueError("a server's URL doesn't begin with nats://, tls://, ws:// or wss://")
     authority, _, path = rest.partition("/")
-    has_path = scheme in _WEBSOCKET_SCHEMES and _PATH.fullmatch(path)
+    has_path = scheme in _WEBSOCKET_SCHEMES and re.fullmatch(r"[\w./~%-]*", path, re.ASCII)
     if (path and not has_path) or not authority.isprintable() or set(" ?#").intersection(authority):
         raise ValueError(
             "a server's URL has more than a user, a password, a host and a port; "
@@ -139,10 +132,7 @@ def _is_host(host: str) -> bool:
 
 
 def read_text(setting: str, path: str) -> str:
-    """Return the text of a file in UTF-8, or in UTF-16 with a byte order mark.
-
-    Raises ConfigError.
-    """
+    """Return a file's text: UTF-8, or UTF-16 with a byte order mark. Raises ConfigError."""
     try:
         raw = Path(path).read_bytes()
         is_utf16 = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
@@ -156,10 +146,7 @@ def read_text(setting: str, path: str) -> str:
 
 
 def read_secret(setting: str, path: str) -> str:
-    """Return the secret in a file, without white space around it.
-
-    Raises ConfigError if the file is empty or can't be read.
-    """
+    """Return a file's stripped text. Raises ConfigError if the file is empty or can't be read."""
     secret = read_text(setting, path).strip()
     if not secret:
         raise ConfigError(setting, f"{shown_path(path)} is empty")

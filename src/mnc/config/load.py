@@ -250,10 +250,7 @@ def _shown_value(name: str, value: object) -> str | None:
 
 
 def unknown_variables(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that look like misspelt settings, with the setting that was meant.
-
-    Settings that are set under their own name are left out.
-    """
+    """Map each variable that looks like a misspelling of an unset setting to that setting."""
     unknown = {}
     for name in sorted(environ.keys() - set(_NAMES)):
         if name.startswith(_PREFIXES) and (meant := _meant(name)) and meant not in environ:

@@ -19,8 +19,6 @@ from mnc.config.collection import Allowed
 from mnc.config.credentials import nats_servers, read_secret, read_text, split_nats_login
 from mnc.errors import ConfigError
 
-_PREFIX_MAX = 100
-
 _SUBJECT_PART = r"[^\s.*>]+"
 """A token of a subject."""
 
@@ -57,7 +55,7 @@ class NatsSecurity(BaseModel):
     """The token to log in with."""
     nats_inbox_prefix: Annotated[
         str,
-        Field(pattern=r"^[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*$", max_length=_PREFIX_MAX),
+        Field(pattern=r"^[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*$", max_length=100),
         Allowed("up to 100 letters, digits, _ and -, and dots between them"),
     ] = "_INBOX"
     """The prefix of the subjects for replies. The user must be allowed to subscribe to them."""
@@ -116,10 +114,7 @@ class NatsSecurity(BaseModel):
         return (self.nats_js_api_prefix or "$JS.API").removesuffix(".")
 
     def secret_now(self, field: str) -> str | None:
-        """Return a secret. Reads its file again, because it may have been renewed.
-
-        Raises ConfigError if the file can't be read.
-        """
+        """Return a secret. Reads its file again, which may have changed. Raises ConfigError."""
         if path := self._secret_files.get(field):
             return read_secret(f"{field.upper()}_FILE", path)
         secret = getattr(self, field)
@@ -166,9 +161,6 @@ def login_setting(values: Mapping[str, object]) -> str | None:
 
 # --- nkeys ---------------------------------------------------------------------------------------
 
-_SEED = re.compile(r"SU[A-Z2-7]{56}")
-"""SU marks the seed of a user."""
-
 _CRC_BYTES = 2
 
 _SECTION = r"-{3,}\s*BEGIN %s\s*-{3,}\s+(\S+)\s+-{3,}\s*END %s\s*-{3,}"
@@ -179,7 +171,7 @@ _JWT_PARTS = 3
 
 def check_user_seed(text: str) -> str:
     """Check the nkey seed of a user. Raises ValueError."""
-    if not _SEED.fullmatch(text):
+    if not re.fullmatch(r"SU[A-Z2-7]{56}", text):
         raise ValueError("a user's seed is SU and 56 more characters from A to Z and 2 to 7")
     raw = base64.b32decode(text + "=" * (-len(text) % 8))
     content, checksum = raw[:-_CRC_BYTES], raw[-_CRC_BYTES:]

@@ -178,10 +178,7 @@ class Selections:
 
 
 def can_overlap(entries: Iterable[str], others: Iterable[str], *, home: str) -> bool:
-    """Return whether a collection could match one of `entries` and one of `others`.
-
-    Leaves exclusions out of account.
-    """
+    """Return whether a collection could match both lists if they had no exclusions."""
 
     def wanted(of: Iterable[str]) -> list[tuple[str, str]]:
         parts = map(_split, of)

@@ -450,10 +450,7 @@ def _docstrings() -> Mapping[str, str]:
 
 
 def toml_schema() -> dict[str, object]:
-    """Return the JSON schema of the TOML file.
-
-    Nothing is required, because settings may also come from variables.
-    """
+    """Return the TOML file's JSON schema. It requires no setting, since variables count, too."""
     schema: dict[str, Any] = Settings.model_json_schema()
     del schema["required"]
     of_sections = schema["$defs"]["Section"]["properties"]

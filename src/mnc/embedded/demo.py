@@ -12,7 +12,6 @@ from pymongo.errors import PyMongoError
 
 _PAUSE_S = 0.25
 _RETRY_S = 1.0
-_TIMEOUT_MS = 2_000
 _CLOSE_S = 2.0
 
 _FEW, _MANY = 3, 40
@@ -24,7 +23,7 @@ async def write_demo(uri: str, *, collections: Collection[str], rng: random.Rand
 
     `uri` names the database; `collections` are keys of SAMPLES.
     """
-    client = MongoClient[dict[str, Any]](uri, appname="mnc up --demo", timeoutMS=_TIMEOUT_MS)
+    client = MongoClient[dict[str, Any]](uri, appname="mnc up --demo", timeoutMS=2_000)
     database = client.get_default_database()
     try:
         while True:

@@ -23,10 +23,7 @@ class ServerNotFoundError(MncError, kind="server_not_found"):
 
 
 def find_nats_server() -> Path:
-    """Return the path of `nats-server`: from PATH, or else from the `embedded` extra.
-
-    Raises ServerNotFoundError.
-    """
+    """Return `nats-server` from PATH, or else the `embedded` extra. Raises ServerNotFoundError."""
     if program := find("nats-server"):
         return program
     raise missing("nats-server")
@@ -62,10 +59,7 @@ _INSTALL_WITH_RATTLER = Path(__file__).with_name("_install_with_rattler.py")
 
 
 def find_mongod() -> Path:
-    """Return the path of `mongod`: from PATH, or else what `install` returns.
-
-    Raises ServerNotFoundError.
-    """
+    """Return `mongod` from PATH, or else that of `install`. Raises ServerNotFoundError."""
     return find("mongod") or install() / "bin" / "mongod"
 
 

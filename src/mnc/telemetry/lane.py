@@ -49,9 +49,6 @@ from mnc.telemetry.status import (
 )
 from mnc.telemetry.tracing import UNTRACED, Tracing
 
-_PROGRESS_S = 10.0
-"""How often the log shows the progress of a snapshot."""
-
 _IDLE_S = 20.0
 """How old the last thing in the oplog may be: an idle MongoDB writes to it every ten seconds."""
 
@@ -66,9 +63,6 @@ _INEXACT: Final = {
 _UNTOLD_REMEDY: Final = (
     "consumers keep its documents: add drop,rename,dropDatabase to MONGO_WATCH_OPERATIONS"
 )
-
-_INEXACT_S = 60.0
-"""How often the log mentions each of these reasons."""
 
 _REMEDY = (
     "enlarge the oplog if it was too short; MONGO_ON_HISTORY_LOST=stop waits for a person instead"
@@ -315,7 +309,7 @@ class LaneTelemetry:
     def incomplete(self, field: str, reason: str, events: int, /) -> None:
         """Count events without a `field`, or with an inexact payload if it is empty; see `Defect`.
 
-        The log says from time to time why payloads are inexact.
+        The log mentions each reason for inexact payloads at most once a minute.
         """
         self._metrics.incomplete.labels(*self._labels, field, reason).inc(events)
         if reason not in _INEXACT:
@@ -323,7 +317,7 @@ class LaneTelemetry:
         self._inexact[reason] += events
         now = trio.current_time()
         if now >= self._inexact_next_at.get(reason, now):
-            self._inexact_next_at[reason] = now + _INEXACT_S
+            self._inexact_next_at[reason] = now + 60.0
             self._log.warning(
                 "capture.inexact", reason=_INEXACT[reason], events=self._inexact.pop(reason)
             )
@@ -392,8 +386,8 @@ class LaneTelemetry:
         self._series.snapshot_estimated.set(state.estimated)
 
     def _progress(self, state: Copying) -> Progress:
-        """Return what the log shows now, and note when to show it again."""
-        self._next_progress_at = trio.current_time() + _PROGRESS_S
+        """Return what the log shows now, and note that it is due again in ten seconds."""
+        self._next_progress_at = trio.current_time() + 10.0
         return state.progress
 
     # --- publishing and checkpoints ----------------------------------------------------------

@@ -31,9 +31,6 @@ _FIRST_KEYS = ("timestamp", "level", "event")
 _BUFFER_BYTES: Final = 4 * 1024 * 1024
 """Room for the lines of a start with ten thousand collections."""
 
-_LAST_LINES_S: Final = 1.0
-"""How long the end of the process waits for the last lines."""
-
 
 def configure_logging(level: LogLevel, form: LogFormat, stream: TextIO | None = None) -> None:
     """Send log lines of at least `level` to `stream`, which defaults to standard error.
@@ -153,9 +150,9 @@ class _Writer(io.StringIO):
         return len(text)
 
     def finish(self) -> None:
-        """Wait until all lines are written, but not for a reader that hangs."""
+        """Wait until all lines are written, but only a second, because the reader may hang."""
         with self._changed:
-            self._changed.wait_for(lambda: not self._buffer, timeout=_LAST_LINES_S)
+            self._changed.wait_for(lambda: not self._buffer, timeout=1.0)
 
     def _run(self) -> None:
         while True:

@@ -180,10 +180,7 @@ class Metrics:
         self._forget()
 
     def exposition(self) -> Iterator[bytes]:
-        """Yield all metrics in Prometheus's text format, in small chunks.
-
-        The caller can let other tasks run between two chunks.
-        """
+        """Yield all metrics as Prometheus's text, in small chunks so that other tasks can run."""
         self._forget()
         yield generate_latest(self.registry)
         for family in self.by_collection:

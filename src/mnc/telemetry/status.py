@@ -14,9 +14,6 @@ from typing_extensions import TypedDict
 
 from mnc.errors import MncError, Reason
 
-_MAX_UPTIME_S = 1e10
-"""Three hundred years; a timedelta can't hold arbitrary numbers."""
-
 
 class Trouble(TypedDict):
     """Something that a person should know, or do something about."""
@@ -130,7 +127,7 @@ class Status(TypedDict):
     """The whole answer."""
 
     version: str
-    uptime_s: Annotated[float, Field(ge=0, le=_MAX_UPTIME_S)]
+    uptime_s: Annotated[float, Field(ge=0, le=1e10)]  # 300 years, which a timedelta can still hold
     database: NotRequired[str]
     stream: str
     publishing: Publishing

@@ -38,8 +38,6 @@ Content = bytes | str
 
 GONE: Final = b""
 
-_DIGEST_BYTES: Final = 16
-
 _DOCUMENT: Final = Plan.of(frames=to_frames({"read": (Value("fullDocument", is_required=True),)}))
 
 _NO_DOCUMENT: Final = "its last event has no document"
@@ -120,10 +118,7 @@ class MessageReader:
         return Version(operation, key, GONE if operation == "delete" else content)
 
     def read_document(self, change: ChangeEvent) -> tuple[str, bytes] | None:
-        """Return what `read` would say of a document's message: its key and its content.
-
-        Returns None if only the message can tell.
-        """
+        """Return the key and content that `read` would find, or None if only a message can tell."""
         if not self._is_whole or not isinstance(change, RawEvent):
             return None
         written = change.write(_DOCUMENT)
@@ -176,7 +171,7 @@ def _is_elsewhere(headers: Mapping[str, str], payload: bytes) -> bool:
 
 
 def _digest(document: bytes) -> bytes:
-    return blake2b(document, digest_size=_DIGEST_BYTES).digest()
+    return blake2b(document, digest_size=16).digest()
 
 
 DEAD_LETTER: Final = "its last change is the dead letter"
