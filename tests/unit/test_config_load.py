@@ -419,8 +419,7 @@ def test_what_cannot_be_used_is_named(save, values):
 def test_a_context_that_is_not_there_is_explained(save, tmp_path, name, problem):
     """The error names the contexts that are there."""
     environ = save()
-    (tmp_path / "nats" / "context" / "broken.json").write_text("{")
-    if name != "broken":
-        (tmp_path / "nats" / "context" / "broken.json").unlink()
+    if name == "broken":
+        (tmp_path / "nats" / "context" / "broken.json").write_text("{")
     with pytest.raises(ConfigError, match=problem):
         load_settings({**environ, "NATS_CONTEXT": name})
