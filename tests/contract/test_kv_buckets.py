@@ -7,7 +7,7 @@ import trio
 from tests.contract.conftest import OLD
 from tests.jetstream import ask_jetstream, read_messages
 
-from mnc.errors import StreamFullError
+from mnc.errors import SinkRefusedError, StreamFullError
 from mnc.model import Form
 from mnc.nats.bucket_config import WantedBucket
 from mnc.nats.kv_bucket import KvBucket
@@ -184,6 +184,25 @@ async def test_a_stream_that_forgot_messages_fills_the_bucket_again(start_own_na
     await it.publish("insert", 6)
     await it.wait_for({"1": "", "2": "", "3": "", "6": ""})
     assert not (await it.bucket.boundaries()).is_complete
+
+
+async def test_a_source_that_a_backup_brings_back_is_no_other_connector(start_own_nats, nursery):
+    """Only on the same connection must somebody else have changed it."""
+    server = start_own_nats()
+    await _create_stream(server)
+    it = await _connect(server, nursery)
+    await it.bucket.ensure(_FORM)
+    config = (await _ask(server, "STREAM.INFO.KV_users"))["config"]
+    await _ask(server, "STREAM.UPDATE.KV_users", **{**config, "sources": [{"name": "earlier"}]})
+    with pytest.raises(SinkRefusedError, match="another connector"):
+        await it.bucket.ensure(_FORM)
+    server.stop()
+    start_own_nats(server.data_dir, port=server.port)
+    while it.bucket.is_checked:  # noqa: ASYNC110 - until it has connected again
+        await trio.sleep(0.05)
+    await it.bucket.ensure(_FORM)
+    await it.publish("insert", 1)
+    await it.wait_for({"1": ""})
 
 
 async def test_a_full_bucket_is_reported(start_own_nats, nursery):

@@ -199,7 +199,7 @@ def plan_bucket(
     `is_sound`. That source begins with the first event of this form.
 
     `has_ttls` says whether nats-server can remove single messages after a while; `was_right`
-    whether this process has seen the right source before, so that somebody else has changed it; and
+    whether this connection has seen the right source, so that somebody else has changed it; and
     `has_payloads` whether large documents were stored, which earlier versions let expire.
     """
     refusal = _unusable(events.config, wanted.template)

@@ -183,7 +183,7 @@ class KvBucket:
             form=form,
             has_ttls=await self._may_have_ttls(found),
             is_sound=found is None or await self._is_sound(found, last_change),
-            was_right=self._found is not None,
+            was_right=self.is_checked,  # after a restart, a backup may have another source
             has_payloads=found is not None and await self._has_payloads(found),
         )
         if plan.config is not None and (plan.is_needed or self._may_update):
