@@ -63,6 +63,10 @@ async def test_a_checkpoint_goes_back_only_instead_of_a_certain_one(stores):
     assert await store.load(NAMESPACE) == later
     await store.save(NAMESPACE, checkpoint(5, stream_seq=3), instead_of=later)
     assert await store.load(NAMESPACE) == checkpoint(5, stream_seq=3)
+    earlier = checkpoint(2, stream_seq=3)
+    earlier = replace(earlier, first=earlier.position)
+    await store.save(NAMESPACE, earlier, instead_of=checkpoint(5, stream_seq=3))
+    assert (await store.load(NAMESPACE)).first == earlier.first
 
 
 @pytest.mark.parametrize("order", [1, -1])

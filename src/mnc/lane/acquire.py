@@ -100,7 +100,9 @@ class Acquisition:
         if requests.must_pause:
             if marker is None or not marker.position.is_paused:  # it outlives a dropped database
                 paused = replace(reached.position, database=self.namespace.database, is_paused=True)
-                await self._mark(marker, paused)
+                # A marker without an id says that an earlier version has filled the bucket.
+                store = paused.store and stored.position.store
+                await self._mark(marker, replace(paused, store=store))
             await self.store.finish(self.namespace, Requests(pause="pause"))
             raise paused_error(self.namespace)
         check_epoch(reached.position, self.epoch)
@@ -222,6 +224,9 @@ class Acquisition:
             if isinstance(position.backfill, Rewind) and reached.position.backfill is None:
                 error = RewindLostError("the stream has forgotten the rewind; request it again")
                 await self.store.note_lost_rewind(self.namespace, error)
+            if stored.first is not None and reached.position.token < stored.first.token:
+                # Or the marker would look like that of a forgotten collection once it has this id.
+                reached = replace(reached, first=reached.position)
             # Earlier versions count the document as soon as a marker gets the number in it.
             await self.store.save(self.namespace, reached, instead_of=stored)
         if marker is not None and marker.is_renamed and self.settings.takes_snapshots:

@@ -4,7 +4,7 @@
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from operator import itemgetter
 from secrets import token_hex
 from typing import Any, Final
@@ -182,8 +182,7 @@ class MongoCheckpointStore:
         It also does if it is paused in another stream. Raises CheckpointError.
         """
         query: dict[str, Any] = {"_id": self._key(namespace)}
-        first = self._fields(checkpoint)
-        first["first"] = own_documents.position_fields(checkpoint.position)
+        first = self._fields(replace(checkpoint, first=checkpoint.position))
         update: dict[str, Any] = {"$setOnInsert": first}
         if is_paused:
             query |= {PAUSED: {"$exists": False}}

@@ -127,10 +127,12 @@ def watched_namespace(key: object, stream_of: StreamOf) -> Namespace | None:
 
 def fields_of(checkpoint: Checkpoint) -> TokenDocument:
     """Return the fields that store a checkpoint."""
-    fields = position_fields(checkpoint.position)
+    fields = _position_fields(checkpoint.position)
     match checkpoint.position.backfill:
         case Snapshot(where=""):
             fields["copied"] = checkpoint.position.token.data
+    if checkpoint.first is not None:
+        fields["first"] = _position_fields(checkpoint.first)
     if checkpoint.published is not None:
         fields[PUBLISHED] = checkpoint.published
     return fields | {
@@ -140,7 +142,7 @@ def fields_of(checkpoint: Checkpoint) -> TokenDocument:
     }
 
 
-def position_fields(position: Position) -> TokenDocument:
+def _position_fields(position: Position) -> TokenDocument:
     """Return the fields that store a position."""
     fields, event = write_position(position, with_query=True), position.known_event
     del fields["store"]  # the document is in it

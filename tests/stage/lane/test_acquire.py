@@ -15,11 +15,12 @@ from mnc.errors import (
     FenceLostError,
     ForeignPositionError,
     OutcomeUnknownError,
+    PausedError,
     SinkUnavailableError,
     SourceUnavailableError,
     StreamMissingError,
 )
-from mnc.model import ClusterTime, Position
+from mnc.model import NO_MESSAGE, Checkpoint, ClusterTime, Position
 from mnc.nats.writers import Batch
 
 _AWAY = CheckpointUnavailableError("no primary")
@@ -56,6 +57,31 @@ async def test_a_new_stream_begins_where_the_collection_stood_in_another():
     world.source.forget()
     written = world.source.write("users")
     assert (await world.acquire()).position.token > written
+
+
+@virtual_time
+async def test_a_marker_from_before_a_drop_still_counts_after_a_restart():
+    """Discovery has made a new token document, whose later beginning would skip a change."""
+    world = await make_world()
+    begun = await world.acquire()
+    world.store.drop()
+    world.source.write("users")
+    found = Position(token=await world.source.current_token())
+    await world.store.create(NAMESPACE, Checkpoint(position=found, stream_seq=NO_MESSAGE))
+    for _ in range(2):
+        assert (await world.acquire()).position == begun.position
+
+
+@virtual_time
+async def test_a_marker_names_the_token_documents_that_know_its_pause():
+    """Others don't, so with the previous database in MONGO_URI, the collection stays paused."""
+    world = await make_world()
+    await world.acquire()
+    world.store.drop()
+    world.store.ask("users", pause="pause")
+    with pytest.raises(PausedError):
+        await world.acquire()
+    assert world.stream.marker("users").position.store == await world.store.identity()
 
 
 @virtual_time
