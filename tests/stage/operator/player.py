@@ -131,8 +131,6 @@ class _Player:
                 self._servers.call_s = call_s
             case Start():
                 await self._run(step)
-            case Upgrade() if self._shares_stream:
-                pass  # the last release can't tell two MongoDBs apart
             case Upgrade(beside_s):
                 other = replace(self._start, is_old=not self._start.is_old)
                 with trio.move_on_after(beside_s):
@@ -186,9 +184,7 @@ class _Player:
                 raise NotImplementedError(step)
 
     async def _do_harm(self, step):
-        has_no_marker = (
-            isinstance(step, Forget | Purge) or getattr(step, "has_markers", True) is False
-        )
+        has_no_marker = isinstance(step, Purge) or getattr(step, "has_markers", True) is False
         if has_no_marker and self._shares_stream:
             return  # nothing would tell the two MongoDBs apart
         if isinstance(step, Restore | Promote | Forget):
@@ -204,6 +200,10 @@ class _Player:
                         self.promises.doubt()
             case _:
                 await self._change_streams(step)
+                for it in self._tokens.find({"first": None, "token": {"$exists": True}}):
+                    stream, _, name = it["_id"].values()
+                    if self._servers.streams[stream].position(name) is None:
+                        self.promises.purge()  # the last release didn't note where it began
 
     async def _change_streams(self, step):
         streams = self._servers.streams
@@ -239,7 +239,7 @@ class _Player:
         markers = [streams[self._stream_of(name)].marker(name) for name in WATCHED]
         has_begun = all(it is not None and it.position.known_event for it in markers)
         is_busy = other == "nats" and self.promises.open
-        if self._beside is not None or not has_begun or is_busy or self._start.is_old:
+        if self._beside is not None or not has_begun or is_busy:
             return
         self._shares_requests = other == "nats"
         self._shares_stream = other == "mongodb"

@@ -79,8 +79,9 @@ class Promises:
 
     def forget(self, name):
         """Hear that somebody lets mnc forget a collection, and with it what was asked of it."""
-        for command in self.open:
-            command.is_open = command.step.collection != name
+        for command in self._commands:
+            if command.step.collection == name:
+                command.is_open, command.done = False, None
         for stream in self._streams:
             self._excused[stream] |= {_token(it).data for it in self._source.changes(name)}
         self.forgotten[name] = self._source.now

@@ -315,6 +315,9 @@ def generate_disasters(seed):
         # A mirror may lack the marker that says how the events look, so the manual wants the same
         # subjects.
         steps = [replace(it, subject="") if isinstance(it, Start) else it for it in steps]
+    if any(isinstance(it, Upgrade | Forget) for it in steps):
+        # Markers of the last release, and those without a change, fit to either MongoDB.
+        steps = [it for it in steps if it != Share("mongodb")]
     if any(isinstance(it, Promote | Purge) for it in steps):  # no marker leads to another database
         steps = [replace(it, home=HOMES[0]) if isinstance(it, Start) else it for it in steps]
     return steps
