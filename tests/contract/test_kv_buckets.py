@@ -5,7 +5,7 @@ import shutil
 import pytest
 import trio
 from tests.contract.conftest import OLD
-from tests.jetstream import ask_jetstream, read_messages
+from tests.jetstream import ask_jetstream, change_stream, read_messages
 
 from mnc.errors import SinkRefusedError, StreamFullError
 from mnc.model import Form
@@ -82,17 +82,19 @@ async def _create_stream(server):
     await _ask(server, "STREAM.CREATE.cs", **config)
 
 
+async def _begin(server, nursery):
+    await _create_stream(server)
+    return await _connect(server, nursery)
+
+
 @_ON_ALL
 async def test_documents_are_removed_at_a_boundary(version, start_own_nats, nursery):
     """With all their history, and not if they are there again."""
-    server = start_own_nats(version=version)
-    await _create_stream(server)
-    it = await _connect(server, nursery)
+    it = await _begin(server := start_own_nats(version=version), nursery)
     await it.publish("insert", "early")
     assert await it.bucket.ensure(_FORM)
     assert not await it.bucket.ensure(_FORM)  # or it would copy them again each time
-    config = (await _ask(server, "STREAM.INFO.KV_users"))["config"]
-    await _ask(server, "STREAM.UPDATE.KV_users", **{**config, "max_msgs_per_subject": 3})
+    change_stream(server.url, "KV_users", max_msgs_per_subject=3)
     await it.publish("insert", 1, 2, 3)
     await it.publish("update", 1, 2, 3)
     await it.publish("delete", 3)
@@ -110,9 +112,7 @@ async def test_documents_are_removed_at_a_boundary(version, start_own_nats, nurs
 
 async def test_deletions_expire(start_own_nats, nursery):
     """All but the newest, from which nats-server goes on after a restart."""
-    server = start_own_nats()
-    await _create_stream(server)
-    it = await _connect(server, nursery)
+    it = await _begin(server := start_own_nats(), nursery)
     await it.bucket.ensure(_FORM)
     assert await it.bucket.expire_deletions() == 0
     await it.publish("insert", *range(300))
@@ -143,9 +143,7 @@ async def test_a_source_that_was_made_again_is_copied_from_its_new_messages(
     version, start_own_nats, nursery
 ):
     """nats-server itself would wait until the stream has as many messages as before."""
-    server = start_own_nats(version=version)
-    await _create_stream(server)
-    it = await _connect(server, nursery)
+    it = await _begin(server := start_own_nats(version=version), nursery)
     await it.bucket.ensure(_FORM)
     await it.publish("insert", *range(5))
     await it.wait_for({str(number): "" for number in range(5)})
@@ -162,9 +160,7 @@ async def test_a_source_that_was_made_again_is_copied_from_its_new_messages(
 
 async def test_a_stream_that_forgot_messages_fills_the_bucket_again(start_own_nats, nursery):
     """It gives their numbers to others, which nats-server takes for copied."""
-    server = start_own_nats()
-    await _create_stream(server)
-    it = await _connect(server, nursery)
+    it = await _begin(server := start_own_nats(), nursery)
     await it.publish("insert", 1)
     server.stop()
     [folder] = server.data_dir.glob("jetstream/*/streams/cs")
@@ -188,12 +184,9 @@ async def test_a_stream_that_forgot_messages_fills_the_bucket_again(start_own_na
 
 async def test_a_source_that_a_backup_brings_back_is_no_other_connector(start_own_nats, nursery):
     """Only on the same connection must somebody else have changed it."""
-    server = start_own_nats()
-    await _create_stream(server)
-    it = await _connect(server, nursery)
+    it = await _begin(server := start_own_nats(), nursery)
     await it.bucket.ensure(_FORM)
-    config = (await _ask(server, "STREAM.INFO.KV_users"))["config"]
-    await _ask(server, "STREAM.UPDATE.KV_users", **{**config, "sources": [{"name": "earlier"}]})
+    change_stream(server.url, "KV_users", sources=[{"name": "earlier"}])
     with pytest.raises(SinkRefusedError, match="another connector"):
         await it.bucket.ensure(_FORM)
     server.stop()
@@ -207,12 +200,9 @@ async def test_a_source_that_a_backup_brings_back_is_no_other_connector(start_ow
 
 async def test_a_full_bucket_is_reported(start_own_nats, nursery):
     """nats-server itself says nothing, and the events wait."""
-    server = start_own_nats()
-    await _create_stream(server)
-    it = await _connect(server, nursery)
+    it = await _begin(server := start_own_nats(), nursery)
     await it.bucket.ensure(_FORM)
-    config = (await _ask(server, "STREAM.INFO.KV_users"))["config"]
-    await _ask(server, "STREAM.UPDATE.KV_users", **{**config, "max_bytes": 5000})
+    change_stream(server.url, "KV_users", max_bytes=5000)
     await it.publish("insert", *range(20))
 
     async def ensure_until_full():
@@ -226,12 +216,9 @@ async def test_a_full_bucket_is_reported(start_own_nats, nursery):
 
 async def test_a_full_bucket_still_says_how_far_it_has_copied(start_own_nats, nursery):
     """By its newest message, or after a restart nobody would notice what has expired meanwhile."""
-    server = start_own_nats()
-    await _create_stream(server)
-    it = await _connect(server, nursery)
+    it = await _begin(server := start_own_nats(), nursery)
     await it.bucket.ensure(_FORM)
-    config = (await _ask(server, "STREAM.INFO.KV_users"))["config"]
-    await _ask(server, "STREAM.UPDATE.KV_users", **{**config, "max_bytes": 5000})
+    change_stream(server.url, "KV_users", max_bytes=5000)
     await it.publish("insert", 1, 2)
     await it.publish("delete", 1)
     await it.wait_copied(3)

@@ -16,20 +16,8 @@ import trio
 from tests.fakes.faults import Script, one_millisecond
 from trio_util import AsyncBool
 
+from mnc import errors
 from mnc.encode.subject import marker_subject
-from mnc.errors import (
-    BatchRefusedError,
-    BrokenOffError,
-    DuplicateInBatchError,
-    EventRefusedError,
-    FenceLostError,
-    OutcomeUnknownError,
-    PayloadTooLargeError,
-    SinkError,
-    SinkUnavailableError,
-    StreamFullError,
-    StreamMissingError,
-)
 from mnc.model import Checkpoint, EncodedEvent, Position, StreamSeq, read_backfill, write_backfill
 from mnc.nats.writers import MAX_BATCH_BYTES, Batch
 
@@ -86,7 +74,7 @@ class _Flight:
     batch: Batch = field(compare=False)
     marker: tuple[str, bytes] = field(compare=False)
     breaks_after: int | None = field(compare=False, default=None)
-    outcome: StreamSeq | SinkError | None = field(default=None, compare=False)
+    outcome: StreamSeq | errors.SinkError | None = field(default=None, compare=False)
 
 
 class FakeStream:
@@ -101,7 +89,7 @@ class FakeStream:
         self.ensure_faults = Script()
         self.refused = lambda _: False
         """Says which events JetStream refuses."""
-        self.refusal = EventRefusedError("too many headers", code=10097)
+        self.refusal = errors.EventRefusedError("too many headers", code=10097)
         """What it says of them."""
         self.max_batch_events = None
         """How many events an operator allows in a batch."""
@@ -153,7 +141,7 @@ class FakeStream:
         if fault is not None:
             raise fault
         if not self._exists:
-            raise StreamMissingError("there is no such stream")
+            raise errors.StreamMissingError("there is no such stream")
         return self._position(collection)
 
     recheck_position = read_position
@@ -173,22 +161,22 @@ class FakeStream:
         marker = marker or (marker_subject(self._name, batch.collection), b"")
         self._require_connection()
         if any(len(event.payload) > _MAX_PAYLOAD_BYTES for event in batch.events):
-            raise PayloadTooLargeError("an event is over max_payload")
+            raise errors.PayloadTooLargeError("an event is over max_payload")
         if batch.events:
             self.batches.append(batch)
         fault = self.publish_faults() if batch.events else self.mark_faults()
-        if isinstance(fault, SinkError):
+        if isinstance(fault, errors.SinkError):
             await self._answer()
             raise fault
         latency_s = self._latency()
         flight = self._send(batch, marker, fault or Unanswered(stores_after_s=latency_s / 2))
         with trio.move_on_after(latency_s if fault is None else 1.0):
             await self._connected.wait_value(False)
-            raise OutcomeUnknownError("the connection broke before the answer came")
+            raise errors.OutcomeUnknownError("the connection broke before the answer came")
         self._land()
         if fault is not None or flight.outcome is None:
-            raise OutcomeUnknownError("no answer in time")
-        if isinstance(flight.outcome, SinkError):
+            raise errors.OutcomeUnknownError("no answer in time")
+        if isinstance(flight.outcome, errors.SinkError):
             raise flight.outcome
         return flight.outcome
 
@@ -279,13 +267,13 @@ class FakeStream:
 
     def _require_connection(self):
         if not self._connected.value:
-            raise SinkUnavailableError("there is no connection")
+            raise errors.SinkUnavailableError("there is no connection")
 
     async def _answer(self):
         """Wait as long as a request takes."""
         with trio.move_on_after(self._latency()):
             await self._connected.wait_value(False)
-            raise SinkUnavailableError("the connection broke before the answer came")
+            raise errors.SinkUnavailableError("the connection broke before the answer came")
         self._land()
 
     def _send(self, batch, marker, way):
@@ -306,30 +294,30 @@ class FakeStream:
                     at=flight.lands_at,
                     breaks_after=flight.breaks_after,
                 )
-            except SinkError as error:
+            except errors.SinkError as error:
                 flight.outcome = error
 
     def _store(self, batch, written, *, at, breaks_after):
         if not self._exists:
-            raise SinkUnavailableError("JetStream does not answer: no such stream")
+            raise errors.SinkUnavailableError("JetStream does not answer: no such stream")
         if any(map(self.refused, batch.events)):
             raise self.refusal
         if self.max_batch_events is not None and len(batch.events) > self.max_batch_events:
-            raise BatchRefusedError("the batch is too large", code=10199)
+            raise errors.BatchRefusedError("the batch is too large", code=10199)
         for event in batch.events:
             if at - self._stored_at.get(event.message_id, float("-inf")) < self._duplicate_window_s:
-                raise DuplicateInBatchError("a message of the batch is stored already")
+                raise errors.DuplicateInBatchError("a message of the batch is stored already")
         marker = self._markers.get(batch.collection)
         if batch.expected_seq != (0 if marker is None else marker.stream_seq):
-            raise FenceLostError("wrong last sequence")
+            raise errors.FenceLostError("wrong last sequence")
         room = float("inf") if self.max_messages is None else self.max_messages
         if len(self._messages) + len(batch.events) + 1 > room:
-            raise StreamFullError("maximum messages exceeded")
+            raise errors.StreamFullError("maximum messages exceeded")
         for event in batch.events[:breaks_after]:
             self._append(event.subject, batch.collection, event)
             self._stored_at[event.message_id] = at
         if breaks_after is not None:
-            raise BrokenOffError("the batch broke off")
+            raise errors.BrokenOffError("the batch broke off")
         stream_seq = StreamSeq(self._last_seq + 1)
         marked = replace(batch.position, backfill=_without_query(batch.position.backfill))
         position = Checkpoint(position=marked, stream_seq=stream_seq)

@@ -15,30 +15,8 @@ from pymongo import ReplaceOne
 from tests.faults.test_kv_bucket import wait_equal
 from tests.released import released_version
 from tests.soak import SOAK
-from tests.stage.operator.steps import (
-    WATCHED,
-    BackUp,
-    Cancel,
-    Delete,
-    Drop,
-    DropDatabase,
-    Kill,
-    LosePower,
-    Outage,
-    Pause,
-    Rename,
-    Restore,
-    Resume,
-    Rewind,
-    Sleep,
-    Snapshot,
-    Start,
-    Stop,
-    Upgrade,
-    Write,
-    generate,
-    generate_disasters,
-)
+from tests.stage.operator import steps as do
+from tests.stage.operator.steps import WATCHED, generate, generate_disasters
 
 _LONGEST_S = 3
 """Nobody waits for longer, because time isn't virtual here."""
@@ -68,65 +46,65 @@ class _Operator:
             NATS_KV_BUCKET="{collection}",
         )
         self.connector = None
-        self._start = Start()
+        self._start = do.Start()
         self._backup = config.with_name("backup")
         """The files of nats-server as they were once. Losing power goes back to them, too."""
 
     def carry_out(self, step):  # noqa: PLR0912, PLR0915 - a few lines for each kind
         database = self.deployment.db
         match step:
-            case Sleep(seconds):
+            case do.Sleep(seconds):
                 time.sleep(min(seconds, _LONGEST_S))
-            case Write(name, first, count):
+            case do.Write(name, first, count):
                 content = {"at": time.monotonic()}
                 ids = range(first, first + count)
                 database[name].bulk_write([ReplaceOne({"_id": it}, content, True) for it in ids])
-            case Delete(name, first, count):
+            case do.Delete(name, first, count):
                 database[name].delete_many({"_id": {"$gte": first, "$lt": first + count}})
-            case Drop(name):
+            case do.Drop(name):
                 database[name].drop()
-            case DropDatabase():
+            case do.DropDatabase():
                 self.deployment.client.drop_database(database)
-            case Rename(name, target) if name in database.list_collection_names():
+            case do.Rename(name, target) if name in database.list_collection_names():
                 database[name].rename(target, dropTarget=True)
-            case Outage(name, seconds):
+            case do.Outage(name, seconds):
                 with self._without(name):
                     time.sleep(min(seconds, _LONGEST_S))
-            case BackUp():
+            case do.BackUp():
                 shutil.rmtree(self._backup, ignore_errors=True)
                 with self._without("nats") as folder:
                     shutil.copytree(folder, self._backup)
-            case Restore() | LosePower() if self._backup.exists():
-                if isinstance(step, Restore):
-                    self.carry_out(Stop())
+            case do.Restore() | do.LosePower() if self._backup.exists():
+                if isinstance(step, do.Restore):
+                    self.carry_out(do.Stop())
                 with self._without("nats") as folder:
                     shutil.rmtree(folder)
                     shutil.copytree(self._backup, folder)
-            case Start(stream, section, subject, is_old) if not self.is_running:
+            case do.Start(stream, section, subject, is_old) if not self.is_running:
                 own = f'[[collections]]\nmatch = "{section}"\nnats_stream_name = "own"\n'
                 general = f'nats_subject = "{subject}"\n' if subject else ""
                 self._config.write_text(general + (own if section else ""))
                 self.deployment.settings["NATS_STREAM_NAME"] = stream
                 version = released_version("522cdc0") if is_old else {}
                 self._start, self.connector = step, self.deployment.start(**version)
-            case Upgrade():
-                self.carry_out(Stop())
+            case do.Upgrade():
+                self.carry_out(do.Stop())
                 self.carry_out(replace(self._start, is_old=not self._start.is_old))
-            case Stop() if self.is_running:
+            case do.Stop() if self.is_running:
                 self.connector.wait_for_log("service.started")  # before, it can't end well
                 assert self.connector.terminate() == 0
-            case Kill():
+            case do.Kill():
                 self.deployment.kill()
-            case Pause(name):
+            case do.Pause(name):
                 self.ask("pause", name, "--no-wait")
-            case Resume(name):
+            case do.Resume(name):
                 self.ask("resume", name, "--no-wait")
-            case Rewind(name, ago_s) if ago_s > 0:
+            case do.Rewind(name, ago_s) if ago_s > 0:
                 self.ask("rewind", name, "--ago", f"{ago_s}s", "--no-wait")
-            case Snapshot(name, document):
+            case do.Snapshot(name, document):
                 where = () if document is None else ("--where", f'{{"_id": {document}}}')
                 self.ask("snapshot", name, *where)
-            case Cancel(name):
+            case do.Cancel(name):
                 self.ask("snapshot", name, "--cancel", "--no-wait")
 
     @contextmanager
@@ -139,8 +117,8 @@ class _Operator:
 
     def start_present_version(self):
         if self._start.is_old:
-            self.carry_out(Stop())
-        self.carry_out(Start())
+            self.carry_out(do.Stop())
+        self.carry_out(do.Start())
 
     @property
     def is_running(self):
@@ -168,9 +146,9 @@ def test_copies_stay_true(deploy, tmp_path, start_own_mongod, start_own_nats, *,
     operator.start_present_version()
     operator.connector.wait_ready(timeout_s=60)
     for name in WATCHED:
-        operator.carry_out(Write(name, 1000))
+        operator.carry_out(do.Write(name, 1000))
         operator.ask("resume", name)
-        if any(isinstance(step, Cancel) for step in steps):  # the manual says so
+        if any(isinstance(step, do.Cancel) for step in steps):  # the manual says so
             assert operator.ask("snapshot", name, "--wait") == 0
     for name in WATCHED:
         wait_equal(operator.deployment, collection=name, bucket=name)

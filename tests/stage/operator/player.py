@@ -7,37 +7,10 @@ import trio
 from structlog.testing import capture_logs
 from tests.fakes.source import DATABASE
 from tests.fakes.virtual_time import run_in_virtual_time
+from tests.stage.operator import steps as do
 from tests.stage.operator.connector import Connector, Operator, fresh_world, settings_of
 from tests.stage.operator.promises import Promises
-from tests.stage.operator.steps import (
-    WATCHED,
-    BackUp,
-    Calls,
-    Cancel,
-    Delete,
-    Drop,
-    DropDatabase,
-    Expire,
-    Forget,
-    Kill,
-    LosePower,
-    Outage,
-    Pause,
-    Promote,
-    Purge,
-    Rename,
-    Restore,
-    Resume,
-    Rewind,
-    Share,
-    Sleep,
-    Slow,
-    Snapshot,
-    Start,
-    Stop,
-    Upgrade,
-    Write,
-)
+from tests.stage.operator.steps import WATCHED
 
 from mnc.errors import CheckpointRefusedError
 from mnc.model import ClusterTime, Namespace
@@ -61,7 +34,7 @@ _DUPLICATE_WINDOW_S = 120
 _NOTICED_S = 60
 """How long it may take until a lane notices that its stream has forgotten something."""
 
-_ENDS = {Pause: (Resume,), Resume: (Pause,), Cancel: (Rewind, Snapshot)}
+_ENDS = {do.Pause: (do.Resume,), do.Resume: (do.Pause,), do.Cancel: (do.Rewind, do.Snapshot)}
 """The commands that a later one may end before they are done."""
 
 
@@ -74,7 +47,7 @@ class _Player:
         self._sources = [self._source]
         """Those of all connectors, each with its own writes."""
         self.promises = Promises(servers)
-        self._start = Start()
+        self._start = do.Start()
         """The last one, whose settings are in force."""
         self._connector = None
         self._running = trio.CancelScope()
@@ -101,7 +74,7 @@ class _Player:
 
     async def play(self, steps, logs):
         # Versions run side by side only in a cluster, where each new owner has a higher epoch.
-        is_cluster = any(isinstance(it, Upgrade) for it in steps)
+        is_cluster = any(isinstance(it, do.Upgrade) for it in steps)
         self._epochs = itertools.count(1) if is_cluster else itertools.repeat(0)
         async with trio.open_nursery() as self._nursery:
             self._nursery.start_soon(self._keep_time)
@@ -118,34 +91,34 @@ class _Player:
     async def _do(self, step):  # noqa: PLR0912 - a line or two for each kind
         self._tell_time()
         match step:
-            case Sleep(seconds):
+            case do.Sleep(seconds):
                 await trio.sleep(seconds)
-            case Calls(count):
+            case do.Calls(count):
                 with trio.move_on_after(_MOST_CALLS_S):
                     await self._servers.wait_called(count)
-            case Outage(server, seconds, is_noticed):
+            case do.Outage(server, seconds, is_noticed):
                 self._servers.disconnect(server)
                 self._back_at[server] = max(self._back_at[server], trio.current_time() + seconds)
                 self._nursery.start_soon(self._reconnect, server, is_noticed)
-            case Slow(call_s):
+            case do.Slow(call_s):
                 self._servers.call_s = call_s
-            case Start():
+            case do.Start():
                 await self._run(step)
-            case Upgrade(beside_s):
+            case do.Upgrade(beside_s):
                 other = replace(self._start, is_old=not self._start.is_old)
                 with trio.move_on_after(beside_s):
                     await self._build(other).run()
                 await self._end()
                 await self._run(other)
-            case Stop():
+            case do.Stop():
                 if self._connector is not None:
                     self._connector.stop()
-            case Kill():
+            case do.Kill():
                 self._running.cancel()
                 await self._ended.wait()
-            case Pause() | Resume() | Rewind() | Snapshot() | Cancel():
+            case do.Pause() | do.Resume() | do.Rewind() | do.Snapshot() | do.Cancel():
                 await self._command(step)
-            case Share() | Forget() | BackUp() | Restore() | LosePower() | Promote() | Purge():
+            case do.Disaster():
                 await self._do_harm(step)
             case _:
                 for source in dict.fromkeys(self._sources):
@@ -153,29 +126,29 @@ class _Player:
 
     def _change_database(self, source, step):
         match step:
-            case Write(name, first, count):
+            case do.Write(name, first, count):
                 for number in range(first, first + count):
                     is_new = number not in source.documents[name]
                     operation = "insert" if is_new else ("update", "replace")[number % 2]
                     source.write(name, operation=operation, document_id=number)
-            case Delete(name, first, count):
+            case do.Delete(name, first, count):
                 for number in range(first, first + count):
                     if number in source.documents[name]:
                         source.write(name, operation="delete", document_id=number)
-            case Drop(name):
+            case do.Drop(name):
                 if name in source.collections():
                     source.drop(name)
-            case DropDatabase():
+            case do.DropDatabase():
                 self._must_decide |= self._has_expired
                 self._has_decided = True
                 self.promises.drop()
                 source.drop_database()
                 self._servers.tokens[DATABASE].drop()
                 self._forget_beginnings()
-            case Rename(name, target):
+            case do.Rename(name, target):
                 if name in source.collections():
                     source.rename(name, target)
-            case Expire(keep_s):
+            case do.Expire(keep_s):
                 self._must_decide |= self._has_decided or not self._start.snapshots
                 self._has_expired = True
                 before = ClusterTime(source.now.seconds - keep_s, 0)
@@ -184,15 +157,15 @@ class _Player:
                 raise NotImplementedError(step)
 
     async def _do_harm(self, step):
-        has_no_marker = isinstance(step, Purge) or getattr(step, "has_markers", True) is False
+        has_no_marker = isinstance(step, do.Purge) or getattr(step, "has_markers", True) is False
         if has_no_marker and self._shares_stream:
             return  # nothing would tell the two MongoDBs apart
-        if isinstance(step, Restore | Promote | Forget):
+        if isinstance(step, do.Restore | do.Promote | do.Forget):
             await self._end()
         match step:
-            case Share(other):
+            case do.Share(other):
                 await self._share(other)
-            case Forget(name):
+            case do.Forget(name):
                 if name in self._tokens.collections(self._stream_of):
                     self.promises.forget(name)
                     self._tokens.remove(self._stream_of(name), name)
@@ -208,29 +181,29 @@ class _Player:
     async def _change_streams(self, step):
         streams = self._servers.streams
         match step:
-            case BackUp():
+            case do.BackUp():
                 self._saved = {name: it.back_up() for name, it in streams.items() if it.events}
-            case Restore():
+            case do.Restore():
                 for name, saved in self._saved.items():
                     streams[name].restore(saved)
-            case LosePower(_, is_noticed):
+            case do.LosePower(_, is_noticed):
                 for stream in streams.values():
                     _forget(stream, step)
-                await self._do(Outage("nats", 0.5, is_noticed=is_noticed))
-            case Promote():
+                await self._do(do.Outage("nats", 0.5, is_noticed=is_noticed))
+            case do.Promote():
                 for stream in streams.values():
                     _forget(stream, step)
                 if not step.has_markers:
                     self.promises.lose_markers(self._stream_of)
-            case Purge() if self._shares_requests:
+            case do.Purge() if self._shares_requests:
                 return  # the other one's token documents would say where this one continues
-            case Purge():
+            case do.Purge():
                 self.promises.purge()
                 # Until then, JetStream takes purged events that come again for duplicates.
                 self._back_at["purged events"] = trio.current_time() + _DUPLICATE_WINDOW_S
                 for stream in streams.values():
                     stream.purge()
-        if not isinstance(step, BackUp):
+        if not isinstance(step, do.BackUp):
             self.promises.shrink()
 
     async def _share(self, other):
@@ -336,14 +309,14 @@ class _Player:
 
     async def _ask(self, step):
         """Run a command; return whether it was accepted. Its answer is checked when it comes."""
-        if isinstance(step, Resume):
+        if isinstance(step, do.Resume):
             self.promises.resume(step.collection)
         operator = Operator(self._servers, self._start)
         began_at = self._source.now
         if not await operator.ask(step):
             self._note("  it is refused")
             return False
-        if isinstance(step, Resume):
+        if isinstance(step, do.Resume):
             self.promises.forget_pause(step.collection)  # it may have been confirmed meanwhile
         for command in self.promises.open:
             if command.step.collection == step.collection:
@@ -387,7 +360,7 @@ class _Player:
         self.promises.check_pauses()
         for name in WATCHED:
             with trio.move_on_after(_HEALING_S):
-                while not await self._ask(Resume(name)):  # noqa: ASYNC110 - virtual time
+                while not await self._ask(do.Resume(name)):  # noqa: ASYNC110 - virtual time
                     await trio.sleep(1)
         with trio.move_on_after(_HEALING_S):
             while self._connector.states() or self.promises.open:  # noqa: ASYNC110 - virtual time
@@ -410,7 +383,7 @@ def _forget(stream, step):
     left = [it for it in stream.until(last) if getattr(step, "has_markers", True) or not it.payload]
     if all(it.payload for it in left):
         return
-    if isinstance(step, Promote):
+    if isinstance(step, do.Promote):
         stream.restore((left, last))
     else:
         stream.forget(last)

@@ -104,18 +104,22 @@ class Slow:
     call_s: float
 
 
+class Disaster:
+    """What people do to the servers behind the connector's back."""
+
+
 @dataclass(frozen=True)
-class BackUp:
+class BackUp(Disaster):
     """Save the streams, as `nats stream backup` does."""
 
 
 @dataclass(frozen=True)
-class Restore:
+class Restore(Disaster):
     """End the connector, and give the streams the state of the last backup, if there is one."""
 
 
 @dataclass(frozen=True)
-class LosePower:
+class LosePower(Disaster):
     """Let the streams forget their last messages."""
 
     messages: int
@@ -124,7 +128,7 @@ class LosePower:
 
 
 @dataclass(frozen=True)
-class Promote:
+class Promote(Disaster):
     """End the connector, and replace the streams by mirrors that lack the last messages."""
 
     messages: int
@@ -132,12 +136,12 @@ class Promote:
 
 
 @dataclass(frozen=True)
-class Purge:
+class Purge(Disaster):
     """Remove all messages of the streams."""
 
 
 @dataclass(frozen=True)
-class Share:
+class Share(Disaster):
     """Start a second connector, of other people.
 
     It shares everything but the streams' "nats", the "mongodb", or only the name of the "stream".
@@ -228,7 +232,7 @@ class Cancel:
 
 
 @dataclass(frozen=True)
-class Forget:
+class Forget(Disaster):
     """End the connector, and delete the token document of a collection, as the manual says."""
 
     collection: str
@@ -277,7 +281,6 @@ _DISASTERS = {
     lambda rng: Forget(_some(rng)): 3,
     lambda rng: Upgrade(rng.choice([0, 0.1, 3])): 6,
 }
-"""What people do to the servers behind the connector's back."""
 
 _SUBJECTS = (
     "",

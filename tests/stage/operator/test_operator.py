@@ -4,16 +4,165 @@ import pytest
 from tests.soak import seeds
 from tests.stage.operator.player import play
 from tests.stage.operator.steps import (
+    BackUp,
+    Calls,
+    Cancel,
+    Drop,
+    DropDatabase,
+    Expire,
+    Forget,
     Kill,
+    LosePower,
+    Pause,
+    Promote,
+    Purge,
+    Rename,
+    Restore,
+    Rewind,
+    Share,
     Sleep,
     Slow,
     Snapshot,
     Start,
     Stop,
+    Upgrade,
     Write,
     generate,
     generate_disasters,
 )
+
+_PLAIN = Start(snapshots=False)
+_BEGIN = (_PLAIN, Sleep(4), Write("users", 0, 3), Sleep(4))
+_RESTART = (Stop(), Sleep(2), Write("users", 5), Sleep(4), _PLAIN, Sleep(5))
+_WITH_SNAPSHOTS = (Start(), Sleep(4), Write("users", 0, 30), Write("staging", 0, 10), Sleep(4))
+_BY_DATABASE = "{stream}.{database}.{collection}.{operation}.{id}"
+_BY_PARTITION = "{stream}.{collection}.{partition:8}.{operation}.{id}"
+
+_SEQUENCES = {
+    "the stream is restored from a backup": (
+        *(*_BEGIN, BackUp(), Write("users", 5, 3), Sleep(4), Restore()),
+    ),
+    "the backup is older than a collection": (
+        *(Start(section="test", snapshots=False), Sleep(4), Write("users", 0, 3), Sleep(4)),
+        *(BackUp(), Stop(), _PLAIN, Sleep(4), Write("test", 0, 5), Sleep(4), Restore()),
+    ),
+    "the backup is older than a snapshot": (
+        *(Write("users", 0, 5), *_BEGIN, BackUp(), Snapshot("users"), Sleep(40), Restore()),
+    ),
+    "nats-server loses power": (*_BEGIN, Write("users", 5, 3), Sleep(40), LosePower(3)),
+    "another server loses power, which has the stream": (
+        *(*_BEGIN, Write("users", 5, 3), Sleep(40), LosePower(3, is_noticed=False)),
+    ),
+    "a mirror without position markers is promoted": (
+        *(*_BEGIN, Write("users", 5, 3), Sleep(4), Promote(5)),
+    ),
+    "the stream is purged": (*_BEGIN, Purge(), Write("users", 5, 3), Sleep(4), Stop(), _PLAIN),
+    "another connector publishes the same MongoDB to another NATS": (
+        *(*_BEGIN, Share("nats"), Sleep(4), *(*_RESTART, Write("users", 9), Sleep(4)) * 4),
+    ),
+    "another MongoDB has the same collection, and the same stream": (
+        *(Start(), Sleep(4), Write("users", 0, 3), Write("test", 0, 3), Sleep(4)),
+        *(Share("mongodb"), Sleep(4), Write("users", 5, 5), Sleep(40)),
+    ),
+    "the collection moves, and another connector publishes it, too": (
+        *(*_BEGIN, Share("stream"), Sleep(4), Stop(), Sleep(2), Write("users", 5, 5)),
+        *(Sleep(40), Start("payments", snapshots=False), Sleep(5)),
+    ),
+    "the collection is paused, and moves": (
+        *(*_WITH_SNAPSHOTS, Pause("users"), Sleep(10), Stop(), Start("payments"), Sleep(4)),
+        *(Write("users", 0, 3), Sleep(4)),
+    ),
+    "subjects change while a collection is paused": (
+        *(Start(subject=_BY_DATABASE), Sleep(4), Write("test", 0, 3), Sleep(4), Pause("test")),
+        *(Sleep(9), Write("test", 5, 4), Write("users", 0, 3), Sleep(4), Stop()),
+        *(Start(subject=_BY_PARTITION), Sleep(4)),
+    ),
+    "a snapshot is cancelled before a rename": (
+        *(*_WITH_SNAPSHOTS, Snapshot("users", None, 20), Sleep(4), Cancel("users")),
+        *(Rename("staging", "users"), Sleep(9)),
+    ),
+    "no snapshot is cancelled before a rename": (
+        *(*_WITH_SNAPSHOTS, Cancel("users"), Rename("staging", "users"), Sleep(9)),
+    ),
+    "the stream forgets a rewind that has just begun": (
+        *(*_BEGIN, Rewind("users", 60), Sleep(0.1), Write("users", 0), Calls(24), Kill()),
+        LosePower(5),
+    ),
+    "the stream forgets a snapshot, and the end of the one before": (
+        *(Write("users", 0, 30), _PLAIN, Sleep(12), Snapshot("users"), Sleep(4)),
+        *(Snapshot("users"), Calls(30), LosePower(50)),
+    ),
+    "another server loses power, and a busy collection goes on at once": (
+        *(Write("users", 0, 41), Start(), Sleep(1), Write("test", 0), Sleep(12)),
+        *(LosePower(50, is_noticed=False), Write("users", 0)),
+    ),
+    "a collection moves, and the oplog has lost its position": (
+        *(*_BEGIN, Write("users", 0), Stop(), Start(section="users", snapshots=False), Expire(0)),
+    ),
+    "nats-server loses power twice, the first time within a batch": (
+        *(*_BEGIN, Write("users", 0, 5), Sleep(1), Kill(), LosePower(1), _PLAIN, Sleep(2)),
+        LosePower(2),
+    ),
+    "subjects change after a rename whose marker is lost": (
+        *(Write("users", 0), Start(subject=_BY_DATABASE), Sleep(4), Rename("users", "staging")),
+        *(Sleep(0.1), LosePower(1), Stop(), Start()),
+    ),
+    "another MongoDB has a change at the same time": (
+        *(*_BEGIN, Rename("users", "test"), Sleep(4), Share("mongodb"), Write("test", 0)),
+        *(Calls(29), Write("test", 0)),
+    ),
+    "the database is dropped right after a rewind was requested": (
+        *(*_BEGIN, Rewind("users", 60), Calls(3), DropDatabase()),
+    ),
+    "the stream forgets a snapshot of some documents": (
+        *(Start(section="users", snapshots=False), Sleep(5), Write("test", 0, 10), Sleep(4)),
+        *(Snapshot("test", 2), Calls(8), Calls(8), LosePower(5)),
+    ),
+    "the stream forgets the end of a snapshot of some documents, and a pause follows": (
+        *(Start(), Sleep(5), Snapshot("users", 3), Calls(4), Sleep(1), LosePower(1)),
+        Pause("users"),
+    ),
+    "subjects change, and the stream forgets what was published then": (
+        *(Start(section="users", subject=_BY_DATABASE, snapshots=False), Sleep(0.1)),
+        *(DropDatabase(), Sleep(12), Stop()),
+        *(Start(section="users", subject=_BY_PARTITION, snapshots=False), Write("users", 0)),
+        *(Sleep(12), LosePower(5, is_noticed=False)),
+    ),
+    "nats-server loses power again while a slow collection is looked up": (
+        *(Start(subject=_BY_DATABASE, snapshots=False), Sleep(5), Write("users", 0, 50)),
+        *(DropDatabase(), Sleep(0.1), Slow(1.5), LosePower(50), Sleep(12), LosePower(1)),
+        Sleep(4),
+    ),
+    "a forgotten collection moves, and comes back": (
+        *(Write("users", 0), Start(section="users", snapshots=False), Sleep(4), Forget("users")),
+        *(_PLAIN, Drop("users"), Stop(), Start("payments", snapshots=False)),
+    ),
+    "MONGO_URI names another database, and then the first one again": (
+        *(*_BEGIN, Stop(), Start(snapshots=False, home="office"), Write("users", 3), Sleep(4)),
+        *_RESTART,
+    ),
+    "the last release runs beside this one, takes over, and the stream is restored": (
+        *(*_BEGIN, Upgrade(3), BackUp(), Write("users", 5, 3), Sleep(40), Restore()),
+    ),
+    "the previous owner notes a quiet time while the new one takes a snapshot": (
+        *(Start(), Sleep(5), Write("test", 0, 50), Write("users", 0), Snapshot("test", None, 20)),
+        Upgrade(0.1),
+    ),
+    "a change comes right after a slow snapshot, and a crash must not end that once more": (
+        *(Write("test", 0, 1), Start(), Sleep(35), Snapshot("users", None, 20), Slow(1.5)),
+        *(Stop(), Start(), Write("users", 0, 1), Sleep(35), Kill()),
+    ),
+    "a collection is forgotten": (
+        *(*_BEGIN, Forget("users"), Write("users", 0, 30), _PLAIN, Sleep(9)),
+    ),
+}
+
+
+@pytest.mark.parametrize("steps", _SEQUENCES.values(), ids=_SEQUENCES)
+def test_nothing_is_lost_or_taken_for_something_else(steps):
+    """MongoDB still has what a stream lacks, and everybody's own decisions are kept."""
+    assert not play(steps)
+
 
 _AT_ONCE = 50
 
@@ -27,14 +176,3 @@ def test_random_sequences_keep_every_promise(part, make, option):
         if found := play(make(seed)):
             broken[f"python -m tests.stage.operator.replay {seed} {option}--shorten"] = found
     assert not broken
-
-
-def test_a_change_right_after_a_slow_snapshot_does_not_belong_to_it():
-    """Or a crash would end the snapshot once more. Random sequences meet this once in thousands."""
-    start = Start(stream="cs", section="")
-    assert not play(
-        [
-            *(Write("test", 0, 1), start, Sleep(35), Snapshot("users", None, 20), Slow(1.5)),
-            *(Stop(), start, Write("users", 0, 1), Sleep(35), Kill()),
-        ]
-    )

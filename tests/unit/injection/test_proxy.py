@@ -4,14 +4,7 @@ from contextlib import suppress
 
 import pytest
 import trio
-from tests.injection.faults import (
-    BOTH_WAYS,
-    Delay,
-    Heal,
-    Refuse,
-    Swallow,
-    Throttle,
-)
+from tests.injection import faults
 from tests.injection.proxy import Proxy
 
 HOST = "127.0.0.1"
@@ -19,7 +12,7 @@ TIMEOUT_S = 20
 A_WHILE_S = 0.1
 """Longer than a byte takes when nothing is wrong."""
 
-EACH_WAY = pytest.mark.parametrize("direction", BOTH_WAYS)
+EACH_WAY = pytest.mark.parametrize("direction", faults.BOTH_WAYS)
 
 
 class Pair:
@@ -97,8 +90,8 @@ async def test_delay_and_throttle_make_bytes_late(link, direction):
     pair = await link.connect()
     source, sink = pair.ends(direction)
     for fault, at_least_s in (
-        (Delay(delay_s=0.2, jitter_s=0.05, directions=(direction,)), 0.15),
-        (Throttle(bytes_per_s=100_000, directions=(direction,)), 0.25),
+        (faults.Delay(delay_s=0.2, jitter_s=0.05, directions=(direction,)), 0.15),
+        (faults.Throttle(bytes_per_s=100_000, directions=(direction,)), 0.25),
     ):
         link.proxy.inject(fault)
         assert await pair.passes(other(direction))
@@ -108,17 +101,17 @@ async def test_delay_and_throttle_make_bytes_late(link, direction):
         while received < 30_000:
             received += len(await sink.receive_some())
         assert trio.current_time() - began_at > at_least_s
-        link.proxy.inject(Heal())
+        link.proxy.inject(faults.Heal())
 
 
 @EACH_WAY
 async def test_swallow_loses_bytes_and_heal_cuts_who_has_lost_some(link, direction):
     """A connection never continues with a gap; one that has lost nothing does."""
     pair, idle = await link.connect(), await link.connect()
-    link.proxy.inject(Swallow(directions=(direction,)))
+    link.proxy.inject(faults.Swallow(directions=(direction,)))
     assert await pair.is_held(direction)
     assert await pair.passes(other(direction))
-    link.proxy.inject(Heal())
+    link.proxy.inject(faults.Heal())
     for end in (pair.client, pair.server):
         assert await read_to_end(end) == (b"", "reset")
     assert await idle.passes(direction)
@@ -128,12 +121,12 @@ async def test_swallow_loses_bytes_and_heal_cuts_who_has_lost_some(link, directi
 async def test_refuse_holds_for_new_connections(link, cut):
     """Existing ones end only if the fault says so, and after healing the port is the same."""
     pair = await link.connect()
-    link.proxy.inject(Refuse(cut=cut))
+    link.proxy.inject(faults.Refuse(cut=cut))
     with pytest.raises(OSError, match="all attempts to connect"):
         await link.connect()
     if cut:
         assert (await read_to_end(pair.client))[1] == "reset"
     else:
         assert await pair.passes("to_server")
-    link.proxy.inject(Heal())
+    link.proxy.inject(faults.Heal())
     assert await (await link.connect()).passes("to_server")
