@@ -19,6 +19,11 @@
 
 __extension__ typedef unsigned __int128 uint128;
 
+/* For what each element needs: calls would take a third of the time. */
+#define INLINE static inline __attribute__((always_inline))
+
+#define IN_EACH_BYTE(value) (0x0101010101010101u * (value))
+
 enum { MAX_DEPTH = 32, MAX_FIELDS = 256, MAX_TOKEN = 512 };
 
 enum { SHORTENED_FROM = 4096, SHORT_FIELD_LIMIT = 1024 }; /* as in mnc.encode.payloads */
@@ -81,14 +86,40 @@ static uint64_t uint64_at(const uint8_t *at)
     return value;
 }
 
+/* Returns the first eight bytes, with zeros in place of those that `span` doesn't have. */
+INLINE uint64_t first_word(Span span)
+{
+    const uint8_t *at = span.at;
+    size_t size = size_of(span);
+    if (size >= 8)
+        return uint64_at(at);
+    if (size >= 4)
+        return uint32_at(at) | (uint64_t)uint32_at(span.end - 4) << 8 * (size - 4);
+    uint64_t word = 0;
+    while (size--)
+        word = word << 8 | at[size];
+    return word;
+}
+
+/* Returns the first zero, or the end. Names are too short for memchr to pay. */
+INLINE const uint8_t *find_zero(Span span)
+{
+    for (;; span.at += 8) {
+        uint64_t word = first_word(span);
+        uint64_t zeros = (word - IN_EACH_BYTE(1)) & ~word & IN_EACH_BYTE(0x80);
+        if (zeros)
+            return span.at + __builtin_ctzll(zeros) / 8;
+    }
+}
+
 /* Takes the first element from `elements`. All lengths in BSON are checked here and only here. */
-static bool take(Span *elements, Element *element)
+INLINE bool take(Span *elements, Element *element)
 {
     if (size_of(*elements) < 2)
         return false;
     const uint8_t *name = elements->at + 1;
-    const uint8_t *name_end = memchr(name, 0, (size_t)(elements->end - name));
-    if (name_end == NULL)
+    const uint8_t *name_end = find_zero((Span){name, elements->end});
+    if (name_end == elements->end)
         return false;
     const uint8_t *value = name_end + 1;
     size_t left = (size_t)(elements->end - value);
@@ -143,13 +174,13 @@ static char *put(char *out, const char *text)
 /* Writes at least `width` digits. */
 static char *put_digits(char *out, uint64_t number, int width)
 {
-    char digits[32];
-    char *first = digits + sizeof digits;
-    for (; number || width > 0; number /= 10, width--)
-        *--first = (char)('0' + number % 10);
-    size_t size = (size_t)(digits + sizeof digits - first);
-    memcpy(out, first, size);
-    return out + size;
+    int size = 1;
+    for (uint64_t rest = number; rest >= 10; rest /= 10)
+        size++;
+    char *end = out + (size > width ? size : width);
+    for (char *digit = end; digit > out; number /= 10)
+        *--digit = (char)('0' + number % 10);
+    return end;
 }
 
 static char *put_integer(char *out, int64_t number)
@@ -196,8 +227,6 @@ static char *put_base64(char *out, Span bytes)
     }
     return out;
 }
-
-#define IN_EACH_BYTE(value) (0x0101010101010101u * (value))
 
 /* How many of these eight bytes JSON has as they are, before the first that it hasn't. */
 static size_t count_plain(uint64_t word)
@@ -288,42 +317,28 @@ static char *put_escaped(char *out, const uint8_t *character)
 }
 
 /* May write eight bytes too many. */
-static char *put_text(char *out, Span text)
+INLINE char *put_text(char *out, Span text)
 {
     *out++ = '"';
-    while (text.at < text.end) {
-        uint64_t word;
-        const uint8_t *stop = text.end;
-        if (size_of(text) >= sizeof word) {
-            memcpy(&word, text.at, sizeof word);
-            memcpy(out, &word, sizeof word);
-            size_t plain = count_plain(word);
-            out += plain;
-            text.at += plain;
-            if (plain == sizeof word)
-                continue;
-            stop = text.at + 1;
+    while (true) {
+        uint64_t word = first_word(text); /* the zeros after its end aren't plain */
+        size_t size = count_plain(word);
+        memcpy(out, &word, sizeof word);
+        if (size == sizeof word) {
+            out += sizeof word, text.at += sizeof word;
+            continue;
         }
-        while (text.at < stop) {
-            uint8_t byte = *text.at;
-            if (byte >= 0x80) {
-                size_t size = character_size(text);
-                if (size == 0)
-                    return NULL;
-                memcpy(out, text.at, size);
-                out += size;
-                text.at += size;
-                continue;
-            }
-            if (byte < ' ' || byte == '"' || byte == '\\')
-                out = put_escaped(out, text.at);
-            else
-                *out++ = (char)byte;
-            text.at++;
-        }
+        out += size, text.at += size;
+        if (text.at == text.end)
+            return put(out, "\"");
+        do { /* in some languages, most characters aren't ASCII */
+            size = *text.at < 0x80 ? 1 : character_size(text);
+            if (size == 0)
+                return NULL;
+            out = size == 1 ? put_escaped(out, text.at) : (char *)memcpy(out, text.at, size) + size;
+            text.at += size;
+        } while (text.at < text.end && *text.at >= 0x80);
     }
-    *out++ = '"';
-    return out;
 }
 
 static const int64_t LAST_DATE_MS = 253402300799999; /* 9999-12-31T23:59:59.999Z */
@@ -433,7 +448,7 @@ static char *put_decimal128(char *out, const uint8_t *at)
     return places > 5 && memcmp(out, "0.000000", 8) == 0 ? NULL : end;
 }
 
-static char *put_scalar(char *out, Element element)
+INLINE char *put_scalar(char *out, Element element)
 {
     const uint8_t *value = element.value.at;
     switch (element.type) {
@@ -739,7 +754,7 @@ typedef struct {
 } Writer;
 
 /* Returns the end of what was written, with room for `size` more bytes; NULL without memory. */
-static char *reserve(Writer *writer, size_t size)
+INLINE char *reserve(Writer *writer, size_t size)
 {
     if (writer->capacity - writer->size < size) {
         size_t capacity = 2 * writer->capacity + size;
@@ -762,18 +777,26 @@ static void note_end(Writer *writer, const char *end)
 typedef struct {
     uint32_t hashes[MAX_FIELDS];
     size_t count;
+    uint64_t seen; /* a bit for the beginning of each hash, so that few have to be compared */
 } Names;
 
-static bool add_name(Names *names, Span name)
+INLINE bool add_name(Names *names, Span name)
 {
-    uint32_t hash = 2166136261; /* FNV-1a */
-    for (const uint8_t *at = name.at; at < name.end; at++)
-        hash = (hash ^ *at) * 16777619;
+    const uint64_t factor = 0x9E3779B97F4A7C15u;
+    uint64_t mixed = 0;
+    for (; size_of(name) > 8; name.at += 8) {
+        mixed = (mixed ^ uint64_at(name.at)) * factor;
+        mixed ^= mixed >> 29;
+    }
+    uint32_t hash = (uint32_t)((mixed ^ first_word(name)) * factor >> 32);
+    uint64_t bit = 1ull << (hash >> 26);
     bool is_known = false;
-    for (size_t i = 0; i < names->count; i++)
-        is_known |= names->hashes[i] == hash;
+    if (names->seen & bit)
+        for (size_t i = 0; i < names->count; i++)
+            is_known |= names->hashes[i] == hash;
     if (is_known || names->count == MAX_FIELDS)
         return false;
+    names->seen |= bit;
     names->hashes[names->count++] = hash;
     return true;
 }
@@ -802,7 +825,7 @@ static bool write_elements(Writer *writer, Span elements, bool are_fields, const
 static bool write_mask(Writer *writer, Element element, Element mask, int depth);
 
 /* Writes a value and a comma. `plan` is NULL if there is nothing to do. */
-static bool write_value(Writer *writer, Element element, const Plan *plan, int depth)
+INLINE bool write_value(Writer *writer, Element element, const Plan *plan, int depth)
 {
     bool is_masked = plan && (plan->hidden.type == STRING || plan->hidden.type == BINARY);
     char *out;
@@ -817,7 +840,10 @@ static bool write_value(Writer *writer, Element element, const Plan *plan, int d
     } else {
         /* A byte of text becomes six at most, and what is written around values has less than 64. */
         out = reserve(writer, 6 * size_of(element.value) + 64);
-        out = out ? put_by_style[writer->style](out, element) : NULL;
+        if (out && writer->style == EXTENDED)
+            out = put_scalar(out, element);
+        else if (out)
+            out = put_by_style[writer->style](out, element);
     }
     if (out == NULL)
         return false;
@@ -826,7 +852,7 @@ static bool write_value(Writer *writer, Element element, const Plan *plan, int d
     return true;
 }
 
-static bool write_name(Writer *writer, Span name)
+INLINE bool write_name(Writer *writer, Span name)
 {
     /* `$` begins the names of types in Extended JSON, and those of a DBRef. */
     char *out = *name.at == '$' ? NULL : reserve(writer, 6 * size_of(name) + 64);
@@ -941,7 +967,7 @@ static bool write_elements(Writer *writer, Span elements, bool are_fields, const
                            int depth)
 {
     Names names;
-    names.count = 0;
+    names.count = 0, names.seen = 0;
     if (depth > MAX_DEPTH || !open_container(writer, are_fields ? '{' : '['))
         return false;
     while (elements.at < elements.end) {
@@ -1230,6 +1256,7 @@ static PyObject *write_events(PyObject *module, PyObject *arguments)
 
     Message *messages = calloc((size_t)count + 1, sizeof *messages);
     Writer writer = {0};
+    reserve(&writer, size_of(events) + size_of(events) / 2); /* mostly enough, so it needn't move */
     Element element;
     for (Py_ssize_t i = 0; i < count && messages && take(&events, &element); i++) {
         size_t size = writer.size;
