@@ -48,6 +48,9 @@ Document = dict[str, Any]
 _EVENT_RUN_BYTES: Final = 64 * 1024
 """Decode events together until they have this size."""
 
+_FEW_EVENTS, _LONG_RUN_BYTES = 24, 256 * 1024
+"""Fewer events continue up to this size, because each run makes threads take turns."""
+
 _RAW_BYTES: Final = 4 * 1024 * 1024
 """The most that compiled code writes at once, because that needs memory for three times as much."""
 
@@ -87,6 +90,7 @@ class Events:
         self._sample = _Sample()
         self._runs = deque[Span]()
         run_begin = position = span.begin
+        enough = _FEW_EVENTS
         name_bytes, last_of_length = 1, 10  # an element's name is its index
         while position < span.end:
             if self._count == last_of_length:
@@ -94,9 +98,10 @@ class Events:
             value = position + name_bytes + 2
             position = value + int.from_bytes(raw[value : value + 4], "little")
             self._count += 1
-            if position - run_begin >= _EVENT_RUN_BYTES:
+            run_bytes = _LONG_RUN_BYTES if self._count < enough else _EVENT_RUN_BYTES
+            if position - run_begin >= run_bytes:
                 self._runs.append(Span(run_begin, position))
-                run_begin = position
+                run_begin, enough = position, self._count + _FEW_EVENTS
         if position != span.end:
             raise InvalidBSON("the length of an event is wrong")
         if run_begin < position:
