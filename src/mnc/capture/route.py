@@ -23,11 +23,10 @@ is served before all later requests, because large events would starve otherwise
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate, islice
+from itertools import islice
 
 import trio
 
@@ -166,9 +165,7 @@ class Route:
             if self._ended:
                 return ()
             await self._changed.wait()
-        taken: Sequence[EncodedEvent] = list(islice(self._buffer, max_events))
-        if self._account.held_bytes > max_bytes:
-            taken, _ = first_within(taken, max_bytes=max_bytes)
+        taken, _ = first_within(islice(self._buffer, max_events), max_bytes=max_bytes)
         for _ in taken:
             self._buffer.popleft()
         self._taken = taken[-1].token
@@ -197,15 +194,18 @@ class Route:
 
 
 def first_within(
-    events: Sequence[EncodedEvent], *, max_bytes: int
+    events: Iterable[EncodedEvent], *, max_bytes: int
 ) -> tuple[Sequence[EncodedEvent], int]:
     """Return the first events that fit into `max_bytes`, at least one, and their size."""
-    size_bytes = held_bytes(events)
-    if size_bytes <= max_bytes:
-        return events, size_bytes
-    sums = list(accumulate(event.size_bytes for event in events))
-    count = bisect_right(sums, max_bytes) or 1
-    return events[:count], sums[count - 1]
+    first: list[EncodedEvent] = []
+    size_bytes = 0
+    for event in events:
+        with_it = size_bytes + event.size_bytes
+        if with_it > max_bytes and first:
+            break
+        first.append(event)
+        size_bytes = with_it
+    return first, size_bytes
 
 
 @dataclass(slots=True, eq=False)

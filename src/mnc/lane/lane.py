@@ -29,7 +29,7 @@ from mnc.lane.publisher import Publisher
 from mnc.lane.snapshot_publisher import SnapshotPublisher
 from mnc.model import Backfill, Checkpoint, EncodedEvent, Namespace, Position, Snapshot
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
-from mnc.nats.writers import MAX_BATCH_BYTES, MAX_BATCH_EVENTS
+from mnc.nats.writers import MAX_BATCH_EVENTS
 from mnc.tasks import Backoff
 from mnc.telemetry.lane import LaneTelemetry
 
@@ -138,7 +138,8 @@ class Lane:
 
     async def _publish_next(self) -> bool:
         """Store the next batch of the route; return whether there was one."""
-        events = await self.route.take(max_events=MAX_BATCH_EVENTS, max_bytes=MAX_BATCH_BYTES)
+        max_bytes = self.publisher.stream.max_batch_bytes
+        events = await self.route.take(max_events=MAX_BATCH_EVENTS, max_bytes=max_bytes)
         if events:
             await self._store(events if self.snapshots is None else self.snapshots.mark(events))
             self.route.release(events)

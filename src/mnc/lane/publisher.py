@@ -114,7 +114,7 @@ class Publisher:
         observer: LaneTelemetry,
         rng: random.Random,
     ) -> None:
-        self._stream = stream
+        self.stream = stream
         self._remedies = remedies
         self._collection = collection
         self._reached = reached
@@ -148,7 +148,7 @@ class Publisher:
                 events = await self._renew_fence(events)
                 continue
             sent, _ = first_within(
-                events[: self._batch_size.max_events], max_bytes=self._stream.max_batch_bytes
+                events[: self._batch_size.max_events], max_bytes=self.stream.max_batch_bytes
             )
             error = await self._attempt(sent)
             if error is None:
@@ -183,7 +183,7 @@ class Publisher:
     @property
     def must_check(self) -> bool:
         """Whether the stream may have forgotten something since it was asked last."""
-        return self._confirmed_at <= self._stream.interrupted_at
+        return self._confirmed_at <= self.stream.interrupted_at
 
     async def check(self) -> None:
         """After an interruption, find out whether the stream still has what it confirmed.
@@ -194,7 +194,7 @@ class Publisher:
         if not self.must_check:
             return
         asked_at, reached = trio.current_time(), self._reached
-        found = await self._stream.recheck_position(self._collection)
+        found = await self.stream.recheck_position(self._collection)
         if reached.stream_seq > (_NO_MARKER if found is None else found.stream_seq):
             raise self._fence_lost(reached, found)
         self._confirmed_at = max(self._confirmed_at, asked_at)
@@ -249,7 +249,7 @@ class Publisher:
                     expected_seq=self._reached.stream_seq,
                     headers=headers,
                 )
-                stream_seq = await self._stream.publish(batch)
+                stream_seq = await self.stream.publish(batch)
         except (
             BatchRefusedError,
             BrokenOffError,
@@ -335,7 +335,7 @@ class Publisher:
         )
         await self._wait_for_turn()
         try:
-            return await self._stream.publish(batch)
+            return await self.stream.publish(batch)
         finally:
             self._in_flight.release()
 
@@ -353,9 +353,9 @@ class Publisher:
         """Read the collection's position, and wait for NATS without end."""
         attempt = 0
         while True:
-            await self._stream.wait_connected()
+            await self.stream.wait_connected()
             try:
-                return await self._stream.recheck_position(self._collection)
+                return await self.stream.recheck_position(self._collection)
             except SinkUnavailableError as error:
                 attempt += 1
                 self._observer.retrying(error)
@@ -367,7 +367,7 @@ class Publisher:
             return FenceLostError(_LOST)
         if found.stream_seq >= reached.stream_seq:
             return FenceLostError(_MOVED)
-        self._stream.doubt()
+        self.stream.doubt()
         return FenceLostError(_FORGOTTEN)
 
 
