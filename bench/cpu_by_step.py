@@ -29,7 +29,7 @@ from mnc.encode.headers import encode_headers
 from mnc.encode.payloads import payload_writer
 from mnc.model import Position, ResumeToken
 from mnc.mongo.decoding import decode_reply
-from mnc.nats.wire_format import encode_event, in_groups
+from mnc.nats.wire_format import encode_events
 from mnc.process import collect_less_often
 
 _EVENTS = 1000
@@ -94,7 +94,7 @@ def _measure(reply: bytes, rounds: int) -> Sequence[Sequence[str]]:
                 events = await route.take(max_events=_EVENTS, max_bytes=2**30)
                 route.release(events)
             with measured("write messages"):
-                for messages in in_groups(encode_event(event, _PLACE) for event in events):
+                for messages in encode_events(events, [_PLACE] * len(events)):
                     b"".join(messages)
 
     trio.run(go_through)

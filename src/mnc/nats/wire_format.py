@@ -4,16 +4,15 @@ Encoded messages are the same as nats-py's, which takes several times as long be
 every header of every message.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from itertools import islice
 from typing import Final
 
 from mnc.encode.headers import decode_headers, encode_headers
 from mnc.model import EncodedEvent
 
-_MAX_GROUP_MESSAGES = 512
-"""It takes half a millisecond to encode these, and ten times as long on a busy machine."""
+_MAX_GROUP_PIECES = 3 * 512
+"""It takes half a millisecond to encode 512 messages, and ten times as long on a busy machine."""
 
 _MAX_GROUP_BYTES = 512 * 1024
 """While a group is sent, it is in memory twice."""
@@ -34,16 +33,27 @@ def read_headers(block: bytes) -> dict[str, str]:
     return headers
 
 
-def encode_event(event: EncodedEvent, extra: str) -> bytes:
-    """Return the message of an event. `extra` are further headers, as `encode_headers` returns.
+def encode_events(events: Iterable[EncodedEvent], extras: Iterable[str]) -> Iterator[list[bytes]]:
+    """Yield the messages of events, in groups so small that other tasks can run in between.
 
-    The event's subject and headers must be ASCII.
+    A group is a list of pieces, so that payloads are copied only once, when it is sent. `extras`
+    are further headers for each event, as `encode_headers` returns. Subjects and headers must be
+    ASCII.
     """
-    headers = f"NATS/1.0\r\n{extra}Nats-Msg-Id: {event.message_id}\r\n{event.headers}\r\n"
-    payload = event.payload
-    size = len(headers) + len(payload)
-    command = f"HPUB {event.subject} {len(headers)} {size}\r\n{headers}"
-    return b"".join((command.encode("ascii"), payload, b"\r\n"))
+    pieces: list[bytes] = []
+    group_bytes = 0
+    for event, extra in zip(events, extras, strict=False):
+        headers = f"NATS/1.0\r\n{extra}Nats-Msg-Id: {event.message_id}\r\n{event.headers}\r\n"
+        payload = event.payload
+        size = len(headers) + len(payload)
+        group_bytes += size
+        if pieces and (group_bytes > _MAX_GROUP_BYTES or len(pieces) >= _MAX_GROUP_PIECES):
+            yield pieces
+            pieces, group_bytes = [], size
+        command = f"HPUB {event.subject} {len(headers)} {size}\r\n{headers}"
+        pieces += command.encode("ascii"), payload, b"\r\n"
+    if pieces:
+        yield pieces
 
 
 def encode_request(
@@ -57,17 +67,6 @@ def encode_request(
         size = len(block) + len(payload)
         command = f"HPUB {subject} {inbox} {len(block)} {size}\r\n".encode() + block
     return b"".join((command, payload, b"\r\n"))  # it copies a large payload only once
-
-
-def in_groups(messages: Iterable[bytes]) -> Iterator[Sequence[bytes]]:
-    """Yield messages in groups so small that other tasks can run in between.
-
-    The first message of a group decides how many there are.
-    """
-    remaining = iter(messages)
-    for first in remaining:
-        count = min(_MAX_GROUP_BYTES // len(first), _MAX_GROUP_MESSAGES)
-        yield (first, *islice(remaining, max(count - 1, 0)))
 
 
 _API: Final = "$JS.API"

@@ -14,7 +14,7 @@ from typing import Any, Final
 import trio
 from nats.nuid import NUID
 
-from mnc.encode.headers import encode_headers
+from mnc.encode.headers import decode_headers, encode_headers
 from mnc.encode.subject import StreamSubjects, common_events, marker_subject
 from mnc.errors import (
     BrokenOffError,
@@ -28,7 +28,7 @@ from mnc.model import NO_MESSAGE, Checkpoint, EncodedEvent, Position, StreamSeq
 from mnc.nats.failures import ID_STORED
 from mnc.nats.position_markers import encode_position, last_positions
 from mnc.nats.stream_api import StreamApi
-from mnc.nats.wire_format import encode_event, event_headers, in_groups
+from mnc.nats.wire_format import encode_events, event_headers
 
 MAX_BATCH_EVENTS = 999
 """An atomic batch may have 1,000 messages, and the last one is the marker."""
@@ -269,7 +269,7 @@ class MarkedWriter:
             encode_headers((stream | self._fence(batch)).items()),
             encode_headers([*batch.headers.items(), ("Nats-Batch-Id", batch_id)]),
         )
-        for messages in in_groups(map(encode_event, batch.events, headers_of_each)):
+        for messages in encode_events(batch.events, headers_of_each):
             await self._api.session.send(messages)
         messages_count = len(batch.events) + 1
         reply = await self._api.store(
@@ -292,7 +292,7 @@ class MarkedWriter:
             encode_headers(fence.items()), encode_headers(batch.headers.items()), batch.events
         )
         messages: list[bytes] = []
-        for group in in_groups(map(encode_event, batch.events, headers_of_each)):
+        for group in encode_events(batch.events, headers_of_each):
             if messages:
                 await trio.lowlevel.checkpoint()  # let other tasks run
             messages += group
@@ -410,19 +410,13 @@ class UnmarkedWriter:
 
     async def _send(self, batch: Batch, *, stream_seq: StreamSeq) -> dict[str, Any]:
         shared = {**batch.headers, "Nats-Expected-Stream": self._api.stream}
-        headers_of_each = [
-            {**shared, "Nats-Expected-Last-Sequence": str(stream_seq)},
-            *(
-                {**shared, "Nats-Expected-Last-Msg-Id": event.message_id}
-                for event in batch.events[:-1]
-            ),
-        ]
-        *others, (last, last_headers) = zip(batch.events, headers_of_each, strict=True)
-        for messages in in_groups(
-            encode_event(event, encode_headers(headers.items())) for event, headers in others
-        ):
+        first = encode_headers([("Nats-Expected-Last-Sequence", str(stream_seq))])
+        *others, last = batch.events
+        *extras, extra = _chain_headers(first, encode_headers(shared.items()), others)
+        for messages in encode_events(others, extras):
             await self._api.session.send(messages)
-        return await self._api.store(last.subject, last.payload, event_headers(last, last_headers))
+        headers = event_headers(last, decode_headers(extra))
+        return await self._api.store(last.subject, last.payload, headers)
 
 
 _READ_AT_ONCE: Final = 16

@@ -30,10 +30,9 @@ from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi
 from mnc.nats.subscriptions import PendingRequests
 from mnc.nats.wire_format import (
-    encode_event,
+    encode_events,
     encode_request,
     event_headers,
-    in_groups,
 )
 from mnc.nats.writers import Batch, MarkedPositions, MarkedWriter, UnmarkedPositions, UnmarkedWriter
 
@@ -211,10 +210,10 @@ async def _sent_by_step(send):
 
 def test_large_messages_are_written_a_few_at_once():
     """Only half a megabyte, or one message, is in memory twice."""
-    small, large, giant = [b"x" * 600] * 1000, [b"x" * 100_000] * 12, [b"x" * 1_000_000] * 2
-    assert [len(turn) for turn in in_groups(small)] == [512, 488]
-    assert [len(turn) for turn in in_groups(large)] == [5, 5, 2]
-    assert [len(turn) for turn in in_groups(giant)] == [1, 1]
+    for size, counts in {600: [512, 488], 100_000: [5, 5, 2], 1_000_000: [1, 1]}.items():
+        events = [EVENTS[0]._replace(payload=b"x" * size)] * sum(counts)
+        groups = encode_events(events, [""] * len(events))
+        assert [b"".join(group).count(b"HPUB ") for group in groups] == counts
 
 
 def test_a_message_is_written_as_nats_py_writes_it():
@@ -228,7 +227,8 @@ def test_a_message_is_written_as_nats_py_writes_it():
         expected = asyncio.run(
             _as_nats_py(event.subject, event.payload, event_headers(event, extra))
         )
-        assert encode_event(event, encode_headers(extra.items())) == expected
+        (pieces,) = encode_events([event], [encode_headers(extra.items())])
+        assert b"".join(pieces) == expected
 
 
 def test_a_request_is_written_as_nats_py_writes_it():
