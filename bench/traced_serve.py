@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import sys
+import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable
@@ -17,6 +18,7 @@ from typing import Any
 
 import click
 import trio
+from pymongo import network_layer
 
 from mnc.capture.route import Route
 from mnc.cli import run
@@ -75,8 +77,21 @@ class _CpuMeter(trio.abc.Instrument):
 _meter = _CpuMeter()
 
 
-def _wrap(owner: type, name: str, make: Callable[[Any], Any]) -> None:
+def _wrap(owner: object, name: str, make: Callable[[Any], Any]) -> None:
     setattr(owner, name, make(getattr(owner, name)))
+
+
+_received = threading.local()
+"""`at` is when the thread last got data from MongoDB."""
+
+
+def _note_data(receive_data: Any) -> Any:
+    def wrapped(*arguments: Any) -> Any:
+        data = receive_data(*arguments)
+        _received.at = time.monotonic()
+        return data
+
+    return wrapped
 
 
 def _note_reply(next_reply: Any) -> Any:
@@ -84,7 +99,9 @@ def _note_reply(next_reply: Any) -> Any:
         began_s = time.thread_time()
         reply = next_reply(stream, batch_size)
         _meter.spent_s[_READING] += time.thread_time() - began_s
-        _note("read from MongoDB", len(reply.events))
+        if reply.events:
+            _passed["received from MongoDB"].append((len(reply.events), _received.at))
+        _note("passed on by the reading thread", len(reply.events))
         return reply
 
     return wrapped
@@ -127,6 +144,7 @@ def _note_sending(send_now: Any) -> Any:
 @click.argument("notes", type=click.Path(dir_okay=False, path_type=Path))
 def main(notes: Path) -> None:
     """Run `mnc serve`, and write what it noted to the file NOTES at the end."""
+    _wrap(network_layer, "receive_data", _note_data)
     _wrap(MongoChangeStream, "_next_reply", _note_reply)
     _wrap(Route, "_put", _note_delivery)
     _wrap(JetStream, "publish", _note_publishing)
