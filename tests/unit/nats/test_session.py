@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import re
 from dataclasses import replace
 from functools import partial
 
@@ -46,7 +47,7 @@ class _Client(PatchedClient):
         self.sent = []
 
     def send(self, messages):
-        self.sent += messages
+        self.sent += re.split(rb"(?<=\r\n)(?=H?PUB )", b"".join(messages))
 
 
 class ConnectedSession(NatsSession):
@@ -219,8 +220,7 @@ def test_large_messages_are_written_a_few_at_once():
 def test_a_message_is_written_as_nats_py_writes_it():
     """The bytes are the same for all headers and payloads."""
     extra = {"Nats-Batch-Id": "abc", "Nats-Batch-Sequence": "12"}
-    plain = EVENTS[0]
-    empty = plain._replace(payload=b"")
+    plain, empty = EVENTS[0], EVENTS[0]._replace(payload=b"")
     dead = plain._replace(headers="Mnc-Error: too large: 3 MB\r\nMnc-Subject: cs.a.b.1\r\n")
     binary = plain._replace(payload="größer\r\n".encode())
     for event in (plain, empty, dead, binary):
