@@ -1,8 +1,8 @@
 /* Writes change events as relaxed Extended JSON, and their documents as plain JSON, straight from
    their BSON; see _transcoder.pyi.
 
-   The result is what mnc.encode.bson_json and plain_json write, byte for byte. What is unusual
-   is left to them: then the functions here return false or NULL. */
+   The result is what mnc.encode.bson_json writes, byte for byte. What is unusual is left to
+   it: then the functions here return false or NULL. */
 
 #define PY_SSIZE_T_CLEAN
 #define Py_LIMITED_API 0x030B0000 /* so that one wheel serves Python 3.11 and all later ones */
@@ -67,10 +67,12 @@ static Span text_of(const char *text)
     return (Span){(const uint8_t *)text, (const uint8_t *)text + strlen(text)};
 }
 
-static bool equals(Span span, const char *text)
+static bool is_same(Span one, Span other)
 {
-    return size_of(span) == strlen(text) && memcmp(span.at, text, strlen(text)) == 0;
+    return size_of(one) == size_of(other) && memcmp(one.at, other.at, size_of(one)) == 0;
 }
+
+static bool equals(Span span, const char *text) { return is_same(span, text_of(text)); }
 
 static uint32_t uint32_at(const uint8_t *at)
 {
@@ -331,13 +333,14 @@ INLINE char *put_text(char *out, Span text)
         out += size, text.at += size;
         if (text.at == text.end)
             return put(out, "\"");
-        do { /* in some languages, most characters aren't ASCII */
-            size = *text.at < 0x80 ? 1 : character_size(text);
+        if (*text.at < 0x80)
+            out = put_escaped(out, text.at++);
+        for (; text.at < text.end && *text.at >= 0x80; out += size, text.at += size) {
+            size = character_size(text);
             if (size == 0)
                 return NULL;
-            out = size == 1 ? put_escaped(out, text.at) : (char *)memcpy(out, text.at, size) + size;
-            text.at += size;
-        } while (text.at < text.end && *text.at >= 0x80);
+            memcpy(out, text.at, size);
+        }
     }
 }
 
@@ -699,8 +702,7 @@ static Element find(Span fields, Span name)
 {
     Element found;
     while (take(&fields, &found))
-        if (size_of(found.name) == size_of(name) &&
-            memcmp(found.name.at, name.at, size_of(name)) == 0)
+        if (is_same(found.name, name))
             return found;
     return (Element){0};
 }
@@ -767,9 +769,17 @@ INLINE char *reserve(Writer *writer, size_t size)
     return writer->bytes + writer->size;
 }
 
-static void note_end(Writer *writer, const char *end)
+/* Notes that a text ends at `end`, followed by `after`. Returns false if `end` is NULL. */
+INLINE bool note_end(Writer *writer, char *end, const char *after)
 {
-    writer->size = (size_t)(end - writer->bytes);
+    if (end)
+        writer->size = (size_t)(put(end, after) - writer->bytes);
+    return end != NULL;
+}
+
+INLINE bool write_literal(Writer *writer, const char *text)
+{
+    return note_end(writer, reserve(writer, strlen(text)), text);
 }
 
 /* The names of a document's fields, to find repeated ones, of which Python keeps the last. Hashes
@@ -801,22 +811,12 @@ INLINE bool add_name(Names *names, Span name)
     return true;
 }
 
-static bool open_container(Writer *writer, char bracket)
-{
-    char *out = reserve(writer, 1);
-    if (out == NULL)
-        return false;
-    *out = bracket;
-    writer->size++;
-    return true;
-}
-
 /* Replaces the comma after the last element, if there is one. */
-static bool close_container(Writer *writer, char bracket)
+INLINE bool close_container(Writer *writer, const char *bracket)
 {
     if (writer->bytes[writer->size - 1] == ',')
         writer->size--;
-    return open_container(writer, bracket);
+    return write_literal(writer, bracket);
 }
 
 static bool write_elements(Writer *writer, Span elements, bool are_fields, const Plan *plan,
@@ -828,40 +828,23 @@ static bool write_mask(Writer *writer, Element element, Element mask, int depth)
 INLINE bool write_value(Writer *writer, Element element, const Plan *plan, int depth)
 {
     bool is_masked = plan && (plan->hidden.type == STRING || plan->hidden.type == BINARY);
-    char *out;
-    if (is_masked && element.type != ARRAY) {
-        if (!write_mask(writer, element, plan->hidden, depth))
-            return false;
-        out = reserve(writer, 1);
-    } else if (element.type == DOCUMENT || element.type == ARRAY) {
-        if (!write_elements(writer, element.value, element.type == DOCUMENT, plan, depth + 1))
-            return false;
-        out = reserve(writer, 1);
-    } else {
-        /* A byte of text becomes six at most, and what is written around values has less than 64. */
-        out = reserve(writer, 6 * size_of(element.value) + 64);
-        if (out && writer->style == EXTENDED)
-            out = put_scalar(out, element);
-        else if (out)
-            out = put_by_style[writer->style](out, element);
-    }
-    if (out == NULL)
-        return false;
-    *out++ = ',';
-    note_end(writer, out);
-    return true;
+    if (is_masked && element.type != ARRAY)
+        return write_mask(writer, element, plan->hidden, depth) && write_literal(writer, ",");
+    if (element.type == DOCUMENT || element.type == ARRAY)
+        return write_elements(writer, element.value, element.type == DOCUMENT, plan, depth + 1) &&
+               write_literal(writer, ",");
+    /* A byte of text becomes six at most, and what is written around values has less than 64. */
+    char *out = reserve(writer, 6 * size_of(element.value) + 64);
+    if (out && writer->style == EXTENDED) /* the usual one, without a call */
+        return note_end(writer, put_scalar(out, element), ",");
+    return out && note_end(writer, put_by_style[writer->style](out, element), ",");
 }
 
 INLINE bool write_name(Writer *writer, Span name)
 {
     /* `$` begins the names of types in Extended JSON, and those of a DBRef. */
     char *out = *name.at == '$' ? NULL : reserve(writer, 6 * size_of(name) + 64);
-    out = out ? put_text(out, name) : NULL;
-    if (out == NULL)
-        return false;
-    *out++ = ':';
-    note_end(writer, out);
-    return true;
+    return out && note_end(writer, put_text(out, name), ":");
 }
 
 /* Writes what stands for a value: a text, or the HMAC of the value as Extended JSON. */
@@ -870,11 +853,8 @@ static bool write_mask(Writer *writer, Element element, Element mask, int depth)
     size_t begin = writer->size;
     uint8_t style = writer->style;
     writer->style = EXTENDED;
-    char *out = reserve(writer, 64);
-    if (out == NULL)
-        return false;
-    note_end(writer, put(out, "{\"\":"));
-    if (!write_value(writer, element, NULL, depth) || !close_container(writer, '}'))
+    if (!write_literal(writer, "{\"\":") || !write_value(writer, element, NULL, depth) ||
+        !close_container(writer, "}"))
         return false;
     writer->style = style;
     uint8_t digest[DIGEST];
@@ -884,15 +864,11 @@ static bool write_mask(Writer *writer, Element element, Element mask, int depth)
         compute_hmac(&writer->hmac, key, (Span){bytes + begin, bytes + writer->size}, digest);
     }
     writer->size = begin;
-    out = reserve(writer, 6 * size_of(mask.value) + 2 * DIGEST + 64);
-    if (out && mask.type == BINARY)
-        out = put(put_hexadecimal(put(out, "\"hmac-sha256:"), (Span){digest, digest + DIGEST}), "\"");
-    else if (out)
-        out = put_text(out, mask.value);
-    if (out == NULL)
-        return false;
-    note_end(writer, out);
-    return true;
+    char *out = reserve(writer, 6 * size_of(mask.value) + 2 * DIGEST + 64);
+    if (out == NULL || mask.type != BINARY)
+        return out && note_end(writer, put_text(out, mask.value), "");
+    out = put_hexadecimal(put(out, "\"hmac-sha256:"), (Span){digest, digest + DIGEST});
+    return note_end(writer, out, "\"");
 }
 
 /* Writes the value of a wanted field, and notes where it is. `wish` has the place of the text, its
@@ -915,7 +891,7 @@ static bool write_text(Writer *writer, Element element, const Plan *plan, const 
         const uint8_t *bytes = (const uint8_t *)writer->bytes;
         out = put_quoted(out, (Span){bytes + begin, bytes + end});
         begin = writer->size;
-        note_end(writer, out);
+        note_end(writer, out, "");
         end = writer->size;
     }
     if (wish[2] != NULL_IF_EMPTY || end - begin > 2)
@@ -968,7 +944,7 @@ static bool write_elements(Writer *writer, Span elements, bool are_fields, const
 {
     Names names;
     names.count = 0, names.seen = 0;
-    if (depth > MAX_DEPTH || !open_container(writer, are_fields ? '{' : '['))
+    if (depth > MAX_DEPTH || !write_literal(writer, are_fields ? "{" : "["))
         return false;
     while (elements.at < elements.end) {
         Element element;
@@ -981,7 +957,7 @@ static bool write_elements(Writer *writer, Span elements, bool are_fields, const
                    : write_value(writer, element, NULL, depth)))
             return false;
     }
-    return close_container(writer, are_fields ? '}' : ']');
+    return close_container(writer, are_fields ? "}" : "]");
 }
 
 /* Writes what mnc.encode.payloads does. */
@@ -995,10 +971,8 @@ static bool write_short_payload(Writer *writer, Span fields, const Plan *plan)
     if (token.type != DOCUMENT || !take(&inner, &token) || token.type != STRING)
         return false;
     char *out = reserve(writer, 6 * size_of(token.value) + 64);
-    out = out ? put_text(put(out, "{\"_id\":{\"_data\":"), token.value) : NULL;
-    if (out == NULL)
+    if (!out || !note_end(writer, put_text(put(out, "{\"_id\":{\"_data\":"), token.value), "},"))
         return false;
-    note_end(writer, put(out, "},"));
     for (size_t i = 0; i < sizeof names / sizeof *names; i++) {
         Element field = find(fields, text_of(names[i]));
         Plan own = {follow(plan->hidden, field.name), {0}};
@@ -1009,7 +983,7 @@ static bool write_short_payload(Writer *writer, Span fields, const Plan *plan)
         if (writer->size - begin + 1 > SHORT_FIELD_LIMIT + strlen(names[i]))
             writer->size = begin;
     }
-    return close_container(writer, '}');
+    return close_container(writer, "}");
 }
 
 /* Joins pieces: a string is text, null stands for `now`, and a number for the text at this place, or
@@ -1037,7 +1011,7 @@ static bool write_frame(Writer *writer, Span pieces, Span now)
             found.at = (const uint8_t *)writer->bytes + text.begin;
         if (size)
             memcpy(out, found.at, size);
-        note_end(writer, size ? out + size : put(out, "null"));
+        note_end(writer, out + size, size ? "" : "null");
     }
     return true;
 }
@@ -1161,12 +1135,6 @@ static PyObject *id_of(const Event *event)
     return Py_BuildValue("s#", text, (Py_ssize_t)(end - text));
 }
 
-static bool is_same(Element one, Element other)
-{
-    return size_of(one.value) == size_of(other.value) &&
-           memcmp(one.value.at, other.value.at, size_of(one.value)) == 0;
-}
-
 /* Finds the elements between two places of `raw`, which are bytes, so nobody can change them
    meanwhile. Returns their number; 0 if they aren't documents, and the caller will find out what is
    wrong; -1 with an exception. */
@@ -1214,9 +1182,9 @@ static PyObject *read_events(PyObject *module, PyObject *arguments)
             item = Py_NewRef(Py_None);
         } else {
             /* Successive events of one kind share the object, which is quick to compare. */
-            if (!kind || !is_same(event.operation, last.operation) ||
-                !is_same(event.database, last.database) ||
-                !is_same(event.collection, last.collection)) {
+            if (!kind || !is_same(event.operation.value, last.operation.value) ||
+                !is_same(event.database.value, last.database.value) ||
+                !is_same(event.collection.value, last.collection.value)) {
                 Py_XDECREF(kind);
                 kind = Py_BuildValue("({s:s#,s:s#}s#)", "db", TEXT(event.database), "coll",
                                      TEXT(event.collection), TEXT(event.operation));
