@@ -46,13 +46,7 @@ try:
 except ImportError:  # mnc was installed without a compiler
 
     def read_events(_raw: bytes, _begin: int, _end: int, /) -> list[Identity | None]:
-        """Leave all events to `bson`."""
-        return []
-
-    def write_events(
-        _raw: bytes, _begin: int, _end: int, _hidden: bytes, _frames: bytes, _now: bytes, /
-    ) -> list[Message | None]:
-        """Do nothing, because no event was read."""
+        """Leave all events to `bson`, so that `write_events` is never called."""
         return []
 
 
@@ -193,7 +187,7 @@ class Head(NamedTuple):
 class RawEvents:
     """Successive change events, as elements of an array in BSON."""
 
-    __slots__ = ("_decode_all", "_decoded", "_found", "_raw", "_span", "_written")
+    __slots__ = ("_decode_all", "_decoded", "_found", "_raw", "_span", "messages")
 
     def __init__(
         self,
@@ -210,7 +204,7 @@ class RawEvents:
         self._raw, self._span, self._found = raw, span, found
         self._decode_all = decode_all
         self._decoded: Sequence[Mapping[str, object]] = ()
-        self._written: dict[Plan, Sequence[Message | None]] = {}
+        self.messages: dict[Plan, Sequence[Message | None]] = {}
 
     def __iter__(self) -> Iterator[Mapping[str, object]]:
         """Yield a RawEvent for each event of a document, and the others decoded."""
@@ -229,17 +223,12 @@ class RawEvents:
 
         `at_ms` is the time of the first call with this plan, if not now.
         """
-        written = self._written.get(plan)
+        written = self.messages.get(plan)
         if written is None:
             now = b"%d" % (time.time_ns() // NS_PER_MS if at_ms is None else at_ms)
             written = write_events(self._raw, *self._span, plan.hidden, plan.frames, now)
-            self._written[plan] = written
+            self.messages[plan] = written
         return written[index]
-
-    def is_left_alone(self, index: int) -> bool:
-        """Return whether compiled code leaves an event alone, because it has anything unusual."""
-        plan = next(iter(self._written), WHOLE_EVENT)
-        return self.written(index, plan) is None
 
 
 class RawEvent(Mapping[str, object]):
@@ -289,7 +278,8 @@ class RawEvent(Mapping[str, object]):
     @property
     def is_left_alone(self) -> bool:
         """Whether compiled code leaves it alone. Otherwise, it has no defects."""
-        return self._events.is_left_alone(self._index)
+        plan = next(iter(self._events.messages), WHOLE_EVENT)
+        return self._events.written(self._index, plan) is None
 
     def write(self, plan: Plan) -> Message | None:
         """Return the message that a plan wants; None if compiled code leaves the event alone."""

@@ -54,7 +54,7 @@ _DOT: Final = re.compile(r"\.(?![^{]*\})")
 _FRAMES_KEPT: Final = 4096
 
 _WORD: Final = re.compile(r"[\w-]{1,40}", re.ASCII)
-_PLACEHOLDER: Final = re.compile(r"\{(\w+)(?::([^{}]*))?\}", re.ASCII)
+_WITH_ARGUMENT: Final = re.compile(r"\{(partition|field):([^{}]*)\}")
 
 _KNOWN_AFTER_UPDATE: Final = ("updateLookup", "required")
 """With these values of MONGO_FULL_DOCUMENT, the event of an update has the document."""
@@ -63,14 +63,6 @@ _MOST_TOKENS: Final = 10
 _COMMON_TOKENS: Final = 3
 """How many tokens follow the stream's name by default, and in all earlier versions."""
 _PARTITIONS: Final = range(2, 1025)
-
-
-class _Document(NamedTuple):
-    """What an event says about its document."""
-
-    encoded_id: str | None
-    """None if it is about none."""
-    change: ChangeEvent
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,8 +99,8 @@ class _Id:
     has_keys: bool = False
     """Whether it has the form of a key for a key-value bucket."""
 
-    def write(self, document: _Document) -> str:
-        encoded_id = document.encoded_id or NO_DOCUMENT
+    def write(self, encoded_id: str | None, _: ChangeEvent) -> str:
+        encoded_id = encoded_id or NO_DOCUMENT
         return to_key(encoded_id) if self.has_keys else encoded_id
 
 
@@ -118,10 +110,8 @@ class _Partition:
 
     count: int
 
-    def write(self, document: _Document) -> str:
-        if document.encoded_id is None:
-            return NO_DOCUMENT
-        return str(crc32(document.encoded_id.encode()) % self.count)
+    def write(self, encoded_id: str | None, _: ChangeEvent) -> str:
+        return NO_DOCUMENT if encoded_id is None else str(crc32(encoded_id.encode()) % self.count)
 
     @classmethod
     def of(cls, argument: str) -> _Partition:
@@ -137,8 +127,7 @@ class _Field:
 
     path: tuple[str, ...]
 
-    def write(self, document: _Document) -> str:
-        change = document.change
+    def write(self, _: str | None, change: ChangeEvent) -> str:
         value = change.get("fullDocument") or change.get("fullDocumentBeforeChange")
         for name in self.path:
             value = value.get(name) if isinstance(value, Mapping) else None
@@ -156,25 +145,14 @@ _OfKind = _Word | _Database | _Collection | _Operation
 _OfDocument = _Id | _Partition | _Field
 _Part = _OfKind | _OfDocument
 
-_PLACEHOLDERS: Final[Mapping[str, Callable[[], _Part]]] = {
-    "database": _Database,
-    "collection": _Collection,
-    "operation": _Operation,
-    "id": _Id,
+_PLACEHOLDERS: Final[Mapping[str, _Part]] = {
+    "{database}": _Database(),
+    "{collection}": _Collection(),
+    "{operation}": _Operation(),
+    "{id}": _Id(),
 }
 
-_WITH_ARGUMENT: Final[Mapping[str, tuple[str, Callable[[str], _Part]]]] = {
-    "partition": ("N", _Partition.of),
-    "field": ("PATH", _Field.of),
-}
-"""What the argument is called, and what reads it."""
-
-PLACEHOLDERS: Final = ", ".join(
-    [
-        *(f"{{{name}}}" for name in _PLACEHOLDERS),
-        *(f"{{{name}:{argument}}}" for name, (argument, _) in _WITH_ARGUMENT.items()),
-    ]
-)
+PLACEHOLDERS: Final = ", ".join([*_PLACEHOLDERS, "{partition:N}", "{field:PATH}"])
 """All placeholders, for people."""
 
 _ID_ALONE: Final = (_Id(),)
@@ -235,7 +213,7 @@ class SubjectTemplate:
     @property
     def has_id(self) -> bool:
         """Whether subjects say which document it concerns."""
-        return any(isinstance(part, _Id) for part in self._parts)
+        return _Id in self._kinds
 
     @property
     def wildcard_of_id(self) -> int:
@@ -275,8 +253,8 @@ class SubjectTemplate:
         text, parts = self._frame(stream, collection, operation)
         if parts is _ID_ALONE:
             return text % document_id
-        document = _Document(document_id if operation in DOCUMENT_OPERATIONS else None, change)
-        return text % tuple([part.write(document) for part in parts])
+        encoded_id = document_id if operation in DOCUMENT_OPERATIONS else None
+        return text % tuple([part.write(encoded_id, change) for part in parts])
 
     @cached_property
     def _frame(self) -> Callable[[str, str, StoredOperation], _Frame]:
@@ -371,8 +349,7 @@ class SubjectTemplate:
 
     def id_in(self, subject: str) -> str:
         """Return the document's id as a subject has it. Every event has one with this template."""
-        place = next(index for index, part in enumerate(self._parts) if isinstance(part, _Id))
-        return subject.split(".")[1 + place]
+        return subject.split(".")[1 + self._kinds.index(_Id)]
 
     # --- settings that it needs ------------------------------------------------------------------
 
@@ -426,12 +403,10 @@ def _parse(text: str, *, has_keys: bool) -> Sequence[_Part]:
 def _part(token: str) -> _Part:
     if _WORD.fullmatch(token):
         return _Word(token)
-    match _PLACEHOLDER.fullmatch(token):
-        case re.Match() as found if found[2] is None and found[1] in _PLACEHOLDERS:
-            return _PLACEHOLDERS[found[1]]()
-        case re.Match() as found if found[2] is not None and found[1] in _WITH_ARGUMENT:
-            _, read = _WITH_ARGUMENT[found[1]]
-            return read(found[2])
+    if token in _PLACEHOLDERS:
+        return _PLACEHOLDERS[token]
+    if found := _WITH_ARGUMENT.fullmatch(token):
+        return _Field.of(found[2]) if found[1] == "field" else _Partition.of(found[2])
     raise ValueError(
         f"{token!r} is neither a word of up to 40 letters, digits, - and _ nor one of "
         f"{PLACEHOLDERS}"
