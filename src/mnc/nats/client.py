@@ -255,7 +255,6 @@ class DirectTransport(TcpTransport):
 
     @property
     def _connection(self) -> asyncio.Transport:
-        """The connection in asyncio."""
         assert self._io_writer is not None  # noqa: S101 - this transport takes over a connection
         connection = self._io_writer.transport
         assert isinstance(connection, asyncio.Transport)  # noqa: S101 - it can also be read

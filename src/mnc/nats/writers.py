@@ -215,12 +215,18 @@ class MarkedWriter:
         """When chains may be sent again, on trio's clock."""
 
     async def publish(self, batch: Batch) -> StreamSeq:
-        """Store a batch."""
+        """Store a batch. After an error, a prefix of a chain may be stored."""
         if not batch.events:
             return await self._publish_marker(batch)
-        if trio.current_time() >= self._chains_from and batch.size_bytes <= MAX_CHAIN_BYTES:
-            return await self._publish_chain(batch)
-        return await self._send_batch(batch)
+        if trio.current_time() < self._chains_from or batch.size_bytes > MAX_CHAIN_BYTES:
+            return await self._send_batch(batch)
+        try:
+            return await self._send_chain(batch)
+        except SinkError as error:
+            if isinstance(error, FenceLostError) or error.code is None:  # or there was no answer
+                raise
+            self._chains_from = trio.current_time() + _NO_CHAINS_S
+            raise BrokenOffError(f"a chain of events broke off: {error.message}") from error
 
     async def _publish_marker(self, batch: Batch) -> StreamSeq:
         """Store only a marker.
@@ -233,33 +239,23 @@ class MarkedWriter:
         except FenceLostError:
             if batch.expected_seq != NO_MESSAGE:
                 raise
-            seq = await self._api.delete_marker_seq(self._marker(batch.collection))
+            seq = await self._api.delete_marker_seq(self._positions.subject_of(batch.collection))
             if seq is None:
                 raise
         return await self._send_chain(replace(batch, expected_seq=seq))
 
-    async def _publish_chain(self, batch: Batch) -> StreamSeq:
-        """Store a batch as a chain. After an error, a prefix may be stored."""
-        try:
-            return await self._send_chain(batch)
-        except FenceLostError:
-            raise
-        except SinkError as error:
-            if error.code is None:  # there was no answer
-                raise
-            self._chains_from = trio.current_time() + _NO_CHAINS_S
-            raise BrokenOffError(f"a chain of events broke off: {error.message}") from error
-
-    def _marker(self, collection: str) -> str:
-        return self._positions.subject_of(collection)
-
-    def _encode_marker(self, batch: Batch) -> bytes:
-        return self._positions.encode_marker(batch.collection, batch.position)
+    async def _store_marker(
+        self, batch: Batch, headers: Mapping[str, str], *, preceded_by: Sequence[bytes] = ()
+    ) -> dict[str, Any]:
+        subject = self._positions.subject_of(batch.collection)
+        payload = self._positions.encode_marker(batch.collection, batch.position)
+        return await self._api.store(subject, payload, headers, preceded_by=preceded_by)
 
     def _fence(self, batch: Batch) -> dict[str, str]:
+        subject = self._positions.subject_of(batch.collection)
         return {
             "Nats-Expected-Last-Subject-Sequence": str(batch.expected_seq),
-            "Nats-Expected-Last-Subject-Sequence-Subject": self._marker(batch.collection),
+            "Nats-Expected-Last-Subject-Sequence-Subject": subject,
         }
 
     async def _send_batch(self, batch: Batch) -> StreamSeq:
@@ -272,16 +268,8 @@ class MarkedWriter:
         for messages in encode_events(batch.events, headers_of_each):
             await self._api.session.send(messages)
         messages_count = len(batch.events) + 1
-        reply = await self._api.store(
-            self._marker(batch.collection),
-            self._encode_marker(batch),
-            {
-                "Nats-Batch-Id": batch_id,
-                "Nats-Batch-Sequence": str(messages_count),
-                "Nats-Batch-Commit": "1",
-                **_MARKER,
-            },
-        )
+        place = {"Nats-Batch-Id": batch_id, "Nats-Batch-Sequence": str(messages_count)}
+        reply = await self._store_marker(batch, {**place, "Nats-Batch-Commit": "1", **_MARKER})
         if reply.get("count") != messages_count:
             raise OutcomeUnknownError("JetStream's answer doesn't fit the batch")
         return StreamSeq(reply["seq"])
@@ -299,12 +287,7 @@ class MarkedWriter:
         headers = {"Nats-Expected-Stream": self._api.stream, **fence, **_MARKER}
         if batch.events:
             headers["Nats-Expected-Last-Msg-Id"] = batch.events[-1].message_id
-        reply = await self._api.store(
-            self._marker(batch.collection),
-            self._encode_marker(batch),
-            headers,
-            preceded_by=messages,
-        )
+        reply = await self._store_marker(batch, headers, preceded_by=messages)
         return StreamSeq(reply["seq"])
 
 
