@@ -23,7 +23,7 @@ NO_READING_AGAIN = (
     """
 from mnc.lane.publisher import Publisher
 async def read_again(self):
-    return self._reached
+    return self.reached
 Publisher._read_again = read_again
 """,
     "test_broker.py::test_short_outages_mid_batch_leave_the_stream_exact",

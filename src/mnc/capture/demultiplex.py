@@ -165,8 +165,7 @@ def _concerned(change: ChangeEvent, collections: Collection[str], home: str) -> 
                 return [
                     it for it in collections if Namespace.of(it, home=home).database == database
                 ]
-            case _:
-                return collections
+        return collections
     if operation == "rename" and (target := _key(change.get("to"), home)):
         return key, target
     return (key,)
@@ -180,11 +179,9 @@ def _kind(change: ChangeEvent) -> tuple[object, object]:
 
 
 def _key(namespace: object, home: str) -> str | None:
-    if not isinstance(namespace, dict):
-        return None
-    database, collection = namespace.get("db"), namespace.get("coll")
-    if isinstance(database, str) and isinstance(collection, str):
-        return collection_key(database, collection, home=home)
+    match namespace:
+        case {"db": str(database), "coll": str(collection)}:
+            return collection_key(database, collection, home=home)
     return None
 
 

@@ -21,9 +21,10 @@ When it has caught up with an older reader of the database, the older one takes 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
+from functools import partial
 from operator import itemgetter
 
 import trio
@@ -143,9 +144,7 @@ class Reader:
         for a slow route from now on.
         """
         self._source = source
-        self._encode_change = encode
-        self._home = home
-        self._operations = operations
+        self._split = partial(demultiplex, home=home, operations=operations, encode=encode)
         self._routes = {route.collection: route for route in routes}
         self.options = next(iter(self._routes.values())).options
         """The options of its change streams."""
@@ -202,7 +201,7 @@ class Reader:
             return False
         if other.oldest_frontier < self.oldest_frontier:
             return False
-        if not all(route.has_room for route in (*self.routes, *other.routes)):
+        if not all(route.account.has_room for route in (*self.routes, *other.routes)):
             return False
         self._routes |= other._routes
         other._routes = {}
@@ -335,7 +334,10 @@ class Reader:
     async def _deliver(self, reply: Reply, routes: dict[str, Route]) -> None:
         """Deliver a reply's events to their routes, and advance all frontiers to its token."""
         if reply.events:
-            for collection, found in (await self._demultiplex(reply, routes)).items():
+            frontiers = {name: route.frontier for name, route in routes.items() if route.is_open}
+            split = partial(self._split, reply.events, frontiers=frontiers)
+            by_collection = await run_encoding(split, size_bytes=reply.size_bytes)
+            for collection, found in by_collection.items():
                 route = routes[collection]
                 if not route.is_open:  # it has ended meanwhile
                     continue
@@ -397,25 +399,9 @@ class Reader:
         route, waited_s = delivery.route, trio.current_time() - delivery.began_at
         return (
             self._delay_s[route.collection] + waited_s >= _MAX_DELAY_S
-            and route.waits_for_lane
+            and route.account.waits_for_quota
             and any(other.is_idle for other in self._routes.values())
         )
-
-    async def _demultiplex(
-        self, reply: Reply, routes: Mapping[str, Route]
-    ) -> Mapping[str, CollectionEvents]:
-        frontiers = {name: route.frontier for name, route in routes.items() if route.is_open}
-
-        def encode() -> Mapping[str, CollectionEvents]:
-            return demultiplex(
-                reply.events,
-                frontiers=frontiers,
-                home=self._home,
-                operations=self._operations,
-                encode=self._encode_change,
-            )
-
-        return await run_encoding(encode, size_bytes=reply.size_bytes)
 
     def _reopen(self) -> None:
         """Open another change stream after the current delivery."""

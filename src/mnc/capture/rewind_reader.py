@@ -7,6 +7,7 @@ rewind in a header, by which consumers recognise it.
 
 from collections.abc import Collection, Sequence
 from contextlib import aclosing
+from dataclasses import dataclass, field
 from functools import partial
 
 from mnc.capture.demultiplex import FIRST_BATCH_SIZE, CollectionEvents, demultiplex, next_batch_size
@@ -26,6 +27,7 @@ from mnc.mongo.change_stream import (
 from mnc.tasks import run_encoding
 
 
+@dataclass(slots=True, kw_only=True, eq=False)
 class RewindReader:
     """Read one collection's earlier changes for its route.
 
@@ -33,22 +35,16 @@ class RewindReader:
     rewind.
     """
 
-    def __init__(
-        self,
-        *,
-        rewind: Rewind,
-        source: MongoChangeSource,
-        encode: Encode,
-        home: str,
-        operations: Collection[str],
-    ) -> None:
-        """`home` is the database that MONGO_URI names, and `operations` are those to publish."""
-        self.rewind = rewind
-        self.is_complete = rewind.replayed >= rewind.since
-        self._source = source
-        self._encode_change = encode
-        self._home = home
-        self._operations = operations
+    rewind: Rewind
+    source: MongoChangeSource
+    encode: Encode
+    home: str
+    """The database that MONGO_URI names."""
+    operations: Collection[str]
+    is_complete: bool = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.is_complete = self.rewind.replayed >= self.rewind.since
 
     async def run(self, route: Route) -> None:
         """Deliver events up to the start of the rewind, unless the route ends before.
@@ -60,10 +56,9 @@ class RewindReader:
         route.observer.backfill_began(self.rewind, estimated=0)
         start: Start = StartAt(self.rewind.replayed.cluster_time)
         try:
-            while self._goes_on(route):
-                async with aclosing(
-                    await self._source.open((route.collection,), start=start)
-                ) as stream:
+            while route.is_open and not self.is_complete:
+                stream = await self.source.open((route.collection,), start=start)
+                async with aclosing(stream):
                     start = StartAfter(await self._read(stream, route))
         except Exception as failure:
             error = explained(failure)
@@ -77,9 +72,6 @@ class RewindReader:
             f"the rewind ends early, after {self.rewind.events} changes: {reason}",
             traceback=traceback,
         )
-
-    def _goes_on(self, route: Route) -> bool:
-        return route.is_open and not self.is_complete
 
     async def _read(self, stream: MongoChangeStream, route: Route) -> ResumeToken:
         """Deliver replies until nothing is left to do, or an invalidate event closes the stream.
@@ -117,9 +109,9 @@ class RewindReader:
         found = demultiplex(
             reply.events,
             frontiers={collection: self.rewind.replayed},
-            home=self._home,
-            operations=lambda _: self._operations,
-            encode=self._encode_change,
+            home=self.home,
+            operations=lambda _: self.operations,
+            encode=self.encode,
         )
         return found.get(collection) or CollectionEvents()
 

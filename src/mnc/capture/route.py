@@ -69,15 +69,16 @@ class Route:
         """Whether a reader has found out what follows the position where the lane began."""
         self.frontier = reached.token
         """The token up to which every event of the collection has been delivered."""
-        self._account = account
+        self.account = account
         self._max_reservation_bytes = min(
-            _MAX_RESERVATION_BYTES, account.limit_bytes // _MIN_RESERVATIONS
+            _MAX_RESERVATION_BYTES, account.budget.limit_bytes // _MIN_RESERVATIONS
         )
         self._taken = reached.token
         """The token of the last event that the lane took."""
         self._buffer: deque[EncodedEvent] = deque()
         self._changed = trio.Event()
-        self._ended = False
+        self.is_open = True
+        """Whether the lane still wants events."""
         self._error: MncError | None = None
 
     @property
@@ -88,32 +89,17 @@ class Route:
     @property
     def has_news(self) -> bool:
         """Whether `take` wouldn't wait."""
-        return bool(self._buffer) or self._ended
+        return bool(self._buffer) or not self.is_open
 
     @property
     def is_idle(self) -> bool:
         """Whether everything that was delivered is stored, so that the lane has nothing to do."""
-        return self._account.held_bytes == 0
-
-    @property
-    def is_open(self) -> bool:
-        """Whether the lane still wants events."""
-        return not self._ended
-
-    @property
-    def has_room(self) -> bool:
-        """Whether the lane uses less than half of its quota of the budget."""
-        return self._account.has_room
-
-    @property
-    def waits_for_lane(self) -> bool:
-        """Whether a delivery waits until this lane has stored some of its own events."""
-        return self._account.waits_for_quota
+        return self.account.held_bytes == 0
 
     def deliver_now(self, events: Sequence[EncodedEvent]) -> bool:
         """Deliver `events` as `deliver` does, if that needn't wait; return whether it worked."""
         size_bytes = held_bytes(events)
-        if size_bytes > self._max_reservation_bytes or not self._account.reserve_now(size_bytes):
+        if size_bytes > self._max_reservation_bytes or not self.account.reserve_now(size_bytes):
             return False
         self._put(events)
         return True
@@ -128,7 +114,7 @@ class Route:
         while events and self.is_open:
             first, size_bytes = first_within(events, max_bytes=self._max_reservation_bytes)
             try:
-                await self._account.reserve(size_bytes)
+                await self.account.reserve(size_bytes)
             except trio.ClosedResourceError:
                 return
             self._put(first)
@@ -162,7 +148,7 @@ class Route:
         while not self._buffer:
             if self._error is not None:
                 raise self._error
-            if self._ended:
+            if not self.is_open:
                 return ()
             await self._changed.wait()
         taken, _ = first_within(islice(self._buffer, max_events), max_bytes=max_bytes)
@@ -173,19 +159,19 @@ class Route:
 
     def release(self, events: Sequence[EncodedEvent]) -> None:
         """Free the bytes of events that were taken and are stored now."""
-        self._account.release(held_bytes(events))
+        self.account.release(held_bytes(events))
 
     def end(self, error: MncError | None = None) -> None:
         """End the route after what has been delivered. Later calls have no effect."""
-        if not self._ended:
-            self._ended = True
+        if self.is_open:
+            self.is_open = False
             self._error = error
             self._wake()
 
     def close(self) -> None:
         """Drop all events, free their bytes, and end the route. Idempotent."""
         self._buffer.clear()
-        self._account.close()
+        self.account.close()
         self.end()
 
     def _wake(self) -> None:
@@ -260,39 +246,34 @@ class Account:
     """
 
     def __init__(self, budget: ByteBudget) -> None:
-        self._budget = budget
+        self.budget = budget
         self.held_bytes = 0
         """What this account holds now. Only the budget and the account change it."""
         self.is_closed = False
 
     @property
-    def limit_bytes(self) -> int:
-        """The most that all accounts hold together."""
-        return self._budget.limit_bytes
-
-    @property
     def has_room(self) -> bool:
         """Whether it uses less than half of its quota, so that it can take a burst."""
-        return 2 * self.held_bytes < self._budget.free_bytes
+        return 2 * self.held_bytes < self.budget.free_bytes
 
     @property
     def waits_for_quota(self) -> bool:
         """Whether a reservation waits until this account itself releases something."""
-        request = self._budget.waiting.get(self)
+        request = self.budget.waiting.get(self)
         return request is not None and self.exceeds_quota(request.size_bytes)
 
     def exceeds_quota(self, size_bytes: int) -> bool:
         """Return whether the account has to release something before it may hold these, too."""
         # The quota shrinks with the reservation itself, so compare what would be true after it.
         held = self.held_bytes
-        return held > 0 and held + size_bytes > self._budget.free_bytes - size_bytes
+        return held > 0 and held + size_bytes > self.budget.free_bytes - size_bytes
 
     def reserve_now(self, size_bytes: int) -> bool:
         """Hold `size_bytes` if they fit and no reservation waits; return whether it worked.
 
         This is for a single event, which would be late if other tasks ran in between.
         """
-        budget = self._budget
+        budget = self.budget
         if self.is_closed or budget.waiting or size_bytes > budget.free_bytes:
             return False
         if self.exceeds_quota(size_bytes):
@@ -311,14 +292,14 @@ class Account:
         """
         if self.is_closed:
             raise trio.ClosedResourceError("the account is closed")
-        waiting = self._budget.waiting
+        waiting = self.budget.waiting
         request = waiting[self] = _Request(size_bytes)
-        self._budget.admit()
+        self.budget.admit()
         try:
             await request.done.wait()
         except trio.Cancelled:
             if waiting.pop(self, None):
-                self._budget.admit()
+                self.budget.admit()
             else:
                 self.release(size_bytes)
             raise
@@ -332,12 +313,12 @@ class Account:
         if size_bytes > self.held_bytes:
             raise ValueError("an account gives back at most what it holds")
         self.held_bytes -= size_bytes
-        self._budget.used_bytes -= size_bytes
-        self._budget.admit()
+        self.budget.used_bytes -= size_bytes
+        self.budget.admit()
 
     def close(self) -> None:
         """Give back everything and wake the task that waits on this account. Idempotent."""
-        if request := self._budget.waiting.pop(self, None):
+        if request := self.budget.waiting.pop(self, None):
             request.done.set()
         self.release(self.held_bytes)
         self.is_closed = True

@@ -153,23 +153,19 @@ class LaneBuilder:
         self, route: Route, reached: ResumeToken, snapshot: Snapshot
     ) -> SnapshotPublisher:
         own = self.settings.of(route.collection)
-        return SnapshotPublisher(
-            snapshot=snapshot,
-            reader=SnapshotReader(
-                namespace=Namespace.of(route.collection, home=self.home),
-                route=route,
-                documents=self.documents,
-                encode=self.settings.encode,
-                where=snapshot.where,
-                documents_per_s=self.documents_per_s
-                if snapshot.documents_per_s is None
-                else snapshot.documents_per_s,
-                operations=own.operations,
-                has_begun=snapshot.documents > 0 or reached == snapshot.begin,
-            ),
+        namespace, per_s = Namespace.of(route.collection, home=self.home), snapshot.documents_per_s
+        reader = SnapshotReader(
+            namespace=namespace,
             route=route,
-            chunks=self._chunks[own.nats_stream_name],
+            documents=self.documents,
+            encode=self.settings.encode,
+            search=self.documents.search(namespace, snapshot.where) if snapshot.where else None,
+            documents_per_s=self.documents_per_s if per_s is None else per_s,
+            operations=own.operations,
+            has_begun=snapshot.documents > 0 or reached == snapshot.begin,
         )
+        chunks = self._chunks[own.nats_stream_name]
+        return SnapshotPublisher(snapshot=snapshot, reader=reader, route=route, chunks=chunks)
 
     def build_reader(
         self,

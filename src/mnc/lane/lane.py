@@ -18,6 +18,7 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import count
 
 import trio
@@ -29,7 +30,7 @@ from mnc.lane.publisher import Publisher
 from mnc.lane.snapshot_publisher import SnapshotPublisher
 from mnc.model import Backfill, Checkpoint, EncodedEvent, Namespace, Position, Snapshot
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
-from mnc.nats.writers import MAX_BATCH_EVENTS
+from mnc.nats.writers import MAX_BATCH_BYTES, MAX_BATCH_EVENTS
 from mnc.tasks import Backoff
 from mnc.telemetry.lane import LaneTelemetry
 
@@ -109,7 +110,7 @@ class Lane:
                 nursery.start_soon(self._read_rewind, self.rewind_reader)
             if self.snapshots is not None:
                 nursery.start_soon(run, self.snapshots.reader.run)
-                nursery.start_soon(run, self._copy)
+                nursery.start_soon(run, partial(self._copy, self.snapshots))
             await run(self._publish_all)
             nursery.cancel_scope.cancel()
         if self.rewind_reader is not None and self.position.backfill is None:
@@ -138,10 +139,12 @@ class Lane:
 
     async def _publish_next(self) -> bool:
         """Store the next batch of the route; return whether there was one."""
-        max_bytes = self.publisher.stream.max_batch_bytes
+        snapshots = self.snapshots
+        # During a snapshot, this is all that changes get of a turn.
+        max_bytes = self.publisher.stream.max_batch_bytes if snapshots is None else MAX_BATCH_BYTES
         events = await self.route.take(max_events=MAX_BATCH_EVENTS, max_bytes=max_bytes)
         if events:
-            await self._store(events if self.snapshots is None else self.snapshots.mark(events))
+            await self._store(events if snapshots is None else list(map(snapshots.mark, events)))
             self.route.release(events)
         return bool(events)  # and don't keep them, or a quiet lane would hold its last ones
 
@@ -156,9 +159,7 @@ class Lane:
             self.keeper.published = backfill.documents - backfill.skipped
         self.keeper.advance(self.publisher.reached)
 
-    async def _copy(self) -> None:
-        snapshots = self.snapshots
-        assert snapshots is not None  # noqa: S101 - or this wouldn't run
+    async def _copy(self, snapshots: SnapshotPublisher) -> None:
         await snapshots.run(store=self._store, finish=self._finish)
         self.snapshots = None
 

@@ -18,7 +18,7 @@ other refusals, such as a full stream or missing permissions, end the lane.
 
 import random
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 
 import trio
 
@@ -94,6 +94,7 @@ class BatchSize:
             self._largest = self.max_events
 
 
+@dataclass(slots=True, kw_only=True, eq=False)
 class Publisher:
     """Publish one collection's events behind a fence.
 
@@ -102,36 +103,20 @@ class Publisher:
     marker that this publisher wrote.
     """
 
-    def __init__(
-        self,
-        *,
-        stream: JetStream,
-        remedies: Remedies,
-        collection: str,
-        reached: Checkpoint,
-        epoch: Epoch,
-        in_flight: trio.CapacityLimiter,
-        observer: LaneTelemetry,
-        rng: random.Random,
-    ) -> None:
-        self.stream = stream
-        self._remedies = remedies
-        self._collection = collection
-        self._reached = reached
-        self._epoch = epoch
-        self._in_flight = in_flight
-        self._observer = observer
-        self._rng = rng
-        self._confirmed_at = trio.current_time()
-        """When the stream was last asked something that proved that it has `reached`."""
-        self._batch_size = BatchSize()
-        self._has_fence = False
-        """Whether the marker is this publisher's, so that nothing sent earlier can be stored."""
-
-    @property
-    def reached(self) -> Checkpoint:
-        """The position up to which events are stored, and the fence for the next batch."""
-        return self._reached
+    stream: JetStream
+    remedies: Remedies
+    collection: str
+    reached: Checkpoint
+    """The position up to which events are stored, and the fence for the next batch."""
+    epoch: Epoch
+    in_flight: trio.CapacityLimiter
+    observer: LaneTelemetry
+    rng: random.Random
+    _confirmed_at: float = field(default_factory=trio.current_time, init=False)
+    """When the stream was last asked something that proved that it has `reached`."""
+    _batch_size: BatchSize = field(default_factory=BatchSize, init=False)
+    _has_fence: bool = field(default=False, init=False)
+    """Whether the marker is this publisher's, so that nothing sent earlier can be stored."""
 
     async def publish(self, events: Sequence[EncodedEvent]) -> None:
         """Store `events`, at least one.
@@ -168,7 +153,7 @@ class Publisher:
                     continue
             attempt += 1
             if not isinstance(error, BrokenOffError):
-                self._observer.retrying(error)
+                self.observer.retrying(error)
             self._has_fence = False
             rest = await self._renew_fence((*sent, *events[len(sent) :]))
             if len(rest) == len(events):
@@ -177,7 +162,7 @@ class Publisher:
                 if isinstance(error, OutcomeUnknownError):
                     # The batch may be too large for a slow link.
                     self._batch_size.note_failed(len(sent))
-                await trio.sleep(_RETRY.delay_s(attempt, self._rng))
+                await trio.sleep(_RETRY.delay_s(attempt, self.rng))
             events = events[len(events) - len(rest) :]
 
     @property
@@ -193,8 +178,8 @@ class Publisher:
         """
         if not self.must_check:
             return
-        asked_at, reached = trio.current_time(), self._reached
-        found = await self.stream.recheck_position(self._collection)
+        asked_at, reached = trio.current_time(), self.reached
+        found = await self.stream.recheck_position(self.collection)
         if reached.stream_seq > (_NO_MARKER if found is None else found.stream_seq):
             raise self._fence_lost(reached, found)
         self._confirmed_at = max(self._confirmed_at, asked_at)
@@ -209,9 +194,9 @@ class Publisher:
         if not self._has_fence:
             await self._renew_fence(())
         position = replace(
-            self._position(backfill.end), quiet_since=self._reached.position.quiet_from
+            self._position(backfill.end), quiet_since=self.reached.position.quiet_from
         )
-        self._reached = Checkpoint(position=position, stream_seq=await self._write_marker(position))
+        self.reached = Checkpoint(position=position, stream_seq=await self._write_marker(position))
 
     async def _store_substitute(
         self, event: EncodedEvent, error: SinkError
@@ -226,7 +211,7 @@ class Publisher:
             if not isinstance(refused, _OWN_FAULT):
                 raise refused
             try:
-                event = await self._remedies.substitute(event, refused)
+                event = await self.remedies.substitute(event, refused)
             except SinkUnavailableError as unavailable:
                 return (event,), unavailable
             refused = await self._attempt((event,))
@@ -241,12 +226,12 @@ class Publisher:
         await self._wait_for_turn()
         try:
             sent_at = trio.current_time()
-            with self._observer.tracer.publish(events) as headers:
+            with self.observer.tracer.publish(events) as headers:
                 batch = Batch(
                     events=events,
-                    collection=self._collection,
+                    collection=self.collection,
                     position=self._position(events[-1].token, events[-1].backfill),
-                    expected_seq=self._reached.stream_seq,
+                    expected_seq=self.reached.stream_seq,
                     headers=headers,
                 )
                 stream_seq = await self.stream.publish(batch)
@@ -265,18 +250,18 @@ class Publisher:
                 raise
             return error
         finally:
-            self._in_flight.release()
-        self._reached = Checkpoint(position=batch.position, stream_seq=stream_seq)
+            self.in_flight.release()
+        self.reached = Checkpoint(position=batch.position, stream_seq=stream_seq)
         self._confirmed_at = sent_at
-        self._observer.published(events, ack_s=trio.current_time() - sent_at)
+        self.observer.published(events, ack_s=trio.current_time() - sent_at)
         return None
 
     def _position(self, token: ResumeToken, backfill: Backfill | None = None) -> Position:
         """Return the position after everything up to `token`."""
-        reached = self._reached.position
+        reached = self.reached.position
         return Position(
             token=token,
-            epoch=self._epoch,
+            epoch=self.epoch,
             backfill=backfill,
             last_event=token.event_time or reached.known_event,
             database=reached.database,
@@ -295,17 +280,17 @@ class Publisher:
         while True:
             written, error = await self._try_to_write_marker()
             found = await self._read_again()
-            stored = count_stored(self._reached, events, found)
+            stored = count_stored(self.reached, events, found)
             if stored is None:
-                raise self._fence_lost(self._reached, found) from error
+                raise self._fence_lost(self.reached, found) from error
             stream_seq = _NO_MARKER if found is None else found.stream_seq
-            position = self._reached.position
+            position = self.reached.position
             if stored:
-                self._observer.recovered(events[:stored])
+                self.observer.recovered(events[:stored])
                 last, events = events[stored - 1], events[stored:]
                 position = self._position(last.token, last.backfill)
-            self._reached = replace(self._reached, position=position, stream_seq=stream_seq)
-            if written == self._reached.stream_seq:
+            self.reached = replace(self.reached, position=position, stream_seq=stream_seq)
+            if written == self.reached.stream_seq:
                 self._has_fence = True
                 return events
             if error is not None and not isinstance(error, _PASSING):
@@ -315,29 +300,29 @@ class Publisher:
             if attempt >= _MAX_ATTEMPTS:
                 raise error or FenceLostError("another writer keeps replacing the position marker")
             if attempt > 1:
-                await trio.sleep(_RETRY.delay_s(attempt, self._rng))
+                await trio.sleep(_RETRY.delay_s(attempt, self.rng))
 
     async def _try_to_write_marker(self) -> tuple[StreamSeq | None, SinkError | None]:
         """Replace the marker by an equal one; return its sequence number or the error."""
         try:
-            written = await self._write_marker(self._reached.position)
+            written = await self._write_marker(self.reached.position)
         except SinkError as error:
             if not isinstance(error, FenceLostError):
-                self._observer.retrying(error)
+                self.observer.retrying(error)
             return None, error
-        self._reached = replace(self._reached, stream_seq=written)
+        self.reached = replace(self.reached, stream_seq=written)
         return written, None
 
     async def _write_marker(self, position: Position) -> StreamSeq:
         """Replace the marker; return the sequence number of the new one."""
         batch = Batch(
-            collection=self._collection, position=position, expected_seq=self._reached.stream_seq
+            collection=self.collection, position=position, expected_seq=self.reached.stream_seq
         )
         await self._wait_for_turn()
         try:
             return await self.stream.publish(batch)
         finally:
-            self._in_flight.release()
+            self.in_flight.release()
 
     async def _wait_for_turn(self) -> None:
         """Wait until another batch may be in flight; the caller releases the limiter.
@@ -345,9 +330,9 @@ class Publisher:
         If one may, this doesn't yield to the event loop, which would delay a single event.
         """
         try:
-            self._in_flight.acquire_nowait()
+            self.in_flight.acquire_nowait()
         except trio.WouldBlock:
-            await self._in_flight.acquire()
+            await self.in_flight.acquire()
 
     async def _read_again(self) -> Checkpoint | None:
         """Read the collection's position, and wait for NATS without end."""
@@ -355,11 +340,11 @@ class Publisher:
         while True:
             await self.stream.wait_connected()
             try:
-                return await self.stream.recheck_position(self._collection)
+                return await self.stream.recheck_position(self.collection)
             except SinkUnavailableError as error:
                 attempt += 1
-                self._observer.retrying(error)
-                await trio.sleep(_RETRY.delay_s(attempt, self._rng))
+                self.observer.retrying(error)
+                await trio.sleep(_RETRY.delay_s(attempt, self.rng))
 
     def _fence_lost(self, reached: Checkpoint, found: Checkpoint | None) -> FenceLostError:
         """Return the error for a position in the stream that doesn't follow from `reached`."""

@@ -94,15 +94,13 @@ class SnapshotPublisher:
 
     async def _copy_next(self, store: Store, finish: Callable[[Snapshot], Awaitable[None]]) -> bool:
         """Store the next documents; return whether there are no more."""
-        is_complete = False
         async with self.chunks, self.turn:
-            if is_open := self.route.is_open:
+            if self.route.is_open:
                 is_complete = await self._take_turn(store)
-            if is_complete:
-                await finish(self.snapshot)
-        if not is_open:
-            await trio.sleep_forever()
-        return is_complete
+                if is_complete:
+                    await finish(self.snapshot)
+                return is_complete
+        return await trio.sleep_forever()
 
     async def _take_turn(self, store: Store) -> bool:
         """Store documents until changes wait; return whether there are no more documents."""
@@ -114,7 +112,7 @@ class SnapshotPublisher:
             part = await self.reader.answer()
             is_over = (
                 part.is_last
-                or self.reader.searches
+                or self.reader.search is not None
                 or self.reader.documents_per_s
                 or self.route.has_news
             )
@@ -134,11 +132,8 @@ class SnapshotPublisher:
         """Whether changes came lately, so that the next ones shouldn't wait long."""
         return trio.current_time() - self._changed_at < _LATELY_S
 
-    def mark(self, changes: Sequence[EncodedEvent]) -> Sequence[EncodedEvent]:
-        """Add the progress to changes that are stored now, in case the last one is the position."""
-        return [self._mark(change) for change in changes]
-
-    def _mark(self, change: EncodedEvent) -> EncodedEvent:
+    def mark(self, change: EncodedEvent) -> EncodedEvent:
+        """Add the progress to a change that is stored now, in case it becomes the position."""
         if change.backfill is not None:
             return change  # it begins another snapshot
         self.snapshot = self.snapshot._replace(since=change.token)
@@ -167,36 +162,26 @@ class Part:
     """Whether the collection has no more documents."""
 
 
+@dataclass(kw_only=True, eq=False)
 class SnapshotReader:
     """Read and encode the documents of one collection, a chunk for each `ask`."""
 
-    def __init__(
-        self,
-        *,
-        namespace: Namespace,
-        route: Route,
-        documents: MongoDocuments,
-        encode: Encode,
-        where: str,
-        documents_per_s: int,
-        operations: Collection[str],
-        has_begun: bool,
-    ) -> None:
-        """`where` selects the documents. With `has_begun`, consumers know of the snapshot."""
-        self.documents_per_s = documents_per_s
-        """0 means no limit."""
-        self._route = route
-        self._namespace = namespace
-        self._documents = documents
-        self._encode_change = encode
-        self.searches = bool(where)
-        """Whether `look_up` has to be called before each `ask`."""
-        self._search: MongoSearch | None = documents.search(namespace, where) if where else None
+    namespace: Namespace
+    route: Route
+    documents: MongoDocuments
+    encode: Encode
+    search: MongoSearch | None
+    """Selects the documents. With it, `look_up` has to be called before each `ask`."""
+    documents_per_s: int
+    """0 means no limit."""
+    operations: Collection[str]
+    """The operations that are published; they may contain `snapshotBegin` and `snapshotEnd`."""
+    has_begun: bool
+    """Whether consumers know of the snapshot."""
+
+    def __post_init__(self) -> None:
         self._found: Found | None = None
         """What the search has found, and isn't read yet."""
-        self._operations = operations
-        """The operations that are published; they may contain `snapshotBegin` and `snapshotEnd`."""
-        self._has_begun = has_begun
         self._limit = self._brief_limit = FIRST_BATCH_SIZE
         self._ask, self._asked = trio.open_memory_channel[tuple[Snapshot, bool]](1)
         self._answer, self._answers = trio.open_memory_channel[Part | MncError](1)
@@ -208,10 +193,10 @@ class SnapshotReader:
 
         Cancellation: it can be repeated.
         """
-        if self._search is None or self._found is not None:
+        if self.search is None or self._found is not None:
             return
         try:
-            self._found = await self._search.next(
+            self._found = await self.search.next(
                 snapshot.after,
                 since=snapshot.since.cluster_time,
                 limit=self._limit_of(briefly=briefly),
@@ -250,7 +235,7 @@ class SnapshotReader:
     async def estimate(self) -> int:
         """Return about how many documents the collection has. Raises like `answer`."""
         try:
-            return await self._documents.estimate(self._namespace)
+            return await self.documents.estimate(self.namespace)
         except MncError as error:
             raise _explained(error) from error
 
@@ -266,23 +251,23 @@ class SnapshotReader:
         if found is not None and not found.keys:
             chunk = Chunk(documents=(), size_bytes=0)
         else:
-            chunk = await self._documents.read(
-                self._namespace,
+            chunk = await self.documents.read(
+                self.namespace,
                 after=snapshot.after,
                 since=snapshot.since.cluster_time,
                 limit=limit,
-                pipeline=self._route.options.pipeline,
+                pipeline=self.route.options.pipeline,
                 keys=None if found is None else found.keys,
             )
         events: list[EncodedEvent] = []
-        if not self._has_begun:
-            self._has_begun = True
+        if not self.has_begun:
+            self.has_begun = True
             events += self._tell("snapshotBegin", snapshot, snapshot.begin)
         if chunk.documents:
             encode = partial(self._encode, chunk.documents, snapshot)
             events += await run_encoding(encode, size_bytes=chunk.size_bytes)
             for (field, reason), documents in _count_defects(chunk).items():
-                self._route.observer.incomplete(field, reason, documents)
+                self.route.observer.incomplete(field, reason, documents)
             count, took_s = len(chunk.documents), trio.current_time() - began_at
             self._limit = next_batch_size(limit, events=count, size_bytes=chunk.size_bytes)
             brief = max(round(count * _BRIEF_S / took_s), _BRIEF_DOCUMENTS)
@@ -306,10 +291,10 @@ class SnapshotReader:
 
         They must not hear of a snapshot of some documents, or they would delete the others.
         """
-        if snapshot.where or operation not in self._operations:
+        if snapshot.where or operation not in self.operations:
             return []
-        change = snapshot_event(operation, self._namespace, token, at=_now())
-        event = self._encode_change(change, self._route.collection)
+        change = snapshot_event(operation, self.namespace, token, at=_now())
+        event = self.encode(change, self.route.collection)
         if operation == "snapshotBegin":  # otherwise the position after it has no snapshot
             event = with_progress(event, snapshot)
         return [event]
@@ -324,9 +309,7 @@ class SnapshotReader:
                 continue
             progress = _progress(snapshot, documents, count, skipped)
             change = with_token(document.change, progress, read_at=read_at)
-            events.append(
-                with_progress(self._encode_change(change, self._route.collection), progress)
-            )
+            events.append(with_progress(self.encode(change, self.route.collection), progress))
         return events
 
 
