@@ -24,7 +24,7 @@ is served before all later requests, because large events would starve otherwise
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
@@ -151,7 +151,9 @@ class Route:
             if not self.is_open:
                 return ()
             await self._changed.wait()
-        taken, _ = first_within(islice(self._buffer, max_events), max_bytes=max_bytes)
+        taken: Sequence[EncodedEvent] = list(islice(self._buffer, max_events))
+        if self.account.held_bytes > max_bytes:
+            taken, _ = first_within(taken, max_bytes=max_bytes)
         for _ in taken:
             self._buffer.popleft()
         self._taken = taken[-1].token
@@ -180,18 +182,21 @@ class Route:
 
 
 def first_within(
-    events: Iterable[EncodedEvent], *, max_bytes: int
+    events: Sequence[EncodedEvent], *, max_bytes: int
 ) -> tuple[Sequence[EncodedEvent], int]:
     """Return the first events that fit into `max_bytes`, at least one, and their size."""
-    first: list[EncodedEvent] = []
+    # Adding up all at once is quicker, unless most of them don't fit.
+    if events[0].size_bytes * len(events) <= max_bytes:
+        size_bytes = held_bytes(events)
+        if size_bytes <= max_bytes:
+            return events, size_bytes
     size_bytes = 0
-    for event in events:
+    for count, event in enumerate(events):
         with_it = size_bytes + event.size_bytes
-        if with_it > max_bytes and first:
-            break
-        first.append(event)
+        if with_it > max_bytes and count:
+            return events[:count], size_bytes
         size_bytes = with_it
-    return first, size_bytes
+    return events, size_bytes
 
 
 @dataclass(slots=True, eq=False)
