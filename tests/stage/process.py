@@ -45,8 +45,6 @@ class _StoreInDatabase(FakeCheckpointStore):
 class World:
     """What outlives a process: the database, the stream and the token documents."""
 
-    home = DATABASE
-
     def __init__(self, *, source=None, latency=one_millisecond, duplicate_window_s=120.0):
         self.source = source or FakeSource(latency=latency)
         self.stream = FakeStream(latency=latency, duplicate_window_s=duplicate_window_s)
@@ -173,7 +171,7 @@ def build_on(
     """Return a builder on a world of fakes."""
     broken = {}
     return RecordingBuilder(
-        home=world.home,
+        home=getattr(world, "home", DATABASE),
         source=lambda _: world.source,
         documents=FakeDocuments(world.source),
         streams={
@@ -196,28 +194,15 @@ def build_on(
 class Process:
     """One run of a connector over a world; cancelling `run` is its crash."""
 
-    def __init__(
-        self,
-        world,
-        *collections,
-        epoch=0,
-        budget_bytes=10**9,
-        seed=0,
-        **parts,
-    ):
+    def __init__(self, world, *collections, epoch=0, seed=0, **parts):
         """`parts` are further arguments of `build_on`."""
         rng = random.Random(seed)
         self._world = world
         self.metrics = Metrics()
         self.released = []
         """Each collection that was released, with its epoch."""
-        self.builder = build_on(
-            world,
-            budget_bytes=budget_bytes,
-            rng=rng,
-            **parts,
-        )
-        self._lanes = Lanes(world.home, self.metrics)
+        self.builder = build_on(world, rng=rng, **parts)
+        self._lanes = Lanes(self.builder.home, self.metrics)
         self.supervisor = Supervisor(
             lanes=self._lanes,
             builder=self.builder,
