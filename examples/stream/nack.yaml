@@ -12,6 +12,7 @@ spec:
   subjects: ["cs.>", "cs_position.*", "cs_deadletter.*"]
   storage: file # NACK's default is memory
   replicas: 3
+  maxAge: 0s # with --control-loop, events would expire after a year
   discard: new # the default loses events that consumers haven't read when the stream is full
   # mnc needs these three.
   allowAtomicPublish: true

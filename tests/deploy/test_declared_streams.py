@@ -34,7 +34,7 @@ _OF_TERRAFORM = {
 
 def _nack():
     spec = yaml.safe_load((_FOLDER / "nack.yaml").read_text())["spec"]
-    assert spec.pop("preventDelete") is True
+    assert (spec.pop("preventDelete"), spec.pop("maxAge")) == (True, "0s")
     return {"storage": "memory"} | {_OF_NACK[name]: value for name, value in spec.items()}
 
 
