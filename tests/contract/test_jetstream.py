@@ -131,3 +131,14 @@ async def test_a_markers_payload_is_json_that_others_can_read(jetstream):
         "clusterTime": {"t": 1_700_000_000, "i": 5},
         "epoch": 0,
     }
+
+
+async def test_a_forgotten_marker_is_noticed_after_it_was_replaced(jetstream):
+    """Or a lane that starts again would hide from quiet ones what the stream has lost."""
+    port = jetstream.port
+    await port.ensure()
+    await port.publish(batch_of(jetstream, 1))
+    await port._api.ask("STREAM.PURGE")
+    assert await port.read_position("users") is None
+    await port.publish(batch_of(jetstream, 2))
+    assert [await port._positions.has_forgotten() for _ in range(2)] == [True, False]

@@ -19,7 +19,6 @@ _DELETED = {"KV-Operation": "DEL"}
 
 _ON_ALL = pytest.mark.parametrize("version", [None, *OLD])
 
-
 _FORM = Form("settings", 0, "first")
 
 
@@ -120,12 +119,8 @@ async def test_deletions_expire(start_own_nats, nursery):
     await it.wait_copied(599)
     assert await it.bucket.expire_deletions() == 298
     assert await it.bucket.expire_deletions() == 0
-    expected = {
-        "0": "",
-        **{str(number): "1h" for number in range(1, 299)},
-        "299": "DEL",
-        "=expiring": "DEL",
-    }
+    expiring = {str(number): "1h" for number in range(1, 299)}
+    expected = {"0": "", **expiring, "299": "DEL", "=expiring": "DEL"}
     await it.wait_for(expected)
     server.stop()
     server = start_own_nats(server.data_dir, port=server.port)

@@ -91,6 +91,8 @@ class MarkedPositions:
         self._newest: dict[str, StreamSeq] = {}
         """The markers that were found or written since `has_forgotten` looked, and the last one
         before."""
+        self._has_gone_back = False
+        """Whether one of them was missing meanwhile, and may have been replaced since."""
         self._marked: dict[str, tuple[str, str | None, Collection[str]]] = {}
         """The subject of each collection's marker, and the filters that it names."""
 
@@ -100,6 +102,7 @@ class MarkedPositions:
         _, _, earlier = self._marked.get(collection, (None, None, ()))
         last = await last_positions(self._api, self._subjects, collection, earlier=earlier)
         self._note_filters(collection, last.name, last.earlier)
+        self._has_gone_back |= last.marker_seq < self._newest.get(collection, NO_MESSAGE)
         if last.marker is not None:
             self.note_newest(collection, last.marker.stream_seq)
         found = last.fenced_by_marker
@@ -153,9 +156,11 @@ class MarkedPositions:
         for name in sorted(noted, key=noted.__getitem__)[:-1]:
             if self._newest.get(name) == noted[name]:
                 del self._newest[name]
-        if all(it and it.stream_seq >= seq for it, seq in zip(found, noted.values(), strict=True)):
+        pairs = zip(found, noted.values(), strict=True)
+        if not self._has_gone_back and all(it and it.stream_seq >= seq for it, seq in pairs):
             return False
         self._newest.clear()
+        self._has_gone_back = False
         return True
 
     def remember(self, collection: str, marker: Checkpoint) -> None:
