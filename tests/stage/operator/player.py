@@ -67,8 +67,6 @@ class _Player:
         """The last backup of the streams."""
         self._beside = None
         """The second connector and its servers."""
-        self._shares_requests = False
-        """Whether it also has the first one's token documents, so that either answers commands."""
         self._shares_stream = False
         """Whether it publishes another MongoDB to the same streams."""
 
@@ -195,7 +193,7 @@ class _Player:
                     _forget(stream, step)
                 if not step.has_markers:
                     self.promises.lose_markers(self._stream_of)
-            case do.Purge() if self._shares_requests:
+            case do.Purge() if self.promises.is_shared:
                 return  # the other one's token documents would say where this one continues
             case do.Purge():
                 self.promises.purge()
@@ -214,7 +212,7 @@ class _Player:
         is_busy = other == "nats" and self.promises.open
         if self._beside is not None or not has_begun or is_busy:
             return
-        self._shares_requests = other == "nats"
+        self.promises.is_shared = other == "nats"
         self._shares_stream = other == "mongodb"
         if other == "mongodb":
             self._saved = {}  # markers without changes would fit to either MongoDB
@@ -304,7 +302,7 @@ class _Player:
 
     async def _command(self, step):
         """Run a command, unless another connector may answer it."""
-        if not self._shares_requests:
+        if not self.promises.is_shared:
             await self._ask(step)
 
     async def _ask(self, step):

@@ -65,6 +65,8 @@ class Promises:
         self.forgotten = {}
         """When each collection was forgotten that hasn't begun anew."""
         self._doubted = set()
+        self.is_shared = False
+        """Whether another connector writes the same token documents, of which the log warns."""
         self._is_dropped = False
         """Whether the token documents were, so that only the streams knew of pauses then."""
 
@@ -204,7 +206,7 @@ class Promises:
         name, stream = command.step.collection, command.stream
         messages = [it for it in self._messages(name, stream) if it.seq > command.asked]
         match command.step:
-            case Rewind(ago_s=ago_s):
+            case Rewind(ago_s=ago_s) if not self._is_purged:
                 published = {it.change for it in messages}
                 since_s = command.asked_at.seconds - ago_s
                 return {it.data for it in self._rewound(command, since_s)} - published
@@ -221,7 +223,9 @@ class Promises:
         """Return whether documents of a snapshot aren't in its stream at all."""
         is_current = command.stream == stream_of(command.step.collection)
         is_done = isinstance(command.step, Snapshot) and command.done is not None
-        if not (is_current and is_done) or self._is_purged:
+        cancels = self._of(Cancel, command.step.collection, command.stream)
+        is_cancelled = any(it.asked_at > command.asked_at for it in cancels)
+        if not (is_current and is_done) or is_cancelled or self._is_purged:
             return False
         command.asked = 0
         return bool(self._lacking(command))
@@ -304,7 +308,7 @@ class Promises:
 
         Only the token documents say where a collection was in another one.
         """
-        if self._takes_snapshots or self.has_harm or self._is_dropped:
+        if self._takes_snapshots or self.has_harm or self._is_dropped or self.is_shared:
             return
         own = [self._streams[stream] for stream in _OWN]
         begun = [it.first_markers[name] for it in own if name in it.first_markers]
