@@ -26,6 +26,8 @@ __extension__ typedef unsigned __int128 uint128;
 
 enum { MAX_DEPTH = 32, MAX_FIELDS = 256, MAX_TOKEN = 512 };
 
+enum { VECTOR = 16 }; /* how many bytes of a text are examined at once */
+
 enum { SHORTENED_FROM = 4096, SHORT_FIELD_LIMIT = 1024 }; /* as in mnc.encode.payloads */
 
 /* From this size in bytes on, other threads run meanwhile. Less is done sooner than the
@@ -88,40 +90,19 @@ static uint64_t uint64_at(const uint8_t *at)
     return value;
 }
 
-/* Returns the first eight bytes, with zeros in place of those that `span` doesn't have. */
-INLINE uint64_t first_word(Span span)
-{
-    const uint8_t *at = span.at;
-    size_t size = size_of(span);
-    if (size >= 8)
-        return uint64_at(at);
-    if (size >= 4)
-        return uint32_at(at) | (uint64_t)uint32_at(span.end - 4) << 8 * (size - 4);
-    uint64_t word = 0;
-    while (size--)
-        word = word << 8 | at[size];
-    return word;
-}
-
 /* Returns the first zero, or the end. Names are too short for memchr to pay. */
-INLINE const uint8_t *find_zero(Span span)
+INLINE const uint8_t *find_zero(const uint8_t *at, const uint8_t *end)
 {
-    for (;; span.at += 8) {
-        uint64_t word = first_word(span);
-        uint64_t zeros = (word - IN_EACH_BYTE(1)) & ~word & IN_EACH_BYTE(0x80);
-        if (zeros)
-            return span.at + __builtin_ctzll(zeros) / 8;
-    }
+    while (at < end && *at)
+        at++;
+    return at;
 }
 
-/* Takes the first element from `elements`. All lengths in BSON are checked here and only here. */
-INLINE bool take(Span *elements, Element *element)
+/* Takes the first element from `elements`, whose name ends at `name_end`. All lengths in BSON are
+   checked here and only here. */
+INLINE bool take_rest(Span *elements, Element *element, const uint8_t *name_end)
 {
-    if (size_of(*elements) < 2)
-        return false;
-    const uint8_t *name = elements->at + 1;
-    const uint8_t *name_end = find_zero((Span){name, elements->end});
-    if (name_end == elements->end)
+    if (name_end >= elements->end)
         return false;
     const uint8_t *value = name_end + 1;
     size_t left = (size_t)(elements->end - value);
@@ -156,10 +137,16 @@ INLINE bool take(Span *elements, Element *element)
     }
     if (left < head + size + tail)
         return false;
-    element->name = (Span){name, name_end};
+    element->name = (Span){elements->at + 1, name_end};
     element->value = (Span){value + head, value + head + size};
     elements->at = element->value.end + tail;
     return tail == 0 || *element->value.end == 0;
+}
+
+static bool take(Span *elements, Element *element)
+{
+    return elements->at < elements->end &&
+           take_rest(elements, element, find_zero(elements->at + 1, elements->end));
 }
 
 /* --- JSON ------------------------------------------------------------------------------------ */
@@ -230,22 +217,27 @@ static char *put_base64(char *out, Span bytes)
     return out;
 }
 
-/* How many of these eight bytes JSON has as they are, before the first that it hasn't. */
-static size_t count_plain(uint64_t word)
+typedef int8_t Bytes __attribute__((vector_size(VECTOR)));
+typedef uint64_t Words __attribute__((vector_size(VECTOR)));
+
+/* Copies a vector. Returns how many bytes JSON has as they are, before the first that it hasn't. */
+INLINE size_t copy_plain(char *out, const uint8_t *at)
 {
-    uint64_t unusual = word | (word - IN_EACH_BYTE(' ')) | /* a subtraction marks what is less */
-                       ((word ^ IN_EACH_BYTE('"')) - IN_EACH_BYTE(1)) |
-                       ((word ^ IN_EACH_BYTE('\\')) - IN_EACH_BYTE(1));
-    unusual &= IN_EACH_BYTE(0x80);
-    return unusual ? (size_t)__builtin_ctzll(unusual) / 8 : 8;
+    Bytes bytes; /* negative beyond ASCII */
+    memcpy(&bytes, at, sizeof bytes);
+    memcpy(out, &bytes, sizeof bytes);
+    Words unusual = (Words)((bytes < ' ') | (bytes == '"') | (bytes == '\\'));
+    if (unusual[0])
+        return (size_t)__builtin_ctzll(unusual[0]) / 8;
+    return unusual[1] ? 8 + (size_t)__builtin_ctzll(unusual[1]) / 8 : VECTOR;
 }
 
-/* The size of a character beyond ASCII, or 0 if it isn't UTF-8 (table 3-7 of Unicode). */
-static size_t character_size(Span text)
+/* The size of a character beyond ASCII, or 0 if it isn't UTF-8 (table 3-7 of Unicode). Like all
+   texts in BSON, its text ends with a zero. */
+static size_t character_size(const uint8_t *at)
 {
-    const uint8_t *at = text.at;
     size_t size = at[0] < 0xE0 ? 2 : at[0] < 0xF0 ? 3 : 4;
-    if (at[0] < 0xC2 || at[0] > 0xF4 || size_of(text) < size)
+    if (at[0] < 0xC2 || at[0] > 0xF4)
         return 0;
     for (size_t i = 1; i < size; i++)
         if (at[i] >> 6 != 2)
@@ -296,7 +288,7 @@ static char *put_quoted(char *out, Span json)
 static bool is_utf8(Span text)
 {
     while (text.at < text.end) {
-        size_t size = *text.at < 0x80 ? 1 : character_size(text);
+        size_t size = *text.at < 0x80 ? 1 : character_size(text.at);
         if (size == 0)
             return false;
         text.at += size;
@@ -318,30 +310,41 @@ static char *put_escaped(char *out, const uint8_t *character)
     return out;
 }
 
-/* May write eight bytes too many. */
+/* Writes the characters before the next zero, and moves `text` there. Reads and writes up to a
+   vector too much. */
+INLINE char *put_characters(char *out, const uint8_t **text)
+{
+    for (const uint8_t *at = *text;;) {
+        size_t size;
+        while ((size = copy_plain(out, at)) == VECTOR)
+            out += VECTOR, at += VECTOR;
+        out += size, at += size;
+        if (*at == 0)
+            return *text = at, out;
+        if (*at < 0x80)
+            out = put_escaped(out, at++);
+        for (; *at >= 0x80; out += size, at += size) {
+            if ((size = character_size(at)) == 0)
+                return NULL;
+            memcpy(out, at, 4);
+        }
+    }
+}
+
 INLINE char *put_text(char *out, Span text)
 {
     *out++ = '"';
-    while (true) {
-        uint64_t word = first_word(text); /* the zeros after its end aren't plain */
-        size_t size = count_plain(word);
-        memcpy(out, &word, sizeof word);
-        if (size == sizeof word) {
-            out += sizeof word, text.at += sizeof word;
-            continue;
-        }
-        out += size, text.at += size;
-        if (text.at == text.end)
-            return put(out, "\"");
-        if (*text.at < 0x80)
-            out = put_escaped(out, text.at++);
-        for (; text.at < text.end && *text.at >= 0x80; out += size, text.at += size) {
-            size = character_size(text);
-            if (size == 0)
-                return NULL;
-            memcpy(out, text.at, size);
-        }
-    }
+    while ((out = put_characters(out, &text.at)) && text.at < text.end)
+        out = put_escaped(out, text.at++); /* a zero */
+    return out ? put(out, "\"") : NULL;
+}
+
+/* Writes the name of a field, and moves `name` to its end. */
+INLINE char *put_name(char *out, const uint8_t **name)
+{
+    /* `$` begins the names of types in Extended JSON, and those of a DBRef. */
+    out = **name == '$' ? NULL : put_characters(put(out, "\""), name);
+    return out ? put(out, "\":") : NULL;
 }
 
 static const int64_t LAST_DATE_MS = 253402300799999; /* 9999-12-31T23:59:59.999Z */
@@ -769,6 +772,13 @@ INLINE char *reserve(Writer *writer, size_t size)
     return writer->bytes + writer->size;
 }
 
+/* Does the same for BSON as JSON. A byte of text becomes six at most, and an element of 7 bytes with
+   empty binary data 44. */
+INLINE char *reserve_for(Writer *writer, Span bson)
+{
+    return reserve(writer, 7 * size_of(bson) + 64);
+}
+
 /* Notes that a text ends at `end`, followed by `after`. Returns false if `end` is NULL. */
 INLINE bool note_end(Writer *writer, char *end, const char *after)
 {
@@ -794,11 +804,12 @@ INLINE bool add_name(Names *names, Span name)
 {
     const uint64_t factor = 0x9E3779B97F4A7C15u;
     uint64_t mixed = 0;
-    for (; size_of(name) > 8; name.at += 8) {
+    for (; size_of(name) >= 8; name.at += 8) {
         mixed = (mixed ^ uint64_at(name.at)) * factor;
         mixed ^= mixed >> 29;
     }
-    uint32_t hash = (uint32_t)((mixed ^ first_word(name)) * factor >> 32);
+    mixed ^= uint64_at(name.at) << (56 - 8 * size_of(name)); /* the rest, up to its zero */
+    uint32_t hash = (uint32_t)(mixed * factor >> 32);
     uint64_t bit = 1ull << (hash >> 26);
     bool is_known = false;
     if (names->seen & bit)
@@ -809,6 +820,43 @@ INLINE bool add_name(Names *names, Span name)
     names->seen |= bit;
     names->hashes[names->count++] = hash;
     return true;
+}
+
+static char *put_elements(char *out, Span elements, bool are_fields, uint8_t style, int depth);
+
+INLINE char *put_value(char *out, Element element, uint8_t style, int depth)
+{
+    if (element.type == DOCUMENT || element.type == ARRAY)
+        return put_elements(out, element.value, element.type == DOCUMENT, style, depth + 1);
+    /* The usual style needs no call. */
+    return style == EXTENDED ? put_scalar(out, element) : put_by_style[style](out, element);
+}
+
+/* Writes a document or an array for which there is no plan. Most time is spent here, so each name
+   is read only once. */
+static char *put_elements(char *out, Span elements, bool are_fields, uint8_t style, int depth)
+{
+    Names names;
+    names.count = 0, names.seen = 0;
+    if (depth > MAX_DEPTH)
+        return NULL;
+    *out++ = are_fields ? '{' : '[';
+    while (elements.at < elements.end) {
+        Element element;
+        const uint8_t *name = elements.at + 1;
+        if (are_fields)
+            out = put_name(out, &name);
+        else
+            name = find_zero(name, elements.end);
+        if (!out || !take_rest(&elements, &element, name) ||
+            (are_fields && !add_name(&names, element.name)) ||
+            !(out = put_value(out, element, style, depth)))
+            return NULL;
+        *out = ',';
+        out += elements.at < elements.end;
+    }
+    *out++ = are_fields ? '}' : ']';
+    return out;
 }
 
 /* Replaces the comma after the last element, if there is one. */
@@ -830,21 +878,17 @@ INLINE bool write_value(Writer *writer, Element element, const Plan *plan, int d
     bool is_masked = plan && (plan->hidden.type == STRING || plan->hidden.type == BINARY);
     if (is_masked && element.type != ARRAY)
         return write_mask(writer, element, plan->hidden, depth) && write_literal(writer, ",");
-    if (element.type == DOCUMENT || element.type == ARRAY)
+    if (plan && (element.type == DOCUMENT || element.type == ARRAY))
         return write_elements(writer, element.value, element.type == DOCUMENT, plan, depth + 1) &&
                write_literal(writer, ",");
-    /* A byte of text becomes six at most, and what is written around values has less than 64. */
-    char *out = reserve(writer, 6 * size_of(element.value) + 64);
-    if (out && writer->style == EXTENDED) /* the usual one, without a call */
-        return note_end(writer, put_scalar(out, element), ",");
-    return out && note_end(writer, put_by_style[writer->style](out, element), ",");
+    char *out = reserve_for(writer, element.value);
+    return out && note_end(writer, put_value(out, element, writer->style, depth), ",");
 }
 
 INLINE bool write_name(Writer *writer, Span name)
 {
-    /* `$` begins the names of types in Extended JSON, and those of a DBRef. */
-    char *out = *name.at == '$' ? NULL : reserve(writer, 6 * size_of(name) + 64);
-    return out && note_end(writer, put_text(out, name), ":");
+    char *out = reserve_for(writer, name);
+    return out && note_end(writer, put_name(out, &name.at), "");
 }
 
 /* Writes what stands for a value: a text, or the HMAC of the value as Extended JSON. */
@@ -970,12 +1014,12 @@ static bool write_short_payload(Writer *writer, Span fields, const Plan *plan)
     Span inner = token.value;
     if (token.type != DOCUMENT || !take(&inner, &token) || token.type != STRING)
         return false;
-    char *out = reserve(writer, 6 * size_of(token.value) + 64);
+    char *out = reserve_for(writer, token.value);
     if (!out || !note_end(writer, put_text(put(out, "{\"_id\":{\"_data\":"), token.value), "},"))
         return false;
     for (size_t i = 0; i < sizeof names / sizeof *names; i++) {
         Element field = find(fields, text_of(names[i]));
-        Plan own = {follow(plan->hidden, field.name), {0}};
+        Plan own = {follow(plan->hidden, text_of(names[i])), {0}};
         size_t begin = writer->size;
         if (field.type && !(write_name(writer, field.name) && write_value(writer, field, &own, 0)))
             return false;
@@ -1203,6 +1247,14 @@ static PyObject *read_events(PyObject *module, PyObject *arguments)
     return list;
 }
 
+/* Copies the elements of a document, and its last zero. */
+static Span copy_elements(uint8_t *copy, Span elements)
+{
+    memcpy(copy, elements.at, size_of(elements));
+    copy[size_of(elements)] = 0;
+    return (Span){copy, copy + size_of(elements)};
+}
+
 #define BYTES(writer, text) (writer).bytes + (text).begin, (Py_ssize_t)((text).end - (text).begin)
 
 static PyObject *write_events(PyObject *module, PyObject *arguments)
@@ -1222,15 +1274,22 @@ static PyObject *write_events(PyObject *module, PyObject *arguments)
         hidden.type = 0;
     PyThreadState *unlocked = end - begin < UNLOCK_FROM ? NULL : PyEval_SaveThread();
 
-    Message *messages = calloc((size_t)count + 1, sizeof *messages);
+    /* Texts are read in whole vectors, so each event is copied to where more bytes follow. */
+    size_t hidden_size = size_of(hidden.value) + 1;
+    uint8_t *copies = malloc(hidden_size + size_of(events) + VECTOR);
+    Message *messages = copies ? calloc((size_t)count + 1, sizeof *messages) : NULL;
+    if (messages)
+        hidden.value = copy_elements(copies, hidden.value);
     Writer writer = {0};
-    reserve(&writer, size_of(events) + size_of(events) / 2); /* mostly enough, so it needn't move */
+    reserve(&writer, 2 * size_of(events)); /* mostly enough, so it needn't move */
     Element element;
     for (Py_ssize_t i = 0; i < count && messages && take(&events, &element); i++) {
         size_t size = writer.size;
-        if (!write_event(&writer, element.value, hidden, frames, now, &messages[i]))
+        Span fields = copy_elements(copies + hidden_size, element.value);
+        if (!write_event(&writer, fields, hidden, frames, now, &messages[i]))
             writer.size = size;
     }
+    free(copies);
 
     if (unlocked)
         PyEval_RestoreThread(unlocked);

@@ -9,6 +9,7 @@ import bson
 import pytest
 from bson import Binary, DBRef, Decimal128, Int64, ObjectId, Regex, Timestamp
 from bson.errors import BSONError
+from bson.raw_bson import RawBSONDocument
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.unit.encode.bson_values import (
@@ -186,6 +187,14 @@ def test_quoted_documents_are_those_of_python(text):
     _assert_same(_reply(_event({"a": text})), encoder)
 
 
+@pytest.mark.parametrize("element", [b"\x05\x00" + bytes(5), b"\x02\x00\x63\0\0\0" + bytes(99)])
+def test_there_is_room_for_values_that_grow_most(element):
+    array = b"\x04a\x00" + raw_document(*[element] * 30_000)
+    event = bson.encode(_event({"_id": 1}) | {"fullDocument": RawBSONDocument(raw_document(array))})
+    assert _is_written(event)
+    _assert_same(_reply(event))
+
+
 @given(st.text("ab", max_size=200), st.binary(min_size=1, max_size=100))
 def test_hashes_are_those_of_python(text, key):
     """Whatever the lengths are, because a hash is computed in blocks."""
@@ -204,6 +213,7 @@ def test_hashes_are_those_of_python(text, key):
         [ObjectId("65f0c0ffee65f0c0ffee65f0"), b"", b"a", b"ab", b"abc", Binary(b"\xff\xfe", 4)],
         [Binary(bytes(range(16)), 4), Binary(bytes(range(16)), 3), 2**53, -(2**53) - 1],
         {"": {"deeper": [[{"a.b": {}}], []]}},
+        {"n" * size + end: end + "t" * size + end for size in range(34) for end in ("", "ä", '"')},
         "x" * 100_000,
     ],
 )
