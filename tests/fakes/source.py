@@ -281,7 +281,7 @@ class FakeChangeStream:
         self._is_invalidated = False
         self._await_s = _OPENING_AWAIT_S
         self._reached = ResumeToken("")
-        self._ask, self._asked = trio.open_memory_channel[tuple[int, float]](1)
+        self._ask, self._asked = trio.open_memory_channel[int](1)
         self.opening_time = source.now
 
     async def next_reply(self, *, batch_size):
@@ -307,14 +307,13 @@ class FakeChangeStream:
         self._await_s = max(longer_s, _FIRST_AWAIT_S)
         return self._read(batch_size)
 
-    def ask(self, batch_size, *, after_s=0.0):
+    def ask(self, batch_size):
         """Let `run` read a reply."""
-        self._ask.send_nowait((batch_size, after_s))
+        self._ask.send_nowait(batch_size)
 
     async def run(self, receive):
         """Read the replies that are asked for."""
-        async for batch_size, after_s in self._asked:
-            await trio.sleep(after_s)
+        async for batch_size in self._asked:
             try:
                 receive(await self.next_reply(batch_size=batch_size))
             except SourceError as error:

@@ -27,11 +27,11 @@ would leave a small rest to publish, and decoded they would take more than 5 MB.
 REPLY_TARGET_BYTES = 512 * 1024
 """The reply size to aim at. A reader holds up to three replies outside of the byte budget."""
 
-_ENOUGH_EVENTS = 200
+_ENOUGH_EVENTS = 400
 """A reply with fewer may be larger, because each one costs as much CPU as fifty events."""
 
-MAX_REPLY_BYTES = 2 * 1024 * 1024
-"""How large it may be then. With documents of 10 KB, a backlog is stored a fifth faster."""
+MAX_REPLY_BYTES = 3 * 1024 * 1024
+"""How large it may be then. With documents of 10 KB, a backlog is stored a quarter faster."""
 
 
 Operations = Callable[[str], Collection[str]]

@@ -2,11 +2,11 @@
 
 MongoDB reads its whole oplog once for every open change stream, so collections share one. The
 reader opens it at the cluster time of the oldest frontier of its routes, and skips what a route
-already has. While one reply is encoded in a thread and delivered, the next one is fetched.
+already has. In a backlog, the next reply is fetched while one is encoded in a thread and delivered.
 
-MongoDB answers as soon as it has one event, and each answer costs both sides as much CPU as a
-hundred events in a backlog. So a lone event is read at once, but when events come fast, the reader
-lets some gather (`Pace`). If the cores are busy, more gather by themselves.
+At the end of the oplog, MongoDB answers as soon as it has one event, and each answer costs both
+sides as much CPU as a hundred events in a backlog. So the reader asks again only when the last
+events are stored. A lane sends one batch at a time anyway, and the busier it is, the more gather.
 
 Events are delivered in order, so a slow lane delays the others. The reader waits for each lane for
 about a second in total before it reaches the end of the oplog again. Then it *detaches* the route
@@ -50,21 +50,18 @@ from mnc.mongo.change_stream import (
 )
 from mnc.tasks import in_turns, run_encoding
 
-_FAST_S = 0.001
-"""An event that comes so soon after it was asked for has waited already."""
+_MAX_GATHER_S = 0.003
+"""How long events gather at most, if NATS is far away or a lane is stuck. Those of other lanes wait
+meanwhile."""
 
-_PUBLISHED_S = 0.001
-"""How long to wait after a lone event, which is published meanwhile.
+_GATHERED_BYTES = 128 * 1024
+"""A reply of this size is worth its cost. Those of a mongos aren't always full in a backlog."""
 
-Asking for the next one at once would take the interpreter from that, and delay it by a third of a
-millisecond.
-"""
+_NO_READ_AHEAD_BYTES = 4 * 1024 * 1024
+"""After a reply of this size, deliver it before fetching the next one.
 
-_GATHER_S = 0.002
-"""How long to let events gather, about as long as the last ones need to be published.
-
-At a thousand events a second, less gains little and takes up to a fifth more CPU. 8 ms take a third
-less, but events are twice as late.
+A reply takes twice its size in memory while it is read, and again while it is encoded. The one
+after a large reply is usually large, too.
 """
 
 
@@ -74,38 +71,24 @@ class Pace:
     def __init__(self) -> None:
         self.batch_size = FIRST_BATCH_SIZE
         """How many events to ask for."""
-        self.pause_s = 0.0
-        """How long to wait before that."""
+        self.reads_ahead = False
+        """Whether to ask at once, rather than when the last reply is stored."""
         self.is_at_end = False
         """Whether the server had no more events."""
 
-    def note(self, reply: Reply, *, took_s: float) -> None:
-        """Adapt to a reply, which came `took_s` after the pause."""
-        events = len(reply.events)
+    def note(self, reply: Reply) -> None:
+        """Adapt to a reply."""
+        events, size_bytes = len(reply.events), reply.size_bytes
         self.is_at_end = events < self.batch_size
-        if not self.is_at_end or events == 0:
-            self.pause_s = 0.0
-        elif events > 1 or took_s < _FAST_S:
-            self.pause_s = _GATHER_S
-        else:
-            self.pause_s = _PUBLISHED_S
-        self.batch_size = next_batch_size(
-            self.batch_size, events=events, size_bytes=reply.size_bytes
-        )
+        gathers = self.is_at_end and size_bytes < _GATHERED_BYTES
+        self.reads_ahead = not (gathers or reply.invalidated or size_bytes >= _NO_READ_AHEAD_BYTES)
+        self.batch_size = next_batch_size(self.batch_size, events=events, size_bytes=size_bytes)
 
 
 _MAX_DELAY_S = 1.0
 """How long one lane may delay the others before the reader is at the end of the oplog again.
 
 With less, harmless bursts would cost a change stream of their own.
-"""
-
-
-_NO_READ_AHEAD_BYTES = 4 * 1024 * 1024
-"""After a reply of this size, deliver it before fetching the next one.
-
-A reply takes twice its size in memory while it is read, and again while it is encoded. The one
-after a large reply is usually large, too.
 """
 
 _CHECK_DELAY_S = 0.1
@@ -279,22 +262,19 @@ class Reader:
             nursery.start_soon(stream.run, self._receive)
             nursery.start_soon(self._interrupt_slow_delivery)
             stream.ask(pace.batch_size)
-            asked_at = trio.current_time()
             is_first = True
             while isinstance(reply := await self._next(), Reply):
-                now = trio.current_time()
-                pace.note(reply, took_s=now - asked_at - pace.pause_s)
-                reads_ahead = reply.size_bytes < _NO_READ_AHEAD_BYTES and not reply.invalidated
-                if reads_ahead:
-                    stream.ask(pace.batch_size, after_s=pace.pause_s)
-                    asked_at = now
+                came_at = trio.current_time()
+                pace.note(reply)
+                if pace.reads_ahead:
+                    stream.ask(pace.batch_size)
                 if is_first:
                     # Only the first reply proves that the oplog reaches back to the start.
                     is_first = False
                     async for route in in_turns(routes.values()):
                         if route.is_open:
                             route.observer.opened()
-                await self._deliver(reply, routes)
+                busy = await self._deliver(reply, routes)
                 if not self._is_current and reply.token.cluster_time >= stream.opening_time:
                     await self._become_current(routes.values())
                 if pace.is_at_end:
@@ -303,9 +283,9 @@ class Reader:
                     break
                 if not self._drop_ended() or self._merge(self):
                     break
-                if not reads_ahead:
-                    stream.ask(pace.batch_size, after_s=pace.pause_s)
-                    asked_at = trio.current_time()
+                if not pace.reads_ahead:
+                    await _wait_until_stored(busy, deadline=came_at + _MAX_GATHER_S)
+                    stream.ask(pace.batch_size)
             nursery.cancel_scope.cancel()
         if isinstance(reply, SourceError):
             raise reply
@@ -331,8 +311,12 @@ class Reader:
         reply, self._reply = self._reply, None
         return reply
 
-    async def _deliver(self, reply: Reply, routes: dict[str, Route]) -> None:
-        """Deliver a reply's events to their routes, and advance all frontiers to its token."""
+    async def _deliver(self, reply: Reply, routes: dict[str, Route]) -> Sequence[Route]:
+        """Deliver a reply's events, and advance all frontiers to its token.
+
+        Returns the routes that got events.
+        """
+        busy = []
         if reply.events:
             frontiers = {name: route.frontier for name, route in routes.items() if route.is_open}
             split = partial(self._split, reply.events, frontiers=frontiers)
@@ -341,6 +325,7 @@ class Reader:
                 route = routes[collection]
                 if not route.is_open:  # it has ended meanwhile
                     continue
+                busy.append(route)
                 route.observer.captured(len(found.events))
                 for defect, events in found.defects.items():
                     route.observer.incomplete(defect.field, defect.reason, events)
@@ -351,6 +336,7 @@ class Reader:
         for route in routes.values():
             if route.is_open:
                 route.advance(reply.token)
+        return busy
 
     async def _deliver_to(self, route: Route, found: CollectionEvents) -> bool:
         """Deliver all events of a collection; return False if its route was detached meanwhile."""
@@ -412,3 +398,9 @@ class Reader:
         """Remove ended routes; return whether any are left."""
         self._routes = {name: route for name, route in self._routes.items() if route.is_open}
         return bool(self._routes)
+
+
+async def _wait_until_stored(routes: Iterable[Route], *, deadline: float) -> None:
+    with trio.move_on_at(deadline):
+        for route in routes:
+            await route.wait_idle()

@@ -35,11 +35,9 @@ from mnc.errors import MncError
 from mnc.model import EncodedEvent, Position, ResumeToken, held_bytes
 from mnc.telemetry.lane import LaneTelemetry
 
-_MAX_RESERVATION_BYTES = 1024 * 1024
-"""The most to reserve at once, so that a large reply can flow before all of it fits."""
-
 _MIN_RESERVATIONS = 16
-"""How many reservations a budget has room for at least, so that one fits beside other lanes."""
+"""How many reservations a budget has room for at least, so that one fits beside other lanes, and a
+large reply can flow before all of it fits."""
 
 
 class Route:
@@ -70,9 +68,7 @@ class Route:
         self.frontier = reached.token
         """The token up to which every event of the collection has been delivered."""
         self.account = account
-        self._max_reservation_bytes = min(
-            _MAX_RESERVATION_BYTES, account.budget.limit_bytes // _MIN_RESERVATIONS
-        )
+        self._max_reservation_bytes = account.budget.limit_bytes // _MIN_RESERVATIONS
         self._taken = reached.token
         """The token of the last event that the lane took."""
         self._buffer: deque[EncodedEvent] = deque()
@@ -137,6 +133,11 @@ class Route:
         while not self.has_news:
             await self._changed.wait()
 
+    async def wait_idle(self) -> None:
+        """Wait until the route `is_idle`, or has ended."""
+        while self.is_open and not self.is_idle:
+            await self._changed.wait()
+
     async def take(self, *, max_events: int, max_bytes: int) -> Sequence[EncodedEvent]:
         """Wait for events and return the oldest ones within both bounds.
 
@@ -162,6 +163,7 @@ class Route:
     def release(self, events: Sequence[EncodedEvent]) -> None:
         """Free the bytes of events that were taken and are stored now."""
         self.account.release(held_bytes(events))
+        self._wake()
 
     def end(self, error: MncError | None = None) -> None:
         """End the route after what has been delivered. Later calls have no effect."""
@@ -185,13 +187,12 @@ def first_within(
     events: Sequence[EncodedEvent], *, max_bytes: int
 ) -> tuple[Sequence[EncodedEvent], int]:
     """Return the first events that fit into `max_bytes`, at least one, and their size."""
-    # Adding up all at once is quicker, unless most of them don't fit.
-    if events[0].size_bytes * len(events) <= max_bytes:
-        size_bytes = held_bytes(events)
-        if size_bytes <= max_bytes:
-            return events, size_bytes
-    size_bytes = 0
-    for count, event in enumerate(events):
+    # Adding up many at once is quicker, so begin with those that fit if they resemble the first.
+    likely = events[: max_bytes // events[0].size_bytes]
+    size_bytes = held_bytes(likely)
+    if size_bytes > max_bytes:
+        likely, size_bytes = (), 0
+    for count, event in enumerate(events[len(likely) :], len(likely)):
         with_it = size_bytes + event.size_bytes
         if with_it > max_bytes and count:
             return events[:count], size_bytes

@@ -12,7 +12,6 @@ A mongos can't read events one by one, so `read_around_failure` does it in anoth
 
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
@@ -280,7 +279,7 @@ class MongoChangeStream:
         self._await_ms = _OPENING_AWAIT_MS
         self._limiter = trio.CapacityLimiter(1)
         self._is_closed = False
-        self._asked = SimpleQueue[tuple[int, float] | None]()
+        self._asked = SimpleQueue[int | None]()
         self._reached: ResumeToken | None = None
         self.opening_time = ClusterTime(0, 0)
         """The cluster time when it was opened."""
@@ -318,9 +317,9 @@ class MongoChangeStream:
         """
         return await self._in_thread(partial(self._next_reply, batch_size), abandon=True)
 
-    def ask(self, batch_size: int, *, after_s: float = 0.0) -> None:
-        """Let `run` read the next reply, as `next_reply` does, after a pause."""
-        self._asked.put((batch_size, after_s))
+    def ask(self, batch_size: int) -> None:
+        """Let `run` read the next reply, as `next_reply` does."""
+        self._asked.put(batch_size)
 
     async def run(self, receive: Callable[[Reply | SourceError], None], /) -> None:
         """Read the replies that are asked for, and pass them on, until cancelled.
@@ -337,9 +336,7 @@ class MongoChangeStream:
                 receive(answer)
 
         def answer_all() -> None:
-            while (asked := self._asked.get()) and is_running:
-                batch_size, after_s = asked
-                time.sleep(after_s)
+            while (batch_size := self._asked.get()) and is_running:
                 try:
                     answer: Reply | SourceError = self._next_reply(batch_size)
                 except PyMongoError as error:

@@ -82,6 +82,8 @@ class ReadMember(Nearest):
         self._address: Address | None = None
         self._tried: dict[_Place, float] = {}
         """Where the next changes were looked for, and the part of them that was missing there."""
+        self._best: tuple[Address, TopologyDescription] | None = None
+        """The last choice of `is_outdone`, which holds until pymongo replaces its description."""
 
     @property
     def document(self) -> dict[str, Any]:
@@ -107,9 +109,12 @@ class ReadMember(Nearest):
         """Return whether this member should be left, because it is late or doesn't match now."""
         if self._address is None or self._detour is not None:
             return False
+        if self._best == (self._address, topology):
+            return False
         choose = partial(_choose, preference=self._current, chosen=self._address)
         best = topology.apply_selector(choose)
         if best:
+            self._best = best[0].address, topology
             return best[0].address != self._address
         # Then events wait for a member that matches, and the next command says which is missing.
         return any(it.address == self._address for it in topology.known_servers)

@@ -142,44 +142,36 @@ async def test_an_opening_is_heard_when_the_stream_has_answered():
     assert reading.observers["users"].openings == 1
 
 
+@pytest.mark.parametrize(
+    ("pause_s", "stores_s", "longest_s"),
+    [(0.02, 0.002, 0), (0.0005, 0.0001, 0), (0.0005, 0.002, 0.002), (0.0005, 60, 0.003)],
+    ids=["lone events", "a quick lane", "a busy lane", "a stuck lane"],
+)
 @virtual_time
-async def test_fast_events_gather():
-    """Events that follow one another within a millisecond share replies."""
+async def test_events_gather_only_while_the_last_ones_are_stored(pause_s, stores_s, longest_s):
     reading = Reading()
+    reading.source._latency = lambda: 0
     users = reading.route("users")
-    replies = await _read_while_writing(reading, users, pause_s=0.001)
-    assert [it.token for it in take_all(users)] == reading.tokens("users")
-    assert len(replies) < 100
+    written_at, waits_s = [], []
 
+    def note(events):
+        waits_s.extend(trio.current_time() - written_at.pop(0) for _ in range(events))
 
-@virtual_time
-async def test_a_lone_event_is_read_at_once():
-    """Events that come one by one have a reply each, without a pause before it."""
-    reading = Reading()
-    users = reading.route("users")
-    replies = await _read_while_writing(reading, users, pause_s=0.02)
-    assert len(replies) == 200
-    assert max(replies) < 0.0015
-
-
-async def _read_while_writing(reading, route, *, pause_s):
-    """Write 200 events; return the time from the last write to the delivery of each reply."""
-    replies = []
-    written_at = 0.0
-
-    def note(_):
-        replies.append(trio.current_time() - written_at)
+    async def store():
+        while events := await users.take(max_events=999, max_bytes=10**6):
+            await trio.sleep(stores_s)
+            users.release(events)
 
     reading.observers["users"].captured = note
-    reader = reading.reader(route)
-    async with reading.running(reader):
+    async with reading.running(reading.reader(users)), run_and_cancelling(store):
         await trio.sleep(0.1)
         for _ in range(200):
             reading.source.write("users")
-            written_at = trio.current_time()
+            written_at.append(trio.current_time())
             await trio.sleep(pause_s)
         await trio.sleep(1)
-    return replies
+    assert len(waits_s) == 200
+    assert longest_s - pause_s - 1e-6 <= max(waits_s) <= longest_s + 1e-6
 
 
 @virtual_time

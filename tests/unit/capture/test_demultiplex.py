@@ -141,9 +141,9 @@ def test_the_batch_size_converges_to_the_target(event_bytes):
     for _ in range(10):
         size = next_batch_size(size, events=size, size_bytes=size * event_bytes)
     assert size * event_bytes <= max(MAX_REPLY_BYTES, event_bytes)
-    if size > 200:
+    if size > 400:
         assert size == min(REPLY_TARGET_BYTES // event_bytes, MAX_BATCH_SIZE)
-    elif size < 200:
+    elif size < 400:
         assert size == max(1, MAX_REPLY_BYTES // event_bytes)
 
 
@@ -166,23 +166,15 @@ def test_drops_and_renames_that_are_left_out_are_counted():
 
 
 @pytest.mark.parametrize(
-    ("events", "took_s", "least_s", "most_s"),
-    [
-        (FIRST_BATCH_SIZE, 0.0, 0, 0),
-        (1, 0.01, 0.0005, 0.0015),
-        (0, 0.0, 0, 0),
-        (1, 0.0002, 0.0015, 0.01),
-        (5, 0.01, 0.0015, 0.01),
-    ],
-    ids=["a backlog", "a lone event", "none", "one that has waited", "several"],
+    ("events", "each_bytes", "reads_ahead"),
+    [(FIRST_BATCH_SIZE, 99, True), (20, 10_000, True), (20, 99, False), (1, 5_000_000, False)],
+    ids=["a backlog", "one of a mongos", "a few events", "a very large one"],
 )
-def test_only_events_that_come_fast_gather(events, took_s, least_s, most_s):
-    """A lone one is published before the next is asked for, and a backlog never waits."""
-    pace = Pace()
-    token = ResumeToken("00")
-    reply = Reply(events=[{}] * events, token=token, size_bytes=99 * events, invalidated=False)
-    pace.note(reply, took_s=took_s)
-    assert least_s <= pace.pause_s <= most_s
+def test_only_a_backlog_is_read_ahead(events, each_bytes, reads_ahead):
+    pace, token = Pace(), ResumeToken("00")
+    size_bytes = events * each_bytes
+    pace.note(Reply(events=[{}] * events, token=token, size_bytes=size_bytes, invalidated=False))
+    assert pace.reads_ahead == reads_ahead
 
 
 @pytest.mark.parametrize(
