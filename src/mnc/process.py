@@ -22,6 +22,9 @@ Each page of a new mapping costs a page fault, so replies and batches of small e
 below. Otherwise, a document of 100 KB took twice the CPU.
 """
 
+_KEPT_BYTES = 16 * 1024 * 1024
+"""How much free memory the heap keeps at its end: enough for the next replies of a backlog."""
+
 _MANY_OBJECTS = 50_000
 """The collector needs a few milliseconds for these."""
 
@@ -43,7 +46,7 @@ def configure_allocator() -> None:
     if mallopt is not None:
         mallopt(_M_ARENA_MAX, 1)
         mallopt(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
-        mallopt(_M_TRIM_THRESHOLD, MMAP_THRESHOLD_BYTES)
+        mallopt(_M_TRIM_THRESHOLD, _KEPT_BYTES)
 
 
 def collect_less_often() -> None:

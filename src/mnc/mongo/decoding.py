@@ -48,7 +48,7 @@ Document = dict[str, Any]
 _EVENT_RUN_BYTES: Final = 64 * 1024
 """Decode events together until they have this size."""
 
-_FEW_EVENTS, _LONG_RUN_BYTES = 24, 256 * 1024
+_FEW_EVENTS, _LONG_RUN_BYTES = 80, 768 * 1024
 """Fewer events continue up to this size, because each run makes threads take turns."""
 
 _RAW_BYTES: Final = 4 * 1024 * 1024

@@ -36,7 +36,7 @@ MAX_BATCH_EVENTS = 999
 MAX_BATCH_BYTES = 4 * 1024 * 1024
 """JetStream keeps a batch in memory until it is committed."""
 
-MAX_CHAIN_BYTES = 1024 * 1024
+MAX_CHAIN_BYTES = 2 * 1024 * 1024
 """A larger event is stored as an atomic batch.
 
 A chain is sent at once, so it is in memory twice, and delays other collections on a slow link.

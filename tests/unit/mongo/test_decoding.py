@@ -48,8 +48,10 @@ def test_events_equal_those_of_the_reply(events):
     assert {type(event) for event in decoded} <= {dict}
 
 
-@pytest.mark.parametrize(("count", "text_bytes"), [(1, 3 * RUN_BYTES), (40, 100_000), (3000, 300)])
-def test_events_are_decoded_a_few_at_a_time(count, text_bytes):
+@pytest.mark.parametrize(
+    ("count", "text_bytes", "runs"), [(1, 3 * RUN_BYTES, 1), (100, 100_000, 3), (3000, 300, 1)]
+)
+def test_events_are_decoded_a_few_at_a_time(count, text_bytes, runs):
     """Iterating needs little memory beside the reply, and the last event not even the reply."""
     raw = _reply([{"_id": number, "text": "x" * text_bytes} for number in range(count)])
     size_bytes = len(raw)
@@ -62,7 +64,7 @@ def test_events_are_decoded_a_few_at_a_time(count, text_bytes):
     finally:
         tracemalloc.stop()
     assert numbers == list(range(count))
-    assert peak_bytes < size_bytes / count + RUN_BYTES
+    assert peak_bytes < size_bytes / count + runs * RUN_BYTES
 
 
 def _of(*events):
