@@ -26,7 +26,7 @@ from bench.servers import STREAM, TOKENS, Servers
 _RAW: CodecOptions[RawBSONDocument] = CodecOptions(document_class=RawBSONDocument)
 _INSERT_BATCH = 5000
 _RAW_BATCH = 2000
-_POLL_S = 0.02
+_POLL_S, _LONGEST_POLL_S = 0.02, 0.5
 _SETTLE_S = 60.0
 _DRAIN_TIMEOUT_S = 300
 
@@ -182,7 +182,9 @@ async def _watch_stream(
     while stored < before + events:
         if seen_at - began_at > _DRAIN_TIMEOUT_S:
             raise TimeoutError(f"{stored - before} of {events} events after {_DRAIN_TIMEOUT_S} s")
-        await asyncio.sleep(_POLL_S)
+        # Asking takes CPU from the measured processes, so ask seldom while much is left.
+        left_s = (seen_at - empty_at) * (before + events - stored) / max(stored - before, 1)
+        await asyncio.sleep(min(max(left_s / 4, _POLL_S), _LONGEST_POLL_S))
         stored = await _stored(jetstream, stream)
         seen_at = time.perf_counter()
         if stored == before:

@@ -2,11 +2,14 @@
 
     python -m bench.drain [--events 60000] [--collections 1] [--rounds 3]
 
-Each round measures flat documents, nested ones such as applications have, and large ones, with
-fresh embedded servers. `mnc serve` runs once, so that the collections have positions, and a backlog
-is inserted. The limit is the time to read the raw change stream without processing it. Then `mnc
-serve` starts again. Its time counts from the last moment at which the stream was empty until it has
-all events, and so does the CPU of each process.
+Flat documents, nested ones such as applications have, and large ones each get fresh embedded
+servers. `mnc serve` runs once for each round's stream, so that the collections have positions, and
+a backlog is inserted. The limit is the time to read the raw change stream without processing it. In
+each round, `mnc serve` starts again. Its time counts from the last moment at which the stream was
+empty until it has all events, and so does the CPU of each process.
+
+A first round warms the servers up, and isn't part of the median. A virtual machine may get each new
+page of memory from its host, which doubles the CPU of a new nats-server for large documents.
 
 The speed of a core differs between machines, and on shared ones it changes by the minute. Compare
 the connector's CPU with that of mongod, which does the same work in every round.
@@ -14,17 +17,19 @@ the connector's CPU with that of mongod, which does the same work in every round
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Sequence
+import os
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from statistics import mean, median
 
 import click
+from tests.jetstream import ask_jetstream
 
 from bench.backlog import Drain, drain, insert, now, read_raw, store_positions
 from bench.documents import DOCUMENTS, Make
 from bench.figures import print_table
-from bench.servers import fresh_servers
+from bench.servers import STREAM, fresh_servers
 
 _COLUMNS = {
     "raw /s": "{:,.0f}",
@@ -74,17 +79,13 @@ class Round:
 @click.option("--rounds", default=3, show_default=True, help="The number of rounds.")
 def main(*, events: int, collections: int, rounds: int) -> None:
     """Print how fast a backlog is published, compared with only reading it."""
-    measured: defaultdict[str, list[Round]] = defaultdict(list)
-    for number in range(1, rounds + 1):
-        click.echo(f"round {number} of {rounds} ...", err=True)
-        for kind, make in DOCUMENTS.items():
-            measured[kind].append(_measure(events, collections, make))
-    rows = [
-        (f"{kind}, {number}", *_cells(each.figures()))
-        for kind, each_round in measured.items()
-        for number, each in enumerate(each_round, 1)
-    ]
-    rows += [(f"{kind}, median", *_cells(_medians(each))) for kind, each in measured.items()]
+    rows = []
+    for kind, make in DOCUMENTS.items():
+        click.echo(f"{kind} ...", err=True)
+        warm_up, *counted = _measure(events, collections, make, rounds=1 + rounds)
+        rows.append((f"{kind}, warm-up", *_cells(warm_up.figures())))
+        rows += [(f"{kind}, {at}", *_cells(it.figures())) for at, it in enumerate(counted, 1)]
+        rows.append((f"{kind}, median", *_cells(_medians(counted))))
     title = f"Drain of {events:,} events in {collections} collection(s)"
     print_table(title, ("documents, round", *_COLUMNS), rows)
 
@@ -98,17 +99,24 @@ def _cells(figures: Sequence[float]) -> Sequence[str]:
     return [form.format(each) for form, each in zip(_COLUMNS.values(), figures, strict=True)]
 
 
-def _measure(events: int, collections: int, make: Make) -> Round:
+def _measure(events: int, collections: int, make: Make, *, rounds: int) -> Iterator[Round]:
     names = [f"c{index}" for index in range(collections)]
+    streams = [f"{STREAM}{number}" for number in range(rounds)]
     with fresh_servers() as servers:
-        store_positions(servers, names)
+        for stream in streams:
+            store_positions(servers, names, stream=stream)
         start = now(servers.database)
         insert(servers.database, names, events, make=make)
-        # Before and after, because the speed of a core changes meanwhile.
+        servers.client.admin.command("fsync")  # now, rather than in a round
+        os.sync()
+        # Before and after each round, because the speed of a core changes meanwhile.
         raw = [read_raw(servers.database, start, names, events)]
-        drained = drain(servers, lambda: servers.start(names), events=events)
-        raw.append(read_raw(servers.database, start, names, events))
-        return Round(raw_per_s=mean(raw), drained=drained)
+        for stream in streams:
+            serve = partial(servers.start, names, NATS_STREAM_NAME=stream)
+            drained = drain(servers, serve, events=events, stream=stream)
+            raw.append(read_raw(servers.database, start, names, events))
+            ask_jetstream(servers.nats_server.url, f"STREAM.DELETE.{stream}")
+            yield Round(raw_per_s=mean(raw[-2:]), drained=drained)
 
 
 if __name__ == "__main__":

@@ -3,13 +3,16 @@
     python -m bench.memory [--megabytes 500] [--only NAME]
 
 Each scenario has fresh servers and a connector of its own. The figure is the peak of the
-connector's resident memory.
+connector's resident memory. Then a new interpreter imports what `mnc serve` does, part by part, to
+show where the memory at rest goes.
 """
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 import click
 from tests.connector import ConnectorProcess
@@ -18,7 +21,7 @@ from tests.waiting import wait_until
 from bench.backlog import insert, store_positions
 from bench.documents import flat
 from bench.figures import print_table
-from bench.processes import peak_rss_mb
+from bench.processes import peak_rss_mb, rss_mb
 from bench.servers import Servers, fresh_servers
 
 _COLLECTIONS = ("users",)
@@ -31,6 +34,19 @@ _KEPT_S = 20.0
 _TIMEOUT_S = 900.0
 _GIANT_TEXT = "x" * (16 * _MB)
 _GIANTS = 4
+
+_PARTS = {
+    "Python": "sys",
+    "its standard library, with TLS": "asyncio, ctypes, dataclasses, decimal, email.parser, ssl",
+    "trio": "trio, trio_util, trio_asyncio",
+    "pymongo": "pymongo",
+    "nats-py": "nats",
+    "settings: pydantic": "pydantic.main, pydantic.fields, pydantic.types",
+    "logs and commands: structlog, rich, click": "structlog, click",
+    "HTTP and metrics": "hypercorn.trio, starlette.applications, prometheus_client",
+    "mnc": "mnc.cli.serve",
+}
+"""The modules of each part."""
 
 _Scenario = Callable[[Servers, int], tuple[ConnectorProcess, int]]
 """Gets the servers and the megabytes of documents; returns the connector and its number of
@@ -115,6 +131,26 @@ def main(*, megabytes: int, only: str | None) -> None:
         ("scenario", "events", "seconds", "peak RSS MB"),
         rows,
     )
+    print_table("What each import adds", ("part", "RSS MB"), _imports())
+
+
+def _imports() -> Iterator[tuple[str, str]]:
+    """Yield each part, and the memory that it adds to those before it."""
+    command = (
+        sys.executable,
+        "-c",
+        "import sys\nfor line in sys.stdin: exec(line); print(flush=True)",
+    )
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as python:
+        assert python.stdin and python.stdout  # noqa: S101, PT018 - they are pipes
+        before_mb = 0.0
+        for part, modules in _PARTS.items():
+            python.stdin.write(f"import {modules}\n".encode())
+            python.stdin.flush()
+            python.stdout.readline()
+            after_mb = rss_mb(python.pid)
+            yield part, f"{after_mb - before_mb:.1f}"
+            before_mb = after_mb
 
 
 def _measure(scenario: _Scenario, megabytes: int) -> tuple[int, float, float]:

@@ -12,6 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,9 +21,9 @@ import nats
 from bson import json_util
 from bson.codec_options import CodecOptions
 from bson.raw_bson import RawBSONDocument
-from nats.aio.msg import Msg
-from nats.js.api import ConsumerConfig, DeliverPolicy
 from pymongo import MongoClient
+from tests.jetstream import ask_jetstream
+from tests.nats_reader import Connection
 
 from bench.child_processes import Ready
 from bench.documents import number_of, order
@@ -148,29 +149,20 @@ def watch_raw(ready: Ready, uri: str, collection: str, load: Load) -> Seen:
 
 
 def consume(ready: Ready, url: str, subjects: str, load: Load) -> Seen:
-    """Read the stream with an ordered consumer, and return when each document arrived."""
-    return asyncio.run(_consume(ready, url, subjects, load))
+    """Read the stream with a push consumer, and return when each document arrived.
 
-
-async def _consume(ready: Ready, url: str, subjects: str, load: Load) -> Seen:
+    It does without nats-py, which at 5,000 a second would need as much CPU as the connector.
+    """
     came: list[tuple[float, bytes]] = []
-    complete = asyncio.Event()
-
-    async def take(message: Msg) -> None:
-        came.append((time.monotonic(), message.data))
-        if len(came) == load.documents:
-            complete.set()
-
-    client = await nats.connect(url)
-    await client.jetstream().subscribe(
-        subjects,
-        cb=take,
-        ordered_consumer=True,
-        config=ConsumerConfig(deliver_policy=DeliverPolicy.NEW),
-    )
-    end_at = ready() + load.end_s
-    await asyncio.wait_for(complete.wait(), end_at - time.monotonic())
-    await client.close()
+    with closing(Connection(url, _LATE_S)) as connection:
+        stream, _, _ = subjects.partition(".")
+        config = {"filter_subject": subjects, "deliver_policy": "new"}
+        wanted = {"stream_name": stream, "config": {**config, "deliver_subject": connection.inbox}}
+        ask_jetstream(url, f"CONSUMER.CREATE.{stream}", wanted)
+        ready()
+        for _ in range(load.documents):
+            payload = connection.receive().payload
+            came.append((time.monotonic(), payload))
     return [(number_of(from_json(data)["documentKey"]["_id"]["$oid"]), at) for at, data in came]
 
 

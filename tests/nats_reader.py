@@ -33,7 +33,7 @@ class _Received(NamedTuple):
     payload: bytes
 
 
-class _Connection:
+class Connection:
     """A connection to a server, with one subscription for all answers."""
 
     def __init__(self, url, timeout_s):
@@ -103,10 +103,10 @@ def _connect(url, timeout_s):
     *others, last = url.split(",")
     for server in others:
         try:
-            return _Connection(server, timeout_s)
+            return Connection(server, timeout_s)
         except OSError:  # it is down, as one of a cluster may be
             continue
-    return _Connection(last, timeout_s)
+    return Connection(last, timeout_s)
 
 
 def request(url, subject, payload=b"", headers=None):
