@@ -34,7 +34,7 @@ from mnc.model import EncodedEvent
 from mnc.mongo.cursor import RAW
 from mnc.mongo.decoding import Events
 from mnc.nats.wire_format import encode_events, encode_request
-from mnc.nats.writers import MAX_BATCH_EVENTS, MAX_CHAIN_BYTES
+from mnc.nats.writers import MAX_BATCH_BYTES, MAX_BATCH_EVENTS
 
 _COLLECTION = "c0"
 _INBOX = "answers"
@@ -84,7 +84,7 @@ def _encoded(servers: Servers, start: Timestamp, events: int) -> list[EncodedEve
 def _chains(events: Sequence[EncodedEvent]) -> Iterator[bytes]:
     """Yield chains whose last message is answered, as a marker is."""
     while events:
-        chain, _ = first_within(events[:MAX_BATCH_EVENTS], max_bytes=MAX_CHAIN_BYTES)
+        chain, _ = first_within(events[:MAX_BATCH_EVENTS], max_bytes=MAX_BATCH_BYTES)
         events = events[len(chain) :]
         links = ["", *(f"Nats-Expected-Last-Msg-Id: {event.message_id}\r\n" for event in chain)]
         last = {"Nats-Expected-Last-Msg-Id": chain[-1].message_id}

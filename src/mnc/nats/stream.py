@@ -40,7 +40,6 @@ from mnc.nats.stream_api import REFUSED, StreamApi
 from mnc.nats.stream_config import BATCH_FLAGS, amended_config, moves, takes
 from mnc.nats.writers import (
     MAX_BATCH_BYTES,
-    MAX_CHAIN_BYTES,
     Batch,
     MarkedPositions,
     MarkedWriter,
@@ -135,7 +134,8 @@ class JetStream:
     @property
     def max_batch_bytes(self) -> int:
         """How large the events of a batch should be together. A single one may be larger."""
-        return MAX_CHAIN_BYTES if self._takes_chains else MAX_BATCH_BYTES
+        writer = self._writer
+        return writer.max_batch_bytes if isinstance(writer, MarkedWriter) else MAX_BATCH_BYTES
 
     async def wait_connected(self) -> None:
         """Wait for a connection to NATS."""

@@ -36,10 +36,11 @@ MAX_BATCH_EVENTS = 999
 MAX_BATCH_BYTES = 4 * 1024 * 1024
 """JetStream keeps a batch in memory until it is committed."""
 
-MAX_CHAIN_BYTES = 2 * 1024 * 1024
-"""A larger event is stored as an atomic batch.
+_SHORT_CHAIN_BYTES, _QUICK_BYTES_PER_S = 1024 * 1024, 25_000_000
+"""A chain may be longer only if the last long one was stored at this speed.
 
-A chain is sent at once, so it is in memory twice, and delays other collections on a slow link.
+It is sent at once, so it is in memory twice, and on a slow link it delays heartbeats and other
+collections. But with short chains, a backlog of large events leaves both sides waiting.
 """
 
 _NO_CHAINS_S = 1.0
@@ -218,20 +219,27 @@ class MarkedWriter:
         self._nuid = NUID()
         self._chains_from = -float("inf") if chains else float("inf")
         """When chains may be sent again, on trio's clock."""
+        self.max_batch_bytes = _SHORT_CHAIN_BYTES if chains else MAX_BATCH_BYTES
+        """How large a batch should be. A larger one is atomic."""
 
     async def publish(self, batch: Batch) -> StreamSeq:
         """Store a batch. After an error, a prefix of a chain may be stored."""
         if not batch.events:
             return await self._publish_marker(batch)
-        if trio.current_time() < self._chains_from or batch.size_bytes > MAX_CHAIN_BYTES:
+        began_at, size_bytes = trio.current_time(), batch.size_bytes
+        if began_at < self._chains_from or size_bytes > self.max_batch_bytes:
             return await self._send_batch(batch)
         try:
-            return await self._send_chain(batch)
+            seq = await self._send_chain(batch)
         except SinkError as error:
             if isinstance(error, FenceLostError) or error.code is None:  # or there was no answer
                 raise
             self._chains_from = trio.current_time() + _NO_CHAINS_S
             raise BrokenOffError(f"a chain of events broke off: {error.message}") from error
+        if size_bytes > _SHORT_CHAIN_BYTES // 2:
+            is_quick = size_bytes > _QUICK_BYTES_PER_S * (trio.current_time() - began_at)
+            self.max_batch_bytes = MAX_BATCH_BYTES if is_quick else _SHORT_CHAIN_BYTES
+        return seq
 
     async def _publish_marker(self, batch: Batch) -> StreamSeq:
         """Store only a marker.

@@ -151,8 +151,7 @@ async def test_an_opening_is_heard_when_the_stream_has_answered():
 async def test_events_gather_only_while_the_last_ones_are_stored(pause_s, stores_s, longest_s):
     reading = Reading()
     reading.source._latency = lambda: 0
-    users = reading.route("users")
-    written_at, waits_s = [], []
+    users, written_at, waits_s = reading.route("users"), [], []
 
     def note(events):
         waits_s.extend(trio.current_time() - written_at.pop(0) for _ in range(events))

@@ -171,8 +171,7 @@ def test_drops_and_renames_that_are_left_out_are_counted():
     ids=["a backlog", "one of a mongos", "a few events", "a very large one"],
 )
 def test_only_a_backlog_is_read_ahead(events, each_bytes, reads_ahead):
-    pace, token = Pace(), ResumeToken("00")
-    size_bytes = events * each_bytes
+    pace, token, size_bytes = Pace(), ResumeToken("00"), events * each_bytes
     pace.note(Reply(events=[{}] * events, token=token, size_bytes=size_bytes, invalidated=False))
     assert pace.reads_ahead == reads_ahead
 

@@ -5,6 +5,7 @@ import itertools
 import re
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -165,16 +166,16 @@ _BATCH = Batch(
 )
 
 
+def _writer(api):
+    return MarkedWriter(api, MarkedPositions(api, StreamSubjects("cs")), chains=True)
+
+
 async def _send_atomic(api):
-    await MarkedWriter(api, MarkedPositions(api, StreamSubjects("cs")), chains=True)._send_batch(
-        _BATCH
-    )
+    await _writer(api)._send_batch(_BATCH)
 
 
 async def _send_chain(api, *, count):
-    await MarkedWriter(api, MarkedPositions(api, StreamSubjects("cs")), chains=True)._send_chain(
-        replace(_BATCH, events=EVENTS[:count])
-    )
+    await _writer(api)._send_chain(replace(_BATCH, events=EVENTS[:count]))
 
 
 async def _send_chained(api):
@@ -197,6 +198,17 @@ async def test_other_tasks_have_turns_while_a_chain_is_encoded():
     assert set(short) == {0, 513}
     assert set(long) == {0, 1000}
     assert long.count(0) == short.count(0) + 1
+
+
+async def test_chains_are_long_only_while_the_link_is_quick(autojump_clock):
+    async def store(*_, **__):
+        await trio.sleep(takes_s)
+        return {"seq": 1}
+
+    writer = _writer(SimpleNamespace(stream="cs", store=store))
+    for size, takes_s, limit_mb in [(9, 0, 1), (10**6, 0.01, 4), (9, 1, 4), (10**6, 0.1, 1)]:
+        await writer.publish(replace(_BATCH, events=[EVENTS[0]._replace(payload=bytes(size))]))
+        assert writer.max_batch_bytes == limit_mb * 2**20, takes_s
 
 
 async def _sent_by_step(send):
