@@ -156,7 +156,7 @@ def consume(ready: Ready, url: str, subjects: str, load: Load) -> Seen:
     came: list[tuple[float, bytes]] = []
     with closing(Connection(url, _LATE_S)) as connection:
         stream, _, _ = subjects.partition(".")
-        config = {"filter_subject": subjects, "deliver_policy": "new"}
+        config = {"filter_subject": subjects, "deliver_policy": "new", "mem_storage": True}
         wanted = {"stream_name": stream, "config": {**config, "deliver_subject": connection.inbox}}
         ask_jetstream(url, f"CONSUMER.CREATE.{stream}", wanted)
         ready()
