@@ -203,10 +203,10 @@ async def test_other_tasks_have_turns_while_a_chain_is_encoded():
 async def test_chains_are_long_only_while_the_link_is_quick(autojump_clock):
     async def store(*_, **__):
         await trio.sleep(takes_s)
-        return {"seq": 1}
+        return {"seq": 1, "count": 2}  # a batch over the limit is atomic, and doesn't raise it
 
-    writer = _writer(SimpleNamespace(stream="cs", store=store))
-    for size, takes_s, limit_mb in [(9, 0, 1), (10**6, 0.01, 4), (9, 1, 4), (10**6, 0.1, 1)]:
+    writer = _writer(SimpleNamespace(stream="cs", store=store, session=SimpleNamespace(send=store)))
+    for size, takes_s, limit_mb in [(2**21, 0, 1), (10**6, 0.01, 4), (9, 1, 4), (10**6, 0.1, 1)]:
         await writer.publish(replace(_BATCH, events=[EVENTS[0]._replace(payload=bytes(size))]))
         assert writer.max_batch_bytes == limit_mb * 2**20, takes_s
 
