@@ -98,9 +98,9 @@ INLINE const uint8_t *find_zero(const uint8_t *at, const uint8_t *end)
     return at;
 }
 
-/* Takes the first element from `elements`, whose name ends at `name_end`. All lengths in BSON are
-   checked here and only here. */
-INLINE bool take_rest(Span *elements, Element *element, const uint8_t *name_end)
+/* Takes the first element from `elements`, which has this type, and whose name ends at `name_end`.
+   All lengths in BSON are checked here and only here. */
+INLINE bool take_rest(Span *elements, Element *element, uint8_t type, const uint8_t *name_end)
 {
     if (name_end >= elements->end)
         return false;
@@ -108,8 +108,8 @@ INLINE bool take_rest(Span *elements, Element *element, const uint8_t *name_end)
     size_t left = (size_t)(elements->end - value);
     size_t counted = left < 4 ? 0 : uint32_at(value);
     size_t head = 0, size = 0, tail = 0;
-    element->type = *elements->at;
-    switch (element->type) {
+    element->type = type;
+    switch (type) {
     case NOTHING: break;
     case BOOLEAN: size = 1; break;
     case INT32: size = 4; break;
@@ -146,7 +146,7 @@ INLINE bool take_rest(Span *elements, Element *element, const uint8_t *name_end)
 static bool take(Span *elements, Element *element)
 {
     return elements->at < elements->end &&
-           take_rest(elements, element, find_zero(elements->at + 1, elements->end));
+           take_rest(elements, element, *elements->at, find_zero(elements->at + 1, elements->end));
 }
 
 /* --- JSON ------------------------------------------------------------------------------------ */
@@ -160,15 +160,29 @@ static char *put(char *out, const char *text)
     return out + size;
 }
 
+#define WITH_EACH_DIGIT(a) a "0" a "1" a "2" a "3" a "4" a "5" a "6" a "7" a "8" a "9"
+
+/* Writes a number below 100 with two digits. */
+INLINE char *put_pair(char *out, uint64_t number)
+{
+    static const char pairs[] = WITH_EACH_DIGIT("0") WITH_EACH_DIGIT("1") WITH_EACH_DIGIT("2")
+        WITH_EACH_DIGIT("3") WITH_EACH_DIGIT("4") WITH_EACH_DIGIT("5") WITH_EACH_DIGIT("6")
+        WITH_EACH_DIGIT("7") WITH_EACH_DIGIT("8") WITH_EACH_DIGIT("9");
+    memcpy(out, pairs + 2 * number, 2);
+    return out + 2;
+}
+
 /* Writes at least `width` digits. */
-static char *put_digits(char *out, uint64_t number, int width)
+INLINE char *put_digits(char *out, uint64_t number, int width)
 {
     int size = 1;
-    for (uint64_t rest = number; rest >= 10; rest /= 10)
+    for (uint64_t power = 10; number >= power && size < 20; power *= 10)
         size++;
-    char *end = out + (size > width ? size : width);
-    for (char *digit = end; digit > out; number /= 10)
-        *--digit = (char)('0' + number % 10);
+    char *end = out + (size > width ? size : width), *digit = end;
+    for (; digit - out >= 2; number /= 100)
+        put_pair(digit -= 2, number % 100);
+    if (digit > out)
+        *out = (char)('0' + number);
     return end;
 }
 
@@ -367,15 +381,15 @@ static char *put_date(char *out, int64_t since_1970_ms, bool has_zeros)
     year += 400 * cycle + (month > 9);
     month = month > 9 ? month - 9 : month + 3;
     const uint32_t parts[] = {month, day + 1, ms / 3600000, ms / 60000 % 60, ms / 1000 % 60};
-    out = put_digits(out, year, 4);
+    out = put_pair(put_pair(out, year / 100), year % 100);
     for (size_t i = 0; i < 5; i++) {
         *out++ = "--T::"[i];
-        *out++ = (char)('0' + parts[i] / 10);
-        *out++ = (char)('0' + parts[i] % 10);
+        out = put_pair(out, parts[i]);
     }
     if (ms % 1000 || has_zeros) {
         *out++ = '.';
-        out = put_digits(out, ms % 1000, 3);
+        *out++ = (char)('0' + ms % 1000 / 100);
+        out = put_pair(out, ms % 100);
         while (out[-1] == '0' && !has_zeros)
             out--;
     }
@@ -549,10 +563,14 @@ static char *put_strict_scalar(char *out, Element element)
 static char *put_canonical_scalar(char *out, Element element)
 {
     const uint8_t *value = element.value.at;
+    double number;
     switch (element.type) {
     case INT32:
         return put(put_integer(put(out, "{\"$numberInt\":\""), (int32_t)uint32_at(value)), "\"}");
     case DOUBLE:
+        memcpy(&number, value, sizeof number);
+        if (number != 0 && number > -1e-4 && number < 1e-4) /* bson writes an exponent */
+            return NULL;
         out = put_double(put(out, "{\"$numberDouble\":\""), uint64_at(value));
         return out ? put(out, "\"}") : NULL;
     case DATE:
@@ -832,6 +850,14 @@ INLINE char *put_value(char *out, Element element, uint8_t style, int depth)
     return style == EXTENDED ? put_scalar(out, element) : put_by_style[style](out, element);
 }
 
+/* Takes an element, and writes its value. With a constant type, that needs no further switch. */
+INLINE char *put_next(char *out, Span *elements, uint8_t type, Span name, uint8_t style, int depth)
+{
+    Element element;
+    bool is_taken = take_rest(elements, &element, type, name.end);
+    return is_taken ? put_value(out, element, style, depth) : NULL;
+}
+
 /* Writes a document or an array for which there is no plan. Most time is spent here, so each name
    is read only once. */
 static char *put_elements(char *out, Span elements, bool are_fields, uint8_t style, int depth)
@@ -842,19 +868,23 @@ static char *put_elements(char *out, Span elements, bool are_fields, uint8_t sty
         return NULL;
     *out++ = are_fields ? '{' : '[';
     while (elements.at < elements.end) {
-        Element element;
-        const uint8_t *name = elements.at + 1;
-        if (are_fields)
-            out = put_name(out, &name);
-        else
-            name = find_zero(name, elements.end);
-        if (!out || !take_rest(&elements, &element, name) ||
-            (are_fields && !add_name(&names, element.name)) ||
-            !(out = put_value(out, element, style, depth)))
+        Span name = {elements.at + 1, elements.at + 1};
+        if (!are_fields)
+            name.end = find_zero(name.at, elements.end);
+        else if (!(out = put_name(out, &name.end)) || !add_name(&names, name))
             return NULL;
-        *out = ',';
-        out += elements.at < elements.end;
+        switch (*elements.at) {
+#define CASE(type) case type: out = put_next(out, &elements, type, name, style, depth); break;
+            CASE(DOUBLE) CASE(STRING) CASE(DOCUMENT) CASE(ARRAY) CASE(BINARY) CASE(OBJECT_ID)
+            CASE(BOOLEAN) CASE(DATE) CASE(NOTHING) CASE(INT32) CASE(TIMESTAMP) CASE(INT64)
+            CASE(DECIMAL)
+        default: return NULL;
+        }
+        if (out == NULL)
+            return NULL;
+        *out++ = ',';
     }
+    out -= out[-1] == ',';
     *out++ = are_fields ? '}' : ']';
     return out;
 }
