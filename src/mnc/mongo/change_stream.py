@@ -34,7 +34,7 @@ from mnc.mongo import failures, unreadable_events
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.cursor import ChangeCursor, CursorReply, Stage
 from mnc.mongo.decoding import Document, Events
-from mnc.mongo.name_filter import has_collection, is_among
+from mnc.mongo.name_filter import FEW_NAMES, has_collection, is_among
 from mnc.mongo.read_member import ReadMember
 from mnc.mongo.sharded_events import ShardedEvents, passing
 from mnc.tasks import BatchedCalls
@@ -513,15 +513,14 @@ def _stages(names: Collection[str], *, database: str | None, tokens: str = "") -
     dropDatabase and invalidate have no collection. The one concerns all collections of its
     database, and the other ends the stream.
 
-    `tokens` comes first because it gets the most writes if there are many collections. Globs never
-    match its name, in any database.
+    With many collections, `tokens` gets the most writes, so it is ruled out first. With few, that
+    would only cost MongoDB a twelfth more for each event. It is never among `names`.
     """
-    wanted = [
-        has_collection(is_among(names), database=database),
-        {"$in": ["$operationType", ["dropDatabase", "invalidate"]]},
-    ]
-    is_other = {"$ne": ["$ns.coll", {"$literal": tokens}]}
-    return [{"$match": {"$expr": {"$and": [is_other, {"$or": wanted}]}}}]
+    is_end = {"$in": ["$operationType", ["dropDatabase", "invalidate"]]}
+    is_wanted = {"$or": [has_collection(is_among(names), database=database), is_end]}
+    if tokens and len(names) > FEW_NAMES:
+        is_wanted = {"$and": [{"$ne": ["$ns.coll", {"$literal": tokens}]}, is_wanted]}
+    return [{"$match": {"$expr": is_wanted}}]
 
 
 def _at(time: ClusterTime) -> Mapping[str, object]:

@@ -17,7 +17,7 @@ _Expression = Mapping[str, object]
 NAME: Final = "$$name"
 """The collection's name in the test of `has_collection`."""
 
-_MAX_COMPARED: Final = 16
+FEW_NAMES: Final = 16
 """How many names to compare one after the other."""
 
 
@@ -41,7 +41,7 @@ def has_collection(test: _Expression, *, database: str | None) -> _Expression:
 def is_among(names: Collection[str]) -> _Expression:
     """Return a test for `has_collection`: whether NAME is one of `names`."""
     ordered = sorted(names)  # by their bytes, as MongoDB compares them
-    if len(ordered) <= _MAX_COMPARED:
+    if len(ordered) <= FEW_NAMES:
         return {"$in": [NAME, {"$literal": ordered}]}
     half = len(ordered) // 2
     is_before = {"$lt": [NAME, {"$literal": ordered[half]}]}
