@@ -26,6 +26,8 @@ def settings_for(*, snapshot_first=False, lost_history="stop", **others):
 class FakeLaneSettings:
     """See `LaneSettings`."""
 
+    encode_run = None  # the fake MongoDB has no BSON
+
     def __init__(self, *, stream="cs", options=CaptureOptions(), **effects):  # noqa: B008 - frozen
         """`effects` are arguments of `settings_for`."""
         self.own_options = {}

@@ -8,7 +8,7 @@ _DOCUMENT = "of-the-document"
 # Python runs this at the start of the connector.
 _BUGS = """
 from pathlib import Path
-from mnc.encode.event import Encoder
+from mnc.encode.subject import SubjectTemplate
 from mnc.mongo.change_stream import MongoChangeSource
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.nats.stream import JetStream
@@ -24,14 +24,14 @@ def break_(owner, name, concerns):
     setattr(owner, name, fail)
 
 break_(MongoChangeSource, "open", lambda names: "users" in names)
-break_(Encoder, "encode", lambda _, collection: collection == "users")
+break_(SubjectTemplate, "write", lambda _, collection, *others: collection == "users")
 break_(JetStream, "publish", lambda batch: batch.collection == "users" and batch.events)
 break_(MongoCheckpointStore, "load_with_requests", lambda it: it.collection == "users")
 break_(MongoCheckpointStore, "save", lambda it, _: it.collection == "users")
 """
 
 
-@pytest.mark.parametrize("place", ["open", "encode", "publish", "load_with_requests"])
+@pytest.mark.parametrize("place", ["open", "write", "publish", "load_with_requests"])
 def test_a_bug_ends_only_its_own_collection(deploy, tmp_path, place):
     """`/readyz` names the collection, the log has a traceback without data, and it heals."""
     trigger = tmp_path / "trigger"

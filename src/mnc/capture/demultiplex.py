@@ -3,9 +3,11 @@
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
+from itertools import chain, filterfalse
 
-from mnc.encode.event import Encode, token_of
-from mnc.encode.raw_events import Defect, RawEvent, find_defects
+from mnc.encode.event import Encode, EncodeRun, token_of
+from mnc.encode.raw_events import Defect, RawEvent, RawEvents, find_defects
 from mnc.errors import MncError, explained
 from mnc.model import (
     DOCUMENT_OPERATIONS,
@@ -16,6 +18,7 @@ from mnc.model import (
     ResumeToken,
     collection_key,
 )
+from mnc.mongo.decoding import Events
 
 FIRST_BATCH_SIZE = 32
 """How many events to ask for before their size is known: 3 MB if each has 100 KB."""
@@ -60,16 +63,23 @@ def demultiplex(
     home: str,
     operations: Operations,
     encode: Encode,
+    encode_run: EncodeRun | None = None,
 ) -> Mapping[str, CollectionEvents]:
     """Encode the events of the collections in `frontiers` that come after their frontier.
 
     Collections are given by their keys, and `home` is the database that MONGO_URI names. Events of
     a collection keep their order. An event that concerns several collections is encoded for each.
+    `encode_run` only makes it quicker.
 
     Raises an unexpected error if there are several collections, because any of them may have caused
     it. For a single one, the events before it count.
     """
     found: dict[str, CollectionEvents] = {}
+    if encode_run is not None and isinstance(changes, Events):
+        add = partial(
+            _add_run, found, encode_run, frontiers=frontiers, home=home, operations=operations
+        )
+        changes = chain.from_iterable(filterfalse(add, changes.runs()))
     try:
         _demultiplex(
             changes, found, frontiers=frontiers, home=home, operations=operations, encode=encode
@@ -82,6 +92,44 @@ def demultiplex(
             if not own.begins_snapshot:
                 own.error = own.error or explained(error)
     return found
+
+
+def _add_run(
+    found: dict[str, CollectionEvents],
+    encode_run: EncodeRun,
+    run: Iterable[ChangeEvent],
+    *,
+    frontiers: Mapping[str, ResumeToken],
+    home: str,
+    operations: Operations,
+) -> bool:
+    """Add a whole run to `found` if it only has new, ordinary changes; return whether it had."""
+    if type(run) is not RawEvents:
+        return False
+    indexes: dict[str, list[int]] = {}
+    last_kind: object = None
+    of_kind: list[int] = []
+    for index, identity in enumerate(run.identities):
+        if identity is None:
+            return False
+        if identity[0] is not last_kind:
+            namespace, operation = last_kind = identity[0]
+            collection = collection_key(namespace["db"], namespace["coll"], home=home)
+            if collection not in frontiers or operation not in operations(collection):
+                of_kind = []
+            elif collection in found or ResumeToken(identity[1]) > frontiers[collection]:
+                of_kind = indexes.setdefault(collection, [])
+            else:
+                return False
+        of_kind.append(index)
+    encoded = {name: it for name in indexes if (it := encode_run(run, indexes[name], name))}
+    if len(encoded) < len(indexes):
+        return False
+    for collection, events in encoded.items():
+        own = found.get(collection) or found.setdefault(collection, CollectionEvents())
+        if own.error is None and not own.begins_snapshot:
+            own.events += events
+    return True
 
 
 def _demultiplex(
@@ -174,7 +222,7 @@ def _concerned(change: ChangeEvent, collections: Collection[str], home: str) -> 
 def _kind(change: ChangeEvent) -> tuple[object, object]:
     """Return the namespace and the operation, which for most events need no decoding."""
     if type(change) is RawEvent:
-        return change.kind
+        return change.identity[0]
     return change.get("ns"), change["operationType"]
 
 

@@ -37,7 +37,7 @@ from mnc.capture.demultiplex import (
     next_batch_size,
 )
 from mnc.capture.route import Route
-from mnc.encode.event import Encode
+from mnc.encode.event import Encode, EncodeRun
 from mnc.errors import PositionLostError, SourceError
 from mnc.model import EncodedEvent, ResumeToken
 from mnc.mongo.change_stream import (
@@ -114,6 +114,7 @@ class Reader:
         *,
         source: MongoChangeSource,
         encode: Encode,
+        encode_run: EncodeRun | None = None,
         home: str,
         operations: Operations,
         routes: Iterable[Route],
@@ -127,7 +128,9 @@ class Reader:
         for a slow route from now on.
         """
         self._source = source
-        self._split = partial(demultiplex, home=home, operations=operations, encode=encode)
+        self._split = partial(
+            demultiplex, home=home, operations=operations, encode=encode, encode_run=encode_run
+        )
         self._routes = {route.collection: route for route in routes}
         self.options = next(iter(self._routes.values())).options
         """The options of its change streams."""

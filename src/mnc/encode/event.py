@@ -7,10 +7,11 @@ The existing documents of a snapshot are change events of the operation `read`.
 """
 
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import lru_cache
+from itertools import repeat
 from typing import Final, get_args
 
 from bson import Timestamp
@@ -20,7 +21,7 @@ from mnc.encode.document_id import encode_document_id
 from mnc.encode.headers import cloud_event_headers, encode_headers, subject_of, transaction_header
 from mnc.encode.hidden_fields import HiddenFields
 from mnc.encode.payloads import EVENT, SHORTENED_FROM_BYTES, PayloadWriter, write_short_payload
-from mnc.encode.raw_events import Head, Plan, RawEvent
+from mnc.encode.raw_events import Head, Identity, Message, Plan, RawEvent, RawEvents, id_in
 from mnc.encode.subject import NO_DOCUMENT, SubjectTemplate, dead_letter_subject, encode_name
 from mnc.errors import MncError, Recovery, SinkError
 from mnc.json_text import to_json
@@ -69,6 +70,9 @@ class EventUnencodableError(SinkError, kind="event_unencodable", recovery=Recove
 Encode = Callable[[ChangeEvent, str], EncodedEvent]
 """Encodes a change event for the collection with this key. Raises MncError if it can't."""
 
+EncodeRun = Callable[[RawEvents, Sequence[int], str], Iterator[EncodedEvent] | None]
+"""See `Encoder.encode_run`."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Encoder:
@@ -100,9 +104,8 @@ class Encoder:
         Raises EventUnencodableError.
         """
         if type(change) is RawEvent:
-            event = self._encode_raw(change, collection)
-            if event is not None:
-                return event
+            if self._plan is not None and (message := change.write(self._plan)):
+                return self._encode_raw(change.identity, message, collection, change)
             change = change.fields
         begins_snapshot = False
         if change.get("operationType") in _BEFORE_SNAPSHOTS:
@@ -142,20 +145,36 @@ class Encoder:
             return with_progress(event, Snapshot(since=token, request=number))
         return event
 
-    def _encode_raw(self, change: RawEvent, collection: str) -> EncodedEvent | None:
-        """Do the same as `encode` for an event that compiled code can write; return None if not."""
-        message = None if self._plan is None else change.write(self._plan)
-        if message is None:
+    def encode_run(
+        self, run: RawEvents, indexes: Sequence[int], collection: str, /
+    ) -> Iterator[EncodedEvent] | None:
+        """Do the same for some events of a run, in half the time. They have no defects then.
+
+        Returns None if any of them needs more than compiled code.
+        """
+        if self._plan is None or self.subject.has_fields:
             return None
+        written = run.written(self._plan)
+        identities = [*filter(None, map(run.identities.__getitem__, indexes))]
+        messages = [*filter(None, map(written.__getitem__, indexes))]
+        if not len(indexes) == len(identities) == len(messages):
+            return None
+        return map(self._encode_raw, identities, messages, repeat(collection), repeat({}))
+
+    def _encode_raw(
+        self, identity: Identity, message: Message, collection: str, change: ChangeEvent
+    ) -> EncodedEvent:
+        """Encode an event that compiled code has written; `change` is for subjects with fields."""
+        (namespace, operation), token_data, type_bits, key, committed_at_s = identity
         payload, short_payload = message
-        namespace, operation = change.kind
-        token = token_of(change)
-        subject = self.subject.write(self.stream, collection, operation, change.encoded_id, change)
-        committed_at_s = change.committed_at_s
+        token = ResumeToken(token_data, type_bits)
+        encoded_id = key if isinstance(key, str) else encode_document_id(id_in(key))
+        subject = self.subject.write(self.stream, collection, operation, encoded_id, change)
         headers = ""
         if self.has_cloud_event_headers:
+            about = key if isinstance(key, str) else subject_of(id_in(key))
             headers = cloud_event_headers(
-                namespace, operation, token, committed_at_s, change.id_as_text, payload=payload
+                namespace, operation, token, committed_at_s, about, payload=payload
             )
         message_id = _message_id(change, operation, collection, token)
         return EncodedEvent(
@@ -209,7 +228,7 @@ class Encoder:
 def token_of(change: ChangeEvent, /) -> ResumeToken:
     """Return the resume token of any change event. Raises EventUnencodableError."""
     if type(change) is RawEvent:
-        return ResumeToken(change.token_data, change.type_bits)
+        return ResumeToken(*change.identity[1:3])
     token = _document(change, "_id")
     data, type_bits = token.get("_data"), token.get("_typeBits")
     if not isinstance(data, str) or not (type_bits is None or isinstance(type_bits, bytes)):

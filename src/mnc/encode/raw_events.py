@@ -28,15 +28,20 @@ import bson
 from bson.codec_options import CodecOptions, DatetimeConversion
 
 from mnc.encode.document_id import encode_document_id
-from mnc.encode.headers import subject_of
 from mnc.model import DOCUMENT_OPERATIONS, ChangeEvent, StoredOperation
 
 __all__ = ["read_events"]  # others import it from here
 
 Identity: TypeAlias = tuple[
-    tuple[Mapping[str, object], StoredOperation], str, bytes | None, str | bytes, float
+    tuple[Mapping[str, str], StoredOperation], str, bytes | None, str | bytes, float
 ]
-"""The first attributes of a RawEvent, in their order."""
+"""What a message needs of an event, apart from its payload:
+
+- its *kind*: the fields `ns` and `operationType`. Successive events often share the object;
+- `_data` and `_typeBits` of its resume token;
+- its *key*: the subject token of an ObjectId or an integer, or else the BSON of `documentKey`;
+- when it was committed, in seconds since 1970.
+"""
 
 Message: TypeAlias = tuple[bytes, bytes]
 """The payload of an event, and its short payload, which is empty for a small one."""
@@ -185,30 +190,30 @@ class Head(NamedTuple):
 
 
 class RawEvents:
-    """Successive change events, as elements of an array in BSON."""
+    """A *run*: successive change events, as elements of an array in BSON."""
 
-    __slots__ = ("_decode_all", "_decoded", "_found", "_raw", "_span", "messages")
+    __slots__ = ("_decode_all", "_decoded", "_raw", "_span", "identities", "messages")
 
     def __init__(
         self,
         raw: bytes,
         span: tuple[int, int],
-        found: Sequence[Identity | None],
+        identities: Sequence[Identity | None],
         *,
         decode_all: Callable[[], Sequence[Mapping[str, object]]],
     ) -> None:
-        """`found` is what `read_events` returned for this `span` of `raw`.
+        """`identities` is what `read_events` returned for this `span` of `raw`.
 
         `decode_all` returns all events decoded, with their defects.
         """
-        self._raw, self._span, self._found = raw, span, found
+        self._raw, self._span, self.identities = raw, span, identities
         self._decode_all = decode_all
         self._decoded: Sequence[Mapping[str, object]] = ()
         self.messages: dict[Plan, Sequence[Message | None]] = {}
 
     def __iter__(self) -> Iterator[Mapping[str, object]]:
         """Yield a RawEvent for each event of a document, and the others decoded."""
-        for index, identity in enumerate(self._found):
+        for index, identity in enumerate(self.identities):
             yield RawEvent(self, index, identity) if identity else self.decoded(index)
 
     def decoded(self, index: int) -> Mapping[str, object]:
@@ -218,8 +223,8 @@ class RawEvents:
             self._decoded = self._decode_all()
         return self._decoded[index]
 
-    def written(self, index: int, plan: Plan, *, at_ms: int | None = None) -> Message | None:
-        """Return the message of an event; None if compiled code leaves it alone.
+    def written(self, plan: Plan, *, at_ms: int | None = None) -> Sequence[Message | None]:
+        """Return the message of each event; None if compiled code leaves it alone.
 
         `at_ms` is the time of the first call with this plan, if not now.
         """
@@ -228,7 +233,7 @@ class RawEvents:
             now = b"%d" % (time.time_ns() // NS_PER_MS if at_ms is None else at_ms)
             written = write_events(self._raw, *self._span, plan.hidden, plan.frames, now)
             self.messages[plan] = written
-        return written[index]
+        return written
 
 
 class RawEvent(Mapping[str, object]):
@@ -237,35 +242,18 @@ class RawEvent(Mapping[str, object]):
     As a mapping, it has the same fields as other events, which are decoded only if they are used.
     """
 
-    __slots__ = (
-        "_events",
-        "_head",
-        "_index",
-        "committed_at_s",
-        "key",
-        "kind",
-        "token_data",
-        "type_bits",
-    )
-
-    kind: tuple[Mapping[str, object], StoredOperation]
-    """The fields `ns` and `operationType`. Successive events often share the object."""
-    token_data: str
-    type_bits: bytes | None
-    key: str | bytes
-    """The subject token of an ObjectId or an integer; for other ids, the BSON of `documentKey`."""
-    committed_at_s: float
+    __slots__ = ("_events", "_head", "_index", "identity")
 
     def __init__(self, events: RawEvents, index: int, identity: Identity) -> None:
-        self.kind, self.token_data, self.type_bits, self.key, self.committed_at_s = identity
+        self.identity = identity
         self._events = events
         self._index = index
         self._head: Head | None = None
 
     def with_head(self, head: Head, *, token_data: str, committed_at_s: float) -> RawEvent:
         """Return the event with another beginning, and the token and the time in it."""
-        identity = (self.kind, token_data, None, self.key, committed_at_s)
-        event = RawEvent(self._events, self._index, identity)
+        kind, _, _, key, _ = self.identity
+        event = RawEvent(self._events, self._index, (kind, token_data, None, key, committed_at_s))
         event._head = head
         return event
 
@@ -279,14 +267,14 @@ class RawEvent(Mapping[str, object]):
     def is_left_alone(self) -> bool:
         """Whether compiled code leaves it alone. Otherwise, it has no defects."""
         plan = next(iter(self._events.messages), WHOLE_EVENT)
-        return self._events.written(self._index, plan) is None
+        return self._events.written(plan)[self._index] is None
 
     def write(self, plan: Plan) -> Message | None:
         """Return the message that a plan wants; None if compiled code leaves the event alone."""
         head = self._head
         if head is None:
-            return self._events.written(self._index, plan)
-        message = self._events.written(self._index, plan, at_ms=head.at_ms)
+            return self._events.written(plan)[self._index]
+        message = self._events.written(plan, at_ms=head.at_ms)[self._index]
         if message is None:
             return None
         payload, short_payload = message
@@ -299,14 +287,8 @@ class RawEvent(Mapping[str, object]):
     @property
     def encoded_id(self) -> str:
         """The subject token of the document's id."""
-        key = self.key
-        return key if isinstance(key, str) else encode_document_id(_id_in(key))
-
-    @property
-    def id_as_text(self) -> str:
-        """The document's id in the headers of a CloudEvent."""
-        key = self.key
-        return key if isinstance(key, str) else subject_of(_id_in(key))
+        _, _, _, key, _ = self.identity
+        return key if isinstance(key, str) else encode_document_id(id_in(key))
 
     def __getitem__(self, name: str) -> object:
         return self.fields[name]
@@ -318,7 +300,8 @@ class RawEvent(Mapping[str, object]):
         return len(self.fields)
 
 
-def _id_in(key: bytes) -> object:
+def id_in(key: bytes) -> object:
+    """Return the `_id` in the BSON of a `documentKey`."""
     return bson.decode(key, _OPTIONS)["_id"]
 
 

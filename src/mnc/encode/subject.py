@@ -215,6 +215,11 @@ class SubjectTemplate:
         """Whether subjects say which document it concerns."""
         return _Id in self._kinds
 
+    @cached_property
+    def has_fields(self) -> bool:
+        """Whether subjects contain values of the document."""
+        return _Field in self._kinds
+
     @property
     def wildcard_of_id(self) -> int:
         """Which wildcard stands for the id, from 1, in a filter for a collection and operation."""

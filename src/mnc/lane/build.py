@@ -179,6 +179,7 @@ class LaneBuilder:
         return Reader(
             source=self.source(routes[0].options),
             encode=self.settings.encode,
+            encode_run=self.settings.encode_run,
             home=self.home,
             operations=lambda collection: self.settings.of(collection).operations,
             routes=routes,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from hashlib import sha256
@@ -15,9 +15,10 @@ from trio_util import AsyncValue
 from mnc.config import CollectionSettings, OversizePolicy, PoisonPolicy, Selections, Settings
 from mnc.config.change_streams import CaptureOptions
 from mnc.config.collection import split_mask
-from mnc.encode.event import Encode, Encoder, dead_letter
+from mnc.encode.event import Encoder, dead_letter
 from mnc.encode.hidden_fields import Exclude, Hash, HiddenFields, Redact, Treatment
 from mnc.encode.payloads import payload_writer
+from mnc.encode.raw_events import RawEvents
 from mnc.encode.subject import dead_letter_subject
 from mnc.errors import PayloadTooLargeError, RestartNeededError, SinkError
 from mnc.model import ChangeEvent, EncodedEvent
@@ -42,7 +43,7 @@ class LaneSettings:
         # Cached, because each event asks for its encoder.
         self.of = cache(settings.for_collection)
         """Return the settings in force for a collection."""
-        self._encode_for = cache(lambda collection: encoders[self.of(collection)])
+        self._encoder_for = cache(lambda collection: encoders[self.of(collection)])
         self._template_of = settings.template_of
         self._form_of = cache(partial(_form, key=settings.mongo_mask_key))
         self._watched = settings.selections
@@ -96,11 +97,20 @@ class LaneSettings:
 
     def encode(self, change: ChangeEvent, collection: str, /) -> EncodedEvent:
         """Encode a change event for `collection`. Raises MncError if that is impossible."""
-        return self._encode_for(collection)(change, collection)
+        encoder = self._encoder_for(collection)
+        if self.of(collection).publish_on_poison == "stop":
+            return encoder.encode(change, collection)
+        return encoder.encode_or_dead_letter(change, collection)
+
+    def encode_run(
+        self, run: RawEvents, indexes: Sequence[int], collection: str, /
+    ) -> Iterator[EncodedEvent] | None:
+        """See `Encoder.encode_run`."""
+        return self._encoder_for(collection).encode_run(run, indexes, collection)
 
 
-def _encoder(settings: Settings, own: CollectionSettings) -> Encode:
-    encoder = Encoder(
+def _encoder(settings: Settings, own: CollectionSettings) -> Encoder:
+    return Encoder(
         stream=own.nats_stream_name,
         subject=settings.template_of(own),
         hidden_fields=_hidden_fields(own, key=settings.mongo_mask_key),
@@ -108,7 +118,6 @@ def _encoder(settings: Settings, own: CollectionSettings) -> Encode:
         write=payload_writer(own.nats_payload, stream=own.nats_stream_name),
         has_cloud_event_headers=own.has_cloud_event_headers,
     )
-    return encoder.encode if own.publish_on_poison == "stop" else encoder.encode_or_dead_letter
 
 
 def _hidden_fields(own: CollectionSettings, *, key: SecretStr | None) -> HiddenFields:

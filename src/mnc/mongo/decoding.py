@@ -15,10 +15,11 @@ from __future__ import annotations
 import math
 import re
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
+from itertools import chain
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
@@ -128,19 +129,23 @@ class Events:
 
     def __iter__(self) -> Iterator[Mapping[str, Any]]:
         """Yield each event, with its defects for `find_defects`. Raises BSONError."""
+        return chain.from_iterable(self.runs())
+
+    def runs(self) -> Iterator[Iterable[Mapping[str, Any]]]:
+        """Yield the same events in runs, which are RawEvents if compiled code can read any."""
         while self._runs:
             run, raw = self._runs.popleft(), self._raw
             if not self._runs:
                 self._raw = b""  # free the reply before its last events are used
             found = read_events(raw, *run) if run.end - run.begin <= _RAW_BYTES else ()
             if any(found):
-                yield from RawEvents(raw, run, found, decode_all=partial(self._decode, raw, run))
+                yield RawEvents(raw, run, found, decode_all=partial(self._decode, raw, run))
                 continue
             decoded = self._decode(raw, run)
             del raw
             decoded.reverse()
             while decoded:  # free each event before the next one
-                yield decoded.pop()
+                yield (decoded.pop(),)
 
     def _decode(self, raw: bytes, run: Span) -> list[Document]:
         events = _decode_events(raw, run)

@@ -1,7 +1,9 @@
 """Events that compiled code has written are, byte for byte, those that Python writes."""
 
 from collections import Counter
+from dataclasses import replace
 from datetime import UTC, datetime
+from random import Random
 from typing import get_args
 from unittest.mock import patch
 
@@ -10,7 +12,7 @@ import pytest
 from bson import Binary, DBRef, Decimal128, Int64, ObjectId, Regex, Timestamp
 from bson.errors import BSONError
 from bson.raw_bson import RawBSONDocument
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from tests.unit.encode.bson_values import (
     binaries,
@@ -27,10 +29,12 @@ from tests.unit.encode.bson_values import (
     values,
 )
 
-from mnc.encode.event import Encoder, with_token
+from mnc.capture.demultiplex import demultiplex
+from mnc.encode.event import EXISTS, Encoder, with_token
 from mnc.encode.hidden_fields import Exclude, Hash, HiddenFields, Redact
 from mnc.encode.payloads import payload_writer
 from mnc.encode.raw_events import RawEvent, RawEvents, find_defects
+from mnc.encode.subject import SubjectTemplate
 from mnc.errors import MncError
 from mnc.model import Namespace, PayloadForm, ResumeToken, Snapshot
 from mnc.mongo import decoding
@@ -136,12 +140,58 @@ def test_messages_are_those_of_python(found, document_id, encoder):
     _assert_same(_reply(*(_event({"_id": document_id} | it) for it in found)), encoder)
 
 
-@given(st.lists(st.one_of(st.floats(), st.floats(1e-6, 1e17), st.floats(0, 100)), max_size=50))
-def test_doubles_are_those_of_python(doubles):
+_ODD = (
+    {"fullDocument": None},
+    {"fullDocument": {"a": 1e16}},
+    {"operationType": "drop", EXISTS: True},  # a snapshot follows
+    {"operationType": "drop", "clusterTime": 1, "wallTime": 1},  # it can't be encoded
+)
+_BY_FIELD = Encoder(stream="cs", subject=SubjectTemplate("{stream}.{collection}.{field:a}"))
+
+
+def _split(events, encoder, **changed):
+    """Return the outcome for two collections, with a text for an error."""
+    found = demultiplex(
+        decode_reply(_reply(*events)).events,
+        frontiers={"orders": ResumeToken.before(0, 0), "users": ResumeToken.before(0, 4)},
+        home="test",
+        operations=lambda _: {"insert", "delete", "drop"},
+        **{"encode": encoder.encode, "encode_run": encoder.encode_run, **changed},
+    )
+    return {name: replace(own, error=str(own.error)) for name, own in found.items()}
+
+
+@pytest.mark.parametrize("encoder", [*_PARTLY[::4], _ENCODERS[1], _BY_FIELD])
+def test_whole_runs_give_the_same_as_single_events(encoder):
+    """Whatever is in between: other collections, events from before, and those that end a lane."""
+    rng, encoder = Random(0), replace(encoder, has_needed_snapshots=True)
+    for _ in range(150):
+        events = [
+            _event({"_id": rng.choice([number, f"a.{number}"]), "a": 1})
+            | {"_id": {"_data": ResumeToken.before(0, number).data}}
+            | {"ns": {"db": "test", "coll": rng.choice(["orders", "users", "others"])}}
+            | {"operationType": rng.choice(["insert", "delete", "replace"])}
+            | rng.choice([*_ODD, *[{}] * 20])
+            for number in range(1, 20)
+        ]
+        with patch("time.time_ns", int), patch.object(decoding, "_LONG_RUN_BYTES", 700):
+            assert _split(events, encoder) == _split(events, encoder, encode_run=None)
+
+
+def test_everyday_events_are_encoded_in_whole_runs():
+    """Otherwise, they would take longer, and nobody would notice."""
+    found = _split([_event({}), _event({}, operationType="delete")], _ENCODERS[0], encode=None)
+    assert [event.operation for event in found["orders"].events] == ["insert", "delete"]
+
+
+@pytest.mark.parametrize("encoder", _ENCODERS[::2])
+@given(st.lists(st.one_of(st.floats(), st.floats(1e-6, 1e17), st.floats(0, 100)), max_size=20))
+@example([sign * 1.5 * 10.0**power for power in range(-8, 18) for sign in (1, -1)] + [1e-5, 1e-4])
+def test_doubles_are_those_of_python(encoder, doubles):
     """Each is written with the fewest digits that read as the same number."""
     exact = [round(double, places) for double in doubles for places in (1, 2, 5, 15, 16, 17)]
     halves = [double // 1 / 8 for double in doubles]  # often in the middle between two numbers
-    _assert_same(_reply(*(_event({"a": double}) for double in [*doubles, *exact, *halves])))
+    _assert_same(_reply(*(_event({"a": it}) for it in [*doubles, *exact, *halves])), encoder)
 
 
 _paths = st.lists(st.sampled_from(["a", "b", "c", "d", "e", "0", ""]), min_size=1, max_size=3).map(
