@@ -1,11 +1,14 @@
 """nats-py's client with workarounds for its bugs."""
 
 import asyncio
+import os
 import re
 import ssl
 import time
+from bisect import bisect
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import accumulate
 from typing import Any, Final
 from urllib.parse import ParseResult
 
@@ -71,8 +74,11 @@ class PatchedClient(Client):
         """
         if not self.is_connected or self._transport is None:
             raise SinkUnavailableError("the connection to NATS is down")
+        pieces = [*self._pending, *messages]
+        if isinstance(self._transport, DirectTransport):
+            pieces = self._transport.send_some(pieces)
         # Not `writelines`, which in Python 3.12 may not notice that the buffer is full.
-        self._transport.write(b"".join((*self._pending, *messages)))
+        self._transport.write(b"".join(pieces))
         self._pending, self._pending_data_size = [], 0
 
     @property
@@ -210,6 +216,9 @@ async def _end(task: asyncio.Task[None]) -> None:
 
 _READ_BYTES: Final = 64 * 1024
 
+_IOV_MAX: Final = 1024
+"""How many pieces a system call takes."""
+
 _HEAD: Final = re.compile(rb"H?MSG (\S+) (\d+) ((?:\S+ )*)(\d+)\r\n")
 """The first line of a message: its subject, the number of the subscription, perhaps a subject for
 replies and the size of the headers, and the whole size."""
@@ -248,6 +257,20 @@ class DirectTransport(TcpTransport):
                 self._has_ended = not data
                 return data
         return self._pass_on(await super().read(buffer_size))
+
+    def send_some(self, pieces: list[bytes]) -> list[bytes]:
+        """Send the first pieces without joining them, if the socket takes any; return the rest."""
+        connection = self._connection
+        is_encrypted = connection.get_extra_info("sslcontext") is not None
+        if is_encrypted or connection.is_closing() or connection.get_write_buffer_size() > 0:
+            return pieces
+        try:
+            sent_bytes = os.writev(connection.get_extra_info("socket").fileno(), pieces[:_IOV_MAX])
+        except OSError:  # asyncio will wait, or report it
+            return pieces
+        ends = list(accumulate(map(len, pieces)))
+        whole = bisect(ends, sent_bytes)
+        return pieces[whole:] and [pieces[whole][sent_bytes - ends[whole] :], *pieces[whole + 1 :]]
 
     def at_eof(self) -> bool:
         """Return whether the server has ended the connection."""

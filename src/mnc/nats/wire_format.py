@@ -15,7 +15,7 @@ _MAX_GROUP_PIECES = 3 * 512
 """It takes half a millisecond to encode 512 messages, and ten times as long on a busy machine."""
 
 _MAX_GROUP_BYTES = 512 * 1024
-"""While a group is sent, it is in memory twice."""
+"""While a group is sent, it may be in memory twice."""
 
 
 def event_headers(event: EncodedEvent, extra: Mapping[str, str]) -> dict[str, str]:
@@ -33,12 +33,13 @@ def read_headers(block: bytes) -> dict[str, str]:
     return headers
 
 
-def encode_events(events: Iterable[EncodedEvent], extras: Iterable[str]) -> Iterator[list[bytes]]:
+def encode_events(
+    events: Iterable[EncodedEvent], extras: Iterable[str], *, max_bytes: int = _MAX_GROUP_BYTES
+) -> Iterator[list[bytes]]:
     """Yield the messages of events, in groups so small that other tasks can run in between.
 
-    A group is a list of pieces, so that payloads are copied only once, when it is sent. `extras`
-    are further headers for each event, as `encode_headers` returns. Subjects and headers must be
-    ASCII.
+    A group is a list of pieces, so that payloads can be sent without a copy. `extras` are further
+    headers for each event, as `encode_headers` returns. Subjects and headers must be ASCII.
     """
     pieces: list[bytes] = []
     group_bytes = 0
@@ -47,7 +48,7 @@ def encode_events(events: Iterable[EncodedEvent], extras: Iterable[str]) -> Iter
         payload = event.payload
         size = len(headers) + len(payload)
         group_bytes += size
-        if pieces and (group_bytes > _MAX_GROUP_BYTES or len(pieces) >= _MAX_GROUP_PIECES):
+        if pieces and (group_bytes > max_bytes or len(pieces) >= _MAX_GROUP_PIECES):
             yield pieces
             pieces, group_bytes = [], size
         command = f"HPUB {event.subject} {len(headers)} {size}\r\n{headers}"

@@ -39,7 +39,7 @@ MAX_BATCH_BYTES = 4 * 1024 * 1024
 _SHORT_CHAIN_BYTES, _QUICK_BYTES_PER_S = 1024 * 1024, 25_000_000
 """A chain may be longer only if the last long one was stored at this speed.
 
-It is sent at once, so it is in memory twice, and on a slow link it delays heartbeats and other
+It is sent at once, so it may be in memory twice, and on a slow link it delays heartbeats and other
 collections. But with short chains, a backlog of large events leaves both sides waiting.
 """
 
@@ -293,7 +293,7 @@ class MarkedWriter:
             encode_headers(fence.items()), encode_headers(batch.headers.items()), batch.events
         )
         messages: list[bytes] = []
-        for group in encode_events(batch.events, headers_of_each):
+        for group in encode_events(batch.events, headers_of_each, max_bytes=MAX_BATCH_BYTES):
             if messages:
                 await trio.lowlevel.checkpoint()  # let other tasks run
             messages += group

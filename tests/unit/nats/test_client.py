@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import random
+import socket
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
@@ -250,3 +251,26 @@ async def _read_after_asyncio():
 def test_reading_goes_on_after_what_asyncio_has_read():
     """From then on asyncio reads nothing, so waiting for it would never end."""
     assert trio_asyncio.run(trio_asyncio.aio_as_trio(_read_after_asyncio)) == [b"a", b"b"]
+
+
+async def _send_to_slow_reader(batches):
+    """Return what arrives at a socket that is read only a little after each batch."""
+    ours, theirs = socket.socketpair()
+    connected = TcpTransport()
+    connected._io_reader, connected._io_writer = await asyncio.open_connection(sock=ours)
+    transport, came = DirectTransport(connected, _Client()), b""
+    with theirs:
+        for pieces in batches:
+            transport.write(b"".join(transport.send_some(pieces)))
+            came += theirs.recv(50_000)  # so there is room, while asyncio still has a rest
+        transport.close()
+        while data := await asyncio.to_thread(theirs.recv, 50_000):
+            came += data
+    return came
+
+
+@pytest.mark.parametrize(("count", "size_bytes"), [(3, 9), (3, 300_000), (2000, 9), (2000, 999)])
+def test_pieces_arrive_whole_and_in_order_whatever_the_socket_takes(count, size_bytes):
+    rng = random.Random(1)
+    batches = [[rng.randbytes(size_bytes) for _ in range(count)] for _ in range(3)]
+    assert run_asyncio(_send_to_slow_reader(batches)) == b"".join(map(b"".join, batches))
