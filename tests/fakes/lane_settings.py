@@ -26,8 +26,6 @@ def settings_for(*, snapshot_first=False, lost_history="stop", **others):
 class FakeLaneSettings:
     """See `LaneSettings`."""
 
-    encode_run = None  # the fake MongoDB has no BSON
-
     def __init__(self, *, stream="cs", options=CaptureOptions(), **effects):  # noqa: B008 - frozen
         """`effects` are arguments of `settings_for`."""
         self.own_options = {}
@@ -36,6 +34,7 @@ class FakeLaneSettings:
         self._options = options
         self._settings_of = cache(lambda name: settings_for(nats_stream_name=name, **effects))
         self.encode = Encoder(stream=stream).encode
+        self.encode_run = Encoder(stream=stream).encode_run
 
     def tell_everything(self):
         """Publish all that a copy of a collection needs."""

@@ -114,7 +114,7 @@ class Reader:
         *,
         source: MongoChangeSource,
         encode: Encode,
-        encode_run: EncodeRun | None = None,
+        encode_run: EncodeRun,
         home: str,
         operations: Operations,
         routes: Iterable[Route],

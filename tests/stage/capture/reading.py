@@ -56,6 +56,7 @@ class Reading:
         return Reader(
             source=self.source,
             encode=encode or Encoder(stream="cs").encode,
+            encode_run=Encoder(stream="cs").encode_run,
             home=DATABASE,
             operations=lambda _: OPERATIONS,
             routes=routes,
