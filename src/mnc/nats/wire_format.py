@@ -39,20 +39,22 @@ def encode_events(
     """Yield the messages of events, in groups so small that other tasks can run in between.
 
     A group is a list of pieces, so that payloads can be sent without a copy. `extras` are further
-    headers for each event, as `encode_headers` returns. Subjects and headers must be ASCII.
+    headers for each event, as `encode_headers` returns.
     """
     pieces: list[bytes] = []
     group_bytes = 0
     for event, extra in zip(events, extras, strict=False):
         headers = f"NATS/1.0\r\n{extra}Nats-Msg-Id: {event.message_id}\r\n{event.headers}\r\n"
         payload = event.payload
-        size = len(headers) + len(payload)
+        # Only a stream's name can be non-ASCII. `isascii` reads a flag, whereas `encode` copies.
+        headers_bytes = len(headers) if headers.isascii() else len(headers.encode())
+        size = headers_bytes + len(payload)
         group_bytes += size
         if pieces and (group_bytes > max_bytes or len(pieces) >= _MAX_GROUP_PIECES):
             yield pieces
             pieces, group_bytes = [], size
-        command = f"HPUB {event.subject} {len(headers)} {size}\r\n{headers}"
-        pieces += command.encode("ascii"), payload, b"\r\n"
+        command = f"HPUB {event.subject} {headers_bytes} {size}\r\n{headers}"
+        pieces += command.encode(), payload, b"\r\n"
     if pieces:
         yield pieces
 

@@ -235,7 +235,8 @@ def test_a_message_is_written_as_nats_py_writes_it():
     plain, empty = EVENTS[0], EVENTS[0]._replace(payload=b"")
     dead = plain._replace(headers="Mnc-Error: too large: 3 MB\r\nMnc-Subject: cs.a.b.1\r\n")
     binary = plain._replace(payload="größer\r\n".encode())
-    for event in (plain, empty, dead, binary):
+    non_ascii = plain._replace(subject="änderungen.a.b.1", headers="Mnc-Subject: 変更.a.b.1\r\n")
+    for event in (plain, empty, dead, binary, non_ascii):
         expected = asyncio.run(
             _as_nats_py(event.subject, event.payload, event_headers(event, extra))
         )
