@@ -104,7 +104,7 @@ class Page:
         return {
             **seen,
             "matching": len(matching),
-            "collections": matching[:limit],
+            "collections": [_with_every_field(row) for row in matching[:limit]],
             "is_signed_in": self._admin and self._admin.is_signed_in(request),
             "events": events,
         }
@@ -125,6 +125,13 @@ def row_of(status: CollectionStatus) -> Row:
         "level": min((each["level"] for each in troubles), key=_LEVELS.index, default=calm),
         "problem": next((it["problem"] for it in troubles if it is not _DEAD_LETTERS), None),
     }
+
+
+def _with_every_field(row: Row) -> Mapping[str, object]:
+    """Return a row of `/page.json`, whose readers rely on these fields in every row."""
+    optional = dict.fromkeys(("owner", "lag_s", "snapshot", "rewind", "recent"))
+    dead_letters = row.get("dead_letters") or 0
+    return {"name": row["collection"], **optional, **row, "dead_letters": dead_letters}
 
 
 def _troubles(status: CollectionStatus) -> Iterator[Trouble]:
@@ -150,7 +157,11 @@ def overview(status: Status, rows: Iterable[Row]) -> Mapping[str, Any]:
     troubles = sorted([*own, *_grouped(rows)], key=lambda it: _LEVELS.index(it["level"]))
     members = _members(status["cluster"]) if status["cluster"] else ()
     return {
-        "instance": {"version": status["version"], "stream": status["stream"]},
+        "instance": {
+            "version": status["version"],
+            "stream": status["stream"],
+            "uptime_s": status["uptime_s"],
+        },
         "members": sorted(members, key=lambda it: str(it["name"])),
         "troubles": troubles[:_TROUBLES_SHOWN],
         "levels": levels,

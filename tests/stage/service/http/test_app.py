@@ -246,6 +246,15 @@ async def test_the_page_may_load_nothing_from_elsewhere(ask_many):
     assert "http" not in policy
 
 
+async def test_every_row_of_the_web_ui_has_the_same_fields(ask_many):
+    """Status boards read `/page.json`, too. A field that doesn't apply is null, not missing."""
+    state = (await ask_many("/page.json")).json()
+    row = state["collections"][0]
+    assert row["name"] == "shop.c000"
+    assert [row[field] for field in ("owner", "snapshot", "rewind")] == [None, None, None]
+    assert state["instance"]["uptime_s"] == 60.0
+
+
 async def test_only_what_is_shown_is_sent(ask_many):
     """With 1,000 collections, an answer has the first 50 of those that match."""
     answer = await ask_many("/page.json")
