@@ -90,6 +90,47 @@ def test_a_snapshot_can_be_watched_and_made_faster(deploy):
 
 
 @pytest.mark.slow
+def test_commands_accept_names_that_contain_wildcards(deploy, tmp_path):
+    """MongoDB allows ? and * in a name. A glob that names no collection is still rejected."""
+    deployment = deploy(MONGO_WATCH_COLLECTIONS="faq?,a*", NATS_OVERSIZE="deadletter")
+    faq = deployment.db.create_collection("faq?")
+    deployment.db["a*b"].insert_one({"_id": 1})
+    assert "a%2Ab" in deployment.run("preview", "a*b").stdout  # which has no checkpoint yet
+    connector = deployment.start_ready()
+    wait_until(lambda: len(connector.collections()) == 2, what="both collections")
+    faq.insert_one({"_id": 1, "text": "x" * 2**21})
+    faq.update_one({"_id": 1}, {"$set": {"text": "short"}})
+    wait_until(lambda: connector.counted("events_published") == 2, what="both events")
+    verify = ("verify", "--state-dir", str(tmp_path / "verify"))
+    for command, printed in (
+        (("dead-letters", "retry", "--all", "--collection"), "faq?: published again\n"),
+        (("pause",), "faq?: paused\n"),
+        (("resume",), "faq?: resumed\n"),
+        (("snapshot", "--status"), "faq?: no snapshot\n"),
+        (verify, "faq?\tequal\t1 document\n"),
+    ):
+        done = deployment.run(*command, "faq?")
+        assert (done.returncode, done.stdout) == (0, printed), done.stderr
+    for command in (("pause",), ("snapshot", "--status"), ("preview",), verify):
+        done = deployment.run(*command, "a*")
+        assert (done.returncode, done.stdout) == (2, "")
+        assert "'a*' is a glob" in done.stderr
+
+
+@pytest.mark.slow
+def test_a_rewind_to_1970_publishes_the_whole_oplog(deploy, start_own_mongod):
+    """Scripts write "since the beginning" as the Unix epoch, in UTC or in local time."""
+    deployment = deploy(mongod=start_own_mongod())
+    connector = deployment.start_ready()
+    deployment.db["users"].insert_one({"_id": "ada"})
+    wait_until(lambda: connector.counted("events_published") == 1, what="the insert")
+    for count, time in enumerate(("1970-01-01T00:00Z", "1970-01-01T00:00+09:00"), 1):
+        done = deployment.run("rewind", "users", "--to", time)
+        assert (done.returncode, done.stdout) == (0, "users: published again\n"), done.stderr
+        assert sum("Mnc-Rewind" in it.headers for it in _stored(deployment)) == count
+
+
+@pytest.mark.slow
 def test_what_cannot_be_done_is_refused(deploy):
     """With exit codes for scripts. If one collection can't follow, nothing is requested of any."""
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users,movies,log_*")

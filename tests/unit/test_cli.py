@@ -222,6 +222,7 @@ def test_config_shows_json(only, capsys):
         (["snapshot", "crm.users"], "users,crm.movies", "'crm.users' isn't among them"),
         (["snapshot", "users", "--cancel", "--where", '{"a": 1}'], "users", "--where"),
         (["pause", "tenant_*.orders"], "tenant_*.orders", "is a glob"),
+        (["verify", "orders_*"], "users", "is a glob"),
         (["rewind", "users", "--ago", "25000d"], "users", "1970"),
         (["preview", "--ago", "99999999999999d"], "users", "1970"),
         (["rewind", "users", "--to", "1066-10-14"], "users", "1970"),

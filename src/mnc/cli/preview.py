@@ -9,6 +9,7 @@ import trio
 
 from mnc.capture.demultiplex import FIRST_BATCH_SIZE, CollectionEvents, demultiplex
 from mnc.cli import shared
+from mnc.cli.collection_arguments import named_collections
 from mnc.config import Settings
 from mnc.encode.event import with_token
 from mnc.errors import PositionLostError
@@ -56,7 +57,7 @@ def preview(
     misspelt one hides nothing.
     """
     settings = shared.command_settings()
-    keys = list(shared.watched(settings, collections))
+    keys = list(named_collections(settings, collections))
     trio.run(_Preview(settings, count).run, keys, ago, as_json)
 
 

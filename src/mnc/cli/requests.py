@@ -21,6 +21,7 @@ import trio
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
+from mnc.cli.collection_arguments import named_collections
 from mnc.cli.shared import SETTINGS_HELP, as_duration, command_settings, tell, watched
 from mnc.config import Settings, parse_query
 from mnc.errors import CheckpointRefusedError, CheckpointUnavailableError, MncError
@@ -112,8 +113,11 @@ def rewind(
     """
     if (to is None) == (ago is None):
         raise click.UsageError("say since when, with either --to or --ago")
-    if to is not None and not _EPOCH < to <= datetime.now(UTC):
-        raise click.BadParameter("it lies in the future, or before 1970", param_hint="--to")
+    if to is not None:
+        # East of Greenwich, 1970-01-01 in local time is up to 14 hours before the Unix epoch.
+        if not _EPOCH - timedelta(days=1) < to <= datetime.now(UTC):
+            raise click.BadParameter("it lies in the future, or before 1970", param_hint="--to")
+        to = max(to, _EPOCH)
     store = partial(MongoRequests.rewind, to=to or ago or timedelta())
     request = Request(store=store, is_done=_is_rewound, done="published again", needs_idle=True)
     ask(collections, request, no_wait=no_wait, as_json=as_json)
@@ -176,7 +180,8 @@ def snapshot(
     if (cancel or shows_status) and (where or documents_per_s is not None):
         raise click.UsageError("--cancel and --status don't go with --where or --documents-per-s")
     if shows_status:
-        trio.run(_show_status, command_settings(), collections, as_json)
+        settings = command_settings()
+        trio.run(_show_status, settings, named_collections(settings, collections), as_json)
         return
     make = partial(MongoRequests.snapshot, where=where, documents_per_s=documents_per_s)
     request = Request(
@@ -200,9 +205,11 @@ async def _cancel(requests: MongoRequests, namespace: Namespace) -> bool:
     return await requests.cancel(namespace)
 
 
-async def _show_status(settings: Settings, collections: Sequence[str], as_json: bool) -> None:
+async def _show_status(
+    settings: Settings, collections: Mapping[str, Namespace], as_json: bool
+) -> None:
     async with _open_requests(settings) as requests:
-        for name, namespace in watched(settings, collections).items():
+        for name, namespace in collections.items():
             state = await requests.state(namespace)
             is_copying = state is not None and state.is_copying
             if as_json:
@@ -237,6 +244,7 @@ class Request:
 def ask(collections: Sequence[str], request: Request, *, no_wait: bool, as_json: bool) -> None:
     """Carry out a request for each of `collections`, and print what has become of it."""
     settings = command_settings()
+    keys = list(named_collections(settings, collections))
 
     def report(namespace: Namespace, state: str, documents: int | None = None) -> None:
         found: dict[str, object] = {"collection": str(namespace), "state": state}
@@ -246,7 +254,7 @@ def ask(collections: Sequence[str], request: Request, *, no_wait: bool, as_json:
         name = namespace.key(home=settings.mongo_database)
         click.echo(to_json(found) if as_json else f"{name}: {state}")
 
-    trio.run(partial(carry_out, settings, collections, request, no_wait=no_wait, report=report))
+    trio.run(partial(carry_out, settings, keys, request, no_wait=no_wait, report=report))
 
 
 async def carry_out(

@@ -16,6 +16,7 @@ from trio_util import AsyncValue, run_and_cancelling
 
 from mnc.config import Settings, load_settings
 from mnc.config.credentials import UNKNOWN_MONGO_URI
+from mnc.config.selection import is_glob
 from mnc.errors import ConfigError, SinkUnavailableError
 from mnc.model import Namespace
 from mnc.nats.session import NatsSession
@@ -23,6 +24,8 @@ from mnc.nats.stream_api import StreamApi
 from mnc.telemetry.logging import configure_logging
 
 SETTINGS_HELP = "The settings are those of `mnc serve`; `mnc serve --help` lists them."
+
+GLOB_REMEDY = "this command takes names, which `mnc status` lists"
 
 _UNUSED_NAMES = {"MONGO_WATCH_COLLECTIONS": "unused"}
 _UNUSED = {"MONGO_URI": UNKNOWN_MONGO_URI, **_UNUSED_NAMES}
@@ -75,11 +78,13 @@ def nats_settings(environ: Mapping[str, str]) -> Settings:
 def watched(settings: Settings, collections: Sequence[str]) -> Mapping[str, Namespace]:
     """Return collections by the keys that commands print. Raises ConfigError for unwatched ones."""
     for name in collections:
-        if "*" in name or "?" in name:
-            raise click.UsageError(
-                f"{name!r} is a glob, and this command takes names; `mnc status` lists them"
-            )
         if not settings.selections.wants(name):
+            if is_glob(name):
+                raise ConfigError(
+                    "MONGO_WATCH_COLLECTIONS",
+                    f"{name!r} is a glob, not the name of a watched collection",
+                    remedy=GLOB_REMEDY,
+                )
             close = get_close_matches(name, settings.selections.names, n=1)
             raise ConfigError(
                 "MONGO_WATCH_COLLECTIONS",

@@ -14,6 +14,7 @@ import click
 import trio
 
 from mnc.cli import shared
+from mnc.cli.collection_arguments import named_collections
 from mnc.config import NO_PIPELINE, CollectionSettings, Settings
 from mnc.encode.payloads import VALUE
 from mnc.encode.subject import SubjectTemplate
@@ -83,7 +84,7 @@ def verify(
     """
     configure_allocator()
     settings = shared.command_settings()
-    keys = list(shared.watched(settings, collections))
+    keys = list(named_collections(settings, collections))
     results = set[str]()
 
     async def compare_all() -> None:

@@ -1,0 +1,54 @@
+"""Check the collections that a user names on the command line.
+
+Commands take names, not globs. But MongoDB allows `*` and `?` in a name, so only the server can
+tell whether `faq?` is a collection or a glob that was passed by mistake.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+
+import click
+import trio
+
+from mnc.cli.shared import GLOB_REMEDY, watched
+from mnc.config import Settings
+from mnc.config.selection import is_glob
+from mnc.model import Namespace
+from mnc.mongo.connection import MongoConnection
+from mnc.mongo.documents import collection_kinds
+from mnc.mongo.requests import MongoRequests
+
+
+def named_collections(settings: Settings, names: Sequence[str]) -> Mapping[str, Namespace]:
+    """Return the named collections by the keys that commands print.
+
+    MongoDB is asked only about names that contain a wildcard. Raises ConfigError for a collection
+    that isn't watched, UsageError for a glob, and SourceError or CheckpointError.
+    """
+    namespaces = watched(settings, names)
+    ambiguous = {key: namespace for key, namespace in namespaces.items() if is_glob(key)}
+    for key, namespace in ambiguous.items():
+        if is_glob(namespace.database) and key in settings.mongo_watch_collections:
+            raise _glob_error(key)  # a glob for databases, copied from the settings
+    if ambiguous and (globs := trio.run(_unknown, settings, ambiguous.items())):
+        raise _glob_error(globs[0])
+    return namespaces
+
+
+async def _unknown(settings: Settings, named: Iterable[tuple[str, Namespace]]) -> Sequence[str]:
+    """Return the keys that have neither a collection nor, as a dropped one has, a checkpoint."""
+    mongo = MongoConnection(settings.mongo_uri.get_secret_value(), app_name="mnc")
+    checkpoints = MongoRequests(
+        mongo, collection=settings.mongo_resume_tokens_collection, stream_of=settings.stream_of
+    )
+    unknown = [
+        key
+        for key, it in named
+        if await checkpoints.state(it) is None
+        and not await mongo.ask_source(collection_kinds, mongo.client, it.database, [it.collection])
+    ]
+    await mongo.close()
+    return unknown
+
+
+def _glob_error(name: str) -> click.UsageError:
+    return click.UsageError(f"{name!r} is a glob, not the name of a collection; {GLOB_REMEDY}")
