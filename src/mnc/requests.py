@@ -9,6 +9,7 @@ from typing import Final, Literal, NamedTuple
 
 from mnc.errors import PausedError
 from mnc.model import UNKNOWN_QUERY, ClusterTime, Namespace, Position, ResumeToken, Rewind, Snapshot
+from mnc.quoting import collection_argument
 
 
 class SnapshotRequest(NamedTuple):
@@ -85,7 +86,8 @@ def with_query(position: Position, stored: Position | None, requests: Requests) 
 
 def paused_error(namespace: Namespace) -> PausedError:
     """Return the error for a collection that waits."""
-    return PausedError("it is paused", remedy=f"`mnc resume {namespace}` lets it continue")
+    remedy = f"`mnc resume {collection_argument(namespace)}` lets it continue"
+    return PausedError("it is paused", remedy=remedy)
 
 
 def has_effect(position: Position, requests: Requests) -> bool:

@@ -14,6 +14,8 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 import trio
+from rich.console import Console, ConsoleOptions, RenderableType
+from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
@@ -34,6 +36,7 @@ from mnc.model import ChangeEvent, StreamSeq
 from mnc.nats.stream_api import StreamMessage
 from mnc.nats.stream_config import disjoint
 from mnc.nats.tail import MessageSource
+from mnc.quoting import printable, printable_json, printable_lines
 
 _LONG_LAG_S = 10.0
 _NOTHING = "-"
@@ -120,7 +123,7 @@ def json_line(event: ShownEvent) -> str:
     }
     if event.dead_letter is not None:
         line["dead_letter"] = event.dead_letter
-    return to_json(line).decode()
+    return printable_json(to_json(line).decode())
 
 
 def format_id(event: ShownEvent) -> str:
@@ -219,11 +222,6 @@ def id_in_subject(part: str) -> object:
         return from_json(to_extended_json({"": document_id}))[""]
     except (TypeError, ValueError):
         return part
-
-
-def printable(text: str) -> str:
-    """Escape `text` if it contains line breaks or control characters."""
-    return text if text.isprintable() else text.encode("unicode_escape").decode()
 
 
 def _written_at_s(change: ChangeEvent) -> float | None:
@@ -359,6 +357,21 @@ class Output:
             left = left[os.write(self._descriptor, left) :]
 
 
+class EscapingConsole(Console):
+    """A console of rich that escapes the control characters in whatever it is given.
+
+    The escapes are added after the layout, so a cell stays aligned only if it is `printable`.
+    """
+
+    def render(
+        self, renderable: RenderableType, options: ConsoleOptions | None = None
+    ) -> Iterable[Segment]:
+        """Yield rich's segments. Styles and cursor movements aren't part of their text."""
+        for segment in super().render(renderable, options):
+            is_text = not segment.control
+            yield segment._replace(text=printable_lines(segment.text)) if is_text else segment
+
+
 OPERATION_STYLES = {"insert": "green", "update": "yellow", "replace": "cyan", "delete": "red"}
 
 
@@ -370,7 +383,7 @@ def text_table(header: Sequence[str], rows: Iterable[Sequence[str | Text]]) -> T
         table.add_column(name, header_style="dim", overflow="fold")
     for row in rows:
         # As Text, because rich would interpret markup in a string.
-        table.add_row(*(cell if isinstance(cell, Text) else Text(cell) for cell in row))
+        table.add_row(*(it if isinstance(it, Text) else Text(printable(it)) for it in row))
     return table
 
 

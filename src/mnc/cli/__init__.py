@@ -1,6 +1,7 @@
 """The command line and its exit codes. To keep `--help` fast, it imports commands on demand."""
 
 import importlib
+import io
 import os
 import sys
 from collections.abc import Sequence
@@ -8,6 +9,7 @@ from collections.abc import Sequence
 import click
 
 from mnc import __version__
+from mnc.cli.output import print_line, print_lines
 from mnc.errors import ConfigError, MncError, leaves_of, traceback_of
 
 _EXIT_FAILURE = 1
@@ -91,7 +93,8 @@ def run(args: Sequence[str] | None = None) -> int:
         result = main.main(args, prog_name="mnc", standalone_mode=False)
         sys.stdout.flush()
     except click.ClickException as error:
-        error.show()
+        error.show(usage := io.StringIO())
+        print_lines(usage.getvalue().removesuffix("\n"), err=True)
         return error.exit_code
     except BaseException as error:
         code = _explain(list(leaves_of(error)))
@@ -100,7 +103,7 @@ def run(args: Sequence[str] | None = None) -> int:
         if not isinstance(error, Exception):
             raise
         # Python would show its text, too, which may contain a document or a password.
-        click.echo(traceback_of(error), err=True)
+        print_lines(traceback_of(error), err=True)
         return _EXIT_FAILURE
     return result if isinstance(result, int) else 0
 
@@ -112,8 +115,8 @@ def _explain(errors: list[BaseException]) -> int | None:
     pipes = [e for e in errors if isinstance(e, BrokenPipeError)]
     if len(interrupts) + len(expected) + len(pipes) < len(errors):
         return None
-    for line in dict.fromkeys(line for error in expected for line in str(error).splitlines()):
-        click.echo(f"mnc: {line}", err=True)
+    for line in dict.fromkeys(line for error in expected for line in str(error).split("\n")):
+        print_line(f"mnc: {line}", err=True)
     if interrupts:
         return _EXIT_INTERRUPTED
     if expected:

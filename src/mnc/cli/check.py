@@ -11,10 +11,11 @@ from operator import attrgetter
 
 import click
 import trio
-from rich.console import Console, Group, RenderableType
+from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from mnc.cli.output import print_json, print_row
 from mnc.cli.shared import SETTINGS_HELP, command_settings, hidden_fields, timeout_option
 from mnc.cluster.messages import Stamp, scope
 from mnc.cluster.transport import check_instances
@@ -30,6 +31,8 @@ from mnc.mongo.discovery import existing_collections, find_absent_fields
 from mnc.mongo.inspect import KnownPositions, check_mongo
 from mnc.nats.inspect import Markers, check_nats
 from mnc.nats.session import NatsSession
+from mnc.quoting import collection_argument, printable
+from mnc.terminal import EscapingConsole
 
 
 @click.command(epilog=SETTINGS_HELP)
@@ -47,12 +50,12 @@ def check(timeout_s: float, *, as_json: bool) -> int:
     settings = command_settings()
     findings = [*_settings_findings(settings), *trio.run(_ask_servers, settings, timeout_s)]
     if as_json:
-        click.echo(to_indented_json({"findings": [asdict(finding) for finding in findings]}))
+        print_json(to_indented_json({"findings": [asdict(finding) for finding in findings]}))
     elif sys.stdout.isatty():
-        Console().print(terminal_report(findings))
+        EscapingConsole().print(terminal_report(findings))
     else:
         for it in findings:
-            click.echo("\t".join((it.level, it.area, it.check, it.found, it.remedy)).rstrip("\t"))
+            print_row((it.level, it.area, it.check, it.found, *filter(None, [it.remedy])))
     return 1 if any(finding.level == "problem" for finding in findings) else 0
 
 
@@ -163,7 +166,8 @@ def position_findings(
         age_s = max(now.seconds - min(reached[name].seconds for name in known), 0)
         yield _positions.ok(
             f"{format_names(known)}: the oldest is from {format_duration(age_s)} ago",
-            f"MONGO_SNAPSHOT is for new collections; for {example}, run mnc snapshot {example}"
+            f"MONGO_SNAPSHOT is for new collections; for {example}, "
+            f"run mnc snapshot {collection_argument(example)}"
             if example
             else "",
         )
@@ -207,9 +211,9 @@ def _area_table(area: str, findings: Iterable[Finding]) -> Table:
     table.add_column(overflow="fold")
     for finding in findings:
         # As Text, because rich would interpret markup in a string.
-        found = Text(finding.found)
+        found = Text(printable(finding.found))
         if finding.remedy:
-            found.append(f"\n-> {finding.remedy}", style="italic")
+            found.append(f"\n-> {printable(finding.remedy)}", style="italic")
         table.add_row(Text(finding.level, _STYLES[finding.level]), Text(finding.check), found)
     return table
 

@@ -8,15 +8,16 @@ from dataclasses import asdict
 from typing import Any, Final
 
 import click
-from rich.console import Console
 from rich.text import Text
 
+from mnc.cli.output import print_json, print_row
 from mnc.cli.shared import SETTINGS_HELP, tell, watched
 from mnc.config import NO_PIPELINE, CollectionSettings, toml_schema
 from mnc.config.load import SettingInForce, find_doubts, load_settings, settings_in_force
 from mnc.json_text import to_indented_json
 from mnc.model import DOCUMENT_OPERATIONS
-from mnc.terminal import printable, text_table
+from mnc.quoting import printable
+from mnc.terminal import EscapingConsole, text_table
 
 
 @click.command(epilog=SETTINGS_HELP)
@@ -41,23 +42,24 @@ def config(*, as_json: bool, schema: bool, events: str | None) -> None:
     The exit code is 2 if a setting is wrong.
     """
     if schema:
-        click.echo(json.dumps(toml_schema(), indent=2))
+        print_json(json.dumps(toml_schema(), indent=2))
         return
     if events is not None:
         settings = load_settings(os.environ)
         (key,) = watched(settings, [events])
-        click.echo(json.dumps(event_schema(settings.for_collection(key)), indent=2))
+        print_json(json.dumps(event_schema(settings.for_collection(key)), indent=2))
         return
     in_force = settings_in_force(os.environ)
     for doubt in find_doubts(os.environ, load_settings(os.environ)):
         tell(f"{doubt.problem}; {doubt.remedy}")
     if as_json:
-        click.echo(to_indented_json({"settings": [asdict(setting) for setting in in_force]}))
+        print_json(to_indented_json({"settings": [asdict(setting) for setting in in_force]}))
     elif sys.stdout.isatty():
-        Console().print(text_table(("setting", "value", "source"), map(_row, in_force)))
+        EscapingConsole().print(text_table(("setting", "value", "source"), map(_row, in_force)))
     else:
         for setting in in_force:
-            click.echo("\t".join(_cells(setting)).rstrip("\t"))
+            *cells, path = _cells(setting)
+            print_row([*cells, path] if path else cells)
 
 
 def _row(setting: SettingInForce) -> Sequence[Text]:

@@ -11,10 +11,10 @@ from typing import Final, NamedTuple
 
 import click
 import trio
-from rich.console import Console
 
 from mnc import terminal
 from mnc.cli import shared
+from mnc.cli.output import print_json, print_line, print_row
 from mnc.cli.requests import Request, carry_out
 from mnc.config import Settings
 from mnc.encode.bson_json import to_extended_json
@@ -28,7 +28,8 @@ from mnc.mongo.connection import MongoConnection
 from mnc.mongo.documents import MongoDocuments
 from mnc.nats.stream_api import StreamApi, StreamMessage, discard_all, discard_dead_letters
 from mnc.nats.tail import StreamFollower
-from mnc.terminal import ReadSubject
+from mnc.quoting import collection_argument, printable, shell_word
+from mnc.terminal import EscapingConsole, ReadSubject
 
 _AT_ONCE: Final = 50
 """How many dead letters to retry together."""
@@ -81,7 +82,10 @@ def discard(
     settings = shared.command_settings(shared.nats_settings)
     removed = trio.run(_discard, settings, sequences, collection, timeout_s)
     text = f"removed {removed} dead letter{'s' * (removed != 1)}"
-    click.echo(to_json({"removed": removed}) if as_json else text)
+    if as_json:
+        print_json(to_json({"removed": removed}))
+    else:
+        print_line(text)
 
 
 @dead_letters.command()
@@ -164,11 +168,13 @@ async def _list(
             count += len(messages)
             if messages and sys.stdout.isatty() and not as_json:
                 rows = (_cells(message, subjects.read) for message in messages)
-                Console().print(terminal.text_table(_COLUMNS, rows))
+                EscapingConsole().print(terminal.text_table(_COLUMNS, rows))
                 continue
             for message in messages:
-                cells = _cells(message, subjects.read)
-                click.echo(_as_json(message, subjects.read) if as_json else "\t".join(cells))
+                if as_json:
+                    print_json(_as_json(message, subjects.read))
+                else:
+                    print_row(_cells(message, subjects.read))
     if not count:
         shared.tell("there are no dead letters")
 
@@ -200,9 +206,12 @@ class _Retried:
         line = {"collection": name, "state": state, "retried": self.removed, "failed": failed}
         if self.kept:
             line["kept"] = sorted(chain.from_iterable(self.kept.values()))
-        click.echo(to_json(line) if as_json else f"{name}: {state}")
+        if as_json:
+            print_json(to_json(line))
+        else:
+            print_line(f"{name}: {state}")
         for why, numbers in self.kept.items():
-            discard = f"`mnc dead-letters discard {' '.join(map(str, numbers))}`"
+            discard = f"`mnc dead-letters discard {' '.join(map(shell_word, numbers))}`"
             count = f"{len(numbers)} dead letter{'s stay' if len(numbers) > 1 else ' stays'}"
             shared.tell(f"{name}: {count}: {why}, then run {discard}")
 
@@ -307,7 +316,8 @@ async def _outdated(
 def _why_kept(collection: str, settings: Settings) -> str:
     """Return why the dead letter of a document that is gone stays, and what to do."""
     tells = settings.for_collection(collection).operations >= BRACKETS
-    remedy = f"run `mnc snapshot {collection}`, and they remove it" if tells else "remove it there"
+    snapshot = f"`mnc snapshot {collection_argument(collection)}`"
+    remedy = f"run {snapshot}, and they remove it" if tells else "remove it there"
     return f"the document no longer exists, but consumers may still have it; {remedy}"
 
 
@@ -349,7 +359,7 @@ def _cells(message: StreamMessage, read_subject: ReadSubject) -> tuple[str, ...]
         event.collection,
         "-" if token is None else terminal.readable_id(token),
         event.dead_letter or "",
-        terminal.printable(message.headers.get(ERROR_HEADER, "")),
+        printable(message.headers.get(ERROR_HEADER, "")),
     )
 
 

@@ -18,6 +18,7 @@ from typing import Literal, NamedTuple, get_args
 import click
 import trio
 
+from mnc.cli.output import print_line, print_row
 from mnc.cli.shared import SETTINGS_HELP, command_settings, connected_stream, timeout_option
 from mnc.config import Settings
 from mnc.config.change_streams import CaptureOptions
@@ -103,14 +104,14 @@ def migrate(
     plan = trio.run(_migrate, settings, place, earlier_streams, timeout_s, is_applied)
     for collection, decision in plan.items():
         cells = decision.word, collection, decision.found, decision.remedy
-        click.echo("\t".join(filter(None, cells)))
+        print_row(filter(None, cells))
     if any(decision.word == "refuse" for decision in plan.values()):
-        click.echo("Nothing was changed.", err=True)
+        print_line("Nothing was changed.", err=True)
         return _EXIT_REFUSED
     if is_applied:
-        click.echo("Done. Start `mnc serve`, and don't start the earlier connector.", err=True)
+        print_line("Done. Start `mnc serve`, and don't start the earlier connector.", err=True)
     else:
-        click.echo("Nothing was changed. Add --apply to store the positions.", err=True)
+        print_line("Nothing was changed. Add --apply to store the positions.", err=True)
     return 0
 
 

@@ -10,6 +10,7 @@ import trio
 from mnc.capture.demultiplex import FIRST_BATCH_SIZE, CollectionEvents, demultiplex
 from mnc.cli import shared
 from mnc.cli.collection_arguments import named_collections
+from mnc.cli.output import print_json, print_line
 from mnc.config import Settings
 from mnc.encode.event import with_token
 from mnc.errors import PositionLostError
@@ -79,7 +80,10 @@ class _Preview:
             else:
                 events, what = await self._of_changes(name, ago), "changes since then"
             for event in events[: self._count]:
-                click.echo(_json_line(name, event) if as_json else _text(event))
+                if as_json:
+                    print_json(_json_line(name, event))
+                else:
+                    _print_message(event)
             if not events:
                 shared.tell(f"{name} has no {what}")
         hidden = shared.hidden_fields(self._settings, keys)
@@ -154,7 +158,11 @@ def _json_line(collection: str, event: EncodedEvent) -> str:
     return to_json(line).decode()
 
 
-def _text(event: EncodedEvent) -> str:
-    """Return a message as the `nats` command shows it."""
-    headers = (f"{name}: {value}" for name, value in event_headers(event, {}).items())
-    return "\n".join([event.subject, *headers, "", event.payload.decode(errors="replace"), ""])
+def _print_message(event: EncodedEvent) -> None:
+    """Print a message as the `nats` command shows it."""
+    print_line(event.subject)
+    for name, value in event_headers(event, {}).items():
+        print_line(f"{name}: {value}")
+    print_line("")
+    print_json(event.payload)
+    print_line("")

@@ -18,10 +18,10 @@ from typing import Final
 
 import click
 import trio
-from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from mnc.cli.collection_arguments import named_collections
+from mnc.cli.output import print_json, print_line
 from mnc.cli.shared import SETTINGS_HELP, as_duration, command_settings, tell, watched
 from mnc.config import Settings, parse_query
 from mnc.errors import CheckpointRefusedError, CheckpointUnavailableError, MncError
@@ -29,6 +29,7 @@ from mnc.json_text import to_json
 from mnc.model import Namespace
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.requests import MongoRequests, RequestState
+from mnc.terminal import EscapingConsole
 
 _POLL_S: Final = 0.5
 
@@ -219,10 +220,10 @@ async def _show_status(
                     "documents": state.copied if state else 0,
                     "estimated": state.estimated if state else None,
                 }
-                click.echo(to_json(found))
+                print_json(to_json(found))
                 continue
             progress = _progress(state) if state and is_copying else "no snapshot"
-            click.echo(f"{name}: {progress}")
+            print_line(f"{name}: {progress}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -252,7 +253,10 @@ def ask(collections: Sequence[str], request: Request, *, no_wait: bool, as_json:
             found["documents"] = documents
             state += f" {documents:,} document{'' if documents == 1 else 's'}"
         name = namespace.key(home=settings.mongo_database)
-        click.echo(to_json(found) if as_json else f"{name}: {state}")
+        if as_json:
+            print_json(to_json(found))
+        else:
+            print_line(f"{name}: {state}")
 
     trio.run(partial(carry_out, settings, keys, request, no_wait=no_wait, report=report))
 
@@ -388,7 +392,7 @@ def _shown_progress(name: str) -> Iterator[Callable[[RequestState], None]]:
     if sys.stderr.isatty():
         title, left = TextColumn("{task.description}", markup=False), TextColumn("left:")
         columns = (title, BarColumn(), MofNCompleteColumn(), left, TimeRemainingColumn())
-        with Progress(*columns, console=Console(stderr=True), transient=True) as bars:
+        with Progress(*columns, console=EscapingConsole(stderr=True), transient=True) as bars:
             bar = bars.add_task(name, total=None)
             yield lambda state: bars.update(bar, completed=state.copied, total=state.estimated)
         return

@@ -14,6 +14,7 @@ import click
 import trio
 from trio_util import AsyncValue, run_and_cancelling
 
+from mnc.cli.output import print_line
 from mnc.config import Settings, load_settings
 from mnc.config.credentials import UNKNOWN_MONGO_URI
 from mnc.config.selection import is_glob
@@ -34,7 +35,7 @@ _UNUSED = {"MONGO_URI": UNKNOWN_MONGO_URI, **_UNUSED_NAMES}
 
 def tell(text: str) -> None:
     """Print a remark on standard error, where it doesn't disturb scripts."""
-    click.echo(f"mnc: {text}", err=True)
+    print_line(f"mnc: {text}", err=True)
 
 
 def command_settings(load: Callable[[Mapping[str, str]], Settings] = load_settings) -> Settings:

@@ -9,7 +9,6 @@ from functools import partial
 
 import click
 import trio
-from rich.console import Console
 
 from mnc import terminal
 from mnc.cli import shared
@@ -24,7 +23,7 @@ from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi, StreamMessage
 from mnc.nats.stream_config import disjoint
 from mnc.nats.tail import MessageSource, StreamFollower
-from mnc.terminal import DocumentMessages, Output, SelectedMessages, ShownEvent
+from mnc.terminal import DocumentMessages, EscapingConsole, Output, SelectedMessages, ShownEvent
 
 _ANSWER_S = 5.0
 
@@ -163,7 +162,7 @@ def _form(*, as_json: bool) -> Callable[[Sequence[ShownEvent]], str]:
         return lambda events: "".join(f"{terminal.json_line(event)}\n" for event in events)
     if not sys.stdout.isatty():
         return lambda events: "".join(f"{terminal.plain_line(event)}\n" for event in events)
-    console = Console()
+    console = EscapingConsole()
 
     def columns(events: Sequence[ShownEvent]) -> str:
         with console.capture() as captured:

@@ -18,13 +18,14 @@ from typing import Any, NamedTuple
 import click
 import structlog
 import trio
-from rich.console import Console, Group, RenderableType
+from rich.console import Group, RenderableType
 from rich.live import Live
 from rich.rule import Rule
 from rich.text import Text
 from trio_util import move_on_when
 
 from mnc import __version__, terminal
+from mnc.cli.output import print_line
 from mnc.cli.shared import shut_down_on_signals
 from mnc.config import CollectionSettings, Settings, load_settings
 from mnc.config.collection import check_unique
@@ -38,7 +39,7 @@ from mnc.nats.session import NatsSession
 from mnc.nats.tail import StreamFollower
 from mnc.service import RunningService, run_service
 from mnc.telemetry.logging import configure_logging
-from mnc.terminal import Notice, Output, ShownEvent
+from mnc.terminal import EscapingConsole, Notice, Output, ShownEvent
 
 _TITLE = f"mnc {__version__}: MongoDB -> JetStream"
 _DATABASE = "mnc"
@@ -127,7 +128,7 @@ def up(
         )
     ignored = {name.upper() for name in Settings.model_fields} - {*_PASSED_ON, "HTTP_PORT"}
     if names := [name for name in (*sorted(ignored), "MNC_CONFIG") if os.environ.get(name)]:
-        click.echo(f"mnc: up ignores {', '.join(names)}; mnc serve uses all settings", err=True)
+        print_line(f"mnc: up ignores {', '.join(names)}; mnc serve uses all settings", err=True)
     # SIGTERM acts like Ctrl-C, so that a server that is just starting is stopped, too.
     signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
     with open_data_folder(data_dir, reset=reset) as folder, ExitStack() as resources:
@@ -294,7 +295,7 @@ async def show_dashboard(output: Output, addresses: Addresses, read: _Read) -> N
     buffer = io.StringIO()  # rich's output that hasn't been written to the terminal yet
     counts, newest = Counter[str](), deque[ShownEvent](maxlen=200)  # more than a terminal shows
     live = Live(
-        console=Console(file=buffer, force_terminal=True),
+        console=EscapingConsole(file=buffer, force_terminal=True),
         auto_refresh=False,
         redirect_stdout=False,
         redirect_stderr=False,

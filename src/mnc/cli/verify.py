@@ -1,7 +1,6 @@
 """`mnc verify`: compare the stream with the collections."""
 
 import hashlib
-import shlex
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -15,6 +14,7 @@ import trio
 
 from mnc.cli import shared
 from mnc.cli.collection_arguments import named_collections
+from mnc.cli.output import print_json, print_row
 from mnc.config import NO_PIPELINE, CollectionSettings, Settings
 from mnc.encode.payloads import VALUE
 from mnc.encode.subject import SubjectTemplate
@@ -34,7 +34,8 @@ from mnc.nats.stream_api import StreamApi
 from mnc.nats.stream_config import disjoint
 from mnc.nats.tail import MessageSource, StreamFollower
 from mnc.process import configure_allocator
-from mnc.terminal import SelectedMessages, id_in_subject, printable, readable_id
+from mnc.quoting import collection_argument, shell_word
+from mnc.terminal import SelectedMessages, id_in_subject, readable_id
 from mnc.verification.notes import DEAD_LETTER, Difference, MessageReader, Notes, Result
 from mnc.verification.verify import Verification
 
@@ -93,7 +94,7 @@ def verify(
             comparison = _Comparison(settings, mongo, api.session, state_dir, timeout_s, as_json)
             for collection in keys or await watched_collections(mongo, settings.selections):
                 outcome = await comparison.compare(collection)
-                click.echo(outcome.lines(collection, as_json=as_json))
+                outcome.print(collection, as_json=as_json)
                 results.add(outcome.result)
         await mongo.close()
 
@@ -123,18 +124,19 @@ class Outcome:
             return "different"
         return "unknown" if self.unknown or self.reason else "equal"
 
-    def lines(self, collection: str, *, as_json: bool) -> str:
-        """Return the last lines about a collection; as JSON, it is a single one."""
+    def print(self, collection: str, *, as_json: bool) -> None:
+        """Print the last lines about a collection; as JSON, it is a single one."""
         if as_json:
-            return to_json({"collection": collection, "result": self.result, **vars(self)}).decode()
-        name = printable(collection)
+            print_json(to_json({"collection": collection, "result": self.result, **vars(self)}))
+            return
         counts = f"{self.documents} document{'s' * (self.documents != 1)}"
         if self.differences:
             counts += f", {self.differences} difference{'s' * (self.differences != 1)}"
-        lines = [f"{name}\t{self.result}\t{self.reason or counts}"]
-        lines += [f"{name}\tunknown\t{count}\t{why}" for why, count in self.unknown.items()]
-        lines += [f"{name}\thint\t{hint}" for hint in self.hints]
-        return "\n".join(lines)
+        print_row((collection, self.result, self.reason or counts))
+        for why, count in self.unknown.items():
+            print_row((collection, "unknown", str(count), why))
+        for hint in self.hints:
+            print_row((collection, "hint", hint))
 
 
 @dataclass
@@ -161,14 +163,13 @@ class _Comparison:
         config = info["config"]
         if reason := _why_incomparable(own, config):
             return Outcome(reason=reason)
-        shown = printable(collection)
         name = hashlib.sha256(f"{own.nats_stream_name} {namespace}".encode()).hexdigest()[:16]
         # Notes belong to a stream since its creation, and to the form of its messages. Not as JSON,
         # which can't express every setting.
         identity = f"{info['created']} {own!r}"
         with Notes.open(self._state_dir / f"{name}.db", identity=identity) as notes:
             if notes.progress.documents:
-                shared.tell(f"{shown}: continuing after {notes.progress.documents} documents")
+                shared.tell(f"{collection}: continuing after {notes.progress.documents} documents")
             # nats-server finds messages several times as fast if a consumer has a single filter.
             follower = partial(
                 StreamFollower, self._session, stream=own.nats_stream_name, waits=False
@@ -227,13 +228,12 @@ class _Comparison:
             if difference.explanation.startswith(DEAD_LETTER):
                 dead_letters[difference.result] += 1
             if self._as_json or counts[difference.result] <= _SHOWN:
-                click.echo(difference_line(collection, difference, as_json=self._as_json))
+                _print_difference(collection, difference, as_json=self._as_json)
             if difference.result == "unknown":
                 unknown[difference.explanation] += 1
         if not self._as_json:
             for result, count in (counts - Counter(dict.fromkeys(counts, _SHOWN))).items():
-                others = f"and {count:,} more\t--json lists them all"
-                click.echo(f"{printable(collection)}\t{result}\t{others}")
+                print_row((collection, result, f"and {count:,} more", "--json lists them all"))
         del counts["unknown"]
         return Outcome(
             documents=notes.progress.documents,
@@ -245,7 +245,7 @@ class _Comparison:
     def _report(self, collection: str, text: str) -> None:
         """Tell from time to time how far a comparison is."""
         if time.monotonic() >= self._report_at_s:
-            shared.tell(printable(f"{collection}: {text}"))
+            shared.tell(f"{collection}: {text}")
             self._silence_s = min(2 * self._silence_s, _LONGEST_SILENCE_S)
             self._report_at_s = time.monotonic() + self._silence_s
 
@@ -271,10 +271,10 @@ def _hints(
     config: Mapping[str, Any],
 ) -> Iterator[str]:
     """Yield what may have caused the differences, and what repairs them."""
-    name = shlex.quote(collection)
     if dead_letters:
         yield (
-            f"when you have removed the cause, `mnc dead-letters retry --all --collection {name}` "
+            f"when you have removed the cause, "
+            f"`mnc dead-letters retry --all --collection {shell_word(collection)}` "
             "publishes the documents of dead letters, or says what to do"
         )
     counts = counts - dead_letters
@@ -290,11 +290,11 @@ def _hints(
     if counts and own.mongo_pipeline != NO_PIPELINE:
         yield "MONGO_PIPELINE may have left out changes"
     if counts["missing"] or counts["changed"]:
-        yield f"`mnc snapshot {name}` publishes all documents again"
+        yield f"`mnc snapshot {collection_argument(collection)}` publishes all documents again"
 
 
-def difference_line(collection: str, difference: Difference, *, as_json: bool) -> str:
-    """Return collection, result, id and explanation, separated by tabs or as JSON."""
+def _print_difference(collection: str, difference: Difference, *, as_json: bool) -> None:
+    """Print collection, result, id and explanation, separated by tabs or as JSON."""
     key, result, explanation, stream_seq = difference
     if as_json:
         line = {
@@ -304,5 +304,6 @@ def difference_line(collection: str, difference: Difference, *, as_json: bool) -
             "seq": stream_seq or None,
             "explanation": explanation,
         }
-        return to_json(line).decode()
-    return "\t".join((printable(collection), result, readable_id(key), explanation))
+        print_json(to_json(line))
+    else:
+        print_row((collection, result, readable_id(key), explanation))

@@ -3,6 +3,7 @@
 Where an argument may be None, this user isn't allowed to know it.
 """
 
+import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -298,11 +299,12 @@ def images(wanting: Sequence[str], lacking: Sequence[str] | None) -> Finding:
     if lacking is None:
         return judged.unknown("this user may not see which collections keep them")
     if lacking:
+        collection = lacking[0].split(".", 1)[-1]
         return judged.warning(
             f"{format_names(lacking)}: MongoDB stores none, but the settings want documents "
             "as they were before or after a change",
             "run, for each in its database: db.runCommand({collMod: "
-            f'"{lacking[0].rpartition(".")[2]}", '
+            f"{json.dumps(collection, ensure_ascii=False)}, "
             "changeStreamPreAndPostImages: {enabled: true}})",
         )
     return judged.ok(f"{format_names(wanting)} keep them")

@@ -20,6 +20,7 @@ from mnc.encode.subject import SubjectTemplate
 from mnc.errors import SinkRefusedError
 from mnc.model import NO_MESSAGE, Form, Namespace, StreamSeq
 from mnc.nats.stream_config import moves
+from mnc.quoting import shell_word
 
 BOUNDARY_KEYS: Final = {
     "drop": "=gone",
@@ -336,8 +337,8 @@ def _unusable(events: Mapping[str, Any], template: SubjectTemplate) -> SinkRefus
         return SinkRefusedError(
             f"stream {name} leaves delete markers when events expire, and in a bucket they would "
             "delete the documents, too",
-            remedy=f"run: nats stream edit {name} --subject-del-markers-ttl=0s; or publish to "
-            "another stream, or remove NATS_KV_BUCKET",
+            remedy=f"run: nats stream edit {shell_word(name)} --subject-del-markers-ttl=0s; "
+            "or publish to another stream, or remove NATS_KV_BUCKET",
         )
     if moves(events, [template.wildcards(str(name))]):
         return SinkRefusedError(

@@ -32,6 +32,7 @@ from mnc.finding import format_names
 from mnc.json_text import from_json
 from mnc.nats.stream_config import keep_all_events, more_consumers
 from mnc.nats.wire_format import ApiSubjects
+from mnc.quoting import shell_word
 
 _MAX_QUOTED_CHARS = 120
 
@@ -366,6 +367,6 @@ def raise_error(reply: Mapping[str, Any], *, stream: str) -> None:
     elif code == _OFFLINE:
         remedy = (
             "run the newer nats-server again, which knows what the stream uses; before you go back "
-            f"to this one, run: nats stream edit {stream} --no-allow-batch"
+            f"to this one, run: nats stream edit {shell_word(stream)} --no-allow-batch"
         )
     raise kind(f"stream {stream}: {described} (code {code})", remedy=remedy, code=code)

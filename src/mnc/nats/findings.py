@@ -11,6 +11,7 @@ from mnc.errors import SinkError
 from mnc.finding import Check, Finding, format_bytes, format_duration, format_names, format_version
 from mnc.nats import stream_config
 from mnc.nats.stream_config import RECOMMENDED_NATS, SAFE_COPIES, keep_all_events, more_consumers
+from mnc.quoting import shell_word
 
 Config = Mapping[str, Any]
 
@@ -159,7 +160,7 @@ def replicas(name: str, config: Config | None, *, is_clustered: bool) -> Finding
     return judged.warning(
         f"the stream {verb} on one server of the cluster; while that server is down, nothing "
         "can be stored",
-        f"once it exists, run: nats stream edit {name} --replicas 3",
+        f"once it exists, run: nats stream edit {shell_word(name)} --replicas 3",
     )
 
 
@@ -192,7 +193,7 @@ def limits(config: Config, *, consumers: int = 0) -> Finding:
     if retention == "interest" and not consumers:
         return judged.warning(
             "it has no consumers, so it drops every event (retention interest)",
-            f"create the consumers, or run: nats stream edit {name} --retention limits",
+            f"create the consumers, or run: nats stream edit {shell_word(name)} --retention limits",
         )
     if of_subject:
         return judged.warning(
@@ -205,13 +206,15 @@ def limits(config: Config, *, consumers: int = 0) -> Finding:
     if sizes and config["discard"] == "old":
         return judged.warning(
             f"beyond {' or '.join(sizes)} it drops the oldest events (discard old)",
-            f"run: nats stream edit {name} --discard new; mnc then waits when it is full",
+            f"run: nats stream edit {shell_word(name)} --discard new; "
+            "mnc then waits when it is full",
         )
     age_s = _limit(config["max_age"]) / _NS
     if 0 < age_s < _AGE_MIN_S:
         return judged.warning(
             f"it drops events after {format_duration(age_s)}",
-            f"if consumers may be down for longer, run: nats stream edit {name} --max-age 7d",
+            "if consumers may be down for longer, "
+            f"run: nats stream edit {shell_word(name)} --max-age 7d",
         )
     full = f"when it has {' or '.join(sizes)}, mnc waits" if sizes else "it has no size limit"
     age = f"; it drops events after {format_duration(age_s)}" if age_s else ""
@@ -246,7 +249,7 @@ def message_size(config: Config, oversize: OversizePolicy) -> Finding:
         return judged.ok("not limited")
     if limit >= _EVENT_MAX_BYTES:
         return judged.ok(format_bytes(limit))
-    cure = f"run: nats stream edit {config['name']} --max-msg-size=-1"
+    cure = f"run: nats stream edit {shell_word(config['name'])} --max-msg-size=-1"
     return _small_limit(judged, limit, oversize, cure=cure)
 
 
@@ -297,7 +300,7 @@ def sizes(
         if demands_size and not has_size:
             found = f"the account demands max_bytes, but {name} has none"
             yield (
-                judged.warning(found, f"run: nats stream edit {name} --max-bytes=10GiB")
+                judged.warning(found, f"run: nats stream edit {shell_word(name)} --max-bytes=10GiB")
                 if config
                 else judged.problem(found, "set NATS_STREAM_MAX_BYTES, for example to 10GiB")
             )

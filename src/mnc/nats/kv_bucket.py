@@ -32,6 +32,7 @@ from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi, StreamMessage, is_delete_marker
 from mnc.nats.stream_config import BUCKETS, MESSAGE_TTLS
 from mnc.nats.tail import StreamFollower
+from mnc.quoting import shell_word
 
 _ID_HEADER: Final = "Nats-Msg-Id"
 _EXPIRING_HEADER: Final = "Mnc-Expiring"
@@ -197,7 +198,7 @@ class KvBucket:
             self._was_full = True
             raise StreamFullError(
                 f"the bucket {self._wanted.name} is full, and {found.waiting} events wait",
-                remedy=f"run: nats stream edit {self._api.stream} --max-bytes=-1",
+                remedy=f"run: nats stream edit {shell_word(self._api.stream)} --max-bytes=-1",
             )
         return earlier is None or earlier.config.get("sources") != found.config.get("sources")
 

@@ -8,6 +8,7 @@ from itertools import combinations, zip_longest
 from typing import Any, Final
 
 from mnc.encode.subject import marker_subject
+from mnc.quoting import shell_word
 
 Version = tuple[int, ...]
 
@@ -135,8 +136,8 @@ def command(verb: str, config: Mapping[str, Any], flags: Sequence[str]) -> str:
     """Return the command that gives the stream this configuration."""
     action = "add" if verb == "CREATE" else "edit"
     options = "".join(f" {_OPTIONS[flag]}" for flag in flags)
-    subjects = ",".join(config["subjects"])
-    return f"nats stream {action} {config['name']} --subjects '{subjects}'{options}"
+    name, subjects = config["name"], ",".join(config["subjects"])
+    return f"nats stream {action} {shell_word(name)} --subjects {shell_word(subjects)}{options}"
 
 
 def obstacle(config: Mapping[str, Any]) -> tuple[str, str] | None:
@@ -160,7 +161,11 @@ def obstacle(config: Mapping[str, Any]) -> tuple[str, str] | None:
             "has persist mode async, which excludes atomic batches",
             another,
         ),
-        (config.get("no_ack"), "acknowledges nothing", f"run: nats stream edit {name} --ack"),
+        (
+            config.get("no_ack"),
+            "acknowledges nothing",
+            f"run: nats stream edit {shell_word(name)} --ack",
+        ),
     ]
     return next(((found, remedy) for is_there, found, remedy in obstacles if is_there), None)
 
@@ -235,12 +240,14 @@ def keep_all_events(stream: str) -> str:
 
     nats-server refuses to remove the limit as long as the stream refuses what is beyond it.
     """
-    return f"nats stream edit {stream} --no-discard-per-subject --max-msgs-per-subject=-1"
+    return (
+        f"nats stream edit {shell_word(stream)} --no-discard-per-subject --max-msgs-per-subject=-1"
+    )
 
 
 def more_consumers(stream: str) -> str:
     """Return what helps if a stream may have no further consumer."""
     return (
         "delete one that nobody needs, or raise max_consumers of the account, or of the stream: "
-        f"nats stream edit {stream} --max-consumers=-1 (since nats-server 2.12.5)"
+        f"nats stream edit {shell_word(stream)} --max-consumers=-1 (since nats-server 2.12.5)"
     )

@@ -1,7 +1,7 @@
 """Configure logging for mnc and its client libraries.
 
 Lines go to standard error, because standard output is for data. `mask_credentials` masks every
-line, including tracebacks and messages of the libraries.
+line, including tracebacks and messages of the libraries. Both formats escape control characters.
 
 A service writes them in a thread, so that nothing else waits for who reads the log. When Docker's
 log driver or a log shipper hangs, the pipe behind standard error is soon full, and a write to it
@@ -18,13 +18,15 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Final, TextIO
 
 import structlog
-from structlog.typing import Processor
+from structlog.typing import EventDict, Processor
 
 from mnc.config import LogFormat, LogLevel, mask_credentials
 from mnc.errors import explained, traceback_of
+from mnc.quoting import printable, printable_lines
 
 _FIRST_KEYS = ("timestamp", "level", "event")
 
@@ -47,17 +49,18 @@ def configure_logging(level: LogLevel, form: LogFormat, stream: TextIO | None = 
     ]
     has_colors = stream.isatty() and not os.environ.get("NO_COLOR")  # see https://no-color.org
     plain = structlog.dev.plain_traceback
+    as_console: list[Processor] = [
+        _escape_fields,
+        structlog.dev.ConsoleRenderer(colors=has_colors, exception_formatter=plain),
+    ]
+    as_json: list[Processor] = [
+        lambda _, __, event: {key: event[key] for key in _FIRST_KEYS} | dict(event),
+        structlog.processors.JSONRenderer(),
+    ]
     rendering: list[Processor] = [
         # Other tracebacks contain the values of variables, or the texts of exceptions.
         structlog.processors.ExceptionRenderer(lambda found: traceback_of(found[1])),
-        *(
-            [structlog.dev.ConsoleRenderer(colors=has_colors, exception_formatter=plain)]
-            if is_console
-            else [
-                lambda _, __, event: {key: event[key] for key in _FIRST_KEYS} | dict(event),
-                structlog.processors.JSONRenderer(),
-            ]
-        ),
+        *(as_console if is_console else as_json),
         lambda _, __, line: mask_credentials(str(line)),
     ]
     handler = logging.StreamHandler(stream)
@@ -73,6 +76,32 @@ def configure_logging(level: LogLevel, form: LogFormat, stream: TextIO | None = 
         wrapper_class=structlog.make_filtering_bound_logger(threshold),
         logger_factory=lambda *_: _Lines(handler),
     )
+
+
+def _escape_fields(_logger: object, _method: str, fields: EventDict) -> EventDict:
+    """Escape the texts of a console line. Other values are shown by `repr`, which escapes them."""
+    for key, value in fields.items():
+        if not isinstance(value, str):
+            continue
+        if key == "exception":
+            fields[key] = printable_lines(value)
+        elif key in {*_FIRST_KEYS, "logger"}:
+            fields[key] = printable(value)
+        else:
+            fields[key] = _ConsoleValue(printable(value))
+    return fields
+
+
+@dataclass(frozen=True, slots=True)
+class _ConsoleValue:
+    """A text that is shown without the backslashes of `repr`, which would break a command in it."""
+
+    text: str
+
+    def __repr__(self) -> str:
+        if not set(" ='\"").intersection(self.text):
+            return self.text
+        return f'"{self.text}"' if "'" in self.text else f"'{self.text}'"
 
 
 def log_stray_errors() -> None:
