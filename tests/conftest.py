@@ -29,13 +29,14 @@ from tests.servers import (
     mongodb_program,
     old_nats_server,
 )
+from tests.setting_coverage import add_option, declared_settings, pytest_generate_tests
 from tests.sharded_cluster import ShardedCluster
 from tests.soak import SoakReport
 
 from mnc.embedded import servers as embedded_servers
 from mnc.embedded.servers import start_mongod, start_nats_server
 
-__all__ = ["browser", "open_tab"]
+__all__ = ["browser", "declared_settings", "open_tab", "pytest_generate_tests"]
 
 # Generating is slow while the machine is busy with servers, and deadlines would measure that.
 settings.register_profile(
@@ -49,7 +50,8 @@ put_on_path()
 
 
 def pytest_addoption(parser):
-    """Let `.scripts/soak` ask for its report."""
+    """Add `--drop-settings`, and let `.scripts/soak` ask for its report."""
+    add_option(parser)
     parser.addoption(
         "--soak-report", type=Path, help="print a line a fault, and write them to this file"
     )
