@@ -5,6 +5,7 @@ from mnc.config.collection import CollectionSettings, LostHistory, OversizePolic
 from mnc.config.credentials import mask_credentials
 from mnc.config.load import config_path, find_doubts, load_settings, settings_in_force
 from mnc.config.nats import NatsSecurity
+from mnc.config.retention import Retention
 from mnc.config.selection import Selection, Selections, SuspiciousEntry, suspicious_entries
 from mnc.config.settings import (
     AssignmentPolicy,
