@@ -6,6 +6,9 @@ import sys
 
 import nats
 import psycopg
+
+# In a checkout, the client needs no installation.
+sys.path.insert(0, os.path.join(os.path.dirname(__file__), "../../clients/python"))
 from mnc_client import ChangesLostError, follow, read
 
 STREAM = os.environ.get("NATS_STREAM_NAME") or "cs"

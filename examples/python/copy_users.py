@@ -7,6 +7,9 @@ import sys
 from contextlib import suppress
 
 import nats
+
+# In a checkout, the client needs no installation.
+sys.path.insert(0, os.path.join(os.path.dirname(__file__), "../../clients/python"))
 from mnc_client import ChangesLostError, follow, read
 
 

@@ -4,11 +4,15 @@ Usage: share_orders.py URL WORKER WORKERS        WORKER is a number from 0 to WO
 """
 
 import asyncio
+import os
 import sys
 
 import nats
-from mnc_client import read
 from nats.js.api import ConsumerConfig
+
+# In a checkout, the client needs no installation.
+sys.path.insert(0, os.path.join(os.path.dirname(__file__), "../../clients/python"))
+from mnc_client import read
 
 PARTITIONS = 8  # as in NATS_SUBJECT
 

@@ -6,10 +6,12 @@ import subprocess
 import sys
 import time
 from contextlib import aclosing
+from hashlib import sha256
 
 import nats as nats_py
 import pytest
 from clients.__main__ import FILE, written
+from nats.aio.client import Client
 from nats.js import JetStreamContext
 from tests.consumers import copy_clients, install_example, run_tool
 from tests.injection.processes import freeze, thaw
@@ -198,3 +200,40 @@ def test_a_server_that_stands_still_hides_no_message(start_own_nats, monkeypatch
 
     monkeypatch.setattr(JetStreamContext, "pull_subscribe", subscribe_and_freeze)
     assert _next(nats.url)[0] == ["1"]
+
+
+def test_a_message_that_is_lost_on_the_way_comes_again(start_own_nats, monkeypatch):
+    """A connection that breaks drops messages that the server counts as delivered."""
+    url = start_own_nats().url
+    _make(url, "cs", "cs.>")
+    for number in (1, 2, 3):
+        publish_message(url, f"cs.users.insert.{number}")
+    process, to_drop = Client._process_msg, {b"cs.users.insert.2"}
+
+    async def drop_once(client, sid, subject, *rest):
+        if bytes(subject) in to_drop:
+            to_drop.clear()
+        else:
+            await process(client, sid, subject, *rest)
+
+    monkeypatch.setattr(Client, "_process_msg", drop_once)
+    monkeypatch.setattr("mnc_client.QUIET_S", 1)
+    assert _next(url)[0] == ["1", "2", "3"]
+    assert not to_drop
+
+
+def test_a_large_payload_that_was_replaced_is_an_error(start_own_nats):
+    """The object store's own digest only proves that the object is what was last put there."""
+    url = start_own_nats().url
+    place = {"bucket": "cs_payloads", "object": "82", "sha256": sha256(b"original").hexdigest()}
+    reference = json.dumps({"_id": {"_data": "82"}, "payload": place}, separators=(",", ":"))
+
+    async def read_after_putting(payload):
+        async with await nats_py.connect(url) as client:
+            bucket = await client.jetstream().create_object_store("cs_payloads")
+            await bucket.put("82", payload)
+            return await read(client.jetstream(), reference.encode())
+
+    assert asyncio.run(read_after_putting(b"original")) == b"original"
+    with pytest.raises(ValueError, match="has changed"):
+        asyncio.run(read_after_putting(b"replaced"))

@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -29,6 +30,8 @@ IDS = [
     *({"tenant": 1, "key": [1, Regex("^a")]}, DBRef("users", 1), Code("f()"), Code("f", {"n": 1})),
 ]
 """An `_id` of each kind."""
+
+_IN_PYTHON = Path(__file__).parents[2] / "examples" / "python"
 
 _ONCE = """create function again() returns trigger language plpgsql as 'begin raise ''again''; end';
 create trigger once before update on people for each row when (new.seq between 1 and old.seq)
@@ -71,6 +74,14 @@ def running(command, *arguments):
             assert consumer.poll() is None
         finally:
             consumer.kill()
+
+
+@pytest.mark.parametrize("name", sorted(path.name for path in _IN_PYTHON.glob("*.py")))
+def test_an_example_starts_from_a_checkout(name, tmp_path):
+    """People run the examples in the environment of mnc, where the client isn't installed."""
+    command = [sys.executable, "-EB", _IN_PYTHON / name]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert f"usage: {name}" in result.stderr.lower()
 
 
 @pytest.mark.parametrize(
