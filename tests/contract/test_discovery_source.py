@@ -129,6 +129,27 @@ async def test_views_and_time_series_are_ignored(mongo_discovery):
     assert seen == ["plain", "last"]
 
 
+async def test_thousands_of_globs_and_exclusions_are_applied(mongo_discovery):
+    """Together they exceed MongoDB's limit for one regular expression many times."""
+    numbers = [f"{number:06}" for number in range(2000)]
+    entries = [*(f"import_{it}*" for it in numbers), *(f"!import_{it}_old" for it in numbers)]
+    source = mongo_discovery.source(*entries)
+    start = await source.current_token()
+    wanted = ["import_000000", "import_001999_new"]
+    for name in ("import_000000_old", "import_001999_old", "import_002000", *wanted):
+        await mongo_discovery.insert(name)
+    assert await _seen(source, (), start.cluster_time, count=2) == wanted
+
+
+async def test_a_glob_with_many_stars_does_not_backtrack(mongo_discovery):
+    """A name that almost matches would exceed MongoDB's limit, and stop all discovery."""
+    source = mongo_discovery.source("*a" * 12 + "*b")
+    start = await source.current_token()
+    for name in ("ba" * 50, "a" * 12 + "b"):
+        await mongo_discovery.insert(name)
+    assert await _seen(source, (), start.cluster_time, count=1) == ["a" * 12 + "b"]
+
+
 async def test_the_server_matches_as_python_does(mongo_discovery):
     """Names may contain characters that mean something in globs or regular expressions."""
     entries = ["o*.?", "!*x*", "(a|b)*"]

@@ -85,7 +85,7 @@ class MongoDiscoverySource:
         other SourceErrors. If `since` is no longer in the oplog, either this or the first reply
         raises PositionLostError.
         """
-        is_new = _filter(self._selection.pattern, known, database=self._database)
+        is_new = _filter(self._selection, known, database=self._database)
         stages: list[Stage] = [
             {"$match": {"$expr": is_new}},
             # This keeps events small: they can't be too large, and a busy collection costs little.
@@ -116,10 +116,14 @@ def _databases(client: Client, **options: Any) -> Sequence[str]:
     return [each["name"] for each in found]
 
 
-def _filter(pattern: str, known: Collection[str], *, database: str) -> Mapping[str, object]:
-    """Return an expression for names that match `pattern` and aren't in `known`."""
-    is_wanted = {"$regexMatch": {"input": NAME, "regex": pattern}}
-    is_new = {"$and": [is_wanted, {"$not": [is_among(known)]}]}
+def _matches_any(expressions: Iterable[str]) -> Mapping[str, object]:
+    return {"$or": [{"$regexMatch": {"input": NAME, "regex": each}} for each in expressions]}
+
+
+def _filter(selection: Selection, known: Collection[str], *, database: str) -> Mapping[str, object]:
+    """Return an expression for names that the globs select and that aren't in `known`."""
+    is_ruled_out = {"$or": [is_among(known), _matches_any(selection.excluded)]}
+    is_new = {"$and": [_matches_any(selection.included), {"$not": [is_ruled_out]}]}
     # Views and time series have none, and only expanded events tell of them.
     has_uuid = {"$ne": [{"$type": "$collectionUUID"}, "missing"]}
     # An invalidate must pass because it ends the stream.
