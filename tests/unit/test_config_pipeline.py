@@ -133,3 +133,52 @@ def test_extended_json_is_read(written, value):
     read = {"fullDocument.a": {"$lt": value}}
     assert stage["$match"] == parse_query(json.dumps(condition)) == read
     assert type(read["fullDocument.a"]["$lt"]) is type(value)
+
+
+def _from_toml(tmp_path, text):
+    path = tmp_path / "mnc.toml"
+    path.write_text(text)
+    return load_settings(_ENOUGH | {"MNC_CONFIG": str(path)})
+
+
+def test_a_toml_array_equals_the_same_pipeline_in_json(tmp_path):
+    """Equal pipelines share a change stream, and changing the notation rebuilds no bucket."""
+    text = """
+        mongo_pipeline = [{"$match" = {"fullDocument.status" = "paid"}}]
+        [[collections]]
+        match = "users"
+        mongo_pipeline = []
+    """
+    settings = _from_toml(tmp_path, text)
+    assert settings.mongo_pipeline == check_pipeline(_FILTER)
+    assert settings.for_collection("users").mongo_pipeline == NO_PIPELINE
+
+
+@pytest.mark.parametrize(
+    ("written", "meant"),
+    [
+        ("2026-03-02T10:14:00+01:00", datetime.fromisoformat("2026-03-02T09:14")),
+        ("2026-03-02T09:14:00", datetime.fromisoformat("2026-03-02T09:14")),
+        ("2026-03-02", datetime.fromisoformat("2026-03-02T00:00")),
+        ('{"$oid" = "65f0c0ffee65f0c0ffee65f0"}', ObjectId("65f0c0ffee65f0c0ffee65f0")),
+        ("inf", float("inf")),
+        ('"größer"', "größer"),
+    ],
+)
+def test_values_in_a_toml_array_become_bson_values(tmp_path, written, meant):
+    """A TOML date is a date, in UTC unless it has an offset, and Extended JSON works, too."""
+    settings = _from_toml(tmp_path, f'[[mongo_pipeline]]\n"$match" = {{at = {written}}}')
+    assert pipeline_stages(settings.mongo_pipeline) == [{"$match": {"at": meant}}]
+
+
+@pytest.mark.parametrize(
+    ("written", "problem"),
+    [
+        ('[{"$group" = {}}]', r"stage 1: \$group is not allowed"),
+        ('[{"$match" = {at = 09:14:00}}]', "a time without a date"),
+        ('{"$match" = {}}', "array of the stages"),
+    ],
+)
+def test_a_toml_array_is_checked_like_json(tmp_path, written, problem):
+    with pytest.raises(ConfigError, match=f"MONGO_PIPELINE: .*{problem}"):
+        _from_toml(tmp_path, f"mongo_pipeline = {written}")

@@ -21,6 +21,7 @@ _GOOD = {
         {"match": "orders_*", "mongo_watch_operations": ["insert"], "nats_oversize": "stop"},
         {"match": ["a", "b"], "mongo_full_document": "off", "mongo_exclude_fields": "x,y.z"},
         {"match": "c", "mongo_pipeline": '[{"$unset": "fullDocument.a"}]'},
+        {"match": "e", "mongo_pipeline": [{"$unset": "fullDocument.a"}]},
         {"match": "d", "nats_payload": "field:body.text"},
     ],
 }
@@ -55,7 +56,7 @@ def test_accepted_files_match_the_schema():
         {"collections": [{"match": "a", "nats_oversise": "stop"}]},
         {"collections": [{"match": "a", "nats_oversize": "shrink"}]},
         {"collections": [{"match": "a", "mongo_mask_fields": 5}]},
-        {"collections": [{"match": "a", "mongo_pipeline": [{"$unset": "fullDocument.a"}]}]},
+        {"collections": [{"match": "a", "mongo_pipeline": {"$unset": "fullDocument.a"}}]},
         {"collections": {"match": "a"}},
     ],
     ids=str,

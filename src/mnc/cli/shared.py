@@ -17,6 +17,7 @@ from trio_util import AsyncValue, run_and_cancelling
 from mnc.cli.output import print_line
 from mnc.config import Settings, load_settings
 from mnc.config.credentials import UNKNOWN_MONGO_URI
+from mnc.config.load import find_placeholders, only_settings
 from mnc.config.selection import is_glob
 from mnc.errors import ConfigError, SinkUnavailableError
 from mnc.model import Namespace
@@ -41,6 +42,8 @@ def tell(text: str) -> None:
 def command_settings(load: Callable[[Mapping[str, str]], Settings] = load_settings) -> Settings:
     """Read the settings of a command that tells itself what its clients would log."""
     settings = load(os.environ)
+    for doubt in find_placeholders(os.environ):
+        tell(f"{doubt.problem}; {doubt.remedy}")
     configure_logging("error", "auto")
     return settings
 
@@ -54,9 +57,7 @@ def settings_without_mongo(environ: Mapping[str, str], *prefixes: str) -> Settin
     for known in (environ, {**_UNUSED, **environ}):
         with suppress(ConfigError):
             return load_settings(known)
-    used = (*prefixes, "MNC_CONFIG", "XDG_CONFIG_HOME")
-    given = {name: value for name, value in environ.items() if name.startswith(used)}
-    return load_settings({**_UNUSED, **given})
+    return load_settings({**_UNUSED, **only_settings(environ, *prefixes)})
 
 
 def nats_settings(environ: Mapping[str, str]) -> Settings:
