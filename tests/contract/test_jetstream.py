@@ -130,6 +130,7 @@ async def test_a_markers_payload_is_json_that_others_can_read(jetstream):
         "token": batch.position.token.data,
         "clusterTime": {"t": 1_700_000_000, "i": 5},
         "epoch": 0,
+        "previous": -1,
     }
 
 

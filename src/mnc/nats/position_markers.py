@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from mnc.config import CollectionSettings
 from mnc.encode.event import REWIND_HEADER, SNAPSHOT_HEADER
 from mnc.encode.headers import ID_HEADER, TYPE_HEADER, names_of
 from mnc.encode.subject import StreamSubjects, common_events, encode_name, marker_subject
@@ -20,6 +21,7 @@ from mnc.errors import SinkRefusedError
 from mnc.json_text import from_json, to_json
 from mnc.model import (
     NO_MESSAGE,
+    OPERATIONS_OF_COPIES,
     Backfill,
     Checkpoint,
     ClusterTime,
@@ -31,6 +33,7 @@ from mnc.model import (
     read_position,
     write_position,
 )
+from mnc.nats import links
 from mnc.nats.stream_api import StreamApi, StreamMessage
 
 
@@ -44,6 +47,8 @@ class LastPositions:
     event: Checkpoint | None
     earlier: Collection[str] = ()
     """Filters for the events from before its subjects changed."""
+    last_event_seq: int | None = None
+    """What the next event links to; see `mnc.nats.links`."""
 
     @property
     def marker_seq(self) -> StreamSeq:
@@ -105,9 +110,13 @@ async def last_positions(
     markers = {name: it for name, it in zip(names, found, strict=False) if it is not None}
     found = found[len(names) :]
     name, marker = _last_marker(markers, namespace, present=collection)
+    event_seqs = [it.stream_seq for it in found[:1] if it is not None and is_about(it, namespace)]
+    linked = None
     if marker is not None:
         fields = from_json(markers[name].payload)
         after = fields.get("events", common_events(api.stream, name))
+        if links.scope_of(after, collection) == links.scope_of(filters[0], collection):
+            linked = links.resolve(fields.get("previous"), marker.stream_seq)
         earlier = {*fields.get("earlier", ()), after} - {filters[0]}
         marker = replace(marker, is_renamed=name != collection and after != filters[0])
         if after not in searched:
@@ -120,6 +129,7 @@ async def last_positions(
         marker=marker,
         event=last and Checkpoint(position=position_in(last), stream_seq=last.stream_seq),
         earlier=sorted(earlier),
+        last_event_seq=max([*event_seqs, linked or 0]) or linked,
     )
 
 
@@ -141,16 +151,22 @@ def _last_marker(
 
 
 def encode_position(
-    position: Position, *, events: str | None = None, earlier: Collection[str] = ()
+    position: Position,
+    *,
+    events: str | None = None,
+    earlier: Collection[str] = (),
+    previous: int | None = None,
+    settings: Mapping[str, object] | None = None,
 ) -> bytes:
     """Return a marker's payload.
 
     That is JSON with the fields `token`, `typeBits`, `clusterTime`, `epoch`, `snapshot`,
-    `lastEvent`, `quietSince`, `store`, `form`, `database`, `paused`, `events` and `earlier`, but
-    without those that are empty or as usual.
+    `lastEvent`, `quietSince`, `store`, `form`, `database`, `paused`, `events`, `earlier`,
+    `previous` and `settings`, but without those that are empty or as usual.
 
     `events` is the filter for the events after it, unless that is the common one, and `earlier` has
-    those for older events that differ.
+    those for older events that differ. `previous` is the link to the collection's last event, and
+    `settings` is from `settings_for_consumers`.
     """
     token = position.token
     fields = {
@@ -160,6 +176,8 @@ def encode_position(
         "paused": position.is_paused or None,
         "events": events,
         "earlier": earlier or None,
+        "previous": previous,
+        "settings": settings,
     }
     if fields["quietSince"] == token.data:
         del fields["quietSince"]
@@ -167,6 +185,15 @@ def encode_position(
         del fields["lastEvent"]
     present = {name: _plain(value) for name, value in fields.items() if value is not None}
     return to_json(present)
+
+
+def settings_for_consumers(settings: CollectionSettings) -> Mapping[str, object]:
+    """Return what tells a sink whether a collection's events suffice to keep a copy of it."""
+    return {
+        "payload": settings.nats_payload,
+        "fullDocument": settings.mongo_full_document,
+        "omits": sorted(OPERATIONS_OF_COPIES - settings.operations),
+    }
 
 
 def _plain(value: object) -> object:

@@ -1,0 +1,59 @@
+"""Links from each event to the previous event of its collection. Pure.
+
+Gaps in a stream's sequence numbers are normal: every marker replaces its predecessor, and
+collections are interleaved. So a consumer can't tell from the numbers whether a purge or a limit
+has removed an event that it hasn't read. With links it can: each event says where the previous
+one is, and the marker says where the last one is.
+
+A link is a number. A positive one is a sequence number. A negative one is relative to the message
+that has it, because the sequence numbers of a batch are only known once it is stored; a batch is
+always contiguous. 0 means that the collection has had no event. If the previous event is unknown,
+there is no link. Links skip dead letters, which consumers of events don't receive.
+"""
+
+from collections.abc import Sequence
+from operator import attrgetter
+from typing import Final
+
+from mnc.encode.subject import encode_name
+from mnc.model import EncodedEvent, StreamSeq
+
+HEADER: Final = "Mnc-Previous"
+
+
+def scope_of(events: str, collection: str) -> str:
+    """Return the filter that follows the link in a header; `events` selects the collection's.
+
+    It is empty if the collection is the second token, so that `cs.users.>` selects its events.
+    """
+    stream, _, _ = events.partition(".")
+    return "" if events.startswith(f"{stream}.{encode_name(collection)}.") else events
+
+
+def headers_of(events: Sequence[EncodedEvent], previous: int | None, scope: str) -> Sequence[str]:
+    """Return the line with the link for each event of a batch; `previous` is that of the first."""
+    suffix = f" {scope}" if scope else ""
+
+    def line(link: int | None) -> str:
+        return "" if link is None else f"{HEADER}: {link}{suffix}\r\n"
+
+    if not any(map(attrgetter("dead_letter"), events)):  # as almost always
+        return [line(previous), *[line(-1)] * (len(events) - 1)]
+    lines = []
+    for event in events:
+        lines.append("" if event.dead_letter else line(previous))
+        previous = after([event], previous)
+    return lines
+
+
+def after(events: Sequence[EncodedEvent], previous: int | None) -> int | None:
+    """Return the link of the message that follows `events`; `previous` is that of the first."""
+    for distance, event in enumerate(reversed(events), 1):
+        if event.dead_letter is None:
+            return -distance
+    return previous - len(events) if previous is not None and previous < 0 else previous
+
+
+def resolve(link: int | None, stream_seq: StreamSeq) -> int | None:
+    """Return the sequence number to which the link of the message at `stream_seq` refers."""
+    return stream_seq + link if link is not None and link < 0 else link

@@ -1,0 +1,56 @@
+"""The links in a stream form one chain for each collection, however its events were stored."""
+
+from dataclasses import replace
+
+import pytest
+import trio
+from tests.contract.batches import batch_of, mark_of, reached_at
+from tests.jetstream import read_messages
+
+from mnc.errors import BrokenOffError
+from mnc.nats import links
+
+
+async def _chain(harness):
+    """Return the sequence number of each event of `users`, and the one that it links to."""
+    messages = await trio.to_thread.run_sync(read_messages, harness.url, harness.name)
+    found = []
+    for message in messages:
+        if message.subject.startswith(f"{harness.name}.users."):
+            seq, link = message.stream_seq, message.headers.get(links.HEADER)
+            found.append((seq, link and links.resolve(int(link), seq)))
+    return found
+
+
+async def test_links_lead_past_markers_other_collections_and_restarts(jetstream, connect):
+    """The marker keeps the link, so that a restart doesn't hide that the last event is gone."""
+    port = jetstream.port
+    await port.ensure()
+    await port.read_position("users")
+    fence = await port.publish(replace(mark_of(reached_at(0, 0)), is_first=True))
+    fence = await port.publish(batch_of(jetstream, 1, 2, fence=fence))
+    await port.publish(batch_of(jetstream, 1, collection="orders"))
+    fence = await port.publish(mark_of(reached_at(2, fence)))
+    large = batch_of(jetstream, 3, 4, 5, fence=fence)  # it is sent as an atomic batch
+    padded = [event._replace(payload=event.payload.ljust(400_000)) for event in large.events]
+    await port.publish(replace(large, events=padded))
+    await jetstream.ask("STREAM.MSG.DELETE", {"seq": 10})
+    restarted = await connect(jetstream.url, jetstream.name)
+    await restarted.ensure()
+    reached = await restarted.read_position("users")
+    await restarted.publish(batch_of(jetstream, 6, fence=reached.stream_seq))
+    assert await _chain(jetstream) == [(2, 0), (3, 2), (8, 3), (9, 8), (12, 10)]
+
+
+async def test_links_continue_after_a_broken_chain(jetstream):
+    """A prefix was stored without a marker."""
+    port = jetstream.port
+    await port.ensure()
+    await port.read_position("users")
+    await jetstream.limit(2)
+    with pytest.raises(BrokenOffError):
+        await port.publish(batch_of(jetstream, 1, 2, 3))
+    await jetstream.limit(-1)
+    await port.recheck_position("users")
+    await port.publish(batch_of(jetstream, 3))
+    assert await _chain(jetstream) == [(1, None), (2, 1), (3, 2)]
