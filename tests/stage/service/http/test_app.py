@@ -5,6 +5,7 @@ from functools import partial
 import httpx
 import pytest
 import trio
+import trio.testing
 from structlog.testing import capture_logs
 from tests.stage.service.http.serving import (
     FakeProbes,
@@ -407,3 +408,40 @@ async def test_without_a_token_there_is_nothing_to_sign_in_to(nursery):
         assert (await client.post("/actions", json=PAUSE, headers=OWN)).status_code == 404
         assert (await client.post("/sign-in", json={}, headers=OWN)).status_code == 404
         assert (await client.get("/page.json")).json()["is_signed_in"] is None
+
+
+_SIGN_IN = b"POST /sign-in HTTP/1.1\r\nHost: mnc\r\nConnection: close\r\n"
+_FROM_PAGE = _SIGN_IN + b"Sec-Fetch-Site: same-origin\r\n"
+
+
+def _with_body(body):
+    return _FROM_PAGE + b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
+
+
+_MALFORMED = {
+    "body ends early": (_FROM_PAGE + b'Content-Length: 40\r\n\r\n{"token":', 400),
+    "bad chunk": (_FROM_PAGE + b"Transfer-Encoding: chunked\r\n\r\nzz\r\n", 400),
+    "origin is no URL": (_SIGN_IN + b"Origin: http://[\r\n\r\n", 403),
+    "not UTF-8": (_with_body(b'{"token":"\xff"}'), 400),
+    "half of a character": (_with_body(b'{"token":"\\ud800"}'), 400),
+    "nested": (_with_body(b"[" * 4000), 400),
+    "host is no name": (b"GET /page.css HTTP/1.1\r\nHost: [/x?\r\nConnection: close\r\n\r\n", 200),
+    "bad query and cookie": (
+        b"GET /page.json?%ff=%&rows=- HTTP/1.0\r\nCookie: \xff;=\r\n\r\n",
+        200,
+    ),
+}
+
+
+@pytest.mark.parametrize(("sent", "status"), _MALFORMED.values(), ids=_MALFORMED)
+async def test_a_malformed_request_is_not_logged_as_a_bug(client, sent, status):
+    """An error in the log wakes somebody up, so a client without the token can't cause one."""
+    with capture_logs() as logged:
+        async with await trio.open_tcp_stream("127.0.0.1", client.base_url.port) as stream:
+            await stream.send_all(sent)
+            if sent.endswith(b":"):  # the client gives up in the middle of the body
+                await stream.send_eof()
+            answer = b"".join([part async for part in stream])
+        await trio.testing.wait_all_tasks_blocked()
+    assert answer.startswith(b"HTTP/1.1 %d" % status)
+    assert [line for line in logged if line["log_level"] != "debug"] == []
