@@ -6,7 +6,6 @@ ADR-14 of NATS. No error quotes any part of one.
 
 import base64
 import binascii
-import json
 import os
 import re
 from collections.abc import Mapping
@@ -18,6 +17,7 @@ from pydantic import BaseModel, ConfigDict, Field, SecretStr, ValidationInfo, fi
 from mnc.config.collection import Allowed
 from mnc.config.credentials import nats_servers, read_secret, read_text, split_nats_login
 from mnc.errors import ConfigError
+from mnc.json_text import from_json
 
 _SUBJECT_PART = r"[^\s.*>]+"
 """A token of a subject."""
@@ -274,7 +274,7 @@ def _find_context(name: str, environ: Mapping[str, str]) -> Path:
 
 def _values_in(path: Path) -> Mapping[str, object]:
     try:
-        fields = json.loads(read_text(_CONTEXT, str(path)))
+        fields = from_json(read_text(_CONTEXT, str(path)))
     except ValueError:
         fields = None
     if not isinstance(fields, dict):

@@ -202,29 +202,40 @@ async def find_absent_fields(
     It looks at a random sample of the first twenty collections. Where these are empty, nothing is
     absent. Raises SourceError.
     """
-    absent, present = dict[str, None](), set[str]()
+    found = dict[str, bool | None]()
     for namespace, paths in islice(fields.items(), 20):
         has = partial(_has, connection, namespace)
-        if bool(paths) and await connection.ask_source(has, "_id"):
+        if paths and await connection.ask_source(has, "_id") is True:
             for path in paths:
-                if path not in present and await connection.ask_source(has, path):
-                    present.add(path)
-                absent[path] = None
+                if not found.get(path):
+                    found[path] = await connection.ask_source(has, path)
     return [
         Check("MongoDB", "hidden fields").warning(
-            f"no document has the field {path}, so hiding it hides nothing",
+            f"MongoDB can't search for the field {path}, so hiding it may hide nothing"
+            if is_present is None
+            else f"no document has the field {path}, so hiding it hides nothing",
             "correct MONGO_EXCLUDE_FIELDS or MONGO_MASK_FIELDS if it is misspelt",
         )
-        for path in absent
-        if path not in present
+        for path, is_present in found.items()
+        if not is_present
     ]
 
 
-def _has(connection: MongoConnection, namespace: Namespace, path: str) -> bool:
+_INVALID_PATH = frozenset({2, 15, 16410})
+"""BadValue, Overflow, and the code for a name that begins with `$`."""
+
+
+def _has(connection: MongoConnection, namespace: Namespace, path: str) -> bool | None:
+    """Return whether a sampled document has the field; None if no query can name its path."""
     stages: Sequence[Mapping[str, object]] = [
         {"$sample": {"size": 1000}},  # reading all documents could take hours
         {"$match": {path: {"$exists": True}}},
         {"$limit": 1},
         {"$project": {"_id": 1}},
     ]
-    return any(True for _ in connection.collection(namespace).aggregate(stages))
+    try:
+        return any(True for _ in connection.collection(namespace).aggregate(stages))
+    except OperationFailure as error:
+        if error.code not in _INVALID_PATH:
+            raise
+        return None
