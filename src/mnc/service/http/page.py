@@ -8,29 +8,31 @@ from __future__ import annotations
 import re
 import time
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, count
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
 from mnc.config import Settings
+from mnc.encode.document_id import digest_of
 from mnc.encode.subject import SubjectParts, all_events
 from mnc.errors import Reason, SinkError
-from mnc.model import Namespace, StreamSeq
+from mnc.model import Namespace, Operation, StreamSeq
 from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi, StreamMessage
 from mnc.nats.tail import MessageSource, StreamFollower
+from mnc.quoting import printable
 from mnc.service.http.admin import Admin
 from mnc.service.readiness import ServiceProbes
 from mnc.tasks import CachedAnswer, in_turns
 from mnc.telemetry.status import ClusterStatus, CollectionStatus, Status, Trouble, as_trouble
-from mnc.terminal import ReadSubject, read_event
+from mnc.terminal import ReadSubject, ShownEvent, read_event
 
 _FILES: Final = Path(__file__).with_name("static")
 
@@ -100,6 +102,9 @@ class Page:
         events = None
         if self._events is not None and "after" in query:
             new = self._events.after(_number(query["after"], 0))
+            if not self._events.shows_documents:
+                known = {printable(row["collection"]) for row in seen["collections"]}
+                new = [_without_unknown_name(event, known) for event in new]
             events = {"new": new, "problem": self._events.problem}
         return {
             **seen,
@@ -316,11 +321,31 @@ class FollowedEvents:
                 number=next(self._numbers),
                 stored_at_s=event.stored_at_s,
                 collection=str(Namespace.of(event.collection, home=self.home)),
-                operation=event.operation,
+                operation=event.operation if self.shows_documents else _operation(event),
                 is_dead_letter=event.dead_letter is not None,
                 document_id=event.document_id if self.shows_documents else None,
                 payload=_beginning(message.payload) if self.shows_documents else None,
             )
+
+
+# An event's subject may be from a time with another NATS_SUBJECT, so the token in the place of the
+# collection or the operation may be an id or the value of a field. Without HTTP_SHOW_DOCUMENTS,
+# only tokens that are known to be neither are shown.
+
+_UNKNOWN: Final = "-"
+_OPERATIONS: Final = frozenset({*get_args(Operation), "read"})
+
+
+def _operation(event: ShownEvent) -> str:
+    tokens = (event.operation, *event.subject.split(".")[1:])
+    return next((token for token in tokens if token in _OPERATIONS), _UNKNOWN)
+
+
+def _without_unknown_name(event: StoredEvent, collections: Collection[str]) -> StoredEvent:
+    """Keep the name of one of `collections`, or the digest that stands for a very long name."""
+    name = event.collection
+    is_known = name in collections or digest_of(name.partition(".")[2])
+    return event if is_known else replace(event, collection=_UNKNOWN)
 
 
 def _beginning(payload: bytes) -> str:
