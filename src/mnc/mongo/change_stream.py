@@ -37,6 +37,7 @@ from mnc.mongo.decoding import Document, Events
 from mnc.mongo.name_filter import FEW_NAMES, has_collection, is_among
 from mnc.mongo.read_member import ReadMember
 from mnc.mongo.sharded_events import ShardedEvents, passing
+from mnc.resume_token import without_conditions
 from mnc.tasks import BatchedCalls
 
 _T = TypeVar("_T")
@@ -376,7 +377,7 @@ class MongoChangeStream:
         self._single_reads = max(0, self._single_reads - len(found.events))
         return Reply(
             events=found.events,
-            token=_token(found.token),
+            token=_position(found.token),
             size_bytes=found.size_bytes,
             invalidated=found.is_last,
         )
@@ -529,6 +530,16 @@ def _at(time: ClusterTime) -> Mapping[str, object]:
 
 def _token(document: Document) -> ResumeToken:
     return ResumeToken(document["_data"], document.get("_typeBits"))
+
+
+def _position(document: Document) -> ResumeToken:
+    """Return a reply's token without the values in validators and the like.
+
+    Every collection of the change stream may store the token as its position, so the value of
+    another collection's hidden field would end up in its marker and in the tokens of its snapshots.
+    """
+    data = without_conditions(document["_data"])
+    return _token(document) if data == document["_data"] else ResumeToken(data)
 
 
 def _document(token: ResumeToken) -> dict[str, object]:

@@ -2,6 +2,7 @@
 
 import copy
 import json
+from dataclasses import replace
 
 import pytest
 from bson import Code, DBRef
@@ -11,6 +12,8 @@ from tests.unit.encode.test_event import change_event
 
 from mnc.encode.event import Encoder
 from mnc.encode.hidden_fields import REDACTED, Exclude, Hash, HiddenFields, Redact
+from mnc.encode.payloads import payload_writer
+from mnc.resume_token import ResumeToken, without_conditions
 
 _SECRET = "the secret"  # noqa: S105 - what the tests look for
 _KEY = Hash(b"0123456789abcdef")
@@ -156,6 +159,66 @@ def test_an_events_message_has_nothing_hidden():
         for part in (message.payload, message.short_payload):
             assert _SECRET.encode() not in part
     assert json.loads(event.payload)["fullDocument"]["a"] == REDACTED
+
+
+@pytest.mark.parametrize("form", ["event", "canonical", "debezium"])
+@pytest.mark.parametrize("operation", ["update", "replace", "delete"])
+def test_a_pre_image_hides_its_fields(form, operation):
+    """The document before a change has the same secrets as the one after it."""
+    hidden_fields = HiddenFields.of({"a": Exclude(), "b.c": Redact()})
+    before = {"_id": 1, "a": _SECRET, "b": [{"c": _SECRET, "d": "visible"}]}
+    change = change_event(operation, fullDocumentBeforeChange=before)
+    shown = hidden_fields.apply(change)["fullDocumentBeforeChange"]
+    assert shown == {"_id": 1, "b": [{"c": REDACTED, "d": "visible"}]}
+    write = payload_writer(form, stream="cs")
+    event = Encoder(stream="cs", hidden_fields=hidden_fields, write=write).encode(change, "users")
+    assert b"visible" in event.payload
+    assert _SECRET.encode() not in event.payload
+
+
+def _token(operation, description, *, increment=1):
+    """Return the digits of a token as MongoDB writes it for an event with a description."""
+    head = f"826B2F72EC{increment:08X}2B042C0100296E5A1004171D3DEA479849299BDF6FB40E8D8D4D"
+    details = f"F<operationType\0<{operation}\0FoperationDescription\0F{description}\0\0\4"
+    return head + details.encode().hex().upper()
+
+
+@pytest.mark.parametrize("padding", [0, 135, 1000], ids=["short", "at the limit", "long"])
+@pytest.mark.parametrize(
+    ("operation", "option"),
+    [
+        ("createIndexes", "partialFilterExpression"),
+        ("modify", "validator"),
+        ("create", "pipeline"),
+        ("reshardCollection", "zones"),
+    ],
+)
+def test_a_resume_token_shows_no_values_of_a_definition(operation, option, padding):
+    """The token repeats the definition in hexadecimal. It has to keep its place in the order."""
+    data = _token(operation, f"<name\0<{'x' * padding}\0F{option}\0F<ssn\0<{_SECRET}\0")
+    change = change_event(operation, _id={"_data": data})
+    plain = Encoder(stream="cs", has_cloud_event_headers=True)
+    assert data.encode() in plain.encode(change, "users").payload
+    hiding = replace(plain, hidden_fields=HiddenFields.of({"ssn": Exclude()}))
+    for event in (hiding.encode(change, "users"), hiding.encode_shortened(change, "users")):
+        assert _SECRET.encode().hex().upper() not in repr(event)
+        assert ResumeToken(data) <= event.token < ResumeToken(_token(operation, "", increment=2))
+        # A reader's position is cut in the same way, and must not fall behind the event's.
+        assert event.token == ResumeToken(without_conditions(data))
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        _token("createIndexes", "<name\0<city_1\0"),
+        _token("rename", "Fto\0F<db\0<shop\0<coll\0<validator\0"),
+        _token("insert", "").partition("466F7065")[0] + _token("modify", "Fvalidator\0")[72:],
+    ],
+    ids=["plain index", "rename", "an id that looks like a definition"],
+)
+def test_other_resume_tokens_stay_whole(data):
+    """MongoDB can resume only after a whole token, and ids of documents must stay distinct."""
+    assert without_conditions(data) == data
 
 
 _NAMES = st.sampled_from(["a", "b", "c", "0", "1"])
