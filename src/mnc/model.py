@@ -3,6 +3,7 @@
 They are immutable, and don't depend on the clients of MongoDB and NATS.
 """
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
@@ -79,6 +80,13 @@ EVENT_OVERHEAD_BYTES = 512
 
 ALL_DATABASES: Final = ""
 """In place of a database's name: all databases of the deployment, as in MongoDB's privileges."""
+
+DISCOVERY_NAME: Final = ""
+"""The collection name in discovery's own checkpoint. No collection has an empty name."""
+
+CACHED_COLLECTIONS: Final = 16_384
+"""How many collections a cache by name holds: more than an instance owns at a time, but a bound for
+tenants that come and go."""
 
 _TEXTS = (attrgetter("payload"), attrgetter("short_payload"), attrgetter("headers"))
 
@@ -314,6 +322,8 @@ class Position:
     """That of the events from here on; None without a bucket."""
     is_paused: bool = field(default=False, compare=False)
     """Whether the collection waits for `mnc resume`."""
+    is_released: bool = field(default=False, compare=False)
+    """Whether a release wrote this marker; see `mnc.nats.released_markers`."""
 
     @property
     def known_event(self) -> ClusterTime | None:
@@ -418,6 +428,39 @@ class Checkpoint:
     """Whether it is the position of an event after the marker."""
     is_least: bool = field(default=False, compare=False)
     """Whether it was read from a stream that may have had later events, which consumers removed."""
+    found_after: ResumeToken | None = field(default=None, compare=False)
+    """The token of the last `ReleaseRecord` when discovery found the collection, if it had one."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReleaseRecord:
+    """The last release of dropped collections by one discovery; see `mnc.service.release`.
+
+    It lists the collections that remain, not the released ones, so its size is bounded. Names are
+    those within the discovery's database (`Namespace.name_in`).
+
+    Invariants: every event up to `token` of a collection that the record `covers` is published.
+    """
+
+    token: ResumeToken
+    """The position of discovery at the release."""
+    included: tuple[str, ...]
+    excluded: tuple[str, ...]
+    """The names that discovery looked for, as in `Selection`."""
+    kept: frozenset[str]
+    """The collections that were still watched."""
+
+    def covers(self, name: str) -> bool:
+        """Return whether a collection was released, or didn't exist, at `token`."""
+        return (
+            name not in self.kept
+            and any(re.match(expression, name) for expression in self.included)
+            and not any(re.match(expression, name) for expression in self.excluded)
+        )
+
+    def is_obsolete(self, name: str, found_after: ResumeToken | None) -> bool:
+        """Return whether a checkpoint with this `Checkpoint.found_after` predates the release."""
+        return self.covers(name) and (found_after is None or found_after.data < self.token.data)
 
 
 class EncodedEvent(NamedTuple):
