@@ -11,10 +11,11 @@ from pymongo import MongoClient
 from tests.credentials import Authority, Certificates
 from tests.guarded import DATABASE, SECRET, GuardedMongod, guarded_mongod
 from tests.integration.checking import run_check
+from tests.waiting import wait_until
 
 from mnc.config import load_settings
 from mnc.config.change_streams import CaptureOptions
-from mnc.errors import ConfigError
+from mnc.errors import ConfigError, SourceError, SourceUnavailableError
 from mnc.model import Checkpoint, Epoch, Namespace, Position, StreamSeq
 from mnc.mongo.change_stream import MongoChangeSource
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
@@ -175,7 +176,7 @@ def test_server_without_tls_is_explained(mongod):
     ("options", "said"),
     [
         ("tls=ture", "tls"),
-        ("tlsCaFiel=ca.pem", "tlscafile"),
+        ("tlsCaFiel=ca.pem", "tlsCaFiel"),
         ("tls=true&tlsCAFile=/not/there.pem", "file is not readable"),
         (f"tls=true&tlsCAFile={__file__}", "can't be used"),
         ("tls=true&tlsCertificateKeyFile=/not/there.pem", "file is not readable"),
@@ -281,3 +282,80 @@ def test_a_connector_waits_for_its_user(deploy, secured):
     assert connector.terminate() == 0
     assert "MONGO_URI has none" not in connector.said()
     assert SECRET not in connector.said()
+
+
+def _wait_stored(deployment, *ids):
+    """Wait until the stream has the inserts of exactly these documents, in this order."""
+
+    def stored():
+        return [message.subject.rpartition(".")[2] for message in deployment.oracle.everything()]
+
+    wait_until(lambda: stored() == [*ids], timeout_s=_WAITED_S, what=f"{ids} in the stream")
+
+
+@pytest.mark.slow
+@pytest.mark.setting("MONGO_DATABASE")
+def test_a_generated_secret_works_unedited_and_can_be_rotated(deploy, secured, tmp_path):
+    """As MongoDB's Kubernetes operator writes it: the user and the URI's database are admin."""
+    secret, config = tmp_path / "uri", tmp_path / "mnc.toml"
+    config.write_text('mongo_watch_collections = "users"')
+    deployment = deploy(MONGO_URI="", MONGO_WATCH_COLLECTIONS="", MONGO_URI_FILE=str(secret))
+    name = deployment.database
+    deployment.settings |= {"MONGO_DATABASE": name, "MNC_CONFIG": str(config)}
+
+    def issue(user, *, path):
+        root.admin.command(
+            "createUser", user, pwd=SECRET, roles=[{"role": "readWrite", "db": name}]
+        )
+        options = f"&{secured.trust}&maxLifeTimeMS=1800000"
+        secret.write_text(
+            secured.server.uri_of(user, password=SECRET, database=path, options=options)
+        )
+
+    with MongoClient(secured.root_uri) as root:
+        issue("spring", path="admin")
+        connector = deployment.start_ready()
+        root[name].users.insert_one({"_id": "before"})
+        _wait_stored(deployment, "before")
+        assert root[name].cs_resume_tokens.find_one({"_id.collection": "users"})
+
+        secret.write_text("half of a URI")
+        root.admin.command("dropUser", "spring")
+        root[name].users.insert_one({"_id": "meanwhile"})
+        (logged,) = connector.wait_for_log("mongo.credentials_unusable")
+        assert "MONGO_URI_FILE" in logged["error"]
+        issue("autumn", path="")
+        _wait_stored(deployment, "before", "meanwhile")
+        connector.wait_ready()
+
+        config.write_text('mongo_watch_collections = "users,movies"')
+        connector.wait_for_log("settings.changed")
+        assert deployment.run("pause", "users").returncode == 0
+        assert deployment.run("check").returncode == 0
+    assert connector.terminate() == 0
+    assert len(connector.log("mongo.credentials_reloaded")) == 1
+    assert not connector.log("settings.need_restart")
+    assert SECRET not in connector.said()
+
+
+@pytest.mark.parametrize("stale", ["certificate", "authority"])
+async def test_renewed_tls_files_are_read_again(secured, tmp_path, stale):
+    """cert-manager replaces them in place, and the URI stays the same."""
+    other = Authority(tmp_path / "other")
+    good = {"certificate": secured.client.in_one_file(), "authority": secured.authority.path}
+    bad = {
+        "certificate": secured.authority.issue("old@test").in_one_file(),
+        "authority": other.path,
+    }
+    uri = secured.certificate_login(secured.client) + "&serverSelectionTimeoutMS=1000"
+    path = tmp_path / "renewed.pem"
+    path.write_bytes(bad[stale].read_bytes())
+    connection = MongoConnection(uri.replace(str(good[stale]), str(path)), app_name="test")
+    with trio.fail_after(_TIMEOUT_S):
+        with pytest.raises(SourceError, match="certificate"):
+            await connection.check()
+        path.write_bytes(good[stale].read_bytes())
+        with pytest.raises(SourceUnavailableError, match="credentials have changed"):
+            await connection.check()
+        await connection.check()
+        await connection.close()

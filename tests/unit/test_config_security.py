@@ -30,6 +30,10 @@ _ANY_SEED = "SU" + "A" * 56
         ("mongodb://h/caf%C3%A9", "café"),
         ("mongodb+srv://user:pass@cluster.example.org/shop?w=majority", "shop"),
         ("mongodb://h/shop?x=/?@", "shop"),
+        ("mongodb://h", ""),
+        ("mongodb://h/", ""),
+        ("mongodb://h?x=y", ""),
+        ("mongodb://h/admin", ""),
     ],
 )
 def test_the_database_of_a_uri_is_found(uri, database):
@@ -45,22 +49,18 @@ def test_the_database_of_a_uri_is_found(uri, database):
         "http://h/shop",
         "mongodb://",
         "mongodb:///shop",
-        "mongodb://h",
-        "mongodb://h/",
-        "mongodb://h?x=y",
         "mongodb://a,,b/shop",
         "mongodb://h:0/shop",
         "mongodb://h:65536/shop",
         "mongodb://h:x/shop",
         "mongodb://[::1/shop",
-        "mongodb://h/admin",
         "mongodb://h/a.b",
         "mongodb+srv://a,b/shop",
         "mongodb+srv://a:27017/shop",
     ],
 )
 def test_an_unusable_mongo_uri_is_refused(uri):
-    """A URI without a scheme, hosts or a database that can be watched is refused."""
+    """A URI without a scheme or hosts, or with an invalid database name, is rejected."""
     with pytest.raises(ValueError, match=r"."):
         mongo_database(uri)
 

@@ -62,7 +62,7 @@ def check(timeout_s: float, *, as_json: bool) -> int:
 async def _ask_servers(settings: Settings, timeout_s: float) -> list[Finding]:
     """Ask both servers at the same time. Raises ConfigError."""
     deadline = trio.current_time() + timeout_s
-    mongo = MongoConnection(settings.mongo_uri.get_secret_value(), app_name="mnc check")
+    mongo = MongoConnection.of(settings, app_name="mnc check")
     session = NatsSession(settings.nats_servers, name="mnc check", security=settings)
     watched: Sequence[str] = settings.selections.names
     positions, markers = KnownPositions(), None

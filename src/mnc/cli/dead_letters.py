@@ -279,7 +279,7 @@ async def _retry(
 
 async def _publish(settings: Settings, letters: Sequence[_Letter]) -> Sequence[_Letter]:
     """Publish the documents that still exist, and return their dead letters."""
-    mongo = MongoConnection(settings.mongo_uri.get_secret_value(), app_name="mnc")
+    mongo = MongoConnection.of(settings, app_name="mnc")
     queries, existing = {}, set[tuple[str, str]]()
     for name in sorted({it.collection for it in letters}):
         namespace = Namespace.of(name, home=settings.mongo_database)

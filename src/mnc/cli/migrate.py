@@ -123,7 +123,7 @@ async def _migrate(
     is_applied: bool,
 ) -> Mapping[str, Decision]:
     """Return the decision for each collection, after applying it if `is_applied`."""
-    mongo = MongoConnection(settings.mongo_uri.get_secret_value(), app_name="mnc migrate")
+    mongo = MongoConnection.of(settings, app_name="mnc migrate")
     store = MongoCheckpointStore(
         mongo, collection=settings.mongo_resume_tokens_collection, stream_of=settings.stream_of
     )

@@ -66,7 +66,7 @@ class _Preview:
     def __init__(self, settings: Settings, count: int) -> None:
         self._settings = settings
         self._count = count
-        self._mongo = MongoConnection(settings.mongo_uri.get_secret_value(), app_name="mnc preview")
+        self._mongo = MongoConnection.of(settings, app_name="mnc preview")
         session = NatsSession(settings.nats_servers, name="mnc preview", security=settings)
         self._lane_settings = LaneSettings(settings, session)
 

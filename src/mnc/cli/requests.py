@@ -379,7 +379,7 @@ def _dropped() -> CheckpointRefusedError:
 
 @asynccontextmanager
 async def _open_requests(settings: Settings) -> AsyncIterator[MongoRequests]:
-    mongo = MongoConnection(settings.mongo_uri.get_secret_value(), app_name="mnc")
+    mongo = MongoConnection.of(settings, app_name="mnc")
     yield MongoRequests(
         mongo, collection=settings.mongo_resume_tokens_collection, stream_of=settings.stream_of
     )

@@ -89,7 +89,7 @@ def verify(
     results = set[str]()
 
     async def compare_all() -> None:
-        mongo = MongoConnection(settings.mongo_uri.get_secret_value(), app_name="mnc verify")
+        mongo = MongoConnection.of(settings, app_name="mnc verify")
         async with shared.connected_stream(settings, "mnc verify", timeout_s) as api:
             comparison = _Comparison(settings, mongo, api.session, state_dir, timeout_s, as_json)
             for collection in keys or await watched_collections(mongo, settings.selections):

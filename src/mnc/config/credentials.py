@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import unquote, unquote_plus, urlsplit
 
-from mnc.config.selection import check_database
+from mnc.config.selection import INTERNAL_DATABASES, check_database
 from mnc.errors import ConfigError
 
 UNKNOWN_MONGO_URI: Final = "(unknown)"
@@ -41,9 +41,10 @@ def mask_uri(uri: str) -> str:
 
 
 def mongo_database(uri: str) -> str:
-    """Return the database in a MongoDB URI, or an empty string for UNKNOWN_MONGO_URI.
+    """Return the database to watch in a MongoDB URI, or an empty string if it names none.
 
-    Raises ValueError if the URI is wrong.
+    MongoDB's own databases can't be watched; a URI names them only as the database of its user.
+    Raises ValueError if the URI is wrong. The error doesn't quote it.
 
     It splits the URI like pymongo: the options begin at the first `?`, the database at the first
     `/` before it, and the hosts after the last `@` before that.
@@ -59,13 +60,8 @@ def mongo_database(uri: str) -> str:
         raise ValueError("a host is empty, or its port isn't a number from 1 to 65535")
     if scheme == "mongodb+srv" and (len(hosts) > 1 or ":" in hosts[0]):
         raise ValueError("a mongodb+srv:// URI has one host and no port")
-    return check_database(unquote_plus(path))
-
-
-def mongo_options(uri: str) -> frozenset[str]:
-    """Return the names of the options in a MongoDB URI, in lower case."""
-    options = re.split("[&;]", uri.partition("?")[2])
-    return frozenset(option.partition("=")[0].lower() for option in options if option)
+    name = unquote_plus(path)
+    return "" if name in {"", "$external", *INTERNAL_DATABASES} else check_database(name)
 
 
 def nats_servers(urls: str) -> tuple[str, ...]:

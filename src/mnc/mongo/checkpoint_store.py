@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import trio
 from pymongo import UpdateOne
+from pymongo.collection import Collection as MongoCollection
 from pymongo.errors import BulkWriteError, OperationFailure, PyMongoError
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import ReadPreference
@@ -44,7 +45,7 @@ class MongoCheckpointStore:
         self._connection = connection
         self._connector = connector
         self._stream_of = stream_of
-        self._documents = own_documents.token_documents(connection, collection)
+        self._collection = collection
         self._streams: Sequence[str] = ()
         """The streams that had documents at the first look-up."""
         self._finding_streams = trio.Lock()
@@ -53,6 +54,10 @@ class MongoCheckpointStore:
         but MongoDB would need two attempts to find that out."""
         self._find = BatchedCalls(self._find_all)
         self._write = BatchedCalls(self._write_all)
+
+    @property
+    def _documents(self) -> MongoCollection[TokenDocument]:
+        return own_documents.token_documents(self._connection, self._collection)
 
     async def load(self, namespace: Namespace) -> Checkpoint | None:
         """Return the checkpoint of a collection, or None. Raises CheckpointError."""

@@ -12,14 +12,21 @@ of a token document.
 
 Without a password in MONGO_URI, pymongo asks the platform for credentials with each new connection:
 AWS, or the source of a token for OIDC. What fails there isn't always one of its own errors.
+
+pymongo reads a password or a certificate only once. So when a login or a connection fails,
+MONGO_URI_FILE and the TLS files in the URI are read again, and if they have changed, a new client
+replaces the old one. Calls that used the old client fail with a transient error.
 """
 
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
+from hashlib import sha256
 from importlib.util import find_spec
-from typing import Any, Final, ParamSpec, TypeVar
+from pathlib import Path
+from threading import Lock
+from typing import Any, Final, ParamSpec, Self, TypeVar
 
 import pymongo
 import structlog
@@ -38,14 +45,14 @@ from pymongo.errors import (
 )
 from pymongo.read_preferences import ReadPreference
 from pymongo.server_description import ServerDescription
-from pymongo.server_selectors import Selection
 
-from mnc.config.credentials import mongo_options
+from mnc.config import Settings
 from mnc.errors import ConfigError, Reason
 from mnc.model import Namespace
 from mnc.mongo import failures
 from mnc.mongo.failures import ExplainedError, LoginRefusedError
 from mnc.mongo.read_member import LOAD_BALANCER, ROUTERS, Address, ReadMember, ReplicaSet, why_late
+from mnc.mongo.uri import parse_uri
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -99,61 +106,103 @@ _OF_CURSOR: Mapping[str, Any] = {
 }
 """Options of a client that keeps one connection, see `MongoConnection.start_session`."""
 
-_HARMLESS = ("Unsupported compressor", "Wire protocol compression")
-"""The beginnings of harmless warnings. All others are about options that pymongo would ignore,
-such as `tls=ture`, which would leave the connection unencrypted."""
+_MIN_STALENESS_S, _IDLE_WRITE_S = 90, 10
+"""The bounds of maxStalenessSeconds in MongoDB's specification for drivers."""
 
 _SHORT_CALL_S = 5.0
 """The deadline of short calls, including the acknowledgement by a majority."""
 
 
 class MongoConnection:
-    """A pymongo client, and the database that MONGO_URI names."""
+    """A pymongo client, and the database of the checkpoint collection.
 
-    def __init__(self, uri: str, *, app_name: str) -> None:
+    The client is replaced when credentials are rotated, so don't keep its databases or collections.
+    """
+
+    def __init__(
+        self,
+        uri: str,
+        *,
+        app_name: str,
+        database: str | None = None,
+        read_uri: Callable[[], str] | None = None,
+    ) -> None:
         """Parse `uri`; the client connects with the first call.
 
-        Raises ConfigError if pymongo refuses the URI. The error doesn't contain it.
+        `database` takes precedence over the database in `uri`. `read_uri` returns the current URI
+        after a login has failed, and raises ConfigError if it can't.
+
+        Raises ConfigError if pymongo rejects the URI. The error doesn't contain it.
         """
-        given = mongo_options(uri)
-        options = {name: value for name, value in _DEFAULTS.items() if name.lower() not in given}
-        if "appname" not in given:
-            options["appName"] = app_name
-        self._connect = partial(Client, uri, **(options | dict(_FIXED)))
-        self.replica_set = ReplicaSet(restarted=self._end_calls)
-        try:
-            with warnings.catch_warnings(record=True) as caught:
-                warnings.simplefilter("always")
-                self.client = self._connect(event_listeners=[self.replica_set])
-                """The pymongo client. By default, it reads as MONGO_URI says."""
-            _check_warnings(caught)
-            self.database: Database[Document] = self.client.get_default_database()
-            # pymongo would notice a wrong maxStalenessSeconds only when it chooses a member.
-            self.client.read_preference(Selection(self.client.topology_description, [], None, None))
-        except (ConfigurationError, InvalidURI, ValueError) as error:
-            remedy = _OIDC_ENVIRONMENTS if "a callback or a environment" in str(error) else ""
-            raise ConfigError(
-                "MONGO_URI", f"MongoDB's client refuses it ({error})", remedy=remedy
-            ) from error
-        except OSError as error:  # includes the errors of TLS
-            raise ConfigError(
-                "MONGO_URI",
-                f"a file that it names can't be used ({error.strerror})",
-                remedy="tlsCAFile is a file of certificates, tlsCertificateKeyFile one of a "
-                "certificate and its private key, all in PEM form",
-            ) from error
-        credentials = self.client.options.pool_options._credentials  # noqa: SLF001 - no public way
-        self._mechanism: str = "" if credentials is None else credentials.mechanism
-        """How to log in; empty without a login."""
-        module, package = _PACKAGES.get(self._mechanism, ("pymongo", ""))
-        if find_spec(module) is None:
-            raise ConfigError(
-                "MONGO_URI",
-                f"authMechanism={self._mechanism} needs a package that isn't installed",
-                remedy=f"run: pip install '{package}'",
-            )
+        self._app_name = app_name
+        self._read_uri = read_uri or (lambda: uri)
+        self._rotating = Lock()
+        self._rotation_error = ""
+        """Why the changed credentials can't be used, as it was last logged."""
+        self._use(uri)
+        self._database = database or self.client.get_default_database().name
         self._work = trio.CapacityLimiter(8)
         self._checks = trio.CapacityLimiter(2)
+
+    @classmethod
+    def of(cls, settings: Settings, *, app_name: str) -> Self:
+        """Return the connection that the settings describe. Raises ConfigError."""
+        return cls(
+            settings.mongo_uri.get_secret_value(),
+            app_name=app_name,
+            database=settings.mongo_database,
+            read_uri=settings.mongo_uri_now,
+        )
+
+    def _use(self, text: str) -> None:
+        """Create the client for a URI. Raises ConfigError, and then changes nothing."""
+        uri = parse_uri(text)
+        # Before pymongo reads the files, so that a change in between is noticed later.
+        fingerprint = _fingerprint(text, uri.tls_files)
+        defaults = {**_DEFAULTS, "appName": self._app_name}
+        options = {name: it for name, it in defaults.items() if name.lower() not in uri.options}
+        connect = partial(Client, uri.text, **(options | dict(_FIXED)))
+        replica_set = ReplicaSet(restarted=self._end_calls)
+        _check_package(uri.mechanism)
+        with _explaining_uri():
+            client = connect(event_listeners=[replica_set])
+            _check_staleness(client)
+        for name in uri.ignored:
+            reason = f"the option {name} of MONGO_URI doesn't apply to mnc"
+            structlog.get_logger().warning("mongo.option_ignored", reason=reason)
+        self._uri, self._fingerprint, self._connect = uri, fingerprint, connect
+        self.replica_set = replica_set
+        self.client = client
+        """The pymongo client. By default, it reads as MONGO_URI says."""
+
+    def _rotate_credentials(self, failed: Client) -> bool:
+        """Replace a client that can't connect if its URI or its TLS files have changed.
+
+        Returns whether there is a newer client, perhaps thanks to another thread. Blocking.
+        """
+        with self._rotating:
+            if failed is not self.client:
+                return True
+            try:
+                text = self._read_uri()
+                if _fingerprint(text, self._uri.tls_files) == self._fingerprint:
+                    return False
+                self._use(text)
+            except ConfigError as error:
+                if str(error) != self._rotation_error:
+                    self._rotation_error = str(error)
+                    structlog.get_logger().error("mongo.credentials_unusable", error=str(error))
+                return False
+            self._rotation_error = ""
+        structlog.get_logger().info("mongo.credentials_reloaded")
+        with pymongo.timeout(seconds=1):
+            failed.close()
+        return True
+
+    @property
+    def database(self) -> Database[Document]:
+        """The database of the checkpoint collection, and of collections named without one."""
+        return self.client[self._database]
 
     @property
     def is_sharded(self) -> bool:
@@ -183,7 +232,7 @@ class MongoConnection:
     def end_session(self, session: ClientSession) -> None:
         """End a session of `start_session`, although a thread may still be using its connection."""
         session.end_session()
-        if session.client is not self.client:
+        if session.client is not self.client:  # its own, or one that was replaced
             with pymongo.timeout(seconds=1):
                 session.client.close()
 
@@ -219,16 +268,21 @@ class MongoConnection:
             server.pool.reset(interrupt_connections=True)
 
     @contextmanager
-    def explaining(self) -> Iterator[None]:
+    def explaining(self, client: Client | None = None) -> Iterator[None]:
         """Find out what pymongo's errors in this block don't say.
 
         Raises another PyMongoError instead of some of them. If MongoDB has logged out a connection,
         all are replaced, so the next attempt logs in again. Use it in a thread.
+
+        `client` is the value that `self.client` had when the block's session began.
         """
+        used = self.client if client is None else client
         try:
             yield
         except Exception as error:
-            if explained := explain_login(self._mechanism, error) or self._explain(error):
+            if failures.may_need_new_credentials(error) and self._rotate_credentials(used):
+                raise ExplainedError(failures.CREDENTIALS_RELOADED) from error
+            if explained := explain_login(self._uri.mechanism, error) or self._explain(error):
                 raise explained from error
             raise
 
@@ -240,7 +294,7 @@ class MongoConnection:
                 name = self.client.topology_description.replica_set_name
                 reason = self.replica_set.why_no_primary(name)
                 return None if reason is None else ExplainedError(reason)
-            case OperationFailure() if self._mechanism and failures.is_logged_out(error):
+            case OperationFailure() if self._uri.mechanism and failures.is_logged_out(error):
                 self.renew_connections()
                 return ExplainedError(failures.LOGGED_OUT)
             case _:
@@ -304,13 +358,55 @@ class MongoConnection:
         await trio.to_thread.run_sync(self.client.close)
 
 
-def _check_warnings(caught: list[warnings.WarningMessage]) -> None:
-    """Log which options pymongo ignores. Raises ValueError unless that is harmless."""
+def _fingerprint(uri: str, tls_files: Sequence[str]) -> bytes:
+    """Return a digest of a URI and of its TLS files."""
+    digest = sha256(uri.encode(errors="surrogatepass"))
+    for path in tls_files:
+        with suppress(OSError):  # pymongo reports it
+            digest.update(Path(path).read_bytes())
+    return digest.digest()
+
+
+@contextmanager
+def _explaining_uri() -> Iterator[None]:
+    """Raise ConfigError if the block can't create a client, and log what pymongo ignores."""
+    try:
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            yield
+    except (ConfigurationError, InvalidURI, ValueError) as error:
+        remedy = _OIDC_ENVIRONMENTS if "a callback or a environment" in str(error) else ""
+        raise ConfigError(
+            "MONGO_URI", f"MongoDB's client refuses it ({error})", remedy=remedy
+        ) from error
+    except OSError as error:  # includes the errors of TLS
+        raise ConfigError(
+            "MONGO_URI",
+            f"a file that it names can't be used ({error.strerror})",
+            remedy="tlsCAFile is a file of certificates, tlsCertificateKeyFile one of a "
+            "certificate and its private key, all in PEM form",
+        ) from error
     for warning in caught:
-        text = str(warning.message)
-        if issubclass(warning.category, UserWarning) and not text.startswith(_HARMLESS):
-            raise ValueError(text)
-        structlog.get_logger().warning("mongo.option_ignored", reason=text)
+        structlog.get_logger().warning("mongo.option_ignored", reason=str(warning.message))
+
+
+def _check_staleness(client: Client) -> None:
+    """Raise ValueError for a maxStalenessSeconds that pymongo would reject at the first read."""
+    found_s = client.read_preference.max_staleness
+    least_s = max(_MIN_STALENESS_S, client.options.heartbeat_frequency + _IDLE_WRITE_S)
+    if 0 <= found_s < least_s:
+        raise ValueError(f"maxStalenessSeconds is {found_s}, and must be at least {least_s:g}")
+
+
+def _check_package(mechanism: str) -> None:
+    """Raise ConfigError if an authentication mechanism needs a package that is missing."""
+    module, package = _PACKAGES.get(mechanism, ("pymongo", ""))
+    if find_spec(module) is None:
+        raise ConfigError(
+            "MONGO_URI",
+            f"authMechanism={mechanism} needs a package that isn't installed",
+            remedy=f"run: pip install '{package}'",
+        )
 
 
 _AWS: Final = "MONGODB-AWS"

@@ -135,6 +135,7 @@ _NOT_IN_CONFIGURATION = Reason(
 LOGGED_OUT = Reason(
     "MongoDB has ended the login of a connection, as it does when the user is removed or replaced"
 )
+CREDENTIALS_RELOADED = Reason("MongoDB's credentials have changed, and mnc connects again")
 _WRONG_LOGIN = Reason(
     "MongoDB refuses the user or the password in MONGO_URI",
     "correct them, or create the user, or correct authSource, which names the user's database "
@@ -263,7 +264,7 @@ _NOT_WRITABLE: Mapping[int | None, Reason] = {
     ),
     13297: Reason(  # DatabaseDifferCase
         "MongoDB has a database whose name differs only in capitals (code 13297)",
-        "write the database in MONGO_URI like that one",
+        "use the same capitals in MONGO_DATABASE, or in the database of MONGO_URI",
     ),
 }
 """Errors that are caused by where token documents are stored, not by the user's privileges."""
@@ -363,6 +364,17 @@ def is_login_refused(error: PyMongoError) -> bool:
     if isinstance(error, ServerSelectionTimeoutError):
         return "AuthenticationFailed" in str(error)
     return _code(error) == _AUTHENTICATION_FAILED
+
+
+def may_need_new_credentials(error: Exception) -> bool:
+    """Return whether an error may come from a rotated password or certificate.
+
+    A server that rejects a certificate just closes the connection, so pymongo finds no server. A
+    client that was replaced and closed raises InvalidOperation.
+    """
+    if isinstance(error, ServerSelectionTimeoutError | pymongo.errors.InvalidOperation):
+        return True
+    return isinstance(error, PyMongoError) and _refused_login(error) is not None
 
 
 def pipeline_error(error: PyMongoError, *, opening: bool = False) -> PipelineRefusedError | None:

@@ -273,9 +273,9 @@ async def watch_shared_documents(
 
     `created` returns when each stream was created.
     """
-    documents = token_documents(connection, collection)
 
     def note(keys: list[dict[str, str]]) -> set[str]:
+        documents = token_documents(connection, collection)
         for key in keys:
             documents.update_one({"_id": key}, {"$currentDate": {"usedAt": True}}, upsert=True)
         return shared_streams(documents)
@@ -308,11 +308,15 @@ class MongoGroupRegister:
         self, connection: MongoConnection, *, collection: str, cluster: str, stream: str
     ) -> None:
         self._connection = connection
+        self._collection = collection
         self._id = {"cluster": cluster, "stream": stream}
+
+    @property
+    def _documents(self) -> MongoCollection[TokenDocument]:
         # With "majority", a primary that was replaced but doesn't know it yet could return an older
         # record, and an instance would enter that group again. This costs a tenth of a second,
         # because MongoDB commits an empty write before it answers.
-        self._documents = token_documents(connection, collection).with_options(
+        return token_documents(self._connection, self._collection).with_options(
             read_concern=ReadConcern("linearizable")
         )
 

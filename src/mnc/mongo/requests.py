@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
+from pymongo.collection import Collection
 from pymongo.errors import OperationFailure, PyMongoError
 from pymongo.read_preferences import ReadPreference
 
@@ -33,6 +34,7 @@ from mnc.mongo.own_documents import (
     SNAPSHOT_WHERE,
     STORE_KEY,
     StreamOf,
+    TokenDocument,
     document_key,
     new_pause,
     token_documents,
@@ -99,7 +101,11 @@ class MongoRequests:
     ) -> None:
         self._connection = connection
         self._stream_of = stream_of
-        self._documents = token_documents(connection, collection)
+        self._collection = collection
+
+    @property
+    def _documents(self) -> Collection[TokenDocument]:
+        return token_documents(self._connection, self._collection)
 
     async def snapshot(
         self, namespace: Namespace, *, where: str = "", documents_per_s: int | None = None

@@ -68,10 +68,11 @@ class SettingsFile:
             self._watched = new.mongo_watch_collections
             selections.value = new.selections
             self._log.info("settings.changed", watched=",".join(self._watched))
+        live = {_LIVE, *self._settings.reloaded_secrets}
         waiting = ",".join(
             name.upper()
             for name in Settings.model_fields
-            if name != _LIVE and getattr(new, name) != getattr(self._settings, name)
+            if name not in live and getattr(new, name) != getattr(self._settings, name)
         )
         self._problem = None
         if waiting:
