@@ -33,7 +33,9 @@ def pytest_generate_tests(metafunc):
     declared = _declared(metafunc.definition)
     if declared and metafunc.config.getoption("--drop-settings"):
         must_fail = pytest.mark.xfail(reason="the setting was dropped", strict=True)
-        variants = [pytest.param(name, marks=must_fail) for name in declared]
+        # Without NATS_SERVER_URL, mnc would write to whatever server has the default port.
+        names = [name for name in declared if name != "NATS_SERVER_URL"]
+        variants = [pytest.param(name, marks=must_fail) for name in names]
         metafunc.parametrize("declared_settings", variants, indirect=True)
 
 

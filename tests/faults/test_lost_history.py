@@ -60,6 +60,7 @@ def lost_in(connector):
     return names
 
 
+@pytest.mark.setting("MONGO_ON_HISTORY_LOST")
 def test_lost_history_stops_the_collection_until_a_person_decides(deploy, forgetful):
     """Nothing is skipped in silence. With permission, the next start goes on from now."""
     deployment = lose_history(deploy, forgetful)

@@ -5,6 +5,7 @@ import re
 
 import pytest
 from tests.integration.checking import create_stream
+from tests.integration.published import wait_for_events
 from tests.jetstream import ask_jetstream, bucket_keys, read_messages
 from tests.servers import reload
 from tests.waiting import wait_until
@@ -137,6 +138,23 @@ def test_everything_works_from_there(connect, deploy, start_own_nats, tmp_path):
     users.drop()
     wait_until(lambda: not keys(), timeout_s=30, what="an empty bucket")
     assert {line["event"] for line in connector.troubles()} == {"publish.dead_lettered"}
+
+
+def _assert_publishes(deployment):
+    connector = deployment.start_ready()
+    deployment.db["users"].insert_one({})
+    wait_until(lambda: connector.counted("events_published"), what="the acknowledgement")
+    assert len(wait_for_events(deployment, 1)) == 1
+
+
+@pytest.mark.setting("NATS_JS_DOMAIN")
+def test_events_reach_the_stream_in_another_domain(deploy, start_own_nats):
+    _assert_publishes(_at_a_leaf_node(deploy, start_own_nats))
+
+
+@pytest.mark.setting("NATS_JS_API_PREFIX")
+def test_events_reach_the_stream_in_another_account(deploy, start_own_nats):
+    _assert_publishes(_in_another_account(deploy, start_own_nats))
 
 
 def test_a_missing_import_is_named(deploy, start_own_nats):

@@ -1,25 +1,181 @@
-"""Each setting has its documented effect on `mnc serve`; see `tests/setting_coverage.py`."""
+"""Each setting has its documented effect on `mnc serve`; see `tests/setting_coverage.py`.
 
+The settings for the connection to NATS and for the cluster have files of their own.
+"""
+
+import hmac
+import json
+import socket
+from datetime import timedelta
+from pathlib import Path
+
+import httpx
 import pytest
-from tests.jetstream import read_messages
+from tests.deployment import TOKENS
+from tests.integration.published import stored_events, wait_for_events
+from tests.jetstream import ask_jetstream, bucket_keys
 from tests.waiting import wait_until
 
-
-def _events(deployment, count):
-    """Wait until the stream has `count` events, and return them."""
-
-    def stored():
-        messages = read_messages(deployment.nats_url, deployment.stream)
-        events = [it for it in messages if it.subject.startswith(f"{deployment.stream}.")]
-        return events if len(events) >= count else None
-
-    return wait_until(stored, timeout_s=30, what=f"{count} events")
+_IMAGES = {"changeStreamPreAndPostImages": {"enabled": True}}
+_SECRET = "sixteen characters or more"  # noqa: S105 - for tests
+_LISTENING = "0A"
+"""The state of a socket in /proc/net/tcp."""
 
 
-@pytest.mark.setting("NATS_CLOUDEVENTS")
-def test_change_events_can_have_cloudevents_headers(deploy):
-    deployment = deploy(NATS_CLOUDEVENTS="true")
+@pytest.mark.setting(
+    "MONGO_URI",
+    "MONGO_WATCH_COLLECTIONS",
+    "MONGO_WATCH_OPERATIONS",
+    "MONGO_PIPELINE",
+    "NATS_SERVER_URL",
+    "NATS_STREAM_NAME",
+    "NATS_SUBJECT",
+)
+def test_the_selected_changes_arrive_on_the_configured_subjects(deploy):
+    deployment = deploy(
+        MONGO_WATCH_COLLECTIONS="u*,!unwanted",
+        MONGO_WATCH_OPERATIONS="insert,drop",
+        MONGO_PIPELINE='[{"$match": {"fullDocument.draft": {"$ne": true}}}]',
+        NATS_SUBJECT="{stream}.{database}.{collection}.{operation}",
+    )
     deployment.start_ready()
-    deployment.db["users"].insert_one({"_id": "ada"})
-    (event,) = _events(deployment, 1)
-    assert (event.headers["ce-type"], event.headers["ce-subject"]) == ("mongodb.insert", "ada")
+    for name in ("unwanted", "movies", "users"):
+        deployment.db[name].insert_many([{"_id": 1, "draft": True}, {"_id": 2}])
+        deployment.db[name].delete_many({})
+        deployment.db[name].drop()
+    users = f"{deployment.stream}.{deployment.database}.users"
+    subjects = [event.subject for event in wait_for_events(deployment, 2)]
+    assert subjects == [f"{users}.insert", f"{users}.drop"]
+
+
+@pytest.mark.setting(
+    "MONGO_FULL_DOCUMENT",
+    "MONGO_FULL_DOCUMENT_BEFORE_CHANGE",
+    "MONGO_EXCLUDE_FIELDS",
+    "MONGO_MASK_FIELDS",
+    "MONGO_MASK_KEY",
+    "NATS_CLOUDEVENTS",
+)
+def test_an_event_has_the_configured_documents_and_cloudevents_headers(deploy):
+    deployment = deploy(
+        MONGO_FULL_DOCUMENT="off",
+        MONGO_FULL_DOCUMENT_BEFORE_CHANGE="required",
+        MONGO_EXCLUDE_FIELDS="ssn",
+        MONGO_MASK_FIELDS="email:hash,phone:redact",
+        MONGO_MASK_KEY=_SECRET,
+        NATS_CLOUDEVENTS="true",
+    )
+    users = deployment.db.create_collection("users", **_IMAGES)
+    users.insert_one({"_id": "ada", "ssn": 1, "email": "ada@example.com", "phone": 2})
+    deployment.start_ready()
+    users.update_one({"_id": "ada"}, {"$set": {"city": "Paris"}})
+    (event,) = wait_for_events(deployment, 1)
+    assert (event.headers["ce-type"], event.headers["ce-subject"]) == ("mongodb.update", "ada")
+    change = json.loads(event.payload)
+    assert "fullDocument" not in change
+    before = change["fullDocumentBeforeChange"]
+    digest = hmac.new(_SECRET.encode(), b'{"":"ada@example.com"}', "sha256").hexdigest()
+    assert digest in before.pop("email")
+    assert before == {"_id": "ada", "phone": "[redacted]"}
+
+
+@pytest.mark.setting(
+    "MONGO_SNAPSHOT", "MONGO_SNAPSHOT_DOCUMENTS_PER_S", "NATS_KV_BUCKET", "NATS_PAYLOAD"
+)
+def test_a_throttled_snapshot_fills_a_bucket_with_documents(deploy):
+    deployment = deploy(
+        collections=["users"],
+        MONGO_SNAPSHOT="when_needed",
+        MONGO_SNAPSHOT_DOCUMENTS_PER_S="10",
+        NATS_KV_BUCKET="copy_{collection}",
+        NATS_PAYLOAD="document",
+    )
+    documents = [{"_id": number} for number in range(30)]
+    deployment.db["users"].insert_many(documents)
+    deployment.start_ready().wait_for_log("snapshot.completed")
+    reads = [event for event in stored_events(deployment) if ".read." in event.subject]
+    assert [json.loads(event.payload) for event in reads[:30]] == documents
+    # A lower bound, which a busy machine can't break.
+    assert reads[29].stored_at - reads[0].stored_at > timedelta(seconds=1)
+    wait_until(lambda: len(bucket_keys(deployment.nats_url, "copy_users")) == 30, what="all keys")
+
+
+@pytest.mark.setting("NATS_OVERSIZE", "PUBLISH_ON_POISON")
+def test_an_event_that_cannot_be_published_follows_its_policy(deploy):
+    """The pipeline makes the event of `movies` a poison event: it leaves no document to publish."""
+    is_movie = {"$eq": ["$ns.coll", "movies"]}
+    pipeline = [{"$set": {"fullDocument": {"$cond": [is_movie, "$$REMOVE", "$fullDocument"]}}}]
+    deployment = deploy(
+        MONGO_PIPELINE=json.dumps(pipeline),
+        NATS_PAYLOAD="document",
+        NATS_OVERSIZE="deadletter",
+        PUBLISH_ON_POISON="stop",
+    )
+    connector = deployment.start_ready()
+    deployment.db["users"].insert_one({"_id": 1, "text": "x" * 2**21})
+    deployment.db["movies"].insert_one({"_id": 2})
+    connector.wait_for_log("publish.dead_lettered")
+    connector.wait_not_ready("set PUBLISH_ON_POISON=deadletter", timeout_s=30)
+    (letter,) = map(json.loads, deployment.run("dead-letters", "--json").stdout.splitlines())
+    assert (letter["collection"], letter["cause"]) == ("users", "payload_too_large")
+    assert not stored_events(deployment)
+
+
+@pytest.mark.setting("CHECKPOINT_INTERVAL_S", "MONGO_RESUME_TOKENS_COLLECTION")
+def test_checkpoints_go_to_their_collection_at_their_interval(deploy):
+    """The last checkpoint is written at shutdown, however long the interval is."""
+    deployment = deploy(CHECKPOINT_INTERVAL_S="60", MONGO_RESUME_TOKENS_COLLECTION="positions")
+    connector = deployment.start_ready()
+    for number in (1, 2):
+        deployment.db["users"].insert_one({"_id": number})
+        wait_for_events(deployment, number)
+        connector.run_for(1)
+    assert connector.counted("events_checkpointed") < 2
+    assert connector.terminate() == 0
+    checkpoint = deployment.db["positions"].find_one({"_id.collection": "users"})
+    assert checkpoint["token"] >= deployment.marker_token("users")
+    assert TOKENS not in deployment.db.list_collection_names()
+
+
+@pytest.mark.setting("HTTP_ADMIN_TOKEN", "HTTP_SHOW_DOCUMENTS", "NATS_NOTICES")
+def test_operators_can_sign_in_see_documents_and_get_notices(deploy):
+    deployment = deploy(HTTP_ADMIN_TOKEN=_SECRET, HTTP_SHOW_DOCUMENTS="true", NATS_NOTICES="true")
+    connector = deployment.start_ready()
+    deployment.db["users"].insert_one({"_id": "ada", "city": "Paris"})
+    (event,) = wait_until(
+        lambda: connector.get("/page.json?after=0").json()["events"]["new"], what="the event"
+    )
+    assert (event["document_id"], "Paris" in event["payload"]) == ("ada", True)
+    signed_in = httpx.post(
+        connector.get("/").url.join("/sign-in"),
+        json={"token": _SECRET},
+        headers={"Sec-Fetch-Site": "same-origin"},
+        trust_env=False,
+    )
+    assert signed_in.is_success
+    notices = f"{deployment.stream}_notices"
+    wait_until(
+        lambda: "config" in ask_jetstream(deployment.nats_url, f"STREAM.INFO.{notices}"),
+        what="the stream for notices",
+    )
+    assert connector.terminate() == 0
+    ask_jetstream(deployment.nats_url, f"STREAM.DELETE.{notices}")
+
+
+@pytest.mark.setting("HTTP_HOST", "HTTP_PORT", "LOG_FORMAT", "LOG_LEVEL")
+def test_the_process_listens_and_logs_as_configured(deploy):
+    def listening():
+        sockets = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
+        return {address for _, address, _, state, *_ in sockets if state == _LISTENING}
+
+    deployment = deploy(LOG_FORMAT="console", LOG_LEVEL="warning", MONGO_SNAPSHOTS="misspelt")
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))  # so that nobody else is given this port number
+        _, port = reserved.getsockname()
+        connector = deployment.start(HTTP_HOST="127.0.0.2", HTTP_PORT=str(port))
+        wait_until(lambda: f"0200007F:{port:04X}" in listening(), what="the HTTP server")
+    wait_until(lambda: deployment.token_document("users"), what="the first checkpoint")
+    assert connector.terminate() == 0
+    assert "settings.unknown_variable" in connector.said()
+    assert "service.started" not in connector.said()
+    assert not connector.lines()  # which are the lines in JSON

@@ -1,0 +1,139 @@
+"""The settings for NATS have their effect on `mnc serve`; see `tests/setting_coverage.py`.
+
+`test_nats_security.py` has the details of logins and TLS, for a session without the service.
+"""
+
+import json
+
+import pytest
+from tests.credentials import Authority, Operator, UserKey
+from tests.injection.faults import Delay, Heal, Hold
+from tests.injection.proxy import nats_url, threaded
+from tests.integration.published import stored_events
+from tests.waiting import wait_until
+
+_TOKEN_LOGIN = 'authorization { token: "tøken" }'  # noqa: S105 - for tests
+
+
+@pytest.fixture
+def assert_publishes(deploy, start_own_nats):
+    """Give the function that asserts that an event is stored on a server with a configuration."""
+
+    def check(server_config, **settings):
+        server = start_own_nats(extra_config=server_config)
+        deployment = deploy(nats_server=server, make_stream=False, **settings)
+        connector = deployment.start_ready()
+        deployment.db["users"].insert_one({})
+        wait_until(lambda: connector.counted("events_published"), what="the acknowledgement")
+
+    return check
+
+
+@pytest.mark.setting(
+    "NATS_USER",
+    "NATS_PASSWORD",
+    "NATS_INBOX_PREFIX",
+    "NATS_TLS_CA_FILE",
+    "NATS_TLS_CERT_FILE",
+    "NATS_TLS_KEY_FILE",
+    "NATS_TLS_HOSTNAME",
+    "NATS_TLS_HANDSHAKE_FIRST",
+)
+def test_a_restricted_user_publishes_over_mutual_tls(assert_publishes, tmp_path):
+    """The server demands each of these settings. Names and paths needn't be ASCII."""
+    authority = Authority(tmp_path / "Zertifikate für mnc")
+    client = authority.issue("mnc@mnc.test")
+    tls = authority.issue("nats.test").server_config(
+        authority.path, "verify: true", "handshake_first: true"
+    )
+    inbox = f"replies.{'x' * 92}"
+    user = f"""{{user: 'jürgen', password: 'p"ä\\ss', permissions: {{subscribe: '{inbox}.>'}}}}"""
+    assert_publishes(
+        f"{tls} authorization {{ users: [{user}] }}",
+        NATS_USER="jürgen",
+        NATS_PASSWORD='p"ä\\ss',  # noqa: S106 - for this test
+        NATS_INBOX_PREFIX=inbox,
+        NATS_TLS_CA_FILE=str(authority.path),
+        NATS_TLS_CERT_FILE=str(client.cert),
+        NATS_TLS_KEY_FILE=str(client.key),
+        NATS_TLS_HOSTNAME="nats.test",
+        NATS_TLS_HANDSHAKE_FIRST="true",
+    )
+
+
+@pytest.mark.setting("NATS_CREDS_FILE")
+def test_a_creds_file_logs_in(assert_publishes, tmp_path):
+    operator, path = Operator(), tmp_path / "mnc.creds"
+    path.write_text(operator.creds())
+    assert_publishes(operator.server_config(), NATS_CREDS_FILE=str(path))
+
+
+@pytest.mark.setting("NATS_NKEY_SEED")
+def test_an_nkey_logs_in(assert_publishes):
+    key = UserKey()
+    config = f"authorization {{ users: [{{nkey: {key.public}}}] }}"
+    assert_publishes(config, NATS_NKEY_SEED=key.seed)
+
+
+@pytest.mark.setting("NATS_TOKEN")
+def test_a_token_logs_in(assert_publishes):
+    assert_publishes(_TOKEN_LOGIN, NATS_TOKEN="tøken")  # noqa: S106 - for this test
+
+
+@pytest.mark.setting("NATS_CONTEXT")
+def test_a_context_logs_in(assert_publishes, tmp_path):
+    folder = tmp_path / "nats" / "context"
+    folder.mkdir(parents=True)
+    (folder / "büro.json").write_text(json.dumps({"token": "tøken"}))
+    assert_publishes(_TOKEN_LOGIN, NATS_CONTEXT="büro", XDG_CONFIG_HOME=str(tmp_path))
+
+
+@pytest.mark.setting("NATS_REQUIRE_FENCING")
+def test_a_server_without_atomic_batches_can_be_rejected(deploy, start_own_nats):
+    deployment = deploy(nats_server=start_own_nats(version="2.11.11"), NATS_REQUIRE_FENCING="true")
+    deployment.start().wait_not_ready("atomic batches", timeout_s=30)
+
+
+@pytest.fixture
+def link(nats_server):
+    with threaded(nats_server.port) as proxy:
+        yield proxy
+
+
+@pytest.mark.setting("NATS_ACK_TIMEOUT_S")
+def test_a_late_acknowledgement_counts_as_missing(deploy, link):
+    """The default would wait for it. The event is still stored only once."""
+    deployment = deploy(NATS_SERVER_URL=nats_url(link.port), NATS_ACK_TIMEOUT_S="0.5")
+    connector = deployment.start_ready()
+    link.inject(Delay(delay_s=0.8, directions=("to_client",)))
+    deployment.db["users"].insert_one({})
+    connector.wait_for_log("publish.retrying")
+    link.inject(Heal())
+    deployment.finish(1)
+
+
+@pytest.mark.setting(
+    "PUBLISH_MAX_INFLIGHT_BATCHES", "PUBLISH_MAX_INFLIGHT_BYTES", "SHUTDOWN_TIMEOUT_S"
+)
+def test_without_acknowledgements_batches_memory_and_shutdown_are_bounded(deploy, link):
+    deployment = deploy(
+        NATS_SERVER_URL=nats_url(link.port),
+        NATS_ACK_TIMEOUT_S="60",
+        PUBLISH_MAX_INFLIGHT_BATCHES="1",
+        PUBLISH_MAX_INFLIGHT_BYTES="1MiB",
+        SHUTDOWN_TIMEOUT_S="0.5",
+    )
+    connector = deployment.start_ready()
+    link.inject(Hold(directions=("to_client",)))
+    for name in deployment.collections:
+        deployment.db[name].insert_one({})
+    wait_until(lambda: connector.counted("events_captured") >= 2, what="both events")
+    deployment.db["users"].insert_many({"text": "x" * 100_000} for _ in range(100))
+    connector.run_for(2)
+    # On a busy machine, the connection may time out before even the first batch is sent.
+    assert len({event.subject.split(".")[1] for event in stored_events(deployment)}) <= 1
+    assert connector.counted("events_captured") < 100
+    assert f"mnc_inflight_limit_bytes {2**20:.6e}" in connector.get("/metrics").text
+    assert connector.terminate() == 0
+    (timed_out,) = connector.log("service.drain_timed_out")
+    assert timed_out["timeout_s"] == 0.5
