@@ -291,8 +291,9 @@ def _progress(message: StreamMessage, name: str) -> Backfill | None:
 
 
 def _not_an_event(message: StreamMessage) -> SinkRefusedError:
-    operation = ".".join(message.subject.split(".")[:3])  # without the document's id
+    # Not its subject: with an earlier NATS_SUBJECT, any token may be a document's id.
+    stream = message.subject.partition(".")[0]
     return SinkRefusedError(
-        f"message {message.stream_seq} of the stream, of {operation}, is no change event",
+        f"message {message.stream_seq} of stream {stream} is no change event",
         remedy="if a person published it, remove it: mnc continues from the event before it",
     )
