@@ -27,6 +27,9 @@ class FakeSourceHarness:
     async def drop_database(self):
         self.source.drop_database()
 
+    def open_cursors(self):
+        return sum(not stream.is_closed for stream in self.source.streams)
+
     def note_waits(self, _patch):
         return self.source.waits_s
 
@@ -58,6 +61,14 @@ class MongoHarness:
 
     async def drop_database(self):
         await trio.to_thread.run_sync(self.client.drop_database, self.database.name)
+
+    def open_cursors(self):
+        """Count the cursors on this database, of the mongos if there is one."""
+        stages = [
+            {"$currentOp": {"allUsers": True, "idleCursors": True, "localOps": True}},
+            {"$match": {"type": "idleCursor", "ns": {"$regex": f"^{self.database.name}\\."}}},
+        ]
+        return len(list(self.client.admin.aggregate(stages)))
 
     def note_waits(self, patch):
         """Note what MongoDB is asked for: its profiler leaves out change streams."""

@@ -203,6 +203,14 @@ async def test_a_sweep_removes_chunks_without_an_object(payloads):
     assert await payloads.objects() == await payloads.chunks() == 1
 
 
+async def test_a_sweep_keeps_a_payload_that_is_older_than_its_message(payloads):
+    """A payload is stored before its message, so the service's sweep needs a margin."""
+    await _publish_reference(payloads)
+    await _put_in_part(payloads, "82AB")
+    assert await payloads.store.sweep() == 0
+    assert (await payloads.objects(), await payloads.chunks()) == (1, 2)
+
+
 async def test_a_sweep_keeps_what_a_message_refers_to(payloads):
     """It removes only objects that are much older than the oldest message."""
     await payloads.store.put("82AB", b"of a message that is gone")

@@ -203,6 +203,34 @@ async def test_a_message_is_stored_once_by_two_writers(unready, sequential):
     assert await numbers_of(unready) == [1, 2]
 
 
+async def test_a_writer_that_stalls_after_its_check_stores_no_duplicate(
+    unready, sequential, monkeypatch
+):
+    """A new owner stores the event meanwhile, and the stream forgets its message id."""
+    await unready.amend({"duplicate_window": 10**8})
+    store = StreamApi.store
+
+    async def store_after_the_new_owner(api, *message):
+        monkeypatch.undo()
+        await sequential.publish(batch_of(unready, 1, 2))
+        while await is_remembered(api):  # noqa: ASYNC110 - the server doesn't announce it
+            await trio.sleep(0.1)
+        return await store(api, *message)
+
+    async def is_remembered(api):
+        """Ask with a message that is refused either way; the reason differs."""
+        event = batch_of(unready, 1).events[0]
+        headers = {"Nats-Msg-Id": event.message_id, "Nats-Expected-Last-Sequence": "99"}
+        with suppress(FenceLostError):
+            return await store(api, event.subject, b"", headers)
+        return False
+
+    monkeypatch.setattr(StreamApi, "store", store_after_the_new_owner)
+    with pytest.raises(FenceLostError):
+        await sequential.publish(batch_of(unready, 1))
+    assert await numbers_of(unready) == [1, 2]
+
+
 @pytest.mark.parametrize(
     "payload", [b"", b"hello", b"{}", b"[]", b'{"_id":1}', b'{"_id":{"_data":"8"}}']
 )

@@ -1,7 +1,7 @@
 """Elections: terms, votes, pre-votes and the leader's lease."""
 
 import pytest
-from tests.raft.group import ELECTION_TICKS, SETTINGS, TIMEOUT_TICKS, ids, led_by_a
+from tests.raft.group import ELECTION_TICKS, SETTINGS, TIMEOUT_TICKS, Group, ids, led_by_a
 
 from mnc.raft import Ballot, HardState, NodeId, Persisted, Raft, RequestVote, Role, Vote, bootstrap
 
@@ -93,3 +93,30 @@ def test_a_voter_waits_for_its_candidate():
     assert _role(raft) is Role.FOLLOWER
     raft.tick()
     assert _role(raft) is Role.PRE_CANDIDATE
+
+
+def test_a_vote_in_a_term_that_is_already_stored_survives_a_crash():
+    """Otherwise the node could vote twice in that term, which would have two leaders (§3.8)."""
+    stored = Persisted(hard_state=HardState(term=2), snapshot=bootstrap(ids("abc")).snapshot)
+    group = Group("abc", disks={"a": stored})
+
+    def ask(candidate):
+        group["a"].step(
+            RequestVote(
+                sender=candidate,
+                receiver=_A,
+                term=2,
+                ballot=Ballot.ELECTION,
+                last_index=1,
+                last_term=1,
+            )
+        )
+        group.run_until_idle()
+
+    group.lost = lambda _: True
+    for candidate in (_B, _C):
+        group.restart("a")
+        group.tick("a", ELECTION_TICKS)
+        ask(candidate)
+    votes = [(it.receiver, it.granted) for it in group.sent if isinstance(it, Vote)]
+    assert votes == [(_B, True), (_C, False)]

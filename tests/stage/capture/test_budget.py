@@ -231,3 +231,16 @@ async def test_closing_drops_everything():
     route.release(taken)  # too late to count
     assert budget.used_bytes == 0
     assert await route.take(max_events=1, max_bytes=_ROOMY) == ()
+
+
+@virtual_time
+async def test_an_idle_lane_does_not_exceed_a_full_budget():
+    """The shortcut for single events keeps to the limit, also for a lane that has no quota yet."""
+    budget = ByteBudget(100 * _EVENT_BYTES)
+    others, route = budget.open_account(), _route(budget)
+    await others.reserve(budget.limit_bytes - _EVENT_BYTES + 1)
+    assert not route.deliver_now(events(1, 1))
+    assert not route.has_news
+    others.release(1)
+    assert route.deliver_now(events(1, 1))
+    assert budget.used_bytes == budget.limit_bytes

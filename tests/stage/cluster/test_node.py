@@ -15,6 +15,7 @@ from mnc.cluster.leader_duties import GIVEN_UP_AFTER_S
 from mnc.cluster.messages import Probe
 from mnc.errors import SinkUnavailableError
 from mnc.model import SINGLE_INSTANCE, Epoch
+from mnc.raft import Appended, Ballot, HardState, Vote
 
 SEEDS = seeds(1, soak=20)
 
@@ -409,3 +410,30 @@ async def test_a_cluster_recovers_from_random_faults(seed):
         groups = {view.group for each in cluster.processes.values() if (view := each.node.view)}
         assert groups == {cluster.register.records[-1].group}
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@virtual_time
+async def test_votes_and_entries_are_on_disk_before_anybody_hears_of_them(seed):
+    """A node that crashes between the two would break its word, and a committed entry is lost."""
+    is_on_disk = defaultdict(list)
+
+    def compare_with_disk(message):
+        (disk,) = [it for it in map(cluster.disk, range(3)) if it.node == message.sender]
+        stored = disk.persisted
+        if isinstance(message, Vote) and message.granted and message.ballot is not Ballot.PRE_VOTE:
+            vote = HardState(term=message.term, vote=message.receiver)
+            is_on_disk["votes"].append(stored.hard_state == vote)
+        elif isinstance(message, Appended):
+            last_index = stored.snapshot.index + len(stored.entries)
+            is_on_disk["entries"].append(last_index >= message.match_index)
+        return False
+
+    async with working_cluster(seed=seed) as cluster:
+        cluster.network.loses = compare_with_disk
+        cluster.crash(cluster.leader())
+        await cluster.wait_working()
+    assert {what: all(each) for what, each in is_on_disk.items()} == {
+        "votes": True,
+        "entries": True,
+    }

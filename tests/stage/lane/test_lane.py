@@ -380,3 +380,24 @@ async def test_a_flush_raises_what_fails():
     assert store.tokens == []
     await keeper.flush()
     assert store.tokens == [1]
+
+
+@virtual_time
+async def test_a_position_does_not_pass_an_event_that_arrives_during_a_check(monkeypatch):
+    """A quiet lane asks the stream before it advances. A crash would skip the event otherwise."""
+    world = await make_world()
+    lane = world.lane()
+    check = type(lane.publisher).check
+
+    async def check_while_an_event_arrives(publisher):
+        await check(publisher)
+        world.stream.disconnect()
+        await lane.route.deliver(events(1, 1))
+        lane.route.advance(token(9))
+
+    monkeypatch.setattr(type(lane.publisher), "check", check_while_an_event_arrives)
+    async with run_and_cancelling(lane.run):
+        await trio.sleep(2 * _IDLE_PROGRESS_S)
+        assert lane.route.frontier == token(9)
+        assert world.stream.events == []
+        assert world.store.checkpoints == {NAMESPACE: checkpoint(0, stream_seq=0)}
