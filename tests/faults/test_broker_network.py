@@ -17,6 +17,7 @@ from tests.injection.faults import (
 )
 from tests.injection.proxy import nats_url, threaded
 from tests.injection.script import FaultKind, play
+from tests.jetstream import ask_jetstream
 from tests.soak import SOAK
 from tests.waiting import wait_until
 
@@ -117,6 +118,25 @@ def test_delayed_link_costs_time_alone(deploy, link):
     deployment.finish(writer.events)
     assert not connector.log("publish.retrying")
     assert not connector.log("lane.failed")
+
+
+def test_slow_link_carries_large_documents(deploy, link):
+    """At 1 Mbit/s, each takes longer than a ping and an acknowledgement may take on a fast link.
+
+    The proxy's buffers hide the movement at first, so a connection may be given up once.
+    """
+    deployment = deploy(NATS_SERVER_URL=nats_url(link.port))
+    deployment.start_ready()
+
+    def stored_bytes():
+        info = ask_jetstream(deployment.nats_url, f"STREAM.INFO.{deployment.stream}")
+        return info["state"]["bytes"]
+
+    link.inject(Throttle(bytes_per_s=125_000))
+    with deployment.writer(seed=1, pause_s=0.1) as writer:
+        events = insert_bulk(deployment, documents=1, text=900_000)
+        wait_until(lambda: stored_bytes() > events * 900_000, timeout_s=120, what="the documents")
+    deployment.finish(writer.events + events)
 
 
 def test_dead_connection_with_unsent_bytes_is_given_up(deploy, link):

@@ -42,22 +42,25 @@ HOST = "127.0.0.1"
 _BUFFER_BYTES = 128 * 1024
 """The kernel would let buffers grow to megabytes, which would hide a slow link."""
 
+THIN_BUFFER_BYTES = 16 * 1024
+"""With this buffer, a throttled proxy acknowledges bytes steadily, as a real slow link does."""
+
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 
 
-def bind(port):
+def bind(port, buffer_bytes=_BUFFER_BYTES):
     """Return a socket on 127.0.0.1 that can share its port with others from this function."""
     bound = socket.socket()
     bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-    fix_buffers(bound)
+    fix_buffers(bound, buffer_bytes)
     bound.bind((HOST, port))
     return bound
 
 
-def fix_buffers(any_socket):
+def fix_buffers(any_socket, buffer_bytes=_BUFFER_BYTES):
     for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
-        any_socket.setsockopt(socket.SOL_SOCKET, option, _BUFFER_BYTES)
+        any_socket.setsockopt(socket.SOL_SOCKET, option, buffer_bytes)
 
 
 def close(stream, *, reset):
@@ -206,6 +209,7 @@ class ProxyStatistics:
     """The number of cuts that happened, not of the connections that they ended."""
     traps_sprung: int
     bytes_to_server: int
+    bytes_to_client: int
 
 
 class _Chunk(NamedTuple):
@@ -221,8 +225,9 @@ class Proxy:
     It keeps the port even while it refuses connections. Call its methods in the thread of `run`.
     """
 
-    def __init__(self, *server_ports, greeting=b"", seed=0):
+    def __init__(self, *server_ports, greeting=b"", seed=0, buffer_bytes=_BUFFER_BYTES):
         """`greeting` is what servers get first on each connection, as from a load balancer."""
+        self._buffer_bytes = buffer_bytes
         self._server_ports = cycle(server_ports)
         self._greeting = greeting
         self._rng = random.Random(seed)
@@ -242,6 +247,7 @@ class Proxy:
             cuts=self._cuts,
             traps_sprung=sum(conditions.traps_sprung for conditions in self._conditions.values()),
             bytes_to_server=self._conditions["to_server"].passed,
+            bytes_to_client=self._conditions["to_client"].passed,
         )
 
     def inject(self, fault, /):
@@ -419,7 +425,7 @@ class Proxy:
             self._open_listener()
 
     def _open_listener(self):
-        listener = bind(self.port)
+        listener = bind(self.port, self._buffer_bytes)
         listener.listen()
         self._listener.value = trio.SocketListener(trio.socket.from_stdlib_socket(listener))
 
@@ -448,9 +454,9 @@ class ThreadedProxy:
 
 
 @contextmanager
-def threaded(*server_ports, greeting=b"", seed=0):
+def threaded(*server_ports, **options):
     """Run a `Proxy` in a thread. It resets its connections at the end."""
-    proxy = Proxy(*server_ports, greeting=greeting, seed=seed)
+    proxy = Proxy(*server_ports, **options)
     with start_blocking_portal("trio") as portal:
         task, _ = portal.start_task(proxy.run)
         try:

@@ -3,10 +3,13 @@
 import asyncio
 import os
 import re
+import socket
 import ssl
+import struct
+import sys
 import time
 from bisect import bisect
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import accumulate
 from typing import Any, Final
@@ -31,6 +34,7 @@ from wsproto.utilities import LocalProtocolError, RemoteProtocolError
 
 from mnc.errors import SinkUnavailableError
 from mnc.nats.failures import NoWebSocketError
+from mnc.nats.liveness import Traffic
 from mnc.nats.python314 import trio_asyncio
 from mnc.nats.subscriptions import Receiver
 from mnc.nats.wire_format import read_headers
@@ -42,6 +46,9 @@ _EXPIRED = "authentication expired"
 
 _DENIED = "permissions violation"
 
+_TCP_INFO: Final = struct.Struct("120xQ16xI")
+"""`tcpi_bytes_acked` and `tcpi_notsent_bytes` in Linux's `struct tcp_info`."""
+
 
 class PatchedClient(Client):
     """A nats-py client that reconnects quickly, and always closes.
@@ -52,6 +59,9 @@ class PatchedClient(Client):
     def __init__(self) -> None:
         super().__init__()
         self._reconnections: set[asyncio.Task[None]] = set()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self.received_bytes = 0
+        """How much has arrived on all connections; the transports add to it."""
 
     async def connect(self, *args: Any, **kwargs: Any) -> None:
         """Connect, unless cancelled.
@@ -59,6 +69,7 @@ class PatchedClient(Client):
         nats-py uses `asyncio.wait_for`, which before Python 3.12 may lose a cancellation. Then it
         would try to connect for ever.
         """
+        self._loop = asyncio.get_running_loop()
         task = asyncio.ensure_future(super().connect(*args, **kwargs))
         try:
             await asyncio.wait({task})
@@ -85,6 +96,42 @@ class PatchedClient(Client):
     def server_id(self) -> str:
         """The id of the connected server."""
         return str(self._server_info.get("server_id"))
+
+    @property
+    def jetstream_domain(self) -> str | None:
+        """The connected server's JetStream domain: empty if unnamed, None without JetStream."""
+        info = self._server_info
+        return str(info.get("domain", "")) if info.get("jetstream") else None
+
+    @property
+    def traffic(self) -> Traffic:
+        """The counters of the connection."""
+        transport = self._transport
+        begun = (
+            transport.begun if isinstance(transport, DirectTransport | WebSocketTransport) else b""
+        )
+        is_parsing = bool(self._ps.buf) or self._ps.state != AWAITING_CONTROL_LINE
+        acknowledged_bytes, backlog_bytes = _send_counters(self._writer)
+        return Traffic(
+            acknowledged_bytes=acknowledged_bytes,
+            backlog_bytes=backlog_bytes,
+            received_bytes=self.received_bytes,
+            is_mid_message=is_parsing or bool(begun),
+        )
+
+    def ping(self, on_pong: Callable[[], None]) -> None:
+        """Send a ping. Raises SinkUnavailableError without a connection."""
+        self.send([b"PING\r\n"])
+        pong: asyncio.Future[bool] = asyncio.Future(loop=self._loop)
+        pong.add_done_callback(lambda _: on_pong())
+        self._pongs.append(pong)
+
+    async def give_up(self) -> None:
+        """Drop a dead connection, and reconnect."""
+        await self._process_op_err(nats.errors.StaleConnectionError())
+
+    async def _ping_interval(self) -> None:
+        """Leave pings to the session. nats-py takes a ping behind a large message for a failure."""
 
     @property
     def is_behind(self) -> bool:
@@ -207,6 +254,19 @@ class PatchedClient(Client):
             self._writer.transport.abort()
 
 
+def _send_counters(writer: asyncio.StreamWriter | None) -> tuple[int, int]:
+    """Return how many bytes the peer has acknowledged, and how many wait in the kernel.
+
+    The kernel counts below TLS and WebSockets. Returns zeros where it doesn't say.
+    """
+    connection = None if writer is None else writer.get_extra_info("socket")
+    if sys.platform == "linux" and connection is not None:
+        with suppress(OSError, struct.error):
+            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            return _TCP_INFO.unpack(info)
+    return 0, 0
+
+
 async def _end(task: asyncio.Task[None]) -> None:
     """Cancel a task until it ends."""
     while not task.done():
@@ -238,11 +298,11 @@ class DirectTransport(TcpTransport):
     else. An encrypted connection is read by asyncio, which has its TLS.
     """
 
-    def __init__(self, connected: TcpTransport, client: Client) -> None:
+    def __init__(self, connected: TcpTransport, client: PatchedClient) -> None:
         self.__dict__.update(connected.__dict__)
         self._client = client
         self._has_ended = False
-        self._begun = b""
+        self.begun = b""
         """The beginning of a message."""
 
     async def read(self, buffer_size: int) -> bytes:
@@ -295,7 +355,8 @@ class DirectTransport(TcpTransport):
                     return rest
 
     def _pass_on(self, data: bytes) -> bytes:
-        rest, self._begun = pass_on(self._client, self._begun + data)
+        self._client.received_bytes += len(data)
+        rest, self.begun = pass_on(self._client, self.begun + data)
         return rest
 
 
@@ -362,12 +423,12 @@ class WebSocketTransport(TcpTransport):
     connection, so the rest of the driver treats both alike.
     """
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: PatchedClient) -> None:
         super().__init__()  # type: ignore[no-untyped-call] # it has no types
         self._client = client
         self._frames = WSConnection(ConnectionType.CLIENT)
         self._received = bytearray()
-        self._begun = b""
+        self.begun = b""
         """The beginning of a message whose rest hasn't come yet."""
         self._is_open = False
         self._has_ended = False
@@ -428,7 +489,7 @@ class WebSocketTransport(TcpTransport):
             await self._receive()
         data = bytes(self._received)
         self._received.clear()
-        rest, self._begun = pass_on(self._client, self._begun + data)
+        rest, self.begun = pass_on(self._client, self.begun + data)
         return rest
 
     def at_eof(self) -> bool:
@@ -440,6 +501,7 @@ class WebSocketTransport(TcpTransport):
         assert self._io_reader is not None  # noqa: S101 - `open` comes first
         assert self._io_writer is not None  # noqa: S101
         data = await self._io_reader.read(_READ_BYTES)
+        self._client.received_bytes += len(data)
         self._has_ended = not data
         try:
             self._frames.receive_data(data or None)

@@ -8,6 +8,9 @@ wake them directly. Rare operations go through `NatsSession.call`.
 After an `-ERR` from the server, or a refused login, nats-py gives up. Then the session creates a
 new client, which reads credentials and certificates from the disk again. If the connection breaks,
 pending requests fail at once with OutcomeUnknownError.
+
+The session pings the server, and gives up a connection that `mnc.nats.liveness` finds dead. A
+request's timeout doesn't expire while the request or its answer waits behind data on a slow link.
 """
 
 import asyncio
@@ -28,9 +31,10 @@ from mnc.config import NatsSecurity
 from mnc.errors import ConfigError, OutcomeUnknownError, SinkError, SinkUnavailableError, isolated
 from mnc.nats.client import PatchedClient
 from mnc.nats.failures import VAGUE, PermissionViolations, describe, translated
+from mnc.nats.liveness import SAMPLE_INTERVAL_S, Liveness
 from mnc.nats.python314 import trio_asyncio
 from mnc.nats.security import connect_options, login_in_use
-from mnc.nats.subscriptions import PendingRequests, Receive, Subscriptions
+from mnc.nats.subscriptions import IsDelayed, PendingRequests, Receive, Subscriptions
 from mnc.nats.wire_format import ApiSubjects, encode_request
 
 _Args = TypeVarTuple("_Args")
@@ -76,6 +80,7 @@ class NatsSession:
         """The first tokens of the subjects that receive answers."""
         self._pending = PendingRequests(self.inbox_prefix)
         self._subscriptions.wanted[self._pending.subject] = self._pending.receive
+        self._liveness = Liveness()
         self._scope = trio.CancelScope()
         self._last_error: str | None = None
         self._logged: set[str] = set()
@@ -191,6 +196,17 @@ class NatsSession:
         Raises SinkUnavailableError without a connection.
         """
         self._require_client().send(messages)
+        self._liveness.sent_bytes += sum(map(len, messages))
+
+    def delay_check(self) -> IsDelayed:
+        """Return the check whether the link delays the answer to the message that was sent last."""
+        return partial(self._is_delayed, self._liveness.sent_bytes)
+
+    def _is_delayed(self, offset: int, due_at_s: float) -> bool:
+        now_s = trio.current_time()
+        return self._connected.value and self._liveness.delays_answer(
+            offset, due_at_s=due_at_s, now_s=now_s
+        )
 
     async def send(self, messages: Sequence[bytes]) -> None:
         """Send encoded messages; if the connection is slow, wait until its buffer has room.
@@ -238,12 +254,19 @@ class NatsSession:
         self.send_now([*preceded_by, message])
         if self._violations.includes_answers:
             timeout_s = 0
+        offset, sent_at_s = self._liveness.sent_bytes, trio.current_time()
         try:
             answer = await self._pending.wait(
-                inbox, timeout_s=timeout_s, accepts=accepts, explain=explain
+                inbox,
+                timeout_s=timeout_s,
+                accepts=accepts,
+                explain=explain,
+                is_delayed=self.delay_check(),
             )
         except trio.TooSlowError:
             raise self._too_slow(subject) from None
+        if answer is not None:
+            self._liveness.note_answer(offset, latency_s=trio.current_time() - sent_at_s)
         return self._received(answer, subject)
 
     async def request_all(
@@ -265,7 +288,9 @@ class NatsSession:
         if self._violations.includes_answers:
             timeout_s = 0
         try:
-            answers = await self._pending.wait_all(inboxes, timeout_s=timeout_s)
+            answers = await self._pending.wait_all(
+                inboxes, timeout_s=timeout_s, is_delayed=self.delay_check()
+            )
         except trio.TooSlowError:
             raise self._too_slow(subject) from None
         return [self._received(answer, subject) for answer in answers]
@@ -331,11 +356,12 @@ class NatsSession:
             await trio.sleep(_RETRY_S)
             return
         self._client = client = PatchedClient()
+        self._liveness.reset(now_s=trio.current_time())
         self._violations = PermissionViolations(self.inbox_prefix, self.api)
         with trio.CancelScope() as self._scope:
             try:
                 await self._connect(client, options)
-                await trio.sleep_forever()
+                await self._keep_alive(client)
             except (OSError, nats.errors.Error) as error:
                 self._note(error)
                 await trio.sleep(_RETRY_S)
@@ -356,10 +382,6 @@ class NatsSession:
             max_reconnect_attempts=-1,
             reconnect_time_wait=_RECONNECT_WAIT_S,
             connect_timeout=_CONNECT_TIMEOUT_S,
-            # So a silent connection is given up after about three seconds. More pings wouldn't
-            # notice it much sooner, and are most of what an idle connection costs.
-            ping_interval=2,
-            max_outstanding_pings=1,
             pending_size=0,  # fail while disconnected, rather than send messages late
             skip_subject_validation=True,  # mnc builds only valid ones
             error_cb=partial(self._on_error, client),
@@ -368,6 +390,22 @@ class NatsSession:
             closed_cb=partial(self._on_closed, client),
         )
         await trio_asyncio.aio_as_trio(self._on_reconnected, loop=self._loop)(client)
+
+    async def _keep_alive(self, client: PatchedClient) -> None:
+        """Ping the server, and make the client reconnect if its connection is dead."""
+        liveness = self._liveness
+        while True:
+            await trio.sleep(SAMPLE_INTERVAL_S)
+            if not client.is_connected:
+                continue
+            now_s = trio.current_time()
+            liveness.note_traffic(client.traffic, now_s)
+            if liveness.is_dead(now_s):
+                liveness.note_given_up(now_s)
+                await trio_asyncio.aio_as_trio(client.give_up, loop=self._loop)()
+            elif liveness.is_ping_due(now_s):
+                client.ping(lambda: liveness.note_pong(trio.current_time()))
+                liveness.note_ping(now_s)
 
     async def _has_old_limits(self, client: Client) -> bool:
         """Compare the limits with those of a second connection, so that no request is disturbed."""
@@ -407,6 +445,7 @@ class NatsSession:
         if self._connected.value:
             self._log.warning("nats.disconnected", error=self._last_error)
         self._connected.value = False
+        self._liveness.reset(now_s=trio.current_time())
         self._violations = PermissionViolations(self.inbox_prefix, self.api)
         self._pending.fail()
 

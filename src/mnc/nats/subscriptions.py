@@ -16,11 +16,28 @@ from nats.aio.subscription import Subscription
 from nats.nuid import NUID
 
 from mnc.errors import SinkError
+from mnc.nats.liveness import SAMPLE_INTERVAL_S
 
 __all__ = ["Msg"]  # others import it from here
 
 Receive = Callable[[Msg], None]
 """Receives a message. It is called in the asyncio loop, and must neither raise nor block."""
+
+IsDelayed = Callable[[float], bool]
+"""Returns whether a slow link explains why an answer that was due at this time is still missing."""
+
+
+async def wait_for_answer(
+    done: trio.Event, *, due_at_s: float, is_delayed: IsDelayed | None
+) -> None:
+    """Wait for `done` until `due_at_s` on trio's clock, and then for as long as `is_delayed`."""
+    deadline = due_at_s
+    while True:
+        with trio.move_on_at(deadline):
+            await done.wait()
+        if done.is_set() or is_delayed is None or not is_delayed(due_at_s):
+            return
+        deadline = trio.current_time() + SAMPLE_INTERVAL_S
 
 
 class Receiver(asyncio.Future[Msg]):
@@ -101,11 +118,12 @@ class PendingRequests:
         timeout_s: float,
         accepts: Callable[[Msg], bool] | None = None,
         explain: Callable[[], Awaitable[SinkError | None]] | None = None,
+        is_delayed: IsDelayed | None = None,
     ) -> Msg | None:
         """Return the first answer at `inbox` that `accepts` allows, or None after `fail`.
 
-        Raises trio.TooSlowError if there is none after `timeout_s`. Before that, if the answer is
-        late, raises the error that `explain` returns.
+        Raises trio.TooSlowError if there is none after `timeout_s`, unless it `is_delayed`. Before
+        that, if the answer is late, raises the error that `explain` returns.
         """
         request = self._requests[inbox] = _Request(accepts)
         # Each scope and each wait takes a hundredth of the CPU for an event.
@@ -119,31 +137,36 @@ class PendingRequests:
                     if reason is not None and not request.done.is_set():
                         raise reason
                     await request.done.wait()
+            if not request.done.is_set():
+                now_s = trio.current_time()
+                await wait_for_answer(request.done, due_at_s=now_s, is_delayed=is_delayed)
         finally:
             del self._requests[inbox]
         if not request.done.is_set():
             raise trio.TooSlowError
         return request.answer
 
-    async def wait_all(self, inboxes: Sequence[str], *, timeout_s: float) -> Sequence[Msg | None]:
+    async def wait_all(
+        self, inboxes: Sequence[str], *, timeout_s: float, is_delayed: IsDelayed | None = None
+    ) -> Sequence[Msg | None]:
         """Return the first answer at each inbox, or None where there was none before `fail`.
 
-        Raises trio.TooSlowError if the next one is missing for `timeout_s`. With a limit for all,
-        large answers on a slow link would fail together, however often they are asked for.
+        Raises trio.TooSlowError if the next one is missing for `timeout_s`, unless it `is_delayed`.
+        With a limit for all, large answers on a slow link would fail together, however often they
+        are asked for.
         """
         requests = {inbox: _Request() for inbox in inboxes}
         self._requests |= requests
         try:
-            with trio.move_on_after(timeout_s) as scope:
-                for request in requests.values():
-                    if not request.done.is_set():  # mostly, the answers come together
-                        await request.done.wait()
-                        scope.deadline = trio.current_time() + timeout_s
+            for request in requests.values():
+                if not request.done.is_set():  # mostly, the answers come together
+                    due_at_s = trio.current_time() + timeout_s
+                    await wait_for_answer(request.done, due_at_s=due_at_s, is_delayed=is_delayed)
+                    if not request.done.is_set():
+                        raise trio.TooSlowError
         finally:
             for inbox in inboxes:
                 del self._requests[inbox]
-        if scope.cancelled_caught:
-            raise trio.TooSlowError
         return [request.answer for request in requests.values()]
 
     def receive(self, message: Msg) -> None:

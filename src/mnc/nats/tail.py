@@ -22,13 +22,21 @@ from mnc.model import StreamSeq
 from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import ANSWER_TIMEOUT_S, StreamApi, StreamMessage, is_delete_marker
 from mnc.nats.stream_config import common, disjoint, moves
+from mnc.nats.subscriptions import wait_for_answer
 from mnc.tasks import Backoff
 
 _BATCH_MESSAGES = 1000
 """The server may allow less (`max_request_batch`)."""
 
-_BATCH_BYTES = 8 * 1024 * 1024
-"""A larger message is returned alone."""
+_MIN_BATCH_BYTES, _MAX_BATCH_BYTES = 256 * 1024, 8 * 1024 * 1024
+"""The range of the limit for a request. A larger message is returned alone."""
+
+_BATCH_S = 1.0
+"""How long the answers to a request should occupy the link.
+
+Acknowledgements on the same connection wait behind them, and nats-server disconnects a client that
+doesn't take its messages within `write_deadline`, which is ten seconds by default.
+"""
 
 _WAIT_S = 1.0
 """How long a pull request waits for a first message."""
@@ -123,6 +131,7 @@ class StreamFollower:
         self._created: str | None = None
         self._consumer: _Consumer | None = None
         self.is_at_end = False
+        self._batch_bytes = _MIN_BATCH_BYTES
         self._useless = 0
         """How many consumers in a row returned nothing, not even that there is nothing."""
         self._next_consumer_at = -math.inf
@@ -167,9 +176,15 @@ class StreamFollower:
                 self.is_at_end = True
                 return []
             consumer = await self._create_consumer()
-        messages, end = await self._pull(consumer, consumer.max_messages, max_bytes=_BATCH_BYTES)
+        # Only a complete request shows that the link still carries as much.
+        max_bytes, self._batch_bytes = self._batch_bytes, _MIN_BATCH_BYTES
+        began_at = trio.current_time()
+        messages, end = await self._pull(consumer, consumer.max_messages, max_bytes=max_bytes)
+        is_at_limit = end in {"too large", "full"}
         if end == "too large" and not messages:
             messages, end = await self._pull(consumer, 1)
+        took_s = trio.current_time() - began_at
+        self._batch_bytes = _next_batch_bytes(max_bytes, took_s) if is_at_limit else max_bytes
         self._consumer = None if end == "broken" else consumer
         if self._consumer or messages:
             self._useless, self._next_consumer_at = 0, -math.inf
@@ -231,10 +246,11 @@ class StreamFollower:
         inbox = f"{self.session.inbox_prefix}.{NUID().next().decode()}"
         async with self.session.subscription(inbox, receive):
             self.session.send_now([self.session.encode(subject, to_json(request), inbox=inbox)])
+            is_delayed = self.session.delay_check()
             while not complete.is_set():
                 received = len(answers)
-                with trio.move_on_after(_WAIT_S + ANSWER_TIMEOUT_S):
-                    await complete.wait()
+                due_at_s = trio.current_time() + _WAIT_S + ANSWER_TIMEOUT_S
+                await wait_for_answer(complete, due_at_s=due_at_s, is_delayed=is_delayed)
                 if len(answers) == received:
                     raise self.session.denial([subject]) or self._incomplete(answers)
         return consumer.read(answers)
@@ -255,6 +271,12 @@ class StreamFollower:
                 "stream",
             )
         return SinkUnavailableError(f"stream {self.stream} doesn't answer")
+
+
+def _next_batch_bytes(batch_bytes: int, took_s: float) -> int:
+    """Return the limit for the next request, after one that reached its limit in `took_s`."""
+    factor = 4 if 4 * took_s <= _BATCH_S else _BATCH_S / took_s
+    return min(max(int(batch_bytes * factor), _MIN_BATCH_BYTES), _MAX_BATCH_BYTES)
 
 
 def _numbers(reply: str) -> tuple[StreamSeq, int, float]:

@@ -120,7 +120,7 @@ _OTHERS = [b"+OK\r\n", b"PONG\r\n", b"MSG s 77 1\r\nx\r\n"]
 """What isn't a message, and a message for nobody."""
 
 
-class _Client(Client):
+class _Client(PatchedClient):
     """A client without a connection, which notes what nats-py has to parse."""
 
     def __init__(self):

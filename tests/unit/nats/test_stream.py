@@ -137,6 +137,9 @@ class _Refusing:
     def encode(self, *_, **__):
         return b""
 
+    def delay_check(self):
+        return None
+
     def send_now(self, _):
         headers = {"Status": "409", "Description": self._refusal}
         self._receive(Msg(Client(), headers=headers))
