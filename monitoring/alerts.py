@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from mnc.nats.stream_usage import WARN_BEFORE_S
 from monitoring.queries import growth
 
 RUNBOOKS = "docs/operations.md"
@@ -122,6 +123,17 @@ ALERTS: Sequence[Alert] = (
         description=(
             "If mnc_ack_seconds is high, the stream is slow. If mnc_capture_waits_seconds_total "
             "grows, there are more events than it can store."
+        ),
+    ),
+    Alert(
+        name="MncStreamFillingUp",
+        severity="warning",
+        expr=f"min by (namespace, stream) (mnc_stream_full_in_seconds) < {WARN_BEFORE_S}",
+        lasting="15m",
+        summary="Stream {{ $labels.stream }} will be full within three days",
+        description=(
+            "Publishing waits while it is full. Raise NATS_STREAM_MAX_BYTES or the account's "
+            "storage, or shorten NATS_STREAM_MAX_AGE."
         ),
     ),
     Alert(

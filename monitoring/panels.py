@@ -48,6 +48,22 @@ ROWS: Mapping[str, Sequence[Panel]] = {
         Panel("Events in a batch, 99 %", "short", [Quantile(metric="mnc_batch_events")]),
         Panel("Size of a batch, 99 %", "bytes", [Quantile(metric="mnc_batch_bytes")]),
     ),
+    "Streams": (
+        Panel(
+            "Size",
+            "bytes",
+            [
+                Level(metric="mnc_stream_bytes", by=("stream",), named="total"),
+                Level(metric="mnc_stream_payload_bytes", by=("stream",), named="large payloads"),
+            ],
+        ),
+        Panel(
+            "Age of the oldest event",
+            "s",
+            [Level(metric="mnc_stream_oldest_event_age_seconds", by=("stream",))],
+        ),
+        Panel("Time until full", "s", [Level(metric="mnc_stream_full_in_seconds", by=("stream",))]),
+    ),
     "Snapshots": (
         Panel("Documents read", "short", [Level(metric="mnc_snapshot_documents", by=LANE)]),
         Panel(

@@ -38,9 +38,11 @@ class Operator:
         self._account = UserKey(nkeys.PREFIX_BYTE_ACCOUNT)
         self._system = UserKey(nkeys.PREFIX_BYTE_ACCOUNT)
 
-    def server_config(self):
+    def server_config(self, tiers=None):
+        """`tiers` gives the account limits for each number of replicas, such as `R1`."""
         limits = {**_CONNECTING, **_SHARING}
-        account = {"type": "account", "limits": {**limits, **_STORING}}
+        storing = _STORING if tiers is None else {"tiered_limits": tiers}
+        account = {"type": "account", "limits": {**limits, **storing}}
         system = {"type": "account", "limits": limits}
         return f"""
             operator: {_jwt(self._key, self._key, {"type": "operator"})}

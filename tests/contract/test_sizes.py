@@ -4,6 +4,7 @@ import pytest
 import trio
 from tests.jetstream import ask_jetstream
 
+from mnc.config import Retention
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import SinkRefusedError
 from mnc.nats.large_payloads import JetStreamPayloadStore
@@ -30,7 +31,7 @@ class _World:
             self.session,
             subjects=StreamSubjects("cs"),
             ack_timeout_s=5,
-            max_bytes=max_bytes,
+            retention=Retention(max_bytes=max_bytes),
         )
 
     def payloads(self, max_bytes=None):

@@ -68,7 +68,7 @@ def test_a_stream_that_refuses_updates_is_a_problem(settings, nats_server):
     """The collection would stop at the second update of a document; the remedy is accepted."""
     url, stream = nats_server.url, settings["NATS_STREAM_NAME"]
     limits = {"discard": "new", "discard_new_per_subject": True, "max_msgs_per_subject": 1}
-    made = create_stream(url, stream, subjects=[f"{stream}.>"], **limits)
+    made = create_stream(url, stream, subjects=[f"{stream}.>"], max_bytes=2**30, **limits)
     checked = run_check(settings, "--json")
     assert (checked.code, checked.level("NATS", "limits")) == (1, "problem")
     command = f"nats stream edit {stream} --no-discard-per-subject --max-msgs-per-subject=-1"

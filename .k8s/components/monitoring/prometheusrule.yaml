@@ -98,6 +98,16 @@ spec:
         description: If mnc_ack_seconds is high, the stream is slow. If mnc_capture_waits_seconds_total
           grows, there are more events than it can store.
         runbook_url: docs/operations.md#mnccollectionlags
+    - alert: MncStreamFillingUp
+      expr: min by (namespace, stream) (mnc_stream_full_in_seconds) < 259200
+      for: 15m
+      labels:
+        severity: warning
+      annotations:
+        summary: Stream {{ $labels.stream }} will be full within three days
+        description: Publishing waits while it is full. Raise NATS_STREAM_MAX_BYTES or the account's storage,
+          or shorten NATS_STREAM_MAX_AGE.
+        runbook_url: docs/operations.md#mncstreamfillingup
     - alert: MncErrors
       expr: sum by (namespace, database, collection, kind) (increase(mnc_errors_total[10m])) > 5
       for: 10m

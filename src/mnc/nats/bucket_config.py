@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Self
 
-from mnc.config import Settings
+from mnc.config import Retention, Settings
 from mnc.encode.subject import SubjectTemplate
 from mnc.errors import SinkRefusedError
 from mnc.model import NO_MESSAGE, Form, Namespace, StreamSeq
@@ -139,8 +139,8 @@ class WantedBucket:
     """The stream with the collection's events."""
     template: SubjectTemplate = SubjectTemplate()  # noqa: RUF009 - frozen
     """That of the subjects of its events."""
-    max_bytes: int | None = None
-    """The size if it is created."""
+    retention: Retention = Retention()  # noqa: RUF009 - frozen
+    """The settings of the stream of events, which the bucket follows except for the age."""
 
     @classmethod
     def of(cls, settings: Settings, collection: str) -> Self | None:
@@ -154,7 +154,7 @@ class WantedBucket:
             namespace=str(Namespace.of(collection, home=settings.mongo_database)),
             stream=own.nats_stream_name,
             template=settings.template_of(own),
-            max_bytes=settings.nats_stream_max_bytes,
+            retention=settings.retention_of(own.nats_stream_name),
         )
 
     @property
@@ -250,7 +250,7 @@ def _new_config(wanted: WantedBucket, events: StreamInfo, form: Form) -> dict[st
         "subjects": [f"{wanted.keys}.>"],
         "sources": [_source(wanted, form, number=0)],
         "max_msgs_per_subject": 1,
-        "max_bytes": wanted.max_bytes or -1,
+        "max_bytes": wanted.retention.max_bytes or -1,
         "duplicate_window": _SHORTEST_WINDOW_NS,
         "storage": events.config.get("storage", "file"),
         "num_replicas": events.config.get("num_replicas", 1),

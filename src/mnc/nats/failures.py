@@ -254,6 +254,17 @@ BATCH_INCOMPLETE = 10176
 SIZE_DEMANDED = 10113
 """The account has `max_bytes_required`, but the stream has no `max_bytes`."""
 
+INVALID_JSON = 10025
+SUBJECTS_OVERLAP = 10065
+
+NO_TIER = 10120
+"""The account has limits for each number of replicas, but none for the stream's."""
+
+NO_ROOM_FOR_REPLICAS = frozenset(
+    {10002, 10005, 10023, 10027, 10047, 10074, 10122, NO_TIER, SIZE_DEMANDED}
+)
+"""Rejections of a new stream that may not apply to one with a single replica."""
+
 _STORING_FAILED = 10077
 _MEANINGS: Mapping[int, type[SinkError]] = {
     # The fence or a message id is wrong
@@ -312,7 +323,9 @@ _CONSUMERS_FULL = 10026
 _OFFLINE = 10194
 """The stream uses what the server doesn't know, because a newer one had it before."""
 
-_MAKE_ROOM = "make room: raise the stream's limits, or remove messages from it"
+_MAKE_ROOM = (
+    "make room: raise the stream's limits (NATS_STREAM_MAX_BYTES), or remove messages from it"
+)
 _MAKE_SPACE = (
     "make room: raise the limits of the account or the server, or lower NATS_STREAM_MAX_BYTES and "
     "the max_bytes of other streams, because they reserve it"
@@ -325,7 +338,11 @@ _REMEDIES = {
     10047: _MAKE_SPACE,
     SIZE_DEMANDED: "set NATS_STREAM_MAX_BYTES, such as 10GiB: the account demands max_bytes",
     10122: "lower NATS_STREAM_MAX_BYTES to what the account allows for a stream",
-    10065: "remove the subjects from the other stream, or set NATS_STREAM_NAME to another name",
+    10027: "raise the account's max_streams, or delete a stream; each bucket is a stream, too",
+    10005: "start the missing NATS servers, or lower NATS_STREAM_REPLICAS or NATS_STREAM_MAX_BYTES",
+    10074: "set NATS_STREAM_REPLICAS to 1, or connect to a NATS cluster",
+    NO_TIER: "set NATS_STREAM_REPLICAS to a number for which the account has a tier",
+    SUBJECTS_OVERLAP: "remove the subjects from the other stream, or change NATS_STREAM_NAME",
     10039: "enable JetStream for the account that mnc logs in to",
 }
 

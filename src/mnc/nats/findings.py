@@ -8,10 +8,21 @@ from typing import Any, assert_never
 
 from mnc.config import OversizePolicy
 from mnc.errors import SinkError
-from mnc.finding import Check, Finding, format_bytes, format_duration, format_names, format_version
-from mnc.nats import stream_config
+from mnc.finding import (
+    Check,
+    Finding,
+    Level,
+    format_bytes,
+    format_duration,
+    format_names,
+    format_version,
+)
+from mnc.nats import stream_config, stream_usage
+from mnc.nats.account import Account, NewStream, Quota, shortages
+from mnc.nats.retention import Difference, retention_in
 from mnc.nats.stream_config import RECOMMENDED_NATS, SAFE_COPIES, keep_all_events, more_consumers
 from mnc.quoting import shell_word
+from mnc.telemetry.status import StreamStatus
 
 Config = Mapping[str, Any]
 
@@ -61,17 +72,16 @@ def permissions(
     return judged.ok("this user may publish to all subjects that mnc needs")
 
 
-def jetstream(account: Mapping[str, Any] | None) -> Finding:
-    """Say what JetStream stores for an `account`, as in $JS.API.INFO."""
+def jetstream(quota: Quota | None) -> Finding:
+    """Say how much of its storage limit the account uses, if that is known."""
     answer = Check("NATS", "JetStream").ok
-    if account is None:
+    if quota is None:
         return answer("answers")
-    stored, limit = format_bytes(account["storage"]), account["limits"]["max_storage"]
-    if limit < 0:
-        return answer(f"stores {stored} for this account")
-    return answer(
-        f"stores {stored} of {format_bytes(limit)} for this account; mnc waits when it is full"
-    )
+    stored = format_bytes(quota.stored_bytes)
+    if quota.max_bytes is None:
+        return answer(f"stores {stored} for {quota.name}")
+    limit = format_bytes(quota.max_bytes)
+    return answer(f"stores {stored} of {limit} for {quota.name}; mnc waits when it is full")
 
 
 def publishing(
@@ -150,17 +160,24 @@ def copies(name: str, copies: Mapping[str, bool]) -> Iterator[Finding]:
         yield judged.ok(", ".join(copies))
 
 
-def replicas(name: str, config: Config | None, *, is_clustered: bool) -> Finding:
-    """Judge how many servers have the stream; `config` is None if it doesn't exist yet."""
-    replicas = 1 if config is None else config["num_replicas"]
-    judged = Check("NATS", "replicas")
-    if replicas > 1 or not is_clustered:
-        return judged.ok(str(replicas))
-    verb = "will be" if config is None else "is"
+def replicas(config: Config, *, exists: bool, is_clustered: bool | None) -> Finding:
+    """Judge how many servers have the stream, or will have it.
+
+    `is_clustered` is None if JetStream may be behind the connected server, as with a leaf node.
+    """
+    judged, count = Check("NATS", "replicas"), config["num_replicas"]
+    if count > 1 and not exists and is_clustered is False:
+        return judged.problem(
+            f"NATS_STREAM_REPLICAS is {count}, but this NATS server is not part of a cluster",
+            "set NATS_STREAM_REPLICAS to 1, or connect to a NATS cluster",
+        )
+    if count > 1 or not is_clustered:
+        has_servers = exists or count == 1
+        return judged.ok(str(count) if has_servers else f"{count}, if the cluster has the servers")
     return judged.warning(
-        f"the stream {verb} on one server of the cluster; while that server is down, nothing "
-        "can be stored",
-        f"once it exists, run: nats stream edit {shell_word(name)} --replicas 3",
+        f"the stream {'is' if exists else 'will be'} on one server of the cluster; while that "
+        "server is down, nothing can be stored",
+        _set_or_run(config, "NATS_STREAM_REPLICAS=3", "--replicas=3"),
     )
 
 
@@ -209,12 +226,22 @@ def limits(config: Config, *, consumers: int = 0) -> Finding:
             f"run: nats stream edit {shell_word(name)} --discard new; "
             "mnc then waits when it is full",
         )
-    age_s = _limit(config["max_age"]) / _NS
+    return _expiry(judged, config, sizes)
+
+
+def _expiry(judged: Check, config: Config, sizes: Sequence[str]) -> Finding:
+    """Judge how long a stream keeps events, which rejects new ones at these `sizes`."""
+    age_s, retention = _limit(config["max_age"]) / _NS, config["retention"]
     if 0 < age_s < _AGE_MIN_S:
         return judged.warning(
             f"it drops events after {format_duration(age_s)}",
             "if consumers may be down for longer, "
-            f"run: nats stream edit {shell_word(name)} --max-age 7d",
+            + _set_or_run(config, "NATS_STREAM_MAX_AGE=7d", "--max-age=7d"),
+        )
+    if not (sizes or age_s or retention in _REMOVALS):
+        return judged.warning(
+            "it has no limit of age or size, so it grows until the disk is full",
+            _set_or_run(config, "NATS_STREAM_MAX_AGE=7d", "--max-age=7d"),
         )
     full = f"when it has {' or '.join(sizes)}, mnc waits" if sizes else "it has no size limit"
     age = f"; it drops events after {format_duration(age_s)}" if age_s else ""
@@ -281,37 +308,75 @@ def _small_limit(judged: Check, limit: int, oversize: OversizePolicy, *, cure: s
             assert_never(oversize)
 
 
-def sizes(
-    streams: Mapping[str, Config | None],
-    *,
-    demands_size: bool,
-    left_bytes: int | None,
-    max_bytes: int | None,
-    with_payloads: Collection[str],
-) -> Iterator[Finding]:
-    """Yield reasons for which the account will refuse new streams and buckets.
+def payload_limits(events: Config, payloads: Config, *, has_keys: bool) -> Iterator[Finding]:
+    """Judge the limits of the payload bucket against those of its stream.
 
-    `streams` has the configuration of each stream, or None if it doesn't exist yet. `max_bytes` is
-    the size of new ones, and those `with_payloads` get a bucket of the same size.
+    If the stream `has_keys` in key-value buckets, payloads must outlive their events.
     """
-    judged = Check("NATS", "stream size")
-    for name, config in streams.items():
-        has_size = max_bytes or (config is not None and _limit(config["max_bytes"]))
-        if demands_size and not has_size:
-            found = f"the account demands max_bytes, but {name} has none"
-            yield (
-                judged.warning(found, f"run: nats stream edit {shell_word(name)} --max-bytes=10GiB")
-                if config
-                else judged.problem(found, "set NATS_STREAM_MAX_BYTES, for example to 10GiB")
-            )
-    new = {name for name, config in streams.items() if config is None}
-    needed = (max_bytes or 0) * (len(new) + len(new & {*with_payloads}))
-    if left_bytes is not None and needed > left_bytes:
-        yield judged.problem(
-            f"the streams and buckets that mnc serve will create need "
-            f"{format_bytes(needed)}, but the account only has {format_bytes(left_bytes)} left",
-            "lower NATS_STREAM_MAX_BYTES, or raise the account's limit",
+    judged, name = Check("NATS", "payload bucket"), payloads["name"]
+    stream, bucket = retention_in(events), retention_in(payloads)
+    edit = f"nats stream edit {shell_word(name)}"
+    if bucket.max_age_s and not 0 < (stream.max_age_s or 0) <= bucket.max_age_s:
+        yield judged.warning(
+            f"{name} drops large payloads after {format_duration(bucket.max_age_s)}, before their "
+            "events expire",
+            f"set NATS_STREAM_MAX_AGE, or run: {edit} --max-age={stream.max_age_s:d}s",
         )
+    elif stream.max_bytes and not (bucket.max_bytes or bucket.max_age_s or has_keys):
+        yield judged.warning(
+            f"{name} has no limit, and doesn't count towards the size limit of its stream",
+            f"set NATS_STREAM_MAX_BYTES, or run: {edit} --max-bytes={stream.max_bytes:d}",
+        )
+
+
+def retention_differences(differences: Sequence[Difference]) -> Iterator[Finding]:
+    """Report the settings whose values a stream or a bucket doesn't have."""
+    judged = Check("NATS", "retention")
+    for each in differences:
+        if each.obstacle is not None:
+            reason = each.because(each.obstacle.message, each.obstacle.remedy)
+            yield judged.warning(reason.message, reason.remedy)
+        else:
+            yield judged.warning(str(each), "mnc serve applies the setting when it starts")
+
+
+def usage(usage: StreamStatus) -> Finding:
+    """Judge how much the stream holds, and when it will be full."""
+    judged = Check("NATS", "usage")
+    warning = stream_usage.filling_up(usage)
+    found = stream_usage.describe(usage)
+    return judged.ok(found) if warning is None else judged.warning(found, warning.remedy)
+
+
+def account(
+    account: Account,
+    *,
+    existing: Sequence[Config],
+    needed: Sequence[NewStream],
+    optional: Sequence[NewStream],
+) -> Iterator[Finding]:
+    """Yield the reasons for which the account will reject streams, or changes to `existing` ones.
+
+    Nothing works without the `needed` streams. The `optional` ones are created when first used.
+    """
+    for config in existing:
+        quota = Quota.of(account, config["num_replicas"])
+        if quota and quota.limits.get("max_bytes_required") and not _limit(config["max_bytes"]):
+            yield Check("NATS", "stream size").warning(
+                f"the account requires max_bytes, but {config['name']} has none",
+                _set_or_run(config, "NATS_STREAM_MAX_BYTES=10GiB", "--max-bytes=10GiB"),
+            )
+    at_start = {each.check for each in shortages(account, needed)}
+    for check, reason in shortages(account, [*needed, *optional]):
+        level: Level = "problem" if check in at_start else "warning"
+        yield Check("NATS", check).at(level, reason.message, reason.remedy)
+
+
+def _set_or_run(config: Config, setting: str, option: str) -> str:
+    """Return how to change a stream: by a setting if `mnc` created it, and else by a command."""
+    if stream_config.is_created_by_mnc(config):
+        return f"set {setting}"
+    return f"run: nats stream edit {shell_word(config['name'])} {shell_word(option)}"
 
 
 def _limit(value: int) -> int:

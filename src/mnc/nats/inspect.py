@@ -5,6 +5,7 @@ until the deadline.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -17,17 +18,20 @@ from mnc.errors import SinkError, SinkRefusedError, SinkUnavailableError, Stream
 from mnc.finding import Check, Finding
 from mnc.json_text import from_json, to_json
 from mnc.model import Checkpoint, Form
-from mnc.nats import findings, stream_config
+from mnc.nats import findings, retention, stream_config
+from mnc.nats.account import DEFAULT_REPLICAS, NewStream, Quota, choose_replicas
 from mnc.nats.bucket_config import StreamInfo, WantedBucket, plan_bucket
 from mnc.nats.client import WEBSOCKET_PORTS, PatchedClient
 from mnc.nats.failures import BATCH_INCOMPLETE, error_code, parse_reply, raise_error
 from mnc.nats.large_payloads import Bucket
+from mnc.nats.oldest_event import broker_time_s, oldest_event_at_s
 from mnc.nats.position_markers import last_positions
 from mnc.nats.publishing_mode import BatchPlan, plan_for
 from mnc.nats.session import NatsSession
 from mnc.nats.stream import check_way
 from mnc.nats.stream_api import REFUSED, StreamApi
 from mnc.nats.stream_config import BATCH_FLAGS, common, covers, moves, overlap
+from mnc.nats.stream_usage import Reading, UsageHistory
 from mnc.tasks import for_each
 
 _Answer = dict[str, Any]
@@ -76,14 +80,11 @@ async def check_nats(
     answered = {name: checks for name, checks in streams.items() if checks.markers is not None}
     accounts = [checks.account for checks in answered.values() if checks.account is not None]
     if accounts:
-        limits = accounts[0]["limits"]
-        left = limits["max_storage"] - accounts[0].get("reserved_storage", 0)
-        found += findings.sizes(
-            {name: checks.config for name, checks in answered.items()},
-            demands_size=any(each.get("max_bytes_required") for each in _all_limits(accounts[0])),
-            left_bytes=None if limits["max_storage"] < 0 else left,
-            max_bytes=settings.nats_stream_max_bytes,
-            with_payloads=[it for it, checks in streams.items() if checks.keeps_payloads],
+        found += findings.account(
+            accounts[0],
+            existing=[it.config for it in answered.values() if it.config is not None],
+            needed=[new for it in answered.values() for new in it.needed_streams],
+            optional=[new for it in answered.values() for new in it.optional_streams],
         )
     if len(answered) < len(streams):
         return found, None
@@ -114,6 +115,12 @@ class _StreamChecks:
         """The stream's configuration; None if it doesn't exist."""
         self.account: _Answer | None = None
         """The answer to $JS.API.INFO; None if this user may not know it."""
+        self.needed_streams: list[NewStream] = []
+        """The streams and key-value buckets that `mnc serve` has to create."""
+        self.optional_streams: list[NewStream] = []
+        """The missing streams for large payloads and notices, without which events still flow."""
+        self._wanted = settings.retention_of(stream)
+        self._payload_stream = Bucket.of_stream(stream).stream
         self._user: _Answer = {}
         """What the server says about the user and itself, if anything."""
 
@@ -154,8 +161,16 @@ class _StreamChecks:
         without_batches = plan.refusal or self._may_not_add(config)
         flags = () if plan.refusal else BATCH_FLAGS
         configs = [other["config"] for other in others]
+        is_clustered = self._is_clustered(info)
+        expected = (
+            self._new_config(is_clustered)
+            if info is None
+            else retention.applied(info, self._wanted)
+        )
+        quota = None if self.account is None else Quota.of(self.account, expected["num_replicas"])
+        self._find_missing(expected, None if isinstance(streams, SinkError) else configs)
         self.findings += [
-            findings.jetstream(self.account),
+            findings.jetstream(quota),
             findings.publishing(
                 without_batches,
                 require_fencing=self._settings.nats_require_fencing,
@@ -164,13 +179,70 @@ class _StreamChecks:
             findings.stream(self._stream, info, stored, flags=flags, may_add=not without_batches),
             findings.subjects(stored, self._overlapping(names), moved_to=moved_to),
             *findings.copies(self._stream, copies_of(self._stream, configs)),
-            findings.replicas(self._stream, config, is_clustered=_is_clustered(self._user, info)),
+            findings.replicas(expected, exists=info is not None, is_clustered=is_clustered),
         ]
-        if info is not None:
-            takes_batches = plan.refusal is None and not self._lacks_for_batches(info["config"])
-            has_full_disk = takes_batches and await self._has_full_disk()
-            self.findings += self._contents(info, has_full_disk=has_full_disk)
-            self.findings += self._buckets(info, others)
+        if info is None:
+            self.findings.append(findings.limits(expected))
+            return
+        takes_batches = plan.refusal is None and not self._lacks_for_batches(info["config"])
+        has_full_disk = takes_batches and await self._has_full_disk()
+        self.findings += self._contents({**info, "config": expected}, has_full_disk=has_full_disk)
+        self.findings += await self._retention(info, expected, others, quota)
+        self.findings += self._buckets(info, others)
+
+    def _is_clustered(self, info: _Answer | None) -> bool | None:
+        """Say whether JetStream runs in a cluster, or return None if that can't be seen."""
+        server = self._user.get("server", {})
+        # A leaf node is a cluster of its own, with its own name. Without a cluster, a server names
+        # itself as the leader of a stream, but names no cluster.
+        names = (info or {}).get("cluster", {}).get("name"), server.get("cluster")
+        if any(name not in {None, server.get("name")} for name in names):
+            return True
+        is_here = server.get("jetstream") and self._session.api.is_local
+        return False if info is not None or is_here else None
+
+    def _new_config(self, is_clustered: bool | None) -> Mapping[str, Any]:
+        """Return the configuration that `mnc serve` would create the stream with."""
+        replicas = self._wanted.replicas
+        if replicas is None and is_clustered is False:
+            replicas = 1
+        elif replicas is None and self.account is not None:
+            names = [self._stream, *([self._payload_stream] if self.keeps_payloads else [])]
+            replicas = choose_replicas(self.account, names, self._wanted.max_bytes)
+        return {
+            **stream_config.new_config(self._stream, self._subjects.stored),
+            **retention.as_config(replace(self._wanted, replicas=replicas or DEFAULT_REPLICAS)),
+            "max_msgs": -1,
+            "max_msgs_per_subject": -1,
+        }
+
+    def _find_missing(
+        self, expected: Mapping[str, Any], others: Sequence[Mapping[str, Any]] | None
+    ) -> None:
+        """Note which streams are missing. `others` is None if this user may not list streams."""
+        replicas, max_bytes = expected["num_replicas"], self._wanted.max_bytes
+        if self.config is None:
+            self.needed_streams.append(NewStream(self._stream, replicas, max_bytes))
+        elif others is None:
+            return
+        optional = []
+        if self.keeps_payloads:  # an account that requires a size gets the stream's
+            size = max_bytes or (max(expected["max_bytes"], 0) if self._requires_size() else None)
+            optional.append(NewStream(self._payload_stream, replicas, size))
+        if self._settings.nats_notices and self._stream == self._settings.nats_stream_name:
+            name = stream_config.notice_stream(self._stream)
+            optional.append(NewStream(name, replicas, stream_config.NOTICES_BYTES))
+        present = {config["name"] for config in others or ()}
+        buckets = (NewStream(it.bucket_stream, replicas, max_bytes) for it in self._kv_buckets())
+        self.needed_streams += (it for it in buckets if it.name not in present)
+        self.optional_streams += (it for it in optional if it.name not in present)
+
+    def _requires_size(self) -> bool:
+        limits = () if self.account is None else _all_limits(self.account)
+        return any(each.get("max_bytes_required") for each in limits)
+
+    def _kv_buckets(self) -> Iterator[WantedBucket]:
+        return filter(None, (WantedBucket.of(self._settings, it) for it in self.watched))
 
     def _contents(self, found: _Answer, *, has_full_disk: bool) -> Iterator[Finding]:
         """Judge what the stream keeps."""
@@ -182,6 +254,39 @@ class _StreamChecks:
         yield from findings.consumers(self._stream, consumers, limit=min(allowed, default=0))
         yield findings.message_size(config, self.oversize)
         yield findings.window(config)
+
+    async def _retention(
+        self,
+        info: _Answer,
+        expected: Mapping[str, Any],
+        others: Sequence[Mapping[str, Any]],
+        quota: Quota | None,
+    ) -> Sequence[Finding]:
+        """Judge the stream's usage, and compare the stream and its buckets with the settings.
+
+        `expected` is the stream's configuration once `mnc serve` has applied the settings.
+        """
+        infos = {other["config"]["name"]: other for other in others}
+        has_keys = self._stream in self._settings.streams_with_buckets
+        differences = list(retention.differences(info, self._wanted))
+        found: list[Finding] = []
+        if (payloads := infos.get(self._payload_stream)) is not None:
+            wanted = retention.of_bucket(self._wanted, expected, expires=not has_keys)
+            differences += retention.differences(payloads, wanted)
+            found += findings.payload_limits(
+                expected, retention.applied(payloads, wanted), has_keys=has_keys
+            )
+        wanted = retention.of_bucket(self._wanted, expected, expires=False)
+        for bucket in filter(None, (infos.get(it.bucket_stream) for it in self._kv_buckets())):
+            differences += retention.differences(bucket, wanted)
+        found += findings.retention_differences(differences)
+        api = StreamApi(self._session, stream=self._stream, timeout_s=self._left_s())
+        with suppress(SinkError):  # the findings about positions and permissions say why
+            oldest_at_s = await oldest_event_at_s(api, info)
+            age_s = None if oldest_at_s is None else max(broker_time_s(info) - oldest_at_s, 0)
+            reading = Reading(events=info, payloads=payloads, oldest_event_age_s=age_s, quota=quota)
+            found.insert(0, findings.usage(UsageHistory().add(reading, now_s=0)))
+        return found
 
     def _lacks_for_batches(self, config: Mapping[str, Any]) -> bool:
         """Say whether atomic batches need more; they do without the subject for dead letters."""
@@ -202,7 +307,7 @@ class _StreamChecks:
         events = StreamInfo.of(found)
         infos = {other["config"]["name"]: StreamInfo.of(other) for other in others}
         refusals = {}
-        for wanted in filter(None, (WantedBucket.of(self._settings, it) for it in self.watched)):
+        for wanted in self._kv_buckets():
             bucket = infos.get(wanted.bucket_stream)
             # The owner of the collection looks after its form.
             form = Form("", events.last_seq, (bucket and bucket.form_id) or "")
@@ -396,16 +501,6 @@ def denied_subjects(publish: Mapping[str, Iterable[str]], needed: Iterable[str])
 def _all_limits(info: _Answer) -> Sequence[_Answer]:
     """Return an account's limits; it may have others for each number of replicas."""
     return [info["limits"], *(tier["limits"] for tier in (info.get("tiers") or {}).values())]
-
-
-def _is_clustered(user: _Answer, stream: _Answer | None) -> bool:
-    # Without a cluster, a server names itself as the leader of a stream, but names no cluster.
-    of_stream, of_server = (stream or {}).get("cluster", {}), user.get("server", {})
-    # A leaf node is a cluster of its own, with its own name.
-    return any(
-        name not in {None, of_server.get("name")}
-        for name in (of_stream.get("name"), of_server.get("cluster"))
-    )
 
 
 async def _server(client: PatchedClient) -> list[Finding]:

@@ -19,15 +19,19 @@ from typing import Final, Self
 import structlog
 import trio
 
+from mnc.config import Retention
 from mnc.encode.event import REWIND_HEADER, SNAPSHOT_HEADER
 from mnc.errors import FenceLostError, SinkRefusedError, StreamFullError, StreamMissingError
 from mnc.finding import format_version
 from mnc.model import NO_MESSAGE, Form, ResumeToken, StreamSeq
 from mnc.nats import bucket_config
 from mnc.nats.bucket_config import BOUNDARY_KEYS, BucketPlan, StreamInfo, WantedBucket
+from mnc.nats.failures import INVALID_JSON, SUBJECTS_OVERLAP
 from mnc.nats.large_payloads import Bucket
 from mnc.nats.position_markers import position_in, read_event
 from mnc.nats.publishing_mode import all_have
+from mnc.nats.retention import of_bucket
+from mnc.nats.retention_keeper import RetentionKeeper
 from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi, StreamMessage, is_delete_marker
 from mnc.nats.stream_config import BUCKETS, MESSAGE_TTLS
@@ -154,6 +158,7 @@ class KvBucket:
         self._api = StreamApi(session, stream=wanted.bucket_stream)
         self._events = StreamApi(session, stream=wanted.stream)
         self._payloads = StreamApi(session, stream=Bucket.of_stream(wanted.stream).stream)
+        self.retention = RetentionKeeper(self._api)
         self._keys = wanted.keys
         self._found: StreamInfo | None = None
         """What the bucket was like when `ensure` succeeded last."""
@@ -177,10 +182,11 @@ class KvBucket:
         connected_at_s = self._session.connected_at_s
         info = await self._api.info()
         found = None if info is None else StreamInfo.of(info)
+        events = await self._info_of_events()
         plan = bucket_config.plan_bucket(
             self._wanted,
             found,
-            await self._info_of_events(),
+            events,
             form=form,
             has_ttls=await self._may_have_ttls(found),
             is_sound=found is None or await self._is_sound(found, last_change),
@@ -192,13 +198,18 @@ class KvBucket:
         if plan.refusal is not None:
             raise plan.refusal
         assert found is not None  # noqa: S101 - or there would be a plan
+        if self._wanted.retention != Retention():
+            wanted = of_bucket(self._wanted.retention, events.config, expires=False)
+            if (applied := await self.retention.apply(wanted)) is not None:
+                found = StreamInfo.of(applied)
         earlier, self._found = self._found, found
         self._checked_at_s = connected_at_s
         if earlier and found.is_stuck(earlier, largest_bytes=self._session.max_payload_bytes):
             self._was_full = True
             raise StreamFullError(
                 f"the bucket {self._wanted.name} is full, and {found.waiting} events wait",
-                remedy=f"run: nats stream edit {shell_word(self._api.stream)} --max-bytes=-1",
+                remedy="raise NATS_STREAM_MAX_BYTES, or "
+                f"run: nats stream edit {shell_word(self._api.stream)} --max-bytes=-1",
             )
         return earlier is None or earlier.config.get("sources") != found.config.get("sources")
 
@@ -282,13 +293,18 @@ class KvBucket:
         return StreamInfo.of(reply)
 
     def _not_stored(self, verb: str, error: SinkRefusedError) -> SinkRefusedError:
-        since = format_version(BUCKETS)
-        remedy = f"it needs nats-server {since}, and the permission to create streams"
+        """Explain why NATS rejected the bucket, with the remedy for the server's reason."""
+        remedy = error.remedy
+        if error.code is None:  # JetStream never saw the request
+            subject = self._session.api.sent(f"$JS.API.STREAM.{verb}.{self._api.stream}")
+            remedy = f"permit it to publish to {subject}"
+        elif error.code == SUBJECTS_OVERLAP:
+            remedy = f"remove {self._keys}.> from the other stream, or change NATS_KV_BUCKET"
+        elif error.code == INVALID_JSON:  # for example because of a field that it doesn't know
+            remedy = f"buckets need nats-server {format_version(BUCKETS)} or newer"
         if verb == "UPDATE":
-            update = self._session.api.sent(f"$JS.API.STREAM.UPDATE.{self._api.stream}")
-            remedy = (
-                f"permit it to publish to {update}, or delete the bucket: mnc then creates it again"
-            )
+            again = "delete the bucket: mnc then creates it again"
+            remedy = f"{remedy}, or {again}" if remedy else again
         return SinkRefusedError(
             f"can't {verb.lower()} the bucket {self._wanted.name}: {error.message}",
             remedy=remedy,

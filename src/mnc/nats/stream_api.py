@@ -272,6 +272,17 @@ class StreamApi:
         )
 
 
+async def read_account(
+    session: NatsSession, *, timeout_s: float = ANSWER_TIMEOUT_S
+) -> Mapping[str, Any]:
+    """Return the limits of the account and their use. Raises SinkError."""
+    answer = await session.request("$JS.API.INFO", b"", timeout_s=timeout_s)
+    reply = parse_reply(answer.data)
+    if (code := error_code(reply)) is not None:
+        raise SinkUnavailableError(f"JetStream doesn't describe the account (code {code})")
+    return reply
+
+
 def is_delete_marker(headers: Mapping[str, str]) -> bool:
     """Say whether a message is the server's note that all messages of its subject were removed.
 

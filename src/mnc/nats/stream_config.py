@@ -1,6 +1,7 @@
 """What mnc needs of a stream's configuration, and of nats-server. Pure.
 
-An existing stream keeps its settings. Only missing subjects and flags are added.
+Missing subjects and flags are added to an existing stream. `mnc.nats.retention` has the rules for
+its limits and replicas, and all other settings stay as they are.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -42,15 +43,15 @@ _OPTIONS = {
 }
 
 _DESCRIPTION = "MongoDB change events, kept by mnc"
+NOTICES_DESCRIPTION: Final = "Notices of mnc for people"
+NOTICES_BYTES: Final = 16 * 2**20
 
 _NOTE = "mnc.batches_after"
 """After an upgrade of NATS, when the stream may have atomic batches, or `an upgrade`."""
 
 
-def new_config(
-    stream: str, subjects: Sequence[str], *, max_bytes: int | None = None
-) -> dict[str, Any]:
-    """Return the configuration for a stream that doesn't exist yet, without BATCH_FLAGS."""
+def new_config(stream: str, subjects: Sequence[str]) -> dict[str, Any]:
+    """Return the configuration for a stream that doesn't exist yet, without limits and flags."""
     return {
         "name": stream,
         "description": _DESCRIPTION,
@@ -58,9 +59,18 @@ def new_config(
         "storage": "file",
         "retention": "limits",
         "discard": "new",  # "old" would lose events silently when the stream is full
-        "num_replicas": 1,
-        "max_bytes": max_bytes or -1,
     }
+
+
+def notice_stream(stream: str) -> str:
+    """Return the name of the stream for the notices about `stream`."""
+    return f"{stream}_notices"
+
+
+def is_created_by_mnc(config: Mapping[str, Any]) -> bool:
+    """Say whether `mnc` created a stream or a bucket, which its description shows."""
+    description: str = config.get("description", "")
+    return description.endswith(", kept by mnc") or description == NOTICES_DESCRIPTION
 
 
 def amended_config(
@@ -118,13 +128,16 @@ def with_note(config: Mapping[str, Any], note: str | None) -> Mapping[str, Any]:
     """Return `config` with a note in its metadata that says when it may have atomic batches."""
     if noted(config) == note:
         return config
-    # Servers add what begins with "_nats", and old ones would store it.
-    metadata = {
-        name: text
-        for name, text in (config.get("metadata") or {}).items()
-        if name != _NOTE and not name.startswith("_nats")
-    }
+    metadata = dict(without_server_metadata(config)["metadata"])
+    metadata.pop(_NOTE, None)
     return {**config, "metadata": metadata if note is None else {**metadata, _NOTE: note}}
+
+
+def without_server_metadata(config: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return `config` without the metadata that servers add, which old servers would store."""
+    metadata = config.get("metadata") or {}
+    own = {name: text for name, text in metadata.items() if not name.startswith("_nats")}
+    return {**config, "metadata": own}
 
 
 def update_command(config: Mapping[str, Any], subjects: Sequence[str]) -> str:
@@ -150,7 +163,11 @@ def obstacle(config: Mapping[str, Any]) -> tuple[str, str] | None:
     obstacles = [
         ("mirror" in config, "is a mirror of another stream", another),
         (config.get("sealed"), "is sealed, so it accepts no messages", another),
-        (config.get("deny_purge"), "denies purging, which position markers need", another),
+        (
+            config.get("deny_purge"),
+            "has deny_purge, but each position marker purges the one before it (a rollup)",
+            another,
+        ),
         (
             moves(config, [marker_subject(str(name))]),
             "moves position markers to other subjects, where mnc can't find them",

@@ -20,6 +20,7 @@ from mnc.nats.stream_api import StreamApi, count_dead_letters
 from mnc.service.kv_buckets import KvBuckets
 from mnc.service.ownership import Ownership
 from mnc.service.selections import SelectionCheck, SettingsFile
+from mnc.service.stream_monitor import StreamMonitor, usage_of
 from mnc.tasks import CachedAnswer, in_turns
 from mnc.telemetry.lane import Lanes
 from mnc.telemetry.stalls import StallWatch
@@ -34,6 +35,7 @@ class ServiceProbes:
     mongo: MongoConnection
     session: NatsSession
     streams: Mapping[str, JetStream]
+    monitors: Sequence[StreamMonitor]
     names: SelectionCheck
     buckets: KvBuckets
     ownership: Ownership
@@ -93,6 +95,7 @@ class ServiceProbes:
         warnings = [
             *self.mongo.replica_set.warnings(),
             *(self.file.warnings() if self.file else ()),
+            *(warning for monitor in self.monitors for warning in monitor.warnings()),
         ]
         name = self.settings.nats_stream_name
         publishing = {each: _publishing(stream.mode) for each, stream in self.streams.items()}
@@ -103,6 +106,7 @@ class ServiceProbes:
             "stream": name,
             "publishing": publishing.pop(name),
             "other_streams": publishing,
+            "streams": usage_of(self.monitors),
             "cluster": self.ownership.status(),
             "loop": self.stalls.status(),
             "nats_error": self.session.last_error,

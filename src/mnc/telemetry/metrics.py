@@ -24,6 +24,7 @@ from prometheus_client import (
 from prometheus_client.utils import floatToGoString
 
 from mnc import __version__
+from mnc.telemetry.stream_metrics import StreamMetrics
 
 _LATENCY_BUCKETS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30)
 _LAG_BUCKETS_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 1800, 7200)
@@ -158,6 +159,8 @@ class Metrics:
             "1 for the mode in which a stream's events are published; /status has its guarantees.",
             ("stream", "mode"),
         )
+        self.streams = StreamMetrics()
+        registry.register(self.streams)
         self.by_collection = [each for each in vars(self).values() if isinstance(each, Family)]
         """The metrics that each collection has."""
 

@@ -123,6 +123,22 @@ class Publishing(TypedDict):
     """The guarantees that this mode lacks."""
 
 
+class StreamStatus(TypedDict):
+    """How much a stream holds, and its retention. Limits are None if the stream has none."""
+
+    stream: str
+    bytes: int
+    """The size of one replica, including the large payloads."""
+    payload_bytes: int
+    max_bytes: int | None
+    max_age_s: int | None
+    replicas: int
+    oldest_event_age_s: float | None
+    """None if the stream has no events."""
+    full_in_s: int | None
+    """When it will reject events at the current rate; None if it reaches no known limit."""
+
+
 class Status(TypedDict):
     """The whole answer."""
 
@@ -132,6 +148,8 @@ class Status(TypedDict):
     stream: str
     publishing: Publishing
     other_streams: NotRequired[dict[str, Publishing]]
+    streams: NotRequired[list[StreamStatus]]
+    """Those that exist and have answered lately."""
     cluster: NotRequired[ClusterStatus | None]
     loop: NotRequired[LoopStatus | None]
     nats_error: NotRequired[str | None]

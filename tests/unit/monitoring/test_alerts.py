@@ -171,6 +171,10 @@ _CASES = {
         (_FIRES, "five minutes late", "20m", _late("0+9x100")),
         (_SILENT, "in time", "20m", _late("0+9x100", **{"60.0": "0+9x100"})),
     ],
+    "MncStreamFillingUp": [
+        (_FIRES, "in two days", "20m", _series('stream="cs"', stream_full_in_seconds="172800x100")),
+        (_SILENT, "in a week", "20m", _series('stream="cs"', stream_full_in_seconds="604800x100")),
+    ],
     "MncErrors": [
         (_FIRES, "one a minute", "25m", _series(_LANE, errors_total="0+0.25x120")),
         (_SILENT, "a few at once", "25m", _series(_LANE, errors_total="0x40 4x80")),

@@ -65,6 +65,7 @@ def test_queries_group_by_existing_labels():
         if isinstance(collector, MetricWrapperBase)
     } | {"mnc_build": {"version"}}
     labels |= {family.name: {*family.label_names} for family in metrics.by_collection}
+    labels |= {family.name: {*family._labelnames} for family in metrics.streams.collect()}
     for row in ROWS.values():
         for panel in row:
             for query in panel.queries:

@@ -10,9 +10,12 @@ from mnc.cluster.transport import instance_finding
 from mnc.errors import SinkRefusedError
 from mnc.finding import Finding
 from mnc.nats import findings
+from mnc.nats.account import NewStream, Quota
+from mnc.nats.stream_config import new_config
 
 _MIB = 1024 * 1024
 _NS = 1_000_000_000
+_OWN = {"description": new_config("cs", [])["description"]}
 _OLD = SinkRefusedError("too old", remedy="run a newer one")
 
 
@@ -34,7 +37,7 @@ def _config(**changes):
 
 
 def _account(limit):
-    return {"storage": 2048, "limits": {"max_storage": limit}}
+    return Quota.of({"storage": 2048, "limits": {"max_storage": limit}}, 1)
 
 
 def _stream(flags=(), subjects=("cs.>",), **changes):
@@ -42,8 +45,13 @@ def _stream(flags=(), subjects=("cs.>",), **changes):
     return findings.stream("cs", info, ["cs.>"], flags=flags, may_add=True)
 
 
-def _replicas(config, *, is_clustered=True):
-    return findings.replicas("cs", config, is_clustered=is_clustered)
+def _replicas(config, *, exists=True, is_clustered=True):
+    return findings.replicas(config, exists=exists, is_clustered=is_clustered)
+
+
+def _payload_limits(events, payloads):
+    (finding,) = findings.payload_limits(_config(**events), _config(**payloads), has_keys=False)
+    return finding
 
 
 @pytest.mark.parametrize(
@@ -73,8 +81,13 @@ def _replicas(config, *, is_clustered=True):
         (findings.subjects(["cs.>"], {"b", "a"}), "problem", "those of stream a, b"),
         (_replicas(_config(), is_clustered=False), "ok", "1"),
         (_replicas(_config(num_replicas=3)), "ok", "3"),
-        (_replicas(_config()), "warning", "--replicas 3"),
-        (_replicas(None), "warning", "will be on one server"),
+        (_replicas(_config()), "warning", "--replicas=3"),
+        (_replicas(_config(**_OWN)), "warning", "set NATS_STREAM_REPLICAS=3"),
+        (_replicas(_config(), exists=False), "warning", "will be on one server"),
+        (_replicas(_config(num_replicas=3), exists=False, is_clustered=False), "problem", "is 3"),
+        (_replicas(_config(num_replicas=3), exists=False, is_clustered=None), "ok", "3, if"),
+        (_payload_limits({}, {"max_age": _NS}), "warning", "before their events expire"),
+        (_payload_limits({"max_bytes": _MIB}, {}), "warning", "--max-bytes=1048576"),
         (findings.storage(_config()), "ok", "file"),
         (findings.storage(_config(storage="memory")), "warning", "loses the events"),
         (findings.storage(_config(), has_full_disk=True), "problem", "restart nats-server"),
@@ -82,7 +95,8 @@ def _replicas(config, *, is_clustered=True):
         (findings.limits(_config(retention="interest")), "warning", "create the consumers"),
         (findings.limits(_config(retention="interest"), consumers=1), "ok", "once all consumers"),
         (findings.limits(_config(max_bytes=2048, discard="old")), "warning", "beyond 2 KiB"),
-        (findings.limits(_config(discard="old")), "ok", "no size limit"),
+        (findings.limits(_config(discard="old")), "warning", "--max-age=7d"),
+        (findings.limits(_config(**_OWN)), "warning", "set NATS_STREAM_MAX_AGE"),
         (findings.limits(_config(max_msgs=10)), "ok", "when it has 10 messages, mnc waits"),
         (findings.limits(_config(max_msgs_per_subject=1)), "warning", "--max-msgs-per-subject"),
         (
@@ -130,20 +144,22 @@ def test_a_small_limit_is_judged_by_the_policy(oversize, level, said):
         assert (cure in finding.remedy) == (level == "warning")
 
 
-def test_new_streams_have_to_fit_into_the_account():
-    """With a bucket of the same size for large payloads."""
+def test_a_limit_of_the_account_is_a_problem_if_it_keeps_events_from_flowing():
+    """A bucket that is only created for the first large payload makes it a warning."""
 
-    def sizes(streams, **changes):
-        usual = {"demands_size": False, "left_bytes": 10, "max_bytes": 4, "with_payloads": ["a"]}
-        return [it.found for it in findings.sizes(streams, **usual | changes)]
+    def levels(needed, optional, *, existing=(), **limits):
+        account = {"storage": 0, "streams": 1, "limits": {"max_storage": -1, **limits}}
+        found = findings.account(account, existing=existing, needed=needed, optional=optional)
+        return [(it.check, it.level) for it in found]
 
-    assert sizes({"a": None}) == []
-    (problem,) = sizes({"a": None, "b": None})
-    assert "need 12 B, but the account only has 10 B left" in problem
-    assert sizes({"a": _config(), "b": None}) == []
-    assert sizes({"a": None, "b": None}, left_bytes=None) == []
-    assert len(sizes({"a": _config(), "b": None}, demands_size=True, max_bytes=None)) == 2
-    assert sizes({"a": _config(max_bytes=5)}, demands_size=True, max_bytes=None) == []
+    events, payloads = NewStream("cs", 1, 4), NewStream("OBJ_cs_payloads", 1, 4)
+    assert levels([events], [payloads], max_storage=8, max_streams=3) == []
+    assert levels([events], [payloads], max_storage=7) == [("stream size", "warning")]
+    assert levels([events], [payloads], max_storage=3) == [("stream size", "problem")]
+    assert levels([events], [payloads], max_streams=2) == [("stream count", "warning")]
+    assert levels([events], [], max_streams=1) == [("stream count", "problem")]
+    unlimited = levels([], [], existing=[_config()], max_bytes_required=True)
+    assert unlimited == [("stream size", "warning")]
 
 
 @pytest.mark.parametrize(

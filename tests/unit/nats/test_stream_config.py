@@ -114,7 +114,7 @@ def test_a_wider_subject_replaces_what_it_covers(held, expected):
     [
         ({"mirror": {"name": "other"}}, "mirror"),
         ({"sealed": True}, "sealed"),
-        ({"deny_purge": True}, "purging"),
+        ({"deny_purge": True}, "deny_purge"),
         ({"persist_mode": "async"}, "async"),
         ({"no_ack": True}, "--ack"),
         ({"subject_transform": {"src": ">", "dest": "x.>"}}, "cs_position.>"),

@@ -49,6 +49,10 @@ _INTERFACE = {
     "mnc_inflight_bytes": ("gauge", set()),
     "mnc_inflight_limit_bytes": ("gauge", set()),
     "mnc_publish_mode": ("gauge", {"stream", "mode"}),
+    "mnc_stream_bytes": ("gauge", {"stream"}),
+    "mnc_stream_payload_bytes": ("gauge", {"stream"}),
+    "mnc_stream_oldest_event_age_seconds": ("gauge", {"stream"}),
+    "mnc_stream_full_in_seconds": ("gauge", {"stream"}),
     "mnc_event_loop_stall_seconds": ("histogram", set()),
     "mnc_raft_term": ("gauge", set()),
     "mnc_raft_commit_index": ("gauge", set()),
@@ -78,6 +82,8 @@ def _exercised():
     metrics.watch_budget(lambda: 5.0, limit_bytes=100)
     metrics.publish_mode.labels("cs", "atomic").set_function(lambda: False)
     metrics.publish_mode.labels("cs", "chained").set_function(lambda: True)
+    usage = {"bytes": 9, "payload_bytes": 0, "oldest_event_age_s": None, "full_in_s": None}
+    metrics.streams.read = lambda: [{"stream": "cs", **usage}]
     ClusterTelemetry(metrics.registry)
     lane = LaneTelemetry(NAMESPACE, metrics)
     lane.enter(Capturing())

@@ -168,6 +168,7 @@ def overview(status: Status, rows: Iterable[Row]) -> Mapping[str, Any]:
             "uptime_s": status["uptime_s"],
         },
         "members": sorted(members, key=lambda it: str(it["name"])),
+        "streams": status.get("streams", []),
         "troubles": troubles[:_TROUBLES_SHOWN],
         "levels": levels,
         "paused": sum(row["state"] == "paused" for row in rows),

@@ -36,6 +36,12 @@ function duration(seconds) {
   return `${Math.round(seconds / 86400)} days`;
 }
 
+function size(bytes) {
+  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
+  const power = Math.min(Math.floor(Math.log2(bytes || 1) / 10), units.length - 1);
+  return `${numbers.format(bytes / 1024 ** power)} ${units[power]}`;
+}
+
 function verdict({ levels, paused, troubles, total }) {
   const worst = troubles[0]?.level ?? "well";
   if (levels.error)
@@ -96,6 +102,26 @@ function memberItem(member) {
   const item = copyOf("member", { strong: member.name, span: facts.filter(Boolean).join(", ") });
   item.dataset.level = member.silent_since ? "error" : "well";
   return item;
+}
+
+function showStreams({ streams = [] }) {
+  byId("streams").hidden = !streams.length;
+  byId("usage").replaceChildren(...streams.map(streamItem));
+}
+
+function streamItem({ stream, bytes, payload_bytes, oldest_event_age_s, full_in_s, replicas }) {
+  const facts = [
+    size(bytes) + (payload_bytes ? `, including ${size(payload_bytes)} of large payloads` : ""),
+    oldest_event_age_s === null ? "no events" : `oldest event ${duration(oldest_event_age_s || 0.001)}`,
+    forecast(full_in_s),
+    count(replicas, "replica"),
+  ];
+  return copyOf("member", { strong: stream, span: facts.join(" · ") });
+}
+
+function forecast(seconds) {
+  if (seconds === null) return "reaches no limit at the current rate";
+  return seconds ? `full in ${duration(seconds)} at the current rate` : "full";
 }
 
 const rows = new Map();
@@ -233,6 +259,7 @@ function show(state) {
   showInstances(state);
   showCollections(state);
   showEvents(state.events);
+  showStreams(state);
   showActions(state.is_signed_in, state.collections);
 }
 

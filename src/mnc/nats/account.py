@@ -1,0 +1,137 @@
+"""What a NATS account has room for, according to the answer to $JS.API.INFO. Pure.
+
+An account has either one set of limits, or *tiers*: separate limits for streams with one replica
+(`R1`), with three (`R3`), and so on, as hosted accounts do. The top-level limits of an account with
+tiers are all 0 and mean nothing.
+
+A stream with a size limit reserves that size when it is created. Without tiers, each replica counts
+against the account's storage; within a tier, a stream counts once.
+"""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple, Self
+
+from mnc.errors import Reason
+from mnc.finding import format_bytes, format_names
+
+Account = Mapping[str, Any]
+
+DEFAULT_REPLICAS: Final = 3
+"""What a new stream gets if NATS_STREAM_REPLICAS is unset and there is room for that many."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Quota:
+    """The limits that apply to streams with a certain number of replicas, and their use."""
+
+    name: str
+    """How messages call it."""
+    limits: Mapping[str, Any]
+    stored_bytes: int
+    reserved_bytes: int
+    streams: int
+    copies: int
+    """How often each byte of a stream counts."""
+
+    @classmethod
+    def of(cls, account: Account, replicas: int) -> Self | None:
+        """Return the quota for this number of replicas; None if the account has no such tier."""
+        tiers, tier = account.get("tiers"), f"R{replicas}"
+        usage = tiers.get(tier) if tiers else account
+        if usage is None:
+            return None
+        return cls(
+            name=f"tier {tier} of the account" if tiers else "the account",
+            limits=usage["limits"],
+            stored_bytes=usage["storage"],
+            reserved_bytes=usage.get("reserved_storage", 0),
+            streams=usage.get("streams", 0),
+            copies=1 if tiers else replicas,
+        )
+
+    @property
+    def max_bytes(self) -> int | None:
+        """The storage limit, or None if there is none."""
+        limit: int = self.limits["max_storage"]
+        return None if limit < 0 else limit
+
+    @property
+    def room_bytes(self) -> int | None:
+        """By how much a stream can still grow, or None if the account doesn't limit that."""
+        limit = self.max_bytes
+        return None if limit is None else max(limit - self.stored_bytes, 0) // self.copies
+
+
+class NewStream(NamedTuple):
+    """A stream or a bucket that `mnc` is going to create."""
+
+    name: str
+    replicas: int
+    max_bytes: int | None
+
+
+class Shortage(NamedTuple):
+    """Why an account will reject new streams."""
+
+    check: str
+    """The name of the finding in `mnc check`."""
+    reason: Reason
+
+
+def shortages(account: Account, new: Sequence[NewStream]) -> Iterator[Shortage]:
+    """Yield each limit of the account that the `new` streams exceed together."""
+    by_quota: dict[str, list[tuple[NewStream, Quota]]] = {}
+    for stream in new:
+        if (quota := Quota.of(account, stream.replicas)) is not None:
+            by_quota.setdefault(quota.name, []).append((stream, quota))
+            continue
+        problem = (
+            f"{stream.name} needs tier R{stream.replicas}, but the account only has "
+            f"{format_names(sorted(account['tiers']))}"
+        )
+        yield Shortage("account", Reason(problem, "set NATS_STREAM_REPLICAS to match a tier"))
+    for members in by_quota.values():
+        needed_bytes = sum((stream.max_bytes or 0) * quota.copies for stream, quota in members)
+        yield from _exceeded(members[0][1], [stream for stream, _ in members], needed_bytes)
+
+
+def _exceeded(quota: Quota, new: Sequence[NewStream], needed_bytes: int) -> Iterator[Shortage]:
+    names = format_names([stream.name for stream in new])
+    if 0 < (most := quota.limits.get("max_streams", 0)) < quota.streams + len(new):
+        problem = (
+            f"{quota.name} may have {most} streams and has {quota.streams}, but mnc needs "
+            f"{len(new)} more: {names}"
+        )
+        remedy = "raise the account's max_streams, or delete a stream; each bucket is a stream, too"
+        yield Shortage("stream count", Reason(problem, remedy))
+    unlimited = [stream.name for stream in new if not stream.max_bytes]
+    largest = max(stream.max_bytes or 0 for stream in new)
+    left = None if quota.max_bytes is None else max(quota.max_bytes - quota.reserved_bytes, 0)
+    lower = "lower NATS_STREAM_MAX_BYTES, or raise the account's limit"
+    if unlimited and quota.limits.get("max_bytes_required"):
+        problem = f"{quota.name} requires max_bytes, but {format_names(unlimited)} would have none"
+        yield Shortage("stream size", Reason(problem, "set NATS_STREAM_MAX_BYTES, such as 10GiB"))
+    elif 0 < (most := quota.limits.get("storage_max_stream_bytes", 0)) < largest:
+        problem = (
+            f"{quota.name} allows {format_bytes(most)} for a stream, not {format_bytes(largest)}"
+        )
+        yield Shortage("stream size", Reason(problem, lower))
+    elif left is not None and needed_bytes > left:
+        problem = (
+            f"{names} would reserve {format_bytes(needed_bytes)}, but {quota.name} only has "
+            f"{format_bytes(left)} left"
+        )
+        yield Shortage("stream size", Reason(problem, lower))
+
+
+def choose_replicas(account: Account, names: Sequence[str], max_bytes: int | None) -> int:
+    """Return DEFAULT_REPLICAS for new streams with these `names`, or 1 if that fits better."""
+
+    def shortage_count(replicas: int) -> float:
+        if Quota.of(account, replicas) is None:
+            return math.inf
+        return len(list(shortages(account, [NewStream(it, replicas, max_bytes) for it in names])))
+
+    return min((DEFAULT_REPLICAS, 1), key=shortage_count)

@@ -1,0 +1,68 @@
+"""Create the stream of events with its retention, and with three replicas where that is possible.
+
+No request tells a client whether JetStream can place three replicas: that depends on the servers
+that are online, their free space and the account's tiers, and the connected server may be a leaf
+node far from them. So without NATS_STREAM_REPLICAS, `mnc` asks for three and falls back to one.
+"""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final
+
+import structlog
+
+from mnc.config import Retention
+from mnc.errors import SinkError
+from mnc.nats.account import DEFAULT_REPLICAS, choose_replicas
+from mnc.nats.failures import NO_ROOM_FOR_REPLICAS, NO_TIER
+from mnc.nats.large_payloads import Bucket
+from mnc.nats.retention import as_config
+from mnc.nats.stream_api import StreamApi, read_account
+
+_ACCOUNT_TIMEOUT_S: Final = 2.0
+
+
+async def create_stream(
+    api: StreamApi, config: Mapping[str, Any], wanted: Retention, *, has_payloads: bool
+) -> Mapping[str, Any]:
+    """Create a stream from `config` and `wanted`, and return its STREAM.INFO. Raises SinkError.
+
+    Cancellation: the stream may have been created.
+    """
+
+    async def create(replicas: int) -> Mapping[str, Any]:
+        fields = as_config(replace(wanted, replicas=replicas))
+        info = await api.ask("STREAM.CREATE", {**config, **fields})
+        structlog.get_logger().info("stream.created", stream=api.stream, replicas=replicas)
+        return info
+
+    if wanted.replicas is not None:
+        return await create(wanted.replicas)
+    if has_payloads and wanted.max_bytes and await _only_fits_once(api, wanted.max_bytes):
+        return await create(1)
+    try:
+        return await create(DEFAULT_REPLICAS)
+    except SinkError as error:
+        if error.code not in NO_ROOM_FOR_REPLICAS:
+            raise
+        with_replicas = error
+    try:
+        return await create(1)
+    except SinkError as error:
+        if error.code == NO_TIER:  # so the first rejection is the one to solve
+            raise with_replicas from error
+        raise
+
+
+async def _only_fits_once(api: StreamApi, max_bytes: int) -> bool:
+    """Say whether the account can hold the stream and its payload bucket with one replica only.
+
+    The bucket is created at the first large event, perhaps months later. If three replicas of the
+    stream took its room, that event would stall its collection.
+    """
+    names = [api.stream, Bucket.of_stream(api.stream).stream]
+    with suppress(SinkError):  # this user may not ask
+        account = await read_account(api.session, timeout_s=_ACCOUNT_TIMEOUT_S)
+        return choose_replicas(account, names, max_bytes) == 1
+    return False

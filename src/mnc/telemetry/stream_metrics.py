@@ -1,0 +1,50 @@
+"""The metrics of each stream's size and retention."""
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.registry import Collector
+
+from mnc.telemetry.status import StreamStatus
+
+_GAUGES: Final[Sequence[tuple[str, str, Callable[[StreamStatus], float]]]] = (
+    (
+        "mnc_stream_bytes",
+        "The size of one replica of a stream, including its large payloads.",
+        lambda usage: usage["bytes"],
+    ),
+    (
+        "mnc_stream_payload_bytes",
+        "The part of mnc_stream_bytes that is in the payload bucket.",
+        lambda usage: usage["payload_bytes"],
+    ),
+    (
+        "mnc_stream_oldest_event_age_seconds",
+        "The age of a stream's oldest event; 0 if it has none.",
+        lambda usage: usage["oldest_event_age_s"] or 0,
+    ),
+    (
+        "mnc_stream_full_in_seconds",
+        "Time until a stream rejects events at the current rate; +Inf if it reaches no limit.",
+        lambda usage: math.inf if usage["full_in_s"] is None else usage["full_in_s"],
+    ),
+)
+
+
+class StreamMetrics(Collector):
+    """Reports the streams whose usage is known. An unknown size has no series, instead of 0."""
+
+    def __init__(self) -> None:
+        self.read: Callable[[], Sequence[StreamStatus]] = tuple
+        """Called at each scrape."""
+
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        """Yield each gauge with a series for each stream."""
+        streams = self.read()
+        for name, help_text, value_of in _GAUGES:
+            gauge = GaugeMetricFamily(name, help_text, labels=["stream"])
+            for usage in streams:
+                gauge.add_metric([usage["stream"]], value_of(usage))
+            yield gauge

@@ -1,0 +1,306 @@
+"""A stream gets its retention and replicas from the settings, and reports how full it is."""
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from tests.credentials import Operator
+from tests.integration.checking import create_stream, run_check
+from tests.jetstream import ask_jetstream, bucket_keys, change_stream, read_messages
+from tests.nats_cluster import NatsCluster
+from tests.servers import DENYING, OLD_SERVERS, login
+from tests.waiting import wait_until
+
+_MIB, _NS = 2**20, 10**9
+_BUCKETS = {"NATS_PAYLOAD": "document", "NATS_KV_BUCKET": "{collection}"}
+_BUCKETS |= {"MONGO_SNAPSHOT": "when_needed"}
+_LARGE = "x" * (_MIB + 1000)
+
+
+def _info(deployment, stream=None):
+    return ask_jetstream(deployment.nats_url, f"STREAM.INFO.{stream or deployment.stream}")
+
+
+def _retention(deployment, stream=None):
+    """Return a stream's age in seconds, its size limit in MiB and its replicas; None if missing."""
+    config = _info(deployment, stream).get("config")
+    if config is None:
+        return None
+    return config["max_age"] // _NS, max(config["max_bytes"], 0) // _MIB, config["num_replicas"]
+
+
+def _wait_for(deployment, expected):
+    """Wait until the streams have these retentions, by their names."""
+    wait_until(
+        lambda: {name: _retention(deployment, name) for name in expected} == expected,
+        timeout_s=60,
+        what=f"the retentions {expected}",
+    )
+
+
+def _payloads(deployment):
+    return f"OBJ_{deployment.stream}_payloads"
+
+
+def _warning(connector, text):
+    def found():
+        return next((it for it in connector.get("/status").json()["warnings"] if text in it), None)
+
+    return wait_until(found, timeout_s=40, what=f"a warning with {text!r}")
+
+
+def _publish(deployment, connector, documents):
+    before = connector.counted("events_published")
+    deployment.db.users.insert_many(documents)
+    wait_until(
+        lambda: connector.counted("events_published") >= before + len(documents),
+        timeout_s=40,
+        what="the events",
+    )
+
+
+@pytest.mark.setting("NATS_STREAM_MAX_AGE", "NATS_STREAM_MAX_BYTES")
+def test_limits_apply_to_new_and_to_existing_streams(deploy, start_own_nats):
+    """Buckets follow, an unset setting changes nothing, and 0 removes a limit."""
+    deployment = deploy(nats_server=start_own_nats(), collections=["users"], make_stream=False)
+    stream, payloads = deployment.stream, _payloads(deployment)
+    connector = deployment.start_ready(NATS_STREAM_MAX_AGE="2h", NATS_STREAM_MAX_BYTES="100MiB")
+    assert _retention(deployment) == (7200, 100, 1)
+    _publish(deployment, connector, [{"text": _LARGE}])
+    assert _retention(deployment, payloads) == (7200, 100, 1)
+    assert connector.terminate() == 0
+
+    connector = deployment.start_ready(NATS_STREAM_MAX_AGE="100s")
+    _wait_for(deployment, {stream: (100, 100, 1), payloads: (100, 100, 1)})
+    applied = connector.log("stream.retention_applied")[0]
+    assert (applied["stream"], applied["setting"]) == (stream, "NATS_STREAM_MAX_AGE")
+    assert connector.terminate() == 0
+
+    deployment.start_ready(NATS_STREAM_MAX_AGE="0", NATS_STREAM_MAX_BYTES="0")
+    _wait_for(deployment, {stream: (0, 0, 1), payloads: (0, 0, 1)})
+    deployment.finish(1)
+
+
+@pytest.mark.slow
+@pytest.mark.setting("NATS_STREAM_REPLICAS")
+def test_replicas_apply_to_each_stream_of_a_cluster(deploy, start_own_nats, tmp_path):
+    """A section's stream has its own retention, and three replicas if nothing says otherwise."""
+    file = tmp_path / "mnc.toml"
+    section = 'match = "movies"\nnats_stream_name = "movies"\nnats_stream_max_age = "1h"'
+    file.write_text(f'[[collections]]\n{section}\nnats_kv_bucket = ""\n')
+    settings = {"MNC_CONFIG": str(file), "NATS_NOTICES": "true", **_BUCKETS}
+    cluster = NatsCluster(start_own_nats)
+    deployment = deploy(nats_server=cluster, make_stream=False, **settings)
+    stream, payloads = deployment.stream, _payloads(deployment)
+    deployment.db.users.insert_one({"_id": "ada", "text": _LARGE})
+    connector = deployment.start_ready(NATS_STREAM_REPLICAS="1", NATS_STREAM_MAX_BYTES="50MiB")
+    notices = f"{stream}_notices"
+    before = dict.fromkeys([stream, payloads, "KV_users"], (0, 50, 1))
+    _wait_for(deployment, before | {"movies": (3600, 50, 1), notices: (0, 16, 1)})
+    checked = run_check(deployment.settings | {"MONGO_WATCH_COLLECTIONS": "users"}, "--json")
+    assert "set NATS_STREAM_REPLICAS=3" in checked.stdout
+    assert connector.terminate() == 0
+
+    ask_jetstream(cluster.url, "STREAM.DELETE.movies")
+    connector = deployment.start_ready()
+    _wait_for(deployment, before | {"movies": (3600, 0, 3)})
+    assert connector.terminate() == 0
+
+    changed = {"NATS_STREAM_MAX_BYTES": "60MiB", "NATS_STREAM_MAX_AGE": "1d"}
+    connector = deployment.start(NATS_STREAM_REPLICAS="3", **changed)
+    after = {stream: (86400, 60, 3), payloads: (0, 60, 3), "KV_users": (0, 60, 3)}
+    _wait_for(deployment, after | {"movies": (3600, 60, 3), notices: (0, 16, 3)})
+    connector.wait_ready(timeout_s=60)
+    deployment.db.users.insert_one({"_id": "bob"})
+    wait_until(lambda: {"ada", "bob"} <= bucket_keys(cluster.url, "users"), what="both keys")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", [OLD_SERVERS[0], None])
+def test_a_size_limit_waits_for_room(deploy, start_own_nats, version):
+    """An old server would delete events to meet it, and a new one would reject all further ones."""
+    server = start_own_nats(version=version)
+    deployment = deploy(nats_server=server, collections=["users"], make_stream=False)
+    connector = deployment.start_ready()
+    _publish(deployment, connector, [{"text": "x" * 100_000} for _ in range(20)])
+    assert connector.terminate() == 0
+    connector = deployment.start_ready(NATS_STREAM_MAX_BYTES="1MiB")
+    assert "deletes no events" in _warning(connector, "NATS_STREAM_MAX_BYTES")
+    _publish(deployment, connector, [{}])
+    assert deployment.oracle.report().is_exact
+    assert _retention(deployment) == (0, 0, 1)
+    purge = {"filter": f"{deployment.stream}.>", "keep": 1}
+    ask_jetstream(server.url, f"STREAM.PURGE.{deployment.stream}", purge)
+    _wait_for(deployment, {deployment.stream: (0, 1, 1)})
+
+
+def test_a_declared_stream_is_reported_and_left_alone(deploy, start_own_nats):
+    """Its payload bucket follows the declaration, so that no payload expires before its event."""
+    deployment = deploy(nats_server=start_own_nats(), collections=["users"])
+    change_stream(deployment.nats_url, deployment.stream, max_age=7200 * _NS)
+    deployment.settings["NATS_STREAM_MAX_AGE"] = "1m"
+    connector = deployment.start_ready()
+    _publish(deployment, connector, [{"text": _LARGE}])
+    command = f"nats stream edit {deployment.stream} --max-age=60s"
+    assert command in _warning(connector, "has a maximum age of 2h")
+    (logged,) = connector.log("stream.retention_differs")
+    assert command in logged["remedy"]
+    checked = run_check(deployment.settings, "--json")
+    assert checked.level("NATS", "retention") == "warning"
+    assert command in checked.text("NATS", "retention")
+    assert _retention(deployment) == _retention(deployment, _payloads(deployment)) == (7200, 0, 1)
+
+
+def test_a_change_by_hand_is_reported_and_stays(deploy, start_own_nats):
+    """An operator who makes room in an emergency doesn't have to fight the connector."""
+    deployment = deploy(nats_server=start_own_nats(), make_stream=False)
+    connector = deployment.start_ready(NATS_STREAM_MAX_BYTES="10MiB")
+    wait_until(lambda: connector.get("/status").json()["streams"], what="the first reading")
+    change_stream(deployment.nats_url, deployment.stream, max_bytes=20 * _MIB)
+    assert "restart" in _warning(connector, "has a size limit of 20 MiB")
+    assert _retention(deployment) == (0, 20, 1)
+
+
+@pytest.mark.slow
+def test_events_flow_if_a_setting_cannot_be_applied(deploy, start_own_nats):
+    """The warning has the server's reason, or names the missing permission."""
+    server = start_own_nats(extra_config=DENYING)
+    deployment = deploy(nats_server=server, collections=["users"], make_stream=False)
+    assert deployment.start_ready().terminate() == 0
+    connector = deployment.start_ready(NATS_STREAM_REPLICAS="3", NATS_STREAM_MAX_AGE="1h")
+    assert "connect to a NATS cluster" in _warning(connector, "NATS_STREAM_REPLICAS asks")
+    assert _retention(deployment) == (3600, 0, 1)
+    assert connector.terminate() == 0
+    denied = {"NATS_SERVER_URL": login(server.url, "mnc"), "NATS_ACK_TIMEOUT_S": "1"}
+    connector = deployment.start_ready(NATS_STREAM_MAX_AGE="2h", **denied)
+    assert "$JS.API.STREAM.UPDATE" in _warning(connector, "NATS_STREAM_MAX_AGE asks")
+    _publish(deployment, connector, [{}])
+    deployment.finish(1)
+
+
+@pytest.mark.slow
+def test_everybody_is_told_before_the_stream_is_full(deploy, start_own_nats):
+    """The payload bucket fills up first here. The oldest message is a marker, not an event."""
+    settings = {"NATS_STREAM_MAX_BYTES": "20MiB", "NATS_NOTICES": "true"}
+    deployment = deploy(nats_server=start_own_nats(), make_stream=False, **settings)
+    connector = deployment.start_ready()
+
+    def usage():
+        return next(iter(connector.get("/status").json()["streams"]), {})
+
+    assert wait_until(usage, what="the first reading")["oldest_event_age_s"] is None
+    _publish(deployment, connector, [{"text": _LARGE} for _ in range(5)])
+    wait_until(lambda: usage()["payload_bytes"] > 5 * _MIB, timeout_s=40, what="the payloads")
+    found = usage()
+    sizes = [_info(deployment, it)["state"]["bytes"] for it in (None, _payloads(deployment))]
+    assert (found["bytes"], found["payload_bytes"]) == (sum(sizes), sizes[1])
+    assert found["oldest_event_age_s"] is not None
+    assert 0 < found["full_in_s"] < 3600
+    assert "NATS_STREAM_MAX_BYTES" in _warning(connector, "at the current rate")
+    metrics = connector.get("/metrics").text
+    gauges = dict(
+        re.findall(
+            rf'^mnc_stream_(\w+){{stream="{deployment.stream}"}} (.+)$', metrics, re.MULTILINE
+        )
+    )
+    assert float(gauges["bytes"]) == sum(sizes)
+    assert float(gauges["full_in_seconds"]) < 3600
+    assert connector.get("/page.json").json()["streams"][0]["bytes"] == sum(sizes)
+    shown = deployment.run("status", "--url", str(connector.get("/").url)).stdout
+    assert re.search(
+        rf"^streams\t{deployment.stream}\t5\.\d+ MiB\t5\.\d+ MiB\t", shown, re.MULTILINE
+    )
+    checked = run_check(deployment.settings, "--json")
+    assert checked.level("NATS", "usage") == "warning"
+    assert "MiB of large payloads; the oldest event is" in checked.text("NATS", "usage")
+
+    notices = f"{deployment.stream}_notices"
+    (message,) = wait_until(
+        lambda: read_messages(deployment.nats_url, notices), timeout_s=60, what="the notice"
+    )
+    assert message.subject == f"{notices}.{deployment.stream}.retention"
+    notice = json.loads(message.payload)
+    assert (notice["event"], notice["stream"]) == ("stream_filling", deployment.stream)
+
+
+def test_a_stream_without_limits_is_a_warning(settings):
+    """Before it is created, too."""
+    assert "set NATS_STREAM_MAX_AGE" in run_check(settings, "--json").text("NATS", "limits")
+    limited = run_check(settings | {"NATS_STREAM_MAX_AGE": "7d"}, "--json")
+    assert limited.level("NATS", "limits") == "ok"
+    replicated = run_check(settings | {"NATS_STREAM_REPLICAS": "3"}, "--json")
+    assert replicated.level("NATS", "replicas") == "problem"
+
+
+def test_an_account_with_tiers_works(deploy, start_own_nats, tmp_path):
+    """As hosted accounts are: no tier for three replicas here, and each stream needs a size."""
+    operator, creds = Operator(), tmp_path / "user.creds"
+    creds.write_text(operator.creds())
+    tier = {"disk_storage": 2**30, "streams": 10, "consumer": 10, "max_bytes_required": True}
+    server = start_own_nats(extra_config=operator.server_config({"R1": tier}))
+    deployment = deploy(nats_server=server, collections=["users"], make_stream=False)
+    deployment.settings |= {"NATS_CREDS_FILE": str(creds), "NATS_STREAM_MAX_BYTES": "100MiB"}
+    checked = run_check(deployment.settings, "--json")
+    assert checked.code == 0, checked.stdout
+    assert "of 1 GiB for tier R1" in checked.text("NATS", "JetStream")
+    too_large = run_check(deployment.settings | {"NATS_STREAM_MAX_BYTES": "2GiB"}, "--json")
+    assert too_large.level("NATS", "stream size") == "problem"
+    connector = deployment.start_ready()
+    _publish(deployment, connector, [{"text": _LARGE}])
+    assert connector.log("stream.created")[0]["replicas"] == 1
+
+
+def test_the_accounts_stream_limit_is_named(deploy, start_own_nats):
+    """For a key-value bucket, the advice is neither about permissions nor about the version."""
+    server = start_own_nats(
+        extra_config="accounts: {A: {jetstream: {max_streams: 2}, users: [{user: a, password: a}]}}"
+        "\nno_auth_user: a"
+    )
+    create_stream(server.url, "jobs", subjects=["jobs.>"])
+    deployment = deploy(nats_server=server, collections=["users"], make_stream=False, **_BUCKETS)
+    assert run_check(deployment.settings, "--json").level("NATS", "stream count") == "problem"
+    connector = deployment.start()
+    connector.wait_not_ready("raise the account's max_streams")
+    assert not any("permi" in reason for reason in connector.reasons())
+    assert "KV_users" in run_check(deployment.settings, "--json").text("NATS", "stream count")
+
+
+def test_the_manuals_recipe_erases_one_document(deploy, start_own_nats):
+    """Its events, large payloads and dead letters are gone from the disk, and nothing else is."""
+    server = start_own_nats()
+    deployment = deploy(nats_server=server, collections=["users"], make_stream=False)
+    users, secret = deployment.db.users, "a-secret-of-42"
+    connector = deployment.start_ready(NATS_OVERSIZE="deadletter")
+    _publish(deployment, connector, [{"_id": 42, "name": secret}, {"_id": 7}])
+    users.update_one({"_id": 42}, {"$set": {"text": _LARGE}})
+    wait_until(lambda: connector.counted("events_dead_lettered"), what="the dead letter")
+    assert connector.terminate() == 0
+    connector = deployment.start_ready()
+    users.update_one({"_id": 42}, {"$set": {"text": _LARGE + secret}})
+    _publish(deployment, connector, [{"_id": 8, "text": _LARGE}])
+    users.delete_one({"_id": 42})
+    wait_until(lambda: connector.counted("events_published") == 3, what="the deletion")
+
+    root = Path(__file__).parents[2]
+    section = (root / "docs" / "retention.md").read_text().partition("## Erase a document")[2]
+    erase, check = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[:2]
+    environ = {**deployment.settings, "PATH": str(Path(sys.executable).parent)}
+
+    def run(commands):
+        options = {"cwd": root, "env": environ, "capture_output": True, "text": True}
+        return subprocess.run(["/bin/sh", "-c", commands], check=True, **options).stdout
+
+    assert len(run(check).splitlines()) == 4
+    assert run(erase) == "erased 4 messages\n"
+    assert run(check) == ""
+    left = deployment.run("tail", "--from", "start", "--until-now", "--json").stdout
+    events = [json.loads(line) for line in left.splitlines()]
+    assert [it["id"] for it in events] == [7, 8]
+    assert events[1]["payload"]["fullDocument"]["text"] == _LARGE
+    _publish(deployment, connector, [{"_id": 9}])
+    server.stop()
+    files = [path for path in server.data_dir.rglob("*") if path.is_file()]
+    assert [path for path in files if secret.encode() in path.read_bytes()] == []

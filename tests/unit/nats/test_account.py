@@ -1,0 +1,56 @@
+"""What an account with or without tiers has room for."""
+
+import pytest
+
+from mnc.nats.account import NewStream, Quota, choose_replicas, shortages
+
+
+def _usage(max_storage=-1, *, storage=0, reserved=0, streams=0, **limits):
+    limits = {"max_storage": max_storage, **limits}
+    return {"storage": storage, "reserved_storage": reserved, "streams": streams, "limits": limits}
+
+
+def _tiers(**tiers):
+    return _usage(0) | {"tiers": tiers}
+
+
+@pytest.mark.parametrize(
+    ("account", "replicas"),
+    [
+        (_usage(), 3),
+        (_usage(60), 3),
+        (_usage(59), 1),  # each replica of both streams counts
+        (_usage(60, reserved=1), 1),
+        (_tiers(R1=_usage(20), R3=_usage(20)), 3),  # within a tier, a stream counts once
+        (_tiers(R1=_usage(20), R3=_usage(19)), 1),
+        (_tiers(R1=_usage(20), R3=_usage(20, max_streams=1)), 1),
+        (_tiers(R1=_usage(5)), 1),
+        (_tiers(R3=_usage(5)), 3),
+    ],
+)
+def test_three_replicas_are_chosen_where_they_fit(account, replicas):
+    """For a stream and its payload bucket of 10 bytes each."""
+    assert choose_replicas(account, ["cs", "OBJ_cs_payloads"], 10) == replicas
+
+
+@pytest.mark.parametrize(
+    ("account", "max_bytes", "said"),
+    [
+        (_tiers(R3=_usage()), 10, "needs tier R1, but the account only has R3"),
+        (_tiers(R1=_usage(9)), 10, "tier R1 of the account only has 9 B left"),
+        (_usage(max_bytes_required=True), None, "set NATS_STREAM_MAX_BYTES"),
+        (_usage(storage_max_stream_bytes=9), 10, "allows 9 B for a stream"),
+        (_usage(max_streams=2, streams=2), 10, "may have 2 streams and has 2"),
+    ],
+)
+def test_each_limit_is_named(account, max_bytes, said):
+    """The top-level limits of an account with tiers, which are 0, never are."""
+    (shortage,) = shortages(account, [NewStream("cs", 1, max_bytes)])
+    assert said in shortage.reason
+
+
+def test_replicas_share_the_room_of_an_account_without_tiers():
+    """The stream is full when its three copies have used it up."""
+    assert Quota.of(_usage(100, storage=10), 3).room_bytes == 30
+    assert Quota.of(_tiers(R3=_usage(100, storage=10)), 3).room_bytes == 90
+    assert Quota.of(_usage(), 3).room_bytes is None
