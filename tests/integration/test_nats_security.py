@@ -1,6 +1,7 @@
 """Every way to log in and every use of TLS, on real servers that demand it."""
 
 import itertools
+import json
 import random
 import time
 from collections.abc import Mapping
@@ -204,6 +205,60 @@ async def test_a_renewed_secret_is_read_from_its_file(make, tmp_path, start_own_
     path.unlink()
     await connector.reason("can't read the file")
     path.write_text(new.secret)
+    await connector.store(1)
+
+
+@pytest.mark.parametrize(
+    ("make", "source"),
+    [
+        (_password_in_the_url, "NATS_SERVER_URL_FILE"),
+        (_token_in_the_url, "MNC_CONFIG"),
+        (_password, "NATS_CONTEXT"),
+    ],
+)
+async def test_a_rotated_login_is_read_from_wherever_it_came(
+    make, source, tmp_path, start_own_nats, connect
+):
+    """Kubernetes updates a mounted secret in place; the old login is revoked afterwards."""
+    old, new = make(tmp_path), make(tmp_path)
+    server = start_own_nats(extra_config=old.server_config)
+    path = tmp_path / "nats" / "context" / "prod.json"
+    path.parent.mkdir(parents=True)
+
+    def save(login):
+        url = login.url(server)
+        texts = {
+            "NATS_SERVER_URL_FILE": f"{url}\n",
+            "MNC_CONFIG": f'nats_server_url = "{url}"',
+            "NATS_CONTEXT": json.dumps({"url": url, "user": "mnc", "password": login.secret}),
+        }
+        path.write_text(texts[source])
+
+    save(old)
+    value = "prod" if source == "NATS_CONTEXT" else str(path)
+    connector = await connect("", XDG_CONFIG_HOME=str(tmp_path), **{source: value})
+    await connector.store(1)
+    save(new)
+    reload(server, new.server_config)
+    while connector.session.connected_for_s:  # noqa: ASYNC110 - nobody is told of the end
+        await trio.sleep(0.02)
+    await connector.store(2)
+
+
+async def test_a_new_address_is_read_from_its_file(tmp_path, start_own_nats, connect):
+    """A wrong value is reported without its password, and doesn't end the session."""
+    old = start_own_nats(extra_config=f"authorization {_USER_CONFIG}")
+    path = tmp_path / "url"
+    path.write_text(old.url)
+    connector = await connect("", NATS_SERVER_URL_FILE=str(path))
+    await connector.reason("wants a login")
+    path.write_text("nats://mnc:hunter2@127.0.0.1:port")
+    assert "hunter2" not in await connector.reason("the new value in its file is wrong")
+    path.write_text(old.url.replace("://", "://mnc:secret@"))
+    await connector.store(1)
+    path.write_text(start_own_nats().url)
+    old.kill()
+    await connector.reason("refused")
     await connector.store(1)
 
 

@@ -8,14 +8,14 @@ import base64
 import binascii
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Final
 
 from pydantic import BaseModel, ConfigDict, Field, SecretStr, ValidationInfo, field_validator
 
 from mnc.config.collection import Allowed
-from mnc.config.credentials import nats_servers, read_secret, read_text, split_nats_login
+from mnc.config.credentials import nats_servers, read_text, split_nats_login
 from mnc.errors import ConfigError
 from mnc.json_text import from_json
 
@@ -93,8 +93,8 @@ class NatsSecurity(BaseModel):
     ] = False
     """Whether TLS begins before the server's greeting."""
 
-    _secret_files: Mapping[str, str] = {}
-    """The files with secrets, by the name of their field."""
+    _secret_files: Mapping[str, Callable[[], str]] = {}
+    """For each field with a secret from a file, the function that reads it again."""
 
     def model_post_init(self, context: object, /) -> None:
         """Remember the files with secrets, which are the validation's context."""
@@ -115,10 +115,29 @@ class NatsSecurity(BaseModel):
 
     def secret_now(self, field: str) -> str | None:
         """Return a secret. Reads its file again, which may have changed. Raises ConfigError."""
-        if path := self._secret_files.get(field):
-            return read_secret(f"{field.upper()}_FILE", path)
+        if read := self._secret_files.get(field):
+            return read()
         secret = getattr(self, field)
         return secret.get_secret_value() if isinstance(secret, SecretStr) else None
+
+    def servers_now(self, servers: Sequence[str]) -> Sequence[str]:
+        """Return the URLs in the file with NATS_SERVER_URL, or `servers` if there is no such file.
+
+        Raises ConfigError if the file can't be read, or its new value is wrong.
+        """
+        read = self._secret_files.get("nats_server_url")
+        if read is None:
+            return servers
+        try:
+            current = nats_servers(read())
+            _, login = split_nats_login(current)
+        except ValueError as error:
+            problem = str(error)
+        else:
+            if not (login and self.nats_login):
+                return current
+            problem = f"it contains credentials, and {self.nats_login} is set too; keep one of them"
+        raise ConfigError("NATS_SERVER_URL", f"the new value in its file is wrong: {problem}")
 
     @field_validator(*_LOGINS)
     @classmethod

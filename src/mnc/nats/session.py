@@ -6,8 +6,8 @@ request through nats-py has a dozen of them. So trio tasks write to the socket d
 wake them directly. Rare operations go through `NatsSession.call`.
 
 After an `-ERR` from the server, or a refused login, nats-py gives up. Then the session creates a
-new client, which reads credentials and certificates from the disk again. If the connection breaks,
-pending requests fail at once with OutcomeUnknownError.
+new client, which reads the URLs, credentials and certificates from their files again. If the
+connection breaks, pending requests fail at once with OutcomeUnknownError.
 
 The session pings the server, and gives up a connection that `mnc.nats.liveness` finds dead. A
 request's timeout doesn't expire while the request or its answer waits behind data on a slow link.
@@ -350,6 +350,7 @@ class NatsSession:
     async def _run_client(self) -> None:
         """Connect a new client, and keep it until it has given up or has to be replaced."""
         try:
+            self._servers = self._security.servers_now(self._servers)
             options = connect_options(self._servers, self._security)
         except ConfigError as error:  # a file was changed since the start, perhaps only half
             self._note(error)
@@ -407,6 +408,13 @@ class NatsSession:
                 client.ping(lambda: liveness.note_pong(trio.current_time()))
                 liveness.note_ping(now_s)
 
+    def _has_new_servers(self) -> bool:
+        """Return whether the file with the URLs has changed. nats-py would try the old ones."""
+        try:
+            return self._security.servers_now(self._servers) != self._servers
+        except ConfigError:
+            return False
+
     async def _has_old_limits(self, client: Client) -> bool:
         """Compare the limits with those of a second connection, so that no request is disturbed."""
         probe = PatchedClient()
@@ -436,7 +444,7 @@ class NatsSession:
             if self._violations.includes_answers:
                 self._pending.fail()
             return
-        if client.is_connecting:
+        if client.is_connecting or (not client.is_connected and self._has_new_servers()):
             deadline = trio.current_time() + _REFUSED_S
             self._scope.deadline = min(self._scope.deadline, deadline)
         self._note(error, greeting=client.is_connecting)
