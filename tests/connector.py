@@ -8,7 +8,10 @@ from pathlib import Path
 import httpx
 from tests.forked import ForkedProcess
 from tests.injection.processes import freeze, thaw
+from tests.leaks import leaks_in
 from tests.waiting import wait_until
+
+from mnc.quoting import printable_json
 
 _INHERITED = ("PATH", "PYTHONPATH", "LOG_LEVEL")
 """All that a connector gets of the test's own environment, which may hold settings."""
@@ -26,7 +29,10 @@ _SETTINGS = {"RAFT_CLUSTER_SIZE": "1", "HTTP_HOST": "127.0.0.1", "HTTP_PORT": "0
 
 
 class ConnectorProcess:
-    """One run of `mnc serve`. Each way to end it checks for tracebacks, unless it `has_bugs`."""
+    """One run of `mnc serve`. Each way to end it checks for tracebacks, unless it `has_bugs`.
+
+    Its log and its HTTP answers are searched for leaks.
+    """
 
     def __init__(self, settings, *, log_path, command=None):
         """Start `command`, or `mnc serve` with resume tokens as newer MongoDBs give them."""
@@ -34,6 +40,7 @@ class ConnectorProcess:
         self.has_bugs = False
         self._log_path = log_path
         self._http_port = None
+        self._settings = settings
         with log_path.open("wb") as log:
             environ = {**environ, **_SETTINGS, **settings}
             self._popen = (
@@ -85,7 +92,11 @@ class ConnectorProcess:
         return wait_until(logged, timeout_s=timeout_s, what=f"the log line {event}")
 
     def get(self, path):
-        return _HTTP.get(f"http://127.0.0.1:{self._wait_started()}{path}")
+        answer = _HTTP.get(f"http://127.0.0.1:{self._wait_started()}{path}")
+        may_show = path.startswith("/page.json") and "HTTP_SHOW_DOCUMENTS" in self._settings
+        # Browsers and Prometheus read these answers; `mnc status` escapes what it prints of them.
+        self._check_leaks(printable_json(answer.text), may_show_documents=may_show)
+        return answer
 
     def reasons(self):
         answer = self.get("/readyz")
@@ -168,3 +179,8 @@ class ConnectorProcess:
     def _check_log(self):
         text = self.said()
         assert self.has_bugs or "Traceback" not in text, text
+        self._check_leaks(text)
+
+    def _check_leaks(self, text, **options):
+        leaks = leaks_in(text, self._settings, **options)
+        assert not leaks, leaks

@@ -91,7 +91,10 @@ class PipedProcess(ForkedProcess):
 
 
 def run_mnc(*arguments, env, timeout_s=60):
-    """Run a command of `mnc` to its end, with PATH and `env` as its environment."""
+    """Run a command of `mnc` to its end, with PATH and `env` as its environment.
+
+    Its output is searched for leaks.
+    """
     outputs = [os.memfd_create(name) for name in ("output", "errors")]
     environ = {"PATH": os.environ["PATH"], **env}
     process = ForkedProcess(arguments, env=environ, output=outputs[0], errors=outputs[1])
@@ -104,7 +107,16 @@ def run_mnc(*arguments, env, timeout_s=60):
         with open(output, encoding="utf-8") as file:  # noqa: PTH123 - it has no path
             file.seek(0)
             texts.append(file.read())
+    _check_leaks(arguments, env, *texts)
     return subprocess.CompletedProcess(arguments, code, *texts)
+
+
+def _check_leaks(arguments, env, output, errors):
+    from tests.leaks import leaks_in  # noqa: PLC0415 - the server runs this file without `tests`
+
+    prints_documents = bool({"tail", "preview", "verify", "dead-letters", "up"} & {*arguments[:1]})
+    leaks = leaks_in(output, env, may_show_documents=prints_documents) + leaks_in(errors, env)
+    assert not leaks, leaks
 
 
 @cache

@@ -15,6 +15,7 @@ from pymongo.errors import (
     PyMongoError,
     WriteConcernError,
 )
+from tests.leaks import CANARY
 from tests.waiting import wait_until
 
 Document = dict[str, Any]
@@ -160,7 +161,7 @@ class Writer:
         if deleted and self._rng.random() < 0.2:
             return deleted.pop()
         self._made += 1
-        ids = (self._made, f"name-{self._made}", ObjectId(self._rng.randbytes(12)))
+        ids = (self._made, f"{CANARY}-{self._made}", ObjectId(self._rng.randbytes(12)))
         return self._rng.choice(ids)
 
 
@@ -213,7 +214,7 @@ def _value(rng):
             rng.randrange(-1000, 1000),
             Int64(rng.randrange(2**40)),
             rng.uniform(-1e9, 1e9),
-            f"žluťoučký {rng.random()}",
+            f"žluťoučký {CANARY} {rng.random()}",
             None,
             rng.random() < 0.5,
             datetime.fromtimestamp(rng.randrange(2**31), UTC),
