@@ -1,6 +1,8 @@
 """URIs, logins and TLS are checked at the start, and secrets are never shown."""
 
 import json
+import subprocess
+import sys
 import traceback
 from itertools import combinations
 
@@ -141,9 +143,19 @@ def test_no_password_survives_masking(password, before, after):
 
 
 def test_masking_takes_linear_time():
-    """A malicious log line can't stop the process."""
-    for part in ("://", "\\", "\\\\", "a", "@", '\\"', "://@"):
-        mask_credentials("mongodb://" + part * 100_000)
+    """A malicious log line can't stop the process.
+
+    Linear masking needs a fraction of a second for these lines, and quadratic masking needs hours.
+    The kernel ends the child at a limit of CPU time, which doesn't depend on the machine's load.
+    """
+    script = r"""
+import resource
+from mnc.config.credentials import mask_credentials
+resource.setrlimit(resource.RLIMIT_CPU, (20, 20))
+for part in ("://", "://a", "\\", "\\://", "a", "@", '\\"', "://@", "SU"):
+    mask_credentials("mongodb://" + part * 300_000)
+"""
+    assert subprocess.run([sys.executable, "-c", script], check=False).returncode == 0
 
 
 @pytest.mark.parametrize(

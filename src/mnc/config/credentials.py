@@ -16,8 +16,9 @@ UNKNOWN_MONGO_URI: Final = "(unknown)"
 _WEBSOCKET_SCHEMES = ("ws", "wss")
 
 # From "://" to the last "@" before the next URI, white space or quote. Escaped characters, such as
-# quotes in JSON, belong to the URI. It is better to mask too much than too little.
-_USER_INFO = re.compile(r'://(?:\\.|(?!://)[^\s"\\])*@')
+# quotes in JSON, belong to the URI. It is better to mask too much than too little. Every
+# attempt has to end at the next "://", even an escaped one, or masking would take quadratic time.
+_USER_INFO = re.compile(r'://(?:(?!\\?://)(?:\\.|[^\s"\\]))*@')
 
 _PLAIN_HOST = re.compile(r"localhost|[a-z0-9-]+(\.[a-z0-9-]+)+|.+:\d+")
 """What is a host without a scheme. Other words may be misplaced secrets."""
