@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+from packaging.version import Version
 from tests.servers import OLD_SERVERS
 
 from mnc.embedded.programs import RELEASES
@@ -93,3 +94,13 @@ def test_the_build_backend_is_the_locked_one():
     """The backend that `.scripts/venv` uses is the one that [build-system] requires."""
     pyproject = tomllib.loads((_ROOT / "pyproject.toml").read_text())
     assert f"hatchling=={_pins('dev')['hatchling']}" in pyproject["build-system"]["requires"]
+
+
+@pytest.mark.parametrize("name", ["pymongo", "nats-py", "hypercorn"])
+def test_a_library_whose_internals_are_used_is_bound_to_what_is_tested(name):
+    """Any minor release may change them, and `pip install .` doesn't use the locks."""
+    tested = Version(_pins("dev")[name])
+    others = [f"{tested.major}.{tested.minor + step}.0" for step in (-1, 1)]
+    for requirement in map(Requirement, _required("dev")):
+        if requirement.name == name:
+            assert not list(requirement.specifier.filter(others)), requirement

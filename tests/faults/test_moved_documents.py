@@ -156,6 +156,49 @@ def test_what_was_looked_up_passes_the_pipeline(cluster, deploy):
     assert operations(wait_published(deployment, 6)[4:]) == ["delete", "delete"]
 
 
+def test_a_pipeline_may_enlarge_what_was_looked_up(cluster, deploy, start_own_nats):
+    """Its results exceed a reply of 16 MiB: those of several events, and that of a single one."""
+    copies = {f"fullDocument.copy{number}": "$fullDocument.text" for number in range(3)}
+    deployment = deploy(
+        mongod=cluster,
+        nats_server=start_own_nats(extra_config="max_payload: 8MB"),
+        collections=("users",),
+        MONGO_PIPELINE=json.dumps([{"$set": copies}]),
+        MONGO_WATCH_OPERATIONS="update",
+    )
+    shard_users(cluster, deployment)
+    users, sizes = deployment.db.users, [*5 * [1_000_000], 5_000_000]
+    users.insert_many([{"_id": n, "region": 1, "text": "x" * size} for n, size in enumerate(sizes)])
+    assert deployment.start_ready().terminate() == 0
+    for number in range(len(sizes)):
+        users.update_one({"_id": number, "region": 1}, {"$set": {"seen": True}})
+    users.delete_many({})  # so that MongoDB finds no document for the updates in region 1
+    users.insert_many([{"_id": n, "region": 7, "text": "x" * size} for n, size in enumerate(sizes)])
+    deployment.start()
+    *whole, last = (event for _, event in wait_published(deployment, len(sizes)))
+    assert [len(event["fullDocument"]["copy2"]) for event in whole] == sizes[:-1]
+    assert last["truncated"] == ["fullDocument"]
+
+
+def test_a_dropped_database_stops_no_other(cluster, deploy):
+    """Before MongoDB 8.0, a mongos rejects the question whether its documents may have moved."""
+    deployment = deploy(mongod=cluster, collections=("users",))
+    leaving = deployment.client[f"{deployment.database}_leaving"]
+    deployment.settings["MONGO_WATCH_COLLECTIONS"] = f"{deployment.database}*.users"
+    leaving.users.insert_one({"_id": 1})
+    assert deployment.start_ready().terminate() == 0
+    with deployment.client.start_session() as session, session.start_transaction():
+        leaving.users.delete_one({"_id": 1}, session=session)
+    deployment.client.drop_database(leaving)
+    deployment.db.users.insert_one({"_id": 2})
+    deployment.start()
+
+    def stored():
+        return {tuple(it.subject.split(".")[-2:]) for it in deployment.oracle.everything()}
+
+    wait_until(lambda: stored() == {("delete", "1"), ("insert", "2")}, what="both events")
+
+
 def test_documents_with_the_same_id_are_told(cluster, deploy):
     """MongoDB allows them on two shards, but in the stream they are one."""
     deployment = deploy(mongod=cluster, collections=("users",), MONGO_SNAPSHOT="initial")

@@ -424,3 +424,31 @@ def test_a_slow_majority_is_explained(cluster, deploy):
     wait_until(explains, timeout_s=READY_S, what="`mnc status` to explain the lag")
     assert not connector.reasons()
     cluster.come_back(lost)
+
+
+def test_a_cursor_is_closed_on_the_member_that_is_left(cluster, deploy):
+    """No member has these images, so all are tried. An open cursor would stay there for good."""
+    deployment = deploy(mongod=cluster, collections=("users",))
+    settings = {
+        "MONGO_URI": cluster.outside_uri(deployment.database),
+        "MONGO_FULL_DOCUMENT_BEFORE_CHANGE": "whenAvailable",
+    }
+    users = deployment.db.users
+    users.insert_many([{"_id": number} for number in range(500)])
+    assert deployment.start_ready(**settings).terminate() == 0
+    users.update_many({}, {"$set": {"seen": True}})
+    deployment.db.command("collMod", "users", changeStreamPreAndPostImages={"enabled": True})
+    connector = deployment.start_ready(**settings)
+    wait_until(lambda: connector.counted("events_published") == 500, what="all updates")
+    assert connector.terminate() == 0
+
+    def open_cursors():
+        stages = [
+            {"$currentOp": {"allUsers": True, "idleCursors": True}},
+            {"$match": {"cursor.originatingCommand.$db": deployment.database}},
+        ]
+        with ExitStack() as stack:
+            clients = [stack.enter_context(cluster.connected(name)) for name in NODES]
+            return [cursor for client in clients for cursor in client.admin.aggregate(stages)]
+
+    wait_until(lambda: not open_cursors(), what="all cursors to be closed")

@@ -133,7 +133,8 @@ class MongoChangeSource:
         """Check that this MongoDB committed an event, of which the token may only have the time.
 
         Raises PositionLostError if it didn't, which means that it has another history; SourceError
-        otherwise. Passes if the oplog no longer reaches back to that time.
+        otherwise. Passes if the oplog no longer reaches back to that time, or if a shard was
+        removed since, which may have had the event.
         """
         time = event.cluster_time
         stage = {"$changeStream": {**_at(time), "showExpandedEvents": True}}
@@ -157,7 +158,8 @@ class MongoChangeSource:
             has_event = await self._read_once(find)
         except PositionLostError:
             return
-        if not has_event:
+        # The caller checks on its own that its position is after the removal.
+        if not has_event and not await self._was_shard_removed(time):
             raise PositionLostError(
                 "this MongoDB doesn't have the last change that was stored: it was restored from a "
                 "backup, is another cluster, or the shard of the change was removed",
@@ -184,19 +186,29 @@ class MongoChangeSource:
         await self._check_shards(since)
 
     async def _check_shards(self, since: ClusterTime) -> None:
-        """Raise PositionLostError if a shard was removed since then.
+        """Raise PositionLostError if a shard was removed since then, and other SourceErrors."""
+        if await self._was_shard_removed(since):
+            raise failures.shard_removed()
 
-        MongoDB reports that itself from version 8.0 on. Before, only users who may read its
-        changelog learn it.
+    async def _was_shard_removed(self, since: ClusterTime) -> bool:
+        """Return whether MongoDB's changelog has such a removal; False if the user may not read it.
+
+        From version 8.0 on, a change stream reports a removal itself. Raises SourceError.
         """
-        if not self._connection.is_sharded:
-            return
         later = datetime.fromtimestamp(since.seconds + 5, UTC)  # the servers' clocks may differ
-        changelog = self._connection.client.config.changelog
         removal = {"what": "removeShard", "time": {"$gt": later}}
-        with suppress(PyMongoError):
-            if await self._connection.run(changelog.find_one, removal):
-                raise failures.shard_removed()
+
+        def find() -> bool:
+            changelog = self._connection.client.config.changelog
+            try:
+                return self._connection.is_sharded and changelog.find_one(removal) is not None
+            except OperationFailure as error:
+                # The changelog has no index, and a slow search must not stop capture for good.
+                if error.code in failures.DENIED or error.timeout:
+                    return False
+                raise
+
+        return await self._connection.ask_source(find)
 
     async def _read_once(self, read: Callable[[ChangeCursor], Awaitable[_T]]) -> _T:
         """Return what `read` does with a cursor, which is closed then. Raises SourceError.
@@ -353,7 +365,6 @@ class MongoChangeStream:
 
     async def aclose(self) -> None:
         """Close the cursor on the server if the server can be reached. Never raises."""
-        # An open cursor would go on reading the oplog for ten minutes.
         self._is_closed = True
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(self._cursor.close)
@@ -418,7 +429,6 @@ class MongoChangeStream:
 
     def _read(self, batch_size: int) -> CursorReply:
         if self._member.is_outdone(self._connection.client.topology_description):
-            self._cursor.leave()
             self._member.choose_again()
             self._open({"startAfter": self._after})
         size = 1 if self._single_reads else batch_size

@@ -48,7 +48,7 @@ from pymongo.server_description import ServerDescription
 
 from mnc.config import Settings
 from mnc.errors import ConfigError, Reason
-from mnc.model import Namespace
+from mnc.model import ClusterTime, Namespace
 from mnc.mongo import failures
 from mnc.mongo.failures import ExplainedError, LoginRefusedError
 from mnc.mongo.read_member import LOAD_BALANCER, ROUTERS, Address, ReadMember, ReplicaSet, why_late
@@ -142,7 +142,7 @@ class MongoConnection:
         self._use(uri)
         self._database = database or self.client.get_default_database().name
         self._work = trio.CapacityLimiter(8)
-        self._checks = trio.CapacityLimiter(2)
+        self._checks = trio.CapacityLimiter(3)
 
     @classmethod
     def of(cls, settings: Settings, *, app_name: str) -> Self:
@@ -246,10 +246,36 @@ class MongoConnection:
             namespace.collection, read_preference=self.read_member()
         )
 
-    def not_ready_because(self) -> Reason | None:
-        """Return a sentence if MongoDB itself delays events, or None."""
+    @property
+    def is_majority_missing(self) -> bool:
+        """Whether the primary has long reported writes that no majority has. Never blocks."""
+        return self.replica_set.missing_majority() is not None
+
+    def known_delay(self) -> Reason | None:
+        """Return why MongoDB delays events, if its heartbeats show a cause. Never blocks."""
         late = why_late(self.client.topology_description, self.client.read_preference)
-        return self.replica_set.not_ready_because() or late
+        return self.replica_set.missing_majority() or late
+
+    def explain_stall(self) -> Reason:
+        """Return where to look if a change stream doesn't advance. Never blocks."""
+        known = self.client.topology_description.known_servers
+        is_sharded = any(server.server_type_name in ROUTERS for server in known)
+        return failures.SHARDS_STALLED if is_sharded else failures.MEMBER_STALLED
+
+    async def cluster_time(self) -> ClusterTime | None:
+        """Return the time of the primary's last write, or the newest time that a mongos knows.
+
+        Returns None if the server has no oplog. Raises SourceError after five seconds at most.
+
+        Cancellation: returns at once. The thread ends with the time-out.
+        """
+        ping = partial(self.client.admin.command, "ping")
+        try:
+            reply = await self.run_in_thread(ping, limiter=self._checks)
+        except PyMongoError as error:
+            raise failures.source_error(error) from error
+        time = reply.get("operationTime")
+        return None if time is None else ClusterTime(time.time, time.inc)
 
     def renew_connections(self) -> None:
         """Use new connections from now on.
@@ -347,11 +373,7 @@ class MongoConnection:
 
         Cancellation: returns at once. The thread ends with the time-out.
         """
-        ping = partial(self.client.admin.command, "ping")
-        try:
-            await self.run_in_thread(ping, limiter=self._checks)
-        except PyMongoError as error:
-            raise failures.source_error(error) from error
+        await self.cluster_time()
 
     async def close(self) -> None:
         """Close the client. All calls must have ended."""

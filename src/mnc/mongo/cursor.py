@@ -13,12 +13,12 @@ from typing import Any, cast
 
 import bson
 import pymongo
-from bson.codec_options import CodecOptions
+from bson.codec_options import CodecOptions, DatetimeConversion
 from bson.raw_bson import RawBSONDocument
 from bson.timestamp import Timestamp
 from pymongo.client_session import ClientSession
 from pymongo.errors import ConfigurationError, ExecutionTimeout, PyMongoError
-from pymongo.read_preferences import Primary, ReadPreference
+from pymongo.read_preferences import ReadPreference
 
 from mnc.model import ALL_DATABASES
 from mnc.mongo.connection import MongoConnection
@@ -41,7 +41,13 @@ class RawDocument(RawBSONDocument):
         return bytes(super().raw)
 
 
-RAW: CodecOptions[RawDocument] = CodecOptions(document_class=RawDocument)
+RAW: CodecOptions[RawDocument] = CodecOptions(
+    document_class=RawDocument,
+    datetime_conversion=DatetimeConversion.DATETIME_AUTO,
+    unicode_decode_error_handler="replace",
+)
+"""Keeps documents as BSON. Reading any field of one decodes all its fields, so this also has to
+accept dates outside the years 1 to 9999, and invalid UTF-8."""
 
 Stage = Mapping[str, object]
 
@@ -66,14 +72,18 @@ class ChangeCursor:
         connection: MongoConnection,
         *,
         database: str | None,
-        member: ReadMember | Primary = ReadPreference.PRIMARY,
+        member: ReadMember | None = None,
     ) -> None:
         """`database` None is the one that MONGO_URI names, and it can be ALL_DATABASES.
 
-        Other cursors may share the `member`.
+        Other cursors may share the `member`; None is the primary.
         """
         self._connection = connection
-        self._member = member
+        self._member = member or ReadMember(ReadPreference.PRIMARY)
+        self._host = self._member
+        """The member that has the open cursor. `_member` may have moved on to another one."""
+        self._client = connection.client
+        """The connection's client when the session began."""
         self._has_all_databases = database == ALL_DATABASES
         self._database = connection.database.name if database is None else database or "admin"
         self._session: ClientSession | None = None
@@ -121,15 +131,15 @@ class ChangeCursor:
         )
 
     def leave(self) -> None:
-        """Close the cursor if the server can be reached, before `open` opens another one."""
+        """Close the cursor if the server can be reached, and keep the session."""
         if not self._id or self._session is None:
             return
-        # The server closes unused cursors after ten minutes.
+        # The server never times out a cursor while its session lives, and pymongo reuses sessions.
         with suppress(PyMongoError), pymongo.timeout(_CLOSE_S):
             # Without the session, because another thread may be using it.
             self._session.client[self._database].command(
                 {"killCursors": self._collection, "cursors": [bson.Int64(self._id)]},
-                read_preference=self._member,
+                read_preference=self._host,
             )
         self._id = 0
 
@@ -147,7 +157,8 @@ class ChangeCursor:
     def _aggregate(
         self, pipeline: Sequence[Stage], *, batch_size: int, **options: object
     ) -> Document:
-        """Open the cursor, and return the whole reply."""
+        """Open the cursor in place of the previous one, and return the whole reply."""
+        self.leave()
         if self._has_all_databases:
             first, *others = pipeline
             of_stream = cast(Stage, first["$changeStream"])
@@ -159,6 +170,7 @@ class ChangeCursor:
             "readConcern": {"level": "majority"},
         }
         reply = decode(self._command(command | options).raw)
+        self._host = self._member.pinned()
         self._id = reply["cursor"]["id"]
         self._collection = reply["cursor"]["ns"].partition(".")[2]
         return reply
@@ -167,7 +179,9 @@ class ChangeCursor:
         # pymongo would end an implicit session after `aggregate`, and the server would then refuse
         # `getMore`.
         try:
-            with self._connection.explaining():
+            if self._session is None:
+                self._client = self._connection.client
+            with self._connection.explaining(self._client):
                 if self._session is None:
                     self._session = self._connection.start_session()
                 return self._session.client[self._database].command(

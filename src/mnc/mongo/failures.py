@@ -106,8 +106,18 @@ _UNWATCHABLE = {
 
 UNAUTHORIZED = 13
 
+NAMESPACE_NOT_FOUND = 26
+
 _ATLAS = 8000
 """AtlasError. Atlas's proxy uses it for all its refusals, and only the text says why."""
+
+DENIED = {
+    UNAUTHORIZED,
+    59,  # CommandNotFound
+    115,  # CommandNotSupported
+    _ATLAS,
+}
+"""The codes with which MongoDB rejects a command that the user may not run."""
 
 _ATLAS_TIERS = ("atlas tier", "is not allowed or the syntax is incorrect")
 """In refusals of the free and Flex tiers, for options and for whole commands."""
@@ -136,6 +146,16 @@ LOGGED_OUT = Reason(
     "MongoDB has ended the login of a connection, as it does when the user is removed or replaced"
 )
 CREDENTIALS_RELOADED = Reason("MongoDB's credentials have changed, and mnc connects again")
+SHARDS_STALLED = Reason(
+    "MongoDB's change stream has stalled, while the cluster time advances",
+    "MongoDB holds back all events until every shard and the config servers have passed their "
+    "time, so look for one that is frozen or has lost its majority; no event is lost",
+)
+MEMBER_STALLED = Reason(
+    "MongoDB's change stream has stalled, while the cluster time advances",
+    "rs.status() shows members that are down or behind, and db.currentOp() whether the change "
+    "stream is searching a long oplog; no event is lost",
+)
 _WRONG_LOGIN = Reason(
     "MongoDB refuses the user or the password in MONGO_URI",
     "correct them, or create the user, or correct authSource, which names the user's database "

@@ -30,7 +30,7 @@ from mnc.mongo.connection import MongoConnection
 from mnc.mongo.cursor import ChangeCursor
 from mnc.mongo.discovery import list_suspicious_entries, missing_databases
 from mnc.mongo.documents import collection_kinds
-from mnc.mongo.failures import not_a_member
+from mnc.mongo.failures import DENIED, not_a_member
 from mnc.mongo.own_documents import shared_streams, token_documents
 from mnc.mongo.read_member import ReadMember, majority_lag_s
 from mnc.tasks import for_each
@@ -42,14 +42,6 @@ _AWARE: CodecOptions[_Document] = CodecOptions(tz_aware=True)
 
 _SLACK_S = 1.0
 """How much longer to wait for things outside of pymongo's deadline, such as DNS."""
-
-_DENIED = {
-    13,  # Unauthorized
-    59,  # CommandNotFound
-    115,  # CommandNotSupported
-    8000,  # AtlasError
-}
-"""The codes with which MongoDB refuses a command that the user may not run."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -143,7 +135,7 @@ class _Checks:
         try:
             return await self._connection.ask_source(question)
         except SourceError as error:
-            if error.code in _DENIED:
+            if error.code in DENIED:
                 return None
             raise
 
@@ -186,7 +178,6 @@ class _Checks:
         try:
             with pymongo.timeout(None):  # it would replace `await_ms`
                 for _ in range(2):
-                    cursor.leave()
                     opened, now = cursor.open([{"$changeStream": {}}])
                     begin = ResumeToken(opened["_data"]).cluster_time
                     if now is not None:

@@ -119,6 +119,12 @@ class ReadMember(Nearest):
         # Then events wait for a member that matches, and the next command says which is missing.
         return any(it.address == self._address for it in topology.known_servers)
 
+    def pinned(self) -> ReadMember:
+        """Return a read preference for the current member, which doesn't follow later changes."""
+        pinned = ReadMember(ReadPreference.NEAREST)
+        pinned._address = self._address
+        return pinned
+
     def choose_again(self) -> None:
         """Let the next command choose."""
         self._address = None
@@ -303,7 +309,7 @@ class ReplicaSet(ServerHeartbeatListener):
         reasons = [not_a_member(hello, of) for hello in list(self._hellos.values())]
         return reasons[0] if reasons and all(reasons) else None
 
-    def not_ready_because(self) -> Reason | None:
+    def missing_majority(self) -> Reason | None:
         """Return a sentence if changes wait for a majority, or None."""
         stuck_s = max((point.stuck_s for point, _ in list(self._majorities.values())), default=0.0)
         return _describe(stuck_s) if stuck_s >= _STUCK_S else None
@@ -312,7 +318,7 @@ class ReplicaSet(ServerHeartbeatListener):
         """Return a sentence if changes come late because a majority gets them late."""
         waits = [wait for _, wait in list(self._majorities.values())]
         late_s = max((max(wait.waited_s, wait.previous_s) for wait in waits), default=0.0)
-        if late_s < _SLOW_S or self.not_ready_because() is not None:
+        if late_s < _SLOW_S or self.missing_majority() is not None:
             return ()
         return [
             Reason(

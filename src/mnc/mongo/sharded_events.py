@@ -21,15 +21,16 @@ A stage before the user's pipeline marks all these events, so the others cost no
 
 import base64
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, Final
 
 import bson
 import pymongo
 from bson.timestamp import Timestamp
+from pymongo.database import Database
 from pymongo.errors import OperationFailure, PyMongoError
-from pymongo.read_preferences import ReadPreference
 
 from mnc.config import pipeline_stages
 from mnc.config.change_streams import CaptureOptions
@@ -38,10 +39,18 @@ from mnc.errors import PositionLostError
 from mnc.model import WRITES, ClusterTime, ResumeToken
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.cursor import RAW, ChangeCursor, CursorReply, RawDocument, Stage
-from mnc.mongo.decoding import Events, decode
+from mnc.mongo.decoding import Document, Events, decode
 from mnc.mongo.documents import among
-from mnc.mongo.failures import UNAUTHORIZED, pipeline_error, source_error
+from mnc.mongo.failures import (
+    NAMESPACE_NOT_FOUND,
+    TOO_LARGE,
+    UNAUTHORIZED,
+    pipeline_error,
+    source_error,
+)
 from mnc.mongo.incremental_decoder import Span, as_document, elements, first_element
+from mnc.mongo.paging import ResultTooLargeError, read_all
+from mnc.mongo.unreadable_events import LARGE_FIELDS
 
 _Event = dict[str, Any]
 """The fields of an event. Documents in it are RawDocuments, so they stay as they are."""
@@ -52,14 +61,11 @@ _MARK: Final = "mustCheck"
 _MARK_HEAD: Final = b"\x02" + _MARK.encode() + b"\x00"
 
 _COMMAND_BYTES: Final = 15 * 1024 * 1024
-"""The most bytes of events in one command. MongoDB accepts 16 MiB, with the pipeline."""
+"""The most bytes of events in one command. MongoDB accepts 16 MiB, with the pipeline. It also
+bounds the memory for the results about several events."""
 
 _LARGE: Final = ("fullDocumentBeforeChange", "updateDescription")
 """What an event leaves out if it is too large for a command."""
-
-
-class _TooLargeError(Exception):
-    """The documents of several events don't fit into one reply or command."""
 
 
 class ShardedEvents:
@@ -97,10 +103,10 @@ class ShardedEvents:
         while raws := _raws_if_marked(parts[-1]):
             try:
                 found = self._corrected(raws)
-            except _TooLargeError:
+            except ResultTooLargeError:
                 parts[-1:] = _halves(parts[-1], raws)
             except OperationFailure as error:
-                if len(raws) == 1 or not pipeline_error(error):
+                if len(raws) == 1 or not (pipeline_error(error) or error.code in TOO_LARGE):
                     raise
                 # The events before the one at which the pipeline fails can still be published.
                 parts[-1:] = _halves(parts[-1], raws)
@@ -151,7 +157,7 @@ class ShardedEvents:
             "authorizedCollections": True,
         }
         try:
-            return bool(self._run(database, find)["cursor"]["firstBatch"])
+            return bool(self._query(database, find))
         except OperationFailure as error:
             if error.code != UNAUTHORIZED:
                 raise
@@ -163,7 +169,14 @@ class ShardedEvents:
             return True
         # A shard finds an `_id` among documents that it no longer owns, unless it is the shard key.
         find = {"find": collection, "filter": {"_id": 0}, "hint": {"_id": 1}}
-        plan = self._run(database, {"explain": find, "verbosity": "queryPlanner"})
+        explain = {"explain": find, "verbosity": "queryPlanner"}
+        try:
+            with self._calling(database) as target:
+                plan = target.command(explain, codec_options=RAW)
+        except OperationFailure as error:
+            if error.code == NAMESPACE_NOT_FOUND:  # the database was dropped, with its documents
+                return False
+            raise
         return b"SHARDING_FILTER" in plan.raw
 
     def _look_up(
@@ -176,37 +189,65 @@ class ShardedEvents:
         find = {
             "find": collection,
             "filter": among(sorted(keys)),
-            # One more than there are, so that the server closes the cursor.
-            "batchSize": len(keys) + 1,
+            "batchSize": len(keys) + 1,  # which saves a round trip to close the cursor
             "readConcern": {"level": "majority", "afterClusterTime": since},
         }
-        cursor = self._run(database, find)["cursor"]
-        if cursor["id"]:
-            self._run(database, {"killCursors": collection, "cursors": [bson.Int64(cursor["id"])]})
-            if not is_single:
-                raise _TooLargeError
-        return {_key(first_element(found.raw)): found for found in cursor["firstBatch"]}
+        documents = self._query(database, find, max_bytes=None if is_single else _COMMAND_BYTES)
+        return {_key(first_element(found.raw)): found for found in documents}
 
     def _through_pipeline(self, events: Sequence[_Event], *, is_single: bool) -> dict[str, bytes]:
         """Return the events that pass the user's pipeline, by their tokens."""
-        if sum(len(bson.encode(event)) for event in events) > _COMMAND_BYTES:
-            if not is_single:
-                raise _TooLargeError
-            events = [_shortened(event) for event in events]
-        aggregate = {
-            "aggregate": 1,
-            "pipeline": [{"$documents": {"$literal": events}}, *self._user_stages],
-            "cursor": {"batchSize": len(events) + 1},
-        }
-        reply = self._run(self._connection.database.name, aggregate)
-        return {_token(event): event.raw for event in reply["cursor"]["firstBatch"]}
+        is_large = sum(len(bson.encode(event)) for event in events) > _COMMAND_BYTES
+        if is_single:
+            (event,) = events
+            return self._one_through_pipeline(_shortened(event) if is_large else event)
+        if is_large:
+            raise ResultTooLargeError
+        passed = self._apply_pipeline(events, max_bytes=_COMMAND_BYTES)
+        return {_token(event): event.raw for event in passed}
 
-    def _run(self, database: str, command: dict[str, object]) -> RawDocument:
+    def _one_through_pipeline(self, event: _Event) -> dict[str, bytes]:
+        """Like `_through_pipeline`. A result over 16 MiB is read field by field.
+
+        As in `read_large_event`, a field that is too large on its own is listed in `truncated`.
+        """
+        try:
+            return {_token(event): passed.raw for passed in self._apply_pipeline([event])}
+        except OperationFailure as error:
+            if error.code not in TOO_LARGE:
+                raise
+        (rest,) = self._apply_pipeline([event], {"$project": dict.fromkeys(LARGE_FIELDS, 0)})
+        passed = dict(rest)
+        for field in LARGE_FIELDS:
+            try:
+                (part,) = self._apply_pipeline([event], {"$project": {field: 1}})
+            except OperationFailure as error:
+                if error.code not in TOO_LARGE:
+                    raise
+                passed["truncated"] = [*passed.get("truncated", ()), field]
+            else:
+                passed.update(part)
+        return {_token(event): bson.encode(passed)}
+
+    def _apply_pipeline(
+        self, events: Sequence[_Event], *more: Stage, max_bytes: int | None = None
+    ) -> Sequence[RawDocument]:
+        """Return what the user's pipeline, followed by `more` stages, makes of these events."""
+        pipeline = [{"$documents": {"$literal": events}}, *self._user_stages, *more]
+        aggregate = {"aggregate": 1, "pipeline": pipeline, "cursor": {"batchSize": len(events) + 1}}
+        return self._query(self._connection.database.name, aggregate, max_bytes=max_bytes)
+
+    def _query(
+        self, database: str, command: Mapping[str, object], *, max_bytes: int | None = None
+    ) -> Sequence[RawDocument]:
+        with self._calling(database) as target:
+            return read_all(target, command, max_bytes=max_bytes)
+
+    @contextmanager
+    def _calling(self, database: str) -> Iterator[Database[Document]]:
         # A look-up uses the index of `_id`, but the disk may be busy.
         with pymongo.timeout(seconds=60), self._connection.explaining():
-            return self._connection.client[database].command(
-                command, codec_options=RAW, read_preference=ReadPreference.PRIMARY
-            )
+            yield self._connection.client[database]
 
 
 def marking_stage(*, is_looked_up: bool) -> Stage:

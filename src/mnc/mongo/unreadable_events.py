@@ -152,7 +152,7 @@ def _middle_time(first: int, last: int) -> int:
     return first_s * _SECOND + isqrt((first_inc + 1) * (last_inc + 1)) - 1
 
 
-_LARGE_FIELDS: Final = ("fullDocument", "fullDocumentBeforeChange", "updateDescription")
+LARGE_FIELDS: Final = ("fullDocument", "fullDocumentBeforeChange", "updateDescription")
 
 _MAX_REPLIES: Final = 200
 """How many replies to wait for an event that has been read before."""
@@ -167,7 +167,7 @@ def read_large_event(
     PyMongoError, with a code of TOO_LARGE if the rest is still too large.
     """
     with closing(make_cursor()) as cursor:
-        cursor.open([*pipeline, {"$project": dict.fromkeys(_LARGE_FIELDS, 0)}])
+        cursor.open([*pipeline, {"$project": dict.fromkeys(LARGE_FIELDS, 0)}])
         reply = cursor.get_more(1, await_ms=_AWAIT_MS)
         while not reply.events and (max_replies := max_replies - 1):
             reply = cursor.get_more(1, await_ms=_AWAIT_MS)
@@ -177,7 +177,7 @@ def read_large_event(
     event = merge_fields(rest, {})
     size_bytes = reply.size_bytes
     truncated = []
-    for field in _LARGE_FIELDS:
+    for field in LARGE_FIELDS:
         try:
             with closing(make_cursor()) as cursor:
                 found, found_bytes = _read_again(cursor, pipeline, rest["_id"]["_data"], field)
@@ -218,7 +218,7 @@ def emptying(token: str) -> Stage:
     Shards return this event once more to a mongos, which fails again if it is too large.
     """
     is_other = {"$ne": ["$_id._data", token]}
-    return {"$set": {name: {"$cond": [is_other, f"${name}", "$$REMOVE"]} for name in _LARGE_FIELDS}}
+    return {"$set": {name: {"$cond": [is_other, f"${name}", "$$REMOVE"]} for name in LARGE_FIELDS}}
 
 
 _DOT = {"$indexOfBytes": ["$o.applyOps.ns", "."]}

@@ -81,8 +81,9 @@ class ServiceProbes:
 
     def _own_reasons(self) -> list[Reason]:
         """Return the reasons that concern the instance as a whole."""
-        parts = self.mongo, self.ownership, self.names, self.buckets
-        return [reason for part in parts if (reason := part.not_ready_because()) is not None]
+        parts = self.ownership, self.names, self.buckets
+        reasons = [self.mongo.known_delay(), *(part.not_ready_because() for part in parts)]
+        return [reason for reason in reasons if reason is not None]
 
     async def status(self) -> Status:
         """Return the state of this instance, its cluster and all collections, as JSON values.

@@ -5,12 +5,14 @@ from itertools import count
 
 import bson
 import pytest
+from bson.datetime_ms import DatetimeMS
+from bson.raw_bson import RawBSONDocument
 from pymongo.errors import BulkWriteError, NetworkTimeout, OperationFailure
 
 from mnc.config.change_streams import CaptureOptions
 from mnc.model import ClusterTime
 from mnc.mongo.checkpoint_store import _errors
-from mnc.mongo.cursor import CursorReply
+from mnc.mongo.cursor import RAW, CursorReply
 from mnc.mongo.decoding import Events
 from mnc.mongo.sharded_events import ShardedEvents, repeats_last
 from mnc.mongo.unreadable_events import read_large_event
@@ -114,9 +116,6 @@ def test_only_the_last_event_is_repeated(before, is_repeated):
 _SECONDS = count(1)
 """The times of all events."""
 
-_LIMIT = 2
-"""How many documents the server returns at once."""
-
 
 class _Server:
     """Has documents by their `_id`. It is the connection, the client and the database."""
@@ -133,13 +132,16 @@ class _Server:
     def explaining(self):
         return nullcontext()
 
-    def command(self, command, *, codec_options=None, **_):
-        if "killCursors" in command:
-            return {}
-        wanted = bson.decode(bson.encode(command["filter"]))["_id"]["$in"]
+    def with_options(self, **_):
+        return self
+
+    def start_session(self, **_):
+        return nullcontext()
+
+    def cursor_command(self, command, *, codec_options, **_):
+        wanted = bson.decode(bson.encode(command["filter"]), RAW)["_id"]["$in"]
         found = [{"_id": each, "text": self._text} for each in wanted if each in self._ids]
-        cursor = {"id": len(found) > _LIMIT, "firstBatch": found[:_LIMIT]}
-        return bson.decode(bson.encode({"cursor": cursor}), codec_options)
+        return nullcontext([bson.decode(bson.encode(each), codec_options) for each in found])
 
 
 def _event(number, operation, *, is_marked=True, **fields):
@@ -191,12 +193,32 @@ def test_ids_and_documents_may_have_many_kilobytes(size_bytes):
     assert found == [("replace", {"_id": each, "text": text}) for each in (key, 1)]
 
 
+@pytest.mark.parametrize(
+    "value",
+    [
+        DatetimeMS(8_640_000_000_000_000),  # JavaScript's latest date
+        DatetimeMS(-(2**62)),
+        [{"from": DatetimeMS(2**62)}],
+        "not UTF-8: ??",
+    ],
+    ids=["late", "early", "nested", "text"],
+)
+@pytest.mark.parametrize("place", ["shard key", "field of a pipeline"])
+def test_a_value_that_python_cannot_hold_stops_nothing(value, place):
+    """MongoDB stores it, and a replica set's events with it are published, too."""
+    fields = {"documentKey": {"key": value, "_id": 1}} if place == "shard key" else {"own": value}
+    raw = bson.encode(_event(1, "delete", **fields)).replace(b": ??", b": \xff\xfe")
+    found, _ = _read(_Server(1), RawBSONDocument(raw))
+    assert found == [("replace", {"_id": 1, "text": "x"})]
+
+
 def test_documents_that_are_too_large_together_come_in_parts():
     """Each part ends at its last event, so that reading can continue there."""
     events = [_event(number, "delete") for number in range(5)]
     insert = _event(5, "insert", is_marked=False, fullDocument={"_id": 5})
-    found, tokens = _read(_Server(*range(5)), *events, insert)
-    replaced = [("replace", {"_id": number, "text": "x"}) for number in range(5)]
+    text = "x" * 4_000_000
+    found, tokens = _read(_Server(*range(5), text=text), *events, insert)
+    replaced = [("replace", {"_id": number, "text": text}) for number in range(5)]
     assert found == [*replaced, ("insert", {"_id": 5})]
     assert len(tokens) > 1
     assert set(tokens[:-1]) < {event["_id"]["_data"] for event in events}

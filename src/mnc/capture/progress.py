@@ -1,0 +1,69 @@
+"""Decide whether a reader has stalled, whatever the cause. Pure.
+
+MongoDB often holds back events without an error: when a shard is frozen, when a replica set has
+lost its majority, or when the member that is read stops replicating. A list of such causes is never
+complete, so this looks at their common effect. Every reply has a resume token, even if it has no
+events, and in a healthy cluster that token follows the cluster time. A reader has *stalled* if its
+position stays the same for too long, while the cluster time is ahead of it.
+
+Lag is not a stall: a reader that works off a backlog, or reads a delayed secondary, is far behind,
+but its position moves. In an idle replica set, the cluster time doesn't pass the position. A reader
+under backpressure doesn't ask MongoDB at all, so then the lane that it waits for has to move.
+"""
+
+from typing import Final, NamedTuple, Self
+
+from mnc.capture.route import Route
+from mnc.model import ClusterTime, ResumeToken
+
+STALL_S: Final = 30.0
+"""How long a position may stay the same. An idle member writes a no-op every 10 seconds, but skips
+one after another write, so the position of a healthy reader can rest for 20 seconds, plus the time
+until MongoDB's next empty reply."""
+
+_CONFIRMED_STALL_S: Final = 10.0
+"""The limit if MongoDB itself reports that no majority gets its writes. It exceeds the 8 seconds
+between two empty replies."""
+
+BACKPRESSURE_STALL_S: Final = 300.0
+"""The limit while a reader waits for a lane that stores nothing. On a slow link, one event of
+16 MiB takes minutes. A lane reports its own errors after seconds, so this is a last resort."""
+
+
+class Progress(NamedTuple):
+    """How far a reader is. Any change means that it has advanced."""
+
+    position: ResumeToken
+    """The token up to which MongoDB has replied."""
+    backpressure: tuple[ResumeToken, int] | None = None
+    """The frontier and the bytes of the route that the reader waits for; None if there is none."""
+
+    @classmethod
+    def of(cls, position: ResumeToken, *, waits_for: Route | None) -> Self:
+        """Return the progress of a reader, which may be waiting for room in a route."""
+        if waits_for is None:
+            return cls(position)
+        return cls(position, (waits_for.frontier, waits_for.account.held_bytes))
+
+
+class Standstill(NamedTuple):
+    """For how long a reader has had the same progress although there was more to read."""
+
+    progress: Progress
+    lasted_s: float = 0.0
+
+    def after(self, elapsed_s: float, progress: Progress, *, now: ClusterTime | None) -> Self:
+        """Return the standstill at the next look, when the cluster time is `now`.
+
+        `now` is None if the primary doesn't answer. Then it may have writes that the reader lacks.
+        """
+        has_caught_up = now is not None and now <= progress.position.cluster_time
+        if progress != self.progress or (has_caught_up and progress.backpressure is None):
+            return type(self)(progress)
+        return type(self)(progress, self.lasted_s + elapsed_s)
+
+    def is_stall(self, *, is_majority_missing: bool) -> bool:
+        """Return whether the standstill has lasted too long."""
+        if self.progress.backpressure is not None:
+            return self.lasted_s >= BACKPRESSURE_STALL_S
+        return self.lasted_s >= (_CONFIRMED_STALL_S if is_majority_missing else STALL_S)

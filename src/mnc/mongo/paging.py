@@ -1,0 +1,48 @@
+"""Run a query and read all pages of its result. Blocking, so use it in a thread.
+
+MongoDB ends a reply at 16 MiB, whatever `batchSize` or `limit` says, and leaves the rest in a
+cursor. Code that reads only `firstBatch` works until documents grow, and then takes the rest for
+missing. So raw commands that return a cursor go through `read_all`.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from pymongo.database import Database
+from pymongo.read_preferences import Primary, ReadPreference
+
+from mnc.mongo.cursor import RAW, RawDocument
+from mnc.mongo.read_member import ReadMember
+
+
+class ResultTooLargeError(Exception):
+    """A result needs more memory than its caller allows, who should ask for less at once."""
+
+
+def read_all(
+    database: Database[Any],
+    command: Mapping[str, object],
+    *,
+    member: ReadMember | Primary = ReadPreference.PRIMARY,
+    max_bytes: int | None = None,
+) -> Sequence[RawDocument]:
+    """Return all documents of a command such as `find` or `aggregate`, as raw BSON.
+
+    Raises ResultTooLargeError as soon as they exceed `max_bytes` together, and PyMongoError. The
+    cursor is closed in any case.
+    """
+    # Later pages are decoded with the database's options, and need the session of the first one.
+    raw = database.with_options(codec_options=RAW)
+    documents, size_bytes = list[RawDocument](), 0
+    with (
+        database.client.start_session(causal_consistency=False) as session,
+        raw.cursor_command(
+            dict(command), read_preference=member, codec_options=RAW, session=session
+        ) as cursor,
+    ):
+        for document in cursor:
+            size_bytes += len(document.raw)
+            if max_bytes is not None and size_bytes > max_bytes:
+                raise ResultTooLargeError
+            documents.append(document)
+    return documents
