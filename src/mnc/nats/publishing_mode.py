@@ -227,6 +227,8 @@ def takes_chains(config: Mapping[str, Any], *, in_cluster: bool) -> bool:
     Only with one replica on disk, the server writes each atomic batch to a file first. Otherwise
     they cost little, and a chain that breaks may stop a stream with replicas, which any stream of a
     NATS cluster can get. If consumers remove messages, the last event can't tell how much of a
-    broken chain was stored.
+    broken chain was stored. Neither can it if events expire: a chain that breaks because the stream
+    is full leaves no room for a marker, and its events may be gone when there is room again.
     """
-    return not in_cluster and config.get("storage") == "file" and keeps_markers(config)
+    keeps_events = keeps_markers(config) and not config.get("max_age")
+    return not in_cluster and config.get("storage") == "file" and keeps_events

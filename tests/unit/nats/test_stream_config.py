@@ -150,11 +150,12 @@ def test_a_transform_moves_what_it_begins_with(source, expected):
         ({}, True),
         ({"storage": "memory"}, False),
         ({"retention": "workqueue"}, False),
+        ({"max_age": 10**9}, False),
     ],
     ids=str,
 )
 def test_chains_are_for_streams_that_keep_batches_on_a_disk(setting, expected):
-    """In a NATS cluster, in memory, or where consumers remove events, each is an atomic batch."""
+    """In a NATS cluster, in memory, or where events are removed, each is an atomic batch."""
     config = {"storage": "file", "retention": "limits"}
     assert takes_chains({**config, **setting}, in_cluster=False) is expected
     assert not takes_chains(config, in_cluster=True)
