@@ -3,7 +3,7 @@
 #
 # Usage: .scripts/init_nats.sh [options of `nats stream add`, such as --replicas=3 or --max-age=7d]
 #
-# Without it `mnc serve` makes the same stream at its first start, with one replica and no limits.
+# Without it `mnc serve` creates the stream, with the retention of its settings: docs/retention.md.
 # A stream that is there is left alone. Needs the nats command and nats-server 2.12 or newer.
 # NATS_SERVER_URL and NATS_STREAM_NAME are those of the connector.
 set -euo pipefail

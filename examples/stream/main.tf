@@ -21,6 +21,7 @@ resource "jetstream_stream" "cs" {
   name     = "cs" # NATS_STREAM_NAME
   subjects = ["cs.>", "cs_position.*", "cs_deadletter.*"]
   replicas = 3
+  max_age  = 604800 # seconds: seven days
   discard  = "new" # the default loses events that consumers haven't read when the stream is full
 
   # mnc needs these three.

@@ -12,7 +12,7 @@ spec:
   subjects: ["cs.>", "cs_position.*", "cs_deadletter.*"]
   storage: file # NACK's default is memory
   replicas: 3
-  maxAge: 0s # with --control-loop, events would expire after a year
+  maxAge: 168h # seven days; 0s keeps events for ever, and no value for a year with --control-loop
   discard: new # the default loses events that consumers haven't read when the stream is full
   # mnc needs these three.
   allowAtomicPublish: true

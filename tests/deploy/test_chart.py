@@ -22,10 +22,10 @@ def _helm(*arguments):
     return output_of("helm", *arguments)
 
 
-def _deployed(values, folder):
+def _deployed(values, folder, *options):
     path = folder / "values.yaml"
     path.write_text(yaml.safe_dump(values))
-    options = ("--values", str(path), "--kube-version", "1.31")
+    options = ("--values", str(path), "--kube-version", "1.31", *options)
     text = _helm("template", "mnc", str(FOLDER), *options)
     return _by_kind([item for item in yaml.safe_load_all(text) if item])
 
@@ -46,7 +46,9 @@ def test_the_chart_is_up_to_date():
 def test_the_chart_deploys_what_kustomize_does(tmp_path):
     """Whoever changes from one to the other keeps the same instances."""
     image = {"repository": "mnc", "tag": "x"}
-    chart = _deployed({"image": image, "spreadOverNodes": "ScheduleAnyway"}, tmp_path)
+    chart = _deployed(
+        {"image": image, "spreadOverNodes": "ScheduleAnyway"}, tmp_path, "--is-upgrade"
+    )
     del chart["StatefulSet"]["spec"]["template"]["metadata"]["annotations"]
     # kustomize adds a hash to the name of the ConfigMap.
     base = re.sub(r"\bmnc-[0-9a-z]{10}\b", "mnc", json.dumps(rendered("base")))
@@ -59,6 +61,18 @@ def test_settings_reach_the_instances_as_they_are_written(tmp_path):
     found = _deployed({"settings": settings}, tmp_path)["ConfigMap"]["data"]
     written = {"NATS_STREAM_MAX_BYTES": "10737418240", "NATS_CLOUDEVENTS": "true"}
     assert written.items() <= found.items()
+
+
+def test_only_a_new_installation_gets_the_default_retention(tmp_path):
+    """An upgrade would delete the events of a stream that had no limit."""
+
+    def max_age(settings, *options):
+        data = _deployed({"settings": settings}, tmp_path, *options)["ConfigMap"]["data"]
+        return data.get("NATS_STREAM_MAX_AGE")
+
+    assert max_age({}) == "7d"
+    assert max_age({}, "--is-upgrade") is None
+    assert max_age({"NATS_STREAM_MAX_AGE": 0}) == "0"
 
 
 def test_a_misspelt_setting_is_refused():

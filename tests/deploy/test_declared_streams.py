@@ -27,15 +27,16 @@ _OF_NACK = {
 
 _OF_TERRAFORM = {
     **{name: name for name in ("allow_atomic", "allow_msg_ttl", "allow_rollup_hdrs")},
-    **{name: name for name in ("discard", "name", "subjects")},
+    **{name: name for name in ("discard", "max_age", "name", "subjects")},
     "replicas": "num_replicas",
 }
 
 
 def _nack():
     spec = yaml.safe_load((_FOLDER / "nack.yaml").read_text())["spec"]
-    assert (spec.pop("preventDelete"), spec.pop("maxAge")) == (True, "0s")
-    return {"storage": "memory"} | {_OF_NACK[name]: value for name, value in spec.items()}
+    assert (spec.pop("preventDelete"), spec.pop("maxAge")) == (True, "168h")
+    defaults = {"storage": "memory", "max_age": 168 * 3600 * 10**9}
+    return defaults | {_OF_NACK[name]: value for name, value in spec.items()}
 
 
 def _terraform():
@@ -44,7 +45,8 @@ def _terraform():
     assert "prevent_destroy = true" in lifecycle
     arguments = re.findall(r"^  (\w+) += (.+?)(?: #.*)?$", declared, re.MULTILINE)
     defaults = {"storage": "file", "allow_direct": True, "duplicate_window": 120 * 10**9}
-    return defaults | {_OF_TERRAFORM[name]: json.loads(value) for name, value in arguments}
+    config = defaults | {_OF_TERRAFORM[name]: json.loads(value) for name, value in arguments}
+    return config | {"max_age": config["max_age"] * 10**9}
 
 
 @pytest.mark.parametrize("declared", [_nack, _terraform])

@@ -136,6 +136,7 @@ def test_instances_work_together(server, deploy, tmp_path):
     deployment = deploy(nats_server=server, make_stream=False, collections=tuple(names), **_LOGIN)
     uses = ("mnc serve", "NATS_OVERSIZE=objectstore", "several instances", "mnc check")
     _permit(server, deployment, *uses)
+    deployment.settings["NATS_STREAM_MAX_AGE"] = "7d"
     cluster = Cluster(deployment, folder=tmp_path)
     cluster.wait_whole()
     cluster.wait_working()

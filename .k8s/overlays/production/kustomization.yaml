@@ -16,6 +16,8 @@ configMapGenerator:
     behavior: merge
     literals:
       - MONGO_WATCH_COLLECTIONS=users,movies
+      # Deletes older events of an existing stream, too: docs/retention.md.
+      - NATS_STREAM_MAX_AGE=7d
 patches:
   - target:
       kind: StatefulSet
