@@ -80,6 +80,13 @@ def test_absurdly_nested_toml_is_explained(problem, nest, depth):
     assert "nested more than 200 levels deep" in problem(nest(depth))
 
 
+@pytest.mark.parametrize("depth", [300, 900, 5000])
+def test_an_absurdly_nested_pipeline_is_explained(problem, depth):
+    """At some depths, the RecursionError would only come when the change stream is opened."""
+    condition = '{"a":' * depth + "1" + "}" * depth
+    assert "nested too deeply" in problem(MONGO_PIPELINE=f'[{{"$match":{condition}}}]')
+
+
 @pytest.mark.parametrize(
     ("setting", "suffix"), [("MONGO_EXCLUDE_FIELDS", ""), ("MONGO_MASK_FIELDS", ":redact")]
 )
