@@ -24,10 +24,13 @@ from mnc.config.retention import format_age
 from mnc.errors import Reason
 from mnc.finding import format_bytes
 from mnc.nats.stream_config import is_created_by_mnc
-from mnc.nats.writers import MAX_BATCH_BYTES
 from mnc.quoting import shell_word
 
 _NS: Final = 1_000_000_000
+
+BATCHES_IN_LIMIT: Final = 16
+"""At least this many batches fit into a size limit. A stream rejects a whole batch that doesn't
+fit, so a batch as large as the limit would never be stored."""
 
 _FULLEST: Final = 0.9
 """How much of a new size limit may be used already. The rest is for the events that other instances
@@ -72,14 +75,6 @@ def as_config(retention: Retention) -> dict[str, int]:
         "max_bytes": retention.max_bytes or -1,
         "num_replicas": retention.replicas or 1,
     }
-
-
-def largest_batch_bytes(limit_bytes: float) -> int:
-    """Return how large a batch may be for a stream with this size limit; 0 means no limit.
-
-    A stream rejects a whole batch that doesn't fit, so one of its own size would never be stored.
-    """
-    return min(int(limit_bytes) // 16 or MAX_BATCH_BYTES, MAX_BATCH_BYTES)
 
 
 def of_bucket(wanted: Retention, events: Mapping[str, Any], *, expires: bool) -> Retention:

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 from mnc.errors import Reason
 from mnc.finding import format_bytes, format_duration
 from mnc.nats.account import Quota
-from mnc.nats.retention import largest_batch_bytes, retention_in
+from mnc.nats.retention import BATCHES_IN_LIMIT, retention_in
 from mnc.telemetry.status import StreamStatus
 
 WARN_BEFORE_S: Final = 3 * 86400
@@ -29,6 +29,9 @@ _SHORTEST_SPAN_S: Final = 30.0
 
 _EXPIRING_FROM: Final = 0.95
 """From this share of the maximum age on, the net growth already includes what expires."""
+
+_FULL_WITHIN_BYTES: Final = 16 * 2**20
+"""A stream rejects a batch or a payload that doesn't fit, so it is full short of its limit."""
 
 _Info = Mapping[str, Any]
 
@@ -135,7 +138,7 @@ def full_in_s(
     `bytes_per_s` is the net growth, and a `max_age_s` of 0 means that nothing expires.
     """
     room = limit_bytes - size_bytes
-    if room <= largest_batch_bytes(limit_bytes):  # which the stream would reject as a whole
+    if room <= min(limit_bytes / BATCHES_IN_LIMIT, _FULL_WITHIN_BYTES):
         return 0
     if bytes_per_s <= 0:
         return None

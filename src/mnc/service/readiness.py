@@ -97,6 +97,7 @@ class ServiceProbes:
             *self.mongo.replica_set.warnings(),
             *(self.file.warnings() if self.file else ()),
             *(warning for monitor in self.monitors for warning in monitor.warnings()),
+            *self.buckets.warnings(),
         ]
         name = self.settings.nats_stream_name
         publishing = {each: _publishing(stream.mode) for each, stream in self.streams.items()}
