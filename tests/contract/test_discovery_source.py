@@ -82,6 +82,19 @@ async def test_a_rename_shows_both_names(mongo_discovery):
     assert await _seen(source, ["orders_1"], start.cluster_time, count=1) == ["orders_2"]
 
 
+async def test_the_end_of_a_known_collection_is_shown(mongo_discovery):
+    """Discovery releases a collection after its drop or rename."""
+    known, database = ["orders_1", "orders_2", "orders_3"], mongo_discovery.changes.database
+    source = mongo_discovery.source("orders_*")
+    start = await source.current_token()
+    for name in known:
+        await mongo_discovery.insert(name)
+    await trio.to_thread.run_sync(database["orders_2"].drop)
+    await trio.to_thread.run_sync(database["orders_3"].rename, "archive")
+    assert await _seen(source, known, start.cluster_time, count=2) == ["orders_2", "orders_3"]
+    assert await source.existing(among={"orders_1", "orders_2"}) == ["orders_1"]
+
+
 async def test_a_dropped_database_ends_the_stream_once(discovery):
     """Another stream that opens a tick later has the next events."""
     source = discovery.source("*")

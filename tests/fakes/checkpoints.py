@@ -12,8 +12,8 @@ from itertools import count
 import trio
 from tests.fakes.faults import Script, one_millisecond
 
-from mnc.errors import CheckpointError
-from mnc.model import Checkpoint, Namespace
+from mnc.errors import CheckpointError, CheckpointRefusedError
+from mnc.model import NO_MESSAGE, Checkpoint, Namespace, Position
 from mnc.requests import NO_REQUESTS
 
 
@@ -68,6 +68,11 @@ class FakeCheckpointStore:
         checkpoint = await self.load(namespace)
         return checkpoint, self._requests.get(namespace.collection, NO_REQUESTS)
 
+    inspect = load_with_requests
+
+    def forget(self, namespace):
+        """Remember nothing that would have to be freed."""
+
     async def all_requests(self):
         await trio.sleep(self._latency())
         return dict(self._requests)
@@ -104,6 +109,24 @@ class FakeCheckpointStore:
         if fault is not None:
             raise fault
         return [each.collection for each in self.checkpoints if each.database == database]
+
+    async def watched_since(self, database):
+        return dict.fromkeys(await self.watched(database))
+
+    async def load_release(self, discovery):
+        """Have no release record; tests of releases use the real store on `FakeTokenDocuments`."""
+
+    async def check_removal(self):
+        """Refuse it, so that nothing is released."""
+        raise CheckpointRefusedError("this fake deletes no checkpoints")
+
+    async def create_found(self, namespace, checkpoint, *, after):
+        await self.create(namespace, checkpoint)
+
+    async def save_discovery(self, discovery, reached, *, last):
+        position = Position(token=reached)
+        await self.save(discovery, Checkpoint(position=position, stream_seq=NO_MESSAGE))
+        return True
 
     async def create(self, namespace, checkpoint, *, is_paused=False):
         """Store the first checkpoint unless there is one."""

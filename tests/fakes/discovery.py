@@ -2,16 +2,23 @@
 
 import random
 
+from tests.fakes.stream import FakeReleasedMarkers, FakeStream
+
 from mnc.config import CollectionSettings
 from mnc.mongo.change_stream import StartAt
 from mnc.service.discovery import DatabaseDiscovery
+from mnc.service.release import Releaser
 from mnc.telemetry.lane import DiscoveryTelemetry
 from mnc.telemetry.metrics import Metrics
 
 
-def discover(database, selection, known, *, oplog, store, **parts):
+def discover(database, selection, known, *, oplog, store, stream=None, **parts):
     """Build the discovery of a database; `parts` are others than the defaults."""
+    markers = FakeReleasedMarkers(stream or FakeStream())
     usual = {
+        "releaser": Releaser(
+            home=database, store=store, markers_of=lambda _: markers, empty_bucket=_has_no_bucket
+        ),
         "rng": random.Random(0),
         "settings_of": lambda _: CollectionSettings(),
         "observer": DiscoveryTelemetry(database, Metrics()),
@@ -20,7 +27,7 @@ def discover(database, selection, known, *, oplog, store, **parts):
     return DatabaseDiscovery(
         database=database,
         known=frozenset(known),
-        wants=selection.wants,
+        selection=selection,
         source=FakeDiscoverySource(oplog, selection.wants),
         store=store,
         **usual | parts,
@@ -37,15 +44,21 @@ class FakeDiscoverySource:
     async def current_token(self):
         return await self._oplog.current_token()
 
-    async def existing(self):
+    async def existing(self, *, among=None):
         # As long as a question to the server takes, with its faults.
         await self._oplog.current_token()
-        return [name for name in self._oplog.collections() if self._wants(name)]
+        wants = self._wants if among is None else among.__contains__
+        return list(filter(wants, self._oplog.collections()))
 
     async def open(self, known, *, since):
         stream = await self._oplog.open((), start=StartAt(since))
         stream.passes = lambda name: self._wants(name) and name not in known
+        stream.shows_end = self._wants
         return stream
+
+
+async def _has_no_bucket(*_):
+    return True
 
 
 async def _no_markers():

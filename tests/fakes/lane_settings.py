@@ -52,6 +52,9 @@ class FakeLaneSettings:
     def form(self, collection):
         """Have no buckets."""
 
+    def searched_in(self, collection):
+        """Name them all."""
+
     def of(self, collection):
         return self._settings_of(self.own_streams.get(collection, self._stream))
 

@@ -26,6 +26,8 @@ _BEGIN_S = 1_700_000_000
 
 _MAX_PAYLOAD_BYTES = 1024 * 1024
 
+RELEASE_MARKER = "$released"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unanswered:
@@ -146,6 +148,14 @@ class FakeStream:
 
     recheck_position = read_position
 
+    def forget_collection(self, collection):
+        """Remember nothing that would have to be freed."""
+
+    async def markers(self):
+        """See `JetStream.markers`."""
+        await self._answer()
+        return [marker.position for marker in self._markers.values()]
+
     async def last_seq(self):
         """See `JetStream.last_seq`."""
         await self._answer()
@@ -248,6 +258,18 @@ class FakeStream:
         self._land()
         self._synced_seq = self._last_seq
         self._keep([])
+
+    def expire(self):
+        """Remove what has a limited lifetime: all events, and markers of released collections."""
+        self._keep(
+            [
+                it
+                for it in self.messages
+                if isinstance(it.content, Checkpoint)
+                and (not it.content.position.is_released or it.collection == RELEASE_MARKER)
+            ]
+        )
+        self._stored_at.clear()
 
     def back_up(self):
         """Return the present messages for `restore`."""
@@ -373,6 +395,42 @@ class FakeStream:
         backfill = _without_query(last.backfill)
         position = replace(marker.position, token=last.token, backfill=backfill)
         return replace(marker, position=position)
+
+
+class FakeReleasedMarkers:
+    """See `ReleasedMarkers`. They expire with `FakeStream.expire`."""
+
+    def __init__(self, stream):
+        self._stream = stream
+
+    async def position(self, collection):
+        return await self._stream.read_position(collection)
+
+    async def can_expire(self):
+        return True
+
+    async def note_release(self, position):
+        last = await self._stream.read_position(RELEASE_MARKER)
+        if last is None or last.position.token < position.token:
+            await self._replace(RELEASE_MARKER, position, 0 if last is None else last.stream_seq)
+
+    async def expire(self, collection, *, before):
+        last = await self._stream.read_position(collection)
+        if last is None or last.stream_seq == 0 or last.position.is_released:
+            return True
+        if last.position.token >= before:
+            return False
+        try:
+            await self._replace(collection, last.position, last.stream_seq)
+        except errors.FenceLostError:
+            return False
+        return True
+
+    async def _replace(self, collection, position, fence):
+        released = replace(position, is_released=True)
+        await self._stream.publish(
+            Batch(collection=collection, position=released, expected_seq=fence)
+        )
 
 
 def _without_query(backfill):

@@ -20,6 +20,7 @@ from types import SimpleNamespace
 import bson
 import trio
 from bson import Timestamp
+from pymongo import DeleteOne
 from pymongo.errors import BulkWriteError, PyMongoError
 from tests.fakes.faults import Script, one_millisecond
 from tests.fakes.source import DATABASE
@@ -151,13 +152,21 @@ class FakeTokenDocuments:
         self._note_change()
         return SimpleNamespace(matched_count=0 if is_new else 1)
 
+    def delete_one(self, query):
+        if (found := self.find_one(query)) is not None:
+            del self._documents[_key(found)]
+            self._note_change()
+
     def bulk_write(self, writes, *, ordered):
         """Carry out each of the updates, whatever becomes of the others."""
         assert not ordered
         failures = []
         for index, write in enumerate(writes):
             try:
-                self.update_one(write._filter, write._doc, upsert=bool(write._upsert))
+                if isinstance(write, DeleteOne):
+                    self.delete_one(write._filter)
+                else:
+                    self.update_one(write._filter, write._doc, upsert=bool(write._upsert))
             except BulkWriteError as error:
                 failures += [it | {"index": index} for it in error.details["writeErrors"]]
         if failures:

@@ -54,6 +54,24 @@ def resume_from(
     return reached
 
 
+def after_release(reached: Checkpoint | None, stored: Checkpoint) -> Checkpoint | None:
+    """Return a collection's position in the stream in the form that `resume_from` needs.
+
+    After a release, the stream may still have the expiring marker or the last event of a dropped
+    collection. Nothing is left to publish between that position and the one at which discovery
+    found the name again, and the oplog may no longer reach back to it. So the position gets the id
+    of the checkpoint collection, which makes `resume_from` begin where the new collection began.
+    """
+    if reached is None or stored.first is None or reached.position.token >= stored.first.token:
+        return reached
+    # In a stream without markers, the last event is the fence, so only the checkpoint can tell.
+    is_event = reached.position.store is None
+    has_lost_marker = reached.stream_seq == NO_MESSAGE or stored.found_after is not None
+    if not (reached.position.is_released or (is_event and has_lost_marker)):
+        return reached
+    return replace(reached, position=replace(reached.position, store=stored.first.store))
+
+
 def _continues(copy: Checkpoint, reached: Checkpoint) -> bool:
     """Say whether a copy proves that there are no changes between the stream's position and it."""
     there, here = reached.position, copy.position

@@ -10,24 +10,44 @@ from secrets import token_hex
 from typing import Any, Final
 
 import trio
-from pymongo import UpdateOne
+from pymongo import DeleteOne, UpdateOne
 from pymongo.collection import Collection as MongoCollection
 from pymongo.errors import BulkWriteError, OperationFailure, PyMongoError
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import ReadPreference
 
 from mnc.errors import CheckpointError, CheckpointRefusedError, MncError, isolated
-from mnc.model import ALL_DATABASES, SINGLE_INSTANCE, Checkpoint, Namespace, Position, ResumeToken
+from mnc.model import (
+    ALL_DATABASES,
+    NO_MESSAGE,
+    SINGLE_INSTANCE,
+    Checkpoint,
+    Namespace,
+    Position,
+    ReleaseRecord,
+    ResumeToken,
+)
 from mnc.mongo import own_documents
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.failures import UNAUTHORIZED, checkpoint_error
-from mnc.mongo.own_documents import PAUSED, STORE_KEY, StreamOf, TokenDocument, read_checkpoint
+from mnc.mongo.own_documents import (
+    FOUND_AFTER,
+    PAUSED,
+    RELEASE,
+    RELEASED_AT,
+    STORE_KEY,
+    StreamOf,
+    TokenDocument,
+    read_checkpoint,
+)
 from mnc.requests import NO_REQUESTS, Requests
 from mnc.tasks import BatchedCalls
 
 _DUPLICATE_KEY = 11000
 
 _Key = dict[str, str]
+
+_Write = UpdateOne | DeleteOne
 
 
 class MongoCheckpointStore:
@@ -54,6 +74,7 @@ class MongoCheckpointStore:
         but MongoDB would need two attempts to find that out."""
         self._find = BatchedCalls(self._find_all)
         self._write = BatchedCalls(self._write_all)
+        self._find_release = BatchedCalls(self._find_releases)
 
     @property
     def _documents(self) -> MongoCollection[TokenDocument]:
@@ -65,13 +86,22 @@ class MongoCheckpointStore:
         return read_checkpoint(found[0]) if found else None
 
     async def load_with_requests(self, namespace: Namespace) -> tuple[Checkpoint | None, Requests]:
-        """Return the same, and what operators ask. Raises CheckpointError."""
+        """Like `inspect`, for the lane that will save the collection's checkpoints."""
+        checkpoint, requests = await self.inspect(namespace)
+        if checkpoint is not None:
+            self._loaded[namespace] = checkpoint.position.token
+        return checkpoint, requests
+
+    async def inspect(self, namespace: Namespace) -> tuple[Checkpoint | None, Requests]:
+        """Return a collection's checkpoint, and what operators ask. Raises CheckpointError."""
         document, store = await self._find_with_id(namespace)
         if document is None:
             return None, NO_REQUESTS
-        checkpoint = read_checkpoint(document, store=store)
-        self._loaded[namespace] = checkpoint.position.token
-        return checkpoint, own_documents.read_requests(document)
+        return read_checkpoint(document, store=store), own_documents.read_requests(document)
+
+    def forget(self, namespace: Namespace) -> None:
+        """Free what is remembered of a collection that has no lane here."""
+        self._loaded.pop(namespace, None)
 
     async def identity(self) -> str | None:
         """Return the random id that the first token document came with; None if there is none.
@@ -172,10 +202,16 @@ class MongoCheckpointStore:
 
         Raises CheckpointError.
         """
+        return list(await self.watched_since(database))
+
+    async def watched_since(self, database: str) -> Mapping[str, ResumeToken | None]:
+        """Like `watched`, with the `Checkpoint.found_after` of each collection."""
         query = {} if database == ALL_DATABASES else {"_id.database": database}
-        documents = await self._search(query, ["_id"])
-        found = (own_documents.watched_namespace(it["_id"], self._stream_of) for it in documents)
-        return [namespace.name_in(database) for namespace in found if namespace]
+        return {
+            namespace.name_in(database): own_documents.read_found_after(document)
+            for document in await self._search(query, ["_id", FOUND_AFTER])
+            if (namespace := own_documents.watched_namespace(document["_id"], self._stream_of))
+        }
 
     async def create(
         self, namespace: Namespace, checkpoint: Checkpoint, *, is_paused: bool = False
@@ -229,6 +265,106 @@ class MongoCheckpointStore:
             )
         )
 
+    # --- discovery, and the release of dropped collections ---------------------------------------
+    #
+    # `discovery` is the namespace of a discovery's own document. All of these methods raise
+    # CheckpointError, and can be repeated after a cancellation.
+
+    async def create_found(
+        self, namespace: Namespace, checkpoint: Checkpoint, *, after: ReleaseRecord | None
+    ) -> None:
+        """Store the first checkpoint of a collection that discovery has found, unless it has one.
+
+        `after` is the release record if that covers the collection. An obsolete checkpoint is
+        replaced then, and its requests are kept.
+        """
+        found_after = None if after is None else after.token
+        first = replace(checkpoint, first=checkpoint.position, found_after=found_after)
+        stored, _ = await self.create(namespace, first)
+        self.forget(namespace)
+        if after is not None and stored.found_after != after.token:
+            query = {"_id": self._key(namespace), **_found_before(after)}
+            await self._apply(UpdateOne(query, {"$set": self._fields(first)}, upsert=True))
+
+    async def load_release(self, discovery: Namespace) -> ReleaseRecord | None:
+        """Return the last release record of a discovery, if one is in force."""
+        return await self._find_release(discovery)
+
+    async def _find_releases(self, calls: Sequence[Namespace]) -> Sequence[ReleaseRecord | None]:
+        """Read each record once, because thousands of lanes may start together."""
+        records = dict.fromkeys(calls, None) | {
+            discovery: await self._read_release(document)
+            for discovery in set(calls)
+            for document in await self._find([self._key(discovery)])
+        }
+        return [records[discovery] for discovery in calls]
+
+    async def _read_release(self, document: TokenDocument) -> ReleaseRecord | None:
+        record = own_documents.read_release(document)
+        if record is None or not read_checkpoint(document).is_for_marker:
+            return record
+        # A version that doesn't even write `record` has advanced the position since.
+        unchanged = {"_id": document["_id"], "token": document["token"]}
+        await self._apply(UpdateOne(unchanged, {"$unset": {"record": ""}}))
+        return None
+
+    async def save_discovery(
+        self, discovery: Namespace, reached: ResumeToken, *, last: ReleaseRecord | None
+    ) -> bool:
+        """Advance the position of a discovery, unless `last` isn't its last release record.
+
+        Returns whether it is. Without a record, a missing document is written again.
+        """
+        query = {"_id": self._key(discovery), "token": {"$lt": reached.data}}
+        update = {"$set": self._discovery_fields(reached, last)}
+        await self._apply(UpdateOne(query | _has_record(last), update, upsert=last is None))
+        return bool(await self._search({"_id": self._key(discovery), **_has_record(last)}, ["_id"]))
+
+    async def save_release(
+        self, discovery: Namespace, record: ReleaseRecord, *, last: ReleaseRecord | None
+    ) -> bool:
+        """Store a record in place of `last`, with its token as the position of discovery.
+
+        Returns False if another instance has stored another record or a later position.
+        """
+        query = {"_id": self._key(discovery), "token": {"$lte": record.token.data}}
+        fields = self._discovery_fields(record.token, record)
+        update = {"$set": fields | {RELEASE: own_documents.release_fields(record)}}
+        # Not in a batch, whose result wouldn't say whether this very write has matched.
+        result = await self._connection.ask_store(
+            self._documents.update_one, query | _has_record(last), update
+        )
+        return result.matched_count == 1
+
+    async def check_removal(self) -> None:
+        """Raise CheckpointRefusedError unless the user may delete checkpoints."""
+        try:
+            await self._connection.ask_store(self._documents.delete_one, {"_id": {"$in": []}})
+        except CheckpointRefusedError as error:
+            if error.code != UNAUTHORIZED:
+                raise
+            raise CheckpointRefusedError(
+                "dropped collections keep their lanes, because the user in MONGO_URI may not "
+                "delete checkpoints",
+                remedy="grant the action remove on MONGO_RESUME_TOKENS_COLLECTION",
+                code=error.code,
+            ) from error
+
+    async def remove_obsolete(self, namespace: Namespace, record: ReleaseRecord) -> None:
+        """Delete a released collection's checkpoint, unless it was found again or has requests."""
+        idle = {name: {"$exists": False} for name in (*own_documents.OF_BACKFILLS, PAUSED)}
+        await self._apply(DeleteOne({"_id": self._key(namespace), **_found_before(record), **idle}))
+
+    def _discovery_fields(
+        self, reached: ResumeToken, record: ReleaseRecord | None
+    ) -> TokenDocument:
+        fields = self._fields(Checkpoint(position=Position(token=reached), stream_seq=NO_MESSAGE))
+        if record is not None:
+            fields["record"]["releasedAt"] = record.token.data
+        return fields
+
+    # --- commands --------------------------------------------------------------------------------
+
     async def _all_streams(self) -> Sequence[str]:
         """Return the streams that have documents."""
         async with self._finding_streams:
@@ -239,7 +375,7 @@ class MongoCheckpointStore:
                 )
             return self._streams
 
-    async def _apply(self, write: UpdateOne) -> None:
+    async def _apply(self, write: _Write) -> None:
         """Carry out a write with others. Raises CheckpointError, but not for a duplicate key."""
         error = await self._write(write)
         if error is not None:
@@ -261,7 +397,7 @@ class MongoCheckpointStore:
             for keys in calls
         ]
 
-    async def _write_all(self, writes: Sequence[UpdateOne]) -> Sequence[CheckpointError | None]:
+    async def _write_all(self, writes: Sequence[_Write]) -> Sequence[CheckpointError | None]:
         """Return an error for each write, or None if it succeeded."""
 
         def write() -> None:
@@ -300,6 +436,16 @@ def _earlier_than(position: Position) -> Mapping[str, object]:
     if position.backfill is not None:
         return {"$or": [earlier, {"epoch": {"$lt": position.epoch}}]}
     return {**earlier, "$or": [{"snapshot": None}, {"epoch": {"$lte": position.epoch}}]}
+
+
+def _found_before(record: ReleaseRecord) -> Mapping[str, object]:
+    """Return a query for the checkpoints that are obsolete if `record` covers their collection."""
+    return {"$or": [{FOUND_AFTER: None}, {FOUND_AFTER: {"$lt": record.token.data}}]}
+
+
+def _has_record(record: ReleaseRecord | None) -> dict[str, object]:
+    """Return a query for discovery's document if it has this release record, or none."""
+    return {RELEASED_AT: {"$exists": False} if record is None else record.token.data}
 
 
 def _errors(error: BulkWriteError, *, count: int) -> Sequence[PyMongoError | None]:

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from functools import cache, partial
 from itertools import islice
 from typing import Any
@@ -18,7 +19,7 @@ from mnc.mongo.connection import Client, MongoConnection
 from mnc.mongo.cursor import Stage
 from mnc.mongo.documents import collection_kinds
 from mnc.mongo.failures import source_error, unwatchable
-from mnc.mongo.name_filter import NAME, has_collection, is_among
+from mnc.mongo.name_filter import NAME, has_collection, is_among, name_in
 from mnc.tasks import for_each
 
 _LISTED_TOGETHER = 16
@@ -63,23 +64,28 @@ class MongoDiscoverySource:
         """Return a token after everything that is committed. Raises SourceError."""
         return await MongoChangeSource(self._connection, options=self._options).current_token()
 
-    async def existing(self) -> Collection[str]:
-        """Return the existing collections that match. Raises SourceError."""
+    async def existing(self, *, among: AbstractSet[str] | None = None) -> Collection[str]:
+        """Return the existing collections that match, or only those `among` some names.
+
+        Raises SourceError.
+        """
         found: list[Namespace] = []
 
         async def find(databases: Sequence[str]) -> None:
             found.extend(await self._connection.ask_source(self._list, databases))
 
         databases: Sequence[str] = [self._database]
-        if self._database == ALL_DATABASES:
+        if among is not None:
+            databases = list({Namespace.within(self._database, name).database for name in among})
+        elif self._database == ALL_DATABASES:
             databases = await self._connection.ask_source(_databases, self._connection.client)
         parts = range(0, len(databases), _LISTED_TOGETHER)
         await for_each([databases[at : at + _LISTED_TOGETHER] for at in parts], find)
         names = (namespace.name_in(self._database) for namespace in found)
-        return [name for name in names if self._selection.wants(name)]
+        return list(filter(self._selection.wants if among is None else among.__contains__, names))
 
     async def open(self, known: Collection[str], *, since: ClusterTime) -> MongoChangeStream:
-        """Open a change stream of the matching collections, except for `known`.
+        """Open a change stream of the matching collections; of `known`, only drops and renames.
 
         Its events have no document. Raises ForeignPositionError if `since` is in the future, and
         other SourceErrors. If `since` is no longer in the oplog, either this or the first reply
@@ -121,8 +127,13 @@ def _matches_any(expressions: Iterable[str]) -> Mapping[str, object]:
 
 
 def _filter(selection: Selection, known: Collection[str], *, database: str) -> Mapping[str, object]:
-    """Return an expression for names that the globs select and that aren't in `known`."""
-    is_ruled_out = {"$or": [is_among(known), _matches_any(selection.excluded)]}
+    """Return an expression for names that the globs select and that aren't in `known`.
+
+    Known names pass, too, when their collection is dropped or renamed.
+    """
+    is_ending = {"$in": ["$operationType", ["drop", "rename"]]}
+    stays = {"$not": [{"$and": [is_ending, {"$eq": [NAME, name_in("ns", database=database)]}]}]}
+    is_ruled_out = {"$or": [{"$and": [stays, is_among(known)]}, _matches_any(selection.excluded)]}
     is_new = {"$and": [_matches_any(selection.included), {"$not": [is_ruled_out]}]}
     # Views and time series have none, and only expanded events tell of them.
     has_uuid = {"$ne": [{"$type": "$collectionUUID"}, "missing"]}

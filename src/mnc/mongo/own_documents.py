@@ -16,6 +16,11 @@ The requests are in fields of their own: `snapshotRequestedAt`, with `snapshotWh
 time of a request is its number. `published` has the number of documents of the last snapshot,
 unless it was cancelled or another one was requested.
 
+Discovery's own document has the last `ReleaseRecord` in `release`, which is `{included, excluded,
+kept}`, with its token in `record.releasedAt`. Earlier versions overwrite `record`, and so they
+invalidate a release record that they don't maintain. `foundAfter` in a collection's document is
+the token of the release record that was in force when discovery found the collection.
+
 If two NATS servers have a stream of the same name, two connectors may use the same token documents.
 To notice that, each notes its stream in `{_id: {kind: "stream", name, created}, usedAt}`. The time
 of the stream's creation tells them apart.
@@ -52,6 +57,7 @@ from mnc.model import (
     GroupRecord,
     Namespace,
     Position,
+    ReleaseRecord,
     ResumeToken,
     Snapshot,
     StreamSeq,
@@ -78,6 +84,9 @@ REWIND_ERROR: Final = "rewindError"
 CANCEL: Final = "snapshotCancelledAt"
 PUBLISHED: Final = "published"
 PAUSED: Final = "paused"
+RELEASE: Final = "release"
+RELEASED_AT: Final = "record.releasedAt"
+FOUND_AFTER: Final = "foundAfter"
 
 OF_SNAPSHOTS: Final = (SNAPSHOT, SNAPSHOT_WHERE, SNAPSHOT_SPEED)
 
@@ -133,6 +142,8 @@ def fields_of(checkpoint: Checkpoint) -> TokenDocument:
             fields["copied"] = checkpoint.position.token.data
     if checkpoint.first is not None:
         fields["first"] = _position_fields(checkpoint.first)
+    if checkpoint.found_after is not None:
+        fields[FOUND_AFTER] = checkpoint.found_after.data
     if checkpoint.published is not None:
         fields[PUBLISHED] = checkpoint.published
     return fields | {
@@ -171,6 +182,33 @@ def read_checkpoint(document: TokenDocument, *, store: str | None = None) -> Che
             first=first and read(first),
             copied=copied and ResumeToken(copied),
             is_for_marker=not is_current,
+            found_after=read_found_after(document),
+        )
+
+
+def read_found_after(document: TokenDocument) -> ResumeToken | None:
+    """Return the `Checkpoint.found_after` of a document."""
+    found = document.get(FOUND_AFTER)
+    return ResumeToken(found) if isinstance(found, str) else None
+
+
+def release_fields(record: ReleaseRecord) -> TokenDocument:
+    """Return the value of RELEASE, which has all of a record but its token."""
+    return {"included": record.included, "excluded": record.excluded, "kept": sorted(record.kept)}
+
+
+def read_release(document: TokenDocument) -> ReleaseRecord | None:
+    """Return the release record in discovery's document. Raises like `read_checkpoint`."""
+    with _explaining(document):
+        token = (document.get("record") or {}).get("releasedAt")
+        if token is None:
+            return None
+        fields = document[RELEASE]
+        return ReleaseRecord(
+            token=ResumeToken(token),
+            included=tuple(fields["included"]),
+            excluded=tuple(fields["excluded"]),
+            kept=frozenset(fields["kept"]),
         )
 
 

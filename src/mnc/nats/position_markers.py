@@ -161,8 +161,8 @@ def encode_position(
     """Return a marker's payload.
 
     That is JSON with the fields `token`, `typeBits`, `clusterTime`, `epoch`, `snapshot`,
-    `lastEvent`, `quietSince`, `store`, `form`, `database`, `paused`, `events`, `earlier`,
-    `previous` and `settings`, but without those that are empty or as usual.
+    `lastEvent`, `quietSince`, `store`, `form`, `database`, `paused`, `released`, `events`,
+    `earlier`, `previous` and `settings`, but without those that are empty or as usual.
 
     `events` is the filter for the events after it, unless that is the common one, and `earlier` has
     those for older events that differ. `previous` is the link to the collection's last event, and
@@ -174,6 +174,7 @@ def encode_position(
         "clusterTime": token.cluster_time,
         "database": position.database,
         "paused": position.is_paused or None,
+        "released": position.is_released or None,
         "events": events,
         "earlier": earlier or None,
         "previous": previous,
@@ -219,7 +220,9 @@ def read_marker(message: StreamMessage) -> Checkpoint:
             f"the last message of {message.subject} isn't a position marker",
             remedy="if a person published it, remove it: mnc continues from its token document",
         ) from error
-    position = replace(position, is_paused=bool(fields.get("paused")))
+    position = replace(
+        position, is_paused=bool(fields.get("paused")), is_released=bool(fields.get("released"))
+    )
     return Checkpoint(position=position, stream_seq=message.stream_seq)
 
 

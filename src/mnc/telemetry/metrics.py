@@ -182,6 +182,12 @@ class Metrics:
         self._left_at[database, collection] = self._clock()
         self._forget()
 
+    def forget(self, database: str, collection: str) -> None:
+        """Remove all series of a collection."""
+        self._left_at.pop((database, collection), None)
+        for family in self.by_collection:
+            family.remove(database, collection)
+
     def exposition(self) -> Iterator[bytes]:
         """Yield all metrics as Prometheus's text, in small chunks so that other tasks can run."""
         self._forget()
@@ -193,9 +199,7 @@ class Metrics:
         before = self._clock() - _KEPT_S
         left = takewhile(lambda item: item[1] < before, self._left_at.items())
         for name, _ in tuple(islice(left, _FORGOTTEN_AT_ONCE)):
-            del self._left_at[name]
-            for family in self.by_collection:
-                family.remove(*name)
+            self.forget(*name)
 
 
 class Series:

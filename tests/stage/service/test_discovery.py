@@ -17,8 +17,8 @@ from trio_util import AsyncValue, run_and_cancelling
 
 from mnc.config import LostHistory, Selection, Selections
 from mnc.errors import CheckpointUnavailableError, SourceRefusedError, SourceUnavailableError
-from mnc.model import ClusterTime, Namespace, Position
-from mnc.service.discovery import DISCOVERY_NAME, Discovery
+from mnc.model import DISCOVERY_NAME, ClusterTime, Namespace, Position
+from mnc.service.discovery import Discovery
 
 _AWAY = SourceUnavailableError("away")
 _NOT_WRITABLE = CheckpointUnavailableError("away")

@@ -1,0 +1,101 @@
+"""Tenants that come and go leave nothing behind, and lose or duplicate no event."""
+
+import pytest
+from tests.cluster import Cluster
+from tests.deployment import TOKENS
+from tests.jetstream import ask_jetstream, read_messages
+from tests.waiting import wait_until
+
+_RELEASED_S = 120
+
+
+def _markers(deployment):
+    """Return the names of the collections that have a position marker."""
+    query = {"subjects_filter": f"{deployment.stream}_position.*"}
+    info = ask_jetstream(deployment.nats_url, f"STREAM.INFO.{deployment.stream}", query)
+    names = {subject.partition(".")[2] for subject in info["state"].get("subjects", ())}
+    return {name for name in names if "released" not in name}
+
+
+def _wait_until_only(deployment, *names):
+    """Wait until no other collection has a checkpoint or a marker."""
+
+    def is_released():
+        checkpoints = set(deployment.db[TOKENS].distinct("_id.collection")) - {""}
+        return checkpoints == _markers(deployment) == set(names)
+
+    wait_until(is_released, timeout_s=_RELEASED_S, what="the release of the dropped collections")
+
+
+def _insert(deployment, *names):
+    for name in names:
+        deployment.db[name].insert_many({"n": number} for number in range(5))
+    return 5 * len(names)
+
+
+@pytest.mark.slow
+def test_a_stale_instance_cannot_undo_a_release(deploy, tmp_path):
+    """The leader stalls while its collections are dropped, released and recreated."""
+    tenants = [f"tenant_{number}" for number in range(6)]
+    deployment = deploy(collections=tenants, MONGO_WATCH_COLLECTIONS="tenant_*")
+    cluster = Cluster(deployment, folder=tmp_path)
+    for instance in cluster.instances.values():
+        instance.wait_ready(timeout_s=60)
+    events = _insert(deployment, *tenants)
+    assert deployment.oracle.report(timeout_s=60).is_exact
+    stale = cluster.instances[cluster.leader()]
+    stale.pause()
+    events += _insert(deployment, *tenants)
+    for name in tenants[1:-1]:
+        deployment.db.drop_collection(name)
+    deployment.db[tenants[-1]].rename("archive")
+    _wait_until_only(deployment, tenants[0])
+    for instance in cluster.instances.values():
+        if instance is not stale:
+            assert "tenant_1" not in instance.get("/status").text
+            assert "tenant_1" not in instance.get("/metrics").text
+    events += _insert(deployment, *tenants[:3])
+    stale.resume()
+    events += _insert(deployment, *tenants)
+    deployment.finish(events)
+
+
+@pytest.mark.slow
+def test_the_bucket_of_a_released_collection_is_emptied_and_filled_again(deploy):
+    """Its tenant's database is dropped while no instance runs, and recreated after the release."""
+    deployment = deploy(
+        collections=(),
+        NATS_KV_BUCKET="{collection}",
+        NATS_PAYLOAD="document",
+        MONGO_SNAPSHOT="when_needed",
+    )
+    database = deployment.client[f"{deployment.database}_acme"]
+    deployment.settings["MONGO_WATCH_COLLECTIONS"] = f"{deployment.database}_*.orders"
+
+    def keys():
+        streams = ask_jetstream(deployment.nats_url, "STREAM.NAMES")["streams"]
+        return {
+            message.subject.rpartition(".")[2]
+            for name in streams
+            if name.startswith("KV_") and deployment.database in name
+            for message in read_messages(deployment.nats_url, name)
+            if "KV-Operation" not in message.headers and "=" not in message.subject
+        }
+
+    try:
+        connector = deployment.start_ready()
+        database.orders.insert_one({"_id": "old"})
+        wait_until(lambda: keys() == {"old"}, timeout_s=60, what="the document in the bucket")
+        connector.kill()
+        deployment.client.drop_database(database.name)
+        connector = deployment.start_ready()
+        _wait_until_only(deployment)
+        assert keys() == set()
+        assert connector.collections() == []
+        assert connector.troubles() == []
+        connector.kill()
+        database.orders.insert_one({"_id": "new"})
+        deployment.start_ready()
+        wait_until(lambda: keys() == {"new"}, timeout_s=60, what="the new document in the bucket")
+    finally:
+        deployment.client.drop_database(database.name)

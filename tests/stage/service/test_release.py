@@ -1,0 +1,438 @@
+"""Dropped collections that a glob found are released, and nothing is lost or published twice."""
+
+import inspect
+import math
+import random
+from contextlib import asynccontextmanager
+from itertools import count
+from types import SimpleNamespace
+
+import pytest
+import trio
+import trio.lowlevel
+from tests.fakes.discovery import discover
+from tests.fakes.source import DATABASE, FakeSource
+from tests.fakes.stream import RELEASE_MARKER, FakeStream
+from tests.fakes.token_documents import FakeTokenDocuments
+from tests.fakes.virtual_time import run_in_virtual_time, virtual_time
+from tests.soak import SOAK, seeds
+from tests.stage.process import Process
+from trio_util import AsyncBool, AsyncValue, run_and_cancelling
+
+from mnc.config import Settings
+from mnc.lane.settings import LaneSettings
+from mnc.model import DISCOVERY_NAME, Namespace
+from mnc.mongo.checkpoint_store import MongoCheckpointStore
+from mnc.mongo.requests import MongoRequests
+from mnc.service.discovery import Discovery
+from mnc.service.notices import watch_requests
+
+_SETTLED_S = 60
+"""Long enough for a release and its clean-up."""
+
+_SETTINGS = Settings(
+    mongo_uri=f"mongodb://127.0.0.1:27017/{DATABASE}",
+    mongo_watch_collections=("tenant_*", "tenant_named"),
+    nats_server_url="nats://127.0.0.1:4222",
+    nats_stream_name="cs",
+)
+
+
+class _Servers:
+    """MongoDB and NATS, which outlive the instances."""
+
+    def __init__(self):
+        self.source = FakeSource()
+        self.source.tick(seconds=600)
+        self.documents = FakeTokenDocuments(self.source)
+        self.stream = FakeStream(duplicate_window_s=0)
+        self.requests = MongoRequests(self.documents, collection="", stream_of=lambda _: "cs")
+        self.epochs = count(1)
+        self._expired = []
+
+    def expire(self):
+        """Let all events expire, and the markers of released collections."""
+        self._expired += self.stream.events
+        self.stream.expire()
+
+    def drop_database(self):
+        self.source.drop_database()
+        self.documents.drop()
+
+    def assert_exact(self, *names):
+        events = [*self._expired, *self.stream.events]
+        for name in names:
+            published = [it.token for it in events if it.subject.startswith(f"cs.{name}.")]
+            assert published == self.source.tokens(name), name
+
+    @property
+    def checkpoints(self):
+        return self.documents.collections(lambda _: "cs") - {DISCOVERY_NAME}
+
+    @property
+    def markers(self):
+        markers = (it for it in self.stream.messages if "_position" in it.subject)
+        return {it.collection for it in markers} - {RELEASE_MARKER}
+
+    @asynccontextmanager
+    async def instance(self):
+        """Run an instance that takes over from all earlier ones; leaving the block kills it."""
+        instance = _Instance(self)
+        async with run_and_cancelling(instance.run):
+            await trio.lowlevel.checkpoint()
+            yield instance
+
+
+class _Stalling:
+    """A driver whose calls wait, before and after they reach the server, while a process stalls."""
+
+    def __init__(self, driver, stall):
+        self._driver, self._stall = driver, stall
+
+    def __getattr__(self, name):
+        found = getattr(self._driver, name)
+        if not inspect.iscoroutinefunction(found):
+            return found
+
+        async def call(*args, **kwargs):
+            await self._stall()
+            result = await found(*args, **kwargs)
+            await self._stall()
+            return result
+
+        return call
+
+
+class _Instance:
+    """A leader that owns all collections, and never learns that it was replaced."""
+
+    def __init__(self, servers):
+        self.is_stalled = AsyncBool(False)
+        self.steps_left = math.inf
+        """After how many more steps it stalls. A call to a server has two."""
+        self._epoch = next(servers.epochs)
+        store = MongoCheckpointStore(servers.documents, collection="", stream_of=lambda _: "cs")
+        self._store, self._source, stream = (
+            _Stalling(it, self._stall) for it in (store, servers.source, servers.stream)
+        )
+        world = SimpleNamespace(source=self._source, store=self._store, streams={"cs": stream})
+        self._process = Process(world, settings=LaneSettings(_SETTINGS, None))
+
+        def build(*selected):
+            drivers = {"oplog": self._source, "store": self._store, "stream": stream}
+            return discover(*selected, **drivers, markers=stream.markers)
+
+        self._discovery = Discovery(AsyncValue(_SETTINGS.selections), build)
+        self._process.supervisor.is_released = self._discovery.is_released
+
+    @property
+    def lanes(self):
+        return set(self._process.lanes) - {"tenant_named"}
+
+    @property
+    def metrics(self):
+        return b"".join(self._process.metrics.exposition()).decode()
+
+    async def run(self):
+        supervisor = self._process.supervisor
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._process.run)
+            nursery.start_soon(watch_requests, self._store, supervisor, self._source, DATABASE)
+            await self._discovery.run(self._assign)
+
+    def _assign(self):
+        self._process.assign(*self._discovery.known, epoch=self._epoch)
+
+    async def _stall(self):
+        self.steps_left -= 1
+        if self.steps_left == 0:
+            self.is_stalled.value = True
+        if self.is_stalled.value:
+            await self.is_stalled.wait_value(False)
+
+
+async def _live_and_drop(servers, name="tenant_1"):
+    servers.source.insert(name, 3)
+    await trio.sleep(5)
+    servers.source.drop(name)
+
+
+@pytest.mark.parametrize("ending", ["drop", "rename", "drop_database"])
+@virtual_time
+async def test_a_dropped_collection_leaves_nothing_behind(ending):
+    """Otherwise lanes, metrics, checkpoints and markers grow with every tenant there ever was."""
+    servers = _Servers()
+    async with servers.instance() as instance:
+        await trio.sleep(1)
+        servers.source.insert("tenant_1", 3)
+        servers.source.insert("tenant_named", 1)
+        await trio.sleep(5)
+        assert "tenant_1" in instance.metrics
+        match ending:
+            case "drop":
+                servers.source.drop("tenant_1")
+                servers.source.drop("tenant_named")
+            case "rename":
+                servers.source.rename("tenant_1", "archive")
+            case "drop_database":
+                servers.drop_database()
+        await trio.sleep(_SETTLED_S)
+        servers.expire()
+        assert instance.lanes == set()
+        assert "tenant_1" not in instance.metrics
+        assert servers.checkpoints == servers.markers == {"tenant_named"}
+    servers.assert_exact("tenant_1", "tenant_named")
+
+
+@pytest.mark.parametrize("has_expired", [False, True])
+@pytest.mark.parametrize("restarts", [False, True])
+@virtual_time
+async def test_a_recreated_collection_is_published_from_its_first_document(has_expired, restarts):
+    """Also if the oplog no longer reaches back to the last event of the dropped one."""
+    servers = _Servers()
+    async with servers.instance():
+        await trio.sleep(1)
+        await _live_and_drop(servers)
+        await trio.sleep(_SETTLED_S)
+        assert "tenant_1" not in servers.checkpoints
+        servers.source.tick(seconds=60)
+        oldest = servers.source.now
+        await trio.sleep(_SETTLED_S)
+        servers.source.forget(before=oldest)
+        if has_expired:
+            servers.expire()
+        if not restarts:
+            servers.source.insert("tenant_1", 3)
+            await trio.sleep(10)
+            servers.assert_exact("tenant_1")
+            return
+    servers.source.insert("tenant_1", 3)
+    async with servers.instance():
+        await trio.sleep(10)
+    servers.assert_exact("tenant_1")
+
+
+@virtual_time
+async def test_a_collection_that_was_dropped_before_the_start_is_released():
+    """Earlier versions left such collections behind, and discovery never sees their drops."""
+    servers = _Servers()
+    async with servers.instance():
+        await trio.sleep(1)
+        await _live_and_drop(servers)
+        await trio.sleep(5)
+    assert "tenant_1" in servers.checkpoints
+    async with servers.instance() as instance:
+        await trio.sleep(_SETTLED_S)
+        assert instance.lanes == set()
+    assert "tenant_1" not in servers.checkpoints
+
+
+@virtual_time
+async def test_a_collection_that_is_recreated_at_once_keeps_its_lane():
+    """Discovery sees the drop late, and has skipped the events after it."""
+    servers = _Servers()
+    async with servers.instance() as instance:
+        await trio.sleep(1)
+        await _live_and_drop(servers)
+        servers.source.insert("tenant_1", 1)
+        await trio.sleep(_SETTLED_S)
+        assert instance.lanes == {"tenant_1"}
+
+
+@virtual_time
+async def test_unpublished_events_delay_the_release():
+    servers = _Servers()
+    async with servers.instance() as instance:
+        await trio.sleep(1)
+        servers.stream.refused = lambda _: True
+        await _live_and_drop(servers)
+        await trio.sleep(_SETTLED_S)
+        assert instance.lanes == {"tenant_1"}
+        servers.stream.refused = lambda _: False
+        await trio.sleep(_SETTLED_S)
+        assert instance.lanes == set()
+    servers.assert_exact("tenant_1")
+
+
+@virtual_time
+async def test_a_paused_collection_is_released_after_it_is_resumed():
+    """A pause outlives a drop, so that a recreated collection waits, too."""
+    servers, namespace = _Servers(), Namespace(database=DATABASE, collection="tenant_1")
+    async with servers.instance() as instance:
+        await trio.sleep(1)
+        await _live_and_drop(servers)
+        assert await servers.requests.pause(namespace)
+        await trio.sleep(_SETTLED_S)
+        assert instance.lanes == {"tenant_1"}
+        assert await servers.requests.resume(namespace)
+        await trio.sleep(_SETTLED_S)
+        assert instance.lanes == set()
+
+
+@virtual_time
+async def test_a_pause_during_the_release_is_not_lost():
+    servers, namespace = _Servers(), Namespace(database=DATABASE, collection="tenant_1")
+    async with servers.instance() as instance:
+        await trio.sleep(1)
+        await _live_and_drop(servers)
+        while instance.lanes:  # noqa: ASYNC110 - nothing signals it
+            await trio.sleep(0.5)
+        assert await servers.requests.pause(namespace)
+        await trio.sleep(_SETTLED_S)
+        assert (await servers.requests.state(namespace)).is_paused
+
+
+@virtual_time
+async def test_a_release_outlives_the_checkpoint_collection():
+    """Discovery then starts from the markers, and must not find the released collection again."""
+    servers = _Servers()
+    async with servers.instance():
+        await trio.sleep(1)
+        await _live_and_drop(servers)
+        await trio.sleep(_SETTLED_S)
+    servers.expire()
+    servers.drop_database()
+    servers.source.insert("tenant_1", 1)
+    async with servers.instance():
+        await trio.sleep(10)
+    servers.assert_exact("tenant_1")
+
+
+@virtual_time
+async def test_what_an_earlier_version_has_found_since_a_release_is_kept():
+    """After a rollback and another upgrade, the old record must not make checkpoints obsolete."""
+    servers = _Servers()
+    async with servers.instance():
+        await trio.sleep(1)
+        await _live_and_drop(servers)
+        await trio.sleep(_SETTLED_S)
+    earlier = MongoCheckpointStore(servers.documents, collection="", stream_of=lambda _: "cs")
+    own = Namespace(database=DATABASE, collection=DISCOVERY_NAME)
+    before = await earlier.load(own)
+    servers.source.insert("tenant_2", 3)
+    await earlier.create(Namespace(database=DATABASE, collection="tenant_2"), before)
+    now = before.position.advance(await servers.source.current_token())
+    await earlier.save(own, type(before)(position=now, stream_seq=0))
+    async with servers.instance():
+        await trio.sleep(10)
+    servers.assert_exact("tenant_2")
+
+
+async def _take_over_after(steps, *, is_killed, recreates):
+    """Let an instance stall after some steps of a tenant's life, while another one finishes it.
+
+    Returns whether it had that many steps.
+    """
+    servers = _Servers()
+
+    async def come_and_go():
+        await _live_and_drop(servers)
+        await trio.sleep(_SETTLED_S)
+
+    async with trio.open_nursery() as nursery:
+        stale, process = _Instance(servers), trio.CancelScope()
+
+        async def run_stale():
+            with process:
+                await stale.run()
+
+        nursery.start_soon(run_stale)
+        await trio.sleep(1)
+        stale.steps_left = steps
+        nursery.start_soon(come_and_go)
+        with trio.move_on_after(40):
+            await stale.is_stalled.wait_value(True)
+        has_stalled = stale.is_stalled.value
+        if is_killed or not has_stalled:
+            process.cancel()
+        async with servers.instance() as successor:
+            await trio.sleep(_SETTLED_S)
+            await come_and_go()
+            servers.expire()
+            if recreates:
+                servers.source.insert("tenant_1", 2)
+            stale.is_stalled.value = False
+            await trio.sleep(20)
+            process.cancel()
+        async with servers.instance() as successor:
+            await come_and_go()
+            assert successor.lanes == set(), steps
+    servers.expire()
+    servers.assert_exact("tenant_1")
+    assert servers.checkpoints == servers.markers == {"tenant_named"}, steps
+    return has_stalled
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stride", [3, pytest.param(1, marks=SOAK)])
+@pytest.mark.parametrize(
+    ("is_killed", "recreates", "first"), [(True, False, 1), (False, False, 2), (False, True, 3)]
+)
+def test_an_instance_may_crash_or_stall_at_every_step(is_killed, recreates, first, stride):
+    """A stale owner or leader that wakes up after a release has no marker to fence it."""
+    outcomes = []
+
+    async def play(steps):
+        outcomes.append(await _take_over_after(steps, is_killed=is_killed, recreates=recreates))
+
+    for steps in count(min(first, stride), stride):
+        run_in_virtual_time(play, steps)
+        if not outcomes[-1]:
+            break
+    assert len(outcomes) * stride > 50
+
+
+async def _play(seed):
+    rng, servers = random.Random(seed), _Servers()
+    names = [f"tenant_{number}" for number in range(3)]
+    running = []
+
+    async def run(instance, process):
+        with process:
+            await instance.run()
+
+    async with trio.open_nursery() as nursery:
+
+        def start():
+            running.append((_Instance(servers), trio.CancelScope()))
+            nursery.start_soon(run, *running[-1])
+
+        start()
+        await trio.sleep(1)
+        for _ in range(40):
+            name, other = rng.sample(names, 2)
+            exists = name in servers.source.collections()
+            match rng.choice(
+                ["write", "write", "drop", "drop", "rename", "expire", "fail", "wake"]
+            ):
+                case "write":
+                    servers.source.insert(name, 2)
+                case "drop" if exists:
+                    servers.source.drop(name)
+                case "rename" if exists:
+                    servers.source.rename(name, other)
+                case "expire":
+                    servers.expire()
+                case "fail":
+                    running[-1][0].steps_left = rng.randint(1, 20)
+                    start()
+                case "wake" if len(running) > 1:
+                    stale, process = running.pop(0)
+                    stale.steps_left, stale.is_stalled.value = math.inf, False
+                    process.deadline = trio.current_time() + rng.choice([0, 0.005, 1, 30])
+            await trio.sleep(rng.choice([0, 0.003, 1, 12, 25, 60]))
+        for _, process in running:
+            process.cancel()
+        await trio.sleep(30)
+    for name in set(names) & set(servers.source.collections()):
+        servers.source.drop(name)
+    async with servers.instance():
+        await trio.sleep(_SETTLED_S)
+    servers.expire()
+    servers.assert_exact(*names)
+    assert servers.checkpoints == {"tenant_named"}
+
+
+@pytest.mark.parametrize("seed", seeds(6, soak=500))
+def test_tenants_come_and_go_while_instances_stall(seed):
+    run_in_virtual_time(_play, seed)
