@@ -49,4 +49,6 @@ async def main(url, sequences):
 
 
 if __name__ == "__main__":
+    if len(sys.argv) != 2:
+        sys.exit("usage: erase_document.py URL, with the output of `mnc tail --json` as its input")
     asyncio.run(main(sys.argv[1], [json.loads(line)["seq"] for line in sys.stdin]))

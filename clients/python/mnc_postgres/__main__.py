@@ -1,0 +1,5 @@
+"""Run `mnc-postgres` as `python -m mnc_postgres`."""
+
+from mnc_postgres.command import main
+
+main()
