@@ -1,13 +1,15 @@
 """The links in a stream form one chain for each collection, however its events were stored."""
 
+from contextlib import suppress
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import trio
 from tests.contract.batches import batch_of, mark_of, reached_at
 from tests.jetstream import read_messages
 
-from mnc.errors import BrokenOffError
+from mnc.errors import BrokenOffError, PayloadTooLargeError
 from mnc.nats import links
 
 
@@ -54,3 +56,25 @@ async def test_links_continue_after_a_broken_chain(jetstream):
     await port.recheck_position("users")
     await port.publish(batch_of(jetstream, 3))
     assert await _chain(jetstream) == [(1, None), (2, 1), (3, 2)]
+
+
+async def test_the_largest_accepted_event_fits_with_a_long_link(start_own_nats, connect):
+    """The server would close the connection at every attempt to publish it."""
+    url = start_own_nats(extra_config="max_payload: 4096").url
+    words = ".".join(["w" * 40] * 8)
+    port = await connect(url, "cs", template=f"{{stream}}.{words}.{{collection}}.{{id}}")
+    await port.ensure()
+    batch = batch_of(SimpleNamespace(name="cs"), 1, 2)
+
+    def padded(size):
+        return [
+            event._replace(subject=f"cs.{words}.users.1", payload=event.payload.ljust(size))
+            for event in batch.events
+        ]
+
+    for size in range(4096, 0, -1):
+        with suppress(PayloadTooLargeError):
+            await port.publish(replace(batch, events=padded(size)))
+            break
+    messages = await trio.to_thread.run_sync(read_messages, url, "cs")
+    assert messages[1].headers[links.HEADER] == f"-1 cs.{words}.users.*"
