@@ -36,6 +36,7 @@ from mnc.model import NO_MESSAGE, Checkpoint, Namespace, Operation, Position, Re
 from mnc.mongo.change_stream import MongoChangeSource, StartAt
 from mnc.mongo.checkpoint_store import EarlierTokens, MongoCheckpointStore, earlier_tokens
 from mnc.mongo.connection import MongoConnection
+from mnc.nats.lookup import MessageLookup
 from mnc.nats.position_markers import last_positions, read_event
 from mnc.nats.session import NatsSession
 from mnc.nats.stream import JetStream
@@ -332,9 +333,10 @@ async def last_published(
     hide those of another. Raises SinkError.
     """
     stream = streams.replace("*", collection.upper())
-    api = StreamApi(session, stream=stream, timeout_s=timeout_s)
+    lookup = MessageLookup(StreamApi(session, stream=stream, timeout_s=timeout_s))
     try:
-        found = await api.last_messages([f"{stream}.{name}" for name in get_args(Operation)])
+        lasts = await lookup.last([f"{stream}.{name}" for name in get_args(Operation)])
+        found = [await lookup.whole(last) for last in lasts if last is not None]
     except StreamMissingError as error:
         raise StreamMissingError(
             f"there is no stream {stream}", remedy="correct --published-to", code=error.code

@@ -18,6 +18,7 @@ from mnc.encode.subject import StreamSubjects, all_events
 from mnc.errors import ConfigError, SinkError
 from mnc.model import Namespace, StreamSeq
 from mnc.nats.large_payloads import CompleteMessages
+from mnc.nats.lookup import MessageLookup
 from mnc.nats.position_markers import LastPositions, is_about, last_positions
 from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi, StreamMessage
@@ -184,6 +185,6 @@ async def _why_quiet(session: NatsSession, subjects: StreamSubjects, collection:
             return str(error)
     api = StreamApi(session, stream=subjects.stream, timeout_s=_ANSWER_S)
     with suppress(SinkError):  # `next_events` tells it
-        if not any(await api.last_messages(subjects.of(collection))):
+        if not any(await MessageLookup(api).last(subjects.of(collection))):
             return f"stream {subjects.stream} has no events of {collection} yet"
     return ""

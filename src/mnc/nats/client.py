@@ -98,6 +98,11 @@ class PatchedClient(Client):
         return str(self._server_info.get("server_id"))
 
     @property
+    def server_name(self) -> str:
+        """The name of the connected server."""
+        return str(self._server_info.get("server_name"))
+
+    @property
     def jetstream_domain(self) -> str | None:
         """The connected server's JetStream domain: empty if unnamed, None without JetStream."""
         info = self._server_info

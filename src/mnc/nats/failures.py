@@ -318,7 +318,7 @@ _STORE_FAILURES: Mapping[str, type[SinkError]] = {
 }
 """Other meanings of _STORING_FAILED, by the server's description."""
 
-_CONSUMERS_FULL = 10026
+CONSUMERS_FULL = 10026
 
 _OFFLINE = 10194
 """The stream uses what the server doesn't know, because a newer one had it before."""
@@ -379,7 +379,7 @@ def raise_error(reply: Mapping[str, Any], *, stream: str) -> None:
     remedy = _REMEDIES.get(code, _MAKE_ROOM if kind is StreamFullError else "")
     if described == "maximum messages per subject exceeded":  # with discard_new_per_subject
         remedy = f"let it keep all events of a document; run: {keep_all_events(stream)}"
-    elif code == _CONSUMERS_FULL:
+    elif code == CONSUMERS_FULL:
         remedy = more_consumers(stream)
     elif code == _OFFLINE:
         remedy = (

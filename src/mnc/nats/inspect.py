@@ -24,9 +24,11 @@ from mnc.nats.bucket_config import StreamInfo, WantedBucket, plan_bucket
 from mnc.nats.client import WEBSOCKET_PORTS, PatchedClient
 from mnc.nats.failures import BATCH_INCOMPLETE, error_code, parse_reply, raise_error
 from mnc.nats.large_payloads import Bucket
+from mnc.nats.lookup import MessageLookup
 from mnc.nats.oldest_event import broker_time_s, oldest_event_at_s
 from mnc.nats.position_markers import last_positions
 from mnc.nats.publishing_mode import BatchPlan, plan_for
+from mnc.nats.republishing import check_republishing
 from mnc.nats.session import NatsSession
 from mnc.nats.stream import check_way
 from mnc.nats.stream_api import REFUSED, StreamApi
@@ -189,6 +191,9 @@ class _StreamChecks:
         self.findings += self._contents({**info, "config": expected}, has_full_disk=has_full_disk)
         self.findings += await self._retention(info, expected, others, quota)
         self.findings += self._buckets(info, others)
+        timeout_s = self._left_s()
+        if judged := await check_republishing(self._session, info["config"], timeout_s=timeout_s):
+            self.findings.append(judged)
 
     def _is_clustered(self, info: _Answer | None) -> bool | None:
         """Say whether JetStream runs in a cluster, or return None if that can't be seen."""
@@ -282,7 +287,7 @@ class _StreamChecks:
         found += findings.retention_differences(differences)
         api = StreamApi(self._session, stream=self._stream, timeout_s=self._left_s())
         with suppress(SinkError):  # the findings about positions and permissions say why
-            oldest_at_s = await oldest_event_at_s(api, info)
+            oldest_at_s = await oldest_event_at_s(MessageLookup(api, is_optional=True), info)
             age_s = None if oldest_at_s is None else max(broker_time_s(info) - oldest_at_s, 0)
             reading = Reading(events=info, payloads=payloads, oldest_event_age_s=age_s, quota=quota)
             found.insert(0, findings.usage(UsageHistory().add(reading, now_s=0)))

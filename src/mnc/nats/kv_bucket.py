@@ -28,6 +28,7 @@ from mnc.nats import bucket_config
 from mnc.nats.bucket_config import BOUNDARY_KEYS, BucketPlan, StreamInfo, WantedBucket
 from mnc.nats.failures import INVALID_JSON, SUBJECTS_OVERLAP
 from mnc.nats.large_payloads import Bucket
+from mnc.nats.lookup import MessageLookup
 from mnc.nats.position_markers import position_in, read_event
 from mnc.nats.publishing_mode import all_have
 from mnc.nats.retention import of_bucket
@@ -157,6 +158,7 @@ class KvBucket:
         self._wanted = wanted
         self._api = StreamApi(session, stream=wanted.bucket_stream)
         self._events = StreamApi(session, stream=wanted.stream)
+        self._in_bucket, self._in_events = MessageLookup(self._api), MessageLookup(self._events)
         self._payloads = StreamApi(session, stream=Bucket.of_stream(wanted.stream).stream)
         self.retention = RetentionKeeper(self._api)
         self._keys = wanted.keys
@@ -241,11 +243,11 @@ class KvBucket:
         # Streams forget messages only when a server restarts.
         if self.is_checked or found.last_seq <= found.since:
             return True
-        newest = await self._api.message(found.last_seq)
+        newest = await self._in_bucket.at(found.last_seq)
         if newest is None:
             return True
         number = copied_seq(newest.headers)
-        event = await self._events.message(number) if number else None
+        event = await self._in_events.at(number) if number else None
         # Its number must not be newer than this one.
         last_event = (await self._info_of_events()).last_seq
         if not is_sound(newest, event, last_event=last_event):
@@ -259,7 +261,7 @@ class KvBucket:
         self, operations: Iterable[str] = (*bucket_config.OF_DOCUMENTS, *BOUNDARY_KEYS)
     ) -> StreamSeq:
         """Return the number of the last event to copy, or 0."""
-        found = await self._events.last_messages(list(map(self._wanted.events, operations)))
+        found = await self._in_events.last(list(map(self._wanted.events, operations)))
         return max(map(_seq, found), default=NO_MESSAGE)
 
     async def _has_payloads(self, found: StreamInfo) -> bool:
@@ -330,7 +332,7 @@ class KvBucket:
 
         Returns 0 if the source hasn't filled the bucket yet, or `mnc` has stored the message.
         """
-        (newest,) = await self._api.last_messages([f"{self._keys}.>"])
+        (newest,) = await self._in_bucket.last([f"{self._keys}.>"])
         if newest is None or newest.stream_seq <= self._since:
             return NO_MESSAGE
         return copied_seq(newest.headers)

@@ -80,6 +80,8 @@ class NatsSession:
         """The first tokens of the subjects that receive answers."""
         self._pending = PendingRequests(self.inbox_prefix)
         self._subscriptions.wanted[self._pending.subject] = self._pending.receive
+        self._domain = security.nats_js_domain
+        self._is_remote = not self.api.is_local
         self._liveness = Liveness()
         self._scope = trio.CancelScope()
         self._last_error: str | None = None
@@ -110,6 +112,19 @@ class NatsSession:
     def server_id(self) -> str:
         """The id of the connected server."""
         return self._require_client().server_id
+
+    @property
+    def server_name(self) -> str:
+        """The name of the connected server."""
+        return self._require_client().server_name
+
+    @property
+    def is_remote(self) -> bool:
+        """Whether JetStream is elsewhere than on the connected server, perhaps behind a leaf node.
+
+        Without a connection, that is the answer of the last one.
+        """
+        return self._is_remote
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Stay connected until cancelled. Reports started before there is a connection.
@@ -457,12 +472,14 @@ class NatsSession:
         self._violations = PermissionViolations(self.inbox_prefix, self.api)
         self._pending.fail()
 
-    async def _on_reconnected(self, client: Client) -> None:
+    async def _on_reconnected(self, client: PatchedClient) -> None:
         with suppress(nats.errors.Error, TimeoutError):  # the connection may be gone again
             await self._subscriptions.apply(client)
             await client.flush(_CONNECT_TIMEOUT_S)  # by then, the user's limits have arrived
         if client is not self._client or not client.is_connected:
             return
+        domain = client.jetstream_domain
+        self._is_remote = domain is None or not (self.api.is_local or domain == self._domain)
         self._last_error = None
         self._logged.clear()
         self._scope.deadline = math.inf

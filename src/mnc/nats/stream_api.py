@@ -1,7 +1,7 @@
 """Requests to JetStream's API about one stream."""
 
 import base64
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from itertools import chain, pairwise
@@ -36,6 +36,8 @@ REFUSED = {"Nats-Expected-Stream": "-"}
 """Headers that make every stream refuse a message. Its leader does so alone. After a wrong fence,
 up to version 2.11 each replica decides again, and newer ones store the message."""
 
+_Explain = Callable[[], Awaitable[SinkError | None]]
+
 
 class StreamMessage(NamedTuple):
     """A stored message."""
@@ -62,11 +64,16 @@ class StreamApi:
         """The server, if it has a cluster, and the last message there when it dropped one."""
         self._dropping_since = 0.0
 
-    async def query(self, verb: str, body: object = None) -> dict[str, Any]:
-        """Send a request and return the answer. Raises OutcomeUnknownError if there is none."""
+    async def query(
+        self, verb: str, body: object = None, *, explain: _Explain | None = None
+    ) -> dict[str, Any]:
+        """Send a request and return the answer. Raises OutcomeUnknownError if there is none.
+
+        `explain` is as for `NatsSession.request`.
+        """
         payload = b"" if body is None else to_json(body)
         answer = await self.session.request(
-            f"$JS.API.{verb}.{self.stream}", payload, timeout_s=self._timeout_s
+            f"$JS.API.{verb}.{self.stream}", payload, timeout_s=self._timeout_s, explain=explain
         )
         return self._checked(answer)
 
@@ -104,10 +111,12 @@ class StreamApi:
             stream_seq=StreamSeq(found["seq"]),
         )
 
-    async def ask(self, verb: str, body: object = None) -> dict[str, Any]:
+    async def ask(
+        self, verb: str, body: object = None, *, explain: _Explain | None = None
+    ) -> dict[str, Any]:
         """Send a request that may be repeated, so that SinkUnavailableError means no answer."""
         try:
-            return await self.query(verb, body)
+            return await self.query(verb, body, explain=explain)
         except OutcomeUnknownError as error:
             raise SinkUnavailableError(error.message) from error
 
@@ -133,7 +142,7 @@ class StreamApi:
 
     async def last_seqs(self, subjects: Collection[str]) -> dict[str, StreamSeq]:
         """Return the number of the last message of each subject, or 0."""
-        found = await self._messages([{"last_by_subj": subject} for subject in subjects])
+        found = await self.messages([{"last_by_subj": subject} for subject in subjects])
         return {
             subject: StreamSeq(0) if last is None else last.stream_seq
             for subject, last in zip(subjects, found, strict=True)
@@ -148,7 +157,7 @@ class StreamApi:
 
         The subjects may have wildcards, and are read at the same time.
         """
-        found = list(await self._messages([{"last_by_subj": subject} for subject in subjects]))
+        found = list(await self.messages([{"last_by_subj": subject} for subject in subjects]))
         for place, (subject, last) in enumerate(zip(subjects, found, strict=True)):
             if last is not None and is_delete_marker(last.headers):
                 has_others = "*" in subject  # or it is the only message of its subject
@@ -196,12 +205,13 @@ class StreamApi:
         )
 
     async def _message(self, query: Mapping[str, object]) -> StreamMessage | None:
-        (message,) = await self._messages([query])
+        (message,) = await self.messages([query])
         return message
 
-    async def _messages(
+    async def messages(
         self, queries: Sequence[Mapping[str, object]]
     ) -> Sequence[StreamMessage | None]:
+        """Return the whole message for each body of `STREAM.MSG.GET`, or None; all at once."""
         try:
             return await self._find_all(queries)
         except OutcomeUnknownError as error:

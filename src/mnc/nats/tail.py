@@ -91,12 +91,11 @@ class _Consumer:
                     return messages, "too large"
                 is_normal = headers.get("Status") in {"404", "408"}  # no messages, or timed out
                 return messages, "no more" if is_normal else "broken"
-            stream_seq, consumer_seq, stored_at_s = _numbers(answer.reply)
+            found, consumer_seq = delivered_message(answer)
             if consumer_seq != self.delivered + 1:
                 return messages, "broken"
             self.delivered = consumer_seq
             if not is_delete_marker(headers):
-                found = StreamMessage(answer.subject, stream_seq, stored_at_s, headers, answer.data)
                 messages.append(found)
         return messages, "full"
 
@@ -230,30 +229,10 @@ class StreamFollower:
         self, consumer: _Consumer, batch: int, **bounds: int
     ) -> tuple[list[StreamMessage], _End]:
         """Request messages and return them. Waits only for the first one."""
-        request = {"batch": batch, **bounds, "no_wait": True}
+        request: dict[str, object] = {"batch": batch, **bounds, "no_wait": True}
         if self.waits and not self.until_now:
             request["expires"] = int(_WAIT_S * _NS)
-        answers: list[Msg] = []
-        complete = trio.Event()
-
-        def receive(answer: Msg) -> None:
-            if not complete.is_set():  # a status may still follow after the last message
-                answers.append(answer)
-                if not answer.reply or len(answers) == batch:  # a status wants no reply
-                    complete.set()
-
-        subject = f"$JS.API.CONSUMER.MSG.NEXT.{self.stream}.{consumer.name}"
-        inbox = f"{self.session.inbox_prefix}.{NUID().next().decode()}"
-        async with self.session.subscription(inbox, receive):
-            self.session.send_now([self.session.encode(subject, to_json(request), inbox=inbox)])
-            is_delayed = self.session.delay_check()
-            while not complete.is_set():
-                received = len(answers)
-                due_at_s = trio.current_time() + _WAIT_S + ANSWER_TIMEOUT_S
-                await wait_for_answer(complete, due_at_s=due_at_s, is_delayed=is_delayed)
-                if len(answers) == received:
-                    raise self.session.denial([subject]) or self._incomplete(answers)
-        return consumer.read(answers)
+        return consumer.read(await pull(self.session, self.stream, consumer.name, request))
 
     def _as_sent(self, message: StreamMessage) -> StreamMessage:
         """Add the original subject to the headers if the stream moves messages."""
@@ -262,15 +241,54 @@ class StreamFollower:
         original = {SUBJECT_HEADER: self._transform.sent_to(message.subject)}
         return message._replace(headers={**original, **message.headers})  # a dead letter has it
 
-    def _incomplete(self, answers: Sequence[Msg]) -> SinkError:
-        """Return the error for a request whose answer didn't end."""
-        if answers and not self.session.api.is_local:
-            return SinkRefusedError(
-                f"only the first message of stream {self.stream} arrived",
-                remedy="let the account with the stream export $JS.API.> with response_type: "
-                "stream",
-            )
-        return SinkUnavailableError(f"stream {self.stream} doesn't answer")
+
+async def pull(
+    session: NatsSession, stream: str, consumer: str, request: Mapping[str, object]
+) -> Sequence[Msg]:
+    """Send a pull request; return its messages, and the status that ends it early, if any.
+
+    Raises SinkError if the answer is incomplete.
+    """
+    answers: list[Msg] = []
+    complete = trio.Event()
+
+    def receive(answer: Msg) -> None:
+        if not complete.is_set():  # a status may still follow after the last message
+            answers.append(answer)
+            if not answer.reply or len(answers) == request["batch"]:  # a status wants no reply
+                complete.set()
+
+    subject = f"$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}"
+    inbox = f"{session.inbox_prefix}.{NUID().next().decode()}"
+    async with session.subscription(inbox, receive):
+        session.send_now([session.encode(subject, to_json(request), inbox=inbox)])
+        is_delayed = session.delay_check()
+        while not complete.is_set():
+            received = len(answers)
+            due_at_s = trio.current_time() + _WAIT_S + ANSWER_TIMEOUT_S
+            await wait_for_answer(complete, due_at_s=due_at_s, is_delayed=is_delayed)
+            if len(answers) == received:
+                raise session.denial([subject]) or _incomplete(session, stream, answers)
+    return answers
+
+
+def _incomplete(session: NatsSession, stream: str, answers: Sequence[Msg]) -> SinkError:
+    """Return the error for a request whose answer didn't end."""
+    if answers and not session.api.is_local:
+        return SinkRefusedError(
+            f"only the first message of stream {stream} arrived",
+            remedy="let the account with the stream export $JS.API.> with response_type: stream",
+        )
+    return SinkUnavailableError(f"stream {stream} doesn't answer")
+
+
+def delivered_message(answer: Msg) -> tuple[StreamMessage, int]:
+    """Return a message that a consumer has delivered, and its sequence number for the consumer."""
+    stream_seq, consumer_seq, stored_at_s = _numbers(answer.reply)
+    headers = answer.headers or {}
+    return StreamMessage(
+        answer.subject, stream_seq, stored_at_s, headers, answer.data
+    ), consumer_seq
 
 
 def _next_batch_bytes(batch_bytes: int, took_s: float) -> int:

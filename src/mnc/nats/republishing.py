@@ -1,0 +1,77 @@
+"""Detect a stream that republishes events to a second stream, which then stores none of them.
+
+nats-server republishes a message with its headers. Those of an event include its fence
+(`Nats-Expected-…`) and its batch (`Nats-Batch-…`), which the second stream checks against its own
+state. It rejects the event, and nobody is told, because a republished message has no reply subject.
+Subscribers get republished events, and so does a stream with a source, which removes the headers.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from mnc.errors import SinkError
+from mnc.finding import Check, Finding, format_names
+from mnc.json_text import to_json
+from mnc.nats.failures import parse_reply
+from mnc.nats.session import NatsSession
+from mnc.nats.stream_config import moves, overlap
+
+_FUNCTION: Final = re.compile(r"\{\{(.*?)\}\}|(?<![^.])\$\d+(?![^.])")
+"""A part of a destination that depends on the message's subject."""
+
+
+def destination_of(config: Mapping[str, Any]) -> str | None:
+    """Return a filter for the subjects to which a stream republishes events, or None. Pure."""
+    republish, events = config.get("republish") or {}, f"{config['name']}.>"
+    if not republish or not (
+        overlap(republish.get("src") or ">", events) or moves(config, [events])
+    ):
+        return None
+    tokens: list[str] = []
+    for token in _FUNCTION.sub(_wildcard_for, republish.get("dest") or ">").split("."):
+        if ">" in token:
+            return ".".join([*tokens, ">"])
+        tokens.append("*" if "*" in token else token)
+    return ".".join(tokens)
+
+
+def _wildcard_for(function: re.Match[str]) -> str:
+    """Return `>` for a function that makes several tokens, and `*` for others."""
+    return ">" if re.search("split|slice", function[0], re.IGNORECASE) else "*"
+
+
+async def check_republishing(
+    session: NatsSession, config: Mapping[str, Any], *, timeout_s: float
+) -> Finding | None:
+    """Judge where a stream republishes events; return None if it doesn't."""
+    destination = destination_of(config)
+    if destination is None:
+        return None
+    try:
+        body = to_json({"subject": destination})
+        answer = await session.request("$JS.API.STREAM.NAMES", body, timeout_s=timeout_s)
+        reply = parse_reply(answer.data)
+        streams = None if "error" in reply else reply.get("streams") or ()
+    except SinkError:  # only `mnc check` needs this permission
+        streams = None
+    return _judge(config["name"], destination, streams)
+
+
+def _judge(name: str, destination: str, streams: Sequence[str] | None) -> Finding:
+    """`streams` are those that listen to the `destination`; None if that is unknown."""
+    judged = Check("NATS", "republish")
+    found = f"stream {name} republishes events to {destination}"
+    reason = "republished events keep their Nats-Expected and Nats-Batch headers"
+    source = f"{name} as a source, with the filter subject {name}.>"
+    if streams is None:
+        return judged.warning(
+            f"{found}, where a stream can't store them, because {reason}",
+            f"subscribers need no change; if a stream listens there, give it {source}",
+        )
+    if streams:
+        return judged.warning(
+            f"{found}, but stream {format_names(streams)} rejects them, because {reason}",
+            f"give that stream {source}, instead of republishing to it",
+        )
+    return judged.ok(f"{found}; subscribers get them, but a second stream would need {source}")
