@@ -39,6 +39,13 @@ from mnc.nats.subscriptions import Msg
 from mnc.raft import NodeId
 from mnc.telemetry.status import CollectionStatus
 
+_NOT_STORED: Final = {"Nats-Expected-Stream": "."}
+"""No stream has this name, so JetStream stores no message with this header. Otherwise a stream
+called mnc, whose subjects overlap the cluster's, would deliver heartbeats to its consumers."""
+
+_HEADER_BYTES: Final = 40
+"""An upper bound for the size of these headers, which counts towards max_payload."""
+
 _CAPACITY = 256
 """How many received messages may wait: more than a second's from a group of nine. Further ones are
 dropped, because important messages are repeated."""
@@ -150,7 +157,7 @@ class NatsTransport:
 
     def _encode(self, message: ClusterMessage, group: GroupId | None, max_payload: int) -> bytes:
         data = messages.encode(message, group=group, stamp=self._stamp)
-        if len(data) > max_payload:  # the server would end the connection
+        if len(data) + _HEADER_BYTES > max_payload:  # the server would end the connection
             if (kind := type(message).__name__) not in self._too_large:  # they are repeated
                 self._too_large.add(kind)
                 self._log.error(
@@ -161,9 +168,11 @@ class NatsTransport:
                 )
             return b""
         if isinstance(message, Hello):
-            return self._session.encode(f"{self._subjects}.hello", data)
+            return self._session.encode(f"{self._subjects}.hello", data, _NOT_STORED)
         reply = f"{self._inbox}.{message.receiver}"
-        return self._session.encode(self._subject_of(message.receiver), data, inbox=reply)
+        return self._session.encode(
+            self._subject_of(message.receiver), data, _NOT_STORED, inbox=reply
+        )
 
     def _is_denied(self) -> bool:
         subject = self._subject_of(self._node)
@@ -254,16 +263,17 @@ class StatusExchange:
         inbox = f"{self.subject}.{self.node}.{next(self._numbers)}"
         async with self.session.subscription(f"{inbox}.*", receive):
             with suppress(SinkError), trio.move_on_after(_PATIENCE_S):
-                self.session.send_now([self.session.encode(self.subject, b"", inbox=inbox)])
+                question = self.session.encode(self.subject, b"", _NOT_STORED, inbox=inbox)
+                self.session.send_now([question])
                 await all_complete.wait()
         return complete
 
     async def _answer(self, subject: str) -> None:
         items = map(to_json, self.collections())
-        max_bytes = min(_PART_BYTES, self.session.max_payload_bytes)
+        max_bytes = min(_PART_BYTES, self.session.max_payload_bytes - _HEADER_BYTES)
         for part in in_parts(items, max_bytes=max_bytes):
-            await self.session.send([self.session.encode(subject, part)])
-        await self.session.send([self.session.encode(subject, b"")])
+            await self.session.send([self.session.encode(subject, part, _NOT_STORED)])
+        await self.session.send([self.session.encode(subject, b"", _NOT_STORED)])
 
     def _on_question(self, message: Msg) -> None:
         """Note a question. It runs in the asyncio loop, and must not raise."""
