@@ -19,6 +19,15 @@ def _problem(**variables):
     return str(caught.value)
 
 
+def test_notices_need_a_stream_name_of_their_own(tmp_path):
+    """NATS would reject a longer name, and notices don't fit into a stream of events."""
+    load_settings(_ENOUGH | {"NATS_NOTICES": "true", "NATS_STREAM_NAME": "x" * 247})
+    assert "255 bytes" in _problem(NATS_NOTICES="true", NATS_STREAM_NAME="x" * 248)
+    path = tmp_path / "mnc.toml"
+    path.write_text('[[collections]]\nmatch = "users"\nnats_stream_name = "cs_notices"')
+    assert "the stream cs_notices" in _problem(NATS_NOTICES="true", MNC_CONFIG=str(path))
+
+
 def test_an_empty_variable_counts_as_unset():
     """Compose files and manifests often leave empty ones."""
     assert load_settings(_ENOUGH | {"HTTP_PORT": "", "NATS_STREAM_NAME": " "}).http_port == 3000
@@ -37,6 +46,9 @@ def test_an_empty_variable_counts_as_unset():
         ("MONGO_WATCH_COLLECTIONS", "x" * 251),
         ("MONGO_WATCH_OPERATIONS", "insert,upsert"),
         ("MONGO_RESUME_TOKENS_COLLECTION", "system.tokens"),
+        ("MONGO_RESUME_TOKENS_COLLECTION", "tokens."),
+        ("MONGO_RESUME_TOKENS_COLLECTION", "cs..tokens"),
+        ("NATS_INBOX_PREFIX", "cs.replies"),
         ("HTTP_PORT", "tcp://10.0.0.1:80"),
         ("PUBLISH_MAX_INFLIGHT_BYTES", "1023KiB"),
         ("PUBLISH_MAX_INFLIGHT_BYTES", "32Mi"),

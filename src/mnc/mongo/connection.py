@@ -246,6 +246,13 @@ class MongoConnection:
             namespace.collection, read_preference=self.read_member()
         )
 
+    def estimated_count(self, namespace: Namespace) -> int:
+        """Return the approximate number of documents. Blocking. Raises PyMongoError."""
+        # A command, because pymongo's Collection rejects names that MongoDB allows, such as `a..b`.
+        database = self.client[namespace.database]
+        reply = database.command("count", namespace.collection, read_preference=self.read_member())
+        return int(reply["n"])
+
     @property
     def is_majority_missing(self) -> bool:
         """Whether the primary has long reported writes that no majority has. Never blocks."""

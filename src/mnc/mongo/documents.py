@@ -147,7 +147,7 @@ class MongoDocuments:
                 kind = collection_kinds(client, namespace.database, [name]).get(name, absent)
                 if kind != "collection":
                     raise unwatchable(namespace, kind=kind)
-            return self._connection.collection(namespace).estimated_document_count()
+            return self._connection.estimated_count(namespace)
 
         return await self._run(estimate)
 

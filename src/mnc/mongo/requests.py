@@ -7,6 +7,7 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, Final
 
 from pymongo.collection import Collection
@@ -189,7 +190,7 @@ class MongoRequests:
             return None
         snapshot, pause = found.get("snapshot"), found.get(PAUSED)
         is_whole = snapshot is not None and not snapshot.keys() & {"where", "replayed"}
-        estimate = self._connection.collection(namespace).estimated_document_count
+        estimate = partial(self._connection.estimated_count, namespace)
         return RequestState(
             store=documents[False]["id"] if False in documents else None,
             is_paused=pause is not None and pause["isDone"] and not pause["isResumed"],
