@@ -1,0 +1,88 @@
+"""The record of the released interface, `interface.txt`, and how it is compared with the code.
+
+The record has one line for each item that a script, a dashboard or an alert may depend on:
+
+    json GET /status .collections[].lag_s => number
+
+The item is before the arrow and its type after it; some items have no type. A test fails if a
+recorded item is gone or has another type. New items fail nothing, and are added to the record with
+`MNC_RECORD_INTERFACE=1`. That never changes a line, so a break always takes an edit by hand.
+
+`declared.py` finds the items that the code declares, and `observed.py` those that only a running
+connector shows.
+"""
+
+import os
+from collections import defaultdict
+from pathlib import Path
+
+PATH = Path(__file__).with_name("interface.txt")
+
+_HEADER = "# What users depend on; see record.py. Removing or changing a line breaks them.\n"
+_ARROW = " => "
+
+
+class Interface:
+    """Items and their types."""
+
+    def __init__(self):
+        self._types = defaultdict(set)
+
+    def add(self, item, kind=None):
+        """Note an item, and one more type of it. An item without a type only has to exist."""
+        self._types[item].update([] if kind is None else [str(kind)])
+
+    def add_json(self, item, value, *, opaque=(), path=""):
+        """Note each field of a JSON value, except for those inside the `opaque` fields.
+
+        Null is not recorded as a type, because most fields are null at one time or another.
+        """
+        self.add(f"{item} {path or '.'}", _JSON_TYPES[type(value)])
+        if isinstance(value, list):
+            for each in value:
+                self.add_json(item, each, opaque=opaque, path=f"{path}[]")
+        elif isinstance(value, dict) and path not in opaque:
+            for name, each in value.items():
+                self.add_json(item, each, opaque=opaque, path=f"{path}.{name}")
+
+    def as_dict(self):
+        return {item: " | ".join(sorted(kinds)) for item, kinds in self._types.items()}
+
+
+_JSON_TYPES = {
+    type(None): None,
+    bool: "boolean",
+    int: "number",
+    float: "number",
+    str: "string",
+    list: "array",
+    dict: "object",
+}
+
+
+def breaks(recorded, found):
+    """Describe each recorded item that is gone, or has another type. Null fits every type."""
+    return [
+        f"{item} is gone" if item not in found else f"{item} was {kind}, and is {found[item]}"
+        for item, kind in recorded.items()
+        if item not in found or (kind and found[item] and kind != found[item])
+    ]
+
+
+def read_record():
+    lines = (line for line in PATH.read_text().splitlines() if not line.startswith("#"))
+    return {item: kind for item, _, kind in (line.partition(_ARROW) for line in lines)}
+
+
+def assert_compatible(interface, *prefixes):
+    """Compare `interface` with the recorded items that begin with one of `prefixes`."""
+    found, record = interface.as_dict(), read_record()
+    assert all(item.startswith(prefixes) for item in found)
+    if os.environ.get("MNC_RECORD_INTERFACE"):
+        record = found | {item: kind or found.get(item, "") for item, kind in record.items()}
+        lines = (f"{item}{_ARROW}{kind}" if kind else item for item, kind in sorted(record.items()))
+        PATH.write_text(_HEADER + "".join(f"{line}\n" for line in lines))
+    recorded = {item: kind for item, kind in record.items() if item.startswith(prefixes)}
+    assert recorded, f"{PATH.name} has nothing of {prefixes}"
+    broken = breaks(recorded, found)
+    assert not broken, "\n".join(["this breaks what was released:", *broken])
