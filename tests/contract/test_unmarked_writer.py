@@ -241,7 +241,7 @@ async def test_a_foreign_event_is_refused(old, payload):
     await old.port.publish(replace(batch, events=[batch.events[0]._replace(payload=payload)]))
     with pytest.raises(SinkRefusedError) as caught:
         await old.port.read_position("users")
-    assert f"{old.name}.users.insert" in str(caught.value)
+    assert f"message 1 of stream {old.name} " in str(caught.value)
 
 
 @pytest.mark.parametrize("steps", range(0, 30, 10))

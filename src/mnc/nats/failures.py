@@ -13,6 +13,7 @@ from typing import Any
 
 import nats.errors
 
+from mnc.encode.subject import StreamSubjects
 from mnc.errors import (
     BatchRefusedError,
     ConfigError,
@@ -167,7 +168,8 @@ _SHOWN_TOKENS = {
     "": 3,
 }
 """How much of a subject is shown, by its beginning: up to the stream, the bucket or the operation.
-The rest is the random name of a consumer, or may contain a document's id."""
+The rest is the random name of a consumer, or may contain a document's id. NATS_SUBJECT can put the
+id anywhere, so the subjects of events are masked first."""
 
 
 class PermissionViolations:
@@ -178,8 +180,12 @@ class PermissionViolations:
     request. So the violations are kept here, to explain the error when the request fails.
     """
 
-    def __init__(self, inbox_prefix: str, api: ApiSubjects) -> None:
+    def __init__(
+        self, inbox_prefix: str, api: ApiSubjects, streams: Mapping[str, StreamSubjects]
+    ) -> None:
+        """`streams` are those that events are published to, by name. More may be added later."""
         self._api = api
+        self._streams = streams
         self._answers = f"{inbox_prefix}.>"
         self._denied_at_s: dict[str, float] = {}
         """By what `_permission_for` returns."""
@@ -235,8 +241,9 @@ class PermissionViolations:
         """Return the permission that a message needs which was sent there, without an id."""
         meant = self._api.meant(sent)
         count = next(n for prefix, n in _SHOWN_TOKENS.items() if meant.startswith(prefix))
-        tokens = meant.split(".")
-        shown = meant if len(tokens) <= count else ".".join([*tokens[:count], ">"])
+        stream = self._streams.get(meant.partition(".")[0])
+        tokens = (meant if stream is None else stream.masked(meant)).split(".")
+        shown = ".".join(tokens if len(tokens) <= count else [*tokens[:count], ">"])
         return shown if meant == sent else self._api.sent(shown)
 
 
@@ -265,10 +272,11 @@ NO_ROOM_FOR_REPLICAS = frozenset(
 )
 """Rejections of a new stream that may not apply to one with a single replica."""
 
+_WRONG_LAST_ID = 10070
 _STORING_FAILED = 10077
 _MEANINGS: Mapping[int, type[SinkError]] = {
     # The fence or a message id is wrong
-    10070: OutcomeUnknownError,  # wrong last message id: a prefix of the chain may be stored
+    _WRONG_LAST_ID: OutcomeUnknownError,  # a prefix of the chain may be stored
     10071: FenceLostError,
     10158: DuplicateInBatchError,  # a message id of the batch is being stored
     ID_STORED: DuplicateInBatchError,
@@ -376,6 +384,8 @@ def raise_error(reply: Mapping[str, Any], *, stream: str) -> None:
     kind = _MEANINGS.get(code, SinkUnavailableError if is_temporary else SinkRefusedError)
     if code == _STORING_FAILED:
         kind = _STORE_FAILURES.get(described, kind)
+    if code == _WRONG_LAST_ID:
+        described = "wrong last msg ID"  # the server adds the id, which is a resume token
     remedy = _REMEDIES.get(code, _MAKE_ROOM if kind is StreamFullError else "")
     if described == "maximum messages per subject exceeded":  # with discard_new_per_subject
         remedy = f"let it keep all events of a document; run: {keep_all_events(stream)}"

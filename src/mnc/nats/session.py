@@ -28,6 +28,7 @@ from nats.aio.msg import Msg
 from trio_util import AsyncValue
 
 from mnc.config import NatsSecurity
+from mnc.encode.subject import StreamSubjects
 from mnc.errors import ConfigError, OutcomeUnknownError, SinkError, SinkUnavailableError, isolated
 from mnc.nats.client import PatchedClient
 from mnc.nats.failures import VAGUE, PermissionViolations, describe, translated
@@ -87,7 +88,9 @@ class NatsSession:
         self._last_error: str | None = None
         self._logged: set[str] = set()
         """The errors that were logged in this outage."""
-        self._violations = PermissionViolations(self.inbox_prefix, self.api)
+        self.event_subjects: dict[str, StreamSubjects] = {}
+        """By stream, the subjects of the events that are published. Errors mask the ids in them."""
+        self._violations = PermissionViolations(self.inbox_prefix, self.api, self.event_subjects)
         self._log = structlog.get_logger()
 
     @property
@@ -373,7 +376,7 @@ class NatsSession:
             return
         self._client = client = PatchedClient()
         self._liveness.reset(now_s=trio.current_time())
-        self._violations = PermissionViolations(self.inbox_prefix, self.api)
+        self._violations = PermissionViolations(self.inbox_prefix, self.api, self.event_subjects)
         with trio.CancelScope() as self._scope:
             try:
                 await self._connect(client, options)
@@ -469,7 +472,7 @@ class NatsSession:
             self._log.warning("nats.disconnected", error=self._last_error)
         self._connected.value = False
         self._liveness.reset(now_s=trio.current_time())
-        self._violations = PermissionViolations(self.inbox_prefix, self.api)
+        self._violations = PermissionViolations(self.inbox_prefix, self.api, self.event_subjects)
         self._pending.fail()
 
     async def _on_reconnected(self, client: PatchedClient) -> None:

@@ -3,6 +3,7 @@
 import nats.errors
 import pytest
 
+from mnc.encode.subject import StreamSubjects, SubjectTemplate
 from mnc.errors import (
     ConfigError,
     EventRefusedError,
@@ -152,7 +153,7 @@ def test_a_failed_call_is_an_error_of_the_sink(error, kind):
 
 @pytest.fixture
 def violations():
-    return PermissionViolations("_INBOX", ApiSubjects())
+    return PermissionViolations("_INBOX", ApiSubjects(), {"cs": StreamSubjects("cs")})
 
 
 def _denied(action, subject):
@@ -189,7 +190,7 @@ def test_a_denied_subject_explains_a_failure_once(violations, subject, shown):
 
 def test_a_denied_subject_is_shown_as_it_was_sent():
     """In another domain, the user needs the permission for that."""
-    violations = PermissionViolations("_INBOX", ApiSubjects("$JS.hub.API"))
+    violations = PermissionViolations("_INBOX", ApiSubjects("$JS.hub.API"), {})
     denied = violations.subject_of(_denied("Publish", "$JS.hub.API.CONSUMER.MSG.NEXT.cs.xK2"))
     assert denied == "$JS.hub.API.CONSUMER.MSG.NEXT.cs.>"
     violations.add(denied, now_s=0.0)
@@ -214,3 +215,26 @@ def test_denied_answers_explain_every_failure(violations):
     assert violations.includes_answers
     for _ in range(2):
         assert "_INBOX" in violations.take(["cs_position.users"]).message
+
+
+@pytest.mark.parametrize(
+    ("template", "subject", "shown"),
+    [
+        ("{stream}.{collection}.{id}", "cs.users.ada", "cs.users.*"),
+        ("{stream}.{id}.{collection}.{operation}", "cs.ada.users.insert", "cs.*.users.>"),
+        ("{stream}.{field:name}.{collection}", "cs.ada.users", "cs.*.users"),
+    ],
+)
+def test_a_denied_subject_has_no_value_wherever_the_template_puts_it(template, subject, shown):
+    """The error goes to the log and to `/readyz`, and still explains the failure of the event."""
+    streams = {"cs": StreamSubjects("cs", [SubjectTemplate(template)])}
+    violations = PermissionViolations("_INBOX", ApiSubjects(), streams)
+    violations.add(violations.subject_of(_denied("Publish", subject)), now_s=0.0)
+    assert violations.take([subject]).message == f"NATS denies publishing to {shown}"
+
+
+def test_a_wrong_last_message_id_is_not_quoted():
+    """A message id is a resume token, which contains the document's id in hexadecimal."""
+    error = {"code": 400, "err_code": 10070, "description": "wrong last msg ID: 82616461"}
+    with pytest.raises(OutcomeUnknownError, match=r"wrong last msg ID \(code 10070\)"):
+        raise_error({"error": error}, stream="cs")

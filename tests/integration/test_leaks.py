@@ -1,0 +1,180 @@
+"""Errors about events with the canary in their ids and values, and about a hostile name.
+
+`tests/leaks.py` searches all that the connectors and commands say. These tests provoke the errors
+that have an event, a subject or a name at hand, and look into the stream for hidden values.
+"""
+
+import re
+import subprocess
+
+import pytest
+from tests.deployment import TOKENS
+from tests.jetstream import publish_message, read_messages
+from tests.leaks import CANARY, encodings
+from tests.waiting import wait_until
+
+_PASSWORD = "a-unique-password"  # noqa: S105 - of a server that lives for one test
+_SECRETS = {
+    "NATS_USER": "mnc",
+    "NATS_PASSWORD": _PASSWORD,
+    "MONGO_MASK_KEY": "a-unique-key-for-masks",
+    "HTTP_ADMIN_TOKEN": "a-unique-token-for-admins",
+}
+_PATHS = ("/", "/health", "/readyz", "/status", "/metrics", "/page.json?after=0")
+_DOCUMENT = {"_id": f"id-{CANARY}", "tenant": f"tenant-{CANARY}"}
+_NAME = "it's; touch oops \x1b]0;title\x07\x9b2J"
+
+
+def _ask_everything(connector):
+    for path in _PATHS:
+        connector.get(path)
+
+
+@pytest.mark.parametrize(
+    ("template", "denied"),
+    [
+        ("{stream}.{collection}.{id}", "users.*"),
+        ("{stream}.{field:tenant}.{id}.{collection}", "*.*.>"),
+    ],
+)
+def test_a_denied_event_is_reported_without_its_values(deploy, start_own_nats, template, denied):
+    """The permission that is named has wildcards where the template has values."""
+    deny = '["*.users.*", "*.*.*.users"]'
+    user = f'{{user: mnc, password: "{_PASSWORD}", permissions: {{publish: {{deny: {deny}}}}}}}'
+    deployment = deploy(
+        nats_server=start_own_nats(extra_config=f"authorization {{users: [{user}]}}"),
+        collections=["users"],
+        make_stream=False,
+        MONGO_WATCH_OPERATIONS="insert",
+        NATS_SUBJECT=template,
+        NATS_ACK_TIMEOUT_S="1",
+        LOG_LEVEL="debug",
+        **_SECRETS,
+    )
+    connector = deployment.start()
+    wait_until(lambda: deployment.token_document("users"), what="the first position")
+    deployment.db.users.insert_one(_DOCUMENT)
+    connector.wait_not_ready(f"NATS denies publishing to {deployment.stream}.{denied}")
+    _ask_everything(connector)
+    assert deployment.run("check").returncode == 1
+    connector.kill()
+
+
+def test_the_web_ui_shows_no_values_from_subjects_of_an_earlier_template(deploy):
+    """The id and a field's value are where the operation and the collection are expected."""
+    deployment = deploy(collections=["users"], make_stream=False, MONGO_WATCH_OPERATIONS="insert")
+    for number, template in enumerate(
+        ["{stream}.{field:tenant}.{id}.{collection}", "{stream}.{collection}.{id}.{operation}"]
+    ):
+        connector = deployment.start_ready(NATS_SUBJECT=template)
+        deployment.db.users.insert_one(_DOCUMENT | {"_id": f"{CANARY}-{number}"})
+        wait_until(lambda it=connector: it.counted("events_published") == 1, what="the event")
+        assert connector.terminate() == 0
+    connector = deployment.start_ready()
+
+    def shown():
+        events = connector.get("/page.json?after=0").json()["events"]["new"]
+        return [(event["collection"], event["operation"]) for event in events]
+
+    wait_until(lambda: len(shown()) == 2, what="both events")
+    assert shown() == [("-", "-"), (f"{deployment.database}.users", "insert")]
+
+
+def test_events_that_cannot_be_stored_are_reported_without_their_values(deploy):
+    """One is too large, one becomes a dead letter, and a foreign message has an event's subject."""
+    deployment = deploy(
+        collections=["users"],
+        make_stream=False,
+        NATS_SUBJECT="{stream}.{id}.{collection}",
+        LOG_LEVEL="debug",
+    )
+    connector = deployment.start_ready(NATS_OVERSIZE="stop")
+    deployment.db.users.insert_one(_DOCUMENT | {"large": CANARY * 200_000})
+    connector.wait_not_ready("max_payload")
+    _ask_everything(connector)
+    connector.kill()
+
+    connector = deployment.start(NATS_OVERSIZE="deadletter")
+    wait_until(lambda: deployment.run("dead-letters").stdout, what="the dead letter")
+    _ask_everything(connector)
+    connector.kill()
+
+    publish_message(deployment.nats_url, f"{deployment.stream}.{CANARY}.users", CANARY.encode())
+    connector = deployment.start()
+    connector.wait_not_ready("is no change event")
+    _ask_everything(connector)
+    connector.kill()
+
+
+def test_a_hostile_name_controls_no_terminal_and_runs_in_no_shell(deploy, tmp_path):
+    """Every command and the console log show it, and the suggested command passes it on whole."""
+    deployment = deploy(collections=[_NAME], MONGO_WATCH_COLLECTIONS="it*")
+    deployment.db[_NAME].insert_one(_DOCUMENT | {"note": _NAME})
+    connector = deployment.start_ready(MONGO_SNAPSHOT="initial")
+    port = connector.wait_for_log("service.started")[0]["http_port"]
+    connector.wait_for_log("snapshot.completed")
+    for command in (
+        ["check"],
+        ["check", "--json"],
+        ["preview"],
+        ["preview", "--json"],
+        ["tail", "--from", "start", "--count", "1"],
+        ["tail", "--from", "start", "--count", "1", "--json"],
+        ["status", "--url", f"http://127.0.0.1:{port}"],
+        ["snapshot", "--status", _NAME],
+        ["pause", _NAME],
+    ):
+        done = deployment.run(*command)
+        assert (done.returncode, "touch oops" in done.stdout) == (0, True), done
+    (suggested,) = re.findall("`(mnc resume [^`]+)`", deployment.run("verify").stdout)
+    script = f"mnc() {{ printf '%s|' \"$@\"; }}; {suggested}"
+    pasted = subprocess.run(["sh", "-c", script], cwd=tmp_path, capture_output=True, check=True)
+    assert pasted.stdout.decode() == f"resume|{deployment.database}.{_NAME}|"
+    connector.kill()
+
+    connector = deployment.start(LOG_FORMAT="console", LOG_LEVEL="debug")
+    wait_until(lambda: "touch oops" in connector.said(), what="the name in the log")
+    connector.kill()
+
+
+def test_no_token_shows_the_hidden_value_in_a_definition(deploy):
+    """Not in the event, nor in the position of another collection. A restart repeats no event."""
+    operations = ["createIndexes", "modify", "dropIndexes", "insert"]
+    deployment = deploy(
+        MONGO_EXCLUDE_FIELDS="ssn",
+        MONGO_WATCH_OPERATIONS=",".join(operations),
+        NATS_CLOUDEVENTS="true",
+    )
+    users = deployment.db.create_collection("users")
+    stored = []
+
+    def published():
+        messages = read_messages(deployment.nats_url, deployment.stream)
+        stored.extend([*messages, *deployment.db[TOKENS].find()])
+        subjects = [it.subject.split(".") for it in messages]
+        return [it[2] for it in subjects if it[:2] == [deployment.stream, "users"]]
+
+    changes = [
+        lambda: users.create_index("city", partialFilterExpression={"ssn": CANARY}),
+        lambda: deployment.db.command("collMod", "users", validator={"ssn": {"$ne": CANARY}}),
+        lambda: users.drop_index("city_1"),
+        lambda: users.insert_one({"_id": 1}),
+    ]
+    for count, change in enumerate(changes, 1):
+        connector = deployment.start_ready()
+        change()
+        wait_until(lambda count=count: len(published()) >= count, what="the event")
+        assert connector.terminate() == 0
+    assert published() == operations
+    assert [form for form in encodings(CANARY) if form in repr(stored)] == []
+
+
+def test_a_path_that_cannot_be_checked_silences_no_other(deploy):
+    """MongoDB rejects a query for a name that begins with `$`."""
+    deployment = deploy(MONGO_EXCLUDE_FIELDS="cards.$number,cards.$[].number,snn")
+    deployment.db.users.insert_one({"_id": 1, "cards": [{"number": CANARY}], "ssn": 1})
+    for command in ("check", "preview"):
+        done = deployment.run(command)
+        said = done.stdout + done.stderr
+        assert re.findall(r"the field (\S+), so hiding it", said) == ["cards.$number", "snn"]
+        assert CANARY not in said
