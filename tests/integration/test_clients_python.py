@@ -1,0 +1,122 @@
+"""What only the Python client has: its package, its shortcuts for payloads, and old positions."""
+
+import asyncio
+import json
+import subprocess
+import sys
+from contextlib import aclosing
+from pathlib import Path
+
+import nats
+import pytest
+from tests.consumers import copy_clients, run_tool
+from tests.jetstream import ask_jetstream, publish_message
+
+sys.path.append(str(Path(__file__).parents[2] / "clients" / "python"))
+from mnc_client import ChangesLostError, NoDocumentError, changes, follow
+
+_EVENT = {"_id": {"_data": "82"}, "operationType": "insert"}
+_LINK = {"Mnc-Previous": "0"}
+_PLAIN = {**_LINK, "ce-type": "mongodb.insert", "ce-id": "83"}
+_DOCUMENT = {"_id": 1, "text": 'é }," \\', "fullDocument": {"_id": 2}}
+
+
+@pytest.fixture
+def url(start_own_nats):
+    url = start_own_nats().url
+    ask_jetstream(url, "STREAM.CREATE.cs", {"name": "cs", "subjects": ["cs.>"]})
+    return url
+
+
+def _run(url, use):
+    async def connected():
+        async with await nats.connect(url) as client, asyncio.timeout(60):
+            return await use(client.jetstream())
+
+    return asyncio.run(connected())
+
+
+def _compact(value):
+    return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
+
+
+@pytest.mark.parametrize(
+    ("headers", "payload", "document"),
+    [
+        (_LINK, {**_EVENT, "fullDocument": _DOCUMENT, "ns": {"db": "shop"}}, _DOCUMENT),
+        (_LINK, {**_EVENT, "documentKey": _DOCUMENT, "fullDocument": {"_id": 1}}, {"_id": 1}),
+        (_LINK, {"fullDocument": _DOCUMENT, **_EVENT}, _DOCUMENT),
+        (_PLAIN, {**_EVENT, "fullDocument": {}}, {**_EVENT, "fullDocument": {}}),
+        (_PLAIN, {"op": "c", "source": {}, "_id": 1}, {"op": "c", "source": {}, "_id": 1}),
+    ],
+    ids=["usual", "nested field", "other order", "document like an event", "like an envelope"],
+)
+def test_the_document_is_found_whatever_its_fields_are_called(headers, payload, document, url):
+    """The client avoids parsing whole payloads, and must not be misled by their text."""
+    publish_message(url, "cs.users.insert.1", _compact(payload), headers)
+
+    async def first(jetstream):
+        async with aclosing(changes(jetstream, "cs", "users")) as batches:
+            return (await anext(batches))[0]
+
+    (change,) = _run(url, first)
+    assert (change.action, change.id, change.document) == ("upsert", 1, document)
+    assert change.document_json == _compact(document)
+
+
+def test_the_changes_before_an_unreadable_one_are_delivered(url):
+    """A consumer stores them, and may choose to go on past the message."""
+    publish_message(url, "cs.users.insert.1", b'{"_id":1}', _PLAIN)
+    publish_message(url, "cs.users.insert.2", b"text", {**_PLAIN, "Mnc-Previous": "1"})
+
+    async def read(jetstream):
+        async with aclosing(changes(jetstream, "cs", "users")) as batches:
+            before, position = await anext(batches)
+            with pytest.raises(NoDocumentError, match="NATS_PAYLOAD"):
+                await anext(batches)
+        rest = changes(jetstream, "cs", "users", position, raise_unreadable=False)
+        async with aclosing(rest):
+            return [change.action for change in before + (await anext(rest))[0]]
+
+    assert _run(url, read) == ["upsert", "unreadable"]
+
+
+@pytest.mark.parametrize("arrivals", [0, 5], ids=["at the end", "hidden by new messages"])
+def test_a_purge_in_the_first_backlog_is_an_error(arrivals, url, monkeypatch):
+    """Holes from before a new consumer are tolerated, but not those that appear as it reads."""
+    monkeypatch.setattr("mnc_client._PULL_MESSAGES", 2)
+    for subject in ("insert.1", "insert.2", "insert.3", "insert.4", "delete.1"):
+        publish_message(url, f"cs.users.{subject}")
+
+    async def read(jetstream):
+        async with aclosing(follow(jetstream, "cs", "cs.users.>")) as batches:
+            await anext(batches)
+            await jetstream.purge_stream("cs", subject="cs.users.delete.*")
+            for number in range(arrivals):
+                await jetstream.publish(f"cs.users.update.{number}")
+            async for messages, _ in batches:
+                assert all(".insert." in message.subject for message in messages)
+
+    with pytest.raises(ChangesLostError):
+        _run(url, read)
+
+
+@pytest.mark.slow
+def test_the_wheel_has_types(tmp_path):
+    """Type checkers ignore an installed module unless it is a package with py.typed."""
+    site, project = tmp_path / "site", tmp_path / "project"
+    options = ["--quiet", "--no-deps", "--no-build-isolation", "--target", site]
+    source = copy_clients(tmp_path) / "clients" / "python"
+    run_tool(sys.executable, "-m", "pip", "install", *options, ".", cwd=source)
+    project.mkdir()
+    program = "from mnc_client import to_key\nnumber: int = to_key(1)"
+    checked = subprocess.run(
+        [sys.executable, "-m", "mypy", "--command", program],
+        cwd=project,
+        env={"PYTHONPATH": str(site)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert 'expression has type "str"' in checked.stdout
+    assert "Found 1 error" in checked.stdout
