@@ -94,7 +94,9 @@ class FakeTokenDocuments:
         return command.result
 
     ask_store = MongoConnection.ask_store
-    collection = MongoConnection.collection
+
+    def estimated_count(self, namespace):
+        return len(self._source.documents[namespace.collection])
 
     @property
     def client(self):
@@ -223,10 +225,6 @@ class _Database:
     def command(self, explain, **_):
         """Plan a query, of which none is wrong."""
         assert "explain" in explain
-
-    def get_collection(self, name, **_):
-        """Return a collection whose documents can be counted."""
-        return SimpleNamespace(estimated_document_count=lambda: len(self._source.documents[name]))
 
 
 def _key(document):

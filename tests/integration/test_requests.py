@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 import pytest
 from tests.deployment import TOKENS
 from tests.faults.test_token_writes import OUT_OF_DISK_SPACE
-from tests.jetstream import read_messages
+from tests.jetstream import change_stream, read_messages
 from tests.servers import failing
 from tests.waiting import wait_until
 
@@ -256,6 +256,27 @@ def test_dead_letters_with_long_ids_are_published_again(deploy):
         0,
         {"collection": "users", "state": "published again", "retried": 9, "failed": 0},
     )
+
+
+@pytest.mark.slow
+def test_thousands_of_dead_letters_take_a_single_request(deploy):
+    """Each request waits seconds for the owner. A dead letter that stays isn't purged."""
+    deployment = deploy(NATS_OVERSIZE="deadletter")
+    url, stream, users = deployment.nats_url, deployment.stream, deployment.db["users"]
+    change_stream(url, stream, max_msg_size=4096)
+    connector = deployment.start_ready()
+    ids = users.insert_many({"text": "x" * 5000} for _ in range(2000)).inserted_ids
+    wait_until(lambda: connector.counted("dead_letters") == 2000, timeout_s=90, what="dead letters")
+    connector.kill()
+    users.update_many({}, {"$set": {"text": "short"}})
+    users.delete_one({"_id": ids[1500]})
+    connector = deployment.start_ready(MONGO_WATCH_OPERATIONS="insert")
+    done = deployment.run("dead-letters", "retry", "--all", "--json")
+    report = json.loads(done.stdout)
+    assert (done.returncode, report["retried"], report["failed"]) == (1, 1999, 0), done.stderr
+    listed = deployment.run("dead-letters", "--json").stdout.splitlines()
+    assert [json.loads(line)["seq"] for line in listed] == report["kept"]
+    assert [it["documents"] for it in connector.log("snapshot.completed")] == [1999]
 
 
 def test_dead_letters_are_published_again(deploy, tmp_path):

@@ -3,11 +3,12 @@
 import sys
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from itertools import accumulate, chain
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Self
 
 import click
 import trio
@@ -26,16 +27,24 @@ from mnc.json_text import to_json
 from mnc.model import BRACKETS, DOCUMENT_OPERATIONS, Namespace, StreamSeq
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.documents import MongoDocuments
+from mnc.nats.lookup import MessageLookup
 from mnc.nats.stream_api import StreamApi, StreamMessage, discard_all, discard_dead_letters
 from mnc.nats.tail import StreamFollower
 from mnc.quoting import collection_argument, printable, shell_word
+from mnc.tasks import for_each
 from mnc.terminal import EscapingConsole, ReadSubject
 
-_AT_ONCE: Final = 50
-"""How many dead letters to retry together."""
+_AT_ONCE: Final = 20_000
+"""How many dead letters to retry together. Each request waits for the owner for up to 3 seconds."""
 
-_IDS_BYTES: Final = 4000
-"""How long the ids of these may be, because the length of a query is limited."""
+_IDS_BYTES: Final = 1024 * 1024
+"""How long their ids may be in JSON. The collection's checkpoint contains them for a while."""
+
+_QUERY_CHARS: Final = 8 * _IDS_BYTES
+"""More than the query for these ids can have, even if each character has to be escaped."""
+
+_PURGED_FROM: Final = 100
+"""From how many dead letters on a purge is worth its cost, which grows with the stream."""
 
 _COLUMNS = ("seq", "time", "collection", "id", "cause", "explanation")
 _collection_option = shared.collection_option("Only those of this collection.")
@@ -112,20 +121,18 @@ def retry(
         raise click.UsageError("name sequence numbers, or --all")
     settings = shared.command_settings()
     found, last = trio.run(_find, settings, collection, timeout_s)
-    wanted = [it for it in found if is_all or it.stream_seq in sequences]
-    if missing := {*sequences} - {it.stream_seq for it in wanted}:
+    named = set(sequences)
+    wanted = [it for it in found if is_all or it.stream_seq in named]
+    if missing := named - {it.stream_seq for it in wanted}:
         raise SinkRefusedError(
             f"message {min(missing)} is no dead letter", remedy="`mnc dead-letters` lists them"
         )
     if not wanted:
         shared.tell("there are no dead letters")
-    read_subject = settings.subjects_of(settings.nats_stream_name).read
-    retried = _retry_all(settings, wanted, read_subject, timeout_s)
-    again, _ = trio.run(_find, settings, collection, timeout_s)
-    failed = Counter(
-        terminal.read_event(it, read_subject).collection for it in again if it.stream_seq > last
-    )
-    for name in sorted({terminal.read_event(it, read_subject).collection for it in wanted}):
+    retried = _retry_all(settings, wanted, found, timeout_s)
+    again, _ = trio.run(_find, settings, collection, timeout_s, last)
+    failed = Counter(letter.collection for letter in again)
+    for name in sorted(retried):
         retried[name].report(name, failed[name], as_json=as_json)
     if failed:
         shared.tell(f"{failed.total()} became dead letters again; `mnc dead-letters` says why")
@@ -133,14 +140,14 @@ def retry(
 
 
 async def _batches(
-    api: StreamApi, collection: str | None, *, headers_only: bool = False
+    api: StreamApi, collection: str | None, *, headers_only: bool = False, after: int = 0
 ) -> AsyncIterator[Sequence[StreamMessage]]:
     """Yield the dead letters that the stream has now."""
     follower = StreamFollower(
         api.session,
         stream=api.stream,
         subject_filters=[dead_letter_subject(api.stream, collection)],
-        start=StreamSeq(1),
+        start=StreamSeq(after + 1),
         headers_only=headers_only,
         until_now=True,
     )
@@ -149,12 +156,14 @@ async def _batches(
 
 
 async def _find(
-    settings: Settings, collection: str | None, timeout_s: float
-) -> tuple[Sequence[StreamMessage], StreamSeq]:
-    """Return the dead letters that the stream has now, and the number of its last message."""
+    settings: Settings, collection: str | None, timeout_s: float, after: int = 0
+) -> tuple[Sequence["_Letter"], StreamSeq]:
+    """Return the dead letters `after` a message, and the number of the stream's last message."""
+    read = settings.subjects_of(settings.nats_stream_name).read
     async with shared.connected_stream(settings, "mnc dead-letters", timeout_s) as api:
         last = await api.last_seq()
-        return [it async for messages in _batches(api, collection) for it in messages], last
+        batches = _batches(api, collection, after=after)
+        return [_Letter.of(it, read) async for messages in batches for it in messages], last
 
 
 async def _list(
@@ -217,9 +226,22 @@ class _Retried:
 
 
 class _Letter(NamedTuple):
+    """What is needed of a dead letter to retry it. Its payload may be large."""
+
     stream_seq: StreamSeq
+    subject: str
     collection: str
-    document_id: object
+    document_id: object = None
+    problem: str = ""
+    """Why it can't be retried, and what to do; empty if it can."""
+
+    @classmethod
+    def of(cls, message: StreamMessage, read: ReadSubject) -> Self:
+        try:
+            return cls(message.stream_seq, message.subject, *document_of(message, read))
+        except ValueError as error:
+            name = terminal.read_event(message, read).collection
+            return cls(message.stream_seq, message.subject, name, problem=str(error))
 
     @property
     def token(self) -> str:
@@ -227,32 +249,32 @@ class _Letter(NamedTuple):
 
 
 def _retry_all(
-    settings: Settings, messages: Sequence[StreamMessage], read: ReadSubject, timeout_s: float
+    settings: Settings, wanted: Sequence[_Letter], found: Sequence[_Letter], timeout_s: float
 ) -> Mapping[str, _Retried]:
-    """Retry dead letters, and return what has become of them, by their collections."""
+    """Retry the `wanted` ones of all dead letters; return the outcome for each collection."""
     retried = defaultdict[str, _Retried](_Retried)
-    letters: list[_Letter] = []
-    for message in messages:
-        try:
-            letters.append(_Letter(message.stream_seq, *document_of(message, read)))
-        except ValueError as error:
-            name = terminal.read_event(message, read).collection
-            retried[name].kept[str(error)].append(message.stream_seq)
-    shared.watched(settings, [letter.collection for letter in letters])
+    for letter in wanted:
+        if letter.problem:
+            retried[letter.collection].kept[letter.problem].append(letter.stream_seq)
+    letters = [letter for letter in wanted if not letter.problem]
+    shared.watched(settings, sorted({letter.collection for letter in letters}))
+    present = {letter.stream_seq: letter.subject for letter in found}
     done = 0
-    while part := _first_of(letters[done:]):
+    while part := _first_of(letters[done : done + _AT_ONCE]):
+        if done:
+            shared.tell(f"retried {done:,} of {len(wanted):,} dead letters so far")
         try:
-            trio.run(_retry, settings, part, retried, timeout_s)
+            trio.run(_retry, settings, part, retried, present, timeout_s)
         except (MncError, ExceptionGroup):
-            shared.tell(f"{done} of {len(messages)} dead letters were retried")
+            shared.tell(f"{done} of {len(wanted)} dead letters were retried")
             raise
         done += len(part)
     return retried
 
 
 def _first_of(letters: Sequence[_Letter]) -> Sequence[_Letter]:
-    """Return those to retry together, at least one."""
-    sizes = accumulate(len(to_extended_json({"": it.document_id})) for it in letters[:_AT_ONCE])
+    """Return those whose ids fit into one query, at least one."""
+    sizes = accumulate(len(to_extended_json({"": it.document_id})) for it in letters)
     return letters[: max(sum(size <= _IDS_BYTES for size in sizes), 1)]
 
 
@@ -260,57 +282,91 @@ async def _retry(
     settings: Settings,
     letters: Sequence[_Letter],
     retried: Mapping[str, _Retried],
+    present: dict[StreamSeq, str],
     timeout_s: float,
 ) -> None:
-    """Retry a few dead letters, and add to `retried` what has become of them."""
+    """Retry dead letters together, and add to `retried` what has become of them.
+
+    `present` is as in `_remove`.
+    """
     published = await _publish(settings, letters)
-    gone = [it for it in letters if it not in published]
+    gone = [it for it in letters if it.stream_seq not in published]
     async with shared.connected_stream(settings, "mnc dead-letters", timeout_s) as api:
-        removed = [*published, *await _outdated(settings, api, gone)]
-        await discard_dead_letters(api, [it.stream_seq for it in removed])
+        removed = published | await _outdated(settings, api, gone)
+        await _remove(api, removed, present)
     for letter in letters:
         of_collection = retried[letter.collection]
-        of_collection.is_published |= letter in published
-        if letter in removed:
+        of_collection.is_published |= letter.stream_seq in published
+        if letter.stream_seq in removed:
             of_collection.removed += 1
         else:
             of_collection.kept[_why_kept(letter.collection, settings)].append(letter.stream_seq)
 
 
-async def _publish(settings: Settings, letters: Sequence[_Letter]) -> Sequence[_Letter]:
-    """Publish the documents that still exist, and return their dead letters."""
+async def _publish(settings: Settings, letters: Sequence[_Letter]) -> set[StreamSeq]:
+    """Publish the documents that still exist, and return the numbers of their dead letters."""
+    ids = defaultdict[str, dict[str, object]](dict)
+    for letter in letters:
+        ids[letter.collection][letter.token] = letter.document_id
     mongo = MongoConnection.of(settings, app_name="mnc")
     queries, existing = {}, set[tuple[str, str]]()
-    for name in sorted({it.collection for it in letters}):
+    for name, of_collection in ids.items():
         namespace = Namespace.of(name, home=settings.mongo_database)
-        ids = {it.token: it.document_id for it in letters if it.collection == name}
-        queries[namespace] = to_extended_json({"_id": {"$in": [*ids.values()]}}).decode()
+        queries[namespace] = to_extended_json({"_id": {"$in": [*of_collection.values()]}}).decode()
         found = await MongoDocuments(mongo).ids(namespace, where=queries[namespace])
         existing |= {(name, encode_document_id(document_id)) for document_id in found}
     await mongo.close()
     if existing:
         request = Request(
-            store=lambda requests, it: requests.snapshot(it, where=queries[it]), needs_idle=True
+            store=lambda requests, it: requests.snapshot(
+                it, where=queries[it], max_query_chars=_QUERY_CHARS
+            ),
+            needs_idle=True,
         )
         await carry_out(settings, sorted({name for name, _ in existing}), request)
-    return [it for it in letters if (it.collection, it.token) in existing]
+    return {it.stream_seq for it in letters if (it.collection, it.token) in existing}
 
 
 async def _outdated(
     settings: Settings, api: StreamApi, letters: Sequence[_Letter]
-) -> list[_Letter]:
-    """Return the dead letters about whose documents the stream has later events."""
+) -> set[StreamSeq]:
+    """Return the numbers of the dead letters about whose documents the stream has later events."""
     template_of = settings.subjects_of(api.stream).template_of
     with_id = [it for it in letters if template_of(it.collection).has_id]
     subjects = [
         template_of(it.collection).matching(api.stream, it.collection, document_id=it.token)
         for it in with_id
     ]
-    return [
-        letter
-        for letter, event in zip(with_id, await api.last_messages(subjects), strict=True)
+    return {
+        letter.stream_seq
+        for letter, event in zip(with_id, await MessageLookup(api).last(subjects), strict=True)
         if event is not None and event.stream_seq > letter.stream_seq
-    ]
+    }
+
+
+async def _remove(
+    api: StreamApi, stream_seqs: AbstractSet[StreamSeq], present: dict[StreamSeq, str]
+) -> None:
+    """Remove dead letters from the stream and from `present`.
+
+    `present` has the subjects of all dead letters, in order. The oldest ones of a subject take a
+    single purge, and only those after a dead letter that stays are deleted one by one.
+    """
+    oldest, has_kept = defaultdict[str, list[StreamSeq]](list), set[str]()
+    for stream_seq, subject in present.items():
+        if stream_seq not in stream_seqs:
+            has_kept.add(subject)
+        elif subject not in has_kept:
+            oldest[subject].append(stream_seq)
+    rest = set(stream_seqs)
+    with suppress(SinkRefusedError):  # this user may only delete single messages
+        for subject, numbers in oldest.items():
+            if len(numbers) >= _PURGED_FROM:
+                await api.ask("STREAM.PURGE", {"filter": subject, "seq": numbers[-1] + 1})
+                rest.difference_update(numbers)
+    await for_each(sorted(rest), lambda it: discard_dead_letters(api, [it]))
+    for stream_seq in stream_seqs:
+        del present[stream_seq]
 
 
 def _why_kept(collection: str, settings: Settings) -> str:

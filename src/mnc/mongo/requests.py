@@ -42,7 +42,7 @@ from mnc.mongo.own_documents import (
 )
 
 _MAX_QUERY_CHARS: Final = 16_000
-"""Earlier versions, which may run during an upgrade, put the query into each message's headers."""
+"""The limit for a query of an operator. Every checkpoint of the snapshot contains the query."""
 
 _IDLE: Final = {field: {"$exists": False} for field in OF_BACKFILLS} | {"snapshot": None}
 """No snapshot or rewind was requested or is in progress."""
@@ -109,7 +109,12 @@ class MongoRequests:
         return token_documents(self._connection, self._collection)
 
     async def snapshot(
-        self, namespace: Namespace, *, where: str = "", documents_per_s: int | None = None
+        self,
+        namespace: Namespace,
+        *,
+        where: str = "",
+        documents_per_s: int | None = None,
+        max_query_chars: int = _MAX_QUERY_CHARS,
     ) -> bool:
         """Request a snapshot, with `where` of some documents.
 
@@ -123,9 +128,9 @@ class MongoRequests:
             return await self._update(namespace, request)
         await self._check_query(namespace, where)
         query = json.dumps(json.loads(where), separators=(",", ":"))  # in ASCII, as headers are
-        if len(query) > _MAX_QUERY_CHARS:
+        if len(query) > max_query_chars:
             raise CheckpointRefusedError(
-                f"the query has {len(query)} characters, and at most {_MAX_QUERY_CHARS} may be",
+                f"the query has {len(query)} characters, and at most {max_query_chars} may be",
                 remedy="select fewer documents at a time",
             )
         options[SNAPSHOT_WHERE] = query
