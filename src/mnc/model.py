@@ -156,6 +156,9 @@ def collection_key(database: str, collection: str, *, home: str) -> str:
 UNKNOWN_QUERY: Final = "?"
 """The query of a snapshot whose position was read from the stream: only MongoDB has its text."""
 
+_UNTIL_MAX_CHARS: Final = 1024
+"""A longer `Snapshot.until` isn't stored, so that it can't make a marker too large."""
+
 
 class Snapshot(NamedTuple):
     """The progress of a snapshot, which reads documents in the order of their `_id`.
@@ -181,6 +184,9 @@ class Snapshot(NamedTuple):
     so one that the settings want may have the number of an earlier request, or none."""
     skipped: int = 0
     """How many of `documents` weren't published, because the pipeline drops them."""
+    until: str = ""
+    """The greatest `_id` when the snapshot began, like `after`; empty if it has to be looked up.
+    Documents beyond it were inserted later, so the change stream has them."""
 
     @property
     def token(self) -> ResumeToken:
@@ -277,7 +283,8 @@ def read_backfill(fields: object) -> Backfill:
     where = str(fields.get("where", UNKNOWN_QUERY if fields.get("partial") else ""))
     speed = _number(fields, "documentsPerS")
     skipped = _number(fields, "skipped") or 0
-    return Snapshot(since, count, str(fields["after"]), where, speed, request, skipped)
+    after, until = str(fields["after"]), str(fields.get("until", ""))
+    return Snapshot(since, count, after, where, speed, request, skipped, until)
 
 
 def _number(fields: Mapping[str, object], name: str) -> int | None:
@@ -373,11 +380,15 @@ def write_position(position: Position, *, with_query: bool) -> dict[str, object]
     way.
     """
     token, backfill, event = position.token, position.backfill, position.known_event
+    progress = None if backfill is None else write_backfill(backfill, with_query=with_query)
+    # Only here, because the header of each document has the progress, too.
+    if progress and isinstance(backfill, Snapshot) and 0 < len(backfill.until) <= _UNTIL_MAX_CHARS:
+        progress["until"] = backfill.until
     return {
         "token": token.data,
         "typeBits": token.type_bits,
         "epoch": position.epoch,
-        "snapshot": backfill and write_backfill(backfill, with_query=with_query),
+        "snapshot": progress,
         "lastEvent": event,
         "quietSince": position.quiet_from.data,
         "store": position.store,

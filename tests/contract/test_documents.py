@@ -93,10 +93,11 @@ class _Users:
         assert len({document.key for document in chunk.documents}) <= limit
         return chunk
 
-    async def read_all(self, **options):
-        found = []
-        while chunk := (await self.read(after=found[-1].key if found else "", **options)).documents:
+    async def read_all(self, *, start="", **options):
+        found, after = [], start
+        while chunk := (await self.read(after=after, **options)).documents:
             found += chunk
+            after = chunk[-1].key
         return found
 
     async def search_all(self, where, *, limit=9, since=None, **options):
@@ -210,6 +211,31 @@ async def test_reading_continues_after_ids_of_every_type(users, options, locale,
     assert {bytes(_raw(elements).raw) for elements in raw_ids} <= keys
     selected, _ = await users.search_all("{}", limit=7)
     assert _keys(selected) == _keys(whole)
+    assert await users.source.last_key(users.namespace, since=users.now()) == whole[-1].key
+    for place, document in enumerate(whole):
+        before = whole[max(place - 2, 0) : place]
+        after = before[0].key if before else ""
+        chunk = await users.read_all(start=after, until=document.key, pipeline=pipeline)
+        assert _keys(chunk) == _keys([*before[1:], document])
+
+
+@pytest.mark.parametrize("options", [{}, _CLUSTERED], ids=["ordinary", "clustered"])
+async def test_reading_ends_at_the_key_that_was_the_last(users, options):
+    """Also if that document is gone, or has come back with an equal `_id` of another type."""
+    users.create(**options)
+    empty = await users.source.last_key(users.namespace, since=users.now())
+    users.collection.insert_many({"_id": number} for number in range(5))
+    until = await users.source.last_key(users.namespace, since=users.now())
+    users.collection.insert_many({"_id": number} for number in range(5, 9))
+    assert await users.read_all(until=empty) == []
+    search = users.source.search(users.namespace, "{}")
+    assert len((await search.next("", since=users.now(), limit=9, until=until)).keys) == 5
+    users.collection.delete_one({"_id": 4})
+    assert _ids(await users.read_all(until=until, limit=2)) == [0, 1, 2, 3]
+    users.collection.insert_one({"_id": 4.0})
+    assert _ids(await users.read_all(until=until, limit=2)) == [0, 1, 2, 3, 4]
+    beyond = (await users.read_all())[-1].key
+    assert await users.read_all(start=beyond, until=until) == []
 
 
 @pytest.mark.parametrize(

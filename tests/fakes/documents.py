@@ -35,7 +35,7 @@ class FakeDocuments:
         """What each document has that can't be published as it is."""
         self._source = source
 
-    async def read(self, namespace, *, after, since, limit, pipeline, keys=None):
+    async def read(self, namespace, *, after, since, limit, pipeline, keys=None, until=""):
         """Return the documents that follow `after`, through `left_out` if there is a pipeline."""
         assert since <= self._source.now
         self.limits.append(limit)
@@ -45,7 +45,7 @@ class FakeDocuments:
         await trio.sleep(self.delays_s[namespace.collection])
         if fault is not None:
             raise fault
-        following = [it for it in found if _key(it[0]) > after]
+        following = [it for it in found if after < _key(it[0]) <= (until or "~")]
         if keys is not None:
             documents = self._source.documents[namespace.collection]
             following = [(int(key), documents.get(int(key))) for key in keys]
@@ -63,6 +63,10 @@ class FakeDocuments:
             ],
             size_bytes=_DOCUMENT_BYTES * min(limit, len(following)),
         )
+
+    async def last_key(self, namespace, *, since):
+        await trio.sleep(0.001)
+        return _key(max(self._source.documents[namespace.collection], default=0))
 
     def search(self, namespace, where):
         """Look for documents; it only knows `{"_id": NUMBER}` and `{"_id": {"$in": NUMBERS}}`."""
@@ -83,7 +87,7 @@ class _Search:
         self._collection = collection
         self._numbers = numbers
 
-    async def next(self, after, *, since, limit):
+    async def next(self, after, *, since, limit, until=""):
         assert limit >= len(self._numbers)
         assert since <= self._documents._source.now
         await trio.sleep(self._documents.search_s)

@@ -18,7 +18,15 @@ from trio_util import AsyncBool
 
 from mnc import errors
 from mnc.encode.subject import marker_subject
-from mnc.model import Checkpoint, EncodedEvent, Position, StreamSeq, read_backfill, write_backfill
+from mnc.model import (
+    Checkpoint,
+    EncodedEvent,
+    Position,
+    StreamSeq,
+    read_backfill,
+    write_backfill,
+    write_position,
+)
 from mnc.nats.writers import MAX_BATCH_BYTES, Batch
 
 _BEGIN_S = 1_700_000_000
@@ -341,7 +349,8 @@ class FakeStream:
         if breaks_after is not None:
             raise errors.BrokenOffError("the batch broke off")
         stream_seq = StreamSeq(self._last_seq + 1)
-        marked = replace(batch.position, backfill=_without_query(batch.position.backfill))
+        progress = write_position(batch.position, with_query=False)["snapshot"]
+        marked = replace(batch.position, backfill=progress and read_backfill(progress))
         position = Checkpoint(position=marked, stream_seq=stream_seq)
         subject, payload = written
         self._append(subject, batch.collection, position, payload)

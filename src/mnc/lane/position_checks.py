@@ -124,7 +124,7 @@ def renewed(
     begun = replace(lost.advance(now), backfill=None, last_event=None)
     match lost.backfill:
         case Snapshot() as snapshot if policy == "now":
-            return begun.begin(snapshot._replace(since=now))
+            return begun.begin(snapshot._replace(since=now, until=""))
         case None | Rewind(events=0) if policy == "now":
             return begun
         case _:

@@ -6,6 +6,9 @@ finds values of the same type. `min` repeats it for the index, because MongoDB 6
 clustered index by an expression. An `_id` is kept byte for byte, because some would sort elsewhere
 after decoding and encoding.
 
+Reading can end at the `_id` that was the greatest when it began, so that it doesn't follow a
+growing collection for ever. `max` keeps MongoDB from scanning the documents beyond that.
+
 With a pipeline, a chunk takes two queries: one for the `_id`s of the next documents, and one that
 sends these documents through the pipeline. So the end of the chunk is known even if the pipeline
 drops all of them. Documents that change in between are reported by the change stream, too.
@@ -47,6 +50,10 @@ _KEY_LIMIT_BYTES: Final = 46 * 1024
 message, which JetStream limits to 64 KiB."""
 
 _MAX_KEY: Final = base64.b64encode(bson.encode({"_id": bson.MaxKey()})).decode()
+_MIN_KEY: Final = base64.b64encode(bson.encode({"_id": bson.MinKey()})).decode()
+
+_EMPTY_RANGE: Final = (51175, 51176, 6137401)
+"""The codes with which MongoDB rejects a `min` that isn't less than `max`."""
 
 _READ_S = 60.0
 """How long a chunk may take. It has about a megabyte, but the disk may be busy."""
@@ -113,9 +120,11 @@ class MongoDocuments:
         limit: int,
         pipeline: str,
         keys: Sequence[str] | None = None,
+        until: str = "",
     ) -> Chunk:
-        """Return at most `limit` documents after the key `after`; an empty key means the first.
+        """Return at most `limit` documents after the key `after`, up to and including `until`.
 
+        An empty key means the first or the last document.
         They include every change committed up to `since`, and `pipeline` is as in CaptureOptions.
         With `keys`, return these documents instead, in the same order, as if the pipeline dropped
         those that are gone. If they are too large together, return the first ones.
@@ -125,9 +134,16 @@ class MongoDocuments:
         Cancellation: nothing has changed.
         """
         stages = pipeline_stages(pipeline)
-        collection = _Collection(self._connection, namespace, since=since)
+        collection = _Collection(self._connection, namespace, since=since, until=until)
         read = partial(collection.read, after, limit=limit, stages=stages, keys=keys)
         return await self._run(read, has_pipeline=bool(stages))
+
+    async def last_key(self, namespace: Namespace, *, since: ClusterTime) -> str:
+        """Return a key that no present document exceeds; `since` is as in `read`.
+
+        Raises SourceError.
+        """
+        return await self._run(_Collection(self._connection, namespace, since=since).last_key)
 
     def search(self, namespace: Namespace, where: str) -> MongoSearch:
         """Look for documents by a query, which is as in `Snapshot`."""
@@ -188,14 +204,14 @@ class MongoSearch:
     """How many documents to look at; None for all."""
     _limiter: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
 
-    async def next(self, after: str, *, since: ClusterTime, limit: int) -> Found:
+    async def next(self, after: str, *, since: ClusterTime, limit: int, until: str = "") -> Found:
         """Return at most `limit` documents after the key `after`; see `MongoDocuments.read`.
 
         Returns after some seconds even if it has found none. Raises SourceError.
 
         Cancellation: nothing has changed.
         """
-        collection = _Collection(self._connection, self._namespace, since=since)
+        collection = _Collection(self._connection, self._namespace, since=since, until=until)
         search = partial(self._next, collection, after, limit=limit)
         while True:
             try:
@@ -225,9 +241,15 @@ class _Collection:
     """The queries for a collection's documents. They block, and raise PyMongoError."""
 
     def __init__(
-        self, connection: MongoConnection, namespace: Namespace, *, since: ClusterTime
+        self,
+        connection: MongoConnection,
+        namespace: Namespace,
+        *,
+        since: ClusterTime,
+        until: str = "",
     ) -> None:
-        """Everything committed up to `since` is found."""
+        """Everything committed up to `since` is found, but no document beyond the key `until`."""
+        self._until = until or _MAX_KEY
         self._connection = connection
         self._client = connection.client
         self._member = connection.read_member()
@@ -289,6 +311,14 @@ class _Collection:
         except OperationFailure:
             return False
 
+    def last_key(self) -> str:
+        """See `MongoDocuments.last_key`."""
+        reply = self._find({}, limit=1, sort={"_id": -1}, projection={"_id": 1})
+        try:
+            return next(iter(_keys(reply)), _MIN_KEY)
+        except SourceRefusedError:  # its `_id` is too large, which is reported when it is read
+            return _MAX_KEY
+
     def key_at(self, after: str, *, skip: int) -> str:
         """Return the key of one document after a key, or an empty one if there are too few."""
         found = _keys(self._following(after, limit=1, skip=skip, projection={"_id": 1}))
@@ -302,7 +332,7 @@ class _Collection:
         query = [where]
         if after:
             query.append({"$expr": {"$gt": ["$_id", _named(after, b"$literal")]}})
-        if until:
+        if (until := until or self._until) != _MAX_KEY:
             query.append({"$expr": {"$lte": ["$_id", _named(until, b"$literal")]}})
         return _keys(self._find({"$and": query}, limit=limit, projection={"_id": 1}))
 
@@ -345,16 +375,26 @@ class _Collection:
 
     def _following(self, after: str, *, limit: int, **options: object) -> RawDocument:
         """Return the reply with the documents after a key."""
-        if not after:
+        later: dict[str, object] = {}
+        bounds: dict[str, object] = {}
+        if after:
+            later["$expr"] = {"$gt": ["$_id", _named(after, b"$literal")]}
+            bounds["min"] = _named(after, b"_id")
+        if self._until != _MAX_KEY:
+            bounds["max"] = _named(self._until, b"_id")
+        if not bounds:
             return self._find({}, limit=limit, **options)
-        later = {"$expr": {"$gt": ["$_id", _named(after, b"$literal")]}}
-        if after != _MAX_KEY:
-            begin = {"min": _named(after, b"_id"), "hint": {"_id": 1}}
-            reply = self._find(later, limit=limit, **begin, **options)
-            if reply["cursor"]["firstBatch"]:
-                return reply
-        # `min` excludes MaxKey, which may be an `_id`, too.
-        return self._find({**later, "_id": bson.MaxKey()}, limit=limit, **options)
+        if (after or _MIN_KEY) != self._until:
+            try:
+                reply = self._find(later, limit=limit, hint={"_id": 1}, **bounds, **options)
+            except OperationFailure as error:
+                if error.code not in _EMPTY_RANGE:
+                    raise
+            else:
+                if reply["cursor"]["firstBatch"]:
+                    return reply
+        # The range excludes its upper bound, even if that is MaxKey, which may be an `_id`, too.
+        return self._find({**later, **among([self._until])}, limit=limit, **options)
 
     def _find_all(self, keys: Sequence[str]) -> RawDocument:
         """Return the reply with the documents with these keys, as many as fit."""

@@ -2,6 +2,8 @@
 
 import random
 from collections import Counter
+from functools import partial
+from itertools import count
 
 import pytest
 import trio
@@ -12,6 +14,7 @@ from tests.fakes.virtual_time import virtual_time
 from tests.soak import seeds
 from tests.stage.lane.lane_world import make_world
 from tests.stage.process import Process, World
+from trio_util import run_and_cancelling
 
 from mnc.errors import FenceLostError, OutcomeUnknownError, SourceUnavailableError, StreamFullError
 from mnc.model import Position, Snapshot, StreamSeq
@@ -58,6 +61,46 @@ async def test_changes_go_on_during_a_snapshot():
     assert world.latest("users") == world.committed("users")
     marker, document = world.marker("users"), world.checkpoint("users")
     assert marker.position.backfill is document.position.backfill is None
+
+
+async def _insert_for_ever(world, *, first, per_s):
+    for number in count(first):
+        world.source.write("users", document_id=number)
+        await trio.sleep(1 / per_s)
+
+
+@virtual_time
+async def test_a_snapshot_ends_while_the_collection_grows():
+    """New documents are published as inserts. A restart doesn't move the snapshot's end."""
+    world = World()
+    world.source.insert("users", 60)
+    async with Process(world, "users") as process:
+        await trio.sleep(1)
+        await process.snapshot("users", documents_per_s=10)
+        await trio.sleep(0.5)
+    async with run_and_cancelling(partial(_insert_for_ever, world, first=60, per_s=30)):
+        for _ in range(4):
+            await Process(world, "users").run_for(2)
+    assert world.marker("users").position.backfill is None
+    assert list(_reads(world.stream.events)) == [f"cs.users.read.{number}" for number in range(60)]
+
+
+@virtual_time
+async def test_a_snapshot_ends_while_the_collection_grows_below_its_greatest_id():
+    """That happens with random ids. The rate limit holds for as many documents as there were."""
+    world = World()
+    world.source.insert("users", 60)
+    world.source.write("users", document_id=10**7)
+    async with Process(world, "users") as process:
+        await trio.sleep(1)
+        await process.snapshot("users", documents_per_s=10)
+        async with run_and_cancelling(partial(_insert_for_ever, world, first=60, per_s=15)):
+            await trio.sleep(5)
+            assert _reads(world.stream.events).total() <= 60
+            await trio.sleep(25)
+            assert world.marker("users").position.backfill is None
+        await trio.sleep(1)
+    assert world.latest("users") == world.committed("users")
 
 
 @virtual_time
@@ -158,7 +201,8 @@ async def test_an_empty_collection_is_complete_at_once():
     reached = await world.acquire(snapshot_first=True)
     assert reached.position.backfill is not None
     await world.copy(reached)
-    assert world.observer.completed_backfills == [reached.position.backfill]
+    (completed,) = world.observer.completed_backfills
+    assert completed.token == reached.position.backfill.token
     assert (await world.acquire(snapshot_first=True)).position == Position(
         token=reached.position.backfill.end
     )
