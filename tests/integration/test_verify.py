@@ -6,7 +6,7 @@ import os
 import bson
 import pytest
 from tests.forked import ForkedProcess
-from tests.jetstream import ask_jetstream, read_messages
+from tests.jetstream import ask_jetstream, bucket_keys, change_stream, read_messages
 from tests.waiting import wait_until
 
 
@@ -154,3 +154,93 @@ def test_of_many_differences_the_first_are_printed(deploy, tmp_path):
     assert "`mnc snapshot users`" in lines[-1]
     deployment.settings["MONGO_EXCLUDE_FIELDS"] = os.fsdecode(b"\xff")  # JSON can't express it
     assert len(deployment.run(*command, "--json").stdout.splitlines()) == 16
+
+
+def _verified(deployment, tmp_path):
+    """Return the exit code, the differences and the summary of the only collection."""
+    done = deployment.run("verify", "--json", "--state-dir", str(tmp_path / "verify"))
+    assert done.stdout, done.stderr
+    *differences, summary = map(json.loads, done.stdout.splitlines())
+    return done.returncode, {it["id"]: it["result"] for it in differences}, summary
+
+
+def _let_expire(deployment, **limit):
+    """Let a limit remove all events, and then raise it, so that later ones stay."""
+    url, stream = deployment.nats_url, deployment.stream
+    change_stream(url, stream, **limit)
+    wait_until(
+        lambda: all("_position." in it.subject for it in read_messages(url, stream)),
+        what="the events to expire",
+    )
+    ((name, value),) = (it for it in limit.items() if it[0].startswith("max_"))
+    change_stream(url, stream, **{name: value * 10**4})
+
+
+@pytest.mark.parametrize(
+    "limit", [{"max_age": 10**9}, {"max_msgs": 1, "discard": "old"}], ids=["age", "count"]
+)
+def test_expired_events_make_no_difference(deploy, tmp_path, limit):
+    """What the stream still has is compared, and after a snapshot that is everything."""
+    deployment = deploy(collections=("users",))
+    connector = deployment.start_ready()
+    users = deployment.db["users"]
+    users.insert_many({"_id": number} for number in range(20))
+    wait_until(lambda: connector.counted("events_published") == 20, what="the inserts")
+    _let_expire(deployment, **limit)
+    code, differences, summary = _verified(deployment, tmp_path)
+    assert (code, differences, list(summary["unknown"].values())) == (3, {}, [20])
+    assert "`mnc snapshot users`" in summary["hints"][0]
+    users.replace_one({"_id": 1}, {"visits": 1})
+    users.update_one({"_id": 1}, {"$inc": {"visits": 1}})
+    _lose(deployment, "users.update.1")
+    code, differences, summary = _verified(deployment, tmp_path)
+    assert (code, differences, list(summary["unknown"].values())) == (1, {1: "changed"}, [19])
+    assert deployment.run("snapshot", "users", "--wait").returncode == 0
+    assert _verified(deployment, tmp_path)[0] == 0
+
+
+def test_a_limit_that_has_removed_nothing_hides_no_difference(deploy, tmp_path):
+    """And a delete whose large payload has expired still counts as a delete."""
+    deployment = deploy(
+        collections=("users",),
+        MONGO_FULL_DOCUMENT_BEFORE_CHANGE="whenAvailable",
+        NATS_SUBJECT="{stream}.{collection}.{operation}.all",
+    )
+    change_stream(deployment.nats_url, deployment.stream, max_bytes=10**9, discard="old")
+    images = {"changeStreamPreAndPostImages": {"enabled": True}}
+    users = deployment.db.create_collection("users", **images)
+    users.insert_one({"_id": "from before"})
+    connector = deployment.start_ready()
+    users.insert_many([{"_id": "gone"}, {"_id": "large"}])
+    users.update_many({"_id": {"$ne": "from before"}}, {"$set": {"text": "x" * 2**20}})
+    users.delete_one({"_id": "gone"})
+    wait_until(lambda: connector.counted("events_published") == 5, what="the changes")
+    ask_jetstream(deployment.nats_url, f"STREAM.PURGE.OBJ_{deployment.stream}_payloads")
+    code, differences, summary = _verified(deployment, tmp_path)
+    assert (code, differences) == (1, {"from before": "missing"})
+    assert list(summary["unknown"].values()) == [1]
+
+
+def test_a_bucket_is_compared_when_events_have_expired(deploy, tmp_path):
+    """It keeps every document, so nothing is unknown."""
+    bucket = {"NATS_PAYLOAD": "document", "MONGO_SNAPSHOT": "when_needed"}
+    deployment = deploy(collections=("users",), NATS_KV_BUCKET="{collection}", **bucket)
+    users = deployment.db["users"]
+    users.insert_many({"_id": it} for it in ("ann", "a b", 1.5, "gone"))
+    deployment.start_ready()
+    wait_until(lambda: "gone" in _keys(deployment), timeout_s=30, what="the documents")
+    users.delete_one({"_id": "gone"})
+    wait_until(lambda: "gone" not in _keys(deployment), what="the delete")
+    _let_expire(deployment, max_age=10**9)
+    users.insert_one({"_id": "new"})
+    code, _, summary = _verified(deployment, tmp_path)
+    assert (code, summary["documents"]) == (0, 4), summary
+    ask_jetstream(deployment.nats_url, "STREAM.PURGE.KV_users", {"filter": "$KV.users.ann"})
+    assert _verified(deployment, tmp_path)[:2] == (1, {"ann": "missing"})
+
+
+def _keys(deployment):
+    """Return the keys of the bucket `users` whose messages have a document."""
+    if "error" in ask_jetstream(deployment.nats_url, "STREAM.INFO.KV_users"):
+        return set()
+    return bucket_keys(deployment.nats_url, "users")

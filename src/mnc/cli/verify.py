@@ -3,10 +3,12 @@
 import hashlib
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from secrets import token_hex
 from typing import Any, Literal
 
 import click
@@ -18,7 +20,7 @@ from mnc.cli.output import print_json, print_row
 from mnc.config import NO_PIPELINE, CollectionSettings, Settings
 from mnc.encode.payloads import VALUE
 from mnc.encode.subject import SubjectTemplate
-from mnc.errors import PausedError
+from mnc.errors import PausedError, SinkRefusedError
 from mnc.json_text import to_json
 from mnc.lane.settings import LaneSettings
 from mnc.model import WRITES, Namespace, StreamSeq
@@ -27,6 +29,7 @@ from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.discovery import watched_collections
 from mnc.mongo.documents import MongoDocuments
+from mnc.nats.bucket_config import WantedBucket
 from mnc.nats.large_payloads import CompleteMessages
 from mnc.nats.position_markers import is_about, last_positions
 from mnc.nats.session import NatsSession
@@ -36,7 +39,9 @@ from mnc.nats.tail import MessageSource, StreamFollower
 from mnc.process import configure_allocator
 from mnc.quoting import collection_argument, shell_word
 from mnc.terminal import SelectedMessages, id_in_subject, readable_id
-from mnc.verification.notes import DEAD_LETTER, Difference, MessageReader, Notes, Result
+from mnc.verification.bucket import BucketMessages, BucketReader
+from mnc.verification.expiry import expiring_limits, find_horizon
+from mnc.verification.notes import DEAD_LETTER, EXPIRED, Difference, MessageReader, Notes, Result
 from mnc.verification.verify import Verification
 
 _EXIT_CODES = {"different": 1, "unknown": 3, "equal": 0}
@@ -74,6 +79,9 @@ def verify(
     The copy is what results from applying the messages of the stream in their order. Writes may go
     on meanwhile. Name a collection as in MONGO_WATCH_COLLECTIONS; without a name, all that are
     watched are compared.
+
+    A document whose events may have expired can't be compared, and is only counted. If the
+    collection has a key-value bucket, the command compares that instead.
 
     The command prints a line for each document that is missing in the copy, extra or changed, and
     one for each collection, separated by tabs: the collection, the result, the document's id or the
@@ -163,37 +171,56 @@ class _Comparison:
         config = info["config"]
         if reason := _why_incomparable(own, config):
             return Outcome(reason=reason)
+        subjects = settings.subjects_of(own.nats_stream_name)
+        template, (events, dead_letters) = subjects.template_of(collection), subjects.of(collection)
+        earlier = (await last_positions(api, subjects, collection)).earlier
+        filters = disjoint([events, *earlier])
+        # nats-server finds messages several times as fast if a consumer has a single filter.
+        follower = partial(StreamFollower, self._session, stream=api.stream, waits=False)
+
+        async def horizon() -> float:
+            link = (await last_positions(api, subjects, collection)).last_event_seq
+            return await find_horizon(
+                api, filters, has_id=template.has_id, last_link=link, is_mixed=bool(earlier)
+            )
+
+        wanted = await self._bucket_of(collection, horizon)
         name = hashlib.sha256(f"{own.nats_stream_name} {namespace}".encode()).hexdigest()[:16]
         # Notes belong to a stream since its creation, and to the form of its messages. Not as JSON,
-        # which can't express every setting.
-        identity = f"{info['created']} {own!r}"
+        # which can't express every setting. Those of a bucket are never continued, because its
+        # deletions expire.
+        identity = f"{info['created']} {own!r}" if wanted is None else token_hex()
         with Notes.open(self._state_dir / f"{name}.db", identity=identity) as notes:
             if notes.progress.documents:
                 shared.tell(f"{collection}: continuing after {notes.progress.documents} documents")
-            # nats-server finds messages several times as fast if a consumer has a single filter.
-            follower = partial(
-                StreamFollower, self._session, stream=own.nats_stream_name, waits=False
+            compared, bucket = api, None
+            reader = MessageReader(own, template, are_mixed=bool(earlier))
+            if wanted is not None:
+                compared = StreamApi(
+                    self._session, stream=wanted.bucket_stream, timeout_s=_ANSWER_S
+                )
+                filters, reader = [f"{wanted.keys}.>"], BucketReader(own, template)
+            stored = follower(
+                stream=compared.stream, subject_filters=filters, start=notes.progress.next_seq
             )
-            subjects = settings.subjects_of(own.nats_stream_name)
-            events, dead_letters = subjects.of(collection)
-            earlier = (await last_positions(api, subjects, collection)).earlier
-            filters = disjoint([events, *earlier])
-            stored = follower(subject_filters=filters, start=notes.progress.next_seq)
             messages: MessageSource = CompleteMessages(stored, self._session)
-            if earlier:
+            if wanted is not None:
+                messages = bucket = BucketMessages(messages, wanted, api)
+            elif earlier:
                 messages = SelectedMessages(messages, partial(is_about, namespace=namespace))
-            template = subjects.template_of(collection)
             verification = Verification(
                 collection=collection,
                 namespace=namespace,
                 settings=own,
                 template=template,
-                reader=MessageReader(own, template, are_mixed=bool(earlier)),
+                reader=reader,
                 messages=messages,
-                dead_letters=follower(
-                    subject_filters=[dead_letters], start=StreamSeq(1), headers_only=True
+                bucket=bucket,
+                dead_letters=partial(
+                    follower, subject_filters=[dead_letters], start=StreamSeq(1), headers_only=True
                 ),
-                last_seq=api.last_seq,
+                last_seq=compared.last_seq,
+                horizon=horizon if bucket is None else _nothing_expires,
                 in_stream=partial(last_positions, api, subjects, collection),
                 checkpoints=MongoCheckpointStore(
                     self._mongo,
@@ -217,6 +244,19 @@ class _Comparison:
             notes.remove()
             return outcome
 
+    async def _bucket_of(
+        self, collection: str, horizon: Callable[[], Awaitable[float]]
+    ) -> WantedBucket | None:
+        """Return the key-value bucket to compare, if there is one and events have expired."""
+        wanted = WantedBucket.of(self._settings, collection)
+        if wanted is None or not await horizon():
+            return None
+        with suppress(SinkRefusedError):  # this user may only read the stream
+            if await StreamApi(self._session, stream=wanted.bucket_stream).info() is not None:
+                shared.tell(f"{collection}: events have expired, so its bucket is compared")
+                return wanted
+        return None
+
     def _print(
         self, collection: str, notes: Notes, own: CollectionSettings, config: Mapping[str, Any]
     ) -> Outcome:
@@ -224,6 +264,9 @@ class _Comparison:
         counts, dead_letters = Counter[Result](), Counter[Result]()
         unknown = Counter(notes.unknown())
         for difference in notes.differences():
+            if difference.explanation == EXPIRED:
+                unknown[EXPIRED] += 1  # only counted, like those that had expired at the start
+                continue
             counts[difference.result] += 1
             if difference.explanation.startswith(DEAD_LETTER):
                 dead_letters[difference.result] += 1
@@ -235,11 +278,14 @@ class _Comparison:
             for result, count in (counts - Counter(dict.fromkeys(counts, _SHOWN))).items():
                 print_row((collection, result, f"and {count:,} more", "--json lists them all"))
         del counts["unknown"]
+        hints = list(_hints(collection, counts, dead_letters, own))
+        if unknown[EXPIRED]:
+            hints.append(_expiry_hint(collection, own, config))
         return Outcome(
             documents=notes.progress.documents,
             differences=counts.total(),
             unknown=unknown,
-            hints=tuple(_hints(collection, counts, dead_letters, own, config)),
+            hints=tuple(hints),
         )
 
     def _report(self, collection: str, text: str) -> None:
@@ -248,6 +294,10 @@ class _Comparison:
             shared.tell(f"{collection}: {text}")
             self._silence_s = min(2 * self._silence_s, _LONGEST_SILENCE_S)
             self._report_at_s = time.monotonic() + self._silence_s
+
+
+async def _nothing_expires() -> float:
+    return 0
 
 
 def _why_incomparable(own: CollectionSettings, config: Mapping[str, Any]) -> str:
@@ -268,7 +318,6 @@ def _hints(
     counts: Counter[Result],
     dead_letters: Counter[Result],
     own: CollectionSettings,
-    config: Mapping[str, Any],
 ) -> Iterator[str]:
     """Yield what may have caused the differences, and what repairs them."""
     if dead_letters:
@@ -278,11 +327,6 @@ def _hints(
             "publishes the documents of dead letters, or says what to do"
         )
     counts = counts - dead_letters
-    # Other limits than the age may let a stream refuse new messages instead.
-    drops = ["max_age", "max_bytes", "max_msgs"] if config.get("discard") == "old" else ["max_age"]
-    limits = [it for it in drops if config.get(it, 0) > 0]
-    if counts["missing"] and limits:
-        yield f"stream {own.nats_stream_name} drops old messages ({', '.join(limits)})"
     if counts["missing"]:
         yield "documents from before the first start only come with a snapshot"
     if counts["extra"] and "drop" not in own.operations:
@@ -291,6 +335,15 @@ def _hints(
         yield "MONGO_PIPELINE may have left out changes"
     if counts["missing"] or counts["changed"]:
         yield f"`mnc snapshot {collection_argument(collection)}` publishes all documents again"
+
+
+def _expiry_hint(collection: str, own: CollectionSettings, config: Mapping[str, Any]) -> str:
+    limits = expiring_limits(config, has_id=SubjectTemplate(own.nats_subject).has_id)
+    hint = f"stream {own.nats_stream_name} drops old messages ({', '.join(limits)})"
+    if "max_msgs_per_subject" in limits:
+        return f"{hint}; with {{id}} in NATS_SUBJECT, it would keep the last one of each document"
+    snapshot = f"`mnc snapshot {collection_argument(collection)}`"
+    return f"{hint}; to compare all documents, run {snapshot} first"
 
 
 def _print_difference(collection: str, difference: Difference, *, as_json: bool) -> None:

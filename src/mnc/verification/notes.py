@@ -45,6 +45,8 @@ _CUT: Final = "its last event lacks a field that is over MongoDB's limit"
 _OTHER_FORM: Final = "its last message has another form than NATS_PAYLOAD says"
 _NO_PAYLOAD: Final = "the payload of its last event can't be read from the object store"
 
+EXPIRED: Final = "its events may have expired"
+
 _MISSING: Final = Raw()
 
 
@@ -98,19 +100,20 @@ class MessageReader:
         key = None if parts is None else parts.document_id
         if self._are_mixed:
             key = None if self._has_events else _id_in_any_subject(subject, headers) or key
+        content: Content
         try:
             if _is_elsewhere(headers, payload):
-                return Version(_read_event(payload).operation, key, _NO_PAYLOAD)
-            if TYPE_HEADER in headers and not self._has_events:
+                event = _read_event(payload)
+                operation, content = event.operation, _NO_PAYLOAD
+                key = key or _key_of(event)
+            elif TYPE_HEADER in headers and not self._has_events:
                 operation = headers[TYPE_HEADER].rpartition(".")[2]
                 content = self._written(operation, payload)
             else:
                 event = _read_event(payload)
                 operation = event.operation
                 content = self._of_event(event, is_compact=payload.startswith(_BEGIN))
-                if key is None and operation in DOCUMENT_OPERATIONS:
-                    document_id = from_json(bytes(event.key))["_id"]
-                    key = encode_document_id(from_extended_json(document_id))
+                key = key or _key_of(event)
         except (ArithmeticError, LookupError, TypeError, ValueError):
             return Version("", key, _OTHER_FORM)
         if operation not in DOCUMENT_OPERATIONS:
@@ -149,6 +152,13 @@ class MessageReader:
             return _digest(payload)
         document = from_json(payload)["after"]
         return self._missing if document is None else _digest(document.encode())
+
+
+def _key_of(event: _Event) -> str | None:
+    """Return the id of an event's document as in subjects; None if it concerns no document."""
+    if event.operation not in DOCUMENT_OPERATIONS:
+        return None
+    return encode_document_id(from_extended_json(from_json(bytes(event.key))["_id"]))
 
 
 def _id_in_any_subject(subject: str, headers: Mapping[str, str]) -> str | None:
@@ -195,6 +205,8 @@ class Progress(NamedTuple):
     """The last message that began a snapshot."""
     after: str = ""
     """The last document that was read, as `mongo.documents.Document.key`."""
+    until: str = ""
+    """The last document to read, in the same form; empty until it is known."""
     documents: int = 0
     is_read: bool = False
     """Whether the whole collection was read."""
@@ -241,7 +253,7 @@ PRAGMA synchronous = OFF;
 PRAGMA cache_size = -8192; -- in KiB
 """
 
-_FORMAT: Final = 2
+_FORMAT: Final = 3
 """The version of these tables. Notes of another one aren't continued."""
 
 _TABLES: Final = """
@@ -330,24 +342,37 @@ class Notes:
         with _translated(self._path):
             for key in keys:
                 row = self._database.execute(query, (key,)).fetchone()
-                stored = Stored() if row is None else Stored(*row)
+                stored = Stored() if row is None or row[1] == EXPIRED else Stored(*row)
                 found[key] = Stored(emptied_at, GONE) if stored.stream_seq < emptied_at else stored
         return found
 
     def compared(
-        self, equal: Collection[str], suspects: Iterable[Suspect], progress: Progress
+        self,
+        equal: Collection[str],
+        suspects: Iterable[Suspect],
+        progress: Progress,
+        *,
+        expired: Collection[str] = (),
     ) -> None:
-        """Note which documents are equal and which have to be looked at again."""
+        """Note which documents are equal and which have to be looked at again.
+
+        The `expired` ones have no message, and stay unknown unless one follows.
+        """
         with self._transaction(progress):
+            rows = [(key, EXPIRED) for key in expired]
+            self._execute_with_rows(_STORE, "(?,0,?,1)", rows)
             self._note(equal, suspects)
 
     def suspect_others(self) -> None:
-        """Suspect all documents that the stream has and that weren't equal yet."""
+        """Suspect all documents that the stream has and that weren't equal yet.
+
+        After a drop or a snapshot, expiry explains nothing, so those without a message count, too.
+        """
         with self._transaction(self.progress):
             self._database.execute(
                 "INSERT OR IGNORE INTO suspect SELECT key, '', 0, x'', x'' FROM document "
-                "WHERE NOT is_equal AND content <> x'' AND seq > ?",
-                (self.progress.emptied_at,),
+                "WHERE (NOT is_equal AND content <> x'' AND seq > :at) OR (seq = 0 AND :at > 0)",
+                {"at": self.progress.emptied_at},
             )
 
     def suspects(self, *, after: str, limit: int) -> Sequence[Suspect]:
@@ -381,12 +406,34 @@ class Notes:
             self._note(equal, suspects)
             self._database.executemany("INSERT INTO difference VALUES (?, ?, ?, ?)", differences)
 
+    def suspect_expired(self, keys: Collection[str]) -> None:
+        """Suspect those of these documents that were noted as expired."""
+        with self._transaction(self.progress):
+            suspect = (
+                "INSERT OR IGNORE INTO suspect SELECT key, '', 0, x'', x'' FROM document "
+                "WHERE seq = 0 AND key IN ({rows})"
+            )
+            for statement in (suspect, "DELETE FROM document WHERE seq = 0 AND key IN ({rows})"):
+                self._execute_with_rows(statement, "?", [(key,) for key in keys])
+
     def note_dead_letter(self, key: str, stream_seq: StreamSeq) -> None:
         """Explain a difference by a dead letter, if that is later than its last message."""
         with self._transaction(self.progress):
             self._database.execute(
                 "UPDATE difference SET explanation = ? WHERE key = ? AND seq < ?",
                 (f"{DEAD_LETTER} {stream_seq}", key, stream_seq),
+            )
+
+    def note_horizon(self, horizon: float) -> None:
+        """Withdraw the differences that rest on a message before `horizon`, or on none.
+
+        A later message may have expired before it was read. A dead letter remains a difference.
+        """
+        with self._transaction(self.progress):
+            self._database.execute(
+                "UPDATE difference SET result = 'unknown', explanation = ? "
+                "WHERE seq < ? AND result <> 'unknown' AND explanation NOT LIKE ?",
+                (EXPIRED, horizon, f"{DEAD_LETTER}%"),
             )
 
     def differences(self) -> Iterator[Difference]:
@@ -400,7 +447,7 @@ class Notes:
         with _translated(self._path):
             rows = self._database.execute(
                 "SELECT content, count(*) FROM document "
-                "WHERE is_equal AND typeof(content) = 'text' AND seq > ? GROUP BY content",
+                "WHERE is_equal AND typeof(content) = 'text' AND seq >= ? GROUP BY content",
                 (self.progress.emptied_at,),
             )
             return dict(rows)

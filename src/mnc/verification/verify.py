@@ -3,6 +3,10 @@
 First the stream is read, then the collection in the order of `_id`. Documents that seem to differ
 may just have changed, so they are looked at again: when the stream has everything up to the time of
 the second look, and still no later message about the document, the difference is real.
+
+Documents beyond the greatest `_id` at the start are only compared if the stream has messages about
+them, so a verification ends while the collection grows. A difference that expired events could
+explain is reported as unknown; see `mnc.verification.expiry`.
 """
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
@@ -25,7 +29,7 @@ from mnc.encode.event import SUBJECT_HEADER, Encode, token_of, with_token
 from mnc.encode.headers import decode_headers
 from mnc.encode.subject import SubjectTemplate
 from mnc.errors import MncError, SinkRefusedError, SinkUnavailableError, StreamMissingError
-from mnc.lane.resume_position import resume_from
+from mnc.lane.resume_position import after_release, resume_from
 from mnc.model import (
     ENDINGS,
     ChangeEvent,
@@ -44,7 +48,9 @@ from mnc.nats.stream_api import StreamMessage
 from mnc.nats.tail import MessageSource
 from mnc.requests import paused_error
 from mnc.tasks import Backoff, run_encoding
+from mnc.verification.bucket import BucketMessages
 from mnc.verification.notes import (
+    EXPIRED,
     GONE,
     Content,
     Difference,
@@ -89,9 +95,13 @@ class Verification:
     reader: MessageReader
     messages: MessageSource
     """The messages of the collection from `notes.progress.next_seq` on, which doesn't wait."""
-    dead_letters: MessageSource
-    """The dead letters of the collection, which doesn't wait either."""
+    bucket: BucketMessages | None = None
+    """The same as `messages`, if those come from a key-value bucket."""
+    dead_letters: Callable[[], MessageSource]
+    """Returns a source of the collection's dead letters, which doesn't wait either."""
     last_seq: Callable[[], Awaitable[StreamSeq]]
+    horizon: Callable[[], Awaitable[float]]
+    """Returns the number before which `messages` may have expired by now, or 0."""
     in_stream: Callable[[], Awaitable[LastPositions]]
     checkpoints: MongoCheckpointStore
     changes: MongoChangeSource
@@ -109,10 +119,16 @@ class Verification:
         await self._patiently(self.documents.estimate, self.namespace)
         since = (await self._patiently(self._position)).token.cluster_time
         await self._read_stream()
-        await self._read_collection(since)
+        has_expired = await self._patiently(self.horizon) > 0
+        await self._read_collection(since, has_expired=has_expired)
+        if EXPIRED in self.notes.unknown():
+            await self._check_expired()
         await self._look_again()
         if any(True for _ in self.notes.differences()):
-            await self._read_dead_letters()
+            async for key, stream_seq in self._dead_letters():
+                self.notes.note_dead_letter(key, stream_seq)
+            # Last, because events also expire while they are compared.
+            self.notes.note_horizon(await self._patiently(self.horizon))
 
     # --- the stream ------------------------------------------------------------------------------
 
@@ -153,32 +169,44 @@ class Verification:
         next_seq = StreamSeq(messages[-1].stream_seq + 1)
         self.notes.store(versions, progress._replace(next_seq=next_seq))
 
-    async def _read_dead_letters(self) -> None:
-        """Explain differences by the dead letters that consumers got instead of changes."""
-        while not self.dead_letters.is_at_end:
-            for message in await self._patiently(self.dead_letters.next_batch):
+    async def _dead_letters(self) -> AsyncGenerator[tuple[str, StreamSeq]]:
+        """Yield the id and the number of each dead letter that consumers got for a change."""
+        source = self.dead_letters()
+        while not source.is_at_end:
+            for message in await self._patiently(source.next_batch):
                 parts = self.template.read(message.headers.get(SUBJECT_HEADER, ""))
                 if parts is not None and parts.document_id is not None:
-                    self.notes.note_dead_letter(parts.document_id, message.stream_seq)
+                    yield parts.document_id, message.stream_seq
+
+    async def _check_expired(self) -> None:
+        """Suspect the documents without a message for which expiry isn't the reason after all."""
+        await self._catch_up()  # they may be new
+        self.notes.suspect_others()
+        self.notes.suspect_expired([key async for key, _ in self._dead_letters()])
 
     # --- the collection --------------------------------------------------------------------------
 
-    async def _read_collection(self, since: ClusterTime) -> None:
+    async def _read_collection(self, since: ClusterTime, *, has_expired: bool) -> None:
         """Compare each document, and note those that seem to differ."""
+        if not self.notes.progress.until:
+            until = await self._patiently(self.documents.last_key, self.namespace, since=since)
+            self.notes.compared((), (), self.notes.progress._replace(until=until))
         refresh_at = trio.current_time() + _REFRESH_S
         async with _reading_ahead(self._chunks(since)) as chunks:
             async for chunk in chunks:
                 if trio.current_time() >= refresh_at:
                     await self._read_stream()
                     refresh_at = trio.current_time() + _REFRESH_S
-                await run_encoding(partial(self._compare, chunk), size_bytes=chunk.size_bytes)
+                compare = partial(self._compare, chunk, has_expired=has_expired)
+                await run_encoding(compare, size_bytes=chunk.size_bytes)
                 self.report(f"compared {self.notes.progress.documents} documents")
 
     async def _chunks(self, since: ClusterTime) -> AsyncGenerator[Chunk]:
         """Yield the documents that weren't compared yet, and an empty chunk at the end."""
         if self.notes.progress.is_read:
             return
-        read = partial(self.documents.read, self.namespace, since=since)
+        until = self.notes.progress.until
+        read = partial(self.documents.read, self.namespace, since=since, until=until)
         after, limit = self.notes.progress.after, FIRST_BATCH_SIZE
         pipeline = self.settings.mongo_pipeline
         while True:
@@ -189,7 +217,7 @@ class Verification:
             after = chunk.documents[-1].key
             limit = next_batch_size(limit, events=len(chunk.documents), size_bytes=chunk.size_bytes)
 
-    def _compare(self, chunk: Chunk) -> None:
+    def _compare(self, chunk: Chunk, *, has_expired: bool) -> None:
         progress = self.notes.progress
         if not chunk.documents:
             self.notes.suspect_others()
@@ -201,14 +229,17 @@ class Verification:
             key, content = self._content(change)
             found[key] = _TWINS if key in found else content, change
         stored = self.notes.find(found)
-        suspects = []
+        suspects, expired = [], []
         for key, (content, change) in found.items():
             if judge(stored[key].content, content) is None:
                 equal.append(key)
+            elif has_expired and not stored[key].stream_seq:
+                expired.append(key)  # which may be most, so they aren't looked up again
             else:
                 suspects.append(Suspect(key, _written(_id(change))))
         after, documents = chunk.documents[-1].key, progress.documents + len(chunk.documents)
-        self.notes.compared(equal, suspects, progress._replace(after=after, documents=documents))
+        progress = progress._replace(after=after, documents=documents)
+        self.notes.compared(equal, suspects, progress, expired=expired)
 
     def _match(self, changes: Sequence[ChangeEvent]) -> tuple[list[str], Sequence[ChangeEvent]]:
         """Return the keys of documents that are certainly equal, and all other documents.
@@ -274,11 +305,7 @@ class Verification:
         This waits once for all of them, because the stream of a sharded cluster may be ten seconds
         behind.
         """
-        now = (await self._patiently(self.changes.current_token)).cluster_time
-        # The token is one tick later than the last change, and an idle MongoDB gets there only
-        # after ten seconds.
-        await self._wait_until_stored(ClusterTime(now.seconds, now.increment - 1))
-        await self._read_stream()
+        await self._catch_up()
         for suspects in self._suspects():
             stored = self.notes.find(suspect.key for suspect in suspects)
             equal, differences = [], []
@@ -323,6 +350,34 @@ class Verification:
 
     # --- how far the stream is -------------------------------------------------------------------
 
+    async def _catch_up(self) -> None:
+        """Read the messages of all changes up to now."""
+        now = (await self._patiently(self.changes.current_token)).cluster_time
+        # The token is one tick later than the last change, and an idle MongoDB gets there only
+        # after ten seconds.
+        await self._wait_until_stored(ClusterTime(now.seconds, now.increment - 1))
+        await self._read_stream()
+        if self.bucket is not None:
+            await self._wait_until_copied(self.bucket)
+
+    async def _wait_until_copied(self, bucket: BucketMessages) -> None:
+        """Read a bucket until it has every event that the stream has now."""
+        last, advanced_at = await self._patiently(bucket.last_event), trio.current_time()
+        for look in count(1):
+            if (copied := bucket.copied) >= last:
+                return
+            if trio.current_time() - advanced_at > self.patience_s:
+                raise SinkUnavailableError(
+                    f"{self.collection}: its key-value bucket lacks events, and didn't advance for "
+                    f"{self.patience_s:g} s",
+                    remedy="`mnc status` says why; then run this command again",
+                )
+            self.report("waiting until the bucket has the latest events")
+            await trio.sleep(_PAUSE.longest_s(look))
+            await self._read_stream()
+            if bucket.copied > copied:
+                advanced_at = trio.current_time()
+
     async def _wait_until_stored(self, time: ClusterTime) -> None:
         """Wait until the stream has every change up to `time`."""
         last: Position | None = None
@@ -345,10 +400,10 @@ class Verification:
     async def _position(self) -> Position:
         """Return how far the collection is. Raises PausedError if it stays there."""
         in_stream = (await self.in_stream()).fenced_by_marker
-        stored, requests = await self.checkpoints.load_with_requests(self.namespace)
+        stored, requests = await self.checkpoints.inspect(self.namespace)
         if requests.must_pause:
             raise paused_error(self.namespace)
-        reached = resume_from(in_stream, stored)
+        reached = resume_from(after_release(in_stream, stored) if stored else in_stream, stored)
         if reached is None:
             raise SinkRefusedError(
                 f"{self.collection} isn't watched for stream {self.settings.nats_stream_name} yet",

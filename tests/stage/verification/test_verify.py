@@ -14,7 +14,7 @@ from mnc.encode.subject import SubjectTemplate
 from mnc.model import Checkpoint, Position, StreamSeq
 from mnc.nats.position_markers import LastPositions
 from mnc.nats.stream_api import StreamMessage
-from mnc.verification.notes import MessageReader, Notes
+from mnc.verification.notes import EXPIRED, MessageReader, Notes
 from mnc.verification.verify import Verification
 
 _ENVIRON = {"MONGO_URI": "mongodb://127.0.0.1/test", "MONGO_WATCH_COLLECTIONS": "users"}
@@ -28,7 +28,12 @@ class _Messages:
 
     def __init__(self):
         self.stored = []
+        self.horizon = 0
+        """The messages before this one have expired."""
         self._read = 0
+
+    async def find_horizon(self):
+        return self.horizon
 
     @property
     def is_at_end(self):
@@ -38,7 +43,7 @@ class _Messages:
         await trio.sleep(0.001)
         found = self.stored[self._read : self._read + 100]
         self._read += len(found)
-        return found
+        return [message for message in found if message.stream_seq >= self.horizon]
 
 
 class _QuietCluster(FakeSource):
@@ -89,10 +94,10 @@ def notes(tmp_path):
         yield notes
 
 
-async def _verify(cluster, notes, *, twins=()):
+async def _verify(cluster, notes, *, twins=(), before_read=lambda: None):
     """Return what differs, by the documents' ids."""
     documents = FakeDocuments(cluster)
-    documents.twins = set(twins)
+    documents.twins, documents.before_read = set(twins), before_read
     verification = Verification(
         reader=MessageReader(_SETTINGS, SubjectTemplate()),
         collection="users",
@@ -100,7 +105,8 @@ async def _verify(cluster, notes, *, twins=()):
         settings=_SETTINGS,
         template=SubjectTemplate(),
         messages=cluster.messages,
-        dead_letters=_Messages(),
+        dead_letters=_Messages,
+        horizon=cluster.messages.find_horizon,
         last_seq=cluster.last_seq,
         in_stream=cluster.in_stream,
         checkpoints=FakeCheckpointStore(),
@@ -147,3 +153,55 @@ async def test_documents_with_the_same_id_cannot_be_compared(notes):
         cluster.write("users", document_id=number)
     cluster.publish()
     assert await _verify(cluster, notes, twins={1}) == {1: "unknown"}
+
+
+@virtual_time
+async def test_it_ends_while_the_collection_grows(notes):
+    """More documents are inserted during each chunk than a chunk has."""
+    cluster = _QuietCluster()
+    cluster.insert("users", 100)
+    cluster.publish(lost={7})
+
+    def grow():
+        size = len(cluster.documents["users"])
+        assert size < 20_000
+        for number in range(size, size + 1000):
+            cluster.write("users", document_id=number)
+
+    assert await _verify(cluster, notes, before_read=grow) == {7: "missing"}
+    assert notes.progress.documents == 100
+
+
+@virtual_time
+async def test_expired_documents_are_counted_and_the_others_compared(notes):
+    """A document that is only waiting for its message doesn't count as expired."""
+    cluster = _QuietCluster()
+    cluster.insert("users", 10)
+    cluster.publish()
+    cluster.messages.horizon = 6
+    cluster.write("users", operation="update", document_id=7)
+    cluster.write("users", operation="delete", document_id=8)
+    cluster.publish(lost={7, 8})
+    cluster.write("users", document_id=10)
+    assert await _verify(cluster, notes) == {7: "changed", 8: "extra"}
+    assert notes.unknown() == {EXPIRED: 5}
+
+
+@virtual_time
+async def test_events_that_expire_before_they_are_read_make_no_difference(notes):
+    """The command was interrupted or is slow, so it has read only a document's older message."""
+    cluster = _QuietCluster()
+    cluster.insert("users", 3)
+    cluster.publish()
+
+    def change_and_expire():
+        if not cluster.messages.horizon:
+            cluster.write("users", operation="update", document_id=0)
+            cluster.write("users", operation="delete", document_id=1)
+            cluster.write("users", document_id=1)
+            cluster.write("users", operation="delete", document_id=2)
+            cluster.publish()
+            cluster.messages.horizon = len(cluster.messages.stored) + 1
+
+    found = await _verify(cluster, notes, before_read=change_and_expire)
+    assert found == dict.fromkeys(range(3), "unknown")

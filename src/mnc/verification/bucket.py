@@ -1,0 +1,60 @@
+"""Read a key-value bucket in place of a stream whose events have expired.
+
+A bucket keeps the last event of each document without a limit on its age, so all documents can be
+compared. Its messages are copies of events, apart from the deletions that `mnc` adds.
+"""
+
+from collections.abc import Mapping, Sequence
+
+from mnc.encode.document_id import from_key
+from mnc.encode.headers import TYPE_HEADER
+from mnc.model import NO_MESSAGE, StreamSeq
+from mnc.nats.bucket_config import BOUNDARY_KEYS, OF_DOCUMENTS, OWN_KEYS, WantedBucket
+from mnc.nats.kv_bucket import copied_seq, is_deletion
+from mnc.nats.lookup import MessageLookup
+from mnc.nats.stream_api import StreamApi, StreamMessage
+from mnc.nats.tail import MessageSource
+from mnc.verification.notes import GONE, MessageReader, Version
+
+
+class BucketReader(MessageReader):
+    """Reads the messages of a bucket, too."""
+
+    def read(self, subject: str, headers: Mapping[str, str], payload: bytes) -> Version:
+        """See `MessageReader.read`."""
+        if not subject.startswith("$KV."):
+            return super().read(subject, headers, payload)
+        key = subject.rpartition(".")[2]
+        if key in OWN_KEYS:
+            return Version(headers.get(TYPE_HEADER, "").rpartition(".")[2], None)
+        if is_deletion(headers):
+            return Version("delete", from_key(key), GONE)
+        return super().read("", headers, payload)._replace(key=from_key(key))
+
+
+class BucketMessages:
+    """The messages of a bucket, which nats-server copies from the stream with a delay."""
+
+    def __init__(self, source: MessageSource, wanted: WantedBucket, events: StreamApi) -> None:
+        """`source` reads the bucket from its beginning, and `events` is the stream of events."""
+        self._source = source
+        self._events = MessageLookup(events)
+        self._filters = [wanted.events(it) for it in (*OF_DOCUMENTS, *BOUNDARY_KEYS)]
+        self.copied = NO_MESSAGE
+        """The number in the stream of events of the newest message that was read."""
+
+    @property
+    def is_at_end(self) -> bool:
+        """See `MessageSource.is_at_end`."""
+        return self._source.is_at_end
+
+    async def next_batch(self) -> Sequence[StreamMessage]:
+        """See `MessageSource.next_batch`."""
+        messages = await self._source.next_batch()
+        self.copied = max([self.copied, *(copied_seq(it.headers) for it in messages)])
+        return messages
+
+    async def last_event(self) -> StreamSeq:
+        """Return the number of the last event that the bucket has to copy. Raises SinkError."""
+        found = await self._events.last(self._filters)
+        return max((it.stream_seq for it in found if it is not None), default=NO_MESSAGE)
