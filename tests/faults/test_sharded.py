@@ -5,6 +5,7 @@ from datetime import UTC, datetime, timedelta
 from threading import Event
 
 import pytest
+from tests.injection.processes import freeze, thaw
 from tests.sharded_cluster import ShardedCluster
 from tests.waiting import wait_until
 
@@ -13,6 +14,14 @@ from tests.waiting import wait_until
 def cluster(tmp_path_factory):
     """Serve one cluster for all tests. A quiet shard stays quiet until an event waits for it."""
     started = ShardedCluster(tmp_path_factory.mktemp("sharded"), noop_s=3)
+    yield started
+    started.kill()
+
+
+@pytest.fixture
+def own_cluster(tmp_path):
+    """Serve a cluster that a test may remove a shard from."""
+    started = ShardedCluster(tmp_path / "sharded")
     yield started
     started.kill()
 
@@ -77,6 +86,48 @@ def test_a_quiet_shard_is_found(cluster, deploy):
             )
         finally:
             ended.set()
+
+
+def test_a_frozen_shard_makes_the_instance_not_ready(cluster, deploy):
+    """Writes go on at the other shard, and MongoDB holds back their events without an error."""
+    deployment = deploy(mongod=cluster, collections=("users",))
+    deployment.client.admin.command("enableSharding", deployment.database, primaryShard="shard1")
+    connector = deployment.start_ready()
+    frozen = cluster.shards[-1].server
+    with deployment.writer(seed=1, pause_s=0.05) as writer:
+        writer.wait_for_events(20)
+        freeze(frozen)
+        try:
+            connector.wait_not_ready("look for one that is frozen", timeout_s=90)
+            (status,) = connector.collections()
+            assert "change stream has stalled" in status["reason"]
+            assert connector.log("capture.stalled")
+        finally:
+            thaw(frozen)
+        connector.wait_ready(timeout_s=60)
+        writer.wait_for_events(20)
+    deployment.finish(writer.events)
+
+
+def test_a_quiet_collection_outlives_a_shard_that_its_reader_has_passed(own_cluster, deploy):
+    """Its last event was on that shard, and its periodic checkpoint may precede the removal."""
+    deployment = deploy(mongod=own_cluster)
+    own_cluster.shard_collection(f"{deployment.database}.movies", key="_id", split=5)
+    connector = deployment.start_ready()
+    deployment.db.movies.insert_one({"_id": 7})
+    _wait_stored(deployment, 7)
+    connector.run_for(6)  # the changelog's times count as exact within five seconds
+    removed = own_cluster.remove_shard()
+    for passed in ([1], [1, 2]):  # the second event comes in a later reply than the first
+        deployment.db.users.insert_one({"_id": passed[-1]})
+        _wait_stored(deployment, 7, *passed)
+    removed.kill()
+    connector.wait_for_log("lane.failed", timeout_s=60)
+    connector.wait_ready(timeout_s=60)
+    assert connector.terminate() == 0
+    deployment.start_ready()
+    deployment.db.movies.insert_one({"_id": 8})
+    _wait_stored(deployment, 7, 1, 2, 8)
 
 
 def test_a_removal_that_mongodb_does_not_report_is_noticed(cluster, deploy):

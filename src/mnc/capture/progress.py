@@ -11,9 +11,11 @@ but its position moves. In an idle replica set, the cluster time doesn't pass th
 under backpressure doesn't ask MongoDB at all, so then the lane that it waits for has to move.
 """
 
+from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple, Self
 
 from mnc.capture.route import Route
+from mnc.errors import MncError
 from mnc.model import ClusterTime, ResumeToken
 
 STALL_S: Final = 30.0
@@ -44,6 +46,18 @@ class Progress(NamedTuple):
         if waits_for is None:
             return cls(position)
         return cls(position, (waits_for.frontier, waits_for.account.held_bytes))
+
+
+Report = Callable[[MncError | None], None]
+"""Is told why something has stalled, and None when it advances again."""
+
+
+class Reading(NamedTuple):
+    """A reader of a change stream at one moment."""
+
+    progress: Progress
+    reports: Callable[[], Iterable[Report]]
+    """Returns who has to know if the reader stalls, such as the telemetry of its collections."""
 
 
 class Standstill(NamedTuple):

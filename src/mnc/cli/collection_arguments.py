@@ -36,7 +36,7 @@ def named_collections(settings: Settings, names: Sequence[str]) -> Mapping[str, 
 
 async def _unknown(settings: Settings, named: Iterable[tuple[str, Namespace]]) -> Sequence[str]:
     """Return the keys that have neither a collection nor, as a dropped one has, a checkpoint."""
-    mongo = MongoConnection(settings.mongo_uri.get_secret_value(), app_name="mnc")
+    mongo = MongoConnection.of(settings, app_name="mnc")
     checkpoints = MongoRequests(
         mongo, collection=settings.mongo_resume_tokens_collection, stream_of=settings.stream_of
     )

@@ -82,8 +82,12 @@ class ServiceProbes:
     def _own_reasons(self) -> list[Reason]:
         """Return the reasons that concern the instance as a whole."""
         parts = self.ownership, self.names, self.buckets
-        reasons = [self.mongo.known_delay(), *(part.not_ready_because() for part in parts)]
-        return [reason for reason in reasons if reason is not None]
+        reasons = [reason for part in parts if (reason := part.not_ready_because()) is not None]
+        # A known cause only explains why something doesn't advance. On its own, it is a warning.
+        delay = self.mongo.known_delay()
+        if delay and (reasons or any(lane.not_ready_because() for lane in self.lanes.current())):
+            reasons.insert(0, delay)
+        return reasons
 
     async def status(self) -> Status:
         """Return the state of this instance, its cluster and all collections, as JSON values.
@@ -93,7 +97,9 @@ class ServiceProbes:
         others = await self.ownership.other_collections()
         dead_letters = await self._dead_letters.get()
         reasons = self._own_reasons()
+        delay = self.mongo.known_delay()
         warnings = [
+            *([delay] if delay and not self.readiness() else ()),
             *self.mongo.replica_set.warnings(),
             *(self.file.warnings() if self.file else ()),
             *(warning for monitor in self.monitors for warning in monitor.warnings()),

@@ -6,10 +6,12 @@ text, but a few hundred lines at a time. They have no locks, so only use them in
 event loop.
 """
 
+import math
 import os
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
+from decimal import Decimal
 from functools import lru_cache, partial
 from itertools import accumulate, chain, islice, takewhile
 
@@ -21,7 +23,6 @@ from prometheus_client import (
     ProcessCollector,
     generate_latest,
 )
-from prometheus_client.utils import floatToGoString
 
 from mnc import __version__
 from mnc.telemetry.stream_metrics import StreamMetrics
@@ -305,6 +306,9 @@ class Family:
             yield chunk
 
 
+_EXPONENT_FROM = 1e6
+"""From this number on, Prometheus writes an exponent, as in 1.048576e+06."""
+
 _counter = partial(Family, "counter")
 _gauge = partial(Family, "gauge")
 _histogram = partial(Family, "histogram")
@@ -312,8 +316,14 @@ _histogram = partial(Family, "histogram")
 
 @lru_cache(maxsize=1024)  # it takes ten times as long as the rest of a line
 def _number(value: float) -> str:
-    text: str = floatToGoString(value)  # type: ignore[no-untyped-call]
-    return text
+    """Format a number as the Prometheus client does. In a label such as `le`, the text matters."""
+    text = repr(float(value))
+    if not math.isfinite(value):
+        return {"inf": "+Inf", "-inf": "-Inf", "nan": "NaN"}[text]
+    if value < _EXPONENT_FROM:
+        return text
+    digits = Decimal(text).normalize().as_tuple().digits
+    return f"{value:.{len(digits) - 1}e}"
 
 
 @lru_cache(maxsize=32)  # the metrics of a collection are created together, and have the same labels

@@ -3,6 +3,7 @@
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -10,15 +11,21 @@ from tests.fakes.checkpoints import FakeCheckpointStore, Unacknowledged
 from tests.fakes.discovery import discover
 from tests.fakes.faults import Script
 from tests.fakes.lane_settings import settings_for
-from tests.fakes.source import DATABASE, FakeSource
+from tests.fakes.source import DATABASE, FakeChangeStream, FakeSource
 from tests.fakes.virtual_time import run_in_virtual_time, virtual_time
 from tests.soak import seeds
 from trio_util import AsyncValue, run_and_cancelling
 
 from mnc.config import LostHistory, Selection, Selections
-from mnc.errors import CheckpointUnavailableError, SourceRefusedError, SourceUnavailableError
+from mnc.errors import (
+    CheckpointUnavailableError,
+    Reason,
+    SourceRefusedError,
+    SourceUnavailableError,
+)
 from mnc.model import DISCOVERY_NAME, ClusterTime, Namespace, Position
 from mnc.service.discovery import Discovery
+from mnc.service.progress_watch import ProgressWatch
 
 _AWAY = SourceUnavailableError("away")
 _NOT_WRITABLE = CheckpointUnavailableError("away")
@@ -414,3 +421,51 @@ async def test_the_selection_can_change():
         discoveries.current.value = _select("movies")
         await trio.sleep(2)
         assert heard[-1] == {"movies"}
+
+
+@virtual_time
+async def test_discovery_resumes_where_its_change_stream_failed():
+    """The stored position is older, perhaps from before the removal of a shard."""
+    world = _World()
+    async with run_and_cancelling(world.discovery.run, lambda: None):
+        await trio.sleep(1)
+        world.oplog.tick(seconds=5)
+        await trio.sleep(1)
+        world.oplog.forget(before=world.oplog.now)
+        assert world.position.cluster_time < world.oplog.oldest
+        world.oplog.reply_faults = Script(_AWAY)
+        await trio.sleep(8)
+        assert world.discovery.not_ready_because() is None
+
+
+@virtual_time
+async def test_a_stalled_discovery_is_not_ready(monkeypatch):
+    """A glob may have no collection yet, and then no other reader would notice the stall."""
+    world = _World()
+
+    async def cluster_time():
+        return world.oplog.now
+
+    async def never_reply(*_, **__):
+        await trio.sleep_forever()
+
+    def readings():
+        reading = world.discovery.reading()
+        return {} if reading is None else {world.discovery: reading}
+
+    mongo = SimpleNamespace(
+        cluster_time=cluster_time,
+        is_majority_missing=False,
+        explain_stall=lambda: Reason("stalled"),
+    )
+    async with (
+        run_and_cancelling(world.discovery.run, lambda: None),
+        run_and_cancelling(ProgressWatch(mongo, readings).run),
+    ):
+        await trio.sleep(100)
+        assert world.discovery.not_ready_because() is None
+        monkeypatch.setattr(FakeChangeStream, "next_reply", never_reply)
+        await trio.sleep(10)
+        world.oplog.tick(seconds=1)
+        await trio.sleep(40)
+        assert world.discovery.not_ready_because() == "new collections can't be found: stalled"

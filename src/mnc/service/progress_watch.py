@@ -1,0 +1,90 @@
+"""Look at the readers every few seconds, and report the collections of those that have stalled.
+
+`mnc.capture.progress` decides what a stall is. This only reports: a stalled reader keeps its change
+stream, and continues by itself when MongoDB does.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+import trio
+
+from mnc.capture.progress import Progress, Reading, Report, Standstill
+from mnc.errors import MncError, SinkUnavailableError, SourceError, SourceUnavailableError
+from mnc.model import ClusterTime
+from mnc.mongo.connection import MongoConnection
+from mnc.tasks import in_turns
+
+_INTERVAL_S: Final = 2.0
+
+_MAX_STEP_S: Final = 7.0
+"""The most that one look adds to a standstill: the interval, and the deadline of the question for
+the cluster time. If more time has passed, this process was suspended, and so were its readers."""
+
+_BACKPRESSURE: Final = SinkUnavailableError(
+    "its reader waits for a collection whose events NATS doesn't acknowledge",
+    remedy="mnc_lane_inflight_bytes shows which one; check the connection to NATS",
+)
+
+
+@dataclass(eq=False)
+class ProgressWatch:
+    """Compares the progress of the readers with MongoDB's cluster time."""
+
+    mongo: MongoConnection
+    readings: Callable[[], Mapping[object, Reading]]
+    """Returns the readings of all readers that run, each with its reader as the key."""
+    _standstills: dict[object, Standstill] = field(default_factory=dict, init=False)
+    _reported: dict[Report, MncError] = field(default_factory=dict, init=False)
+
+    async def run(self) -> None:
+        """Report stalls and their ends, until cancelled."""
+        while True:
+            looked_at = trio.current_time()
+            await trio.sleep(_INTERVAL_S)
+            now = await self._cluster_time() if self._has_standstill() else None
+            elapsed_s = min(trio.current_time() - looked_at, _MAX_STEP_S)
+            await self._report(self._find_stalls(now, elapsed_s=elapsed_s))
+
+    def _has_standstill(self) -> bool:
+        """Return whether any reader is where it was. Otherwise the cluster time doesn't matter."""
+        before = self._standstills
+        return any(
+            reader in before and before[reader].progress == reading.progress
+            for reader, reading in self.readings().items()
+        )
+
+    async def _cluster_time(self) -> ClusterTime | None:
+        try:
+            return await self.mongo.cluster_time()
+        except SourceError:
+            return None
+
+    def _find_stalls(self, now: ClusterTime | None, *, elapsed_s: float) -> dict[Report, MncError]:
+        before, self._standstills = self._standstills, {}
+        stalled: dict[Report, MncError] = {}
+        is_majority_missing = self.mongo.is_majority_missing
+        for reader, reading in self.readings().items():
+            standstill = Standstill(reading.progress)
+            if reader in before:
+                standstill = before[reader].after(elapsed_s, reading.progress, now=now)
+            self._standstills[reader] = standstill
+            if standstill.is_stall(is_majority_missing=is_majority_missing):
+                stalled |= dict.fromkeys(reading.reports(), self._explain(reading.progress))
+        return stalled
+
+    async def _report(self, stalled: dict[Report, MncError]) -> None:
+        """Report what has changed. There may be thousands of collections, each with a log line."""
+        async for report in in_turns(self._reported.keys() - stalled.keys()):
+            report(None)
+        async for report, error in in_turns(stalled.items()):
+            if str(error) != str(self._reported.get(report)):
+                report(error)
+        self._reported = stalled
+
+    def _explain(self, progress: Progress) -> MncError:
+        if progress.backpressure is not None:
+            return _BACKPRESSURE
+        reason = self.mongo.explain_stall()
+        return SourceUnavailableError(reason.message, remedy=reason.remedy)

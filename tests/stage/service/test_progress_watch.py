@@ -1,0 +1,267 @@
+"""Readiness follows the progress of readers, whatever keeps them from advancing."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+from tests.fakes.faults import Script
+from tests.fakes.source import FakeChangeStream, FakeSource
+from tests.fakes.tokens import high_water_mark
+from tests.fakes.virtual_time import virtual_time
+from tests.stage.process import Process, World
+from trio_util import run_and_cancelling
+
+from mnc.capture.progress import BACKPRESSURE_STALL_S, STALL_S
+from mnc.errors import Reason, SourceUnavailableError
+from mnc.mongo.change_stream import Reply
+from mnc.service.progress_watch import ProgressWatch
+
+_NOTICED_S = STALL_S + 15
+"""An idle reader's last reply may come eight seconds after the stall has begun."""
+
+
+class _Mongo:
+    """What the watch asks of a connection."""
+
+    def __init__(self, source):
+        self.source = source
+        self.is_majority_missing = False
+        self.has_primary = True
+
+    async def cluster_time(self):
+        if not self.has_primary:
+            await trio.sleep(5)
+            raise SourceUnavailableError("no primary")
+        return self.source.now
+
+    def explain_stall(self):
+        return Reason("the change stream has stalled", "look at the shards")
+
+
+class _Holding:
+    """Lets change streams hold back all events, as a mongos does while a shard is frozen."""
+
+    def __init__(self, monkeypatch):
+        self.is_on = False
+        self.replies = True
+        """Whether they still send empty replies meanwhile."""
+        next_reply = FakeChangeStream.next_reply
+
+        async def held(stream, *, batch_size):
+            while self.is_on:
+                await trio.sleep(0.5)
+                if self.replies:
+                    return Reply(events=(), token=stream._reached, size_bytes=0, invalidated=False)
+            return await next_reply(stream, batch_size=batch_size)
+
+        monkeypatch.setattr(FakeChangeStream, "next_reply", held)
+
+
+@pytest.fixture
+def holding(monkeypatch):
+    return _Holding(monkeypatch)
+
+
+@asynccontextmanager
+async def _watched(world, *collections, **parts):
+    mongo = _Mongo(world.source)
+    process = Process(world, *collections, **parts)
+    async with process, run_and_cancelling(ProgressWatch(mongo, process.supervisor.readings).run):
+        await trio.sleep(5)
+        assert process.is_ready
+        yield process, mongo
+
+
+async def _stays_ready(process, seconds, each_second=lambda: None):
+    for second in range(int(seconds)):
+        each_second()
+        await trio.sleep(1)
+        assert process.is_ready, f"after {second} s"
+
+
+@pytest.mark.parametrize("replies", [True, False], ids=["empty replies", "no replies"])
+@virtual_time
+async def test_a_reader_that_stops_following_the_cluster_time_is_reported(holding, replies):
+    """Each of its collections says so, and is ready again when events flow."""
+    world = World()
+    async with _watched(world, "users", "movies") as (process, _):
+        holding.is_on, holding.replies = True, replies
+        await _stays_ready(process, STALL_S - 3, lambda: world.write("users"))
+        await trio.sleep(_NOTICED_S - STALL_S)
+        for lane in process.lanes.values():
+            assert "the change stream has stalled; look at the shards" in lane.not_ready_because()
+            assert lane.status()["troubles"][0]["remedy"] == "look at the shards"
+        holding.is_on = False
+        await trio.sleep(3)
+        assert process.is_ready
+        assert world.is_exact("users")
+
+
+@virtual_time
+async def test_a_change_stream_that_is_never_reopened_is_reported(monkeypatch):
+    """The lanes were capturing before, so nothing else says that they wait."""
+    world = World()
+    async with _watched(world, "users", "movies") as (process, _):
+        reopened = trio.Event()
+        original = FakeSource.open
+
+        async def hang(*args, **options):
+            await reopened.wait()
+            return await original(*args, **options)
+
+        monkeypatch.setattr(FakeSource, "open", hang)
+        process.assign("users")
+        world.write("users")
+        await trio.sleep(1)
+        world.write("users")
+        await trio.sleep(_NOTICED_S)
+        assert not process.is_ready
+        reopened.set()
+
+
+@virtual_time
+async def test_a_missing_majority_is_reported_sooner(holding):
+    """The primary itself confirms the stall."""
+    world = World()
+    async with _watched(world, "users") as (process, mongo):
+        world.write("users")
+        holding.is_on = mongo.is_majority_missing = True
+        await trio.sleep(1)
+        world.write("users")
+        await trio.sleep(15)
+        assert not process.is_ready
+        holding.is_on = False
+
+
+@virtual_time
+async def test_a_secondary_that_is_cut_off_from_the_primary_is_reported(monkeypatch):
+    """It looks idle, and nobody can say what the primary has written."""
+    world = World()
+    async with _watched(world, "users") as (process, mongo):
+        monkeypatch.setattr(world.source, "tick", lambda **_: None)
+        mongo.has_primary = False
+        await trio.sleep(_NOTICED_S)
+        assert not process.is_ready
+
+
+@virtual_time
+async def test_an_idle_replica_set_stays_ready(monkeypatch):
+    """Even if nothing at all is written to its oplog."""
+    world = World()
+    async with _watched(world, "users") as (process, _):
+        monkeypatch.setattr(world.source, "tick", lambda **_: None)
+        await _stays_ready(process, 600)
+
+
+@virtual_time
+async def test_a_quiet_shard_that_writes_every_twenty_seconds_is_no_stall(monkeypatch):
+    """That is the longest gap between its no-ops, while other servers advance the cluster time."""
+    world = World()
+    began_at = trio.current_time()
+
+    async def reply(stream, *, batch_size):
+        del batch_size
+        await trio.sleep(0.5)
+        if int(trio.current_time() - began_at) % 20 == 0:
+            stream._reached = high_water_mark(world.source.now)
+        return Reply(events=(), token=stream._reached, size_bytes=0, invalidated=False)
+
+    monkeypatch.setattr(FakeChangeStream, "next_reply", reply)
+    async with _watched(world, "users") as (process, _):
+        await _stays_ready(process, 600, lambda: world.source.tick(seconds=1))
+
+
+@virtual_time
+async def test_a_backlog_that_is_being_worked_off_stays_ready():
+    """The position is hours behind the cluster time, but it moves."""
+    world = World()
+    async with _watched(world, "users") as (process, _):
+        world.source._latency = lambda: 10
+        world.source.insert("users", 20_000)
+        world.source.tick(seconds=10_000)
+        await _stays_ready(process, 100)
+        assert 0 < len(world.stored("users")) < 20_000
+
+
+@virtual_time
+async def test_backpressure_is_a_stall_only_if_nothing_is_stored(monkeypatch):
+    """On a slow link, the reader waits for minutes, and asks MongoDB nothing."""
+    world = World()
+    async with _watched(world, "users", budget_bytes=20_000) as (process, _):
+        publish, is_stuck = world.stream.publish, False
+
+        async def slowly(batch):
+            await trio.sleep(100)
+            while is_stuck:  # noqa: ASYNC110 - on virtual time
+                await trio.sleep(1)
+            return await publish(batch)
+
+        monkeypatch.setattr(world.stream, "publish", slowly)
+        world.source.insert("users", 300)
+        await _stays_ready(process, 2 * BACKPRESSURE_STALL_S, world.source.tick)
+        is_stuck = True
+        await trio.sleep(BACKPRESSURE_STALL_S + 10)
+        assert "NATS doesn't acknowledge" in process.lanes["users"].not_ready_because()
+        is_stuck = False
+
+
+@virtual_time
+async def test_a_paused_collection_stays_ready(holding):
+    """It has no reader, so MongoDB holds nothing back from it."""
+    world = World()
+    async with _watched(world, "users") as (process, _):
+        holding.is_on = True
+        await trio.sleep(9)
+        world.write("users")
+        await trio.sleep(_NOTICED_S)
+        assert not process.is_ready
+        await process.ask("users", pause="pause")
+        await trio.sleep(3)
+        await _stays_ready(process, 100, lambda: world.write("users"))
+
+
+@virtual_time
+async def test_a_slow_snapshot_stays_ready():
+    """Its reader follows the cluster time meanwhile."""
+    world = World()
+    world.source.insert("users", 200)
+    async with _watched(world, "users") as (process, _):
+        await process.snapshot("users", documents_per_s=1)
+        await trio.sleep(3)
+        await _stays_ready(process, 150, lambda: world.write("users"))
+        assert process.lanes["users"].status()["state"] == "copying"
+
+
+@virtual_time
+async def test_a_rewind_is_ready_while_it_advances(holding):
+    """It has a reader of its own, whose position is in the past."""
+    world = World()
+    async with _watched(world, "users") as (process, _):
+        begin = world.source.now
+        world.source.insert("users", 20_000)
+        await trio.sleep(30)
+        await process.rewind("users", begin)
+        while process.lanes["users"].status()["state"] != "rewinding":  # noqa: ASYNC110
+            await trio.sleep(0.001)
+        world.source._latency = lambda: 10
+        await _stays_ready(process, 60, world.source.tick)
+        holding.is_on = True
+        await trio.sleep(_NOTICED_S + 10)
+        assert process.lanes["users"].status()["state"] == "rewinding"
+        assert not process.is_ready
+        holding.is_on = False
+
+
+@virtual_time
+async def test_a_quiet_collection_resumes_where_its_reader_failed():
+    """Its periodic checkpoint is older, perhaps from before the removal of a shard."""
+    world = World()
+    async with Process(world, "users") as process:
+        await trio.sleep(35)
+        world.source.tick(seconds=5)
+        world.source.forget(before=world.source.now)
+        await trio.sleep(10)
+        world.source.reply_faults = Script(SourceUnavailableError("the shard is gone"))
+        await trio.sleep(12)
+        assert len(world.source.streams) == 2
+        assert process.is_ready
