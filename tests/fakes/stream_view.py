@@ -8,6 +8,8 @@ import math
 import re
 from dataclasses import replace
 from functools import cache
+from itertools import takewhile
+from types import SimpleNamespace
 
 import trio
 from tests.fakes.source import DATABASE
@@ -69,7 +71,19 @@ class _Api:
 
     def __init__(self, stream, name):
         self.stream = name
+        self.session = SimpleNamespace(is_remote=False)
         self._stream = stream
+
+    async def messages(self, queries):
+        """Return the message for each body of STREAM.MSG.GET."""
+        return [self._find(**query) for query in queries]
+
+    def _find(self, *, last_by_subj=None, next_by_subj=None, seq=0):
+        messages = self._stream.messages
+        if last_by_subj is not None:
+            return _last(messages, _pattern(last_by_subj))
+        later = takewhile(lambda it: it.stream_seq >= seq, reversed(messages))
+        return _last(list(later), _pattern(next_by_subj))  # which reverses them again
 
     async def last_messages(self, subjects):
         """Return the last message of each subject, which may have wildcards."""

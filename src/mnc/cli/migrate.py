@@ -37,7 +37,7 @@ from mnc.mongo.change_stream import MongoChangeSource, StartAt
 from mnc.mongo.checkpoint_store import EarlierTokens, MongoCheckpointStore, earlier_tokens
 from mnc.mongo.connection import MongoConnection
 from mnc.nats.lookup import MessageLookup
-from mnc.nats.position_markers import last_positions, read_event
+from mnc.nats.position_markers import Search, last_positions, read_event
 from mnc.nats.session import NatsSession
 from mnc.nats.stream import JetStream
 from mnc.nats.stream_api import StreamApi
@@ -160,7 +160,9 @@ async def _positions(
     document = await store.load(Namespace.of(collection, home=settings.mongo_database))
     event, own = None, document
     with suppress(StreamMissingError):
-        last = await last_positions(api, settings.subjects_of(api.stream), collection)
+        last = await last_positions(
+            api, settings.subjects_of(api.stream), collection, search=Search.EVENT
+        )
         event = last.event
         if document is not None or last.marker is not None:
             own = resume_from(last.fenced_by_marker, document)

@@ -342,13 +342,15 @@ class _StreamChecks:
         found: dict[str, Checkpoint | SinkError | None] = dict.fromkeys(self.watched, not_read)
         timeout_s = self._left_s()
         api = StreamApi(self._session, stream=self._stream, timeout_s=timeout_s)
+        # One read is unlikely to meet a new event, and needs no consumer for each collection.
+        lookup = MessageLookup(api, is_exclusive=True)
         limiter = trio.CapacityLimiter(100)  # JetStream drops requests beyond 10,000
 
         async def read(name: str) -> None:
             async with limiter:
                 asked_at = trio.current_time()
                 try:
-                    last = await last_positions(api, self._subjects, name)
+                    last = await last_positions(api, self._subjects, name, lookup=lookup)
                     found[name] = last.fenced_by_last_message
                 except SinkError as error:
                     found[name] = error

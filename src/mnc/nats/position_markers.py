@@ -5,19 +5,24 @@ if there is no marker, or if it is further on.
 
 A position is read together with the fence for the next batch. That is the sequence number of the
 marker, or of the collection's last message if the stream is written without markers.
+
+Reading a position costs the same whatever the size of the events. A marker usually *covers* the
+events before it, which means that none of them is further on. Then it is enough to confirm that no
+event follows. Otherwise the last event is looked up, and of a large one only the headers are read.
 """
 
 import base64
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from enum import Enum, auto
+from typing import Final, NamedTuple
 
 from mnc.config import CollectionSettings
 from mnc.encode.event import REWIND_HEADER, SNAPSHOT_HEADER
-from mnc.encode.headers import ID_HEADER, TYPE_HEADER, names_of
+from mnc.encode.headers import ID_HEADER, TYPE_HEADER, names_in, names_of
 from mnc.encode.subject import StreamSubjects, common_events, encode_name, marker_subject
-from mnc.errors import SinkRefusedError
+from mnc.errors import SinkRefusedError, SinkUnavailableError
 from mnc.json_text import from_json, to_json
 from mnc.model import (
     NO_MESSAGE,
@@ -34,7 +39,37 @@ from mnc.model import (
     write_position,
 )
 from mnc.nats import links
+from mnc.nats.lookup import LARGE_BYTES, MessageLookup, omitted_bytes
 from mnc.nats.stream_api import StreamApi, StreamMessage
+
+NAMESPACE_HEADER: Final = "Mnc-Source"
+"""The database and the collection, as in `ce-source`. Without markers, large events have it, so
+that their position can be read from their headers."""
+
+_MESSAGE_ID: Final = "Nats-Msg-Id"
+"""Begins with the event's resume token, or with `sha256:` if that is too long."""
+
+_AFTER_EVENTS: Final = ("Nats-Batch-Commit", "Nats-Expected-Last-Msg-Id")
+"""The headers of a marker that ends an atomic batch or a chain, whose events it covers."""
+
+
+class Coverage(NamedTuple):
+    """Up to `stream_seq`, no event of a collection is further on than `token`."""
+
+    stream_seq: StreamSeq
+    token: ResumeToken
+
+
+class Search(Enum):
+    """What the caller of `last_positions` knows or needs."""
+
+    ANY = auto()
+    MARKED = auto()
+    """The stream is written with markers, so a collection without one probably has no events."""
+    FREQUENT = auto()
+    """It is the hot path of a publisher without markers."""
+    EVENT = auto()
+    """The last event is needed even if the marker covers it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,6 +80,7 @@ class LastPositions:
     """The collection's name in the subject of its marker."""
     marker: Checkpoint | None
     event: Checkpoint | None
+    """None if there is no event, or if the marker covers it."""
     earlier: Collection[str] = ()
     """Filters for the events from before its subjects changed."""
     last_event_seq: int | None = None
@@ -54,6 +90,14 @@ class LastPositions:
     def marker_seq(self) -> StreamSeq:
         """The marker's sequence number, or 0."""
         return NO_MESSAGE if self.marker is None else self.marker.stream_seq
+
+    @property
+    def coverage(self) -> Coverage | None:
+        """What these positions prove about the collection's events; None if there are none."""
+        found = [it for it in (self.marker, self.event) if it is not None]
+        if not found:
+            return None
+        return Coverage(max(it.stream_seq for it in found), max(it.position.token for it in found))
 
     @property
     def fenced_by_last_message(self) -> Checkpoint | None:
@@ -87,14 +131,21 @@ class LastPositions:
 
 
 async def last_positions(
-    api: StreamApi, subjects: StreamSubjects, collection: str, *, earlier: Collection[str] = ()
+    api: StreamApi,
+    subjects: StreamSubjects,
+    collection: str,
+    *,
+    earlier: Collection[str] = (),
+    lookup: MessageLookup | None = None,
+    search: Search = Search.ANY,
 ) -> LastPositions:
     """Read a collection's marker and its last event. Raises SinkError.
 
     The marker keeps its name if MONGO_URI names another database than before, after which the
     collection has another name. With another template of subjects, the last event has another form.
     The marker before it says which, unless that is the common form. `earlier` has the filters for
-    such events that are known in case the stream has forgotten the marker.
+    such events that are known in case the stream has forgotten the marker. A caller that reads
+    positions repeatedly passes its `lookup`.
     """
     namespace = Namespace.of(collection, home=subjects.template_of(collection).home)
     # A name with a dot always has its database.
@@ -103,15 +154,11 @@ async def last_positions(
     filters = subjects.of(collection)
     # Where subjects have another form, the common one may also find events of others.
     common = common_events(api.stream, collection)
-    searched = list(dict.fromkeys([*filters, *earlier, common]))
-    found = await api.last_messages(
-        [*(marker_subject(api.stream, name) for name in names), *searched]
-    )
-    markers = {name: it for name, it in zip(names, found, strict=False) if it is not None}
-    found = found[len(names) :]
+    searched = [*filters, *earlier, common]
+    stored = await api.last_messages([marker_subject(api.stream, name) for name in names])
+    markers = {name: it for name, it in zip(names, stored, strict=True) if it is not None}
     name, marker = _last_marker(markers, namespace, present=collection)
-    event_seqs = [it.stream_seq for it in found[:1] if it is not None and is_about(it, namespace)]
-    linked = None
+    linked, covered_seq = None, NO_MESSAGE if search is Search.MARKED and marker is None else None
     if marker is not None:
         fields = from_json(markers[name].payload)
         after = fields.get("events", common_events(api.stream, name))
@@ -119,8 +166,15 @@ async def last_positions(
             linked = links.resolve(fields.get("previous"), marker.stream_seq)
         earlier = {*fields.get("earlier", ()), after} - {filters[0]}
         marker = replace(marker, is_renamed=name != collection and after != filters[0])
-        if after not in searched:
-            found = [*found, *await api.last_messages([after])]
+        searched.append(after)
+        if search is not Search.EVENT and _is_own(marker, namespace, is_present=name == collection):
+            covered_seq = _covered_seq(markers[name], fields)
+    lookup = lookup or MessageLookup(api)
+    lasts = await lookup.last(
+        list(dict.fromkeys(searched)), after=covered_seq, is_frequent=search is Search.FREQUENT
+    )
+    found = [last and await _readable(lookup, last) for last in lasts]
+    event_seqs = [it.stream_seq for it in found[:1] if it is not None and is_about(it, namespace)]
     # Settings may have changed, so an event of another collection may look like one of this.
     about = [event for event in found if event is not None and is_about(event, namespace)]
     last = max(about, key=lambda message: message.stream_seq, default=None)
@@ -131,6 +185,33 @@ async def last_positions(
         earlier=sorted(earlier),
         last_event_seq=max([*event_seqs, linked or 0]) or linked,
     )
+
+
+def _covered_seq(marker: StreamMessage, fields: Mapping[str, object]) -> StreamSeq | None:
+    """Return up to which sequence number a marker covers the events, or None if it doesn't say."""
+    if any(name in marker.headers for name in _AFTER_EVENTS):
+        return marker.stream_seq
+    covers = fields.get("covers")
+    # After the stream lost messages, its writer may have known of a number that is used again.
+    return StreamSeq(min(covers, marker.stream_seq)) if isinstance(covers, int) else None
+
+
+async def _readable(lookup: MessageLookup, event: StreamMessage) -> StreamMessage:
+    """Return a found event with its payload, unless that is large and the headers suffice."""
+    headers = event.headers
+    has_token = not headers.get(_MESSAGE_ID, "sha256:").startswith("sha256:")
+    is_described = ID_HEADER in headers or (NAMESPACE_HEADER in headers and has_token)
+    if is_described and omitted_bytes(event) >= LARGE_BYTES:
+        return event
+    whole = await lookup.whole(event)
+    if whole is None:
+        raise SinkUnavailableError(f"stream {lookup.api.stream} changed while it was read")
+    return whole
+
+
+def _is_own(marker: Checkpoint, namespace: Namespace, *, is_present: bool) -> bool:
+    """Return whether a marker is this collection's. `is_present` if it has its present name."""
+    return marker.position.database in {namespace.database, None if is_present else ""}
 
 
 def _last_marker(
@@ -144,7 +225,7 @@ def _last_marker(
     own = {
         name: marker
         for name, marker in found.items()
-        if marker.position.database in {namespace.database, None if name == present else ""}
+        if _is_own(marker, namespace, is_present=name == present)
     }
     name = max(own, key=lambda name: own[name].position.token, default=present)
     return name, found.get(name)
@@ -155,6 +236,7 @@ def encode_position(
     *,
     events: str | None = None,
     earlier: Collection[str] = (),
+    covers: StreamSeq | None = None,
     previous: int | None = None,
     settings: Mapping[str, object] | None = None,
 ) -> bytes:
@@ -162,11 +244,12 @@ def encode_position(
 
     That is JSON with the fields `token`, `typeBits`, `clusterTime`, `epoch`, `snapshot`,
     `lastEvent`, `quietSince`, `store`, `form`, `database`, `paused`, `released`, `events`,
-    `earlier`, `previous` and `settings`, but without those that are empty or as usual.
+    `earlier`, `covers`, `previous` and `settings`, but without those that are empty or as usual.
 
     `events` is the filter for the events after it, unless that is the common one, and `earlier` has
     those for older events that differ. `previous` is the link to the collection's last event, and
-    `settings` is from `settings_for_consumers`.
+    `settings` is from `settings_for_consumers`. Up to the sequence number `covers`, no event is
+    further on than the position; a marker that ends a batch of events needn't say so.
     """
     token = position.token
     fields = {
@@ -177,6 +260,7 @@ def encode_position(
         "released": position.is_released or None,
         "events": events,
         "earlier": earlier or None,
+        "covers": covers,
         "previous": previous,
         "settings": settings,
     }
@@ -242,6 +326,9 @@ def read_event(message: StreamMessage) -> StoredEvent:
             token = ResumeToken(message.headers[ID_HEADER])
             database, name = names_of(message.headers)
             operation = message.headers.get(TYPE_HEADER, "")
+        elif NAMESPACE_HEADER in message.headers and omitted_bytes(message):
+            token, operation = ResumeToken(message.headers[_MESSAGE_ID].partition(":")[0]), ""
+            database, name = names_in(message.headers[NAMESPACE_HEADER])
         else:
             event = from_json(message.payload)
             fields, namespace = event["_id"], event.get("ns") or {}
@@ -280,7 +367,7 @@ def is_about(message: StreamMessage, namespace: Namespace) -> bool:
     if event.collections:
         return namespace.collection in event.collections
     # Each collection of a dropped database has such a message, with its name in the id.
-    _, _, name = message.headers.get("Nats-Msg-Id", "").partition(":")
+    _, _, name = message.headers.get(_MESSAGE_ID, "").partition(":")
     return name in {"", encode_name(namespace.collection), encode_name(str(namespace))}
 
 

@@ -2,6 +2,7 @@
 
 JetStream tells the version of the stream's leader. In a NATS cluster, the stream may be on another
 server tomorrow, so all are asked for theirs. Every account may do that, even behind a leaf node.
+Leaf nodes answer, too, but one with a JetStream of its own can never hold the stream.
 """
 
 import re
@@ -62,6 +63,18 @@ class PublishingMode(Enum):
     def not_promised(self) -> Sequence[str]:
         """The guarantees of `ATOMIC` that this mode lacks, in sentences."""
         return () if self is PublishingMode.ATOMIC else (_POSITION, _REPLICAS)
+
+
+class Server(NamedTuple):
+    """What a server with JetStream says about itself."""
+
+    name: str
+    version: Version | None
+    cluster: str
+    """The name of its NATS cluster; its own name if it has none."""
+    domain: str | None
+    has_leaf_connection: bool
+    """Whether it is a leaf node, or the hub of one, in this account."""
 
 
 class BatchPlan(NamedTuple):
@@ -126,22 +139,38 @@ def versions_in(info: Mapping[str, Any]) -> _Versions:
 
 
 async def _ask_versions(session: NatsSession, info: Mapping[str, Any]) -> _Versions:
-    """Ask the servers that have a stream, and the others of their domain; all if there is none."""
+    """Return the versions of the servers that can hold a stream, which may not exist yet."""
     cluster = info.get("cluster") or {}
     leader = cluster.get("leader")
     names = [each["name"] for each in cluster.get("replicas") or ()]
     names += [leader] if leader else []
-    servers = {server["name"]: server for server in await _ask_servers(session, names)}
-    if leader:
-        domain = servers.get(leader, {}).get("domain")
-        servers = {name: it for name, it in servers.items() if it.get("domain") == domain}
-    found = {name: _version(server["ver"]) for name, server in servers.items()}
+    servers = await _ask_servers(session, names)
+    if names:
+        servers = possible_holders(servers, names)
+    elif not session.is_remote:  # a new stream is placed near the connected server
+        servers = possible_holders(servers, [session.server_name])
+    elif session.domain is not None:
+        servers = [server for server in servers if server.domain == session.domain]
+    found = {server.name: server.version for server in servers}
     return [*(dict.fromkeys(names) | found).values()] or [None]
 
 
-async def _ask_servers(
-    session: NatsSession, expected: Collection[str]
-) -> Sequence[Mapping[str, Any]]:
+def possible_holders(servers: Sequence[Server], holders: Collection[str]) -> Sequence[Server]:
+    """Return the servers to which a stream may move from those with these names. Pure.
+
+    These are the servers of the same NATS cluster, and of clusters in the same domain that gateways
+    connect to it. No answer says how a cluster is connected. But one without any leaf node
+    connection can only have been reached through a gateway.
+    """
+    near = [server for server in servers if server.name in holders]
+    if not near:
+        return servers
+    domains, clusters = {it.domain for it in near}, {it.cluster for it in near}
+    edges = {server.cluster for server in servers if server.has_leaf_connection} - clusters
+    return [it for it in servers if it.domain in domains and it.cluster not in edges]
+
+
+async def _ask_servers(session: NatsSession, expected: Collection[str]) -> Sequence[Server]:
     """Return how the servers with JetStream describe themselves; none if this user may not ask.
 
     Waits longer for those with the `expected` names.
@@ -150,19 +179,32 @@ async def _ask_servers(
 
     def receive(message: Msg) -> None:
         with suppress(OutcomeUnknownError):  # nobody receives the request
-            found.append(parse_reply(message.data)["server"])
+            found.append(parse_reply(message.data))
 
     inbox = f"{session.inbox_prefix}.{NUID().next().decode()}"
     asked_at, seen = trio.current_time(), 0
     async with session.subscription(inbox, receive):
         session.send_now([session.encode(_ASK_VERSIONS, b'{"include_unused":true}', inbox=inbox)])
-        while len(found) > seen or not found or not {each["name"] for each in found} >= {*expected}:
+        while (
+            len(found) > seen or not found or {*expected} - {it["server"]["name"] for it in found}
+        ):
             waited_s = trio.current_time() - asked_at
             if waited_s > _ANSWERS_S or session.is_denied(_ASK_VERSIONS, within_s=waited_s):
                 break
             seen = len(found)
             await trio.sleep(_QUIET_S)
-    return [server for server in found if server["jetstream"]]
+    return [_server_in(answer) for answer in found if answer["server"]["jetstream"]]
+
+
+def _server_in(answer: Mapping[str, Any]) -> Server:
+    server, accounts = answer["server"], (answer.get("data") or {}).get("account_statz") or ()
+    return Server(
+        name=server["name"],
+        version=_version(server["ver"]),
+        cluster=server.get("cluster") or server["name"],
+        domain=server.get("domain"),
+        has_leaf_connection=any(account.get("leafnodes") for account in accounts),
+    )
 
 
 def _version(text: str) -> Version | None:

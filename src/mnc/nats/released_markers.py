@@ -18,7 +18,8 @@ from mnc.errors import FenceLostError
 from mnc.json_text import from_json, to_json
 from mnc.model import NO_MESSAGE, Checkpoint, Position, ResumeToken, StreamSeq
 from mnc.nats import links
-from mnc.nats.position_markers import encode_position, last_positions, read_marker
+from mnc.nats.lookup import MessageLookup
+from mnc.nats.position_markers import LastPositions, encode_position, last_positions, read_marker
 from mnc.nats.publishing_mode import keeps_markers
 from mnc.nats.stream_api import StreamApi
 
@@ -37,10 +38,14 @@ class ReleasedMarkers:
     def __init__(self, api: StreamApi, subjects: StreamSubjects) -> None:
         self._api = api
         self._subjects = subjects
+        self._lookup = MessageLookup(api, is_exclusive=True)
 
     async def position(self, collection: str) -> Checkpoint | None:
         """Return how far the stream has a collection; None if it has no message of it."""
-        return (await last_positions(self._api, self._subjects, collection)).fenced_by_marker
+        return (await self._last_positions(collection)).fenced_by_marker
+
+    async def _last_positions(self, collection: str) -> LastPositions:
+        return await last_positions(self._api, self._subjects, collection, lookup=self._lookup)
 
     async def can_expire(self) -> bool:
         """Return whether markers can expire safely in this stream.
@@ -74,7 +79,7 @@ class ReleasedMarkers:
 
         Returns False if the marker has to stay, because an owner has advanced or replaced it.
         """
-        last = await last_positions(self._api, self._subjects, collection)
+        last = await self._last_positions(collection)
         reached = last.fenced_by_marker
         if last.marker is None or reached is None or last.marker.position.is_released:
             return True
@@ -84,6 +89,8 @@ class ReleasedMarkers:
         if message is None:
             return False
         fields = {**from_json(message.payload), "released": True}
+        if last.event is None:
+            fields["covers"] = message.stream_seq
         if "previous" in fields:
             fields["previous"] = links.resolve(fields["previous"], message.stream_seq)
         payload = to_json(fields)

@@ -81,7 +81,8 @@ class NatsSession:
         """The first tokens of the subjects that receive answers."""
         self._pending = PendingRequests(self.inbox_prefix)
         self._subscriptions.wanted[self._pending.subject] = self._pending.receive
-        self._domain = security.nats_js_domain
+        self.domain = security.nats_js_domain
+        """The JetStream domain that the settings name."""
         self._is_remote = not self.api.is_local
         self._liveness = Liveness()
         self._scope = trio.CancelScope()
@@ -482,7 +483,7 @@ class NatsSession:
         if client is not self._client or not client.is_connected:
             return
         domain = client.jetstream_domain
-        self._is_remote = domain is None or not (self.api.is_local or domain == self._domain)
+        self._is_remote = domain is None or not (self.api.is_local or domain == self.domain)
         self._last_error = None
         self._logged.clear()
         self._scope.deadline = math.inf

@@ -1,11 +1,10 @@
 """Requests to JetStream's API about one stream."""
 
 import base64
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
-from itertools import chain, pairwise
-from operator import attrgetter
+from itertools import chain
 from typing import Any, NamedTuple
 
 import trio
@@ -25,12 +24,9 @@ from mnc.model import StreamSeq
 from mnc.nats.failures import MESSAGE_NOT_FOUND, WRONG_STREAM, error_code, parse_reply, raise_error
 from mnc.nats.session import NatsSession
 from mnc.nats.wire_format import read_headers
-from mnc.tasks import BatchedCalls, for_each
+from mnc.tasks import BatchedCalls
 
 ANSWER_TIMEOUT_S = 5.0
-
-_SEARCHED_AT_ONCE = 8
-"""In how many parts of a stream `last_before` searches at the same time."""
 
 REFUSED = {"Nats-Expected-Stream": "-"}
 """Headers that make every stream refuse a message. Its leader does so alone. After a wrong fence,
@@ -140,69 +136,22 @@ class StreamApi:
         """Return the number of the last message that the stream ever had."""
         return StreamSeq((await self.ask("STREAM.INFO"))["state"]["last_seq"])
 
-    async def last_seqs(self, subjects: Collection[str]) -> dict[str, StreamSeq]:
-        """Return the number of the last message of each subject, or 0."""
-        found = await self.messages([{"last_by_subj": subject} for subject in subjects])
-        return {
-            subject: StreamSeq(0) if last is None else last.stream_seq
-            for subject, last in zip(subjects, found, strict=True)
-        }
-
     async def message(self, stream_seq: StreamSeq) -> StreamMessage | None:
-        """Return the message with this sequence number, or None."""
+        """Return the message with this sequence number, or None. It has to be small."""
         return await self._message({"seq": stream_seq})
 
     async def last_messages(self, subjects: Sequence[str]) -> Sequence[StreamMessage | None]:
-        """Return the last message of each subject, except for delete markers.
+        """Return the last message of each subject, except for delete markers; all at once.
 
-        The subjects may have wildcards, and are read at the same time.
+        The subjects have no wildcards, and only small messages. `MessageLookup` finds events.
         """
-        found = list(await self.messages([{"last_by_subj": subject} for subject in subjects]))
-        for place, (subject, last) in enumerate(zip(subjects, found, strict=True)):
-            if last is not None and is_delete_marker(last.headers):
-                has_others = "*" in subject  # or it is the only message of its subject
-                before = await self.last_before(subject, last.stream_seq) if has_others else None
-                found[place] = before
-        return found
+        found = await self.messages([{"last_by_subj": subject} for subject in subjects])
+        return [None if it is None or is_delete_marker(it.headers) else it for it in found]
 
     async def delete_marker_seq(self, subject: str) -> StreamSeq | None:
         """Return the number of the last message of `subject` if it is a delete marker, or None."""
         last = await self._message({"last_by_subj": subject})
         return last.stream_seq if last is not None and is_delete_marker(last.headers) else None
-
-    async def last_before(self, subject: str, end: StreamSeq) -> StreamMessage | None:
-        """Return the last message before `end` that matches `subject` and is no delete marker."""
-        found: list[StreamMessage] = []
-
-        async def search(part: tuple[int, int]) -> None:
-            if (last := await self._last_within(subject, *part)) is not None:
-                found.append(last)
-
-        length = 256  # the last messages first, then four times as many each time
-        while end > 1 and not found:
-            begin = max(end - length, 1)
-            bounds = [*range(begin, end, max((end - begin) // _SEARCHED_AT_ONCE, 1)), end]
-            await for_each(list(pairwise(bounds)), search)
-            end, length = StreamSeq(begin), 4 * length
-        return max(found, key=attrgetter("stream_seq"), default=None)
-
-    async def _last_within(self, subject: str, begin: int, end: int) -> StreamMessage | None:
-        """Return the last message in `range(begin, end)` that isn't a delete marker.
-
-        It searches the later half first, so it reads few messages.
-        """
-        if begin >= end:
-            return None
-        first = await self._message({"seq": begin, "next_by_subj": subject})
-        if first is None or first.stream_seq >= end:
-            return None
-        begin = first.stream_seq + 1
-        middle = (begin + end) // 2
-        return (
-            await self._last_within(subject, middle, end)
-            or await self._last_within(subject, begin, middle)
-            or (None if is_delete_marker(first.headers) else first)
-        )
 
     async def _message(self, query: Mapping[str, object]) -> StreamMessage | None:
         (message,) = await self.messages([query])

@@ -24,6 +24,7 @@ class _Session:
 
     def __init__(self, answer):
         self._answer = answer
+        self.event_subjects = {}
 
     async def request(self, *_, **__):
         return Msg(PatchedClient(), data=to_json(self._answer))
