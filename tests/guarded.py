@@ -1,6 +1,7 @@
 """A MongoDB server that wants a login."""
 
 from contextlib import contextmanager
+from functools import partial
 
 from pymongo import MongoClient
 from tests.servers import mongodb_program, start_mongod_alone
@@ -25,8 +26,25 @@ class GuardedMongod:
     can make use of. `root` may do anything.
     """
 
-    def __init__(self, process):
-        self.port = process.port
+    def __init__(self, start, tls):
+        """`start` starts the server, always on the same port."""
+        self._start, self._tls = start, tls
+        self.process = start()
+        self.port = self.process.port
+
+    def wait_until_ready(self):
+        with MongoClient(f"{self.uri}{self._tls}") as client:
+            # It has a time of its own a moment after it is a primary.
+            wait_until(
+                lambda: "operationTime" in client.admin.command("ping"),
+                timeout_s=_START_TIMEOUT_S,
+                what="the set to have a time",
+            )
+
+    def crash_and_restart(self):
+        self.process.kill()
+        self.process = self._start()
+        self.wait_until_ready()
 
     @property
     def uri(self):
@@ -58,19 +76,13 @@ def guarded_mongod(data_dir, *args, subjects=(), tls=""):
     finally:
         open_server.stop()
     args = ("--replSet", _SET_NAME, "--keyFile", str(key), *args)
-    server = start_mongod_alone(data_dir, *args, port=open_server.port)
+    start = partial(start_mongod_alone, data_dir, *args, port=open_server.port)
+    guarded = GuardedMongod(start, tls)
     try:
-        guarded = GuardedMongod(server)
-        with MongoClient(f"{guarded.uri}{tls}") as client:
-            # It has a time of its own a moment after it is a primary.
-            wait_until(
-                lambda: "operationTime" in client.admin.command("ping"),
-                timeout_s=_START_TIMEOUT_S,
-                what="the set to have a time",
-            )
+        guarded.wait_until_ready()
         yield guarded
     finally:
-        server.kill()
+        guarded.process.kill()
 
 
 def _create_users(uri, subjects):

@@ -1,11 +1,8 @@
 """The examples keep an exact copy of a collection, also when they are killed."""
 
 import json
-import os
-import shutil
 import subprocess
 import sys
-import tempfile
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -15,9 +12,9 @@ import pytest
 from bson import Binary, Code, DBRef, Decimal128, Int64, MaxKey, MinKey, ObjectId, Regex, Timestamp
 from tests.consumers import install_example
 from tests.jetstream import ask_jetstream
+from tests.postgres import running_postgres
 from tests.waiting import wait_until
 
-from mnc.embedded.servers import free_port
 from mnc.encode.bson_json import to_plain_json
 from mnc.encode.document_id import encode_document_id, to_key
 
@@ -40,30 +37,9 @@ execute function again()"""
 
 @pytest.fixture
 def table():
-    """Start a Postgres, which never runs as root; return a connection."""
-    programs = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"))
-    if not programs:
-        pytest.skip("postgres isn't installed")
-    owner = {"user": "postgres"} if os.getuid() == 0 else {}
-    folder = Path(tempfile.mkdtemp(prefix="mnc-postgres-"))
-    if owner:
-        shutil.chown(folder, "postgres")
-    port = free_port()
-    bin_dir, data = programs[-1].parent, folder / "data"
-    initdb = [bin_dir / "initdb", "--auth=trust", "--username=postgres", "--no-sync", data]
-    subprocess.run(initdb, check=True, capture_output=True, cwd=folder, **owner)
-    options = ["-p", str(port), "-c", "listen_addresses=127.0.0.1", "-k", folder]
-    server = subprocess.Popen([programs[-1], "-D", data, *options], cwd=folder, **owner)
-    url = f"postgresql://postgres@127.0.0.1:{port}/postgres"
-    ready = [bin_dir / "pg_isready", "--quiet", "--dbname", url]
-    wait_until(
-        lambda: subprocess.run(ready, check=False).returncode == 0, timeout_s=30, what="Postgres"
-    )
-    with psycopg.connect(url, autocommit=True) as connection:
+    """Start a Postgres; return a connection."""
+    with running_postgres() as server, psycopg.connect(server.url(), autocommit=True) as connection:
         yield connection
-    server.terminate()
-    server.wait()
-    shutil.rmtree(folder)
 
 
 @contextmanager

@@ -1,0 +1,78 @@
+"""A Postgres server that a test may crash and start again."""
+
+import os
+import shutil
+import signal
+import subprocess
+import tempfile
+from contextlib import contextmanager
+from pathlib import Path
+
+import psycopg
+import pytest
+from tests.waiting import wait_until
+
+from mnc.embedded.servers import free_port
+
+_OWNER = {"user": "postgres"} if os.getuid() == 0 else {}
+"""Postgres never runs as root."""
+
+_LOGINS = "host all postgres 127.0.0.1/32 trust\nhost all all 127.0.0.1/32 scram-sha-256\n"
+
+
+class Postgres:
+    """A server on which `postgres` needs no password, and everybody else does."""
+
+    def __init__(self, programs, folder):
+        self._programs, self._folder = programs, folder
+        self.port = free_port()
+        options = ["--auth=trust", "--username=postgres", "--encoding=UTF8", "--no-locale"]
+        initdb = [programs / "initdb", *options, "--no-sync", folder / "data"]
+        subprocess.run(initdb, check=True, capture_output=True, cwd=folder, **_OWNER)
+        (folder / "data" / "pg_hba.conf").write_text(_LOGINS)
+        self.start()
+
+    def url(self, login="postgres", database="postgres"):
+        return f"postgresql://{login}@127.0.0.1:{self.port}/{database}"
+
+    def start(self):
+        options = ["-p", str(self.port), "-h", "127.0.0.1", "-k", "", "-c", "fsync=off"]
+        command = [self._programs / "postgres", "-D", self._folder / "data", *options]
+        self._server = subprocess.Popen(command, cwd=self._folder, **_OWNER)
+        ready = [self._programs / "pg_isready", "--quiet", "--dbname", self.url()]
+        wait_until(
+            lambda: subprocess.run(ready, check=False).returncode == 0,
+            timeout_s=60,
+            what="Postgres",
+        )
+
+    def crash(self):
+        """End all of its processes without a checkpoint, so that the next start has to recover."""
+        self._server.send_signal(signal.SIGQUIT)
+        self._server.wait()
+
+    def query(self, statement, database="postgres"):
+        """Run statements as the superuser; return the rows, or None if a table is missing."""
+        url = self.url(database=database)
+        with psycopg.connect(url, autocommit=True, client_encoding="utf8") as connection:
+            try:
+                cursor = connection.execute(statement)
+            except psycopg.errors.UndefinedTable:
+                return None
+            return cursor.fetchall() if cursor.description else []
+
+
+@contextmanager
+def running_postgres():
+    """Run a new server. Skips the test if Postgres isn't installed."""
+    programs = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"))
+    if not programs:
+        pytest.skip("postgres isn't installed")
+    with tempfile.TemporaryDirectory(prefix="mnc-postgres-") as folder:
+        if _OWNER:
+            shutil.chown(folder, "postgres")
+        server = Postgres(programs[-1].parent, Path(folder))
+        try:
+            yield server
+        finally:
+            server.crash()
