@@ -159,6 +159,16 @@ async def test_a_query_selects_documents(users, options, pipeline):
     assert _ids(found) == [6, 8, 10, 12, 14, 16, 18]
 
 
+async def test_a_query_finds_more_ids_than_fit_into_a_reply(users):
+    """MongoDB ends a reply at 16 MiB, which must not be taken for the end of the matches."""
+    ids = [f"{number:03}{40_000 * 'x'}" for number in range(450)]
+    users.collection.insert_many({"_id": each} for each in ids)
+    found, _ = await users.search_all("{}", limit=1000)
+    assert len(found) == len(ids)
+    assert _ids(found) == ids
+    assert len(await users.source.ids(users.namespace, where="{}")) == len(ids)
+
+
 async def test_a_slow_query_advances_in_small_steps(users, monkeypatch):
     """A single one over all documents would never come to an end."""
     monkeypatch.setattr("mnc.mongo.documents._SEARCH_S", 0.6)

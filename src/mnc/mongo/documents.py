@@ -42,12 +42,17 @@ from mnc.mongo.cursor import RAW, RawDocument, Stage
 from mnc.mongo.decoding import decode, decode_reply, documents_as_events
 from mnc.mongo.failures import pipeline_error, source_error, unwatchable
 from mnc.mongo.incremental_decoder import as_document, first_element
+from mnc.mongo.paging import ResultTooLargeError, read_all
 
 _T = TypeVar("_T")
 
 _KEY_LIMIT_BYTES: Final = 46 * 1024
 """The largest `_id` after which reading can continue. In base64 it has to fit into the headers of a
 message, which JetStream limits to 64 KiB."""
+
+_KEYS_BYTES: Final = 8 * 1024 * 1024
+"""The most bytes of `_id`s that one search returns. The query for their documents contains them,
+and a command may have 16 MiB."""
 
 _MAX_KEY: Final = base64.b64encode(bson.encode({"_id": bson.MaxKey()})).decode()
 _MIN_KEY: Final = base64.b64encode(bson.encode({"_id": bson.MinKey()})).decode()
@@ -174,11 +179,9 @@ class MongoDocuments:
             "filter": parse_query(where),
             "projection": {"_id": 1},
             "batchSize": _UNLIMITED,
-            "singleBatch": True,
         }
-        command = self._connection.client[namespace.database].command
-        reply = await self._run(partial(command, find, codec_options=RAW))
-        return [decode(found.raw)["_id"] for found in reply["cursor"]["firstBatch"]]
+        database = self._connection.client[namespace.database]
+        return [decode(it.raw)["_id"] for it in await self._run(partial(read_all, database, find))]
 
     async def _run(self, function: Callable[[], _T], *, has_pipeline: bool = False) -> _T:
         try:
@@ -227,7 +230,10 @@ class MongoSearch:
     def _next(self, collection: _Collection, after: str, *, limit: int) -> Found:
         window = self._window
         end = "" if window is None else collection.key_at(after, skip=window - 1)
-        found = collection.matching(self._where, after=after, until=end, limit=limit)
+        try:
+            found = collection.matching(self._where, after=after, until=end, limit=limit)
+        except ResultTooLargeError:
+            return self._next(collection, after, limit=limit // 2 or 1)
         if window is not None:
             self._window = 2 * window
         is_whole = len(found) < limit
@@ -327,14 +333,23 @@ class _Collection:
     def matching(
         self, where: Mapping[str, object], *, after: str, until: str, limit: int
     ) -> Sequence[str]:
-        """Return the key of each matching document between two keys."""
+        """Return the key of each matching document between two keys, up to `limit`.
+
+        Raises ResultTooLargeError if they exceed _KEYS_BYTES together.
+        """
         # Without `min` and `hint`, so that MongoDB can use an index for the query.
         query = [where]
         if after:
             query.append({"$expr": {"$gt": ["$_id", _named(after, b"$literal")]}})
         if (until := until or self._until) != _MAX_KEY:
             query.append({"$expr": {"$lte": ["$_id", _named(until, b"$literal")]}})
-        return _keys(self._find({"$and": query}, limit=limit, projection={"_id": 1}))
+        find = self._find_command(
+            {"$and": query}, limit=limit, projection={"_id": 1}, singleBatch=False
+        )
+        database = self._client[self._namespace.database]
+        max_bytes = None if limit == 1 else _KEYS_BYTES
+        found = read_all(database, find, member=self._member, max_bytes=max_bytes)
+        return [_key(document.raw) for document in found]
 
     def _among_keys(
         self, keys: Sequence[str], reply: RawDocument, documents: Sequence[Document]
@@ -401,6 +416,16 @@ class _Collection:
         return self._find(among(keys), limit=0, batchSize=_UNLIMITED, singleBatch=False)
 
     def _find(self, query: Mapping[str, object], *, limit: int, **options: object) -> RawDocument:
+        """Return the first page of a query, which ends at 16 MiB and bounds a chunk's memory.
+
+        So fewer than `limit` documents don't mean that there are no more. The next chunk continues
+        after the last key. A query whose whole result matters goes through `read_all`.
+        """
+        return self._run(self._find_command(query, limit=limit, **options))
+
+    def _find_command(
+        self, query: Mapping[str, object], *, limit: int, **options: object
+    ) -> dict[str, object]:
         find: dict[str, object] = {
             "find": self._namespace.collection,
             "filter": query,
@@ -409,7 +434,7 @@ class _Collection:
             "batchSize": limit,
             "singleBatch": True,
         }
-        return self._run(find | self._read_concern | options)
+        return find | self._read_concern | options
 
     def _run(self, command: dict[str, object]) -> RawDocument:
         database = self._client[self._namespace.database]

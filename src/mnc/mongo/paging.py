@@ -2,7 +2,8 @@
 
 MongoDB ends a reply at 16 MiB, whatever `batchSize` or `limit` says, and leaves the rest in a
 cursor. Code that reads only `firstBatch` works until documents grow, and then takes the rest for
-missing. So raw commands that return a cursor go through `read_all`.
+missing. So raw commands that return a cursor go through `read_all`. Only change streams and the
+chunks of a snapshot read page by page, because they continue from a token or a key.
 """
 
 from collections.abc import Mapping, Sequence
