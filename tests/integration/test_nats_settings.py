@@ -4,6 +4,7 @@
 """
 
 import json
+import re
 
 import pytest
 from tests.credentials import Authority, Operator, UserKey
@@ -124,16 +125,21 @@ def test_without_acknowledgements_batches_memory_and_shutdown_are_bounded(deploy
         SHUTDOWN_TIMEOUT_S="0.5",
     )
     connector = deployment.start_ready()
+    for name in deployment.collections:  # a lane's first batch may need other answers first
+        deployment.db[name].insert_one({"_id": "first"})
+    wait_until(lambda: connector.counted("events_published") == 2, what="the first events")
     link.inject(Hold(directions=("to_client",)))
     for name in deployment.collections:
-        deployment.db[name].insert_one({})
-    wait_until(lambda: connector.counted("events_captured") >= 2, what="both events")
+        deployment.db[name].insert_one({"_id": "held"})
+    wait_until(lambda: connector.counted("events_captured") >= 4, what="both events")
     deployment.db["users"].insert_many({"text": "x" * 100_000} for _ in range(100))
     connector.run_for(2)
     # On a busy machine, the connection may time out before even the first batch is sent.
-    assert len({event.subject.split(".")[1] for event in stored_events(deployment)}) <= 1
-    assert connector.counted("events_captured") < 100
-    assert f"mnc_inflight_limit_bytes {2**20:.6e}" in connector.get("/metrics").text
+    assert sum(event.subject.endswith(".held") for event in stored_events(deployment)) <= 1
+    (held_bytes,) = re.findall(
+        r"^mnc_inflight_bytes (.+)", connector.get("/metrics").text, re.MULTILINE
+    )
+    assert float(held_bytes) <= 2 * 2**20  # of 10 MB that were written
     assert connector.terminate() == 0
     (timed_out,) = connector.log("service.drain_timed_out")
     assert timed_out["timeout_s"] == 0.5
