@@ -32,7 +32,6 @@ import pymongo
 import structlog
 import trio
 from pymongo.client_session import ClientSession
-from pymongo.collection import Collection
 from pymongo.database import Database
 from pymongo.errors import (
     ConfigurationError,
@@ -240,18 +239,17 @@ class MongoConnection:
         """Return a member of the replica set that MONGO_URI allows to read from."""
         return ReadMember(self.client.read_preference)
 
-    def collection(self, namespace: Namespace) -> Collection[Document]:
-        """Return a collection, which is read from such a member."""
-        return self.client[namespace.database].get_collection(
-            namespace.collection, read_preference=self.read_member()
-        )
+    def read(self, namespace: Namespace, command: str, **fields: Any) -> Mapping[str, Any]:
+        """Run a command that reads a collection, on such a member. Blocking. Raises PyMongoError.
+
+        pymongo's `Collection` is no alternative: it rejects names that MongoDB allows, like `a..b`.
+        """
+        database, member = self.client[namespace.database], self.read_member()
+        return database.command({command: namespace.collection, **fields}, read_preference=member)
 
     def estimated_count(self, namespace: Namespace) -> int:
         """Return the approximate number of documents. Blocking. Raises PyMongoError."""
-        # A command, because pymongo's Collection rejects names that MongoDB allows, such as `a..b`.
-        database = self.client[namespace.database]
-        reply = database.command("count", namespace.collection, read_preference=self.read_member())
-        return int(reply["n"])
+        return int(self.read(namespace, "count")["n"])
 
     @property
     def is_majority_missing(self) -> bool:

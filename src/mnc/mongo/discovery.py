@@ -245,7 +245,8 @@ def _has(connection: MongoConnection, namespace: Namespace, path: str) -> bool |
         {"$project": {"_id": 1}},
     ]
     try:
-        return any(True for _ in connection.collection(namespace).aggregate(stages))
+        reply = connection.read(namespace, "aggregate", pipeline=stages, cursor={})
+        return bool(reply["cursor"]["firstBatch"])
     except OperationFailure as error:
         if error.code not in _INVALID_PATH:
             raise
