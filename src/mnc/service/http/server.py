@@ -18,6 +18,7 @@ import structlog
 import trio
 from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.config import Config
+from hypercorn.events import Event, RawData
 from hypercorn.trio.tcp_server import TCPServer
 from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import ASGIFramework, ConnectionState
@@ -33,6 +34,8 @@ _KEEP_ALIVE_S = 2.0
 
 _GRACE_S = 2.0
 """How long pending responses may take when the server stops. A health check takes up to 2 s."""
+
+_BAD_REQUEST = b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
 
 
 def bind(host: str, port: int) -> socket.socket:
@@ -131,7 +134,27 @@ class _Connections:
     def _server(self, stream: trio.SocketStream) -> TCPServer:
         # Hypercorn also accepts plain streams, although its annotation says only TLS.
         tls_or_plain = cast("trio.SSLStream[trio.SocketStream]", stream)
-        return TCPServer(self._app, self._config, self.context, ConnectionState({}), tls_or_plain)
+        return _RejectingServer(
+            self._app, self._config, self.context, ConnectionState({}), tls_or_plain
+        )
+
+
+class _RejectingServer(TCPServer):
+    """Answers 400 to a request that makes hypercorn fail, unless a response has begun."""
+
+    _has_responded = False
+
+    async def protocol_send(self, event: Event) -> None:
+        self._has_responded |= isinstance(event, RawData)
+        await super().protocol_send(event)
+
+    async def _read_data(self) -> None:
+        try:
+            await super()._read_data()
+        except Exception:
+            if not self._has_responded:
+                await self.protocol_send(RawData(_BAD_REQUEST))
+            raise
 
 
 async def _close_when_cancelled(stream: trio.SocketStream) -> None:

@@ -149,6 +149,14 @@ async def test_a_malformed_request_ends_its_connection_alone(connect, request_by
     assert [line["event"] for line in lines] == logged
 
 
+async def test_a_request_that_hypercorn_fails_on_gets_a_400(nursery, connect):
+    """Without an answer, a proxy in front would report an error of the server."""
+    with trio.fail_after(30):
+        stream = await connect(await start_server(nursery))
+        await stream.send_all(_WEBSOCKET + b"Content-Length: 5\r\n\r\nhello")
+        assert (await stream.receive_some()).startswith(b"HTTP/1.1 400 ")
+
+
 async def test_end_does_not_wait_for_idle_connections(connect, monkeypatch):
     """Cancelled with idle connections, the server ends before their time or the grace is up."""
     monkeypatch.setattr(server, "_KEEP_ALIVE_S", 60)
