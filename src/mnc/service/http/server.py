@@ -1,7 +1,7 @@
 """Serve HTTP with hypercorn, but isolate the connections from each other.
 
 In `hypercorn.trio.serve`, an error in one connection ends the whole server, and some malformed
-requests cause one, such as a WebSocket upgrade with a body (hypercorn issue 225). It also can't
+requests cause one, such as a broken upgrade to HTTP/2 (hypercorn issue 225). It also can't
 cancel a connection whose client doesn't read.
 
 So here, trio accepts the connections, and each runs hypercorn's `TCPServer` in its own nursery.
@@ -12,17 +12,17 @@ connections open.
 
 import errno
 import socket
+from functools import partial
 from typing import cast
 
 import structlog
 import trio
 from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.config import Config
-from hypercorn.events import Event, RawData
 from hypercorn.trio.tcp_server import TCPServer
 from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import ASGIFramework, ConnectionState
-from starlette.types import ASGIApp
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from mnc.errors import ConfigError, leaves_of
 
@@ -35,7 +35,7 @@ _KEEP_ALIVE_S = 2.0
 _GRACE_S = 2.0
 """How long pending responses may take when the server stops. A health check takes up to 2 s."""
 
-_BAD_REQUEST = b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
+_WEBSOCKET_DELAY_S = 0.5
 
 
 def bind(host: str, port: int) -> socket.socket:
@@ -102,7 +102,7 @@ async def serve(
 class _Connections:
     def __init__(self, app: ASGIApp) -> None:
         # Hypercorn has its own types for the ASGI interface.
-        self._app = ASGIWrapper(cast("ASGIFramework", app))
+        self._app = ASGIWrapper(cast("ASGIFramework", partial(_answer_websockets_late, app)))
         self._config = Config()
         self._config.keep_alive_timeout = _KEEP_ALIVE_S
         self._config.include_server_header = False
@@ -134,27 +134,17 @@ class _Connections:
     def _server(self, stream: trio.SocketStream) -> TCPServer:
         # Hypercorn also accepts plain streams, although its annotation says only TLS.
         tls_or_plain = cast("trio.SSLStream[trio.SocketStream]", stream)
-        return _RejectingServer(
-            self._app, self._config, self.context, ConnectionState({}), tls_or_plain
-        )
+        return TCPServer(self._app, self._config, self.context, ConnectionState({}), tls_or_plain)
 
 
-class _RejectingServer(TCPServer):
-    """Answers 400 to a request that makes hypercorn fail, unless a response has begun."""
+async def _answer_websockets_late(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
+    """Call `app`, but let hypercorn reject a WebSocket upgrade with a body first.
 
-    _has_responded = False
-
-    async def protocol_send(self, event: Event) -> None:
-        self._has_responded |= isinstance(event, RawData)
-        await super().protocol_send(event)
-
-    async def _read_data(self) -> None:
-        try:
-            await super()._read_data()
-        except Exception:
-            if not self._has_responded:
-                await self.protocol_send(RawData(_BAD_REQUEST))
-            raise
+    If its 400 and the app's 403 are sent at the same time, the client gets neither.
+    """
+    if scope["type"] == "websocket":
+        await trio.sleep(_WEBSOCKET_DELAY_S)
+    await app(scope, receive, send)
 
 
 async def _close_when_cancelled(stream: trio.SocketStream) -> None:

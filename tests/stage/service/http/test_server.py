@@ -124,15 +124,14 @@ _CHUNKED = b"POST /health HTTP/1.1\r\nHost: test\r\nTransfer-Encoding: chunked\r
 @pytest.mark.parametrize(
     ("request_bytes", "logged"),
     [
-        # These two raise an error in hypercorn, see its issue 225.
+        # This one raises an error in hypercorn, see its issue 225.
         (_UPGRADE + b"Upgrade: h2c\r\nHTTP2-Settings: a\r\n\r\n", ["http.connection_failed"]),
-        (_WEBSOCKET + b"Content-Length: 5\r\n\r\nhello", ["http.connection_failed"]),
         (b"GET /li\0vez HTTP/1.1\r\n: no name\r\n\r\n", []),
         (b"GET /livez HTTP/1.1\r\nX-Long: " + b"x" * 200_000, []),
         (_CHUNKED + b"zz\r\nhello\r\n0\r\n\r\n", []),
         (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\x04\x01\xff\0\0\0\x01test", []),
     ],
-    ids=["h2c", "WebSocket", "bad head", "long head", "bad chunk", "HTTP/2"],
+    ids=["h2c", "bad head", "long head", "bad chunk", "HTTP/2"],
 )
 async def test_a_malformed_request_ends_its_connection_alone(connect, request_bytes, logged):
     """An error goes no further than the log, and the server answers others."""
@@ -149,7 +148,7 @@ async def test_a_malformed_request_ends_its_connection_alone(connect, request_by
     assert [line["event"] for line in lines] == logged
 
 
-async def test_a_request_that_hypercorn_fails_on_gets_a_400(nursery, connect):
+async def test_a_websocket_upgrade_with_a_body_gets_a_400(nursery, connect):
     """Without an answer, a proxy in front would report an error of the server."""
     with trio.fail_after(30):
         stream = await connect(await start_server(nursery))
