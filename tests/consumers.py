@@ -3,6 +3,7 @@
 import shutil
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,15 @@ _TIMEOUT_S = 240
 
 _UNREACHABLE = ("dial tcp", "EAI_AGAIN", "ECONNREFUSED", "ENOTFOUND", "ETIMEDOUT")
 """What Go and npm write without a network."""
+
+_PYTHON_CLIENT = tomllib.loads((_ROOT / "clients" / "python" / "pyproject.toml").read_text())
+CLIENT_VERSION = _PYTHON_CLIENT["project"]["version"]
+CLIENT_PACKAGES = {
+    "python": f"mnc_client-{CLIENT_VERSION}-py3-none-any.whl",
+    "javascript": f"mnc-client-{CLIENT_VERSION}.tgz",
+    "go": f"mnc-client-go-{CLIENT_VERSION}.tar.gz",
+}
+"""The files of a release."""
 
 
 def install_example(language, folder, name="copy_users.py"):

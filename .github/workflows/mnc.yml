@@ -140,7 +140,7 @@ jobs:
       - run: helm push dist/mnc-chart-*.tgz "oci://${{ steps.names.outputs.charts }}"
       - run: |
           echo "The image is \`$IMAGE\`." >>dist/notes.md
-          gh release create "$GITHUB_REF_NAME" --verify-tag --notes-file dist/notes.md dist/mnc-* dist/SHA256SUMS
+          gh release create "$GITHUB_REF_NAME" --verify-tag --notes-file dist/notes.md dist/mnc[-_]* dist/SHA256SUMS
         env:
           IMAGE: ${{ steps.names.outputs.image }}:${{ steps.names.outputs.version }}
           GH_TOKEN: ${{ github.token }}

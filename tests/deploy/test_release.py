@@ -10,6 +10,7 @@ import tarfile
 import pytest
 import yaml
 from packaging.utils import canonicalize_name
+from tests.consumers import CLIENT_PACKAGES
 from tests.deploy.checkout import ROOT
 
 from mnc import __version__
@@ -31,6 +32,7 @@ def test_a_release_is_complete(tmp_path):
     chart = f"mnc-chart-{__version__}.tgz"
     assert {path.name for path in out.iterdir()} == {
         *archives,
+        *CLIENT_PACKAGES.values(),
         bill,
         chart,
         "SHA256SUMS",
@@ -39,8 +41,9 @@ def test_a_release_is_complete(tmp_path):
     with tarfile.open(out / chart) as files:
         values = yaml.safe_load(files.extractfile("mnc/values.yaml"))
     assert values["image"]["repository"] == "registry.test/mnc"
-    for line in (out / "SHA256SUMS").read_text().splitlines():
-        digest, name = line.split()
+    checksums = [line.split() for line in (out / "SHA256SUMS").read_text().splitlines()]
+    assert {name for _, name in checksums} == {*archives, *CLIENT_PACKAGES.values(), bill, chart}
+    for digest, name in checksums:
         assert hashlib.sha256((out / name).read_bytes()).hexdigest() == digest
     listed = json.loads((out / bill).read_text())
     assert listed["metadata"]["component"]["name"] == "mnc"

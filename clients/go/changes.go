@@ -1,0 +1,276 @@
+package mnc
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/url"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/nats-io/nats.go/jetstream"
+)
+
+// A batch of changes ends once its payloads reach this size.
+const batchPayloadBytes = 16 << 20
+
+// ErrNoDocument means that a message lacks the document or its id, because of the connector's settings.
+var ErrNoDocument = errors.New("a message lacks its document")
+
+// Action says what a copy of the collection has to do for a change.
+type Action string
+
+const (
+	Upsert        Action = "upsert"         // store Document under Key
+	Delete        Action = "delete"         // remove the document with Key
+	Clear         Action = "clear"          // remove all documents
+	SnapshotBegin Action = "snapshot_begin" // every existing document follows
+	SnapshotEnd   Action = "snapshot_end"   // remove the documents without a change since SnapshotBegin
+	None          Action = "none"           // no document is affected, as with createIndexes
+)
+
+// Change is one change of a collection.
+type Change struct {
+	// Operation is MongoDB's name, or read, snapshotBegin or snapshotEnd.
+	Operation string
+	Action    Action
+	// Key is the id as in subjects: equal exactly for the same document. Only Upsert and Delete
+	// have a Key and an ID.
+	Key string
+	// ID is the _id as the function ID returns it, or else a json.RawMessage as the payload has it.
+	ID any
+	// Document is the document of an Upsert, in the JSON dialect of NATS_PAYLOAD.
+	Document json.RawMessage
+	// Sequence is the message's sequence number in the stream.
+	Sequence uint64
+	Message  jetstream.Msg
+}
+
+// ChangeFollower reads a collection's changes in order. It works with any NATS_SUBJECT and any
+// payload that contains the document, and resolves large payloads. It is not safe for concurrent use.
+type ChangeFollower struct {
+	JetStream jetstream.JetStream
+	Stream    string
+	// Collection is named as in MONGO_WATCH_COLLECTIONS: users, or crm.users.
+	Collection string
+	// Subject is an optional filter, such as that of one partition.
+	Subject string
+	// Position and Complete work as in Follower.
+	Position string
+	Complete bool
+
+	cursor cursor
+}
+
+// Next returns the next changes. If it returns none, only Position has advanced; store that too.
+//
+// It behaves like [Follower.Next], and may also return ErrDamagedPayload and ErrNoDocument, after
+// the changes before that message. Test its errors with errors.Is.
+func (f *ChangeFollower) Next(ctx context.Context) ([]Change, error) {
+	if f.Collection == "" {
+		return nil, errors.New("ChangeFollower.Collection is empty")
+	}
+	deliveries, err := f.cursor.peek(ctx, f.Position, func() (*reader, error) {
+		name := bounded(strings.ReplaceAll(escape.Replace(url.QueryEscape(f.Collection)), ":", "%3A"))
+		return newReader(f.JetStream, f.Stream, f.Subject, name, f.Position, f.Complete)
+	})
+	if err != nil {
+		return nil, err
+	}
+	var changes []Change
+	count, payloadBytes := 0, 0
+	for ; count < len(deliveries) && payloadBytes < batchPayloadBytes; count++ {
+		message := deliveries[count].message
+		if message.header("Nats-Marker-Reason") != "" {
+			continue
+		}
+		var change Change
+		payload := message.Data()
+		if message.header("Mnc-Payload") != "" {
+			payload, err = Read(ctx, f.JetStream, payload)
+		}
+		if err == nil {
+			change, err = toChange(message, payload, f.cursor.reader.mayOmitDocuments)
+		}
+		if err != nil && len(changes) > 0 {
+			break // the next call reports the error
+		}
+		if err != nil {
+			return nil, err
+		}
+		payloadBytes += len(payload)
+		changes = append(changes, change)
+	}
+	f.Position = f.cursor.advance(count)
+	return changes, nil
+}
+
+var (
+	documentOperations = []string{"insert", "update", "replace", "delete", "read"}
+	collectionActions  = map[string]Action{
+		"drop": Clear, "rename": Clear, "dropDatabase": Clear,
+		"snapshotBegin": SnapshotBegin, "snapshotEnd": SnapshotEnd,
+	}
+	uuidForm = regexp.MustCompile(`^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$`)
+)
+
+// object is a JSON object. A struct would match the fields of documents case-insensitively.
+type object map[string]json.RawMessage
+
+// parseObject returns nil if data is not a JSON object.
+func parseObject(data []byte) (fields object) {
+	_ = json.Unmarshal(data, &fields)
+	return fields
+}
+
+// text returns the value of a field, or "" if that is not a string.
+func (o object) text(name string) (text string) {
+	_ = json.Unmarshal(o[name], &text)
+	return text
+}
+
+func toChange(message *message, payload []byte, mayOmitDocuments bool) (Change, error) {
+	body, eventType := parseObject(payload), message.header("ce-type")
+	operation := cmp.Or(strings.TrimPrefix(eventType, "mongodb."), body.text("operationType"))
+	change := Change{Operation: operation, Action: Upsert, Sequence: uint64(message.seq), Message: message}
+	if operation != "" && !slices.Contains(documentOperations, operation) {
+		change.Action = cmp.Or(collectionActions[operation], None)
+		return change, nil
+	}
+
+	var typedID json.RawMessage // the _id in Extended JSON, if the payload has it
+	// The header has only the beginning of a long resume token, and then ends with "G".
+	token, tokenStart := parseObject(body["_id"]).text("_data"), strings.TrimSuffix(message.header("ce-id"), "G")
+	switch {
+	case eventType == "" || (token != "" && strings.HasPrefix(token, tokenStart)):
+		change.Document, typedID = body["fullDocument"], parseObject(body["documentKey"])["_id"]
+	case body["_id"] != nil:
+		change.Document = payload
+	case body["op"] != nil && body["source"] != nil: // Debezium's envelope
+		change.Document = json.RawMessage(cmp.Or(body.text("after"), "null"))
+		typedID = parseObject(change.Document)["_id"]
+	}
+	isNull := (operation != "" && len(payload) == 0) || string(change.Document) == "null"
+	if operation == "delete" || (isNull && !mayOmitDocuments) {
+		change.Action, change.Document = Delete, nil
+	} else if isNull || change.Document == nil {
+		return change, fmt.Errorf("%w: for message %d, set NATS_PAYLOAD to event, canonical, document or "+
+			"debezium, and MONGO_FULL_DOCUMENT to updateLookup or required", ErrNoDocument, message.seq)
+	}
+
+	var err error
+	if change.Key = message.header("Mnc-Id"); change.Key == "" {
+		if change.Key, err = keyOf(message, operation, typedID); err != nil {
+			return change, err
+		}
+	}
+	if change.ID, err = ID(change.Key); err != nil {
+		change.ID = idInPayload(message, typedID, change.Document)
+	}
+	return change, nil
+}
+
+func idInPayload(message *message, typedID, document json.RawMessage) any {
+	if typedID != nil {
+		return typedID
+	}
+	if id := parseObject(document)["_id"]; id != nil {
+		return id
+	}
+	if text, hasID := idHeader(message); hasID {
+		quoted, _ := json.Marshal(text)
+		return json.RawMessage(quoted)
+	}
+	return nil
+}
+
+// idHeader returns the _id as text, if a header has it.
+func idHeader(message *message) (string, bool) {
+	text, err := url.PathUnescape(message.header("ce-subject"))
+	return text, err == nil && message.Headers().Values("ce-subject") != nil
+}
+
+// keyOf returns the key of a message without Mnc-Id. Its subject has the default form, unless an
+// earlier version of mnc published it: then the last token may be a partition or a field.
+func keyOf(message *message, operation string, typedID json.RawMessage) (string, error) {
+	idText, hasHeader := idHeader(message)
+	id := fromExtendedJSON(typedID)
+	if typedID == nil && hasHeader {
+		id = guessID(idText)
+	}
+	if !hasHeader {
+		idText = fmt.Sprint(cmp.Or(id, any(string(typedID))))
+	}
+	if tokens := strings.Split(message.Subject(), "."); len(tokens) == 4 && tokens[2] == operation {
+		isCurrentVersion := message.header("Mnc-Previous") != ""
+		if token := keyToToken(tokens[3]); isCurrentVersion || isTokenOf(token, idText) {
+			return token, nil
+		}
+	}
+	if token, err := Token(id); err == nil {
+		return token, nil
+	}
+	return "", fmt.Errorf("%w: message %d has no id: upgrade mnc, or add {id} to NATS_SUBJECT",
+		ErrNoDocument, message.seq)
+}
+
+func isTokenOf(token, idText string) bool {
+	if token == "k:null" { // also stands for a missing field
+		return idText == "null"
+	}
+	if number, err := strconv.ParseFloat(token, 64); err == nil && wholeNumber.MatchString(token) {
+		other, err := strconv.ParseFloat(idText, 64)
+		return err == nil && number == other
+	}
+	id, err := ID(token)
+	return err != nil || fmt.Sprint(id) == idText
+}
+
+var wholeNumber = regexp.MustCompile(`^-?[0-9]+$`)
+
+// fromExtendedJSON returns an id that Token accepts, a float64, or nil.
+func fromExtendedJSON(id json.RawMessage) any {
+	var text string
+	if string(id) != "null" && json.Unmarshal(id, &text) == nil {
+		return text
+	}
+	fields := parseObject(id)
+	number := cmp.Or(fields.text("$numberInt"), fields.text("$numberLong"),
+		fields.text("$numberDouble"), fields.text("$numberDecimal"), string(id))
+	if whole, err := strconv.ParseInt(strings.TrimSuffix(number, ".0"), 10, 64); err == nil {
+		return whole
+	}
+	if other, err := strconv.ParseFloat(number, 64); err == nil {
+		return other
+	}
+	if hex := fields.text("$oid"); hex != "" {
+		return ObjectID(hex)
+	}
+	encoded, subtype := fields["$binary"], fields.text("$type") // as Debezium writes binary data
+	if binary := parseObject(encoded); binary != nil {
+		encoded, subtype = binary["base64"], binary.text("subType")
+	}
+	var b []byte
+	if subtype == "04" && json.Unmarshal(encoded, &b) == nil && len(b) == 16 {
+		return UUID(fmt.Sprintf("%x-%x-%x-%x-%x", b[:4], b[4:6], b[6:8], b[8:10], b[10:]))
+	}
+	return nil
+}
+
+// guessID returns the most likely id for the text of a plain document's _id.
+func guessID(text string) any {
+	if objectID.MatchString(text) {
+		return ObjectID(text)
+	}
+	if number, err := strconv.ParseInt(text, 10, 64); err == nil && wholeNumber.MatchString(text) {
+		return number
+	}
+	if uuidForm.MatchString(text) {
+		return UUID(text)
+	}
+	return text
+}

@@ -1,0 +1,223 @@
+/**
+ * A connection of `@nats-io/transport-node`. Only what the client uses is declared, because the full
+ * type differs between minor versions of that package.
+ *
+ * @typedef {object} NatsConnection
+ * @property {(subject: string, data?: any, options?: any) => void} publish
+ * @property {(subject: string, options?: any) => {unsubscribe(): void}} subscribe
+ * @property {() => AsyncIterable<object>} status
+ * @property {{max_payload: number}} [info]
+ */
+/**
+ * @typedef {object} RequestOptions
+ * @property {AbortSignal} [signal] Stops waiting, and throws the signal's reason.
+ * @property {string} [apiPrefix] For another JetStream domain or account, such as `$JS.hub.API`.
+ */
+/**
+ * @typedef {object} StartOptions
+ * @property {string} [subject] The subject filter.
+ * @property {string} [position] Where to continue. The default is the oldest message.
+ * @property {boolean} [complete] Without a position, throw HistoryIncompleteError if earlier
+ *   messages may be gone.
+ */
+/**
+ * Yield a stream's messages in order, up to 100 at a time, with the position after them.
+ *
+ * Store the position together with the effect of the messages, and pass it after a restart. A batch
+ * without messages only advances the position; store that position too.
+ *
+ * Throws ChangesLostError and PermissionDeniedError. Waits while NATS is unavailable. A missing
+ * stream is an error without a position; with one, the function waits for the stream.
+ *
+ * @param {NatsConnection} connection
+ * @param {string} stream
+ * @param {StartOptions & RequestOptions} [options]
+ * @returns {AsyncGenerator<{messages: JsMsg[], position: string}, void>}
+ */
+export function follow(connection: NatsConnection, stream: string, options?: StartOptions & RequestOptions): AsyncGenerator<{
+    messages: JsMsg[];
+    position: string;
+}, void>;
+/**
+ * Yield a collection's changes in order, with the position after them.
+ *
+ * Works with any NATS_SUBJECT and any payload that contains the document, and resolves large
+ * payloads. `collection` is named as in MONGO_WATCH_COLLECTIONS: `users`, or `crm.users`.
+ *
+ * Behaves like `follow`, and also throws DamagedPayloadError and NoDocumentError, after yielding
+ * the changes before that message.
+ *
+ * @template [Document=Record<string, unknown>] The type of the documents, which isn't validated.
+ * @param {NatsConnection} connection
+ * @param {string} stream
+ * @param {string} collection
+ * @param {StartOptions & RequestOptions} [options]
+ * @returns {AsyncGenerator<{changes: Change<Document>[], position: string}, void>}
+ */
+export function followChanges<Document = Record<string, unknown>>(connection: NatsConnection, stream: string, collection: string, options?: StartOptions & RequestOptions): AsyncGenerator<{
+    changes: Change<Document>[];
+    position: string;
+}, void>;
+/**
+ * Return the payload of a message or of a bucket's entry, from the object store if it is large.
+ *
+ * Throws DamagedPayloadError and PermissionDeniedError. Waits while NATS is unavailable.
+ *
+ * @param {NatsConnection} connection
+ * @param {Uint8Array} data
+ * @param {RequestOptions} [options]
+ * @returns {Promise<Uint8Array>}
+ */
+export function read(connection: NatsConnection, data: Uint8Array, options?: RequestOptions): Promise<Uint8Array>;
+/**
+ * Return the last token of a document's subjects.
+ *
+ * The `_id` is a string, a whole number, {$oid: "65f0c0ff…"} or {$uuid: "550e8400-…"}, which plain
+ * documents have as text. Throws TypeError for other types.
+ *
+ * @param {Id} id
+ * @returns {string}
+ */
+export function toToken(id: Id): string;
+/**
+ * Return a document's key in a key-value bucket, which then also ends its subjects.
+ *
+ * @param {Id} id As for `toToken`.
+ */
+export function toKey(id: Id): string;
+/**
+ * Return the `_id` for a key or a token. Throws RangeError if only the payload has the id.
+ *
+ * @param {string} key
+ * @returns {Id}
+ */
+export function toId(key: string): Id;
+/** Messages after the position may be gone: expired, purged, or lost with the stream. */
+export class ChangesLostError extends Error {
+}
+/** The consumer asked for the complete history, and the stream may lack its beginning. */
+export class HistoryIncompleteError extends ChangesLostError {
+}
+/** The NATS user lacks a permission. The message names the subject. */
+export class PermissionDeniedError extends Error {
+}
+/** A large payload is missing from the object store, or differs from what was published. */
+export class DamagedPayloadError extends Error {
+}
+/** A message lacks the document or its id, because of the connector's settings. */
+export class NoDocumentError extends Error {
+}
+/**
+ * A connection of `@nats-io/transport-node`. Only what the client uses is declared, because the full
+ * type differs between minor versions of that package.
+ */
+export type NatsConnection = {
+    publish: (subject: string, data?: any, options?: any) => void;
+    subscribe: (subject: string, options?: any) => {
+        unsubscribe(): void;
+    };
+    status: () => AsyncIterable<object>;
+    info?: {
+        max_payload: number;
+    } | undefined;
+};
+export type RequestOptions = {
+    /**
+     * Stops waiting, and throws the signal's reason.
+     */
+    signal?: AbortSignal | undefined;
+    /**
+     * For another JetStream domain or account, such as `$JS.hub.API`.
+     */
+    apiPrefix?: string | undefined;
+};
+export type StartOptions = {
+    /**
+     * The subject filter.
+     */
+    subject?: string | undefined;
+    /**
+     * Where to continue. The default is the oldest message.
+     */
+    position?: string | undefined;
+    /**
+     * Without a position, throw HistoryIncompleteError if earlier
+     * messages may be gone.
+     */
+    complete?: boolean | undefined;
+};
+/**
+ * How far a consumer has read. All three clients use the same text form. Times are the server's.
+ */
+export type Position = {
+    /**
+     * Every matching message up to this sequence number was delivered.
+     */
+    seq: number;
+    /**
+     * When the stream was created.
+     */
+    createdS: number;
+    /**
+     * No message after `seq` is older.
+     */
+    storedMs: number;
+    /**
+     * The last delivered event: 0 if there was none, null if unknown.
+     */
+    anchor: number | null;
+    /**
+     * The anchor's timestamp, which identifies it if numbers are reused.
+     */
+    anchorNs: bigint;
+    /**
+     * The stream's end when the consumer started without a position. Messages
+     * up to here may have been removed before that start, which is not a loss.
+     */
+    floor: number;
+};
+export type Delivery = {
+    message: JsMsg;
+    position: Position;
+};
+export type ChangeBase = {
+    /**
+     * MongoDB's name, or `read`, `snapshotBegin` or `snapshotEnd`.
+     */
+    operation: string;
+    /**
+     * The message's sequence number in the stream.
+     */
+    sequence: number;
+    message: JsMsg;
+};
+export type DocumentIdentity = {
+    /**
+     * The id as in subjects: equal exactly for the same document.
+     */
+    key: string;
+    /**
+     * The `_id` as `toId` returns it, or else as the payload has it.
+     */
+    id: unknown;
+};
+/**
+ * One change. `action` says what a copy of the collection has to do.
+ */
+export type Change<Document = Record<string, unknown>> = ChangeBase & ((DocumentIdentity & {
+    action: "upsert";
+    document: Document;
+}) | (DocumentIdentity & {
+    action: "delete";
+}) | {
+    action: "clear" | "snapshot_begin" | "snapshot_end" | "none";
+});
+export type Reply = Pick<JsMsg, "subject" | "sid" | "data" | "headers" | "json"> & {
+    reply?: string;
+};
+export type Id = string | number | bigint | {
+    $oid: string;
+} | {
+    $uuid: string;
+};
+import type { JsMsg } from "@nats-io/jetstream";
