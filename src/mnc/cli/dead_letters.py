@@ -28,7 +28,7 @@ from mnc.model import BRACKETS, DOCUMENT_OPERATIONS, Namespace, StreamSeq
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.documents import MongoDocuments
 from mnc.nats.lookup import MessageLookup
-from mnc.nats.stream_api import StreamApi, StreamMessage, discard_all, discard_dead_letters
+from mnc.nats.stream_api import StreamApi, StreamMessage, discard_all
 from mnc.nats.tail import StreamFollower
 from mnc.quoting import collection_argument, printable, shell_word
 from mnc.tasks import for_each
@@ -196,7 +196,16 @@ async def _discard(
         if not sequences:
             return await discard_all(api, collection)
         wanted = list(dict.fromkeys(map(StreamSeq, sequences)))
-        await discard_dead_letters(api, wanted)
+        lookup, beginning = MessageLookup(api), dead_letter_subject(api.stream).removesuffix("*")
+        for stream_seq in wanted:
+            message = await lookup.at(stream_seq)
+            if message is None or not message.subject.startswith(beginning):
+                raise SinkRefusedError(
+                    f"nothing was removed: message {stream_seq} of {api.stream} is no dead letter",
+                    remedy="`mnc dead-letters` lists them",
+                )
+        for stream_seq in wanted:
+            await api.delete(stream_seq)
         return len(wanted)
 
 
@@ -364,7 +373,7 @@ async def _remove(
             if len(numbers) >= _PURGED_FROM:
                 await api.ask("STREAM.PURGE", {"filter": subject, "seq": numbers[-1] + 1})
                 rest.difference_update(numbers)
-    await for_each(sorted(rest), lambda it: discard_dead_letters(api, [it]))
+    await for_each(sorted(rest), api.delete)
     for stream_seq in stream_seqs:
         del present[stream_seq]
 

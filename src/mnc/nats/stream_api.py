@@ -14,7 +14,6 @@ from mnc.encode.subject import dead_letter_subject
 from mnc.errors import (
     OutcomeUnknownError,
     SinkError,
-    SinkRefusedError,
     SinkUnavailableError,
     StreamFullError,
     StreamMissingError,
@@ -119,6 +118,10 @@ class StreamApi:
     async def purge(self, subject: str) -> None:
         """Remove all messages of a subject. Raises like `query`."""
         await self.query("STREAM.PURGE", {"filter": subject})
+
+    async def delete(self, stream_seq: StreamSeq) -> None:
+        """Remove one message. Raises like `ask`."""
+        await self.ask("STREAM.MSG.DELETE", {"seq": stream_seq, "no_erase": True})
 
     async def info(self, body: object = None) -> dict[str, Any] | None:
         """Return what JetStream says about the stream, or None if it doesn't exist."""
@@ -254,24 +257,6 @@ async def count_dead_letters(api: StreamApi) -> Mapping[str, int]:
     """Count the stream's dead letters, by the collection's token in subjects. Raises SinkError."""
     found = await api.subjects(dead_letter_subject(api.stream))
     return {subject.rpartition(".")[2]: count for subject, count in found.items()}
-
-
-async def discard_dead_letters(api: StreamApi, stream_seqs: Sequence[StreamSeq]) -> None:
-    """Remove the dead letters with these sequence numbers.
-
-    Raises SinkRefusedError, before anything is removed, if another message has one of them;
-    SinkError.
-    """
-    beginning = dead_letter_subject(api.stream).removesuffix("*")
-    for stream_seq in stream_seqs:
-        message = await api.message(stream_seq)
-        if message is None or not message.subject.startswith(beginning):
-            raise SinkRefusedError(
-                f"nothing was removed: message {stream_seq} of {api.stream} is no dead letter",
-                remedy="`mnc dead-letters` lists them",
-            )
-    for stream_seq in stream_seqs:
-        await api.ask("STREAM.MSG.DELETE", {"seq": stream_seq, "no_erase": True})
 
 
 async def discard_all(api: StreamApi, collection: str | None) -> int:

@@ -1,0 +1,223 @@
+"""Positions are read without fetching large events, which would stall or disconnect a link."""
+
+from dataclasses import replace
+
+import pytest
+import trio
+from tests.fakes.values import token
+from tests.injection.faults import Cut, Trap
+from tests.injection.proxy import Proxy, nats_url
+from tests.jetstream import change_stream, create_stream, publish_message
+from tests.leaf_node import LeafNode, leaf_port
+from tests.nats_cluster import NatsCluster
+
+from mnc.config import NatsSecurity
+from mnc.encode.subject import StreamSubjects, SubjectTemplate
+from mnc.errors import PayloadTooLargeError, SinkError
+from mnc.json_text import to_json
+from mnc.model import EncodedEvent, Position, StreamSeq
+from mnc.nats.lookup import MessageLookup, omitted_bytes
+from mnc.nats.session import NatsSession
+from mnc.nats.stream import JetStream
+from mnc.nats.stream_api import StreamApi
+from mnc.nats.writers import Batch
+
+pytestmark = pytest.mark.slow
+
+_LARGE_BYTES = 900_000
+_WITHOUT_CONSUMERS = """
+no_auth_user: mnc
+authorization { users: [
+  {user: mnc, password: mnc, permissions: {publish: {deny: "$JS.hub.API.CONSUMER.>"}}}
+] }
+"""
+
+
+@pytest.fixture
+async def start_session(nursery):
+    async def start(url, domain=None):
+        session = NatsSession([url], name="test", security=NatsSecurity(nats_js_domain=domain))
+        await nursery.start(session.run)
+        with trio.fail_after(30):
+            await session.wait_connected()
+        return session
+
+    return start
+
+
+@pytest.fixture
+async def start_stream(start_session):
+    """Return what a newly started instance has of the stream."""
+
+    async def start(url, domain=None, *, ack_timeout_s=10):
+        template = SubjectTemplate("{stream}.{collection}.{operation}.{id}", home="shop")
+        subjects = StreamSubjects("cs", [template], lambda _: template)
+        session = await start_session(url, domain)
+        stream = JetStream(session, subjects=subjects, ack_timeout_s=ack_timeout_s)
+        with trio.fail_after(60):
+            while True:  # a leaf node needs a moment to learn the hub's subscriptions
+                try:
+                    await stream.ensure()
+                except SinkError:
+                    await trio.sleep(0.1)
+                else:
+                    return stream
+
+    return start
+
+
+def _batch(collection, number, *, fence=0, size_bytes=_LARGE_BYTES):
+    resume_token = token(number)
+    fields = {"_id": {"_data": resume_token.data}, "ns": {"db": "shop", "coll": collection}}
+    payload = to_json({**fields, "text": "x" * size_bytes})
+    subject = f"cs.{collection}.insert.1"
+    event = EncodedEvent(resume_token, "insert", subject, resume_token.data, payload, 0.0)
+    position = Position(token=resume_token, database="shop")
+    return Batch(
+        events=[event], collection=collection, position=position, expected_seq=StreamSeq(fence)
+    )
+
+
+async def _start_lane(stream, collection):
+    """Read a position and renew the fence, as a lane does; return the position."""
+    reached = await stream.read_position(collection)
+    marker = Batch(
+        collection=collection, position=reached.position, expected_seq=reached.stream_seq
+    )
+    await stream.publish(marker)
+    return await stream.recheck_position(collection)
+
+
+@pytest.mark.parametrize(("version", "fetched"), [(None, 0), ("2.11.11", 2)])
+async def test_a_restart_fetches_no_large_events(
+    nursery, start_own_nats, start_stream, version, fetched
+):
+    """Without markers, the first answers show that events are large, and no others are fetched."""
+    server = start_own_nats(version=version)
+    numbers = {f"tenant{number}": number for number in range(1, 21)}
+    stream = await start_stream(server.url)
+    for name, number in numbers.items():
+        await stream.publish(_batch(name, number))
+
+    async def check(stream, name):
+        assert (await _start_lane(stream, name)).position.token == token(numbers[name])
+
+    for _ in range(2):  # the second time, no marker ends a batch
+        link = Proxy(server.port)
+        await nursery.start(link.run)
+        stream = await start_stream(nats_url(link.port))
+        async with trio.open_nursery() as lanes:
+            for name in numbers:
+                lanes.start_soon(check, stream, name)
+        assert link.statistics().bytes_to_client < 300_000 + fetched * _LARGE_BYTES * 4 / 3
+
+
+async def test_a_marker_that_is_behind_its_events_covers_none_of_them(
+    nursery, start_own_nats, start_stream
+):
+    """A chain loses its marker, the fence is renewed at the old position, and mnc crashes."""
+    server = start_own_nats()
+    link = Proxy(server.port)
+    await nursery.start(link.run)
+    stream = await start_stream(nats_url(link.port), ack_timeout_s=1)
+    first = _batch("users", 1)
+    fence = await stream.publish(first)
+    link.inject(Trap(pattern=b"HPUB cs_position.users"))
+    with pytest.raises(SinkError):
+        await stream.publish(_batch("users", 2, fence=fence))
+    link.inject(Cut())
+    other = await start_stream(server.url)
+    with trio.fail_after(30):
+        while (await other.read_position("users")).position.token != token(2):  # noqa: ASYNC110
+            await trio.sleep(0.05)
+    await other.publish(replace(first, events=(), expected_seq=fence))
+    restarted = await start_stream(server.url)
+    assert (await restarted.read_position("users")).position.token == token(2)
+
+
+@pytest.mark.parametrize(
+    ("config", "version"),
+    [
+        pytest.param(_WITHOUT_CONSUMERS, None, id="the least permissions"),
+        pytest.param("", "2.11.11", id="an old hub, so no markers"),
+    ],
+)
+async def test_a_leaf_node_keeps_its_hub(start_own_nats, start_stream, config, version):
+    def start(**options):
+        return start_own_nats(**options, version=version if "jetstream" not in options else None)
+
+    leaf = LeafNode(start, config=config)
+    fence = 0
+    for number in (1, 2, 3):
+        stream = await start_stream(leaf.url, "hub")
+        if fence:
+            reached = await _start_lane(stream, "users")
+            assert reached.position.token == token(number - 1)
+            fence = reached.stream_seq
+        fence = await stream.publish(_batch("users", number, fence=fence))
+    assert leaf.disconnects == 0
+
+
+async def test_a_lookup_behind_a_leaf_node_finds_the_newest_message_of_replicas(
+    start_own_nats, start_session
+):
+    """Consumers run on any replica, and the stream allows fewer than the lookups need."""
+
+    def start(*, extra_config, version):
+        more = 'jetstream { domain: hub }\nleafnodes { listen: "127.0.0.1:-1" }'
+        return start_own_nats(extra_config=f"{extra_config}\n{more}", version=version)
+
+    cluster = NatsCluster(start)
+    create_stream(cluster.url, "cs", replicas=3)
+    cluster.wait_replicated("cs")
+    change_stream(cluster.url, "cs", max_consumers=4)
+    remote = f"nats-leaf://127.0.0.1:{leaf_port(cluster.server(cluster.leader('cs')))}"
+    leaf = start_own_nats(
+        jetstream=False, extra_config=f'leafnodes {{ remotes: [{{ url: "{remote}" }}] }}'
+    )
+    api = StreamApi(await start_session(leaf.url, "hub"), stream="cs", timeout_s=20)
+    with trio.fail_after(30):
+        while True:
+            try:
+                await api.info()
+                break
+            except SinkError:
+                await trio.sleep(0.1)
+    lookup, payload = MessageLookup(api, is_exclusive=True), b"x" * _LARGE_BYTES
+    for number in (1, 2, 3):
+        publish_message(cluster.url, f"cs.users.insert.{number}", payload)
+        last, nothing = await lookup.last(["cs.users.*.*", "cs.movies.*.*"])
+        assert (last.stream_seq, omitted_bytes(last), nothing) == (number, _LARGE_BYTES, None)
+    assert (await lookup.whole(await lookup.at(StreamSeq(2)))).payload == payload
+    assert not leaf.has_logged("Leafnode connection closed")
+
+
+async def test_the_limit_of_a_hub_is_found_and_named(start_own_nats, start_stream):
+    """Smaller events still pass, and larger ones don't disconnect the leaf node again."""
+    leaf = LeafNode(start_own_nats, hub_max_payload=300_000)
+    stream = await start_stream(leaf.url, "hub", ack_timeout_s=2)
+    with pytest.raises(SinkError):
+        await stream.publish(_batch("users", 1, size_bytes=400_000))
+    for size_bytes in (400_000, 310_000, _LARGE_BYTES):
+        with pytest.raises(PayloadTooLargeError, match="max_payload of the leaf node's hub"):
+            await stream.publish(_batch("users", 1, size_bytes=size_bytes))
+    await stream.publish(_batch("users", 1, size_bytes=250_000))
+    assert leaf.disconnects == 2
+
+
+async def test_an_outage_of_the_hub_is_not_taken_for_a_limit(nursery, start_own_nats, start_stream):
+    """With NATS_OVERSIZE=deadletter, that would skip an event that the stream can store."""
+    links = []
+
+    def through_proxy(port):
+        links.append(Proxy(port))
+        trio.from_thread.run(nursery.start, links[0].run)
+        return links[0].port
+
+    leaf = await trio.to_thread.run_sync(lambda: LeafNode(start_own_nats, link=through_proxy))
+    stream = await start_stream(leaf.url, "hub", ack_timeout_s=2)
+    links[0].inject(Cut(after_bytes=100_000))
+    batch = _batch("users", 1, size_bytes=400_000)
+    with pytest.raises(SinkError):
+        await stream.publish(batch)
+    assert await stream.publish(batch)

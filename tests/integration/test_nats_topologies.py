@@ -1,0 +1,45 @@
+"""Other servers and streams around mnc's stream are taken for what they are."""
+
+import pytest
+from tests.integration.checking import run_check
+from tests.jetstream import ask_jetstream, change_stream
+from tests.leaf_node import leaf_port
+from tests.nats_cluster import NODES, NatsCluster
+
+pytestmark = pytest.mark.slow
+
+
+def test_an_old_leaf_node_does_not_choose_the_publishing_mode(deploy, start_own_nats):
+    """It has a JetStream of its own, without a domain, so it can never hold the stream."""
+
+    def start(*, extra_config, version):
+        more = 'leafnodes { listen: "127.0.0.1:-1" }'
+        return start_own_nats(extra_config=f"{extra_config}\n{more}", version=version)
+
+    node = NatsCluster(start).server(NODES[0])
+    remote = f"nats-leaf://127.0.0.1:{leaf_port(node)}"
+    edge = start_own_nats(
+        version="2.11.11",
+        extra_config=f'server_name: edge\nleafnodes {{ remotes: [{{ url: "{remote}" }}] }}',
+    )
+    edge.wait_until(lambda: edge.has_logged("Leafnode connection created"), timeout_s=30)
+    deployment = deploy(nats_server=node, make_stream=False)
+    assert "ok\tNATS\tpublishing\tin atomic batches" in deployment.run("check").stdout
+    connector = deployment.start_ready()
+    assert [line["mode"] for line in connector.log("stream.mode_chosen")] == ["atomic"]
+
+
+def test_republishing_into_a_second_stream_is_reported(deploy, start_own_nats):
+    """The second stream rejects every event, and nats-server tells nobody."""
+    deployment = deploy(nats_server=start_own_nats())
+    url, stream = deployment.nats_url, deployment.stream
+    change_stream(
+        url, stream, republish={"src": f"{stream}.*.>", "dest": "audit.{{wildcard(1)}}.>"}
+    )
+    assert run_check(deployment.settings, "--json").level("NATS", "republish") == "ok"
+    ask_jetstream(url, "STREAM.CREATE.audit", {"name": "audit", "subjects": ["audit.users.>"]})
+    checked = run_check(deployment.settings, "--json")
+    assert checked.level("NATS", "republish") == "warning"
+    assert "stream audit rejects them" in checked.text("NATS", "republish")
+    (warning,) = deployment.start_ready().log("stream.republishing_found")
+    assert "as a source" in warning["remedy"]
