@@ -299,3 +299,13 @@ def test_globs_overlap_if_a_collection_could_match_both(one, other, overlap):
     """Even if there is none yet."""
     assert can_overlap([one], [other], home="shop") is overlap
     assert can_overlap([other], [one], home="shop") is overlap
+
+
+def test_each_collection_that_globs_match_has_one_discovery():
+    """With two, one would release a collection that the other still takes for known."""
+    selections = Selections.of(["a_*", "b_*", "b_named", "*.b_*"], home="shop")
+    own, everywhere = selections.searched("shop"), selections.searched("")
+    assert (own.wants("a_1"), own.wants("b_1"), everywhere.wants("shop.b_1")) == (True, False, True)
+    assert everywhere.names == ("shop.b_named",)
+    found = [selections.searched_in(key) for key in ("a_1", "b_1", "crm.b_1", "b_named", "c")]
+    assert found == ["shop", "", "", None, None]

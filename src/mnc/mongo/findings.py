@@ -178,7 +178,9 @@ def change_streams(
         yield judged.ok(f"can be opened on {format_databases(databases)}; {needs}")
 
 
-def tokens(auth_info: Mapping[str, Any] | None, *, database: str, collection: str) -> Finding:
+def tokens(
+    auth_info: Mapping[str, Any] | None, *, database: str, collection: str, has_globs: bool = False
+) -> Finding:
     """Judge whether the user may write token documents; `auth_info` is as in `connectionStatus`."""
     judged = Check("MongoDB", "resume tokens")
     name = f"{database}.{collection}"
@@ -198,6 +200,11 @@ def tokens(auth_info: Mapping[str, Any] | None, *, database: str, collection: st
             f"the user in MONGO_URI lacks {' and '.join(missing)} on {name}",
             f"grant them, or the role readWrite on {database}; the collection is the one in "
             "MONGO_RESUME_TOKENS_COLLECTION",
+        )
+    if has_globs and "remove" not in granted and auth_info["authenticatedUsers"]:
+        return judged.warning(
+            f"the user in MONGO_URI lacks remove on {name}, so dropped collections aren't released",
+            f"grant that action, or the role readWrite on {database}",
         )
     return judged.ok(f"{name} can be read and written")
 

@@ -236,7 +236,13 @@ class _Checks:
         command = self._connection.client[settings.mongo_database].command
         status = await self._ask(partial(command, "connectionStatus", showPrivileges=True))
         auth_info = status and status["authInfo"]
-        return [findings.tokens(auth_info, database=settings.mongo_database, collection=collection)]
+        database = settings.mongo_database
+        has_globs = any(selection.globs for selection in settings.selections.databases.values())
+        return [
+            findings.tokens(
+                auth_info, database=database, collection=collection, has_globs=has_globs
+            )
+        ]
 
     async def _oplog(self) -> Iterable[Finding]:
         if "setName" not in self._hello:

@@ -1,8 +1,10 @@
 """Dropped collections that a glob found are released, and nothing is lost or published twice."""
 
+import gc
 import inspect
 import math
 import random
+import weakref
 from contextlib import asynccontextmanager
 from itertools import count
 from types import SimpleNamespace
@@ -10,6 +12,8 @@ from types import SimpleNamespace
 import pytest
 import trio
 import trio.lowlevel
+from pymongo.errors import OperationFailure
+from structlog.testing import capture_logs
 from tests.fakes.discovery import discover
 from tests.fakes.source import DATABASE, FakeSource
 from tests.fakes.stream import RELEASE_MARKER, FakeStream
@@ -23,6 +27,7 @@ from mnc.config import Settings
 from mnc.lane.settings import LaneSettings
 from mnc.model import DISCOVERY_NAME, Namespace
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
+from mnc.mongo.failures import UNAUTHORIZED
 from mnc.mongo.requests import MongoRequests
 from mnc.service.discovery import Discovery
 from mnc.service.notices import watch_requests
@@ -129,6 +134,9 @@ class _Instance:
     def lanes(self):
         return set(self._process.lanes) - {"tenant_named"}
 
+    def telemetry_of(self, name):
+        return self._process.lanes[name]
+
     @property
     def metrics(self):
         return b"".join(self._process.metrics.exposition()).decode()
@@ -225,6 +233,37 @@ async def test_a_collection_that_was_dropped_before_the_start_is_released():
         await trio.sleep(_SETTLED_S)
         assert instance.lanes == set()
     assert "tenant_1" not in servers.checkpoints
+
+
+@virtual_time
+async def test_the_memory_of_a_released_collection_is_freed():
+    servers = _Servers()
+    async with servers.instance() as instance:
+        await trio.sleep(1)
+        await _live_and_drop(servers)
+        telemetry = weakref.ref(instance.telemetry_of("tenant_1"))
+        await trio.sleep(_SETTLED_S)
+        gc.collect()
+        assert telemetry() is None
+
+
+@virtual_time
+async def test_nothing_is_released_without_the_privilege_to_delete_checkpoints():
+    """An obsolete checkpoint would stay, and an earlier version would start from it."""
+
+    def refuse(_):
+        raise OperationFailure("not authorized", UNAUTHORIZED)
+
+    servers = _Servers()
+    servers.documents.delete_one = refuse
+    with capture_logs() as logs:
+        async with servers.instance() as instance:
+            await trio.sleep(1)
+            await _live_and_drop(servers)
+            await trio.sleep(_SETTLED_S)
+            assert instance.lanes == {"tenant_1"}
+    (warning,) = (line for line in logs if line["event"] == "discovery.release_failed")
+    assert "grant the action remove" in str(warning)
 
 
 @virtual_time

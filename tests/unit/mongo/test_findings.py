@@ -46,8 +46,8 @@ def _collections(watched=_BOTH, kinds=(), *, databases=("shop",)):
     return findings.collections(watched, dict(kinds), databases=databases)
 
 
-def _of_tokens(info):
-    return findings.tokens(info, database="shop", collection="tokens")
+def _of_tokens(info, **settings):
+    return findings.tokens(info, database="shop", collection="tokens", **settings)
 
 
 @pytest.mark.parametrize(
@@ -88,6 +88,7 @@ def _of_tokens(info):
         ),
         (_of_tokens(None), "unknown", "doesn't say"),
         (_of_tokens(_tokens("find", "insert", "update")), "ok", "shop.tokens"),
+        (_of_tokens(_tokens("find", "insert", "update"), has_globs=True), "warning", "remove"),
         (_of_tokens(_tokens("find")), "problem", "insert and update on shop.tokens"),
         (_of_tokens(_tokens("find", "insert", "update", collection="x")), "problem", "lacks find"),
         (_of_tokens(_tokens(users=())), "ok", "can be read and written"),

@@ -1,0 +1,77 @@
+"""The release of dropped collections relies on this behaviour of MongoDB and JetStream."""
+
+import pytest
+from tests.contract.batches import batch_of
+from tests.fakes.values import NAMESPACE, checkpoint, token
+
+from mnc.encode.subject import StreamSubjects
+from mnc.errors import FenceLostError
+from mnc.model import ALL_DATABASES, DISCOVERY_NAME, Namespace, Position, ReleaseRecord
+from mnc.nats.released_markers import ReleasedMarkers
+from mnc.nats.stream_api import StreamApi
+
+_DISCOVERY = Namespace(database=NAMESPACE.database, collection=DISCOVERY_NAME)
+
+
+def _record(number):
+    return ReleaseRecord(token=token(number), included=(".*",), excluded=(), kept=frozenset("a"))
+
+
+async def test_discovery_cannot_advance_past_a_release_that_it_does_not_know(mongo_store):
+    """A stale leader would skip the first events of a collection that it still takes for known."""
+    store, record = mongo_store.store(), _record(5)
+    assert await store.save_discovery(_DISCOVERY, token(4), last=None)
+    assert not await store.save_release(_DISCOVERY, _record(3), last=None)
+    assert await store.save_release(_DISCOVERY, record, last=None)
+    assert not await store.save_discovery(_DISCOVERY, token(9), last=None)
+    assert not await store.save_release(_DISCOVERY, _record(9), last=_record(3))
+    assert await store.save_discovery(_DISCOVERY, token(6), last=record)
+    assert (await store.load(_DISCOVERY)).position.token == token(6)
+    assert await store.load_release(_DISCOVERY) == record
+
+
+async def test_a_late_removal_spares_the_checkpoint_of_a_recreated_collection(mongo_store):
+    store, record = mongo_store.store(), _record(5)
+    await store.check_removal()
+    await store.create_found(NAMESPACE, checkpoint(1, stream_seq=0), after=None)
+    await store.create_found(NAMESPACE, checkpoint(6, stream_seq=0), after=record)
+    await store.create_found(NAMESPACE, checkpoint(7, stream_seq=0), after=record)
+    await store.remove_obsolete(NAMESPACE, record)
+    assert (await store.load(NAMESPACE)).position.token == token(6)
+    await store.remove_obsolete(NAMESPACE, _record(8))
+    assert await store.load(NAMESPACE) is None
+
+
+def _markers(session, stream):
+    return ReleasedMarkers(StreamApi(session, stream=stream), StreamSubjects(stream))
+
+
+async def test_only_a_marker_before_the_release_expires(jetstream, nats_session):
+    """The copy that expires fences the previous owner."""
+    await jetstream.port.ensure()
+    markers = _markers(nats_session, jetstream.name)
+    fence = await jetstream.port.publish(batch_of(jetstream, 1, 2))
+    assert await markers.can_expire()
+    assert not await markers.expire("users", before=token(2))
+    assert not (await markers.position("users")).position.is_released
+    assert await markers.expire("users", before=token(3))
+    assert (await markers.position("users")).position.is_released
+    with pytest.raises(FenceLostError):
+        await jetstream.port.publish(batch_of(jetstream, 3, fence=fence))
+
+
+async def test_the_release_marker_never_goes_back(jetstream, nats_session):
+    await jetstream.port.ensure()
+    for number in (5, 7, 6):
+        position = Position(token=token(number), database=ALL_DATABASES)
+        await _markers(nats_session, jetstream.name).note_release(position)
+    (found,) = await jetstream.port.markers()
+    assert (found.token, found.database, found.is_released) == (token(7), ALL_DATABASES, True)
+
+
+async def test_markers_stay_in_a_work_queue(jetstream, nats_session):
+    """A stale owner would take a missing marker for one that a consumer has removed."""
+    config = {"name": jetstream.name, "subjects": [f"{jetstream.name}.>"], "retention": "workqueue"}
+    await jetstream.ask("STREAM.CREATE", config)
+    await jetstream.port.ensure()
+    assert not await _markers(nats_session, jetstream.name).can_expire()
