@@ -357,6 +357,39 @@ async def test_what_an_earlier_version_has_found_since_a_release_is_kept():
     servers.assert_exact("tenant_2")
 
 
+@virtual_time
+async def test_an_owner_that_stalls_before_its_first_marker_publishes_nothing():
+    """It expects that there is no marker, which is true again after the release."""
+    servers, wakes_up = _Servers(), trio.Event()
+
+    class StallingStream:
+        async def publish(self, batch):
+            await wakes_up.wait()
+            return await servers.stream.publish(batch)
+
+        def __getattr__(self, name):
+            return getattr(servers.stream, name)
+
+    async with servers.instance():
+        await trio.sleep(1)
+        servers.source.insert("tenant_1", 3)
+        servers.stream.disconnect()
+        await trio.sleep(1)
+    servers.stream.connect()
+    store = MongoCheckpointStore(servers.documents, collection="", stream_of=lambda _: "cs")
+    world = SimpleNamespace(source=servers.source, store=store, streams={"cs": StallingStream()})
+    stale = Process(world, "tenant_1", epoch=1, settings=LaneSettings(_SETTINGS, None))
+    async with run_and_cancelling(stale.run):
+        await trio.sleep(1)
+        async with servers.instance():
+            await _live_and_drop(servers)
+            await trio.sleep(_SETTLED_S)
+            servers.expire()
+            wakes_up.set()
+            await trio.sleep(10)
+    servers.assert_exact("tenant_1")
+
+
 async def _take_over_after(steps, *, is_killed, recreates):
     """Let an instance stall after some steps of a tenant's life, while another one finishes it.
 

@@ -35,6 +35,8 @@ _BATCH = events(11, 14)
         (checkpoint(10, stream_seq=7, epoch=1), checkpoint(10, stream_seq=8, epoch=2), None),
         # The marker is gone: the stream was purged or made anew.
         (checkpoint(10, stream_seq=7), None, None),
+        # Only an event is left, because the collection was released and its marker has expired.
+        (checkpoint(10, stream_seq=7), checkpoint(14, stream_seq=0), None),
         # It has our sequence and a position that we never gave it: a stream made anew.
         (checkpoint(10, stream_seq=7), checkpoint(20, stream_seq=7), None),
         # Events are stored behind the marker, which doesn't cover them.
