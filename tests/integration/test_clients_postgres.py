@@ -1,0 +1,484 @@
+"""`mnc-postgres` keeps tables equal to their collections, or says what is wrong."""
+
+import json
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+import textwrap
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from uuid import uuid4
+
+import pytest
+from bson import ObjectId
+from pymongo import MongoClient
+from tests.consumers import copy_clients, run_tool
+from tests.guarded import DATABASE, guarded_mongod
+from tests.jetstream import ask_jetstream
+from tests.postgres import running_postgres
+from tests.waiting import wait_until
+
+from mnc.encode.bson_json import to_plain_json
+from mnc.encode.document_id import encode_document_id, to_key
+
+_ROOT = Path(__file__).parents[2]
+_TIMEOUT_S = 90
+
+_SINK = (sys.executable, "-B", "-m", "mnc_postgres")
+_EXAMPLE = (sys.executable, "-B", _ROOT / "examples" / "python" / "copy_table.py")
+
+_OPERATIONS = "insert,update,replace,delete,drop,rename,dropDatabase,snapshotBegin,snapshotEnd"
+_FOR_COPIES = {
+    "NATS_PAYLOAD": "document",
+    "MONGO_SNAPSHOT": "when_needed",
+    "MONGO_WATCH_OPERATIONS": _OPERATIONS,
+}
+
+
+class _Process:
+    """A sink, whose output goes to a file."""
+
+    def __init__(self, command, env, folder):
+        self._log_path = folder / f"sink-{uuid4().hex[:8]}.log"
+        with self._log_path.open("w") as log:
+            self._process = subprocess.Popen(
+                command, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
+
+    @property
+    def said(self):
+        return self._log_path.read_text()
+
+    def wait_for(self, text, *, times=1):
+        def has_said():
+            is_running = self._process.poll() is None
+            found = self.said.count(text) >= times
+            assert found or is_running, self.said
+            return found
+
+        wait_until(has_said, timeout_s=_TIMEOUT_S, what=repr(text))
+
+    def exit_code(self, number=None):
+        if number is not None:
+            self._process.send_signal(number)
+        code = self._process.wait(_TIMEOUT_S)
+        assert "Traceback" not in self.said, self.said
+        return code
+
+    def kill(self):
+        self._process.kill()
+        self._process.wait()
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Start processes, which are killed afterwards."""
+    with ExitStack() as processes:
+
+        def start_one(command, env):
+            process = _Process(command, env, tmp_path)
+            processes.callback(lambda: sys.stdout.write(process.said))
+            processes.callback(process.kill)
+            return process
+
+        yield start_one
+
+
+@pytest.fixture(scope="module")
+def postgres():
+    with running_postgres() as server:
+        yield server
+
+
+class _World:
+    """A deployment, and a database of its own in Postgres."""
+
+    def __init__(self, deployment, postgres, start, encoding):
+        self.deployment, self.users = deployment, deployment.db["users"]
+        self._postgres, self._start = postgres, start
+        name = deployment.database
+        postgres.query(f"create database {name} template template0 encoding '{encoding}'")
+        self.env = {
+            "PYTHONPATH": str(_ROOT / "clients" / "python"),
+            "NATS_SERVER_URL": deployment.nats_url,
+            "NATS_STREAM_NAME": deployment.stream,
+            "POSTGRES_URL": postgres.url(database=name),
+        }
+
+    def sink(self, *arguments, **env):
+        return self._start([*_SINK, *arguments], self.env | env)
+
+    def example(self):
+        urls = self.env["NATS_SERVER_URL"], self.env["POSTGRES_URL"]
+        return self._start([*_EXAMPLE, *urls], {"NATS_STREAM_NAME": self.deployment.stream})
+
+    def verify(self):
+        """Return the exit code of `--verify`, and the lines of its result."""
+        process = self.sink("users", "--verify")
+        code = process.exit_code()
+        return code, re.findall("^users: (.*)", process.said, re.MULTILINE)
+
+    def query(self, statement):
+        return self._postgres.query(statement, self.deployment.database)
+
+    def snapshot(self):
+        assert self.deployment.run("snapshot", "users", "--wait").returncode == 0
+
+    def wait_until_equal(self, name="users"):
+        _wait_until_equal(self.deployment.db[name], self.query, name)
+
+    def wait_until_complete(self, is_complete):
+        wait_until(
+            lambda: self.query("select complete from users_progress") == [(is_complete,)],
+            timeout_s=_TIMEOUT_S,
+            what=f"complete to be {is_complete}",
+        )
+
+    def remove(self, subject):
+        """Purge the events of `users` with this operation and id."""
+        stream = self.deployment.stream
+        request = (f"STREAM.PURGE.{stream}", {"filter": f"{stream}.users.{subject}"})
+        wait_until(
+            lambda: ask_jetstream(self.deployment.nats_url, *request)["purged"],
+            timeout_s=_TIMEOUT_S,
+            what="the event",
+        )
+
+
+def _wait_until_equal(collection, query, table):
+    def is_equal():
+        documents = {
+            encode_document_id(each["_id"]): json.loads(to_plain_json(each))
+            for each in collection.find()
+        }
+        rows = query(f"select id, coalesce(original::json, document::json) from {table}")  # noqa: S608
+        return rows is not None and dict(rows) == documents
+
+    wait_until(is_equal, timeout_s=_TIMEOUT_S, what=f"{table} to equal its collection")
+
+
+@pytest.fixture
+def make_world(deploy, postgres, start):
+    def make(*, encoding="UTF8", **settings):
+        return _World(deploy(**_FOR_COPIES | settings), postgres, start, encoding)
+
+    return make
+
+
+def test_several_tables_equal_their_collections_without_ids_in_subjects(make_world):
+    """Ids that look alike in plain JSON are different rows, and a standby takes over."""
+    world = make_world(NATS_SUBJECT="{stream}.{operation}.{collection}.all")
+    object_id = ObjectId()
+    world.users.insert_many({"_id": each} for each in (42, "42", object_id, str(object_id)))
+    world.deployment.db["movies"].insert_one({"_id": 1, "title": "Heat"})
+    world.deployment.start_ready()
+    first = world.sink("users", "movies")
+    first.wait_for("the table is complete", times=2)
+    assert world.query('select id from movies where document @> \'{"title": "Heat"}\'') == [("1",)]
+    standby = world.sink("users")
+    standby.wait_for("waiting until another sink")
+    first.wait_for("0 pending, lag")
+    assert first.exit_code(signal.SIGTERM) == 0
+    world.users.delete_many({"_id": {"$in": ["42", object_id]}})
+    world.wait_until_equal()
+    world.users.drop()
+    world.wait_until_equal()
+    world.wait_until_complete(True)
+
+
+def test_documents_that_jsonb_rejects_are_kept(make_world):
+    """One such document would otherwise stop the whole table."""
+    world = make_world(encoding="LATIN1")
+    texts = {1: "a\0b", 2: "\\u0000", 3: "\\\0", 4: "é€😀", 5: "é", 6: "€\0"}
+    world.users.insert_many({"_id": key, "text": text} for key, text in texts.items())
+    world.deployment.start_ready()
+    world.sink("users").wait_for("the table is complete")
+    world.wait_until_equal()
+    assert world.query("select id from users where original is null order by id") == [
+        ("2",),
+        ("5",),
+    ]
+    assert world.verify() == (0, ["the table matches the stream; rows compared: 6"])
+
+
+def test_verify_lists_the_rows_that_differ(make_world):
+    """With change events as the payload; a snapshot repairs the rows."""
+    world = make_world(NATS_PAYLOAD="event")
+    world.users.insert_many({"_id": number, "text": "a\0b" * number} for number in range(4))
+    world.deployment.start_ready()
+    world.sink("users").wait_for("the table is complete")
+    assert world.query("select document->>'text' from users where id = '1'") == [("a\ufffdb",)]
+    world.users.delete_one({"_id": 3})
+    world.wait_until_equal()
+    assert world.verify() == (0, ["the table matches the stream; rows compared: 3"])
+    world.query(
+        "update users set document = '{}' where id = '0'; delete from users where id = '2';"
+        "insert into users values ('3', '{}', 1), ('ada', '{}', null)"
+    )
+    code, lines = world.verify()
+    assert (code, lines[:-1]) == (1, ["different 0", "missing 2", "extra 3", "extra ada"])
+    world.snapshot()
+    world.wait_until_equal()
+
+
+@pytest.mark.slow
+def test_a_sink_names_the_settings_that_mnc_lacks(make_world):
+    """Without drops or documents, the table would differ without an error."""
+    world = make_world()
+    world.users.insert_one({"_id": 1})
+    connector = world.deployment.start_ready(
+        NATS_PAYLOAD="event", MONGO_FULL_DOCUMENT="off", MONGO_WATCH_OPERATIONS="insert,update"
+    )
+    world.users.update_one({"_id": 1}, {"$set": {"n": 1}})
+    wait_until(lambda: connector.counted("events_published") >= 2, what="the update")
+    sink = world.sink("users")
+    assert sink.exit_code() == 1
+    assert f"MONGO_FULL_DOCUMENT=updateLookup MONGO_WATCH_OPERATIONS={_OPERATIONS}" in sink.said
+    assert world.query("table users") is None
+    assert connector.terminate() == 0
+    world.deployment.start_ready()
+    world.snapshot()
+    world.sink("users").wait_for("the table is complete")  # past the update without a document
+    world.wait_until_equal()
+
+
+@pytest.mark.slow
+def test_a_table_is_incomplete_until_a_snapshot_follows_each_gap(make_world):
+    """Whether documents are older than the stream, or an event is gone from its middle or end."""
+    world = make_world(MONGO_SNAPSHOT="never")
+    world.users.insert_many({"_id": number} for number in range(3))
+    world.deployment.start_ready()
+    world.users.insert_one({"_id": 3})
+    sink = world.sink("users")
+    sink.wait_for("run `mnc snapshot users`")
+    assert world.verify()[0] == 1
+    world.snapshot()
+    world.wait_until_complete(True)
+    for removed, later in ((0, []), (1, [4])):
+        sink.kill()
+        world.users.delete_one({"_id": removed})
+        for each in later:
+            world.users.insert_one({"_id": each})
+        world.remove(f"delete.{removed}")
+        sink = world.sink("users")
+        sink.wait_for("was removed before it was read")
+        sink.wait_for("the table is incomplete")  # although the stream has an earlier snapshot
+        world.snapshot()
+        world.wait_until_equal()
+        world.wait_until_complete(True)
+
+
+@pytest.mark.slow
+def test_erasing_what_a_sink_has_read_is_no_loss(make_world):
+    """The manual's recipe removes a document's events, including the collection's last one."""
+    world = make_world()
+    world.users.insert_many({"_id": number} for number in range(3))
+    world.deployment.start_ready()
+    sink = world.sink("users")
+    sink.wait_for("the table is complete")
+    world.users.delete_one({"_id": 1})
+    world.wait_until_equal()
+    sink.kill()
+    world.remove("*.1")
+    sink = world.sink("users")
+    sink.wait_for("0 pending")
+    world.users.insert_one({"_id": 4})
+    world.wait_until_equal()
+    assert "ERROR" not in sink.said
+    assert world.verify()[0] == 0
+
+
+def test_the_example_continues_a_table_of_its_earlier_version(make_world):
+    """That table has `json`, ids in the form of a bucket's keys, and a position of three parts."""
+    world = make_world(NATS_KV_BUCKET="{collection}")
+    connector = world.deployment.start_ready()
+    world.users.insert_one({"_id": "ann@example.com"})
+    stream, url = world.deployment.stream, world.deployment.nats_url
+    query = {"last_by_subj": f"{stream}.users.insert.*"}
+
+    def inserted():
+        return ask_jetstream(url, f"STREAM.MSG.GET.{stream}", query).get("message")
+
+    wait_until(inserted, timeout_s=_TIMEOUT_S, what="the insert")
+    seq, created = inserted()["seq"], ask_jetstream(url, f"STREAM.INFO.{stream}")["created"]
+    key = to_key(encode_document_id("ann@example.com"))
+    world.query(f"""
+        create table users (id text primary key, document json not null, seq bigint);
+        create table users_progress (position text not null, snapshot bigint not null);
+        insert into users values ('{key}', '{{"_id":"ann@example.com"}}', {seq});
+        insert into users_progress select concat_ws('@', {seq}, s, s), 0
+        from floor(extract(epoch from '{created}'::timestamptz)) as s""")  # noqa: S608
+    example = world.example()
+    world.users.update_one({}, {"$set": {"text": "a\0b"}})
+    expected = [(key, {"_id": "ann@example.com", "text": "a\0b"})]
+    wait_until(
+        lambda: world.query("select id, document from users") == expected,
+        timeout_s=_TIMEOUT_S,
+        what="the update",
+    )
+    assert world.verify() == (0, ["the table matches the stream; rows compared: 1"])
+    assert "ERROR" not in example.said
+    assert connector.is_alive
+
+
+def test_mistakes_are_explained(make_world, postgres):
+    """None of them is a traceback, an endless wait or a changed table, and no password is shown."""
+    world = make_world()
+    database = world.deployment.database
+    world.query(f"create table movies (id int); create role {database} login password 'hunter2'")
+    for arguments, code, text in (
+        (["movies"], 1, "choose another name with --table"),
+        (["users", "--verify"], 1, "there is no table users"),
+        (["users", "--stream", "other"], 1, "NATS has no stream other"),
+        (["users", "--nats-url", "nats://a:hunter2@127.0.0.1:port"], 1, "NATS URL is invalid"),
+        (["users", "--postgres-url", "postgres:hunter2"], 1, "Postgres URL is invalid"),
+        (["users", "--postgres-url", postgres.url("a:hunter2")], 1, "rejects the login"),
+        (["users", "--postgres-url", postgres.url(f"{database}:hunter2")], 1, "CREATE on a schema"),
+        (["order_*"], 2, "globs"),
+        (["users", "users_progress"], 2, "two tables would be called users_progress"),
+    ):
+        sink = world.sink(*arguments)
+        assert (sink.exit_code(), text in sink.said) == (code, True), sink.said
+        assert "hunter2" not in sink.said
+
+
+# --- from an existing collection to a verified table, with only the manual -----------------------
+
+
+def _blocks(page, heading):
+    """Return the blocks of code between a heading and the next one."""
+    text = (_ROOT / "docs" / page).read_text().partition(f"# {heading}\n")[2]
+    section = re.split(r"^#+ ", text, flags=re.MULTILINE)[0]
+    return [textwrap.dedent(each) for each in re.findall(r"```\w*\n(.*?) *```", section, re.DOTALL)]
+
+
+def _users_of_nats():
+    of_mnc = _blocks("settings.md", "Permissions in NATS")[0].replace("<bucket>", "users")
+    of_sink = _blocks("clients.md", "Permissions")[0]
+    return f"""no_auth_user: operator
+    authorization {{ users: [
+        {{user: operator, password: operator}}
+        {{user: mnc, password: for-mnc\n{of_mnc}}}
+        {{user: sink, password: secret\n{of_sink}}}
+    ] }}"""
+
+
+class _Shell:
+    """Runs the manual's commands, with this test's ports."""
+
+    def __init__(self, deployment, start, folder, ports):
+        self._deployment, self._start, self._folder, self._ports = deployment, start, folder, ports
+        site = folder / "site"
+        self._env = {"PATH": f"{site / 'bin'}:{os.environ['PATH']}", "PYTHONPATH": str(site)}
+
+    def run(self, line):
+        """Return the process of a line that ends with `&`, and else what the command printed."""
+        for usual, port in self._ports.items():
+            line = line.replace(f":{usual}", f":{port}")
+        words = shlex.split(line.replace("$POSTGRES_URL", self._env.get("POSTGRES_URL", "")))
+        match words:
+            case ["export", *assignments]:
+                variables = dict(each.split("=", 1) for each in assignments)
+                self._env |= variables
+                variables.pop("POSTGRES_URL", None)
+                self._deployment.settings |= variables
+            case ["mnc", "serve", _, "&"]:
+                return self._deployment.start_ready()
+            case ["mnc", *arguments]:
+                result = self._deployment.run(*arguments)
+                assert result.returncode == 0, result
+            case ["pip", *arguments]:  # the extra's packages are installed
+                options = ["--no-deps", "--no-build-isolation", "--target", self._folder / "site"]
+                checkout = copy_clients(self._folder)
+                run_tool(sys.executable, "-m", "pip", *arguments, *options, cwd=checkout)
+            case [*command, _, "&"]:
+                return self._start(command, self._env)
+            case _:
+                process = self._start(words, self._env)
+                assert process.exit_code() == 0, process.said
+                return process.said
+        return None
+
+
+def _interrupt(users, postgres, kill):
+    """Kill a process while changes are being applied, and write more right afterwards."""
+
+    def write():
+        users.update_many({"_id": {"$lt": 1500}}, {"$inc": {"n": 1}})
+        users.delete_one({"_id": {"$gt": 2000}})
+        users.insert_one({})
+
+    last_seq = partial(postgres.query, "select max(seq) from sink.users")
+    before = last_seq()
+    write()
+    wait_until(lambda: last_seq() != before, timeout_s=_TIMEOUT_S, what="progress")
+    kill()
+    write()
+
+
+@pytest.mark.slow
+def test_the_manual_leads_to_a_verified_table_that_survives_every_kill(
+    deploy, start_own_nats, start, tmp_path
+):
+    """With least-privilege users everywhere and a maximum age, under writes, and after expiry."""
+    publish, snapshot, role, install, check = _blocks("consumers.md", "Keep a copy")
+    nats = start_own_nats(tmp_path / "nats", extra_config=_users_of_nats())
+    with (
+        guarded_mongod(tmp_path / "mongodb") as mongod,
+        MongoClient(mongod.uri) as root,
+        running_postgres() as postgres,
+    ):
+        users = root[DATABASE]["users"]
+        users.insert_many({"_id": number, "name": "Ada", "n": 0} for number in range(2500))
+        users.insert_one({"_id": "large", "text": "x" * 1_200_000})
+        deployment = deploy(
+            mongod=mongod,
+            nats_server=nats,
+            collections=["users"],
+            make_stream=False,
+            MONGO_URI=mongod.uri_of("minimal"),
+            NATS_SERVER_URL=nats.url.replace("//", "//mnc:for-mnc@"),
+            NATS_STREAM_NAME="cs",
+        )
+        shell = _Shell(deployment, start, tmp_path, {4222: nats.port, 5432: postgres.port})
+        _, _, connector, _ = map(shell.run, (publish + snapshot).splitlines())
+        postgres.query(role)
+        *_, sink = map(shell.run, install.splitlines())
+        sink.wait_for("the table is complete")
+        _, verified, selected = map(shell.run, check.splitlines())
+        assert "users: the table matches the stream; rows compared: 2501" in verified
+        assert "Ada" in selected
+
+        interrupt = partial(_interrupt, users, postgres)
+        interrupt(sink.kill)
+        sink = shell.run(install.splitlines()[-1])
+        interrupt(connector.kill)
+        connector = deployment.start_ready()
+        interrupt(postgres.crash)
+        postgres.start()
+        interrupt(nats.kill)
+        nats = start_own_nats(tmp_path / "nats", port=nats.port, extra_config=_users_of_nats())
+        interrupt(mongod.crash_and_restart)
+        _wait_until_equal(users, postgres.query, "sink.users")
+        _, verified, _ = map(shell.run, check.splitlines())
+        assert "users: the table matches the stream; rows compared: 2501" in verified
+
+        # Everything expires while the sink is down, but it had read everything.
+        assert sink.exit_code(signal.SIGTERM) == 0
+        assert "ERROR" not in sink.said
+        connector.kill()
+        deployment.start_ready(NATS_STREAM_MAX_AGE="5s")
+        wait_until(
+            lambda: ask_jetstream(nats.url, "STREAM.INFO.cs")["state"]["messages"] == 1,
+            timeout_s=_TIMEOUT_S,
+            what="only the marker to be left",
+        )
+        sink = shell.run(install.splitlines()[-1])
+        sink.wait_for("0 pending")
+        assert "rows not compared: 2501" in shell.run(check.splitlines()[1])
+        assert "ERROR" not in sink.said
+        assert not re.search("sink.*Violation", nats.log_path.read_text())
