@@ -49,6 +49,13 @@ def copy_clients(folder):
     return folder
 
 
+def require_current_node():
+    """Skip the test unless Node can run TypeScript files and write exact JSON numbers."""
+    check = ["node", "--eval", "process.exit(process.features.typescript ? 0 : 1)"]
+    if shutil.which("node") is None or subprocess.run(check, check=False).returncode:
+        pytest.skip("Node 22.18 or newer is not on PATH; .ci/tools installs it")
+
+
 def run_tool(tool, *arguments, cwd):
     """Run a tool that needs packages. Without the tool or a registry, skip the test."""
     if shutil.which(tool) is None:

@@ -853,9 +853,12 @@ func (a api) object(ctx context.Context, bucket, name string) ([]byte, error) {
 		return payload, err
 	}
 	// Users who were set up for version 1.0 may only have the permissions for the library's way.
-	ctx, cancel := context.WithTimeout(ctx, a.js.Options().DefaultTimeout)
+	// The library reports a denial as a timeout.
+	openCtx, cancel := context.WithTimeout(ctx, a.js.Options().DefaultTimeout)
 	defer cancel()
-	if store, storeErr := a.js.ObjectStore(ctx, bucket); storeErr == nil {
+	if store, storeErr := a.js.ObjectStore(openCtx, bucket); storeErr == nil {
+		ctx, cancel := context.WithTimeout(ctx, time.Minute)
+		defer cancel()
 		if payload, getErr := store.GetBytes(ctx, name); getErr == nil {
 			return payload, nil
 		}

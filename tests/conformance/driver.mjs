@@ -1,0 +1,43 @@
+// The JavaScript client behind the protocol that harness.py describes.
+import { createInterface } from "node:readline";
+import { connect } from "@nats-io/transport-node";
+import * as mnc from "mnc-client";
+
+const ERRORS = [
+  [mnc.HistoryIncompleteError, "history_incomplete"],
+  [mnc.ChangesLostError, "changes_lost"],
+  [mnc.PermissionDeniedError, "permission_denied"],
+  [mnc.DamagedPayloadError, "damaged_payload"],
+  [mnc.NoDocumentError, "no_document"],
+  [Error, "other"],
+];
+
+function describeChange({ operation, action, key = null, id = null, document = null, sequence }) {
+  return { operation, action, key, id, document, sequence };
+}
+
+const describeMessage = ({ subject, seq }) => ({ subject, sequence: seq });
+
+function report(fields) {
+  const exact = (_, value) => (typeof value === "bigint" ? JSON.rawJSON(String(value)) : value);
+  console.log(JSON.stringify(fields, exact));
+}
+
+const { url, stream, collection, ...options } = JSON.parse(process.argv[2]);
+const { host, username: user, password: pass } = new URL(url);
+const reconnects = { maxReconnectAttempts: -1, reconnectTimeWait: 100 };
+const connection = await connect({ servers: host, user, pass, ...reconnects });
+const requests = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
+const batches = collection
+  ? mnc.followChanges(connection, stream, collection, options)
+  : mnc.follow(connection, stream, options);
+try {
+  for (;;) {
+    await requests.next();
+    const { changes, messages, position } = (await batches.next()).value;
+    report({ items: changes?.map(describeChange) ?? messages.map(describeMessage), position });
+  }
+} catch (error) {
+  report({ error: ERRORS.find(([type]) => error instanceof type)[1], message: error.message });
+}
+await connection.close();

@@ -1,0 +1,216 @@
+"""Run the three clients side by side, installed from the packages of a release.
+
+Each client has a *driver*, a small program with this protocol:
+
+- Its argument is a JSON object with `url`, `stream`, `subject`, `collection`, `position` and
+  `complete`. With a collection it reads typed changes, otherwise messages.
+- It fetches one batch for each line of its input, so a test decides how slow the consumer is.
+  Once its input is closed, it fetches without waiting.
+- It prints one line for each batch, `{"items": [...], "position": "..."}`. After an error it prints
+  `{"error": kind, "message": "..."}` and exits.
+"""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+from contextlib import ExitStack
+from itertools import count
+from pathlib import Path
+
+import pytest
+from tests.consumers import CLIENT_PACKAGES, CLIENT_VERSION, require_current_node, run_tool
+from tests.waiting import wait_until
+
+_HERE = Path(__file__).parent
+_ROOT = _HERE.parents[1]
+_TIMEOUT_S = 60
+
+
+def manual_permissions():
+    """Return the subjects that the manual lets a consumer of `users` publish and subscribe to."""
+    section = (_ROOT / "docs" / "clients.md").read_text().partition("\n## Permissions\n")[2]
+    publish, subscribe = section.split("```")[1].split("subscribe:")
+    return {
+        "publish": re.findall(r'"(.+)"', publish),
+        "subscribe": re.findall(r'"(.+)"', subscribe),
+    }
+
+
+def nats_config(**permissions_by_user):
+    """Configure `reader`, who has the manual's permissions, and other restricted users.
+
+    A connection without credentials, as the connector and the test have, may do anything.
+    """
+    users = [
+        {"user": user, "password": user, "permissions": permissions}
+        for user, permissions in {"reader": manual_permissions(), **permissions_by_user}.items()
+    ]
+    account = {"jetstream": "enabled", "users": [{"user": "admin", "password": "admin"}, *users]}
+    return f"accounts: {json.dumps({'A': account}, indent=1)}\nno_auth_user: admin\n"
+
+
+@pytest.fixture(scope="session")
+def client_packages(tmp_path_factory):
+    """Return the path of each client's package."""
+    folder = tmp_path_factory.mktemp("client-packages")
+    run_tool(_ROOT / ".scripts" / "pack_clients", folder, sys.executable, cwd=folder)
+    return {language: folder / name for language, name in CLIENT_PACKAGES.items()}
+
+
+@pytest.fixture(scope="session")
+def drivers(client_packages, tmp_path_factory):
+    """Install each client as the manual says, and return the commands of the drivers."""
+    require_current_node()
+    python, javascript, go = (tmp_path_factory.mktemp(name) for name in client_packages)
+
+    shutil.copy(_HERE / "driver.py", python)
+    options = ("--quiet", "--no-deps", "--target", python)
+    run_tool(
+        sys.executable, "-m", "pip", "install", *options, client_packages["python"], cwd=python
+    )
+
+    shutil.copy(_HERE / "driver.mjs", javascript)
+    (javascript / "package.json").write_text("{}")
+    packages = (client_packages["javascript"], "@nats-io/transport-node")
+    run_tool("npm", "install", "--no-audit", "--prefer-offline", *packages, cwd=javascript)
+
+    shutil.copy(_HERE / "driver.go", go)
+    run_tool("tar", "--extract", "--file", client_packages["go"], cwd=go)
+    run_tool("go", "mod", "init", "driver", cwd=go)
+    run_tool("go", "mod", "edit", "-require", f"example.com/mnc@v{CLIENT_VERSION}", cwd=go)
+    run_tool("go", "mod", "edit", "-replace", "example.com/mnc=./mnc-client", cwd=go)
+    run_tool("go", "mod", "tidy", cwd=go)
+    run_tool("go", "build", cwd=go)
+    return {
+        "python": [sys.executable, python / "driver.py"],
+        "javascript": ["node", javascript / "driver.mjs"],
+        "go": [go / "driver"],
+    }
+
+
+class Consumer:
+    """One run of a driver."""
+
+    def __init__(self, language, command, output):
+        self.language = language
+        self._output, self._errors = output, output.with_suffix(".errors")
+        with self._output.open("wb") as stdout, self._errors.open("wb") as stderr:
+            self._process = subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=stdout, stderr=stderr, bufsize=0
+            )
+
+    @property
+    def reports(self):
+        *complete, _ = self._output.read_bytes().split(b"\n")
+        return [json.loads(line) for line in complete]
+
+    @property
+    def items(self):
+        return [item for report in self.reports for item in report.get("items", ())]
+
+    @property
+    def position(self):
+        return [report["position"] for report in self.reports if "position" in report][-1]
+
+    @property
+    def error(self):
+        return next((report for report in self.reports if "error" in report), None)
+
+    def request_batch(self):
+        self._process.stdin.write(b"\n")
+
+    def run(self):
+        self._process.stdin.close()
+
+    def wait(self, condition, what):
+        """Wait for `condition(self)`, and fail at once if the driver exits before it holds."""
+
+        def holds():
+            has_exited = self._process.poll() is not None
+            if condition(self):
+                return True
+            assert not has_exited, f"{self.language}: {self.error or self._errors.read_text()}"
+            return False
+
+        wait_until(holds, timeout_s=_TIMEOUT_S, what=f"{what} in {self.language}")
+
+    def kill(self):
+        self._process.kill()
+        self._process.wait()
+        self._process.stdin.close()
+
+
+class Consumers(list):
+    """One consumer for each client. They start paused."""
+
+    def read(self, items):
+        """Fetch batches until each consumer has at least so many items in total, then pause."""
+        while behind := [each for each in self if len(each.items) < items]:
+            before = [len(each.reports) for each in behind]
+            for each in behind:
+                each.request_batch()
+            for each, reports in zip(behind, before, strict=True):
+                each.wait(lambda it, n=reports: len(it.reports) > n and not it.error, "a batch")
+        return self
+
+    def run(self):
+        """Let the consumers fetch without pauses from now on."""
+        for each in self:
+            each.run()
+        return self
+
+    def wait(self, condition, what):
+        for each in self:
+            each.wait(condition, what)
+        return self
+
+    def expect(self, field, values):
+        """Assert that each consumer gets exactly the items with these values, and no error."""
+        self.wait(lambda it: len(it.items) >= len(values), f"{len(values)} items")
+        for each in self:
+            found = [item[field] for item in each.items]
+            assert (found, each.error) == (values, None), each.language
+        return self
+
+    def expect_error(self, kind, *, naming=""):
+        """Assert that each consumer ends with this error."""
+        self.run().wait(lambda it: it.error, f"the error {kind}")
+        for each in self:
+            assert each.error["error"] == kind, (each.language, each.error)
+            assert re.search(naming, each.error["message"], re.IGNORECASE), (
+                each.language,
+                each.error,
+            )
+        return self
+
+    def kill(self):
+        """Kill the consumers, and return their positions."""
+        for each in self:
+            each.kill()
+        return [each.position for each in self]
+
+
+@pytest.fixture
+def consume(drivers, tmp_path):
+    """Start consumers of the stream `cs`, by default of the typed changes of `users`.
+
+    `positions` has one for each client.
+    """
+    numbers = count()
+    with ExitStack() as cleanup:
+
+        def start(nats, positions=("", "", ""), *, user="reader", subject="", **options):
+            url = nats.url.replace("://", f"://{user}:{user}@")
+            defaults = {"stream": "cs", "collection": "" if subject else "users", "complete": False}
+            consumers = Consumers()
+            for (language, command), position in zip(drivers.items(), positions, strict=True):
+                argument = defaults | options | {"url": url, "subject": subject}
+                argument["position"] = position
+                output = tmp_path / f"{language}-{next(numbers)}.jsonl"
+                consumers.append(Consumer(language, [*command, json.dumps(argument)], output))
+                cleanup.callback(consumers[-1].kill)
+            return consumers
+
+        yield start

@@ -1,0 +1,645 @@
+"""The conformance suite: the Python, JavaScript and Go clients behave alike, on real servers.
+
+Every scenario runs all three at once, as a NATS user with exactly the manual's permissions.
+"""
+
+import json
+import re
+import shutil
+import subprocess
+import tarfile
+import time
+import zipfile
+from base64 import urlsafe_b64encode
+from functools import partial
+from pathlib import Path
+from uuid import UUID
+
+import pytest
+from bson import Binary, Int64, ObjectId
+from tests.conformance.harness import (
+    client_packages,
+    consume,
+    drivers,
+    manual_permissions,
+    nats_config,
+)
+from tests.consumers import CLIENT_PACKAGES, CLIENT_VERSION, copy_clients, run_tool
+from tests.injection.processes import freeze, thaw
+from tests.jetstream import (
+    ask_jetstream,
+    change_stream,
+    create_stream,
+    publish_message,
+    read_messages,
+)
+from tests.nats_cluster import NatsCluster
+from tests.nats_reader import request
+from tests.servers import OLD_SERVERS
+from tests.waiting import wait_until
+
+from mnc.encode.document_id import encode_document_id
+
+__all__ = ["client_packages", "consume", "drivers"]
+
+pytestmark = pytest.mark.slow
+
+_ROOT = Path(__file__).parents[2]
+_OPERATIONS = "insert,update,replace,delete,drop,createIndexes,snapshotBegin,snapshotEnd"
+_LARGE = "x" * 1_200_000
+
+
+class Stream:
+    """The stream `cs`, with a NATS server of its own."""
+
+    def __init__(self, start_nats, **permissions_by_user):
+        self._start_nats = start_nats
+        self._config = nats_config(**permissions_by_user)
+        self.nats = start_nats(extra_config=self._config)
+
+    def ask(self, verb, body=None):
+        answer = ask_jetstream(self.nats.url, verb, body)
+        assert "error" not in answer, answer
+        return answer
+
+    def restart_nats(self):
+        self.nats.kill()
+        self.nats = self._start_nats(
+            self.nats.data_dir, port=self.nats.port, extra_config=self._config
+        )
+
+    def limit(self, **limits):
+        change_stream(self.nats.url, "cs", discard="old", duplicate_window=10**8, **limits)
+
+    def events(self, collection="users"):
+        messages = read_messages(self.nats.url, "cs")
+        return [it for it in messages if it.subject.startswith(f"cs.{collection}.")]
+
+    def wait_expired(self):
+        wait_until(lambda: not self.events(), what="the events to expire")
+
+    @property
+    def last_seq(self):
+        return self.ask("STREAM.INFO.cs")["state"]["last_seq"]
+
+
+class LinkedStream(Stream):
+    """A stream that the connector fills. The marker of `idle` is older than all events."""
+
+    def __init__(self, start_nats, deploy, permissions_by_user=None, **settings):
+        super().__init__(start_nats, **permissions_by_user or {})
+        self.deployment = deploy(
+            nats_server=self.nats,
+            collections=["users", "orders", "idle"],
+            make_stream=False,
+            NATS_STREAM_NAME="cs",
+            **settings,
+        )
+        self.connector = self.deployment.start_ready()
+        self.users = self.deployment.db["users"]
+        self.insert([0], "idle")
+
+    def insert(self, ids, collection="users", **fields):
+        published = self.connector.counted("events_published") + len(ids)
+        self.deployment.db[collection].insert_many({"_id": each, **fields} for each in ids)
+        wait_until(lambda: self.connector.counted("events_published") >= published, what="events")
+
+
+class UnlinkedStream(Stream):
+    """A stream as earlier versions of the connector fill it: no event links to its predecessor."""
+
+    def __init__(self, start_nats, **permissions_by_user):
+        super().__init__(start_nats, **permissions_by_user)
+        self.create()
+
+    def create(self):
+        subjects = ["cs.>", "cs_position.*"]
+        flags = {"allow_msg_ttl": True, "allow_rollup_hdrs": True}
+        self.ask("STREAM.CREATE.cs", {"name": "cs", "subjects": subjects, **flags})
+        self._mark("idle")
+
+    def insert(self, ids, collection="users"):
+        for each in ids:
+            key = {"_id": each}
+            event = {"operationType": "insert", "documentKey": key, "fullDocument": key}
+            subject = f"cs.{collection}.insert.{each}"
+            publish_message(self.nats.url, subject, json.dumps(event).encode())
+        self._mark(collection)
+
+    def _mark(self, collection):
+        headers = {"Nats-Rollup": "sub", "Nats-TTL": "never"}
+        publish_message(self.nats.url, f"cs_position.{collection}", b"{}", headers)
+
+
+@pytest.fixture
+def linked(start_own_nats, deploy):
+    return LinkedStream(start_own_nats, deploy)
+
+
+@pytest.fixture
+def unlinked(start_own_nats):
+    return UnlinkedStream(start_own_nats)
+
+
+@pytest.fixture(params=["linked", "unlinked"])
+def stream(request):
+    return request.getfixturevalue(request.param)
+
+
+# --- typed changes -------------------------------------------------------------------------------
+
+_OID = "65f0c0ffee65f0c0ffee65f0"
+_UUID = "550e8400-e29b-41d4-a716-446655440000"
+_IDS = [
+    *((text, text) for text in ("ann@example.com", "42", "", _OID, "é =3A%")),
+    *((42, 42), (7.0, 7), (Int64(2**53 + 1), 2**53 + 1)),
+    (ObjectId(_OID), {"$oid": _OID}),
+    (Binary(UUID(_UUID).bytes, 4), {"$uuid": _UUID}),
+]
+"""Each `_id` with the id of its changes."""
+
+_OTHER_IDS = [2.5, None, {"a": 40}, "long" * 200]
+"""Only the payload has these, each form of payload in its own way."""
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {},
+        {
+            "NATS_PAYLOAD": "document",
+            "NATS_KV_BUCKET": "{collection}",
+            "MONGO_SNAPSHOT": "when_needed",
+        },
+        {"NATS_PAYLOAD": "document", "NATS_SUBJECT": "{stream}.{collection}.{partition:4}"},
+        {"NATS_PAYLOAD": "canonical", "NATS_CLOUDEVENTS": "true"},
+        {"NATS_PAYLOAD": "debezium", "NATS_SUBJECT": "{stream}.v2.{id}.{collection}"},
+    ],
+    ids=["default", "bucket", "no id in subjects", "cloudevents", "collection last"],
+)
+def test_changes_are_the_same_for_any_subject_and_payload(
+    settings, start_own_nats, deploy, consume
+):
+    """A consumer needs no parser of its own, and survives a change of the connector's settings."""
+    permissions = json.dumps(manual_permissions())
+    if ".v2." in settings.get("NATS_SUBJECT", ""):  # the manual says to adapt the filter
+        permissions = permissions.replace("cs.users.>", "cs.v2.*.users")
+    stream = LinkedStream(
+        start_own_nats,
+        deploy,
+        {"reader": json.loads(permissions)},
+        MONGO_WATCH_OPERATIONS=_OPERATIONS,
+        **settings,
+    )
+    if "NATS_KV_BUCKET" in settings:  # a bucket begins with a snapshot
+        wait_until(lambda: any(".snapshotEnd." in it.subject for it in stream.events()), what="it")
+    earlier = len(stream.events())
+    ids = [*(stored for stored, _ in _IDS), *_OTHER_IDS]
+    keys = [encode_document_id(each) for each in ids]
+    stream.insert(ids, name="Ann")
+    consumers = consume(stream.nats).read(earlier + len(ids)).run()
+    stream.insert(["large"], name=_LARGE)
+    stream.users.delete_many({"_id": {"$ne": "large"}})
+    stream.users.update_one({"_id": "large"}, {"$set": {"name": "Bob"}})
+    stream.users.create_index("name")
+    consumers.wait(lambda it: it.items[-1]["operation"] == "createIndexes", "the index")
+    assert stream.deployment.run("snapshot", "users", "--wait").returncode == 0
+    stream.users.drop()
+
+    consumers.wait(lambda it: it.items[-1]["action"] == "clear", "the drop")
+    expected = [
+        *(("insert", "upsert", key, "Ann") for key in keys),
+        ("insert", "upsert", "large", _LARGE),
+        ("update", "upsert", "large", "Bob"),
+        ("createIndexes", "none", None, None),
+        ("snapshotBegin", "snapshot_begin", None, None),
+        ("read", "upsert", "large", "Bob"),
+        ("snapshotEnd", "snapshot_end", None, None),
+        ("drop", "clear", None, None),
+    ]
+    for each in consumers:
+        changes = each.items[earlier:]
+        found = [
+            (it["operation"], it["action"], it["key"], (it["document"] or {}).get("name"))
+            for it in changes
+        ]
+        deleted = [key for _, action, key, _ in found if action == "delete"]
+        assert sorted(deleted) == sorted(keys), each.language
+        assert [it for it in found if it[1] != "delete"] == expected, each.language
+        for stored, typed in _IDS:
+            key = encode_document_id(stored)
+            assert [it["id"] for it in changes if it["key"] == key] == [typed] * 2, each.language
+
+
+def test_changes_of_earlier_versions_have_their_keys(unlinked, consume):
+    """These have no header with the key, and the end of their subjects may be something else."""
+    uuid = {"$binary": {"base64": "VQ6EAOKbQdSnFkRmVUQAAA==", "subType": "04"}}
+    keys = []
+    for subject, document_id, key in [
+        ("cs.users.insert.3", "ann", "ann"),
+        ("cs.users.insert.k:null", 8, "8"),
+        ("cs.users.3.insert", {"$oid": _OID}, _OID),
+        ("cs.users.3", {"$numberLong": str(2**53 + 1)}, str(2**53 + 1)),
+        ("cs.users.3", uuid, f"u:{_UUID}"),
+    ]:
+        document = {"_id": document_id}
+        event = {"operationType": "insert", "documentKey": document, "fullDocument": document}
+        publish_message(unlinked.nats.url, subject, json.dumps(event).encode())
+        keys.append(key)
+    for text, key in [(_OID, _OID), ("42", "42"), ("a%20b", "s:a%20b")]:
+        headers = {"ce-type": "mongodb.delete", "ce-id": "82", "ce-subject": text}
+        publish_message(unlinked.nats.url, "cs.users.delete.3", b"", headers)
+        keys.append(key)
+    consume(unlinked.nats).run().expect("key", keys)
+
+
+@pytest.mark.parametrize(
+    ("payload", "headers"),
+    [
+        (b'{"operationType":"update","documentKey":{"_id":1}}', {}),
+        (b"a field's value", {"ce-type": "mongodb.update", "ce-id": "82", "ce-subject": "1"}),
+    ],
+    ids=["MONGO_FULL_DOCUMENT=off", "NATS_PAYLOAD=field:body"],
+)
+def test_a_message_without_its_document_is_an_error(payload, headers, unlinked, consume):
+    """Otherwise a copy would take the update for a delete."""
+    publish_message(unlinked.nats.url, "cs.users.update.1", payload, headers)
+    consume(unlinked.nats).expect_error("no_document", naming="NATS_PAYLOAD")
+
+
+def test_a_damaged_large_payload_is_an_error(linked, consume):
+    """A consumer never gets a wrong document, a reference in its place, or an endless wait."""
+    linked.insert([1], text=_LARGE)
+    (event,) = linked.events()
+    name = json.loads(event.payload)["payload"]["object"]
+    bucket, url = "OBJ_cs_payloads", linked.nats.url
+    *_, last_chunk = (it for it in read_messages(url, bucket) if ".C." in it.subject)
+
+    linked.ask(f"STREAM.MSG.DELETE.{bucket}", {"seq": last_chunk.stream_seq})
+    consume(linked.nats).expect_error("damaged_payload")
+    publish_message(url, last_chunk.subject, last_chunk.payload.replace(b"x", b"y"))
+    consume(linked.nats).expect_error("damaged_payload")
+    meta = f"$O.cs_payloads.M.{urlsafe_b64encode(name.encode()).decode()}"
+    assert linked.ask(f"STREAM.PURGE.{bucket}", {"filter": meta})["purged"] == 1
+    consume(linked.nats).expect_error("damaged_payload")
+    linked.ask(f"STREAM.DELETE.{bucket}")
+    consume(linked.nats).expect_error("damaged_payload")
+
+
+# --- kills and outages ---------------------------------------------------------------------------
+
+
+def test_a_killed_consumer_continues_exactly(linked, consume):
+    """It also continues from the position of a client in another language."""
+    linked.insert(range(350))
+    linked.insert([1], "orders")
+    linked.insert(range(350, 500))
+    sequences = [event.stream_seq for event in linked.events()]
+    positions, done = ["", "", ""], 0
+    while done < len(sequences):
+        consumers = consume(linked.nats, positions, subject="cs.users.>").read(1)
+        positions = consumers.kill()
+        size = len(consumers[0].items)
+        consumers.expect("sequence", sequences[done : done + size])
+        assert size <= 100
+        positions, done = [*positions[1:], positions[0]], done + size
+
+
+def test_a_consumer_survives_restarts_and_stalls_of_nats(stream, consume):
+    """It neither repeats nor skips a message, whether it was waiting or busy at the time."""
+    stream.insert(range(5))
+    waiting, busy = consume(stream.nats).read(5).run(), consume(stream.nats).read(5)
+    stream.restart_nats()
+    stream.insert(range(5, 10))
+    waiting.expect("id", [*range(10)])
+    freeze(stream.nats)
+    busy.run()
+    time.sleep(1.5)  # longer than a pull lasts
+    thaw(stream.nats)
+    stream.insert(range(10, 15))
+    for consumers in (waiting, busy):
+        consumers.expect("id", [*range(15)])
+
+
+def test_a_consumer_survives_failovers_in_a_cluster(start_own_nats, consume):
+    """Its JetStream consumer disappears with a server, and the stream has no leader for a while."""
+
+    def start_member(*arguments, extra_config="", **options):
+        return start_own_nats(*arguments, extra_config=extra_config + nats_config(), **options)
+
+    cluster = NatsCluster(start_member)
+    create_stream(cluster.url, "cs", replicas=3, duplicate_window_s=120)
+    cluster.wait_replicated("cs")
+    subjects = []
+
+    def is_stored(subject):
+        try:
+            answer = request(cluster.url, subject, headers={"Nats-Msg-Id": subject})
+        except OSError:  # the stream has no leader yet
+            return False
+        return "error" not in json.loads(answer)
+
+    def publish():
+        subjects.append(f"cs.users.insert.{len(subjects)}")
+        for subject in (subjects[-1], subjects[-1].replace("users", "orders")):
+            wait_until(partial(is_stored, subject), timeout_s=60, what="a leader")
+
+    publish()
+    connected, next_leader = cluster.followers("cs")
+    consumers = consume(cluster.server(connected), subject="cs.users.>").read(1).run()
+    cluster.lead("cs", next_leader)
+    publish()
+    consumers.expect("subject", subjects)
+    cluster.kill(next_leader)
+    publish()
+    consumers.expect("subject", subjects)
+
+
+def test_the_oldest_nats_with_limited_pulls_works(start_own_nats, deploy, consume):
+    """Version 2.10 has no atomic batches, and an operator may limit the size of pulls."""
+
+    def start_old(*arguments, extra_config, **options):
+        limits = "jetstream { limits { max_request_batch: 1 } }\n"
+        return start_own_nats(
+            *arguments, extra_config=extra_config + limits, version=OLD_SERVERS[0], **options
+        )
+
+    stream = LinkedStream(start_old, deploy)
+    stream.insert([1, 2])
+    stream.insert([3], text=_LARGE)
+    positions = consume(stream.nats).read(3).expect("id", [1, 2, 3]).kill()
+    stream.insert([1], "orders")
+    stream.insert([4])
+    consume(stream.nats, positions).run().expect("id", [4])
+
+
+# --- lost changes --------------------------------------------------------------------------------
+
+
+def _expect_loss(stream, consume, remove):
+    """Let `remove` take events that consumers haven't read: both paused ones and stopped ones."""
+    stream.insert(range(3))
+    paused = consume(stream.nats).read(3)
+    positions = [each.position for each in paused]
+    stream.insert(range(3, 9))
+    remove()
+    stream.insert([9])
+    for consumers in (paused, consume(stream.nats, positions)):
+        consumers.expect_error("changes_lost", naming="mnc snapshot")
+        for each in consumers:
+            assert 9 not in [change["id"] for change in each.items], each.language
+
+
+def test_expiry_under_a_slow_consumer_is_an_error(stream, consume):
+    """An old marker stays in the stream, so the first sequence number doesn't reveal this."""
+
+    def expire():
+        stream.limit(max_age=10**9)
+        stream.wait_expired()
+
+    _expect_loss(stream, consume, expire)
+
+
+@pytest.mark.parametrize("limit", [{"max_msgs": 4}, {"max_bytes": 600}], ids=["count", "size"])
+def test_a_limit_that_removes_unread_messages_is_an_error(limit, unlinked, consume):
+    """Without links, only the stream's first sequence number reveals this."""
+    _expect_loss(unlinked, consume, lambda: unlinked.limit(**limit))
+
+
+@pytest.mark.parametrize("purge", [{"keep": 2}, {"filter": "cs.users.>"}], ids=["all", "subject"])
+def test_a_purge_of_unread_messages_is_an_error(purge, stream, consume):
+    """A purge by subject leaves the stream's first sequence number as it is."""
+    _expect_loss(stream, consume, lambda: stream.ask("STREAM.PURGE.cs", purge))
+
+
+def test_the_removal_of_one_unread_message_is_an_error(linked, consume):
+    """Only the link of the next event reveals this."""
+    erase = {"filter": "cs.users.*.5"}
+    _expect_loss(linked, consume, lambda: linked.ask("STREAM.PURGE.cs", erase))
+
+
+def test_a_removal_from_the_first_backlog_is_an_error(linked, consume):
+    """A gap from before a consumer's start is tolerated, so links don't reveal this one."""
+    linked.insert(range(1100))  # more than one pull
+    consumers = consume(linked.nats).read(1)
+    linked.ask("STREAM.PURGE.cs", {"filter": "cs.users.*.1099"})
+    linked.insert([2000, 2001])
+    consumers.expect_error("changes_lost")
+
+
+def test_the_loss_of_the_last_event_is_an_error(linked, consume):
+    """No later event may ever come to reveal it."""
+    linked.limit(max_age=15 * 10**9)  # so that quiet consumers check every three seconds
+    linked.insert([1])
+    paused = consume(linked.nats).read(1)
+    positions = [each.position for each in paused]
+    linked.insert([2])
+    linked.ask("STREAM.PURGE.cs", {"filter": "cs.users.*.2"})
+    for consumers in (paused.run(), consume(linked.nats, positions).run()):
+        consumers.expect_error("changes_lost")
+
+
+def test_a_recreated_stream_is_an_error(unlinked, consume):
+    """The new stream has the same sequence numbers for other messages."""
+
+    def recreate():
+        unlinked.ask("STREAM.DELETE.cs")
+        unlinked.create()
+        unlinked.insert(range(10, 30))
+
+    _expect_loss(unlinked, consume, recreate)
+
+
+def test_a_restored_stream_is_an_error(unlinked, consume, tmp_path):
+    """It keeps its time of creation, and may have grown past the position with other messages."""
+    unlinked.insert([1])
+    store = unlinked.nats.data_dir / "jetstream"
+    unlinked.nats.stop()
+    shutil.copytree(store, tmp_path / "backup")
+    unlinked.restart_nats()
+    unlinked.insert([2, 3])
+    paused = consume(unlinked.nats).read(3)
+    positions = [each.position for each in paused]
+    unlinked.nats.kill()
+    shutil.rmtree(store)
+    shutil.copytree(tmp_path / "backup", store)
+    unlinked.restart_nats()
+    consume(unlinked.nats, positions).expect_error("changes_lost")
+    unlinked.insert([4, 5, 6])
+    paused.expect_error("changes_lost")
+
+
+def test_a_new_consumer_can_require_the_complete_history(linked, consume):
+    """Otherwise a new copy would silently lack the documents whose events have expired."""
+    linked.insert([1, 2])
+    consume(linked.nats, complete=True).run().expect("id", [1, 2]).kill()
+    linked.limit(max_age=10**9)
+    linked.wait_expired()
+    consume(linked.nats, complete=True).expect_error("history_incomplete", naming="mnc snapshot")
+    linked.limit(max_age=0)
+    linked.insert([3])
+    consume(linked.nats, complete=True).expect_error("history_incomplete")
+    consume(linked.nats).run().expect("id", [3])
+
+
+# --- no false alarms -----------------------------------------------------------------------------
+
+
+def test_a_quiet_consumer_moves_past_other_collections(unlinked, consume):
+    """Otherwise the expiry of their messages would look like a loss."""
+    unlinked.limit(max_age=10 * 10**9)
+    consumers = consume(unlinked.nats).run().wait(lambda it: it.reports, "a position")
+    unlinked.insert([1])
+    unlinked.insert(range(5), "orders")
+    wait_until(lambda: not unlinked.events("orders"), timeout_s=60, what="the events to expire")
+    unlinked.insert([2])
+    consumers.expect("id", [1, 2])
+
+
+def test_the_removal_of_what_was_read_is_no_error(linked, consume):
+    """A consumer may be away for longer than `max_age` if its collection doesn't change."""
+    linked.insert([1, 2])
+    paused = consume(linked.nats).read(2)
+    positions = [each.position for each in paused]
+    linked.ask("STREAM.PURGE.cs", {"filter": "cs.users.*.2"})
+    linked.insert([1], "orders")
+    linked.limit(max_age=3 * 10**9)
+    wait_until(lambda: not linked.events("orders"), what="the events to expire")
+    restarted = consume(linked.nats, positions).run().wait(lambda it: it.reports, "a position")
+    linked.limit(max_age=0)
+    linked.insert([3])
+    paused.run().expect("id", [1, 2, 3])
+    restarted.expect("id", [3])
+
+
+def test_replaced_markers_are_no_error(linked, consume):
+    """A consumer of the whole stream receives markers, and each replaces the one before it."""
+    linked.insert([1])
+    consumers = consume(linked.nats, user="admin", subject=">")
+    consumers.read(len(read_messages(linked.nats.url, "cs")))
+    positions = consumers.kill()
+    linked.insert([2])
+    consume(linked.nats, positions, user="admin", subject=">").run().wait(
+        lambda it: "cs.users.insert.2" in [item["subject"] for item in it.items], "the event"
+    )
+
+
+def test_replaced_values_in_a_bucket_are_no_error(unlinked, consume):
+    """Each new value of the oldest key moves the bucket's first sequence number."""
+    bucket = {"name": "KV_users", "subjects": ["$KV.users.>"], "max_msgs_per_subject": 1}
+    unlinked.ask("STREAM.CREATE.KV_users", bucket)
+    publish_message(unlinked.nats.url, "$KV.users.ann", b"{}")
+    consumers = consume(unlinked.nats, user="admin", stream="KV_users", subject=">").read(1)
+    for _ in range(3):
+        publish_message(unlinked.nats.url, "$KV.users.ann", b"{}")
+    consumers.run().expect("sequence", [1, 4])
+
+
+# --- permissions and arguments -------------------------------------------------------------------
+
+
+def test_each_missing_permission_is_an_error(start_own_nats, deploy, consume):
+    """The error names the subject. This also shows that the manual lists nothing unnecessary."""
+    needed = manual_permissions()
+    missing = {f"lacks{number}": subject for number, subject in enumerate(needed["publish"])}
+    users = {
+        user: needed | {"publish": [it for it in needed["publish"] if it != subject]}
+        for user, subject in missing.items()
+    }
+    users["no_inbox"] = needed | {"subscribe": ["_INBOX_other.>"]}
+    stream = LinkedStream(start_own_nats, deploy, users)
+    stream.insert([1], text=_LARGE)
+    started = {user: consume(stream.nats, user=user).run() for user in users}
+    for user, subject in (missing | {"no_inbox": "_INBOX.>"}).items():
+        pattern = re.escape(subject).replace(r"\*", r"[\w*-]+").removesuffix(">")
+        started[user].expect_error("permission_denied", naming=pattern)
+    consume(stream.nats, subject="cs.orders.>").expect_error("permission_denied", naming="orders")
+
+
+def test_setups_of_version_1_0_keep_working(start_own_nats, consume):
+    """Their positions are shorter, and their users may not read markers."""
+    publish = [
+        "$JS.API.STREAM.INFO.cs",
+        "$JS.API.CONSUMER.CREATE.cs.*.cs.users.>",
+        "$JS.API.CONSUMER.MSG.NEXT.cs.*",
+    ]
+    unnamed = [publish[0], "$JS.API.CONSUMER.CREATE.cs", publish[2]]
+    stream = UnlinkedStream(
+        start_own_nats, old={"publish": publish}, old_javascript={"publish": unnamed}
+    )
+    stream.insert([1])
+    position = consume(stream.nats).read(1).kill()[0].split("@")
+    stream.insert([2])
+    for fields in (2, 3):
+        positions = ["@".join(position[:fields])] * 3
+        consumers = consume(stream.nats, positions, user="old", subject="cs.users.>")
+        consumers.run().expect("subject", ["cs.users.insert.2"])
+    _, javascript, _ = consume(stream.nats, user="old_javascript", subject="cs.users.>").run()
+    javascript.wait(lambda it: len(it.items) == 2, "the messages")
+
+
+def test_large_payloads_are_read_with_the_permissions_of_version_1_0(
+    start_own_nats, deploy, consume
+):
+    """The object stores of the NATS libraries need other permissions than the manual's."""
+    permissions = {"publish": {"deny": ["$JS.API.CONSUMER.MSG.NEXT.OBJ_cs_payloads.*"]}}
+    stream = LinkedStream(start_own_nats, deploy, {"old": permissions})
+    stream.insert([1], text=_LARGE)
+    consume(stream.nats, user="old").run().expect("document", [{"_id": 1, "text": _LARGE}])
+
+
+def test_bad_arguments_are_errors(unlinked, consume):
+    """A damaged position must not restart the stream, nor a wrong name cause an endless wait."""
+    consume(unlinked.nats, ["7", "7@x", "1@2@3@4"]).expect_error("other", naming="position")
+    consume(unlinked.nats, user="admin", stream="typo").expect_error("other", naming="not found")
+
+
+# --- packages ------------------------------------------------------------------------------------
+
+
+def test_the_programs_of_the_manual_print_changes(unlinked, drivers, tmp_path):
+    """A new user copies one of them first."""
+    manual = (_ROOT / "docs" / "clients.md").read_text()
+    manual = manual.replace("nats://127.0.0.1:4222", unlinked.nats.url)
+    unlinked.insert(["ann"])
+    for language, tag, name in [
+        ("python", "python", "manual.py"),
+        ("javascript", "js", "manual.mjs"),
+        ("go", "go", "manual/main.go"),
+    ]:
+        *runtime, driver = drivers[language]
+        program = driver.parent / name
+        program.parent.mkdir(exist_ok=True)
+        program.write_text(manual.partition(f"```{tag}\n")[2].partition("```")[0])
+        if language == "go":
+            run_tool("go", "build", cwd=program.parent)
+            program = program.with_name("manual")
+        output = tmp_path / f"{language}.txt"
+        with output.open("wb") as file, subprocess.Popen([*runtime, program], stdout=file) as run:
+            try:
+                wait_until(output.read_text, timeout_s=60, what=f"a change in {language}")
+            finally:
+                run.kill()
+        assert output.read_text().startswith("upsert"), language
+
+
+def test_the_packages_have_one_version_and_their_types(client_packages):
+    """The manual's commands name that version, and type checkers accept imports of the clients."""
+    with zipfile.ZipFile(client_packages["python"]) as wheel:
+        assert "mnc_client/py.typed" in wheel.namelist()
+    with tarfile.open(client_packages["javascript"]) as archive:
+        package = json.load(archive.extractfile("package/package.json"))
+        assert {f"package/{name}" for name in package["files"]} <= {*archive.getnames()}
+    assert package["version"] == CLIENT_VERSION
+    manual = (_ROOT / "docs" / "clients.md").read_text()
+    assert all(name in manual for name in CLIENT_PACKAGES.values())
+
+
+def test_the_typescript_declarations_are_up_to_date(tmp_path):
+    """They describe the source, which passes strict checks; if not, run `npm run types`."""
+    folder = copy_clients(tmp_path) / "clients" / "javascript"
+    declarations = folder / "mnc-client.d.mts"
+    committed = declarations.read_text()
+    run_tool("npm", "install", "--no-audit", "--prefer-offline", cwd=folder)
+    run_tool("npm", "run", "types", cwd=folder)
+    assert declarations.read_text() == committed
