@@ -1,0 +1,180 @@
+"""The TypeScript example keeps a Meilisearch index equal to a collection."""
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+
+import httpx
+import pytest
+from bson import ObjectId
+from tests.conformance.harness import nats_config
+from tests.consumers import copy_clients, require_current_node, run_tool
+from tests.jetstream import ask_jetstream
+from tests.programs import install_meilisearch
+from tests.servers import login
+from tests.waiting import wait_until
+
+from mnc.embedded.servers import ServerProcess, free_port
+from mnc.encode.bson_json import to_plain_json
+
+pytestmark = pytest.mark.slow
+
+_API_KEY = "a-key-for-this-test-only"
+_SETTINGS = {
+    "NATS_STREAM_NAME": "cs",
+    "NATS_PAYLOAD": "document",
+    "MONGO_SNAPSHOT": "when_needed",
+    "MONGO_WATCH_OPERATIONS": "insert,update,replace,delete,drop,rename,dropDatabase,"
+    "snapshotBegin,snapshotEnd",
+}
+
+
+@pytest.fixture(scope="module")
+def example(tmp_path_factory):
+    """Return the example's folder, with its packages installed."""
+    require_current_node()
+    folder = copy_clients(tmp_path_factory.mktemp("search")) / "examples" / "typescript"
+    run_tool("npm", "install", "--no-audit", "--prefer-offline", cwd=folder)
+    return folder
+
+
+class Meilisearch:
+    def __init__(self, folder, http):
+        self._folder, self._http, self._port = folder, http, free_port()
+        self.url = f"http://127.0.0.1:{self._port}"
+        folder.mkdir()
+        self.start()
+
+    def start(self):
+        command = [install_meilisearch(), "--no-analytics", "--master-key", _API_KEY]
+        command += ["--http-addr", f"127.0.0.1:{self._port}", "--log-level", "WARN"]
+        command += ["--db-path", self._folder / "data", "--dump-dir", self._folder / "dumps"]
+        self.server = ServerProcess("meilisearch", command, port=self._port, data_dir=self._folder)
+        self.server.wait_until(self._is_healthy)
+
+    def _is_healthy(self):
+        try:
+            return self.ask("GET", "/health") == {"status": "available"}
+        except httpx.TransportError:
+            return False
+
+    def ask(self, method, path):
+        return self._http.request(method, self.url + path).json()
+
+    def last_write(self):
+        return self.ask("GET", "/tasks?types=documentAdditionOrUpdate&limit=1")["from"]
+
+    def documents(self, index):
+        return self.ask("GET", f"/indexes/{index}/documents?limit=10000").get("results", [])
+
+
+@pytest.fixture
+def meilisearch(tmp_path):
+    with ExitStack() as cleanup:
+        http = httpx.Client(
+            headers={"Authorization": f"Bearer {_API_KEY}"},
+            limits=httpx.Limits(max_keepalive_connections=0),
+            timeout=30,
+            trust_env=False,
+        )
+        instance = Meilisearch(tmp_path / "meilisearch", cleanup.enter_context(http))
+        cleanup.callback(lambda: instance.server.kill())  # noqa: PLW0108 - a restart replaces it
+        yield instance
+
+
+@contextmanager
+def _running(example, *urls, log):
+    """Run the example until it is killed at the end; yield a function that waits while it runs."""
+    command = ["node", "index_users.ts", *urls]
+    environ = {"PATH": os.environ["PATH"], "MEILISEARCH_API_KEY": _API_KEY}
+    with log.open("wb") as errors:
+        process = subprocess.Popen(command, cwd=example, env=environ, stderr=errors)
+
+    def wait_for(condition, what):
+        def holds():
+            assert process.poll() is None, log.read_text()
+            return condition()
+
+        wait_until(holds, timeout_s=90, what=what)
+
+    try:
+        yield wait_for
+    finally:
+        process.kill()
+        process.wait()
+
+
+def test_the_example_compiles_with_generated_types(example, monkeypatch):
+    """Its types are what `mnc config --events` generates, and they fit the client's types."""
+    committed = (example / "users.d.ts").read_text()
+    required = {"MONGO_URI": "mongodb://127.0.0.1/shop", "MONGO_WATCH_COLLECTIONS": "users"}
+    for name, value in (required | _SETTINGS).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    run_tool("npm", "run", "types", cwd=example)
+    assert (example / "users.d.ts").read_text() == committed
+    run_tool("npm", "run", "check", cwd=example)
+
+
+def test_an_index_equals_its_collection(example, meilisearch, deploy, start_own_nats, tmp_path):
+    """Through kills of the example and of Meilisearch, lost changes, a snapshot and a drop."""
+    nats = start_own_nats(extra_config=nats_config())
+    deployment = deploy(nats_server=nats, collections=["users"], make_stream=False, **_SETTINGS)
+    users = deployment.db["users"]
+    ids = (*range(20), "42", "ann@example.com", "", "x" * 200, 2.5, ObjectId(), {"tenant": 1})
+    users.insert_many({"_id": each, "name": "Ann", "n": 0, "_vectors": "text"} for each in ids)
+    deployment.start_ready()
+    log = tmp_path / "example.log"
+    running = partial(_running, example, login(nats.url, "reader"), meilisearch.url, log=log)
+
+    def equals():
+        indexed = [entry["document"] for entry in meilisearch.documents("users")]
+        stored = [json.loads(to_plain_json(document)) for document in users.find()]
+        return sorted(indexed, key=json.dumps) == sorted(stored, key=json.dumps)
+
+    def snapshot():
+        assert deployment.run("snapshot", "users", "--wait").returncode == 0
+
+    with running() as wait_for:
+        wait_for(equals, "the first snapshot")
+        users.insert_one({"_id": "bob", "name": "Robert", "text": "x" * 1_200_000})
+        wait_for(equals, "a large document")
+    (hit,) = meilisearch.ask("GET", "/indexes/users/search?q=robrt")["hits"]
+    assert hit["document"]["_id"] == "bob"
+    users.delete_one({"_id": "bob"})
+
+    for number in range(3):  # each run is killed as soon as it has queued a write
+        users.delete_one({"_id": number})
+        for _ in range(20):
+            users.update_many({}, {"$inc": {"n": 1}})
+        before = meilisearch.last_write()
+        with running() as wait_for:
+            wait_for(lambda before=before: meilisearch.last_write() != before, "a write")
+    with running() as wait_for:
+        wait_for(equals, "the changes")
+        meilisearch.server.kill()
+        users.update_many({}, {"$inc": {"n": 1}})
+        wait_for(lambda: "waiting for Meilisearch" in log.read_text(), "the outage")
+        meilisearch.start()
+        wait_for(equals, "the changes during the outage")
+
+    users.delete_one({"_id": 15})  # the purge removes this event before the example reads it
+    snapshot()
+    assert ask_jetstream(nats.url, "STREAM.PURGE.cs", {"filter": "cs.users.>"})["purged"]
+    with running() as wait_for:
+        wait_for(lambda: "run `mnc snapshot users`" in log.read_text(), "a report of the loss")
+        assert not equals()
+        snapshot()
+        wait_for(equals, "the snapshot")
+        users.drop()
+        users.insert_one({"_id": 1, "name": "Eve"})
+        wait_for(equals, "the new collection")
+
+    meilisearch.ask("DELETE", "/indexes/users")
+    wait_until(lambda: not meilisearch.documents("users"), what="the index to be deleted")
+    with running() as wait_for:
+        wait_for(equals, "a rebuilt index")
