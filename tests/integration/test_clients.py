@@ -202,13 +202,14 @@ def test_a_server_that_stands_still_hides_no_message(start_own_nats, monkeypatch
     assert _next(nats.url)[0] == ["1"]
 
 
-def test_a_message_that_is_lost_on_the_way_comes_again(start_own_nats, monkeypatch):
+@pytest.mark.parametrize("lost", [b"2", b"3"], ids=["in the middle", "at the end"])
+def test_a_message_that_is_lost_on_the_way_comes_again(lost, start_own_nats, monkeypatch):
     """A connection that breaks drops messages that the server counts as delivered."""
     url = start_own_nats().url
     _make(url, "cs", "cs.>")
     for number in (1, 2, 3):
         publish_message(url, f"cs.users.insert.{number}")
-    process, to_drop = Client._process_msg, {b"cs.users.insert.2"}
+    process, to_drop = Client._process_msg, {b"cs.users.insert." + lost}
 
     async def drop_once(client, sid, subject, *rest):
         if bytes(subject) in to_drop:

@@ -1,4 +1,4 @@
-"""What only the Python client has: its package, its shortcuts for payloads, and old positions."""
+"""What only the Python client has: its package, its shortcuts for payloads, and its pulls."""
 
 import asyncio
 import json
@@ -99,6 +99,22 @@ def test_a_purge_in_the_first_backlog_is_an_error(arrivals, url, monkeypatch):
 
     with pytest.raises(ChangesLostError):
         _run(url, read)
+
+
+def test_a_message_that_somebody_else_pulls_comes_again(url):
+    """The permission to pull applies to all consumers of a stream."""
+    publish_message(url, "cs.users.insert.1")
+
+    async def read(jetstream):
+        async with aclosing(follow(jetstream, "cs", "cs.users.>")) as batches:
+            await anext(batches)
+            for number in (2, 3):
+                await jetstream.publish(f"cs.users.insert.{number}")
+            (consumer,) = await jetstream.consumers_info("cs")
+            await (await jetstream.pull_subscribe_bind(consumer.name, "cs")).fetch(1)
+            return [message.subject for message in (await anext(batches))[0]]
+
+    assert _run(url, read) == ["cs.users.insert.2", "cs.users.insert.3"]
 
 
 @pytest.mark.slow
