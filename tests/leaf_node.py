@@ -3,7 +3,8 @@
 import re
 
 _HUB = """
-server_name: hub, jetstream {{ domain: hub }}, leafnodes {{ listen: "127.0.0.1:-1" }}
+server_name: hub, jetstream {{ domain: hub }}
+leafnodes {{ listen: "127.0.0.1:-1", no_advertise: true }}
 no_auth_user: app
 accounts {{ APP {{ jetstream: enabled, users: [{{user: app, password: app}}], {limits} }} }}
 """

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 import trio
 from tests.fakes.values import token
-from tests.injection.faults import Cut, Trap
+from tests.injection.faults import Cut, Throttle, Trap
 from tests.injection.proxy import Proxy, nats_url
 from tests.jetstream import change_stream, create_stream, publish_message
 from tests.leaf_node import LeafNode, leaf_port
@@ -205,7 +205,9 @@ async def test_the_limit_of_a_hub_is_found_and_named(start_own_nats, start_strea
     assert leaf.disconnects == 2
 
 
-async def test_an_outage_of_the_hub_is_not_taken_for_a_limit(nursery, start_own_nats, start_stream):
+async def test_a_bad_link_to_the_hub_is_not_taken_for_a_limit(
+    nursery, start_own_nats, start_stream
+):
     """With NATS_OVERSIZE=deadletter, that would skip an event that the stream can store."""
     links = []
 
@@ -220,4 +222,12 @@ async def test_an_outage_of_the_hub_is_not_taken_for_a_limit(nursery, start_own_
     batch = _batch("users", 1, size_bytes=400_000)
     with pytest.raises(SinkError):
         await stream.publish(batch)
-    assert await stream.publish(batch)
+    fence = await stream.publish(batch)
+
+    # On a slow link, probes would take several times as long as the event.
+    links[0].inject(Throttle(bytes_per_s=200_000))
+    sent_bytes = links[0].statistics().bytes_to_server
+    with pytest.raises(SinkError):
+        await stream.publish(_batch("users", 2, fence=fence))
+    assert links[0].statistics().bytes_to_server - sent_bytes < 1.1 * _LARGE_BYTES
+    assert (await stream.read_position("users")).position.token == token(2)

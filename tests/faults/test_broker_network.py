@@ -126,9 +126,10 @@ def test_slow_link_carries_large_documents(deploy, link):
     The proxy's buffers hide the movement at first, so a connection may be given up once.
     """
     deployment = deploy(NATS_SERVER_URL=nats_url(link.port))
-    deployment.start_ready()
+    connector = deployment.start_ready()
 
     def stored_bytes():
+        assert connector.get("/status").status_code == 200  # it doesn't wait for the link
         info = ask_jetstream(deployment.nats_url, f"STREAM.INFO.{deployment.stream}")
         return info["state"]["bytes"]
 

@@ -86,21 +86,27 @@ class HubLimit:
                 pass
         if self.max_bytes is not None and size_bytes > self.max_bytes:
             raise SinkUnavailableError("a message is over the max_payload of the leaf node's hub")
+        late_acks = session.late_acks
         try:
             yield
         except (OutcomeUnknownError, SinkUnavailableError) as error:
             if error.code is None:  # JetStream hasn't answered
                 async with self._measuring:
                     with suppress(OutcomeUnknownError, SinkUnavailableError):  # just an outage
-                        await self._measure(session, stream, size_bytes)
+                        await self._measure(session, stream, size_bytes, late_acks=late_acks)
             raise
         self._passed_bytes = max(self._passed_bytes, size_bytes - _ESTIMATE_ERROR_BYTES)
 
-    async def _measure(self, session: NatsSession, stream: str, failed_bytes: int) -> None:
+    async def _measure(
+        self, session: NatsSession, stream: str, failed_bytes: int, *, late_acks: int
+    ) -> None:
+        """`late_acks` is the session's count from before the message was sent."""
         if self.max_bytes is not None or self.is_known_to_pass(failed_bytes):
             return
         subject = f"$JS.API.STREAM.INFO.{stream}"
         await _wait_for_answer(session, subject)
+        if session.late_acks > late_acks:  # the link is just slow, and probes would occupy it
+            return
         for size_bytes in probe_sizes(self._passed_bytes, failed_bytes):
             if not await _passes(session, subject, size_bytes):
                 break

@@ -118,6 +118,11 @@ class NatsSession:
         return self._require_client().server_id
 
     @property
+    def late_acks(self) -> int:
+        """How many messages JetStream has acknowledged after their timeout."""
+        return self._pending.late_acks
+
+    @property
     def server_name(self) -> str:
         """The name of the connected server."""
         return self._require_client().server_name

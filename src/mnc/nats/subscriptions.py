@@ -106,6 +106,8 @@ class PendingRequests:
         """Receives all answers."""
         self._numbers = count(1)
         self._requests: dict[str, _Request] = {}
+        self.late_acks = 0
+        """How many messages JetStream has acknowledged after their request had ended."""
 
     def new_inbox(self) -> str:
         """Return the subject for the answer to a new request."""
@@ -172,7 +174,9 @@ class PendingRequests:
     def receive(self, message: Msg) -> None:
         """Pass an answer to its request, if that still waits."""
         request = self._requests.get(message.subject)
-        if request is not None and (request.accepts is None or request.accepts(message)):
+        if request is None:
+            self.late_acks += message.data.startswith(b'{"stream"')
+        elif request.accepts is None or request.accepts(message):
             request.answer = message
             request.done.set()
 

@@ -148,9 +148,10 @@ class ServiceProbes:
         counts = Counter[str]()
         try:
             for name in self.streams:
-                api = StreamApi(self.session, stream=name, timeout_s=1.0)
-                counts.update(await count_dead_letters(api))
-        except SinkError:
+                # Not the request's own timeout, which would wait behind events on a slow link.
+                with trio.fail_after(1):
+                    counts.update(await count_dead_letters(StreamApi(self.session, stream=name)))
+        except (SinkError, trio.TooSlowError):
             return None
         return counts
 
