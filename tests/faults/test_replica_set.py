@@ -452,3 +452,21 @@ def test_a_cursor_is_closed_on_the_member_that_is_left(cluster, deploy):
             return [cursor for client in clients for cursor in client.admin.aggregate(stages)]
 
     wait_until(lambda: not open_cursors(), what="all cursors to be closed")
+
+
+def test_a_known_cause_is_only_a_warning_while_nothing_waits_for_it(cluster, deploy):
+    """The member that is read falls behind, but the only collection is paused."""
+    deployment = deploy(mongod=cluster, collections=("users",))
+    name, _ = cluster.secondaries()
+    cluster.configure(name, tags={"use": "analytics"})
+    uri = cluster.outside_uri(deployment.database, reading=READING_ONE)
+    connector = deployment.start_ready(MONGO_URI=uri)
+    assert deployment.run("pause", "users").returncode == 0
+    connector.wait_for_log("lane.paused")
+
+    def warns():
+        return any("behind the primary" in it for it in connector.get("/status").json()["warnings"])
+
+    with deployment.writer(seed=9, pause_s=0.1), cluster.replication_stopped(name):
+        wait_until(warns, timeout_s=READY_S, what="a warning about the member")
+        assert not connector.reasons()

@@ -6,7 +6,7 @@ complete, so this looks at their common effect. Every reply has a resume token, 
 events, and in a healthy cluster that token follows the cluster time. A reader has *stalled* if its
 position stays the same for too long, while the cluster time is ahead of it.
 
-Lag is not a stall: a reader that works off a backlog, or reads a delayed secondary, is far behind,
+Lag is not a stall: a reader that works off a backlog, or reads a lagging secondary, is far behind,
 but its position moves. In an idle replica set, the cluster time doesn't pass the position. A reader
 under backpressure doesn't ask MongoDB at all, so then the lane that it waits for has to move.
 """
