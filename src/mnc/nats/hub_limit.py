@@ -105,9 +105,10 @@ class HubLimit:
             return
         subject = f"$JS.API.STREAM.INFO.{stream}"
         await _wait_for_answer(session, subject)
-        if session.late_acks > late_acks:  # the link is just slow, and probes would occupy it
-            return
+        await trio.sleep(_ANSWER_S)  # a late acknowledgement may follow that answer
         for size_bytes in probe_sizes(self._passed_bytes, failed_bytes):
+            if session.late_acks > late_acks:  # the link is just slow, and probes would occupy it
+                return
             if not await _passes(session, subject, size_bytes):
                 break
             self._passed_bytes = max(self._passed_bytes, size_bytes)
