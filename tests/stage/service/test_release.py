@@ -279,6 +279,18 @@ async def test_a_collection_that_is_recreated_at_once_keeps_its_lane():
 
 
 @virtual_time
+async def test_a_collection_that_is_dropped_before_it_is_found_is_published():
+    """Its whole life is in one reply of discovery's change stream."""
+    servers = _Servers()
+    async with servers.instance():
+        await trio.sleep(1)
+        servers.source.insert("tenant_1", 3)
+        servers.source.drop("tenant_1")
+        await trio.sleep(1)
+        servers.assert_exact("tenant_1")
+
+
+@virtual_time
 async def test_unpublished_events_delay_the_release():
     servers = _Servers()
     async with servers.instance() as instance:
