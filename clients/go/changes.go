@@ -31,6 +31,7 @@ const (
 	SnapshotBegin Action = "snapshot_begin" // every existing document follows
 	SnapshotEnd   Action = "snapshot_end"   // remove the documents without a change since SnapshotBegin
 	None          Action = "none"           // no document is affected, as with createIndexes
+	Unreadable    Action = "unreadable"     // the copy is incomplete; see ChangeFollower.ReturnUnreadable
 )
 
 // Change is one change of a collection.
@@ -48,6 +49,8 @@ type Change struct {
 	// Sequence is the message's sequence number in the stream.
 	Sequence uint64
 	Message  jetstream.Msg
+	// Err says why the change is Unreadable.
+	Err error
 }
 
 // ChangeFollower reads a collection's changes in order. It works with any NATS_SUBJECT and any
@@ -62,6 +65,8 @@ type ChangeFollower struct {
 	// Position and Complete work as in Follower.
 	Position string
 	Complete bool
+	// ReturnUnreadable turns ErrDamagedPayload and ErrNoDocument into changes with the action Unreadable.
+	ReturnUnreadable bool
 
 	cursor cursor
 }
@@ -95,6 +100,9 @@ func (f *ChangeFollower) Next(ctx context.Context) ([]Change, error) {
 		}
 		if err == nil {
 			change, err = toChange(message, payload, f.cursor.reader.mayOmitDocuments)
+		}
+		if f.ReturnUnreadable && (errors.Is(err, ErrDamagedPayload) || errors.Is(err, ErrNoDocument)) {
+			change, err = Change{Action: Unreadable, Sequence: uint64(message.seq), Message: message, Err: err}, nil
 		}
 		if err != nil && len(changes) > 0 {
 			break // the next call reports the error

@@ -61,7 +61,7 @@ var (
 	// ErrDamagedPayload means that a large payload is missing from the object store, or differs
 	// from what was published.
 	ErrDamagedPayload = errors.New("a large payload is damaged " +
-		"(run `mnc snapshot` for the collection, and continue after this message)")
+		"(skip this message with ReturnUnreadable, and run `mnc snapshot` for the collection)")
 
 	// errUnavailable never reaches the caller: the request is retried.
 	errUnavailable = errors.New("NATS is unavailable, or a reply was lost")

@@ -45,16 +45,19 @@ export function follow(connection: NatsConnection, stream: string, options?: Sta
  * payloads. `collection` is named as in MONGO_WATCH_COLLECTIONS: `users`, or `crm.users`.
  *
  * Behaves like `follow`, and also throws DamagedPayloadError and NoDocumentError, after yielding
- * the changes before that message.
+ * the changes before that message. With `yieldUnreadable`, such a message becomes a change with the
+ * action `unreadable` instead.
  *
  * @template [Document=Record<string, unknown>] The type of the documents, which isn't validated.
  * @param {NatsConnection} connection
  * @param {string} stream
  * @param {string} collection
- * @param {StartOptions & RequestOptions} [options]
+ * @param {StartOptions & RequestOptions & {yieldUnreadable?: boolean}} [options]
  * @returns {AsyncGenerator<{changes: Change<Document>[], position: string}, void>}
  */
-export function followChanges<Document = Record<string, unknown>>(connection: NatsConnection, stream: string, collection: string, options?: StartOptions & RequestOptions): AsyncGenerator<{
+export function followChanges<Document = Record<string, unknown>>(connection: NatsConnection, stream: string, collection: string, options?: StartOptions & RequestOptions & {
+    yieldUnreadable?: boolean;
+}): AsyncGenerator<{
     changes: Change<Document>[];
     position: string;
 }, void>;
@@ -210,6 +213,9 @@ export type Change<Document = Record<string, unknown>> = ChangeBase & ((Document
 }) | (DocumentIdentity & {
     action: "delete";
 }) | {
+    action: "unreadable";
+    error: DamagedPayloadError | NoDocumentError;
+} | {
     action: "clear" | "snapshot_begin" | "snapshot_end" | "none";
 });
 export type Reply = Pick<JsMsg, "subject" | "sid" | "data" | "headers" | "json"> & {

@@ -16,6 +16,7 @@ import type { Document as User } from "./users.d.ts";
 
 const STREAM = process.env.NATS_STREAM_NAME || "cs";
 const COLLECTION = "users";
+const INCOMPLETE = `the index is incomplete: run \`mnc snapshot ${COLLECTION}\``;
 const SEARCHABLE: (keyof User)[] = ["name", "city"];
 
 /** The document is nested, because Meilisearch rejects some top-level fields, such as `_vectors`. */
@@ -32,7 +33,7 @@ type Progress = {
   position: string;
   /** A random id of the running snapshot, or an empty string. */
   snapshot: string;
-  /** Whether changes were lost, and no snapshot has repaired the index since. */
+  /** Whether changes were lost or unreadable, and no snapshot has repaired the index since. */
   isIncomplete: boolean;
 };
 
@@ -103,6 +104,10 @@ async function apply(changes: Change<User>[], progress: Progress): Promise<void>
         latest.clear();
         await confirm(entries.deleteAllDocuments());
         break;
+      case "unreadable":
+        Object.assign(progress, { snapshot: "", isIncomplete: true });
+        console.error(`${change.error.message}\n${INCOMPLETE}`);
+        break;
       case "snapshot_begin":
         progress.snapshot = randomUUID();
         break;
@@ -125,9 +130,12 @@ function toEntryKey(key: string): string {
 
 async function follow(): Promise<void> {
   const progress = await load();
-  if (progress.isIncomplete)
-    console.error(`the index is incomplete: run \`mnc snapshot ${COLLECTION}\``);
-  const options = { position: progress.position, complete: !progress.isIncomplete };
+  if (progress.isIncomplete) console.error(INCOMPLETE);
+  const options = {
+    position: progress.position,
+    complete: !progress.isIncomplete,
+    yieldUnreadable: true,
+  };
   try {
     for await (const { changes, position } of followChanges<User>(
       nats,

@@ -18,11 +18,12 @@ type fields = map[string]any
 
 func main() {
 	var options struct {
-		URL, Stream, Subject, Collection, Position string
-		Complete                                   bool
+		URL, Stream, Subject, Collection, Position, Inbox string
+		Complete, Unreadable                              bool
 	}
 	must(0, json.Unmarshal([]byte(os.Args[1]), &options))
-	conn := must(nats.Connect(options.URL, nats.MaxReconnects(-1), nats.ReconnectWait(100*time.Millisecond)))
+	conn := must(nats.Connect(options.URL, nats.CustomInboxPrefix(options.Inbox),
+		nats.MaxReconnects(-1), nats.ReconnectWait(100*time.Millisecond)))
 	js := must(jetstream.New(conn))
 	messages := mnc.Follower{
 		JetStream: js, Stream: options.Stream, Subject: options.Subject,
@@ -30,7 +31,7 @@ func main() {
 	}
 	changes := mnc.ChangeFollower{
 		JetStream: js, Stream: options.Stream, Collection: options.Collection, Subject: options.Subject,
-		Position: options.Position, Complete: options.Complete,
+		Position: options.Position, Complete: options.Complete, ReturnUnreadable: options.Unreadable,
 	}
 	requests, output := bufio.NewScanner(os.Stdin), json.NewEncoder(os.Stdout)
 	for {

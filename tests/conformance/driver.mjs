@@ -23,13 +23,13 @@ function report(fields) {
   console.log(JSON.stringify(fields, exact));
 }
 
-const { url, stream, collection, ...options } = JSON.parse(process.argv[2]);
+const { url, stream, collection, inbox, unreadable, ...options } = JSON.parse(process.argv[2]);
 const { host, username: user, password: pass } = new URL(url);
 const reconnects = { maxReconnectAttempts: -1, reconnectTimeWait: 100 };
-const connection = await connect({ servers: host, user, pass, ...reconnects });
+const connection = await connect({ servers: host, user, pass, inboxPrefix: inbox, ...reconnects });
 const requests = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
 const batches = collection
-  ? mnc.followChanges(connection, stream, collection, options)
+  ? mnc.followChanges(connection, stream, collection, { ...options, yieldUnreadable: unreadable })
   : mnc.follow(connection, stream, options);
 try {
   for (;;) {

@@ -31,14 +31,22 @@ def report(**fields):
     sys.stdout.flush()
 
 
-async def main(*, url, stream, subject, collection, position, complete):
-    connection = await nats.connect(url, max_reconnect_attempts=-1, reconnect_time_wait=0.1)
+async def main(*, url, stream, subject, collection, position, complete, unreadable, inbox):
+    connection = await nats.connect(
+        url, max_reconnect_attempts=-1, reconnect_time_wait=0.1, inbox_prefix=inbox
+    )
     jetstream = connection.jetstream()
     try:
         if collection:
             describe = describe_change
             batches = mnc_client.changes(
-                jetstream, stream, collection, position, complete=complete, subject=subject or None
+                jetstream,
+                stream,
+                collection,
+                position,
+                complete=complete,
+                subject=subject or None,
+                raise_unreadable=not unreadable,
             )
         else:
             describe = describe_message

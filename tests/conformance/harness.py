@@ -2,8 +2,9 @@
 
 Each client has a *driver*, a small program with this protocol:
 
-- Its argument is a JSON object with `url`, `stream`, `subject`, `collection`, `position` and
-  `complete`. With a collection it reads typed changes, otherwise messages.
+- Its argument is a JSON object with `url`, `stream`, `subject`, `collection`, `position`,
+  `complete`, `unreadable` (whether to deliver such changes) and `inbox` (the prefix). With a
+  collection it reads typed changes, otherwise messages.
 - It fetches one batch for each line of its input, so a test decides how slow the consumer is.
   Once its input is closed, it fetches without waiting.
 - It prints one line for each batch, `{"items": [...], "position": "..."}`. After an error it prints
@@ -203,7 +204,13 @@ def consume(drivers, tmp_path):
 
         def start(nats, positions=("", "", ""), *, user="reader", subject="", **options):
             url = nats.url.replace("://", f"://{user}:{user}@")
-            defaults = {"stream": "cs", "collection": "" if subject else "users", "complete": False}
+            defaults = {
+                "stream": "cs",
+                "collection": "" if subject else "users",
+                "complete": False,
+                "unreadable": False,
+                "inbox": "_INBOX",
+            }
             consumers = Consumers()
             for (language, command), position in zip(drivers.items(), positions, strict=True):
                 argument = defaults | options | {"url": url, "subject": subject}

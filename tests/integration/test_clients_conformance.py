@@ -269,8 +269,10 @@ def test_a_message_without_its_document_is_an_error(payload, headers, unlinked, 
 
 def test_a_damaged_large_payload_is_an_error(linked, consume):
     """A consumer never gets a wrong document, a reference in its place, or an endless wait."""
+    linked.insert([0])
     linked.insert([1], text=_LARGE)
-    (event,) = linked.events()
+    linked.insert([2])
+    _, event, _ = linked.events()
     name = json.loads(event.payload)["payload"]["object"]
     bucket, url = "OBJ_cs_payloads", linked.nats.url
     *_, last_chunk = (it for it in read_messages(url, bucket) if ".C." in it.subject)
@@ -283,7 +285,9 @@ def test_a_damaged_large_payload_is_an_error(linked, consume):
     assert linked.ask(f"STREAM.PURGE.{bucket}", {"filter": meta})["purged"] == 1
     consume(linked.nats).expect_error("damaged_payload")
     linked.ask(f"STREAM.DELETE.{bucket}")
-    consume(linked.nats).expect_error("damaged_payload")
+    for each in consume(linked.nats).expect_error("damaged_payload"):
+        assert [change["id"] for change in each.items] == [0], each.language
+    consume(linked.nats, unreadable=True).run().expect("action", ["upsert", "unreadable", "upsert"])
 
 
 # --- kills and outages ---------------------------------------------------------------------------
@@ -554,6 +558,7 @@ def test_each_missing_permission_is_an_error(start_own_nats, deploy, consume):
         pattern = re.escape(subject).replace(r"\*", r"[\w*-]+").removesuffix(">")
         started[user].expect_error("permission_denied", naming=pattern)
     consume(stream.nats, subject="cs.orders.>").expect_error("permission_denied", naming="orders")
+    consume(stream.nats, user="no_inbox", inbox="_INBOX_other").run().expect("id", [1])
 
 
 def test_setups_of_version_1_0_keep_working(start_own_nats, consume):
