@@ -27,9 +27,10 @@ from mnc.capture.route import ByteBudget, Route
 from mnc.encode.event import Encoder
 from mnc.encode.headers import encode_headers
 from mnc.encode.payloads import payload_writer
-from mnc.model import Position, ResumeToken
+from mnc.model import ResumeToken
 from mnc.mongo.decoding import decode_reply
 from mnc.nats.wire_format import encode_events
+from mnc.position.model import Position
 from mnc.process import collect_less_often
 
 _EVENTS = 1000

@@ -7,7 +7,7 @@ from tests.fakes.faults import Script
 from tests.fakes.observer import RecordingObserver
 from tests.fakes.payloads import STOPPING
 from tests.fakes.stream import FakeStream
-from tests.fakes.values import checkpoint
+from tests.fakes.values import checkpoint, marked
 
 from mnc.lane.publisher import Publisher
 from mnc.model import Epoch
@@ -23,7 +23,13 @@ def publisher_of(stream, *, reached=None, epoch=0, **others):
         "rng": random.Random(1),
     }
     reached = reached or checkpoint(0, stream_seq=0)
-    return Publisher(stream=stream, reached=reached, epoch=Epoch(epoch), **usual | others)
+    return Publisher(
+        stream=stream,
+        marker=marked(reached).marker,
+        reached=reached,
+        epoch=Epoch(epoch),
+        **usual | others,
+    )
 
 
 async def stream_with(*faults, **options):

@@ -1,14 +1,13 @@
-"""The types that all stages share: namespaces, positions, backfills and encoded events.
+"""The types that all stages share: namespaces, backfills and encoded events.
 
 They are immutable, and don't depend on the clients of MongoDB and NATS.
 """
 
-import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 from hashlib import sha256
 from operator import attrgetter
-from typing import Any, Final, Literal, NamedTuple, NewType, Self, get_args
+from typing import Final, Literal, NamedTuple, NewType, Self, get_args
 
 from mnc.errors import MncError
 from mnc.raft import NodeId
@@ -74,6 +73,12 @@ BeforeChange = Literal["off", "whenAvailable", "required"]
 PayloadForm = Literal["event", "canonical", "document", "debezium"]
 """What a message contains: MongoDB's change event in relaxed or canonical Extended JSON, the
 document, or Debezium's envelope."""
+
+LostHistory = Literal["stop", "snapshot", "now", "when_needed"]
+"""What to do if the oplog no longer reaches back to a position.
+
+`when_needed` means `snapshot`, unless the events in the stream may be those of another MongoDB.
+"""
 
 EVENT_OVERHEAD_BYTES = 512
 """The memory for an event without payload and headers. Its Python objects measure 460 bytes."""
@@ -156,9 +161,6 @@ def collection_key(database: str, collection: str, *, home: str) -> str:
 UNKNOWN_QUERY: Final = "?"
 """The query of a snapshot whose position was read from the stream: only MongoDB has its text."""
 
-_UNTIL_MAX_CHARS: Final = 1024
-"""A longer `Snapshot.until` isn't stored, so that it can't make a marker too large."""
-
 
 class Snapshot(NamedTuple):
     """The progress of a snapshot, which reads documents in the order of their `_id`.
@@ -217,7 +219,7 @@ class Rewind(NamedTuple):
     events: int = 0
     """How many changes have been published."""
     request: int | None = None
-    """The number of the request that the rewind answers; None if an earlier version began it."""
+    """The number of the request that the rewind answers, if that is known."""
 
     @property
     def token(self) -> ResumeToken:
@@ -245,233 +247,6 @@ def _token(since: ResumeToken, count: int, last: str) -> ResumeToken:
 
 def _end(since: ResumeToken) -> ResumeToken:
     return ResumeToken(f"{since.data}T{CUT}")
-
-
-def write_backfill(backfill: Backfill, *, with_query: bool) -> dict[str, object]:
-    """Return the fields that are stored of a backfill: `since`, `documents` and `after`.
-
-    A rewind adds `replayed`, and `request` is the number of the last one that it answers or
-    follows. `documentsPerS` is there only if a snapshot has its own speed.
-
-    Only MongoDB stores the query, because consumers of the stream may not know what it contains.
-    """
-    fields: dict[str, object] = {"since": backfill.since.data}
-    if isinstance(backfill, Rewind):
-        # Versions that don't know rewinds read a snapshot.
-        fields |= {"documents": backfill.events, "after": "", "replayed": backfill.replayed.data}
-    else:
-        fields |= {"documents": backfill.documents, "after": backfill.after}
-        if backfill.where:
-            fields |= {"where": backfill.where} if with_query else {"partial": True}
-        if backfill.skipped:
-            fields["skipped"] = backfill.skipped
-        if backfill.documents_per_s is not None:
-            fields["documentsPerS"] = backfill.documents_per_s
-    if backfill.request is not None:
-        fields["request"] = backfill.request
-    return fields
-
-
-def read_backfill(fields: object) -> Backfill:
-    """Read what `write_backfill` returned. Raises KeyError, TypeError or ValueError."""
-    if not isinstance(fields, Mapping):
-        raise TypeError("a backfill is an object")
-    since, count = ResumeToken(str(fields["since"])), int(fields["documents"])
-    request, replayed = _number(fields, "request"), fields.get("replayed")
-    if replayed is not None:
-        return Rewind(since, ResumeToken(str(replayed)), count, request)
-    where = str(fields.get("where", UNKNOWN_QUERY if fields.get("partial") else ""))
-    speed = _number(fields, "documentsPerS")
-    skipped = _number(fields, "skipped") or 0
-    after, until = str(fields["after"]), str(fields.get("until", ""))
-    return Snapshot(since, count, after, where, speed, request, skipped, until)
-
-
-def _number(fields: Mapping[str, object], name: str) -> int | None:
-    value = fields.get(name)
-    if value is None or isinstance(value, int):
-        return value and int(value)  # MongoDB's driver has a class of its own for large ones
-    raise TypeError(f"{name} is a number")
-
-
-# --- positions -----------------------------------------------------------------------------------
-
-
-class Form(NamedTuple):
-    """What has shaped a collection's events, so that its key-value bucket knows which to copy."""
-
-    digest: str
-    """That of the settings."""
-    since: int
-    """The last message that the stream had before the first of these events."""
-    id: str
-    """Another one each time, also if the stream has forgotten events."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Position:
-    """How far a collection is: every event up to and including `token` is stored."""
-
-    token: ResumeToken
-    epoch: Epoch = SINGLE_INSTANCE
-    backfill: Backfill | None = None
-    """The one in progress. `token` is then its `token`, the `begin` of a snapshot, or `since`."""
-    quiet_since: ResumeToken | None = field(default=None, compare=False)
-    """Nothing is left to publish between this token and `token`. None if both are the same."""
-    last_event: ClusterTime | None = field(default=None, compare=False)
-    """The time of its last change, in case `token` isn't that of a change."""
-    database: str | None = field(default=None, compare=False)
-    """The collection's database, which its key may leave out; None if an earlier version didn't
-    store it."""
-    store: str | None = field(default=None, compare=False)
-    """The id of the token documents that the collection has one of; see `MongoCheckpointStore`."""
-    form: Form | None = field(default=None, compare=False)
-    """That of the events from here on; None without a bucket."""
-    is_paused: bool = field(default=False, compare=False)
-    """Whether the collection waits for `mnc resume`."""
-    is_released: bool = field(default=False, compare=False)
-    """Whether a release wrote this marker; see `mnc.nats.released_markers`."""
-
-    @property
-    def known_event(self) -> ClusterTime | None:
-        """The time of an event that this MongoDB must have committed, if one is known.
-
-        If it has no event at that time, it is another cluster, or was restored from a backup.
-        """
-        if self.last_event is not None or self.quiet_since not in {None, self.token}:
-            return self.last_event  # `token` may be that of another collection's change
-        return self.token.event_time
-
-    @property
-    def last_change(self) -> ResumeToken | None:
-        """The token of the event at `known_event`, or only a token with that time."""
-        event = self.known_event
-        if event is None:
-            return None
-        if event == self.quiet_from.event_time:
-            return self.quiet_from
-        return ResumeToken.before(event.seconds, event.increment)
-
-    def advance(self, token: ResumeToken) -> Self:
-        """Return the position after a time without changes of the collection."""
-        event = self.known_event
-        return replace(self, token=token, quiet_since=self.quiet_from, last_event=event)
-
-    @property
-    def quiet_from(self) -> ResumeToken:
-        """`quiet_since`, or `token` if that is None."""
-        return self.quiet_since or self.token
-
-    def begin(self, backfill: Backfill) -> Self:
-        """Return the position at which a backfill begins."""
-        return replace(self.advance(backfill.token), backfill=backfill)
-
-    def end_backfill(self) -> Self:
-        """Return the position after the backfill in progress, without its rest."""
-        if self.backfill is None:
-            return self
-        return replace(self.advance(self.backfill.end), backfill=None)
-
-
-def write_position(position: Position, *, with_query: bool) -> dict[str, object]:
-    """Return what the marker and the token document both store.
-
-    The values are plain, except for bytes and ClusterTime, which each of them writes in its own
-    way.
-    """
-    token, backfill, event = position.token, position.backfill, position.known_event
-    progress = None if backfill is None else write_backfill(backfill, with_query=with_query)
-    # Only here, because the header of each document has the progress, too.
-    if progress and isinstance(backfill, Snapshot) and 0 < len(backfill.until) <= _UNTIL_MAX_CHARS:
-        progress["until"] = backfill.until
-    return {
-        "token": token.data,
-        "typeBits": token.type_bits,
-        "epoch": position.epoch,
-        "snapshot": progress,
-        "lastEvent": event,
-        "quietSince": position.quiet_from.data,
-        "store": position.store,
-        "form": position.form and position.form._asdict(),
-    }
-
-
-def read_position(fields: Mapping[str, Any], *, database: str | None) -> Position:
-    """Read what `write_position` returned. Raises KeyError, TypeError or ValueError."""
-    token = ResumeToken(str(fields["token"]), fields.get("typeBits"))
-    _ = token.cluster_time  # raises if it isn't a token
-    backfill, since, form = map(fields.get, ("snapshot", "quietSince", "form"))
-    return Position(
-        token=token,
-        epoch=Epoch(int(fields["epoch"])),
-        backfill=None if backfill is None else read_backfill(backfill),
-        quiet_since=None if since is None else ResumeToken(str(since)),
-        last_event=fields.get("lastEvent"),
-        database=database,
-        store=fields.get("store"),
-        form=None if form is None else Form(form["digest"], int(form["since"]), form["id"]),
-    )
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Checkpoint:
-    """A position, and the fence that belongs to it.
-
-    `stream_seq` is the sequence number of the collection's position marker, or 0 if there was none.
-    Both the marker and the token document in MongoDB are read as checkpoints. The token document
-    may be behind the marker. It is ahead only if the collection was idle.
-    """
-
-    position: Position
-    stream_seq: StreamSeq
-    first: Position | None = field(default=None, compare=False)
-    """Where the collection began in this stream, as its token document says."""
-    copied: ResumeToken | None = field(default=None, compare=False)
-    """Where the last snapshot of all documents was, as the token document says."""
-    published: int | None = field(default=None, compare=False)
-    """How many documents a snapshot has published that ended shortly before; for operators."""
-    is_for_marker: bool = field(default=False, compare=False)
-    """Whether an earlier version wrote the document, so that it counts for this marker alone."""
-    is_renamed: bool = field(default=False, compare=False)
-    """Whether it is a marker from before MONGO_URI named another database, so that nothing is in
-    the stream under the collection's present name."""
-    is_unmarked: bool = field(default=False, compare=False)
-    """Whether it is the position of an event after the marker."""
-    is_least: bool = field(default=False, compare=False)
-    """Whether it was read from a stream that may have had later events, which consumers removed."""
-    found_after: ResumeToken | None = field(default=None, compare=False)
-    """The token of the last `ReleaseRecord` when discovery found the collection, if it had one."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReleaseRecord:
-    """The last release of dropped collections by one discovery; see `mnc.service.release`.
-
-    It lists the collections that remain, not the released ones, so its size is bounded. Names are
-    those within the discovery's database (`Namespace.name_in`).
-
-    Invariants: every event up to `token` of a collection that the record `covers` is published.
-    """
-
-    token: ResumeToken
-    """The position of discovery at the release."""
-    included: tuple[str, ...]
-    excluded: tuple[str, ...]
-    """The names that discovery looked for, as in `Selection`."""
-    kept: frozenset[str]
-    """The collections that were still watched."""
-
-    def covers(self, name: str) -> bool:
-        """Return whether a collection was released, or didn't exist, at `token`."""
-        return (
-            name not in self.kept
-            and any(re.match(expression, name) for expression in self.included)
-            and not any(re.match(expression, name) for expression in self.excluded)
-        )
-
-    def is_obsolete(self, name: str, found_after: ResumeToken | None) -> bool:
-        """Return whether a checkpoint with this `Checkpoint.found_after` predates the release."""
-        return self.covers(name) and (found_after is None or found_after.data < self.token.data)
 
 
 class EncodedEvent(NamedTuple):

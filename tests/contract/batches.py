@@ -3,8 +3,9 @@
 from tests.fakes.values import event, token
 
 from mnc.json_text import to_json
-from mnc.model import Checkpoint, Epoch, Position, ResumeToken, StreamSeq
+from mnc.model import Epoch, ResumeToken, StreamSeq
 from mnc.nats.writers import Batch
+from mnc.position.model import LaneProgress, Marker, Position
 
 
 def _event(number, *, stream, collection, type_bits):
@@ -28,7 +29,7 @@ def batch_of(harness, *numbers, fence=0, collection="users", type_bits=None, epo
     return Batch(
         events=events,
         collection=collection,
-        position=Position(token=events[-1].token, epoch=Epoch(epoch)),
+        marker=Marker(position=Position(token=events[-1].token, epoch=Epoch(epoch))),
         expected_seq=StreamSeq(fence),
     )
 
@@ -38,7 +39,7 @@ def mark_of(reached):
     return Batch(
         events=(),
         collection="users",
-        position=reached.position,
+        marker=Marker(position=reached.position),
         expected_seq=reached.stream_seq,
     )
 
@@ -49,7 +50,7 @@ def marker_of(harness, collection="users"):
 
 def reached_at(number, seq):
     """Return the position of event `number`, with the fence `seq`."""
-    return Checkpoint(position=Position(token=token(number)), stream_seq=StreamSeq(seq))
+    return LaneProgress(position=Position(token=token(number)), stream_seq=StreamSeq(seq))
 
 
 def numbered(position):

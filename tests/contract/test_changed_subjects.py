@@ -43,7 +43,7 @@ async def test_the_last_event_is_found_by_the_marker_before_it(jetstream, connec
     await _store_without_marker(port, _events_of(jetstream, 3, tenant="acme"))
     other = await connect(jetstream.url, jetstream.name, template=later)
     await other.ensure()
-    assert await other.read_position("users") == reached_at(3, fence)
+    assert (await other.read_position("users")).progress == reached_at(3, fence)
 
 
 async def test_an_event_of_another_collection_is_no_position(jetstream, connect):
@@ -53,7 +53,7 @@ async def test_an_event_of_another_collection_is_no_position(jetstream, connect)
     port = await connect(jetstream.url, jetstream.name, template=_BY_TENANT)
     await port.ensure()
     await port.publish(_events_of(jetstream, 5, tenant="users", collection="orders"))
-    assert await port.read_position("users") == reached_at(1, fence)
+    assert (await port.read_position("users")).progress == reached_at(1, fence)
 
 
 async def test_another_collections_event_of_a_dropped_database_is_no_position(jetstream, connect):
@@ -69,7 +69,7 @@ async def test_another_collections_event_of_a_dropped_database_is_no_position(je
     await port.publish(replace(dropped, events=[event]))
     other = await connect(jetstream.url, jetstream.name)
     await other.ensure()
-    assert await other.read_position("users") == reached_at(1, fence)
+    assert (await other.read_position("users")).progress == reached_at(1, fence)
 
 
 async def test_without_markers_other_forms_are_refused(unready, connect):

@@ -7,24 +7,14 @@ import pytest
 import trio
 from tests.contract.stores import TOKENS_COLLECTION
 from tests.fakes.tokens import high_water_mark
-from tests.fakes.values import NAMESPACE, checkpoint
+from tests.fakes.values import NAMESPACE, checkpoint, marked, saved
 from trio_util import run_and_cancelling
 
 from mnc.errors import CheckpointError
-from mnc.model import (
-    NO_MESSAGE,
-    Checkpoint,
-    ClusterTime,
-    Epoch,
-    Form,
-    Namespace,
-    Position,
-    ResumeToken,
-    Snapshot,
-    StreamSeq,
-)
-from mnc.nats.position_markers import encode_position
-from mnc.requests import NO_REQUESTS
+from mnc.model import NO_MESSAGE, ClusterTime, Epoch, Namespace, ResumeToken, Snapshot, StreamSeq
+from mnc.nats.position_markers import encode_marker
+from mnc.position.model import BucketGeneration, LaneProgress, Position
+from mnc.position.requests import NO_REQUESTS
 
 _OTHER = Namespace(database="test", collection="movies")
 
@@ -33,9 +23,9 @@ async def test_the_first_checkpoint_stays(stores):
     """Other callers get the first one's checkpoint, even if their own is later."""
     first = checkpoint(5, stream_seq=0)
     for number in (5, 9, 1):
-        created = await stores.store().create(NAMESPACE, checkpoint(number, stream_seq=0))
-        assert created == (first, NO_REQUESTS)
-    assert await stores.store().load(NAMESPACE) == first
+        created, requests = await stores.store().create(NAMESPACE, checkpoint(number, stream_seq=0))
+        assert (created.progress, requests) == (first, NO_REQUESTS)
+    assert (await stores.store().load(NAMESPACE)).progress == first
 
 
 async def test_racing_creators_agree(stores):
@@ -43,30 +33,33 @@ async def test_racing_creators_agree(stores):
 
     async def create(number):
         stored, _ = await stores.store().create(NAMESPACE, checkpoint(number, stream_seq=0))
-        results.append(stored)
+        results.append(stored.progress)
 
     async with trio.open_nursery() as nursery:
         for number in range(8):
             nursery.start_soon(create, number)
     assert len(results) == 8
     assert len(set(results)) == 1
-    assert await stores.store().load(NAMESPACE) == results[0]
+    assert (await stores.store().load(NAMESPACE)).progress == results[0]
 
 
 async def test_a_checkpoint_goes_back_only_instead_of_a_certain_one(stores):
     """So nothing that was stored meanwhile is lost, and nothing is created."""
     store, later = stores.store(), checkpoint(9, stream_seq=7)
-    await store.save(NAMESPACE, checkpoint(5, stream_seq=3), instead_of=later)
+    await store.reset(NAMESPACE, checkpoint(5, stream_seq=3), instead_of=saved(later))
     assert await store.load(NAMESPACE) is None
     await store.save(NAMESPACE, later)
-    await store.save(NAMESPACE, checkpoint(5, stream_seq=3), instead_of=checkpoint(9, stream_seq=6))
-    assert await store.load(NAMESPACE) == later
-    await store.save(NAMESPACE, checkpoint(5, stream_seq=3), instead_of=later)
-    assert await store.load(NAMESPACE) == checkpoint(5, stream_seq=3)
+    await store.reset(
+        NAMESPACE, checkpoint(5, stream_seq=3), instead_of=saved(checkpoint(9, stream_seq=6))
+    )
+    assert (await store.load(NAMESPACE)).progress == later
+    await store.reset(NAMESPACE, checkpoint(5, stream_seq=3), instead_of=saved(later))
+    assert (await store.load(NAMESPACE)).progress == checkpoint(5, stream_seq=3)
     earlier = checkpoint(2, stream_seq=3)
-    earlier = replace(earlier, first=earlier.position)
-    await store.save(NAMESPACE, earlier, instead_of=checkpoint(5, stream_seq=3))
-    assert (await store.load(NAMESPACE)).first == earlier.first
+    await store.reset(
+        NAMESPACE, earlier, instead_of=saved(checkpoint(5, stream_seq=3)), is_first=True
+    )
+    assert (await store.load(NAMESPACE)).first.position == earlier.position
 
 
 @pytest.mark.parametrize("order", [1, -1])
@@ -76,7 +69,7 @@ async def test_a_previous_owner_does_not_hide_a_backfill(stores, order):
     new = replace(new, position=new.position.begin(Snapshot(new.position.token, where="{}")))
     for each in [new, checkpoint(9, stream_seq=3, epoch=1)][::order]:
         await store.save(NAMESPACE, each)
-    assert await store.load(NAMESPACE) == new
+    assert (await store.load(NAMESPACE)).progress == new
 
 
 _TOKEN = ResumeToken("82" + "0" * 16 + "2B", type_bits=b"\x82\xc0\x1e")
@@ -94,13 +87,13 @@ _SNAPSHOT = Snapshot(since=_TOKEN, documents=7, after="CgAAAA==")
 )
 async def test_a_checkpoint_reads_as_it_was_saved(stores, position):
     """With the last event, which identifies this MongoDB even if the collection has been quiet."""
-    saved = Checkpoint(position=position, stream_seq=StreamSeq(2**60))
-    await stores.store("other").create(NAMESPACE, saved)
-    assert await stores.store("other").load(NAMESPACE) == saved
-    await stores.store().save(NAMESPACE, saved)
+    progress = LaneProgress(position=position, stream_seq=StreamSeq(2**60))
+    await stores.store("other").create(NAMESPACE, progress)
+    assert (await stores.store("other").load(NAMESPACE)).progress == progress
+    await stores.store().save(NAMESPACE, progress)
     loaded = await stores.store().load(NAMESPACE)
-    assert loaded == saved
-    # Comparing ignores these.
+    assert loaded.progress == progress
+    # Tokens are compared without their type bits.
     assert loaded.position.token.type_bits == position.token.type_bits
     assert loaded.position.known_event == position.known_event
 
@@ -108,11 +101,18 @@ async def test_a_checkpoint_reads_as_it_was_saved(stores, position):
 async def test_large_numbers_of_a_token_document_fit_into_a_marker(mongo_store):
     """MongoDB's driver returns them as objects of its own class."""
     token = ResumeToken("82" + "0" * 16 + "2B")
-    position = Position(token=token, form=Form("digest", 2**40, "id"))
+    position = Position(token=token)
     position = position.begin(Snapshot(token, request=2**40))
-    await mongo_store.store().save(NAMESPACE, Checkpoint(position=position, stream_seq=NO_MESSAGE))
+    await mongo_store.store().save(
+        NAMESPACE,
+        LaneProgress(
+            position=position,
+            stream_seq=NO_MESSAGE,
+            generation=BucketGeneration("digest", 2**40, "id"),
+        ),
+    )
     loaded = await mongo_store.store().load(NAMESPACE)
-    assert encode_position(loaded.position).count(str(2**40).encode()) == 2
+    assert encode_marker(marked(loaded.progress).marker).count(str(2**40).encode()) == 2
 
 
 async def test_a_collection_is_found_in_other_streams(mongo_store):
@@ -131,7 +131,7 @@ async def test_a_checkpoint_never_goes_back(stores, number):
     later = checkpoint(5, stream_seq=7)
     await stores.store().save(NAMESPACE, later)
     await stores.store().save(NAMESPACE, checkpoint(number, stream_seq=99))
-    assert await stores.store().load(NAMESPACE) == later
+    assert (await stores.store().load(NAMESPACE)).progress == later
 
 
 async def test_racing_saves_keep_the_latest(stores):
@@ -139,7 +139,7 @@ async def test_racing_saves_keep_the_latest(stores):
         for number in (3, 8, 1, 5, 2, 7, 4, 6):
             store = stores.store()
             nursery.start_soon(store.save, NAMESPACE, checkpoint(number, stream_seq=number))
-    assert await stores.store().load(NAMESPACE) == checkpoint(8, stream_seq=8)
+    assert (await stores.store().load(NAMESPACE)).progress == checkpoint(8, stream_seq=8)
 
 
 async def test_collections_and_streams_are_kept_apart(stores):
@@ -148,7 +148,7 @@ async def test_collections_and_streams_are_kept_apart(stores):
     assert await stores.store().load(_OTHER) is None
     assert await stores.store("other").load(NAMESPACE) is None
     await stores.store().save(_OTHER, checkpoint(2, stream_seq=8))
-    assert await stores.store().load(NAMESPACE) == checkpoint(5, stream_seq=7)
+    assert (await stores.store().load(NAMESPACE)).progress == checkpoint(5, stream_seq=7)
 
 
 async def test_collections_with_a_checkpoint_can_be_listed(stores):
@@ -180,9 +180,10 @@ async def test_an_abandoned_save_does_no_harm(stores, steps):
     async with run_and_cancelling(stores.store().save, NAMESPACE, checkpoint(1, stream_seq=1)):
         for _ in range(steps):
             await trio.lowlevel.checkpoint()
-    assert await stores.store().load(NAMESPACE) in (None, checkpoint(1, stream_seq=1))
+    found = await stores.store().load(NAMESPACE)
+    assert found is None or found.progress == checkpoint(1, stream_seq=1)
     await stores.store().save(NAMESPACE, checkpoint(2, stream_seq=2))
-    assert await stores.store().load(NAMESPACE) == checkpoint(2, stream_seq=2)
+    assert (await stores.store().load(NAMESPACE)).progress == checkpoint(2, stream_seq=2)
 
 
 async def test_a_call_cancelled_early_does_nothing(stores):
@@ -198,7 +199,7 @@ async def test_a_call_cancelled_early_does_nothing(stores):
             await call()
     assert await store.load(NAMESPACE) is None
     await store.save(NAMESPACE, checkpoint(3, stream_seq=3))
-    assert await store.load(NAMESPACE) == checkpoint(3, stream_seq=3)
+    assert (await store.load(NAMESPACE)).progress == checkpoint(3, stream_seq=3)
 
 
 @pytest.mark.parametrize(
@@ -236,8 +237,8 @@ async def test_calls_at_the_same_time_share_commands(mongo_store, mongo_client):
     for call in (
         store.load,
         store.elsewhere,
-        partial(store.create, checkpoint=checkpoint(4, stream_seq=7)),
-        partial(store.save, checkpoint=checkpoint(5, stream_seq=7)),
+        partial(store.create, progress=checkpoint(4, stream_seq=7)),
+        partial(store.save, progress=checkpoint(5, stream_seq=7)),
     ):
         before = await commands()
         async with trio.open_nursery() as nursery:
@@ -245,7 +246,7 @@ async def test_calls_at_the_same_time_share_commands(mongo_store, mongo_client):
                 nursery.start_soon(call, name)
         assert await commands() - before < len(names) / 2  # includes a few of the server's own
     for name in names:
-        assert await store.load(name) == checkpoint(5, stream_seq=7)
+        assert (await store.load(name)).progress == checkpoint(5, stream_seq=7)
 
 
 async def test_a_save_that_is_refused_fails_alone(mongo_store, mongo_client, database):
@@ -268,8 +269,8 @@ async def test_a_save_that_is_refused_fails_alone(mongo_store, mongo_client, dat
         for name in (names[2], _OTHER, *names):
             nursery.start_soon(save, name)
     assert failed == [_OTHER.collection]
-    assert await store.load(names[0]) == checkpoint(9, stream_seq=9)
-    assert await store.load(names[1]) == checkpoint(5, stream_seq=7)
+    assert (await store.load(names[0])).progress == checkpoint(9, stream_seq=9)
+    assert (await store.load(names[1])).progress == checkpoint(5, stream_seq=7)
     assert await store.load(_OTHER) is None
 
 
@@ -288,7 +289,7 @@ async def test_a_cancelled_save_cancels_no_other(mongo_store):
         nursery.start_soon(store.save, _OTHER, checkpoint(2, stream_seq=2))
         await trio.lowlevel.checkpoint()
         scope.cancel()
-    assert await store.load(_OTHER) == checkpoint(2, stream_seq=2)
+    assert (await store.load(_OTHER)).progress == checkpoint(2, stream_seq=2)
 
 
 async def test_many_checkpoints_are_read_at_once(mongo_store, mongo_client, database):
@@ -304,5 +305,5 @@ async def test_many_checkpoints_are_read_at_once(mongo_store, mongo_client, data
     tokens.update_one({"_id.collection": "b"}, {"$unset": {"epoch": ""}})
     found = await store.load_all([stored, spoilt, elsewhere, missing])
     assert found.keys() == {stored, spoilt}
-    assert found[stored] == checkpoint(5, stream_seq=1)
+    assert found[stored].progress == checkpoint(5, stream_seq=1)
     assert isinstance(found[spoilt], CheckpointError)

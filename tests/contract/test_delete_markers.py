@@ -55,7 +55,7 @@ async def test_a_collection_continues_after_its_events_expired(jetstream, storag
     await port.ensure()
     fence = await port.publish(batch_of(jetstream, 1, 2))
     await _wait_for_markers(jetstream, 2)
-    assert await port.read_position("users") == reached_at(2, fence)
+    assert (await port.read_position("users")).progress == reached_at(2, fence)
     await port.publish(batch_of(jetstream, 3, fence=fence))
 
 
@@ -83,7 +83,7 @@ async def test_the_last_event_is_found_among_delete_markers(unchangeable, reason
     await unchangeable.amend({"allow_rollup_hdrs": True})
     subjects = [f"{unchangeable.name}.users.insert.gone-{number}" for number in range(behind)]
     await _leave_markers(unchangeable, subjects, reason=reason)
-    assert await port.read_position("users") == reached_at(2, 2)
+    assert (await port.read_position("users")).progress == reached_at(2, 2)
 
 
 async def test_a_delete_marker_in_the_place_of_a_position_marker_is_replaced(jetstream):
@@ -97,7 +97,7 @@ async def test_a_delete_marker_in_the_place_of_a_position_marker_is_replaced(jet
         await port.publish(mark_of(reached_at(1, fence)))
     first = mark_of(reached_at(1, 0))
     seq = await port.publish(first)
-    assert await port.read_position("users") == reached_at(1, seq)
+    assert (await port.read_position("users")).progress == reached_at(1, seq)
     with pytest.raises(FenceLostError):
         await port.publish(first)
 

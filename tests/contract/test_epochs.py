@@ -3,7 +3,6 @@
 import pytest
 import trio
 from tests.fakes.checkpoints import FakeCheckpointStore
-from tests.fakes.lane_settings import settings_for
 from tests.fakes.observer import RecordingObserver
 from tests.fakes.source import FakeSource
 from tests.fakes.values import NAMESPACE, checkpoint, event
@@ -15,6 +14,8 @@ from mnc.model import SINGLE_INSTANCE, Epoch, StreamSeq
 from mnc.nats.stream import newest_epoch
 from mnc.nats.stream_api import StreamApi
 from mnc.nats.writers import Batch
+from mnc.position.model import Marker
+from mnc.position.start import Policy
 
 
 class _Collection:
@@ -24,20 +25,26 @@ class _Collection:
         self.source = FakeSource()
 
     async def acquire(self, epoch, *, lost_history="stop"):
-        acquisition = Acquisition(
+        policy = Policy(
             namespace=NAMESPACE,
+            epoch=Epoch(epoch),
+            lost_history=lost_history,
+            after=PositionLostError("lost"),
+        )
+        acquisition = Acquisition(
             collection="users",
+            policy=policy,
             source=self.source,
             stream=self.harness.port,
             store=self.store,
-            epoch=Epoch(epoch),
-            settings=settings_for(lost_history=lost_history),
-            after=PositionLostError("lost"),
+            observer=RecordingObserver(),
         )
-        return await acquisition.run(RecordingObserver())
+        return await acquisition.run()
 
     async def owner(self, epoch):
-        return publisher_of(self.harness.port, reached=await self.acquire(epoch), epoch=epoch)
+        return publisher_of(
+            self.harness.port, reached=(await self.acquire(epoch)).progress, epoch=epoch
+        )
 
     def event(self, number):
         return event(1000 + number, stream=self.harness.name)
@@ -55,7 +62,10 @@ async def collection(harness):
 async def _mark(harness, collection, reached):
     """Store a position without events."""
     batch = Batch(
-        events=(), collection=collection, position=reached.position, expected_seq=StreamSeq(0)
+        events=(),
+        collection=collection,
+        marker=Marker(position=reached.position),
+        expected_seq=StreamSeq(0),
     )
     await harness.port.publish(batch)
 
@@ -67,7 +77,7 @@ async def test_a_new_owner_fences_the_old_one_out_before_any_event(collection):
     new = await collection.owner(2)
     assert new.reached.position.epoch == 2
     assert new.reached.position.token == old.reached.position.token
-    assert await collection.harness.port.read_position("users") == new.reached
+    assert (await collection.harness.port.read_position("users")).progress == new.reached
     with pytest.raises(FenceLostError):
         await old.publish([collection.event(2)])
     assert await collection.stored() == 1

@@ -38,7 +38,7 @@ async def test_events_need_no_atomic_batch(jetstream):
     few = batch_of(jetstream, 1000, 1001, 1002, fence=fence)
     assert await port.publish(replace(few, events=_padded(few.events, to_bytes=400_000))) == 1004
     assert all((await _batched(jetstream))[1000:])
-    assert await port.read_position("users") == reached_at(1002, 1004)
+    assert (await port.read_position("users")).progress == reached_at(1002, 1004)
 
 
 async def test_larger_events_need_no_atomic_batches_either(jetstream):
@@ -60,7 +60,7 @@ async def test_a_chain_breaks_where_an_event_is_refused(jetstream):
     with pytest.raises(BrokenOffError):
         await port.publish(batch_of(jetstream, 1, 2, 3, 4))
     assert await numbers_of(jetstream) == [1, 2]
-    assert await port.read_position("users") == reached_at(2, 0)
+    assert (await port.read_position("users")).progress == reached_at(2, 0)
     with pytest.raises(StreamFullError):
         await port.publish(batch_of(jetstream, 3, 4))
 
@@ -142,7 +142,7 @@ async def _publish_all(port, events, rng, at_once):
     """Publish what isn't stored yet, some at once, as one lane after the other would."""
     while True:
         reached = await port.read_position("users")
-        publisher = publisher_of(port, reached=reached, rng=rng)
+        publisher = publisher_of(port, reached=reached and reached.progress, rng=rng)
         try:
             while rest := [it for it in events if it.token > publisher.reached.position.token]:
                 await publisher.publish(rest[: rng.randint(1, at_once)])

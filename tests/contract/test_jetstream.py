@@ -127,7 +127,7 @@ async def test_a_markers_payload_is_json_that_others_can_read(jetstream):
     await jetstream.port.publish(batch)
     (payload,) = [stored.payload for stored in await jetstream.stored() if not stored.message_id]
     assert json.loads(payload) == {
-        "token": batch.position.token.data,
+        "token": batch.marker.position.token.data,
         "clusterTime": {"t": 1_700_000_000, "i": 5},
         "epoch": 0,
         "previous": -1,

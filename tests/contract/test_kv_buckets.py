@@ -8,18 +8,18 @@ from tests.contract.conftest import OLD
 from tests.jetstream import ask_jetstream, change_stream, read_messages
 
 from mnc.errors import SinkRefusedError, StreamFullError
-from mnc.model import Form
 from mnc.nats.bucket_config import WantedBucket
 from mnc.nats.kv_bucket import KvBucket
 from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi
+from mnc.position.model import BucketGeneration
 
 _WANTED = WantedBucket(name="users", collection="users", namespace="shop.users", stream="cs")
 _DELETED = {"KV-Operation": "DEL"}
 
 _ON_ALL = pytest.mark.parametrize("version", [None, *OLD])
 
-_FORM = Form("settings", 0, "first")
+_FORM = BucketGeneration("settings", 0, "first")
 
 
 class _Server:

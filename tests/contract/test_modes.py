@@ -30,9 +30,9 @@ async def test_batches_begin_where_chains_ended(unchangeable):
     await _allow_batches(unchangeable)
     await port.ensure()
     assert port.mode is PublishingMode.ATOMIC
-    assert await port.read_position("users") == reached_at(2, 0)
+    assert (await port.read_position("users")).progress == reached_at(2, 0)
     assert await port.publish(batch_of(unchangeable, 3)) == 4
-    assert await port.read_position("users") == reached_at(3, 4)
+    assert (await port.read_position("users")).progress == reached_at(3, 4)
 
 
 async def test_chains_begin_where_batches_ended(unchangeable):
@@ -43,9 +43,9 @@ async def test_chains_begin_where_batches_ended(unchangeable):
     await unchangeable.amend({"allow_atomic": False})
     await port.ensure()
     assert port.mode is PublishingMode.CHAINED
-    assert await port.read_position("users") == reached_at(2, 3)
+    assert (await port.read_position("users")).progress == reached_at(2, 3)
     assert await port.publish(batch_of(unchangeable, 3, 4, fence=3)) == 5
-    assert await port.read_position("users") == reached_at(4, 5)
+    assert (await port.read_position("users")).progress == reached_at(4, 5)
 
 
 async def test_a_chain_stops_where_batches_took_over(unchangeable, connect):
@@ -102,7 +102,7 @@ async def test_a_copy_behind_the_marker_moves_no_position(unchangeable):
     fence = await port.publish(batch_of(unchangeable, 1, 2))
     copy = batch_of(unchangeable, 1).events[0]
     await trio.to_thread.run_sync(publish_message, unchangeable.url, copy.subject, copy.payload)
-    assert await port.read_position("users") == reached_at(2, fence)
+    assert (await port.read_position("users")).progress == reached_at(2, fence)
 
 
 async def test_a_lane_restarts_if_the_mode_changes(unchangeable):
@@ -175,7 +175,7 @@ async def test_headers_of_a_batch_are_on_its_events(unchangeable):
     await port.publish(replace(batch_of(unchangeable, 1, 2), headers=headers))
     await _allow_batches(unchangeable)
     await port.ensure()
-    assert await port.read_position("users") == reached_at(2, 0)
+    assert (await port.read_position("users")).progress == reached_at(2, 0)
     batch = batch_of(unchangeable, 3, 4)
     await port.publish(replace(batch, headers=headers))
     stored = await trio.to_thread.run_sync(read_messages, unchangeable.url, unchangeable.name)
@@ -203,7 +203,7 @@ async def test_events_that_a_transform_moves_come_in_batches(jetstream):
     messages = await trio.to_thread.run_sync(read_messages, jetstream.url, jetstream.name)
     assert [message.subject.partition(".")[0] for message in messages[:2]] == ["moved"] * 2
     assert all("Nats-Batch-Id" in message.headers for message in messages)
-    assert await port.read_position("users") == reached_at(2, fence)
+    assert (await port.read_position("users")).progress == reached_at(2, fence)
 
 
 async def test_position_markers_that_a_transform_moves_are_refused(jetstream):

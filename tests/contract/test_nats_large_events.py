@@ -17,12 +17,13 @@ from mnc.config import NatsSecurity
 from mnc.encode.subject import StreamSubjects, SubjectTemplate
 from mnc.errors import PayloadTooLargeError, SinkError
 from mnc.json_text import to_json
-from mnc.model import EncodedEvent, Position, StreamSeq
+from mnc.model import EncodedEvent, StreamSeq
 from mnc.nats.lookup import MessageLookup, omitted_bytes
 from mnc.nats.session import NatsSession
 from mnc.nats.stream import JetStream
 from mnc.nats.stream_api import StreamApi
 from mnc.nats.writers import Batch
+from mnc.position.model import Marker, Position
 
 pytestmark = pytest.mark.slow
 
@@ -76,7 +77,10 @@ def _batch(collection, number, *, fence=0, size_bytes=_LARGE_BYTES):
     event = EncodedEvent(resume_token, "insert", subject, resume_token.data, payload, 0.0)
     position = Position(token=resume_token, database="shop")
     return Batch(
-        events=[event], collection=collection, position=position, expected_seq=StreamSeq(fence)
+        events=[event],
+        collection=collection,
+        marker=Marker(position=position),
+        expected_seq=StreamSeq(fence),
     )
 
 
@@ -84,7 +88,9 @@ async def _start_lane(stream, collection):
     """Read a position and renew the fence, as a lane does; return the position."""
     reached = await stream.read_position(collection)
     marker = Batch(
-        collection=collection, position=reached.position, expected_seq=reached.stream_seq
+        collection=collection,
+        marker=Marker(position=reached.position),
+        expected_seq=reached.stream_seq,
     )
     await stream.publish(marker)
     return await stream.recheck_position(collection)

@@ -13,10 +13,11 @@ from tests.fakes.values import event
 from tests.jetstream import ask_jetstream, publish_message
 
 from mnc.errors import StreamFullError
-from mnc.model import Position, StreamSeq
+from mnc.model import StreamSeq
 from mnc.nats.large_payloads import Bucket, JetStreamPayloadStore
 from mnc.nats.stream_api import StreamApi
 from mnc.nats.writers import Batch
+from mnc.position.model import Marker, Position
 from mnc.resolve import PayloadMismatchError, resolve, with_reference
 
 _PAYLOAD = b'{"a":"%b"}' % (b"x" * 1_500_000)
@@ -49,7 +50,7 @@ class _Payloads:
         batch = Batch(
             events=[published],
             collection="users",
-            position=Position(token=published.token),
+            marker=Marker(position=Position(token=published.token)),
             expected_seq=StreamSeq(fence),
         )
         return await self.harness.port.publish(batch)

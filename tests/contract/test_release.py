@@ -6,9 +6,11 @@ from tests.fakes.values import NAMESPACE, checkpoint, token
 
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import FenceLostError
-from mnc.model import ALL_DATABASES, DISCOVERY_NAME, Namespace, Position, ReleaseRecord
+from mnc.model import ALL_DATABASES, DISCOVERY_NAME, Namespace
 from mnc.nats.released_markers import ReleasedMarkers
 from mnc.nats.stream_api import StreamApi
+from mnc.position.model import Marker, Position
+from mnc.position.release import ReleaseRecord
 
 _DISCOVERY = Namespace(database=NAMESPACE.database, collection=DISCOVERY_NAME)
 
@@ -53,9 +55,9 @@ async def test_only_a_marker_before_the_release_expires(jetstream, nats_session)
     fence = await jetstream.port.publish(batch_of(jetstream, 1, 2))
     assert await markers.can_expire()
     assert not await markers.expire("users", before=token(2))
-    assert not (await markers.position("users")).position.is_released
+    assert not (await markers.position("users")).marker.is_released
     assert await markers.expire("users", before=token(3))
-    assert (await markers.position("users")).position.is_released
+    assert (await markers.position("users")).marker.is_released
     with pytest.raises(FenceLostError):
         await jetstream.port.publish(batch_of(jetstream, 3, fence=fence))
 
@@ -63,10 +65,14 @@ async def test_only_a_marker_before_the_release_expires(jetstream, nats_session)
 async def test_the_release_marker_never_goes_back(jetstream, nats_session):
     await jetstream.port.ensure()
     for number in (5, 7, 6):
-        position = Position(token=token(number), database=ALL_DATABASES)
-        await _markers(nats_session, jetstream.name).note_release(position)
+        marker = Marker(position=Position(token=token(number)), database=ALL_DATABASES)
+        await _markers(nats_session, jetstream.name).note_release(marker)
     (found,) = await jetstream.port.markers()
-    assert (found.token, found.database, found.is_released) == (token(7), ALL_DATABASES, True)
+    assert (found.position.token, found.database, found.is_released) == (
+        token(7),
+        ALL_DATABASES,
+        True,
+    )
 
 
 async def test_markers_stay_in_a_work_queue(jetstream, nats_session):

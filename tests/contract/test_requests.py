@@ -12,11 +12,12 @@ from tests.fakes.values import checkpoint, token
 from tests.servers import skipped_on_mongos
 
 from mnc.errors import CheckpointRefusedError, PositionLostError
-from mnc.model import Checkpoint, ClusterTime, Namespace, Rewind, StreamSeq
+from mnc.model import ClusterTime, Namespace, Rewind, StreamSeq
 from mnc.mongo.change_stream import MongoChangeSource
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.requests import MongoRequests
-from mnc.requests import NO_REQUESTS, Requests
+from mnc.position.model import LaneProgress
+from mnc.position.requests import NO_REQUESTS, Requests
 
 
 @pytest.fixture
@@ -46,7 +47,7 @@ async def test_a_request_stays_until_it_is_answered(store, requests, users):
     await store.save(users, checkpoint(2, stream_seq=7))
     await store.finish(users, first)
     found, second = await store.load_with_requests(users)
-    assert found == checkpoint(2, stream_seq=7)
+    assert found.progress == checkpoint(2, stream_seq=7)
     assert second.snapshot.number > first.snapshot.number
     assert second.snapshot.documents_per_s == 7
     assert await store.all_requests() == {"users": second}
@@ -101,7 +102,7 @@ async def test_each_collection_has_its_own_stream(
     assert await requests.snapshot(orders)
     assert set(await store.watched(database)) == {"users", "orders"}
     assert set(await store.all_requests()) == {"users", "orders"}
-    assert await mongo_store.store("own").load(orders) == checkpoint(2, stream_seq=0)
+    assert (await mongo_store.store("own").load(orders)).progress == checkpoint(2, stream_seq=0)
 
 
 async def test_requests_are_of_any_database(store, requests, database):
@@ -136,7 +137,8 @@ async def test_a_pause_outlives_its_token_document(store, users):
     """Which is made again after the database was dropped, perhaps by somebody else."""
     for _ in range(2):
         await store.create(users, checkpoint(1, stream_seq=0), is_paused=True)
-    assert await store.load_with_requests(users) == (
+    found, waiting = await store.load_with_requests(users)
+    assert (found.progress, waiting) == (
         checkpoint(1, stream_seq=0),
         Requests(pause="pause"),
     )
@@ -152,9 +154,10 @@ async def test_a_rewind_is_requested_once(store, requests, users):
         await requests.rewind(users, to=time)
     position = (await store.load(users)).position
     begun = Rewind(position.token, token(0), request=asked.rewind.number)
-    under_way = Checkpoint(position=position.begin(begun), stream_seq=StreamSeq(1))
+    under_way = LaneProgress(position=position.begin(begun), stream_seq=StreamSeq(1))
     await store.save(users, under_way)
-    assert await store.load_with_requests(users) == (under_way, asked)
+    found, waiting = await store.load_with_requests(users)
+    assert (found.progress, waiting) == (under_way, asked)
     await store.finish(users, asked)
     assert not await store.all_requests()
     with pytest.raises(CheckpointRefusedError, match="in progress"):
@@ -214,4 +217,4 @@ async def test_an_older_checkpoint_that_is_inserted_meanwhile_is_replaced(
 
     monkeypatch.setattr(Collection, "bulk_write", refuse_once)
     await store.save(users, checkpoint(2, stream_seq=7))
-    assert await store.load(users) == checkpoint(2, stream_seq=7)
+    assert (await store.load(users)).progress == checkpoint(2, stream_seq=7)

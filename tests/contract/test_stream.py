@@ -16,8 +16,9 @@ from mnc.errors import (
     StreamFullError,
     StreamMissingError,
 )
-from mnc.model import Checkpoint, ClusterTime, Epoch, Position, ResumeToken, StreamSeq
+from mnc.model import ClusterTime, Epoch, ResumeToken, StreamSeq
 from mnc.nats.writers import MAX_BATCH_EVENTS
+from mnc.position.model import LaneProgress, Position
 
 _TYPE_BITS = b"\x82\xc0\x1e"
 _BROKER_MAX_PAYLOAD_BYTES = 1024 * 1024
@@ -66,7 +67,7 @@ async def test_the_marker_keeps_the_last_event(harness):
     """If the marker's token has no event, it also has the time of the last event."""
     position = Position(token=high_water_mark(ClusterTime(9, 1)), last_event=ClusterTime(7, 2))
     seq = await harness.port.publish(
-        mark_of(Checkpoint(position=position, stream_seq=StreamSeq(0)))
+        mark_of(LaneProgress(position=position, stream_seq=StreamSeq(0)))
     )
     marker = await harness.port.read_position("users")
     assert marker.position.known_event == ClusterTime(7, 2)
@@ -78,11 +79,11 @@ async def test_the_marker_keeps_the_last_event(harness):
 async def test_a_batch_without_events_puts_the_marker_there(harness):
     """The first position is stored before any event."""
     position = Position(token=ResumeToken(token(1).data, _TYPE_BITS), epoch=Epoch(7))
-    first = mark_of(Checkpoint(position=position, stream_seq=StreamSeq(0)))
+    first = mark_of(LaneProgress(position=position, stream_seq=StreamSeq(0)))
     seq = await harness.port.publish(first)
     assert [it.subject for it in await harness.stored()] == [marker_of(harness)]
     marker = await harness.port.read_position("users")
-    assert marker == Checkpoint(position=position, stream_seq=seq)
+    assert marker.progress == LaneProgress(position=position, stream_seq=seq)
     assert marker.position.token.type_bits == _TYPE_BITS  # which comparing tokens ignores
     with pytest.raises(FenceLostError):
         await harness.port.publish(first)

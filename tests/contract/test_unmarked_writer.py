@@ -56,7 +56,7 @@ async def test_a_dead_letter_is_a_position_too(old):
         poison.events[0], SinkRefusedError("poison"), subject=dead_letter_subject(old.name, "users")
     )
     assert await old.port.publish(replace(poison, events=(poisoned,))) == 2
-    assert await old.port.read_position("users") == reached_at(2, 2)
+    assert (await old.port.read_position("users")).progress == reached_at(2, 2)
     assert await old.port.publish(batch_of(old, 3, fence=2)) == 3
 
 
@@ -83,7 +83,7 @@ async def test_events_are_stored_in_order_without_a_marker(unbatched):
     assert await numbers_of(unbatched) == [1, 2, 3]
     assert seq == len(await unbatched.stored()) == 3
     position = await unbatched.port.read_position("users")
-    assert position == reached_at(3, 3)
+    assert position.progress == reached_at(3, 3)
     assert position.position.token.type_bits == _TYPE_BITS  # which comparing tokens ignores
     assert await unbatched.port.read_position("users") == position
 
@@ -111,9 +111,9 @@ async def test_a_writer_continues_behind_what_another_one_stored(unbatched, conn
     fence = await unbatched.port.publish(batch_of(unbatched, 1, 2))
     await other.publish(batch_of(unbatched, 3, fence=fence))
     assert await unbatched.port.publish(batch_of(unbatched, 3, 4, fence=fence)) == 4
-    assert await other.read_position("users") == reached_at(4, 4)
+    assert (await other.read_position("users")).progress == reached_at(4, 4)
     await other.publish(batch_of(unbatched, 5, fence=4))
-    assert await unbatched.port.read_position("users") == reached_at(5, 5)
+    assert (await unbatched.port.read_position("users")).progress == reached_at(5, 5)
     assert await unbatched.port.publish(batch_of(unbatched, 6, 7, fence=5)) == 7
     assert await numbers_of(unbatched) == [1, 2, 3, 4, 5, 6, 7]
 
@@ -157,7 +157,7 @@ async def test_what_precedes_a_duplicate_is_stored(unbatched):
     with pytest.raises((DuplicateInBatchError, FenceLostError)):
         await unbatched.port.publish(batch_of(unbatched, 3, 2, 4, fence=fence))
     assert await numbers_of(unbatched) == [1, 2, 3]
-    assert await unbatched.port.read_position("users") == reached_at(3, 3)
+    assert (await unbatched.port.read_position("users")).progress == reached_at(3, 3)
     assert await unbatched.port.publish(batch_of(unbatched, 4, fence=3)) == 4
 
 
@@ -167,7 +167,7 @@ async def test_a_refusal_within_a_batch_comes_to_light(old):
     await old.limit(3)
     with pytest.raises(FenceLostError):
         await old.port.publish(batch_of(old, 1, 2, 3, 4, 5))
-    assert await old.port.read_position("users") == reached_at(3, 3)
+    assert (await old.port.read_position("users")).progress == reached_at(3, 3)
     with pytest.raises(StreamFullError):
         await old.port.publish(batch_of(old, 4, 5, fence=3))
     await old.limit(-1)

@@ -11,10 +11,12 @@ from itertools import count
 
 import trio
 from tests.fakes.faults import Script, one_millisecond
+from tests.fakes.values import saved
 
 from mnc.errors import CheckpointError, CheckpointRefusedError
-from mnc.model import NO_MESSAGE, Checkpoint, Namespace, Position
-from mnc.requests import NO_REQUESTS
+from mnc.model import NO_MESSAGE, Namespace
+from mnc.position.model import LaneProgress, Position, SavedCheckpoint
+from mnc.position.requests import NO_REQUESTS
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,10 +33,11 @@ class _Write:
     lands_at: float
     number: int
     namespace: Namespace = field(compare=False)
-    checkpoint: Checkpoint = field(compare=False)
+    checkpoint: LaneProgress = field(compare=False)
     only_first: bool = field(compare=False)
-    instead_of: Checkpoint | None = field(compare=False)
-    stored: Checkpoint | None = field(default=None, compare=False)
+    instead_of: SavedCheckpoint | None = field(compare=False)
+    is_first: bool = field(compare=False)
+    stored: LaneProgress | None = field(default=None, compare=False)
 
 
 class FakeCheckpointStore:
@@ -50,6 +53,7 @@ class FakeCheckpointStore:
         self._requests = {}
         """What operators ask, by collection."""
         self._checkpoints = {}
+        self._firsts = {}
         self._latency = latency
         self._sent = []
         self._numbers = count()
@@ -62,7 +66,7 @@ class FakeCheckpointStore:
         await trio.sleep(self._latency())
         if fault is not None:
             raise fault
-        return self._with_id(self.checkpoints.get(namespace))
+        return self._saved(namespace, self.checkpoints.get(namespace))
 
     async def load_with_requests(self, namespace):
         checkpoint = await self.load(namespace)
@@ -125,29 +129,29 @@ class FakeCheckpointStore:
 
     async def save_discovery(self, discovery, reached, *, last):
         position = Position(token=reached)
-        await self.save(discovery, Checkpoint(position=position, stream_seq=NO_MESSAGE))
+        await self.save(discovery, LaneProgress(position=position, stream_seq=NO_MESSAGE))
         return True
 
     async def create(self, namespace, checkpoint, *, is_paused=False):
         """Store the first checkpoint unless there is one."""
-        first = replace(checkpoint, first=checkpoint.position)
-        stored = await self._write(namespace, first, only_first=True)
+        stored = await self._write(namespace, checkpoint, only_first=True, is_first=True)
         assert stored is not None
         if is_paused:
             self.ask(namespace.collection, pause="pause")
-        return self._with_id(stored), self._requests.get(namespace.collection, NO_REQUESTS)
+        return self._saved(namespace, stored), self._requests.get(namespace.collection, NO_REQUESTS)
 
-    def _with_id(self, checkpoint):
+    def _saved(self, namespace, checkpoint):
         """Return a checkpoint as the driver reads it."""
-        if checkpoint is None:
-            return None
-        first = checkpoint.first and replace(checkpoint.first, store=self._id)
-        position = replace(checkpoint.position, store=self._id)
-        return replace(checkpoint, position=position, first=first)
+        first = self._firsts.get(namespace)
+        return checkpoint and saved(checkpoint, checkpoints_id=self._id, first=first)
 
-    async def save(self, namespace, checkpoint, *, instead_of=None):
-        """Store a checkpoint unless one as late is there, or only instead of another."""
-        await self._write(namespace, checkpoint, only_first=False, instead_of=instead_of)
+    async def save(self, namespace, checkpoint, *, published=None):
+        """Store a checkpoint unless one as late is there."""
+        await self._write(namespace, checkpoint)
+
+    async def reset(self, namespace, checkpoint, *, instead_of, is_first=False):
+        """Store a checkpoint only instead of another."""
+        await self._write(namespace, checkpoint, instead_of=instead_of, is_first=is_first)
 
     # --- what a test does and sees ---------------------------------------------------------------
 
@@ -163,22 +167,28 @@ class FakeCheckpointStore:
 
     def delete(self, namespace):
         del self.checkpoints[namespace]
+        self._firsts.pop(namespace, None)
 
     def drop(self):
         """Remove all that is stored; what was sent may still land."""
         self._land()
         self._checkpoints.clear()
+        self._firsts.clear()
         self._requests.clear()
         self._id += " again"
 
     # --- the server ------------------------------------------------------------------------------
 
-    async def _write(self, namespace, checkpoint, *, only_first, instead_of=None):
+    async def _write(
+        self, namespace, checkpoint, *, only_first=False, instead_of=None, is_first=False
+    ):
         await trio.lowlevel.checkpoint_if_cancelled()
         fault = self.write_faults()
         latency_s = self._latency()
         lands_at = trio.current_time() + latency_s / 2
-        write = _Write(lands_at, next(self._numbers), namespace, checkpoint, only_first, instead_of)
+        write = _Write(
+            lands_at, next(self._numbers), namespace, checkpoint, only_first, instead_of, is_first
+        )
         if not isinstance(fault, CheckpointError):
             heapq.heappush(self._sent, write)
         await trio.sleep(latency_s)
@@ -197,7 +207,7 @@ class FakeCheckpointStore:
             write = heapq.heappop(self._sent)
             stored = self._checkpoints.get(write.namespace)
             if write.instead_of is not None:
-                is_wanted = stored == write.instead_of
+                is_wanted = stored == write.instead_of.progress
             elif stored is not None:
                 old, new = stored.position, write.checkpoint.position
                 is_later = old.token < new.token
@@ -209,10 +219,10 @@ class FakeCheckpointStore:
                 is_wanted = True
             if is_wanted:
                 self._store(write.namespace, write.checkpoint)
+                if write.is_first:
+                    self._firsts[write.namespace] = replace(write.checkpoint, stream_seq=NO_MESSAGE)
             write.stored = self._checkpoints.get(write.namespace)
 
     def _store(self, namespace, checkpoint):
-        before = self._checkpoints.get(namespace)
-        first = checkpoint.first or (before and before.first)
-        self._checkpoints[namespace] = replace(checkpoint, first=first)
+        self._checkpoints[namespace] = checkpoint
         self.writes.append(checkpoint)

@@ -18,16 +18,11 @@ from trio_util import AsyncBool
 
 from mnc import errors
 from mnc.encode.subject import marker_subject
-from mnc.model import (
-    Checkpoint,
-    EncodedEvent,
-    Position,
-    StreamSeq,
-    read_backfill,
-    write_backfill,
-    write_position,
-)
+from mnc.model import EncodedEvent, StreamSeq
 from mnc.nats.writers import MAX_BATCH_BYTES, Batch
+from mnc.position.fence import fenced_by_marker
+from mnc.position.format import read_backfill, read_marker, write_backfill, write_marker
+from mnc.position.model import Position, StreamPosition
 
 _BEGIN_S = 1_700_000_000
 """When virtual time begins."""
@@ -68,7 +63,7 @@ class FakeMessage:
     stream_seq: StreamSeq
     subject: str
     collection: str
-    content: EncodedEvent | Checkpoint
+    content: EncodedEvent | StreamPosition
     payload: bytes = b""
     """That of a marker, if its writer has encoded it."""
     stored_at_s: float = 0.0
@@ -162,7 +157,7 @@ class FakeStream:
     async def markers(self):
         """See `JetStream.markers`."""
         await self._answer()
-        return [marker.position for marker in self._markers.values()]
+        return [it.marker for it in self._markers.values()]
 
     async def last_seq(self):
         """See `JetStream.last_seq`."""
@@ -273,8 +268,8 @@ class FakeStream:
             [
                 it
                 for it in self.messages
-                if isinstance(it.content, Checkpoint)
-                and (not it.content.position.is_released or it.collection == RELEASE_MARKER)
+                if isinstance(it.content, StreamPosition)
+                and (not it.content.marker.is_released or it.collection == RELEASE_MARKER)
             ]
         )
         self._stored_at.clear()
@@ -349,9 +344,7 @@ class FakeStream:
         if breaks_after is not None:
             raise errors.BrokenOffError("the batch broke off")
         stream_seq = StreamSeq(self._last_seq + 1)
-        progress = write_position(batch.position, with_query=False)["snapshot"]
-        marked = replace(batch.position, backfill=progress and read_backfill(progress))
-        position = Checkpoint(position=marked, stream_seq=stream_seq)
+        position = StreamPosition.at(read_marker(write_marker(batch.marker)), stream_seq)
         subject, payload = written
         self._append(subject, batch.collection, position, payload)
         self.first_markers.setdefault(batch.collection, position)
@@ -383,7 +376,7 @@ class FakeStream:
     def _add(self, message):
         self._stored.append(message)
         self._messages[message.stream_seq] = message
-        if isinstance(message.content, Checkpoint):
+        if isinstance(message.content, StreamPosition):
             if earlier := self._markers.get(message.collection):
                 del self._messages[earlier.stream_seq]
             self._markers[message.collection] = message.content
@@ -394,16 +387,10 @@ class FakeStream:
         """Return the later position of the marker and the last event, with the fence."""
         marker = self._markers.get(collection)
         last = self._last_events.get(collection)
-        if last is None or (marker and last.token <= marker.position.token):
+        if last is None:
             return marker
-        if marker is None:
-            return Checkpoint(
-                position=Position(token=last.token, backfill=_without_query(last.backfill)),
-                stream_seq=StreamSeq(0),
-            )
-        backfill = _without_query(last.backfill)
-        position = replace(marker.position, token=last.token, backfill=backfill)
-        return replace(marker, position=position)
+        position = Position(token=last.token, backfill=_without_query(last.backfill))
+        return fenced_by_marker(marker, StreamPosition(position=position, stream_seq=StreamSeq(0)))
 
 
 class FakeReleasedMarkers:
@@ -418,27 +405,29 @@ class FakeReleasedMarkers:
     async def can_expire(self):
         return True
 
-    async def note_release(self, position):
+    async def note_release(self, marker):
         last = await self._stream.read_position(RELEASE_MARKER)
-        if last is None or last.position.token < position.token:
-            await self._replace(RELEASE_MARKER, position, 0 if last is None else last.stream_seq)
+        if last is None or last.position.token < marker.position.token:
+            await self._replace(RELEASE_MARKER, marker, 0 if last is None else last.stream_seq)
 
     async def expire(self, collection, *, before):
         last = await self._stream.read_position(collection)
-        if last is None or last.stream_seq == 0 or last.position.is_released:
+        if last is None or last.stream_seq == 0 or last.marker.is_released:
             return True
         if last.position.token >= before:
             return False
         try:
-            await self._replace(collection, last.position, last.stream_seq)
+            await self._replace(
+                collection, replace(last.marker, position=last.position), last.stream_seq
+            )
         except errors.FenceLostError:
             return False
         return True
 
-    async def _replace(self, collection, position, fence):
-        released = replace(position, is_released=True)
+    async def _replace(self, collection, marker, fence):
+        released = replace(marker, is_released=True)
         await self._stream.publish(
-            Batch(collection=collection, position=released, expected_seq=fence)
+            Batch(collection=collection, marker=released, expected_seq=fence)
         )
 
 

@@ -44,7 +44,7 @@ class StreamView:
 
     async def publish(self, batch):
         """See `JetStream.publish`."""
-        marker = self._positions.encode_marker(batch.collection, batch.position)
+        marker = self._positions.encode_marker(batch.collection, batch.marker)
         fields = from_json(marker)
         known = {name: it for name, it in fields.items() if name not in self._forgets}
         subject = self._positions.subject_of(batch.collection)

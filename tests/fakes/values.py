@@ -6,7 +6,8 @@ from dataclasses import replace
 from tests.fakes.tokens import event_token
 
 from mnc.encode.payloads import SHORTENED_FROM_BYTES
-from mnc.model import Checkpoint, ClusterTime, EncodedEvent, Epoch, Namespace, Position, StreamSeq
+from mnc.model import ClusterTime, EncodedEvent, Epoch, Namespace, StreamSeq
+from mnc.position.model import LaneProgress, Marker, Position, SavedCheckpoint, StreamPosition
 
 NAMESPACE = Namespace(database="test", collection="users")
 
@@ -46,11 +47,29 @@ def events(first, last):
 
 def checkpoint(number, *, stream_seq, epoch=0):
     """Return the checkpoint of event `number` behind the fence `stream_seq`."""
-    position = Position(token=token(number), epoch=Epoch(epoch), database=NAMESPACE.database)
-    return Checkpoint(position=position, stream_seq=StreamSeq(stream_seq))
+    position = Position(token=token(number), epoch=Epoch(epoch))
+    return LaneProgress(position=position, stream_seq=StreamSeq(stream_seq))
 
 
 def idle(since, number, *, stream_seq=0):
     """Return the checkpoint of a collection without changes from `since` to `number`."""
     quiet = checkpoint(since, stream_seq=stream_seq)
     return replace(quiet, position=quiet.position.advance(token(number)))
+
+
+def marked(progress):
+    """Return the position in a stream whose marker is at `progress`."""
+    marker = Marker(
+        position=progress.position, database=NAMESPACE.database, generation=progress.generation
+    )
+    return StreamPosition.at(marker, progress.stream_seq)
+
+
+def saved(progress, **history):
+    """Return the checkpoint that MongoDB has after `progress` was saved."""
+    return SavedCheckpoint(
+        position=progress.position,
+        stream_seq=progress.stream_seq,
+        generation=progress.generation,
+        **history,
+    )

@@ -16,10 +16,11 @@ from tests.waiting import wait_until
 from mnc.config import load_settings
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import ConfigError, SourceError, SourceUnavailableError
-from mnc.model import Checkpoint, Epoch, Namespace, Position, StreamSeq
+from mnc.model import Epoch, Namespace, StreamSeq
 from mnc.mongo.change_stream import MongoChangeSource
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.connection import MongoConnection
+from mnc.position.model import LaneProgress, Position
 
 _TIMEOUT_S = 60
 
@@ -110,9 +111,11 @@ async def test_who_logs_in_can_read_changes_and_keep_tokens(secured, tmp_path, l
         connection = MongoConnection(uri, app_name="test")
         token = await MongoChangeSource(connection, options=CaptureOptions()).current_token()
         store = MongoCheckpointStore(connection, collection="tokens", stream_of=lambda _: login)
-        first = Checkpoint(position=Position(token=token, epoch=Epoch(0)), stream_seq=StreamSeq(0))
+        first = LaneProgress(
+            position=Position(token=token, epoch=Epoch(0)), stream_seq=StreamSeq(0)
+        )
         await store.create(_USERS, first)
-        assert await store.load(_USERS) == first
+        assert (await store.load(_USERS)).progress == first
         await connection.close()
 
 

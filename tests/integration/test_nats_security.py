@@ -21,10 +21,11 @@ from trio_util import run_and_cancelling
 from mnc.config import load_settings
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import SinkRefusedError
-from mnc.model import Position, StreamSeq
+from mnc.model import StreamSeq
 from mnc.nats.session import NatsSession
 from mnc.nats.stream import JetStream
 from mnc.nats.writers import Batch
+from mnc.position.model import Marker, Position
 
 _STREAM = "Shop"
 _MARKER = "Shop_position.users"
@@ -55,7 +56,7 @@ class Connector:
         batch = Batch(
             events=[stored],
             collection="users",
-            position=Position(token=stored.token),
+            marker=Marker(position=Position(token=stored.token)),
             expected_seq=StreamSeq(0) if marker is None else marker.stream_seq,
         )
         await self.stream.publish(batch)

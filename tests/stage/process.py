@@ -12,11 +12,12 @@ from tests.fakes.faults import one_millisecond
 from tests.fakes.lane_settings import FakeLaneSettings
 from tests.fakes.source import DATABASE, FakeSource
 from tests.fakes.stream import FakeStream
+from tests.fakes.values import saved
 
 from mnc.capture.route import ByteBudget
 from mnc.lane.build import LaneBuilder
 from mnc.model import Epoch, Namespace
-from mnc.requests import RewindRequest, SnapshotRequest
+from mnc.position.requests import RewindRequest, SnapshotRequest
 from mnc.service.supervisor import Supervisor
 from mnc.telemetry.lane import Lanes
 from mnc.telemetry.metrics import Metrics
@@ -101,7 +102,8 @@ class World:
 
     def checkpoint(self, collection):
         namespace = Namespace(database=DATABASE, collection=collection)
-        return self.store.checkpoints.get(namespace)
+        progress = self.store.checkpoints.get(namespace)
+        return progress and saved(progress)
 
     def is_exact(self, *collections):
         """Whether the stream holds exactly what was committed to `collections`."""

@@ -11,10 +11,11 @@ from tests.fakes.virtual_time import virtual_time
 
 from mnc.cli.migrate import KnownPositions, StreamMovedError, lost_positions, take_over
 from mnc.errors import SourceUnavailableError
-from mnc.lane.resume_position import resume_from
-from mnc.model import ClusterTime, Position, StreamSeq
+from mnc.model import ClusterTime, StreamSeq
 from mnc.mongo.checkpoint_store import EarlierTokens
 from mnc.nats.writers import Batch
+from mnc.position.model import Marker, Position
+from mnc.position.resume import resume_from
 
 
 def known(newest, *, event=None):
@@ -38,7 +39,10 @@ async def mark(stream, position):
     """Let the stream have a marker, as it puts one behind the last event."""
     await stream.ensure()
     batch = Batch(
-        events=(), collection="users", position=Position(token=position), expected_seq=StreamSeq(0)
+        events=(),
+        collection="users",
+        marker=Marker(position=Position(token=position)),
+        expected_seq=StreamSeq(0),
     )
     await stream.publish(batch)
 

@@ -1,15 +1,14 @@
 """Judge whether each collection can continue from its position."""
 
-from dataclasses import replace
-
 import pytest
-from tests.fakes.values import checkpoint
+from tests.fakes.values import checkpoint, saved
 
 from mnc.cli.check import position_findings
 from mnc.config import load_settings
 from mnc.errors import CheckpointRefusedError, SinkRefusedError
-from mnc.model import Checkpoint, ClusterTime, Position, ResumeToken, StreamSeq
+from mnc.model import ClusterTime, ResumeToken, StreamSeq
 from mnc.mongo.inspect import KnownPositions
+from mnc.position.model import LaneProgress, Marker, Position, StreamPosition
 
 _NOW = ClusterTime(1_800_000_000, 1)
 _WEEK_AGO = ClusterTime(_NOW.seconds - 7 * 86400, 1)
@@ -19,12 +18,20 @@ _WATCHED = {"MONGO_WATCH_COLLECTIONS": "users,movies"}
 
 def _at(age_s):
     token = ResumeToken(f"82{_NOW.seconds - age_s:08X}000000012B0229296E04")
-    return Checkpoint(position=Position(token=token), stream_seq=StreamSeq(7))
+    return LaneProgress(position=Position(token=token), stream_seq=StreamSeq(7))
+
+
+def _marker(progress, database):
+    marker = Marker(position=progress.position, database=database)
+    return StreamPosition.at(marker, progress.stream_seq)
 
 
 def _judge(stored=(), markers=(), oldest=_WEEK_AGO, **environ):
     settings = load_settings({"MONGO_URI": "mongodb://127.0.0.1/shop", **_WATCHED, **environ})
-    in_mongo = KnownPositions(now=_NOW, oldest=oldest, stored=dict(stored))
+    stored = {
+        name: saved(it) if isinstance(it, LaneProgress) else it for name, it in dict(stored).items()
+    }
+    in_mongo = KnownPositions(now=_NOW, oldest=oldest, stored=stored)
     return list(position_findings(settings, ["users", "movies"], dict(markers), in_mongo))
 
 
@@ -76,7 +83,8 @@ def _judge(stored=(), markers=(), oldest=_WEEK_AGO, **environ):
 )
 def test_a_position_is_compared_with_the_oplog(stored, markers, oldest, expected):
     """A collection is known, new, lost, or from another cluster."""
-    stored, markers = ({name: _at(age) for name, age in it.items()} for it in (stored, markers))
+    stored = {name: _at(age) for name, age in stored.items()}
+    markers = {name: _marker(_at(age), "shop") for name, age in markers.items()}
     findings = _judge(stored, markers, oldest=oldest)
     assert len(findings) == len(expected)
     for finding, (level, said) in zip(findings, expected, strict=True):
@@ -107,8 +115,7 @@ def test_a_snapshot_of_a_known_collection_has_its_command():
 
 def test_a_stream_with_another_databases_collection_is_a_problem():
     """Before the start, as `mnc serve` says it later."""
-    marker = checkpoint(1, stream_seq=7)
-    north = replace(marker, position=replace(marker.position, database="north"))
+    north = _marker(checkpoint(1, stream_seq=7), "north")
     foreign, known = _judge({"users": _at(60), "movies": _at(60)}, {"users": north})
     assert foreign.level == "problem"
     assert "the stream has users of the database north, not of" in foreign.found

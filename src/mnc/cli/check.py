@@ -23,14 +23,15 @@ from mnc.config import Settings, find_doubts, settings_in_force
 from mnc.errors import CheckpointError, MncError, Recovery, SinkError, SinkRefusedError, SourceError
 from mnc.finding import Check, Finding, Level, format_databases, format_duration, format_names
 from mnc.json_text import to_indented_json
-from mnc.lane.position_checks import check_database
-from mnc.lane.resume_position import resume_from
-from mnc.model import Checkpoint, ClusterTime, Namespace
+from mnc.model import ClusterTime, Namespace
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.discovery import existing_collections, find_absent_fields
 from mnc.mongo.inspect import KnownPositions, check_mongo
 from mnc.nats.inspect import Markers, check_nats
 from mnc.nats.session import NatsSession
+from mnc.position.model import StreamPosition
+from mnc.position.resume import resume_from
+from mnc.position.start import check_database
 from mnc.quoting import collection_argument, printable
 from mnc.terminal import EscapingConsole
 
@@ -131,9 +132,9 @@ def position_findings(
     foreign: dict[str, SinkRefusedError] = {}
     for name in watched:
         marker, document = markers.get(name), stored.get(name)
-        if isinstance(marker, Checkpoint):
+        if isinstance(marker, StreamPosition):
             try:
-                check_database(marker.position, Namespace.of(name, home=settings.mongo_database))
+                check_database(marker, Namespace.of(name, home=settings.mongo_database))
             except SinkRefusedError as error:
                 foreign[name] = error
                 continue

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import Literal, NamedTuple, get_args
@@ -31,8 +32,7 @@ from mnc.errors import (
     StreamMissingError,
 )
 from mnc.json_text import from_json
-from mnc.lane.resume_position import resume_from
-from mnc.model import NO_MESSAGE, Checkpoint, Namespace, Operation, Position, ResumeToken
+from mnc.model import NO_MESSAGE, Namespace, Operation, ResumeToken
 from mnc.mongo.change_stream import MongoChangeSource, StartAt
 from mnc.mongo.checkpoint_store import EarlierTokens, MongoCheckpointStore, earlier_tokens
 from mnc.mongo.connection import MongoConnection
@@ -41,6 +41,8 @@ from mnc.nats.position_markers import Search, last_positions, read_event
 from mnc.nats.session import NatsSession
 from mnc.nats.stream import JetStream
 from mnc.nats.stream_api import StreamApi
+from mnc.position.model import LaneProgress, Position
+from mnc.position.resume import resume_from
 
 _EXIT_REFUSED = 2
 
@@ -158,7 +160,7 @@ async def _positions(
 ) -> tuple[ResumeToken | None, ResumeToken | None]:
     """Return the last event in the stream, and where `mnc serve` would continue."""
     document = await store.load(Namespace.of(collection, home=settings.mongo_database))
-    event, own = None, document
+    event, own = None, resume_from(None, document)
     with suppress(StreamMissingError):
         last = await last_positions(
             api, settings.subjects_of(api.stream), collection, search=Search.EVENT
@@ -306,8 +308,10 @@ async def take_over(
             remedy="stop the earlier connector, and run this command again",
         )
     # All earlier changes are published, so the last event in the stream mustn't win over it.
-    position = fence.position.advance(token) if fence else Position(token=token)
-    reached = Checkpoint(position=position, stream_seq=fence.stream_seq if fence else NO_MESSAGE)
+    if fence is None:
+        reached = LaneProgress(position=Position(token=token), stream_seq=NO_MESSAGE)
+    else:
+        reached = replace(fence.progress, position=fence.position.advance(token))
     await store.save(Namespace.of(name, home=database), reached)
 
 

@@ -90,7 +90,7 @@ def tail(
         last = trio.run(_last_positions, settings, subjects, collection)
         if last is not None and last.marker is not None and last.earlier:
             filters = disjoint([*filters, *last.earlier])
-            database = last.marker.position.database or ""  # MONGO_URI may not be set
+            database = last.marker.database or ""  # MONGO_URI may not be set
             _, _, name = collection.rpartition(f"{database}.")
             namespace = Namespace(database=database, collection=name)
             wants = partial(is_about, namespace=namespace)

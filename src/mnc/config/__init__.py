@@ -1,7 +1,7 @@
 """The settings, which are read and checked once, at the start."""
 
 from mnc.config.aggregation_pipeline import NO_PIPELINE, parse_query, pipeline_stages
-from mnc.config.collection import CollectionSettings, LostHistory, OversizePolicy, PoisonPolicy
+from mnc.config.collection import CollectionSettings, OversizePolicy, PoisonPolicy
 from mnc.config.credentials import mask_credentials
 from mnc.config.load import config_path, find_doubts, load_settings, settings_in_force
 from mnc.config.nats import NatsSecurity
@@ -16,3 +16,4 @@ from mnc.config.settings import (
     setting_descriptions,
     toml_schema,
 )
+from mnc.model import LostHistory

@@ -4,7 +4,7 @@
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from operator import itemgetter
 from secrets import token_hex
 from typing import Any, Final
@@ -17,30 +17,25 @@ from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import ReadPreference
 
 from mnc.errors import CheckpointError, CheckpointRefusedError, MncError, isolated
-from mnc.model import (
-    ALL_DATABASES,
-    NO_MESSAGE,
-    SINGLE_INSTANCE,
-    Checkpoint,
-    Namespace,
-    Position,
-    ReleaseRecord,
-    ResumeToken,
-)
+from mnc.model import ALL_DATABASES, NO_MESSAGE, SINGLE_INSTANCE, Namespace, ResumeToken
 from mnc.mongo import own_documents
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.failures import UNAUTHORIZED, checkpoint_error
 from mnc.mongo.own_documents import (
-    FOUND_AFTER,
     PAUSED,
     RELEASE,
     RELEASED_AT,
     STORE_KEY,
     StreamOf,
     TokenDocument,
+    fields_of,
     read_checkpoint,
 )
-from mnc.requests import NO_REQUESTS, Requests
+from mnc.position import legacy
+from mnc.position.format import FOUND_AFTER, read_found_after
+from mnc.position.model import LaneProgress, Position, SavedCheckpoint
+from mnc.position.release import ReleaseRecord
+from mnc.position.requests import NO_REQUESTS, Requests
 from mnc.tasks import BatchedCalls
 
 _DUPLICATE_KEY = 11000
@@ -80,24 +75,26 @@ class MongoCheckpointStore:
     def _documents(self) -> MongoCollection[TokenDocument]:
         return own_documents.token_documents(self._connection, self._collection)
 
-    async def load(self, namespace: Namespace) -> Checkpoint | None:
+    async def load(self, namespace: Namespace) -> SavedCheckpoint | None:
         """Return the checkpoint of a collection, or None. Raises CheckpointError."""
         found = await self._find([self._key(namespace)])
         return read_checkpoint(found[0]) if found else None
 
-    async def load_with_requests(self, namespace: Namespace) -> tuple[Checkpoint | None, Requests]:
+    async def load_with_requests(
+        self, namespace: Namespace
+    ) -> tuple[SavedCheckpoint | None, Requests]:
         """Like `inspect`, for the lane that will save the collection's checkpoints."""
         checkpoint, requests = await self.inspect(namespace)
         if checkpoint is not None:
             self._loaded[namespace] = checkpoint.position.token
         return checkpoint, requests
 
-    async def inspect(self, namespace: Namespace) -> tuple[Checkpoint | None, Requests]:
+    async def inspect(self, namespace: Namespace) -> tuple[SavedCheckpoint | None, Requests]:
         """Return a collection's checkpoint, and what operators ask. Raises CheckpointError."""
         document, store = await self._find_with_id(namespace)
         if document is None:
             return None, NO_REQUESTS
-        return read_checkpoint(document, store=store), own_documents.read_requests(document)
+        return read_checkpoint(document, store), own_documents.read_requests(document)
 
     def forget(self, namespace: Namespace) -> None:
         """Free what is remembered of a collection that has no lane here."""
@@ -177,17 +174,17 @@ class MongoCheckpointStore:
     def _is_own(self, document: TokenDocument) -> bool:
         return self._connector is not None and document.get("connector") == self._connector
 
-    def _fields(self, checkpoint: Checkpoint) -> TokenDocument:
-        return own_documents.fields_of(checkpoint) | {"connector": self._connector}
+    def _signed(self, fields: TokenDocument) -> TokenDocument:
+        return fields | {"connector": self._connector}
 
     async def load_all(
         self, namespaces: Iterable[Namespace]
-    ) -> Mapping[Namespace, Checkpoint | CheckpointError]:
+    ) -> Mapping[Namespace, SavedCheckpoint | CheckpointError]:
         """Return all checkpoints that exist, or an error for each that can't be read.
 
         Raises CheckpointError if MongoDB can't be asked.
         """
-        checkpoints: dict[Namespace, Checkpoint | CheckpointError] = {}
+        checkpoints: dict[Namespace, SavedCheckpoint | CheckpointError] = {}
         for document in await self._find([self._key(namespace) for namespace in namespaces]):
             key = document["_id"]
             namespace = Namespace(database=key["database"], collection=key["collection"])
@@ -205,17 +202,22 @@ class MongoCheckpointStore:
         return list(await self.watched_since(database))
 
     async def watched_since(self, database: str) -> Mapping[str, ResumeToken | None]:
-        """Like `watched`, with the `Checkpoint.found_after` of each collection."""
+        """Like `watched`, with the `found_after` of each collection."""
         query = {} if database == ALL_DATABASES else {"_id.database": database}
         return {
-            namespace.name_in(database): own_documents.read_found_after(document)
+            namespace.name_in(database): read_found_after(document)
             for document in await self._search(query, ["_id", FOUND_AFTER])
             if (namespace := own_documents.watched_namespace(document["_id"], self._stream_of))
         }
 
     async def create(
-        self, namespace: Namespace, checkpoint: Checkpoint, *, is_paused: bool = False
-    ) -> tuple[Checkpoint, Requests]:
+        self,
+        namespace: Namespace,
+        progress: LaneProgress,
+        *,
+        is_paused: bool = False,
+        found_after: ResumeToken | None = None,
+    ) -> tuple[SavedCheckpoint, Requests]:
         """Store the first checkpoint of a collection, or return the existing one, with requests.
 
         So if several instances start at the same time, all begin at the same position. With
@@ -223,7 +225,7 @@ class MongoCheckpointStore:
         It also does if it is paused in another stream. Raises CheckpointError.
         """
         query: dict[str, Any] = {"_id": self._key(namespace)}
-        first = self._fields(replace(checkpoint, first=checkpoint.position))
+        first = self._signed(fields_of(progress, is_first=True, found_after=found_after))
         update: dict[str, Any] = {"$setOnInsert": first}
         if is_paused:
             query |= {PAUSED: {"$exists": False}}
@@ -238,32 +240,42 @@ class MongoCheckpointStore:
                 new_id = {"$setOnInsert": {"id": token_hex(6)}}
                 await self._apply(UpdateOne({"_id": STORE_KEY}, new_id, upsert=True))
             elif document is not None:
-                stored = read_checkpoint(document, store=store)
+                stored = read_checkpoint(document, store)
                 self._loaded[namespace] = stored.position.token
                 return stored, own_documents.read_requests(document)
 
     async def save(
-        self, namespace: Namespace, checkpoint: Checkpoint, *, instead_of: Checkpoint | None = None
+        self, namespace: Namespace, progress: LaneProgress, *, published: int | None = None
     ) -> None:
         """Store a checkpoint on a majority of the replica set, unless there is a later one.
 
-        With `instead_of`, store it only if that is the present one. Raises CheckpointError.
+        `published` is the number of documents of a snapshot that has just ended. Raises
+        CheckpointError.
 
         Cancellation: the write may still happen, which is harmless.
         """
-        is_loaded = self._loaded.pop(namespace, None) == checkpoint.position.token
-        if is_loaded and instead_of is None:
+        if self._loaded.pop(namespace, None) == progress.position.token:
             return
-        replaced = _earlier_than(checkpoint.position)
-        if instead_of is not None:
-            replaced = {"token": instead_of.position.token.data, "streamSeq": instead_of.stream_seq}
-        await self._apply(
-            UpdateOne(
-                {"_id": self._key(namespace), **replaced},
-                {"$set": self._fields(checkpoint)},
-                upsert=instead_of is None,
-            )
-        )
+        query = {"_id": self._key(namespace), **_earlier_than(progress.position)}
+        update = {"$set": self._signed(fields_of(progress, published=published))}
+        await self._apply(UpdateOne(query, update, upsert=True))
+
+    async def reset(
+        self,
+        namespace: Namespace,
+        progress: LaneProgress,
+        *,
+        instead_of: SavedCheckpoint,
+        is_first: bool = False,
+    ) -> None:
+        """Move a checkpoint back to `progress`, but only if it is still at `instead_of`.
+
+        With `is_first`, the collection also begins there. Raises and is cancelled like `save`.
+        """
+        self.forget(namespace)
+        unchanged = {"token": instead_of.position.token.data, "streamSeq": instead_of.stream_seq}
+        update = {"$set": self._signed(fields_of(progress, is_first=is_first))}
+        await self._apply(UpdateOne({"_id": self._key(namespace), **unchanged}, update))
 
     # --- discovery, and the release of dropped collections ---------------------------------------
     #
@@ -271,7 +283,7 @@ class MongoCheckpointStore:
     # CheckpointError, and can be repeated after a cancellation.
 
     async def create_found(
-        self, namespace: Namespace, checkpoint: Checkpoint, *, after: ReleaseRecord | None
+        self, namespace: Namespace, progress: LaneProgress, *, after: ReleaseRecord | None
     ) -> None:
         """Store the first checkpoint of a collection that discovery has found, unless it has one.
 
@@ -279,12 +291,12 @@ class MongoCheckpointStore:
         replaced then, and its requests are kept.
         """
         found_after = None if after is None else after.token
-        first = replace(checkpoint, first=checkpoint.position, found_after=found_after)
-        stored, _ = await self.create(namespace, first)
+        stored, _ = await self.create(namespace, progress, found_after=found_after)
         self.forget(namespace)
         if after is not None and stored.found_after != after.token:
             query = {"_id": self._key(namespace), **_found_before(after)}
-            await self._apply(UpdateOne(query, {"$set": self._fields(first)}, upsert=True))
+            first = self._signed(fields_of(progress, is_first=True, found_after=found_after))
+            await self._apply(UpdateOne(query, {"$set": first}, upsert=True))
 
     async def load_release(self, discovery: Namespace) -> ReleaseRecord | None:
         """Return the last release record of a discovery, if one is in force."""
@@ -301,9 +313,9 @@ class MongoCheckpointStore:
 
     async def _read_release(self, document: TokenDocument) -> ReleaseRecord | None:
         record = own_documents.read_release(document)
-        if record is None or not read_checkpoint(document).is_for_marker:
+        if record is None or legacy.has_current_record(document):
             return record
-        # A version that doesn't even write `record` has advanced the position since.
+        # The position has advanced without `record`, so nobody has maintained the release record.
         unchanged = {"_id": document["_id"], "token": document["token"]}
         await self._apply(UpdateOne(unchanged, {"$unset": {"record": ""}}))
         return None
@@ -358,7 +370,8 @@ class MongoCheckpointStore:
     def _discovery_fields(
         self, reached: ResumeToken, record: ReleaseRecord | None
     ) -> TokenDocument:
-        fields = self._fields(Checkpoint(position=Position(token=reached), stream_seq=NO_MESSAGE))
+        progress = LaneProgress(position=Position(token=reached), stream_seq=NO_MESSAGE)
+        fields = self._signed(fields_of(progress))
         if record is not None:
             fields["record"]["releasedAt"] = record.token.data
         return fields

@@ -22,7 +22,7 @@ from mnc.config import Settings
 from mnc.config.change_streams import CaptureOptions, change_stream_needs
 from mnc.errors import CheckpointError, SourceError, SourceRefusedError, SourceUnavailableError
 from mnc.finding import Check, Finding, format_duration
-from mnc.model import ALL_DATABASES, Checkpoint, ClusterTime, Namespace, ResumeToken
+from mnc.model import ALL_DATABASES, ClusterTime, Namespace, ResumeToken
 from mnc.mongo import findings
 from mnc.mongo.change_stream import MongoChangeSource, MongoChangeStream, StartAt
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
@@ -33,6 +33,7 @@ from mnc.mongo.documents import collection_kinds
 from mnc.mongo.failures import DENIED, not_a_member
 from mnc.mongo.own_documents import shared_streams, token_documents
 from mnc.mongo.read_member import ReadMember, majority_lag_s
+from mnc.position.model import SavedCheckpoint
 from mnc.tasks import for_each
 
 _T = TypeVar("_T")
@@ -52,7 +53,7 @@ class KnownPositions:
     """The time of its last change; None if it has no change streams."""
     oldest: ClusterTime | None = None
     """The first change that a member still has; None if this user may not know."""
-    stored: Mapping[str, Checkpoint | CheckpointError] | None = None
+    stored: Mapping[str, SavedCheckpoint | CheckpointError] | None = None
     """The token documents, by the keys of collections; None if they can't be read."""
 
 

@@ -1,14 +1,9 @@
 """The documents of mnc in MongoDB, which are all in `MONGO_RESUME_TOKENS_COLLECTION`.
 
-A token document, one for each collection and stream, is `{_id: {stream, database, collection},
-token, typeBits, streamSeq, epoch, snapshot, lastEvent, record, updatedAt}`, and what operators have
-requested. `snapshot` is null unless a backfill is in progress. The key contains the stream, because
-connectors with different streams may share the MongoDB collection.
-
-`record` has what versions before it don't know, and `token` once more. They leave it as it was, so
-it counts only if both tokens are the same. `first` has the position at which the collection began
-in this stream, `copied` where its last snapshot of all documents was, and `connector` the
-RAFT_CLUSTER_NAME of its owner.
+A checkpoint, one for each collection and stream, has the `_id` `{stream, database, collection}`,
+the fields of `mnc.position.format`, `updatedAt`, and what operators have requested. `connector` is
+the RAFT_CLUSTER_NAME of its owner. The key contains the stream, because connectors with different
+streams may share the MongoDB collection.
 
 The requests are in fields of their own: `snapshotRequestedAt`, with `snapshotWhere` and
 `snapshotDocumentsPerS`; `rewindTo`, with `rewindError` if the last one ended early;
@@ -17,9 +12,8 @@ time of a request is its number. `published` has the number of documents of the 
 unless it was cancelled or another one was requested.
 
 Discovery's own document has the last `ReleaseRecord` in `release`, which is `{included, excluded,
-kept}`, with its token in `record.releasedAt`. Earlier versions overwrite `record`, and so they
-invalidate a release record that they don't maintain. `foundAfter` in a collection's document is
-the token of the release record that was in force when discovery found the collection.
+kept}`, with its token in `record.releasedAt`. `foundAfter` in a collection's document is the token
+of the release record that was in force when discovery found the collection.
 
 If two NATS servers have a stream of the same name, two connectors may use the same token documents.
 To notice that, each notes its stream in `{_id: {kind: "stream", name, created}, usedAt}`. The time
@@ -50,23 +44,19 @@ from pymongo.write_concern import WriteConcern
 from mnc.errors import CheckpointRefusedError, SinkError
 from mnc.model import (
     SINGLE_INSTANCE,
-    Checkpoint,
     ClusterTime,
     Epoch,
     GroupId,
     GroupRecord,
     Namespace,
-    Position,
-    ReleaseRecord,
     ResumeToken,
-    Snapshot,
-    StreamSeq,
-    read_position,
-    write_position,
 )
 from mnc.mongo.connection import MongoConnection
+from mnc.position import format as stored_format
+from mnc.position.model import LaneProgress, SavedCheckpoint
+from mnc.position.release import ReleaseRecord
+from mnc.position.requests import Requests, RewindRequest, SnapshotRequest
 from mnc.raft import NodeId
-from mnc.requests import Requests, RewindRequest, SnapshotRequest
 
 StreamOf = Callable[[Namespace], str]
 """Returns the name of a collection's stream."""
@@ -86,16 +76,12 @@ PUBLISHED: Final = "published"
 PAUSED: Final = "paused"
 RELEASE: Final = "release"
 RELEASED_AT: Final = "record.releasedAt"
-FOUND_AFTER: Final = "foundAfter"
 
 OF_SNAPSHOTS: Final = (SNAPSHOT, SNAPSHOT_WHERE, SNAPSHOT_SPEED)
 
 OF_BACKFILLS: Final = (SNAPSHOT, REWIND, CANCEL)
 
 REQUESTED: Final = {"$or": [{field: {"$exists": True}} for field in (*OF_BACKFILLS, PAUSED)]}
-
-_RECORD: Final = ("quietSince", "form")
-"""The fields that are in `record`."""
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -134,62 +120,27 @@ def watched_namespace(key: object, stream_of: StreamOf) -> Namespace | None:
             return None
 
 
-def fields_of(checkpoint: Checkpoint) -> TokenDocument:
-    """Return the fields that store a checkpoint."""
-    fields = _position_fields(checkpoint.position)
-    match checkpoint.position.backfill:
-        case Snapshot(where=""):
-            fields["copied"] = checkpoint.position.token.data
-    if checkpoint.first is not None:
-        fields["first"] = _position_fields(checkpoint.first)
-    if checkpoint.found_after is not None:
-        fields[FOUND_AFTER] = checkpoint.found_after.data
-    if checkpoint.published is not None:
-        fields[PUBLISHED] = checkpoint.published
-    return fields | {
-        "record": {name: fields.pop(name) for name in _RECORD} | {"token": fields["token"]},
-        "streamSeq": checkpoint.stream_seq,
-        "updatedAt": datetime.now(UTC),
-    }
+def fields_of(
+    progress: LaneProgress,
+    *,
+    is_first: bool = False,
+    found_after: ResumeToken | None = None,
+    published: int | None = None,
+) -> TokenDocument:
+    """Return the fields that store a checkpoint; see `write_checkpoint`."""
+    fields = stored_format.write_checkpoint(
+        progress, Timestamp, is_first=is_first, found_after=found_after, published=published
+    )
+    return fields | {"updatedAt": datetime.now(UTC)}
 
 
-def _position_fields(position: Position) -> TokenDocument:
-    """Return the fields that store a position."""
-    fields, event = write_position(position, with_query=True), position.known_event
-    del fields["store"]  # the document is in it
-    return fields | {"lastEvent": event and Timestamp(event.seconds, event.increment)}
-
-
-def read_checkpoint(document: TokenDocument, *, store: str | None = None) -> Checkpoint:
-    """Read a token document, which is in the collection with the id `store`.
+def read_checkpoint(document: TokenDocument, checkpoints_id: str | None = None) -> SavedCheckpoint:
+    """Read a checkpoint from the collection with the id `checkpoints_id`.
 
     Raises CheckpointRefusedError if somebody has damaged it.
     """
     with _explaining(document):
-        record, first = document.get("record") or {}, document.get("first")
-        copied = document.get("copied")
-        is_current = record.get("token") == document["token"]
-
-        def read(fields: TokenDocument) -> Position:
-            event = fields.get("lastEvent")
-            event = event and ClusterTime(event.time, event.inc)
-            fields = {**fields, "lastEvent": event, "store": store}
-            return read_position(fields, database=document["_id"]["database"])
-
-        return Checkpoint(
-            position=read(document | (record if is_current else {})),
-            stream_seq=StreamSeq(int(document["streamSeq"])),
-            first=first and read(first),
-            copied=copied and ResumeToken(copied),
-            is_for_marker=not is_current,
-            found_after=read_found_after(document),
-        )
-
-
-def read_found_after(document: TokenDocument) -> ResumeToken | None:
-    """Return the `Checkpoint.found_after` of a document."""
-    found = document.get(FOUND_AFTER)
-    return ResumeToken(found) if isinstance(found, str) else None
+        return stored_format.read_checkpoint(document, checkpoints_id)
 
 
 def release_fields(record: ReleaseRecord) -> TokenDocument:

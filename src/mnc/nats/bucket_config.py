@@ -1,7 +1,7 @@
 """How the stream of a key-value bucket has to be configured, and what fills it. Pure.
 
 A bucket is a stream whose source is the stream of events. Its metadata say which collection it
-belongs to, the id of the form of its events, and since when it has this source, so every instance
+belongs to, the id of its generation, and since when it has this source, so every instance
 can tell whether that is right. The keys are documents' ids and OWN_KEYS.
 
 nats-server remembers by a source's name and transforms how far it has copied. That would be wrong
@@ -18,8 +18,10 @@ from typing import Any, Final, NamedTuple, Self
 from mnc.config import Retention, Settings
 from mnc.encode.subject import SubjectTemplate
 from mnc.errors import SinkRefusedError
-from mnc.model import NO_MESSAGE, Form, Namespace, StreamSeq
+from mnc.model import NO_MESSAGE, Namespace, StreamSeq
 from mnc.nats.stream_config import moves
+from mnc.position import legacy
+from mnc.position.model import BucketGeneration
 from mnc.quoting import shell_word
 
 BOUNDARY_KEYS: Final = {
@@ -44,7 +46,7 @@ _COLLECTION: Final = "mnc.collection"
 _CREATED: Final = "mnc.stream_created"
 _NUMBER: Final = "mnc.source"
 _SINCE: Final = "mnc.since"
-_FORM: Final = "mnc.form"
+_GENERATION: Final = "mnc.form"
 
 _NEEDED: Final[Mapping[str, Any]] = {
     "max_age": 0,
@@ -101,13 +103,13 @@ class StreamInfo:
 
     @property
     def is_noted(self) -> bool:
-        """Whether a bucket's metadata say what it is for. Earlier versions wrote none."""
+        """Whether a bucket's metadata say what it is for."""
         return _COLLECTION in _metadata(self.config)
 
     @property
-    def form_id(self) -> str | None:
-        """The id of the form of a bucket's events; None if an earlier version has filled it."""
-        return _metadata(self.config).get(_FORM)
+    def generation_id(self) -> str | None:
+        """The id of the generation with which a bucket was filled, if it has stored one."""
+        return _metadata(self.config).get(_GENERATION)
 
     @property
     def since(self) -> StreamSeq:
@@ -188,7 +190,7 @@ def plan_bucket(
     found: StreamInfo | None,
     events: StreamInfo,
     *,
-    form: Form,
+    generation: BucketGeneration,
     has_ttls: bool = True,
     is_sound: bool = True,
     was_right: bool = False,
@@ -196,12 +198,12 @@ def plan_bucket(
 ) -> BucketPlan:
     """Decide what a bucket needs, whose stream is `found`, to be filled from the stream `events`.
 
-    It needs another source if its events have another `form` than it has noted, or unless it
-    `is_sound`. That source begins with the first event of this form.
+    It needs another source if it has stored another `generation`, or unless it `is_sound`. That
+    source begins with the first event of the generation.
 
     `has_ttls` says whether nats-server can remove single messages after a while; `was_right`
     whether this connection has seen the right source, so that somebody else has changed it; and
-    `has_payloads` whether large documents were stored, which earlier versions let expire.
+    `has_payloads` whether large documents were stored that may have expired.
     """
     refusal = _unusable(events.config, wanted.template)
     ttls = {"allow_msg_ttl": True} if has_ttls else {}
@@ -213,42 +215,46 @@ def plan_bucket(
             _CREATED: events.created,
             _NUMBER: str(number),
             _SINCE: str(since),
-            _FORM: form.id,
+            _GENERATION: generation.id,
         }
 
     if found is None:
-        new = _new_config(wanted, events, form) | ttls | {"metadata": noted(0, NO_MESSAGE)}
+        new = _new_config(wanted, events, generation) | ttls | {"metadata": noted(0, NO_MESSAGE)}
         return BucketPlan(new) if refusal is None else BucketPlan(refusal=refusal)
     if taken := _taken(found, wanted, was_right=was_right):
         return BucketPlan(refusal=taken)
     config = {**found.config, **_NEEDED}
     if not found.is_noted:
         config["metadata"] = noted(0, NO_MESSAGE)
-    form_id = found.form_id
-    if form_id is None and form.id == form.digest:  # an earlier version has filled it
-        config["metadata"] = {**_metadata(config), _FORM: form.id}
-        form_id = form.id
+    generation_id = found.generation_id
+    if legacy.adopts_bucket(generation, generation_id):
+        config["metadata"] = {**_metadata(config), _GENERATION: generation.id}
+        generation_id = generation.id
     if refusal is not None:
         # What spoils the bucket isn't copied. It gets a new source when the stream is right again.
         config["sources"] = None
         return BucketPlan(config if _sources(found.config) else None, refusal=refusal)
-    is_right = is_sound and form_id == form.id and _is_filled_from(found, events, wanted)
+    is_right = (
+        is_sound and generation_id == generation.id and _is_filled_from(found, events, wanted)
+    )
     is_needed = not is_right or any(found.config.get(name) != _NEEDED[name] for name in _NEEDED)
-    if not is_right or (has_payloads and not found.is_noted):
+    if not is_right or (has_payloads and legacy.may_lack_payloads(has_metadata=found.is_noted)):
         number = _noted_number(found.config, _NUMBER) + 1
-        config["sources"] = [_source(wanted, form, number=number)]
+        config["sources"] = [_source(wanted, generation, number=number)]
         config["metadata"] = noted(number, found.last_seq)
     config |= {"duplicate_window": _SHORTEST_WINDOW_NS, **ttls}
     return BucketPlan(None if config == found.config else config, is_needed)
 
 
-def _new_config(wanted: WantedBucket, events: StreamInfo, form: Form) -> dict[str, Any]:
+def _new_config(
+    wanted: WantedBucket, events: StreamInfo, generation: BucketGeneration
+) -> dict[str, Any]:
     return {
         **_NEEDED,
         "name": wanted.bucket_stream,
         "description": f"The documents of {wanted.collection}, kept by mnc",
         "subjects": [f"{wanted.keys}.>"],
-        "sources": [_source(wanted, form, number=0)],
+        "sources": [_source(wanted, generation, number=0)],
         "max_msgs_per_subject": 1,
         "max_bytes": wanted.retention.max_bytes or -1,
         "duplicate_window": _SHORTEST_WINDOW_NS,
@@ -259,7 +265,9 @@ def _new_config(wanted: WantedBucket, events: StreamInfo, form: Form) -> dict[st
     }
 
 
-def _source(wanted: WantedBucket, form: Form, *, number: int) -> Mapping[str, Any]:
+def _source(
+    wanted: WantedBucket, generation: BucketGeneration, *, number: int
+) -> Mapping[str, Any]:
     stream = wanted.stream
     transforms = _transforms(wanted, stream)
     if number:  # which tells the sources of a bucket apart
@@ -267,7 +275,7 @@ def _source(wanted: WantedBucket, form: Form, *, number: int) -> Mapping[str, An
             stream, wanted.collection, operation="source", document_id=str(number)
         )
         transforms.append({"src": unused, "dest": f"{wanted.keys}.=source"})
-    return {"name": stream, "opt_start_seq": form.since + 1, "subject_transforms": transforms}
+    return {"name": stream, "opt_start_seq": generation.since + 1, "subject_transforms": transforms}
 
 
 def _transforms(wanted: WantedBucket, stream: str) -> list[Mapping[str, str]]:
@@ -307,7 +315,11 @@ def _taken(found: StreamInfo, wanted: WantedBucket, *, was_right: bool) -> SinkR
         reason = f"is filled by another connector now, from stream {others[0]}"
     elif noted is None and not sources and found.messages:
         reason = "has keys that aren't from this collection"
-    elif noted is None and sources and not _is_of_earlier_version(sources, wanted):
+    elif (
+        noted is None
+        and sources
+        and not legacy.is_own_bucket(sources, _transforms(wanted, str(sources[0].get("name"))))
+    ):
         reason = f"is filled from stream {sources[0].get('name')}"
     else:
         return None
@@ -316,12 +328,6 @@ def _taken(found: StreamInfo, wanted: WantedBucket, *, was_right: bool) -> SinkR
         remedy="set NATS_KV_BUCKET to other names, or delete the bucket if nobody needs it: mnc "
         "then creates it again",
     )
-
-
-def _is_of_earlier_version(sources: Sequence[Mapping[str, Any]], wanted: WantedBucket) -> bool:
-    """Say whether an earlier version of `mnc` filled the bucket, from this or another stream."""
-    transforms = _transforms(wanted, str(sources[0].get("name")))
-    return len(sources) == 1 and sources[0].get("subject_transforms") == transforms
 
 
 def _unusable(events: Mapping[str, Any], template: SubjectTemplate) -> SinkRefusedError | None:

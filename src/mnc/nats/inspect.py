@@ -17,7 +17,6 @@ from mnc.encode.subject import marker_subject
 from mnc.errors import SinkError, SinkRefusedError, SinkUnavailableError, StreamMissingError
 from mnc.finding import Check, Finding
 from mnc.json_text import from_json, to_json
-from mnc.model import Checkpoint, Form
 from mnc.nats import findings, retention, stream_config
 from mnc.nats.account import DEFAULT_REPLICAS, NewStream, Quota, choose_replicas
 from mnc.nats.bucket_config import StreamInfo, WantedBucket, plan_bucket
@@ -34,11 +33,12 @@ from mnc.nats.stream import check_way
 from mnc.nats.stream_api import REFUSED, StreamApi
 from mnc.nats.stream_config import BATCH_FLAGS, common, covers, moves, overlap
 from mnc.nats.stream_usage import Reading, UsageHistory
+from mnc.position.model import BucketGeneration, StreamPosition
 from mnc.tasks import for_each
 
 _Answer = dict[str, Any]
 
-Markers = Mapping[str, Checkpoint | SinkError]
+Markers = Mapping[str, StreamPosition | SinkError]
 """The positions of the collections that have one in their stream, by their keys."""
 
 _USER_INFO = "$SYS.REQ.USER.INFO"
@@ -314,9 +314,11 @@ class _StreamChecks:
         refusals = {}
         for wanted in self._kv_buckets():
             bucket = infos.get(wanted.bucket_stream)
-            # The owner of the collection looks after its form.
-            form = Form("", events.last_seq, (bucket and bucket.form_id) or "")
-            plan = plan_bucket(wanted, bucket, events, form=form)
+            # The owner of the collection looks after its generation.
+            generation = BucketGeneration(
+                "", events.last_seq, (bucket and bucket.generation_id) or ""
+            )
+            plan = plan_bucket(wanted, bucket, events, generation=generation)
             change = f"$JS.API.STREAM.{'UPDATE' if bucket else 'CREATE'}.{wanted.bucket_stream}"
             refusal = plan.refusal
             if refusal is None and plan.config and plan.is_needed and self._denied([change]):
@@ -339,7 +341,7 @@ class _StreamChecks:
     async def _read_markers(self) -> Markers:
         """Return the positions that exist, or errors. An unanswered request ends the search."""
         not_read = SinkUnavailableError("JetStream didn't answer in time")
-        found: dict[str, Checkpoint | SinkError | None] = dict.fromkeys(self.watched, not_read)
+        found: dict[str, StreamPosition | SinkError | None] = dict.fromkeys(self.watched, not_read)
         timeout_s = self._left_s()
         api = StreamApi(self._session, stream=self._stream, timeout_s=timeout_s)
         # One read is unlikely to meet a new event, and needs no consumer for each collection.

@@ -23,7 +23,7 @@ from mnc.config import Retention
 from mnc.encode.event import REWIND_HEADER, SNAPSHOT_HEADER
 from mnc.errors import FenceLostError, SinkRefusedError, StreamFullError, StreamMissingError
 from mnc.finding import format_version
-from mnc.model import NO_MESSAGE, Form, ResumeToken, StreamSeq
+from mnc.model import NO_MESSAGE, ResumeToken, StreamSeq
 from mnc.nats import bucket_config
 from mnc.nats.bucket_config import BOUNDARY_KEYS, BucketPlan, StreamInfo, WantedBucket
 from mnc.nats.failures import INVALID_JSON, SUBJECTS_OVERLAP
@@ -37,6 +37,8 @@ from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi, StreamMessage, is_delete_marker
 from mnc.nats.stream_config import BUCKETS, MESSAGE_TTLS
 from mnc.nats.tail import StreamFollower
+from mnc.position import legacy
+from mnc.position.model import BucketGeneration
 from mnc.quoting import shell_word
 
 _ID_HEADER: Final = "Nats-Msg-Id"
@@ -170,10 +172,12 @@ class KvBucket:
         self._may_update = True
         self._log = structlog.get_logger().bind(collection=wanted.collection)
 
-    async def ensure(self, form: Form, *, last_change: ResumeToken | None = None) -> bool:
+    async def ensure(
+        self, generation: BucketGeneration, *, last_change: ResumeToken | None = None
+    ) -> bool:
         """Create the bucket, or correct its source and its limits, if necessary.
 
-        `form` is that of the collection's present events, and `last_change` one that the bucket
+        `generation` is the collection's present one, and `last_change` a change that the bucket
         must have copied, or copies soon.
 
         Returns whether the bucket is new here, or has a new source.
@@ -189,7 +193,7 @@ class KvBucket:
             self._wanted,
             found,
             events,
-            form=form,
+            generation=generation,
             has_ttls=await self._may_have_ttls(found),
             is_sound=found is None or await self._is_sound(found, last_change),
             was_right=self.is_checked,  # after a restart, a backup may have another source
@@ -265,8 +269,8 @@ class KvBucket:
         return max(map(_seq, found), default=NO_MESSAGE)
 
     async def _has_payloads(self, found: StreamInfo) -> bool:
-        """Say whether an earlier version may have stored large documents for the bucket."""
-        if found.is_noted:
+        """Say whether the bucket may refer to large documents that have expired."""
+        if not legacy.may_lack_payloads(has_metadata=found.is_noted):
             return False
         try:
             return await self._payloads.info() is not None

@@ -28,19 +28,17 @@ from mnc.model import (
     NO_MESSAGE,
     OPERATIONS_OF_COPIES,
     Backfill,
-    Checkpoint,
-    ClusterTime,
     Namespace,
-    Position,
     ResumeToken,
     StreamSeq,
-    read_backfill,
-    read_position,
-    write_position,
 )
 from mnc.nats import links
 from mnc.nats.lookup import LARGE_BYTES, MessageLookup, omitted_bytes
 from mnc.nats.stream_api import StreamApi, StreamMessage
+from mnc.position import fence
+from mnc.position import format as stored_format
+from mnc.position.format import read_backfill
+from mnc.position.model import Marker, Position, StreamPosition
 
 NAMESPACE_HEADER: Final = "Mnc-Source"
 """The database and the collection, as in `ce-source`. Without markers, large events have it, so
@@ -78,8 +76,8 @@ class LastPositions:
 
     name: str
     """The collection's name in the subject of its marker."""
-    marker: Checkpoint | None
-    event: Checkpoint | None
+    marker: StreamPosition | None
+    event: StreamPosition | None
     """None if there is no event, or if the marker covers it."""
     earlier: Collection[str] = ()
     """Filters for the events from before its subjects changed."""
@@ -100,34 +98,14 @@ class LastPositions:
         return Coverage(max(it.stream_seq for it in found), max(it.position.token for it in found))
 
     @property
-    def fenced_by_last_message(self) -> Checkpoint | None:
+    def fenced_by_last_message(self) -> StreamPosition | None:
         """The position that comes later in the stream."""
-        found = [position for position in (self.marker, self.event) if position is not None]
-        return max(found, key=lambda position: position.stream_seq, default=None)
+        return fence.fenced_by_last_message(self.marker, self.event)
 
     @property
-    def fenced_by_marker(self) -> Checkpoint | None:
-        """The position that is further on, with the marker's sequence number, or 0.
-
-        The last event may be further on than the marker even if it comes first in the stream,
-        because the marker's writer may not have known it.
-        """
-        if self.event is None:
-            return self.marker
-        if self.marker is None:
-            return replace(self.event, stream_seq=NO_MESSAGE)
-        marked, last = self.marker.position, self.event.position
-        position = replace(marked, database=marked.database or last.database)
-        is_later = last.token > marked.token
-        if is_later:
-            position = replace(
-                position,
-                token=last.token,
-                backfill=last.backfill,
-                quiet_since=None,
-                last_event=last.known_event or marked.known_event,
-            )
-        return replace(self.marker, position=position, is_unmarked=is_later)
+    def fenced_by_marker(self) -> StreamPosition | None:
+        """The position that is further on, with the marker's sequence number, or 0."""
+        return fence.fenced_by_marker(self.marker, self.event)
 
 
 async def last_positions(
@@ -165,7 +143,8 @@ async def last_positions(
         if links.scope_of(after, collection) == links.scope_of(filters[0], collection):
             linked = links.resolve(fields.get("previous"), marker.stream_seq)
         earlier = {*fields.get("earlier", ()), after} - {filters[0]}
-        marker = replace(marker, is_renamed=name != collection and after != filters[0])
+        if name != collection and after != filters[0]:
+            marker = replace(marker, former_name=name)
         searched.append(after)
         if search is not Search.EVENT and _is_own(marker, namespace, is_present=name == collection):
             covered_seq = _covered_seq(markers[name], fields)
@@ -181,7 +160,7 @@ async def last_positions(
     return LastPositions(
         name=name,
         marker=marker,
-        event=last and Checkpoint(position=position_in(last), stream_seq=last.stream_seq),
+        event=last and StreamPosition(position=position_in(last), stream_seq=last.stream_seq),
         earlier=sorted(earlier),
         last_event_seq=max([*event_seqs, linked or 0]) or linked,
     )
@@ -209,19 +188,21 @@ async def _readable(lookup: MessageLookup, event: StreamMessage) -> StreamMessag
     return whole
 
 
-def _is_own(marker: Checkpoint, namespace: Namespace, *, is_present: bool) -> bool:
+def _is_own(marker: StreamPosition, namespace: Namespace, *, is_present: bool) -> bool:
     """Return whether a marker is this collection's. `is_present` if it has its present name."""
-    return marker.position.database in {namespace.database, None if is_present else ""}
+    return marker.database in {namespace.database, None if is_present else ""}
 
 
 def _last_marker(
     markers: Mapping[str, StreamMessage], namespace: Namespace, *, present: str
-) -> tuple[str, Checkpoint | None]:
+) -> tuple[str, StreamPosition | None]:
     """Return the collection's last marker, and its name.
 
     If there is only that of another database's collection, return it, because it has the name.
     """
-    found = {name: read_marker(message) for name, message in markers.items()}
+    found = {
+        name: StreamPosition.at(read_marker(it), it.stream_seq) for name, it in markers.items()
+    }
     own = {
         name: marker
         for name, marker in found.items()
@@ -231,8 +212,8 @@ def _last_marker(
     return name, found.get(name)
 
 
-def encode_position(
-    position: Position,
+def encode_marker(
+    marker: Marker,
     *,
     events: str | None = None,
     earlier: Collection[str] = (),
@@ -242,34 +223,22 @@ def encode_position(
 ) -> bytes:
     """Return a marker's payload.
 
-    That is JSON with the fields `token`, `typeBits`, `clusterTime`, `epoch`, `snapshot`,
-    `lastEvent`, `quietSince`, `store`, `form`, `database`, `paused`, `released`, `events`,
-    `earlier`, `covers`, `previous` and `settings`, but without those that are empty or as usual.
+    That is JSON with the fields of `mnc.position.format`, and those of the arguments that are set.
 
     `events` is the filter for the events after it, unless that is the common one, and `earlier` has
     those for older events that differ. `previous` is the link to the collection's last event, and
     `settings` is from `settings_for_consumers`. Up to the sequence number `covers`, no event is
     further on than the position; a marker that ends a batch of events needn't say so.
     """
-    token = position.token
     fields = {
-        **write_position(position, with_query=False),
-        "clusterTime": token.cluster_time,
-        "database": position.database,
-        "paused": position.is_paused or None,
-        "released": position.is_released or None,
+        **stored_format.write_marker(marker),
         "events": events,
         "earlier": earlier or None,
         "covers": covers,
         "previous": previous,
         "settings": settings,
     }
-    if fields["quietSince"] == token.data:
-        del fields["quietSince"]
-    if fields["lastEvent"] == token.event_time:
-        del fields["lastEvent"]
-    present = {name: _plain(value) for name, value in fields.items() if value is not None}
-    return to_json(present)
+    return to_json({name: value for name, value in fields.items() if value is not None})
 
 
 def settings_for_consumers(settings: CollectionSettings) -> Mapping[str, object]:
@@ -281,33 +250,15 @@ def settings_for_consumers(settings: CollectionSettings) -> Mapping[str, object]
     }
 
 
-def _plain(value: object) -> object:
-    match value:
-        case ClusterTime(seconds=seconds, increment=increment):
-            return {"t": seconds, "i": increment}
-        case bytes():
-            return base64.b64encode(value).decode()
-        case _:
-            return value
-
-
-def read_marker(message: StreamMessage) -> Checkpoint:
-    """Return the position in a marker. Raises SinkRefusedError if the message isn't one."""
+def read_marker(message: StreamMessage) -> Marker:
+    """Return the content of a marker. Raises SinkRefusedError if the message isn't one."""
     try:
-        fields = {**from_json(message.payload)}
-        type_bits, event = fields.get("typeBits"), fields.get("lastEvent")
-        fields["typeBits"] = None if type_bits is None else base64.b64decode(type_bits)
-        fields["lastEvent"] = None if event is None else ClusterTime(event["t"], event["i"])
-        position = read_position(fields, database=fields.get("database"))
-    except (KeyError, TypeError, ValueError) as error:
+        return stored_format.read_marker(from_json(message.payload))
+    except (AttributeError, KeyError, TypeError, ValueError) as error:
         raise SinkRefusedError(
             f"the last message of {message.subject} isn't a position marker",
             remedy="if a person published it, remove it: mnc continues from its token document",
         ) from error
-    position = replace(
-        position, is_paused=bool(fields.get("paused")), is_released=bool(fields.get("released"))
-    )
-    return Checkpoint(position=position, stream_seq=message.stream_seq)
 
 
 class StoredEvent(NamedTuple):
@@ -353,7 +304,7 @@ def position_in(message: StreamMessage) -> Position:
     token, backfill = event.token, _progress(message, SNAPSHOT_HEADER)
     if (rewind := _progress(message, REWIND_HEADER)) is not None:
         token, backfill = rewind.token, rewind  # the event has its original token
-    return Position(token=token, backfill=backfill, database=event.database)
+    return Position(token=token, backfill=backfill)
 
 
 def is_about(message: StreamMessage, namespace: Namespace) -> bool:

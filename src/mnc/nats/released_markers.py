@@ -16,12 +16,13 @@ from typing import Final
 from mnc.encode.subject import StreamSubjects, marker_subject
 from mnc.errors import FenceLostError
 from mnc.json_text import from_json, to_json
-from mnc.model import NO_MESSAGE, Checkpoint, Position, ResumeToken, StreamSeq
+from mnc.model import NO_MESSAGE, ResumeToken, StreamSeq
 from mnc.nats import links
 from mnc.nats.lookup import MessageLookup
-from mnc.nats.position_markers import LastPositions, encode_position, last_positions, read_marker
+from mnc.nats.position_markers import LastPositions, encode_marker, last_positions, read_marker
 from mnc.nats.publishing_mode import keeps_markers
 from mnc.nats.stream_api import StreamApi
+from mnc.position.model import Marker, StreamPosition
 
 _RELEASED_TTL: Final = "10s"
 
@@ -40,7 +41,7 @@ class ReleasedMarkers:
         self._subjects = subjects
         self._lookup = MessageLookup(api, is_exclusive=True)
 
-    async def position(self, collection: str) -> Checkpoint | None:
+    async def position(self, collection: str) -> StreamPosition | None:
         """Return how far the stream has a collection; None if it has no message of it."""
         return (await self._last_positions(collection)).fenced_by_marker
 
@@ -61,15 +62,15 @@ class ReleasedMarkers:
             config.get(flag) for flag in ("allow_msg_ttl", "allow_rollup_hdrs", "allow_atomic")
         )
 
-    async def note_release(self, position: Position) -> None:
-        """Advance the release marker of the position's database. Call this before `expire`."""
-        subject = marker_subject(self._api.stream, f"{_RELEASE_MARKER}.{position.database}")
+    async def note_release(self, marker: Marker) -> None:
+        """Advance the release marker of the marker's database. Call this before `expire`."""
+        subject = marker_subject(self._api.stream, f"{_RELEASE_MARKER}.{marker.database}")
         while True:
             (last,) = await self._api.last_messages([subject])
-            if last is not None and read_marker(last).position.token >= position.token:
+            if last is not None and read_marker(last).position.token >= marker.position.token:
                 return
             fence = await self._api.delete_marker_seq(subject) if last is None else last.stream_seq
-            payload = encode_position(replace(position, is_released=True))
+            payload = encode_marker(replace(marker, is_released=True))
             with suppress(FenceLostError):
                 await self._replace(subject, payload, fence=fence or NO_MESSAGE, ttl="never")
                 return
@@ -81,7 +82,7 @@ class ReleasedMarkers:
         """
         last = await self._last_positions(collection)
         reached = last.fenced_by_marker
-        if last.marker is None or reached is None or last.marker.position.is_released:
+        if reached is None or reached.marker is None or reached.marker.is_released:
             return True
         if reached.position.token >= before:
             return False

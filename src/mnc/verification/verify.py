@@ -29,24 +29,16 @@ from mnc.encode.event import SUBJECT_HEADER, Encode, token_of, with_token
 from mnc.encode.headers import decode_headers
 from mnc.encode.subject import SubjectTemplate
 from mnc.errors import MncError, SinkRefusedError, SinkUnavailableError, StreamMissingError
-from mnc.lane.resume_position import after_release, resume_from
-from mnc.model import (
-    ENDINGS,
-    ChangeEvent,
-    ClusterTime,
-    Namespace,
-    Position,
-    ResumeToken,
-    Snapshot,
-    StreamSeq,
-)
+from mnc.model import ENDINGS, ChangeEvent, ClusterTime, Namespace, ResumeToken, Snapshot, StreamSeq
 from mnc.mongo.change_stream import MongoChangeSource, StartAt
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.documents import Chunk, MongoDocuments
 from mnc.nats.position_markers import LastPositions
 from mnc.nats.stream_api import StreamMessage
 from mnc.nats.tail import MessageSource
-from mnc.requests import paused_error
+from mnc.position.model import Position
+from mnc.position.requests import paused_error
+from mnc.position.resume import resume_from
 from mnc.tasks import Backoff, run_encoding
 from mnc.verification.bucket import BucketMessages
 from mnc.verification.notes import (
@@ -403,7 +395,7 @@ class Verification:
         stored, requests = await self.checkpoints.inspect(self.namespace)
         if requests.must_pause:
             raise paused_error(self.namespace)
-        reached = resume_from(after_release(in_stream, stored) if stored else in_stream, stored)
+        reached = resume_from(in_stream, stored)
         if reached is None:
             raise SinkRefusedError(
                 f"{self.collection} isn't watched for stream {self.settings.nats_stream_name} yet",

@@ -12,7 +12,7 @@ from tests.fakes.tokens import high_water_mark
 from mnc.capture.reader import Reader
 from mnc.capture.route import ByteBudget, Route
 from mnc.encode.event import Encoder
-from mnc.model import Position
+from mnc.position.model import Position
 
 
 def never_merge(_):

@@ -12,7 +12,7 @@ from tests.fakes.virtual_time import run_in_virtual_time, virtual_time
 from trio.testing import wait_all_tasks_blocked
 
 from mnc.capture.route import ByteBudget, Route
-from mnc.model import Position
+from mnc.position.model import Position
 
 _LIMIT = 100
 

@@ -5,12 +5,12 @@ import random
 from tests.fakes.checkpoints import FakeCheckpointStore
 from tests.fakes.documents import FakeDocuments
 from tests.fakes.faults import Script
-from tests.fakes.lane_settings import FakeLaneSettings, settings_for
+from tests.fakes.lane_settings import FakeLaneSettings
 from tests.fakes.observer import RecordingObserver
 from tests.fakes.source import FakeSource
 from tests.fakes.stream import FakeStream
 from tests.fakes.stream_view import StreamView
-from tests.fakes.values import NAMESPACE, checkpoint, events
+from tests.fakes.values import NAMESPACE, checkpoint, events, marked
 
 from mnc.capture.route import ByteBudget
 from mnc.config import NO_PIPELINE
@@ -19,11 +19,13 @@ from mnc.encode.subject import StreamSubjects, SubjectTemplate
 from mnc.errors import PositionLostError
 from mnc.lane.acquire import Acquisition
 from mnc.lane.build import LaneBuilder
-from mnc.model import Epoch, Position, StreamSeq
+from mnc.model import Epoch, StreamSeq
 from mnc.nats.writers import Batch
+from mnc.position.model import Marker, Position
+from mnc.position.start import Policy
 
 INTERVAL_S = 1.0
-_ZERO = checkpoint(0, stream_seq=0)
+_ZERO = marked(checkpoint(0, stream_seq=0))
 
 
 class LaneWorld:
@@ -41,20 +43,18 @@ class LaneWorld:
         self.budget = ByteBudget(10**9)
         self.observer = RecordingObserver()
 
-    async def acquire(self, *, epoch=0, snapshot_first=False, lost_history="stop", **options):
-        """Acquire the collection, with `options` of `Acquisition`."""
-        if lost_history != "stop":
-            options.setdefault("after", PositionLostError("lost"))
-        acquisition = Acquisition(
-            namespace=NAMESPACE,
+    async def acquire(self, *, snapshot_first=False, collection="users", **policy):
+        """Acquire the collection; `policy` has fields of `Policy`."""
+        if policy.get("lost_history", "stop") != "stop":
+            policy.setdefault("after", PositionLostError("lost"))
+        acquired = await Acquisition(
+            collection=collection,
+            policy=Policy(namespace=NAMESPACE, takes_snapshots=snapshot_first, **policy),
             source=self.source,
             stream=self._port,
             store=self.store,
-            epoch=Epoch(epoch),
-            settings=settings_for(snapshot_first=snapshot_first, lost_history=lost_history),
-            **{"collection": "users"} | options,
-        )
-        acquired = await acquisition.run(self.observer)
+            observer=self.observer,
+        ).run()
         self.source.tick()  # by the token document, which is an entry in the oplog
         return acquired
 
@@ -65,10 +65,10 @@ class LaneWorld:
             Batch(
                 events=batch,
                 collection="users",
-                position=Position(
-                    token=batch[-1].token,
+                marker=Marker(
+                    position=Position(token=batch[-1].token),
                     database=NAMESPACE.database,
-                    store=await self.store.identity(),
+                    checkpoints_id=await self.store.identity(),
                 ),
                 expected_seq=StreamSeq(fence),
             )

@@ -20,8 +20,9 @@ from mnc.errors import (
     SourceUnavailableError,
     StreamMissingError,
 )
-from mnc.model import NO_MESSAGE, Checkpoint, ClusterTime, Position
+from mnc.model import NO_MESSAGE, ClusterTime
 from mnc.nats.writers import Batch
+from mnc.position.model import LaneProgress, Marker, Position
 
 _AWAY = CheckpointUnavailableError("no primary")
 
@@ -67,7 +68,7 @@ async def test_a_marker_from_before_a_drop_still_counts_after_a_restart():
     world.store.drop()
     world.source.write("users")
     found = Position(token=await world.source.current_token())
-    await world.store.create(NAMESPACE, Checkpoint(position=found, stream_seq=NO_MESSAGE))
+    await world.store.create(NAMESPACE, LaneProgress(position=found, stream_seq=NO_MESSAGE))
     for _ in range(2):
         assert (await world.acquire()).position == begun.position
 
@@ -81,7 +82,7 @@ async def test_a_marker_names_the_token_documents_that_know_its_pause():
     world.store.ask("users", pause="pause")
     with pytest.raises(PausedError):
         await world.acquire()
-    assert world.stream.marker("users").position.store == await world.store.identity()
+    assert world.stream.marker("users").checkpoints_id == await world.store.identity()
 
 
 @virtual_time
@@ -110,19 +111,23 @@ async def test_a_document_is_corrected_if_the_stream_has_forgotten_messages():
     world = await make_world()
     seq = await world.publish(1, 2, 3, fence=0)
     await world.store.save(NAMESPACE, checkpoint(9, stream_seq=seq + 2))
-    assert await world.acquire() == checkpoint(3, stream_seq=seq)
+    assert (await world.acquire()).progress == checkpoint(3, stream_seq=seq)
     assert await world.publish(4, fence=seq) == seq + 2
-    assert await world.acquire() == checkpoint(4, stream_seq=seq + 2)
+    assert (await world.acquire()).progress == checkpoint(4, stream_seq=seq + 2)
 
 
 @virtual_time
 async def test_a_bucket_is_filled_again_if_the_stream_has_forgotten_messages():
     """Its contents may be newer than the stream, which then uses its numbers again."""
     world = await make_world()
-    acquired = await world.acquire(form="settings")
-    assert (await world.acquire(form="settings")).position.form == acquired.position.form
+    acquired = await world.acquire(bucket_digest="settings")
+    assert (
+        await world.acquire(bucket_digest="settings")
+    ).marker.generation == acquired.marker.generation
     await world.store.save(NAMESPACE, checkpoint(9, stream_seq=acquired.stream_seq + 2))
-    assert (await world.acquire(form="settings")).position.form != acquired.position.form
+    assert (
+        await world.acquire(bucket_digest="settings")
+    ).marker.generation != acquired.marker.generation
 
 
 @virtual_time
@@ -253,7 +258,7 @@ async def test_a_lost_position_is_replaced_behind_its_fence(epoch):
     world, lost = await _forgotten(epoch=epoch)
     acquired = await world.acquire(epoch=epoch, lost_history="now")
     assert acquired == world.stream.marker("users")
-    assert acquired == world.store.checkpoints[NAMESPACE]
+    assert acquired.progress == world.store.checkpoints[NAMESPACE]
     assert acquired.stream_seq > lost.stream_seq
     assert acquired.position.epoch == epoch
     assert acquired.position.token > world.source.tokens("users")[-1]
@@ -293,7 +298,12 @@ async def test_a_position_that_another_writer_moved_on_is_not_given_up():
     moved = Position(token=await world.source.current_token())
     world.source.write("users")
     await world.stream.publish(
-        Batch(events=(), collection="users", position=moved, expected_seq=lost.stream_seq)
+        Batch(
+            events=(),
+            collection="users",
+            marker=Marker(position=moved),
+            expected_seq=lost.stream_seq,
+        )
     )
     assert (await world.acquire(lost_history="now")).position == moved
     assert world.observer.renewals == []

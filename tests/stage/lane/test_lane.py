@@ -11,7 +11,7 @@ from tests.fakes.checkpoints import FakeCheckpointStore
 from tests.fakes.faults import Script
 from tests.fakes.observer import RecordingObserver
 from tests.fakes.stream import LOST_ACK
-from tests.fakes.values import NAMESPACE, checkpoint, events, token
+from tests.fakes.values import NAMESPACE, checkpoint, events, idle, marked, token
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.lane.lane_world import INTERVAL_S, make_world
 from trio_util import run_and_cancelling
@@ -47,7 +47,7 @@ async def test_a_lane_drains_when_its_route_ends(error):
         await lane.run()
     assert trio.current_time() - began_at < INTERVAL_S
     assert world.stream.events == events(1, 2000)
-    assert world.store.checkpoints[NAMESPACE] == world.stream.marker("users")
+    assert world.store.checkpoints[NAMESPACE] == world.stream.marker("users").progress
     assert world.budget.used_bytes == 0
 
 
@@ -95,7 +95,7 @@ async def test_a_lane_that_fails_checkpoints_what_is_stored():
     with pytest.raises(StreamFullError):
         await lane.run()
     assert len(world.stream.events) == 999
-    assert world.store.checkpoints[NAMESPACE] == world.stream.marker("users")
+    assert world.store.checkpoints[NAMESPACE] == world.stream.marker("users").progress
 
 
 @virtual_time
@@ -127,18 +127,18 @@ async def test_a_last_checkpoint_that_takes_too_long_is_given_up():
 async def test_a_quiet_collections_position_moves_on():
     """Without events the checkpoint follows the reader, soon at first and then seldom."""
     world = await make_world()
-    lane = world.lane(checkpoint(3, stream_seq=7))
+    lane = world.lane(marked(checkpoint(3, stream_seq=7)))
     async with run_and_cancelling(lane.run):
         await trio.sleep(2)
         lane.route.advance(token(5))
         await trio.sleep(_CATCH_UP_S)
-        assert world.store.checkpoints[NAMESPACE] == checkpoint(5, stream_seq=7)
+        assert world.store.checkpoints[NAMESPACE] == idle(3, 5, stream_seq=7)
         lane.route.advance(token(7))
         lane.route.advance(token(9))
         await trio.sleep(_IDLE_PROGRESS_S - _CATCH_UP_S - 3)
-        assert world.store.checkpoints[NAMESPACE] == checkpoint(5, stream_seq=7)
+        assert world.store.checkpoints[NAMESPACE] == idle(3, 5, stream_seq=7)
         await trio.sleep(2)
-        assert world.store.checkpoints[NAMESPACE] == checkpoint(9, stream_seq=7)
+        assert world.store.checkpoints[NAMESPACE] == idle(3, 9, stream_seq=7)
         await trio.sleep(10 * _IDLE_PROGRESS_S)
         assert len(world.store.writes) == 3
 
@@ -179,7 +179,7 @@ async def test_a_position_does_not_move_past_what_is_not_stored():
         world.stream.connect()
         await trio.sleep(2 * _IDLE_PROGRESS_S)
         marker = world.stream.marker("users")
-        assert world.store.checkpoints == {NAMESPACE: checkpoint(9, stream_seq=marker.stream_seq)}
+        assert world.store.checkpoints == {NAMESPACE: idle(1, 9, stream_seq=marker.stream_seq)}
 
 
 @virtual_time
@@ -188,7 +188,7 @@ async def test_a_quiet_lane_looks_for_its_position_after_an_interruption(has_for
     """It ends if the stream has forgotten it, and otherwise asks only once."""
     world = await make_world()
     seq = await world.publish(1, 1, fence=0)
-    lane = world.lane(checkpoint(1, stream_seq=seq))
+    lane = world.lane(marked(checkpoint(1, stream_seq=seq)))
     errors = []
 
     async def run():
@@ -226,7 +226,7 @@ async def test_publishing_goes_on_after_idle_progress():
         await trio.sleep(2 * _IDLE_PROGRESS_S)
         lane.route.end()
     assert world.stream.events == [*events(1, 2), *events(11, 12)]
-    assert world.store.checkpoints[NAMESPACE] == world.stream.marker("users")
+    assert world.store.checkpoints[NAMESPACE] == world.stream.marker("users").progress
 
 
 # --- checkpoints ---------------------------------------------------------------------------------
@@ -240,9 +240,9 @@ class _Store(FakeCheckpointStore):
         self.write_faults = Script(*faults)
         self.began_at = []
 
-    async def save(self, namespace, checkpoint):
+    async def save(self, namespace, checkpoint, **others):
         self.began_at.append(trio.current_time())
-        await super().save(namespace, checkpoint)
+        await super().save(namespace, checkpoint, **others)
 
     @property
     def gaps_s(self):

@@ -25,7 +25,7 @@ from mnc.errors import (
     SourceUnavailableError,
     StreamFullError,
 )
-from mnc.lane.resume_position import resume_from
+from mnc.position.resume import resume_from
 
 _NAMES = ("a", "b", "c")
 _CHAOS_S = 40.0

@@ -22,8 +22,9 @@ from mnc.errors import (
     SinkUnavailableError,
     StreamMissingError,
 )
-from mnc.model import Position, StreamSeq
+from mnc.model import StreamSeq
 from mnc.nats.writers import Batch
+from mnc.position.model import Marker, Position
 
 _ZERO = checkpoint(0, stream_seq=0)
 
@@ -34,7 +35,7 @@ async def _rival_publishes(stream, batch, fence):
         Batch(
             events=batch,
             collection="users",
-            position=Position(token=batch[-1].token),
+            marker=Marker(position=Position(token=batch[-1].token)),
             expected_seq=StreamSeq(fence),
         )
     )
@@ -49,7 +50,7 @@ async def test_batches_follow_each_other_behind_their_fences():
     assert publisher.reached == checkpoint(2, stream_seq=4, epoch=4)
     await publisher.publish(events(3, 3))
     assert publisher.reached == checkpoint(3, stream_seq=6, epoch=4)
-    assert publisher.reached == stream.marker("users")
+    assert publisher.reached == stream.marker("users").progress
     assert stream.events == events(1, 3)
     assert [batch.expected_seq for batch in stream.batches] == [1, 4]
     assert observer.retries == []
@@ -80,7 +81,7 @@ async def test_a_lost_acknowledgement_is_found_in_the_marker():
     await publisher.publish(events(1, 3))
     assert stream.events == events(1, 3)
     assert len(stream.batches) == 1
-    assert publisher.reached == stream.marker("users")
+    assert publisher.reached == stream.marker("users").progress
     assert observer.recoveries == events(1, 3)
     assert [type(error) for error in observer.retries] == [OutcomeUnknownError]
 
@@ -274,7 +275,7 @@ async def test_a_cancelled_publish_is_found_out_by_a_new_publisher(at_s):
         await publisher_of(stream, in_flight=limiter).publish(events(1, 3))
     assert limiter.borrowed_tokens == 0
     marker = await stream.read_position("users")
-    reached = marker or _ZERO
+    reached = marker.progress if marker else _ZERO
     rest = [it for it in events(1, 5) if it.token > reached.position.token]
     await publisher_of(stream, reached=reached, in_flight=limiter).publish(rest)
     assert stream.events == events(1, 5)
@@ -305,7 +306,7 @@ async def test_any_row_of_faults_leaves_an_exact_stream(seed):
             marker = await stream.read_position("users")
         except SinkUnavailableError:
             continue
-        publisher = publisher_of(stream, reached=marker or _ZERO)
+        publisher = publisher_of(stream, reached=marker.progress if marker else _ZERO)
         with trio.move_on_after(rng.uniform(0, 30)):
             try:
                 while rest := [

@@ -75,7 +75,7 @@ async def test_poison_is_stored_as_dead_letters_in_its_place(seed):
             }
         else:
             assert each == event(number)
-    assert bench.publisher.reached == bench.stream.marker("users")
+    assert bench.publisher.reached == bench.stream.marker("users").progress
 
 
 @virtual_time
@@ -160,7 +160,7 @@ async def test_a_reference_is_stored_once_whatever_happens_to_it(fault):
     bench.stream.publish_faults = Script(fault)
     await bench.publish(event(1, payload=_LARGE), event(2))
     assert _numbers(list(bench.stream.events)) == _numbers(events(1, 2))
-    assert bench.publisher.reached == bench.stream.marker("users")
+    assert bench.publisher.reached == bench.stream.marker("users").progress
 
 
 @virtual_time

@@ -10,9 +10,10 @@ from tests.stage.process import OWN_STREAM, Process, World
 from trio_util import run_and_cancelling
 
 from mnc.errors import PausedError, SinkRefusedError, SourceRefusedError
-from mnc.model import Position, StreamSeq
+from mnc.model import StreamSeq
 from mnc.nats.writers import Batch
-from mnc.requests import Requests
+from mnc.position.model import Marker, Position
+from mnc.position.requests import Requests
 from mnc.telemetry.status import Capturing, Copying
 
 
@@ -149,9 +150,14 @@ async def _never(_):
 async def test_a_collection_of_another_database_is_left_alone():
     """Two connectors for two databases may have been given the same stream by mistake."""
     world = await make_world()
-    position = Position(token=token(1), database="north")
+    marker = Marker(position=Position(token=token(1)), database="north")
     await world.stream.publish(
-        Batch(events=(), collection="users", position=position, expected_seq=StreamSeq(0))
+        Batch(
+            events=(),
+            collection="users",
+            marker=marker,
+            expected_seq=StreamSeq(0),
+        )
     )
     before = world.stream.messages
     with pytest.raises(SinkRefusedError, match=f"north, not of {NAMESPACE.database}; .*STREAM_NAM"):

@@ -17,9 +17,10 @@ from tests.stage.process import Process, World
 from trio_util import run_and_cancelling
 
 from mnc.errors import FenceLostError, OutcomeUnknownError, SourceUnavailableError, StreamFullError
-from mnc.model import Position, Snapshot, StreamSeq
+from mnc.model import Snapshot, StreamSeq
 from mnc.nats.writers import MAX_BATCH_BYTES, Batch
-from mnc.requests import SnapshotRequest
+from mnc.position.model import Marker, Position
+from mnc.position.requests import SnapshotRequest
 from mnc.telemetry.status import Capturing, Copying
 
 _AWAY = SourceUnavailableError("away")
@@ -203,9 +204,7 @@ async def test_an_empty_collection_is_complete_at_once():
     await world.copy(reached)
     (completed,) = world.observer.completed_backfills
     assert completed.token == reached.position.backfill.token
-    assert (await world.acquire(snapshot_first=True)).position == Position(
-        token=reached.position.backfill.end
-    )
+    assert (await world.acquire(snapshot_first=True)).position == reached.position.end_backfill()
 
 
 @virtual_time
@@ -254,7 +253,7 @@ async def test_a_snapshot_of_an_earlier_version_continues():
         Batch(
             events=(),
             collection="users",
-            position=Position(token=snapshot.token, backfill=snapshot),
+            marker=Marker(position=Position(token=snapshot.token, backfill=snapshot)),
             expected_seq=StreamSeq(0),
         )
     )
@@ -389,7 +388,7 @@ async def test_a_snapshot_begins_behind_what_an_earlier_owner_stores(after_ms):
         batch = Batch(
             events=[late],
             collection="users",
-            position=Position(token=committed),
+            marker=Marker(position=Position(token=committed)),
             expected_seq=first.stream_seq,
         )
         with pytest.raises(OutcomeUnknownError):

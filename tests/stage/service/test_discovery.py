@@ -23,7 +23,8 @@ from mnc.errors import (
     SourceRefusedError,
     SourceUnavailableError,
 )
-from mnc.model import DISCOVERY_NAME, ClusterTime, Namespace, Position
+from mnc.model import DISCOVERY_NAME, ClusterTime, Namespace
+from mnc.position.model import Marker, Position
 from mnc.service.discovery import Discovery
 from mnc.service.progress_watch import ProgressWatch
 
@@ -200,7 +201,11 @@ async def test_after_a_dropped_database_the_markers_say_where_to_begin(has_neigh
     """Also if a connector with another stream has gone on meanwhile, and is further."""
     world = _World()
     world.oplog.tick(seconds=600)
-    marker = Position(token=world.oplog.write("users"), database=DATABASE, store="dropped")
+    marker = Marker(
+        position=Position(token=world.oplog.write("users")),
+        database=DATABASE,
+        checkpoints_id="dropped",
+    )
     world.marked = [marker]
     first = world.oplog.write("orders_1")
     if has_neighbour:

@@ -14,8 +14,9 @@ from mnc.errors import (
     SourceUnavailableError,
     StreamFullError,
 )
-from mnc.model import Checkpoint, ClusterTime, Position, ResumeToken, Rewind, Snapshot, StreamSeq
-from mnc.requests import Requests
+from mnc.model import ClusterTime, ResumeToken, Rewind, Snapshot, StreamSeq
+from mnc.position.model import Position, SavedCheckpoint
+from mnc.position.requests import Requests
 from mnc.service.notices import Notices, watch_requests
 from mnc.telemetry.lane import Lanes
 from mnc.telemetry.metrics import Metrics
@@ -62,7 +63,7 @@ class _Stream:
 
 class _Store:
     def __init__(self, since):
-        self._checkpoint = Checkpoint(
+        self._checkpoint = SavedCheckpoint(
             position=Position(token=event_token(since)), stream_seq=StreamSeq(1)
         )
 

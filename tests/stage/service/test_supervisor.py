@@ -22,8 +22,8 @@ from mnc.errors import (
     SourceRefusedError,
     SourceUnavailableError,
 )
-from mnc.model import Position
 from mnc.nats.writers import Batch
+from mnc.position.model import Marker, Position
 from mnc.tasks import _AT_ONCE
 from mnc.telemetry.status import Capturing, Restarting, Starting, Stopped
 
@@ -327,7 +327,7 @@ async def test_a_lost_position_that_may_be_given_up_is_behind_a_lane_soon():
         Batch(
             events=(),
             collection="movies",
-            position=Position(token=await world.source.current_token()),
+            marker=Marker(position=Position(token=await world.source.current_token())),
             expected_seq=marker.stream_seq,
         )
     )

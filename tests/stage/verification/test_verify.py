@@ -11,9 +11,10 @@ from tests.fakes.virtual_time import virtual_time
 from mnc.config import load_settings
 from mnc.encode.event import Encoder
 from mnc.encode.subject import SubjectTemplate
-from mnc.model import Checkpoint, Position, StreamSeq
+from mnc.model import StreamSeq
 from mnc.nats.position_markers import LastPositions
 from mnc.nats.stream_api import StreamMessage
+from mnc.position.model import Position, StreamPosition
 from mnc.verification.notes import EXPIRED, MessageReader, Notes
 from mnc.verification.verify import Verification
 
@@ -78,7 +79,7 @@ class _QuietCluster(FakeSource):
             message = StreamMessage(event.subject, sequence, 0.0, {}, event.payload)
             self.messages.stored.append(message)
         token = self.tokens("users")[-1]
-        self.position = Checkpoint(position=Position(token=token), stream_seq=StreamSeq(0))
+        self.position = StreamPosition(position=Position(token=token), stream_seq=StreamSeq(0))
 
     async def last_seq(self):
         return StreamSeq(len(self.messages.stored))

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mnc.model import Form
 from mnc.nats.bucket_config import BucketPlan, StreamInfo, WantedBucket, bucket_name, plan_bucket
 from mnc.nats.kv_bucket import Boundaries, Expiring, is_sound
 from mnc.nats.large_payloads import Bucket
 from mnc.nats.stream_api import StreamMessage
+from mnc.position.model import BucketGeneration
 
 _WANTED = WantedBucket(name="users", collection="users", namespace="shop.users", stream="cs")
 _EVENTS = StreamInfo(
@@ -25,14 +25,14 @@ def _events(**config):
     return replace(_EVENTS, config={**_EVENTS.config, **config})
 
 
-def _form(begin):
-    """Return the form of the events from a message on, as an earlier version had it, too."""
-    return Form("same", begin - 1, "same")
+def _generation(begin):
+    """Return the generation of the events from a message on, as an earlier version had it, too."""
+    return BucketGeneration("same", begin - 1, "same")
 
 
 def _created(**changes):
     """Return a bucket that was created as planned, and copied nine messages."""
-    config = plan_bucket(_WANTED, None, _EVENTS, form=_form(5)).config
+    config = plan_bucket(_WANTED, None, _EVENTS, generation=_generation(5)).config
     return StreamInfo(config={**config, **changes}, messages=9, last_seq=9)
 
 
@@ -50,7 +50,9 @@ def test_a_new_bucket_is_as_safe_as_its_stream_and_needs_no_change():
     found = _created()
     assert found.config["num_replicas"] == 3
     assert found.copied_from == 5
-    assert plan_bucket(_WANTED, found, _EVENTS, form=_form(70)) == BucketPlan(None, is_needed=False)
+    assert plan_bucket(_WANTED, found, _EVENTS, generation=_generation(70)) == BucketPlan(
+        None, is_needed=False
+    )
 
 
 @pytest.mark.parametrize(
@@ -69,7 +71,9 @@ def test_a_bucket_gets_another_source(found, events, wanted):
     events = replace(events, config={**events.config, "name": wanted.stream})
     sources = [found.config.get("sources")]
     for _ in range(3):
-        plan = plan_bucket(wanted, found, events, form=_form(71), is_sound=len(sources) == 1)
+        plan = plan_bucket(
+            wanted, found, events, generation=_generation(71), is_sound=len(sources) == 1
+        )
         assert plan.is_needed
         [source] = plan.config["sources"]
         assert (source["name"], source["opt_start_seq"]) == (wanted.stream, 71)
@@ -77,17 +81,17 @@ def test_a_bucket_gets_another_source(found, events, wanted):
         sources.append(plan.config["sources"])
         found = replace(found, config=plan.config)
         assert found.since == found.last_seq
-    assert plan_bucket(wanted, found, events, form=_form(99)).config is None
+    assert plan_bucket(wanted, found, events, generation=_generation(99)).config is None
 
 
 def test_a_bucket_of_an_earlier_version_works_as_it_is():
     """What it lacks is added if that is allowed. Large documents have to be stored again."""
     found = _of_earlier_version()
-    plan = plan_bucket(_WANTED, found, _EVENTS, form=_form(71))
+    plan = plan_bucket(_WANTED, found, _EVENTS, generation=_generation(71))
     assert not plan.is_needed
     assert plan.config["allow_msg_ttl"]
     assert plan.config["sources"] == found.config["sources"]
-    plan = plan_bucket(_WANTED, found, _EVENTS, form=_form(71), has_payloads=True)
+    plan = plan_bucket(_WANTED, found, _EVENTS, generation=_generation(71), has_payloads=True)
     assert not plan.is_needed
     assert plan.config["sources"] != found.config["sources"]
 
@@ -98,7 +102,7 @@ def test_a_bucket_of_an_earlier_version_works_as_it_is():
 def test_a_bucket_loses_no_documents(limits):
     """Its limits are corrected, and its source stays."""
     found = _created(**limits)
-    plan = plan_bucket(_WANTED, found, _EVENTS, form=_form(71))
+    plan = plan_bucket(_WANTED, found, _EVENTS, generation=_generation(71))
     assert plan.is_needed
     assert plan.config == _created().config
 
@@ -106,7 +110,7 @@ def test_a_bucket_loses_no_documents(limits):
 def test_operators_choose_the_rest():
     """The history, for example, and how it is stored."""
     found = _created(max_msgs_per_subject=5, max_bytes=10**9, num_replicas=1, storage="memory")
-    assert plan_bucket(_WANTED, found, _EVENTS, form=_form(71)).config is None
+    assert plan_bucket(_WANTED, found, _EVENTS, generation=_generation(71)).config is None
 
 
 @pytest.mark.parametrize(
@@ -123,7 +127,7 @@ def test_operators_choose_the_rest():
 )
 def test_a_bucket_of_others_is_left_alone(found, reason):
     """Its keys may be all that somebody has."""
-    plan = plan_bucket(_WANTED, found, _EVENTS, form=_form(71))
+    plan = plan_bucket(_WANTED, found, _EVENTS, generation=_generation(71))
     assert plan.config is None
     assert reason in plan.refusal.message
 
@@ -133,8 +137,8 @@ def test_two_connectors_do_not_fight_for_a_bucket():
     found = _created()
     wanted = replace(_WANTED, stream="other")
     events = _events(name="other")
-    assert plan_bucket(wanted, found, events, form=_form(71)).config is not None
-    plan = plan_bucket(wanted, found, events, form=_form(71), was_right=True)
+    assert plan_bucket(wanted, found, events, generation=_generation(71)).config is not None
+    plan = plan_bucket(wanted, found, events, generation=_generation(71), was_right=True)
     assert plan.config is None
     assert "another connector" in plan.refusal.message
 
@@ -151,15 +155,17 @@ def test_two_connectors_do_not_fight_for_a_bucket():
 def test_a_stream_that_spoils_buckets_is_cut_off(found, config):
     """The bucket keeps its documents, and gets another source when the stream is right again."""
     events = _events(**config)
-    plan = plan_bucket(_WANTED, None, events, form=_form(1))
+    plan = plan_bucket(_WANTED, None, events, generation=_generation(1))
     assert plan.config is None
     assert plan.refusal.remedy
-    plan = plan_bucket(_WANTED, found, events, form=_form(71))
+    plan = plan_bucket(_WANTED, found, events, generation=_generation(71))
     assert plan.refusal
     assert not plan.config["sources"]
     found = replace(found, config=plan.config)
-    assert plan_bucket(_WANTED, found, events, form=_form(71)).config is None
-    assert plan_bucket(_WANTED, found, _EVENTS, form=_form(71), was_right=True).config["sources"]
+    assert plan_bucket(_WANTED, found, events, generation=_generation(71)).config is None
+    assert plan_bucket(_WANTED, found, _EVENTS, generation=_generation(71), was_right=True).config[
+        "sources"
+    ]
 
 
 def test_a_full_bucket_is_noticed():

@@ -37,6 +37,7 @@ from mnc.nats.wire_format import (
     event_headers,
 )
 from mnc.nats.writers import Batch, MarkedPositions, MarkedWriter, UnmarkedPositions, UnmarkedWriter
+from mnc.position.model import Marker
 
 MAX_PAYLOAD_BYTES = 1000
 
@@ -160,7 +161,7 @@ class _Steps(trio.abc.Instrument):
 _BATCH = Batch(
     events=EVENTS,
     collection="users",
-    position=checkpoint(999, stream_seq=0).position,
+    marker=Marker(position=checkpoint(999, stream_seq=0).position),
     expected_seq=StreamSeq(0),
     headers={"traceparent": "00-1-2-01"},
 )

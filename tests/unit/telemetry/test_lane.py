@@ -12,16 +12,8 @@ from tests.fakes.values import NAMESPACE, event, token
 from tests.fakes.virtual_time import virtual_time
 
 from mnc.errors import OutcomeUnknownError, PositionLostError, SinkUnavailableError, StreamFullError
-from mnc.model import (
-    Checkpoint,
-    ClusterTime,
-    Namespace,
-    Position,
-    ResumeToken,
-    Rewind,
-    Snapshot,
-    StreamSeq,
-)
+from mnc.model import ClusterTime, Namespace, ResumeToken, Rewind, Snapshot, StreamSeq
+from mnc.position.model import LaneProgress, Position
 from mnc.telemetry.lane import DiscoveryTelemetry, Lanes, LaneTelemetry
 from mnc.telemetry.metrics import Metrics
 from mnc.telemetry.status import (
@@ -215,7 +207,7 @@ async def test_inexact_values_are_logged_once_a_minute(lane):
 @virtual_time
 async def test_a_known_collection_shows_how_to_get_a_snapshot(lane):
     """MONGO_SNAPSHOT only affects new collections."""
-    checkpoint = Checkpoint(position=Position(token=ResumeToken("82")), stream_seq=StreamSeq(1))
+    checkpoint = LaneProgress(position=Position(token=ResumeToken("82")), stream_seq=StreamSeq(1))
     with capture_logs() as logs:
         lane.acquired(checkpoint, takes_snapshots=True)
         lane.acquired(checkpoint, takes_snapshots=False)

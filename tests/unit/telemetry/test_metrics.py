@@ -11,8 +11,9 @@ from tests.fakes.values import NAMESPACE, event, events
 from mnc.cluster.status import ClusterTelemetry
 from mnc.encode.event import dead_letter
 from mnc.errors import PayloadTooLargeError, SinkUnavailableError
-from mnc.model import Position, StreamSeq
+from mnc.model import StreamSeq
 from mnc.nats.writers import Batch
+from mnc.position.model import Marker, Position
 from mnc.telemetry.lane import Lanes, LaneTelemetry
 from mnc.telemetry.metrics import Family, Metrics
 from mnc.telemetry.status import Capturing, Starting
@@ -71,7 +72,7 @@ def _batch():
     return Batch(
         events=batch,
         collection="users",
-        position=Position(token=batch[-1].token),
+        marker=Marker(position=Position(token=batch[-1].token)),
         expected_seq=StreamSeq(0),
     )
 

@@ -1,9 +1,9 @@
 """What the stream says of events whose outcome isn't known."""
 
 import pytest
-from tests.fakes.values import checkpoint, events
+from tests.fakes.values import checkpoint, events, marked
 
-from mnc.lane.publisher import count_stored
+from mnc.position.fence import count_stored
 
 _BATCH = events(11, 14)
 
@@ -53,4 +53,4 @@ _BATCH = events(11, 14)
 )
 def test_the_position_says_what_was_stored(reached, found, expected):
     """Every case has one verdict."""
-    assert count_stored(reached, _BATCH, found) == expected
+    assert count_stored(reached, _BATCH, found and marked(found)) == expected

@@ -3,8 +3,9 @@
 import pytest
 from tests.fakes.values import token
 
-from mnc.model import ClusterTime, Position, Rewind, Snapshot
-from mnc.requests import (
+from mnc.model import ClusterTime, Rewind, Snapshot
+from mnc.position.model import Position
+from mnc.position.requests import (
     NO_REQUESTS,
     Requests,
     RewindRequest,

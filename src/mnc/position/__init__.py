@@ -1,0 +1,137 @@
+"""The exactly-once protocol, without clock, randomness or I/O.
+
+The guarantee: every change of a watched collection is stored in the JetStream stream exactly once,
+in MongoDB's commit order, whichever process crashes or stalls at whichever moment.
+
+A *lane* is the pipeline of one collection. It reads the change stream from a *position*, which is a
+resume token up to which every event is stored. Tokens sort in commit order, and MongoDB returns the
+same events in the same order each time. So the whole problem is to know the true position, and to
+let only one writer advance it.
+
+What is stored where
+--------------------
+
+| Record | Where | Written | Purpose |
+| --- | --- | --- | --- |
+| marker | the stream, one for each collection | with each batch | the true position |
+| checkpoint | MongoDB, one for each collection | later, in the background | see below |
+| requests | the checkpoint's document | by operators | snapshot, rewind, cancel, pause |
+| release record | MongoDB, one for each discovery | after a drop | replaces marker and checkpoint |
+
+A batch consists of events followed by the next marker. It carries a *fence*: the sequence number
+that the collection's present marker must have, or JetStream rejects the batch.
+
+The checkpoint is never needed to avoid duplicates after a crash. It has three other jobs. It holds
+the position while the stream has nothing of the collection: before the first marker, and after a
+purge. It records a *quiet interval*, in which the collection had no changes, so that the position
+of an idle collection doesn't fall out of the oplog. And it reveals that the stream lost messages.
+
+Invariants
+----------
+
+1. **The stream knows its position.** A collection's events are stored in order, and its marker is
+   stored with them or after them. So the later of the marker and the last event is exactly how far
+   the stream is (`fence.fenced_by_marker`).
+2. **One writer at a time.** Each stored marker invalidates all earlier fences. Of two writers with
+   the same fence, one succeeds, and the other has to read the position again. Raft only decides
+   who *should* write, by an *epoch* that grows with each new owner; safety doesn't depend on it.
+3. **No guessing.** Before its first batch, and after any batch without an acknowledgement, a
+   publisher replaces the marker and then reads the position (`fence.count_stored`). A batch that
+   is still on its way can't be stored after that.
+4. **The checkpoint follows the stream.** A position is saved only after the stream acknowledged
+   every event up to it. The checkpoint may lag by any amount, and is ahead only by a quiet
+   interval. If it is ahead by more, the stream lost acknowledged messages (`resume.reconcile`).
+5. **The first position is durable before the first read**, so no restart begins later.
+6. **A request is removed only after its effect is stored**, and the effect contains the request's
+   number. So a request is neither lost nor carried out twice (`requests`).
+7. **A marker is removed only after a release record covers it.** No lane starts from a checkpoint
+   that the record has made obsolete (`release`).
+
+The only gaps are those that an operator permits: a position that the oplog has lost is replaced if
+MONGO_ON_HISTORY_LOST or MONGO_SNAPSHOT says so, and a forgotten collection begins anew.
+
+A crash at each step
+--------------------
+
+| The process dies | The next start finds | and so |
+| --- | --- | --- |
+| before the first checkpoint | nothing | begins now; nothing was promised yet |
+| before the first marker | only the checkpoint | begins there (5) |
+| before a batch is stored | the old marker | reads the same events again (1) |
+| while a batch is on its way | the old marker | fences the batch out, or finds it stored (3) |
+| within a batch that isn't atomic | events after the marker | continues after the last event (1) |
+| between a batch and its checkpoint | a lagging checkpoint | continues at the marker (4) |
+| before a request is removed | its number in the position | only removes the request (6) |
+| within a release | an obsolete checkpoint | doesn't start; discovery finishes the release (7) |
+
+A process that only stalled is covered by the same rows: when it wakes up, its fence is invalid.
+`plan` explains each write of a start in the same way.
+
+When a server loses data
+------------------------
+
+| What happened | How it shows | The collection continues |
+| --- | --- | --- |
+| the stream was restored, or lost power | it is behind the quiet interval | at the marker |
+| ... to before the collection began | no marker, but older messages | at its first position |
+| the stream was purged or replaced | no marker, and no older messages | at the checkpoint |
+| the checkpoints were dropped | the marker names another checkpoint collection | at the marker |
+| one checkpoint was deleted | the marker names this checkpoint collection | as a new collection |
+
+After a restore, the checkpoint is moved back, and the lost events are read from the oplog and
+published again, so the restored stream has each of them once. A lost snapshot is taken again, a
+lost rewind is reported, and a key-value bucket is rebuilt. A consumer that had read the lost
+messages sees them a second time. A running lane notices the loss because its fence no longer
+matches, or when it checks its marker after an interruption, and then starts again.
+
+Two kinds of streams can't keep a marker. Without atomic batches, the collection's last event is the
+position and the fence. In a work queue, consumers may remove the marker, and JetStream's duplicate
+window takes its place. `mnc.nats.writers` describes their weaker guarantees.
+
+An example
+----------
+
+A process has published the changes up to second 30, and died when its checkpoint said second 20.
+
+>>> from mnc.model import Namespace, ResumeToken
+>>> from mnc.position.model import Marker, Position, SavedCheckpoint, StreamPosition
+>>> from mnc.position.start import Policy, Stored, plan_start
+>>> def at(second):
+...     return Position(token=ResumeToken.before(second))
+>>> def start(*, marker, checkpoint):
+...     marked = Marker(position=marker, database="shop", checkpoints_id="a1")
+...     saved = SavedCheckpoint(position=checkpoint, stream_seq=5, checkpoints_id="a1")
+...     policy = Policy(namespace=Namespace(database="shop", collection="orders"))
+...     return plan_start(Stored(StreamPosition.at(marked, 9), saved), policy, answers={})
+>>> start(marker=at(30), checkpoint=at(20)).outcome.marker.position == at(30)
+True
+
+If the collection has been quiet since, the checkpoint takes precedence:
+
+>>> quiet = at(30).advance(at(90).token)
+>>> start(marker=at(30), checkpoint=quiet).outcome.marker.position == quiet
+True
+
+But not if the stream is restored from a backup that ends at second 10:
+
+>>> suspect, reset = start(marker=at(10), checkpoint=quiet).steps
+>>> suspect, reset.to.position == at(10)
+(SuspectDataLoss(), True)
+
+The modules, in reading order
+-----------------------------
+
+| Module | Contents |
+| --- | --- |
+| `model` | positions, markers and checkpoints |
+| `fence` | the stream's position, and what became of a batch |
+| `resume` | whether the marker or the checkpoint takes precedence |
+| `requests` | snapshots, rewinds and pauses |
+| `release` | dropped collections |
+| `start` | `plan_start`, which combines all of these, with its `questions` and its `plan` |
+| `format` | the stored fields |
+| `legacy` | the conversion of other stored formats |
+
+`mnc.lane.acquire` performs a start, `mnc.lane.publisher` sends the batches, and `mnc.lane.lane`
+saves the checkpoints.
+"""

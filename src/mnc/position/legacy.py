@@ -1,0 +1,110 @@
+"""Convert what earlier releases stored. No other module knows about earlier releases.
+
+Everything that any release stored is still read. Running side by side with a release, and rolling
+back to it, is supported only for the last one (`a24e598`), which stores none of the following.
+
+| An earlier release stored | It is read as |
+| --- | --- |
+| a checkpoint without a current `record` | a `CheckpointWithoutRecord` |
+| checkpoints without an id of their collection | `checkpoints_id` None; `plan_start` adds the id |
+| a checkpoint without `first`, `copied` or `lastEvent` | None, which disables the field's rule |
+| a marker without `database` | a marker that belongs to any database |
+| a marker without `store` | a marker whose bucket is adopted; see `adopted_generation_id` |
+| a rewind without `request` | a rewind that answers no request |
+| a bucket without metadata or without a generation | the functions at the end of this module |
+
+Two details of the current format exist for earlier releases. A rewind has the fields of a snapshot,
+`documents` and `after`, so a release without rewinds takes a snapshot instead. And the token of a
+release record is inside `record`, so a release that doesn't maintain release records invalidates
+one when it overwrites that field.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from mnc.position.model import BucketGeneration, SavedCheckpoint, StreamPosition
+
+# --- checkpoints ---------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CheckpointWithoutRecord(SavedCheckpoint):
+    """A checkpoint that doesn't say where its quiet interval starts.
+
+    Its writer only knew that the collection had no change since the marker at `stream_seq`.
+    """
+
+    def is_quiet_since(self, in_stream: StreamPosition) -> bool:
+        """Return whether the stream still has the marker that the checkpoint names."""
+        return self.stream_seq == in_stream.stream_seq
+
+
+def has_current_record(document: Mapping[str, Any]) -> bool:
+    """Return whether the field `record` of a checkpoint describes the checkpoint's position.
+
+    Releases up to `522cdc0` advance `token` and leave `record` unchanged. That is why `record`
+    repeats the token.
+    """
+    return bool((document.get("record") or {}).get("token") == document["token"])
+
+
+def upgrade_checkpoint(
+    document: Mapping[str, Any],
+) -> tuple[type[SavedCheckpoint], Mapping[str, Any]]:
+    """Return the type of a stored checkpoint, and the document without an outdated `record`."""
+    if has_current_record(document):
+        return SavedCheckpoint, document
+    return CheckpointWithoutRecord, {**document, "record": {}}
+
+
+# --- markers -------------------------------------------------------------------------------------
+
+
+def adopted_generation_id(
+    in_stream: StreamPosition | None, checkpoints_id: str | None, digest: str
+) -> str | None:
+    """Return the id for a collection's first generation if its bucket needs no rebuild, or None.
+
+    `checkpoints_id` is the id that applies to the stream's position. A position without one was
+    written by a release without generations, which has kept the bucket correct. The generation
+    then gets its digest as the id, by which `adopts_bucket` recognises it.
+    """
+    return digest if in_stream is not None and checkpoints_id is None else None
+
+
+def id_for_pause(source: object, checkpoints_id: str | None) -> str | None:
+    """Return the `checkpoints_id` for the marker that pauses a collection.
+
+    `source` is the record from which the collection continues. A marker without an id has to stay
+    without one, so that `adopted_generation_id` still applies when the collection is resumed.
+    """
+    lacks_id = isinstance(source, StreamPosition) and source.checkpoints_id is None
+    return None if lacks_id else checkpoints_id
+
+
+# --- key-value buckets ---------------------------------------------------------------------------
+
+
+def adopts_bucket(generation: BucketGeneration, bucket_generation_id: str | None) -> bool:
+    """Return whether a bucket that has stored no generation already has the events of this one."""
+    return bucket_generation_id is None and generation.id == generation.digest
+
+
+def is_own_bucket(
+    sources: Sequence[Mapping[str, Any]], own_transforms: Sequence[Mapping[str, str]]
+) -> bool:
+    """Return whether a bucket without metadata is a collection's, judging by its `sources`.
+
+    The first releases with buckets wrote no metadata. `own_transforms` are the subject transforms
+    that the collection would have in the stream of the first source.
+    """
+    return len(sources) == 1 and sources[0].get("subject_transforms") == own_transforms
+
+
+def may_lack_payloads(*, has_metadata: bool) -> bool:
+    """Return whether a bucket may refer to large payloads that have expired.
+
+    The releases that wrote no metadata let those payloads expire with the events.
+    """
+    return not has_metadata

@@ -1,0 +1,213 @@
+"""A position, and the records that contain one. All are immutable, and `==` compares every field.
+
+| Type | Meaning |
+| --- | --- |
+| `Position` | how far a collection is |
+| `LaneProgress` | what a lane has reached, and saves as its checkpoint |
+| `Marker` | the content of the marker message in the stream |
+| `StreamPosition` | what the stream has of a collection: its marker, and events after the marker |
+| `SavedCheckpoint` | the collection's document in MongoDB |
+"""
+
+from dataclasses import dataclass, replace
+from typing import NamedTuple, Self
+
+from mnc.model import SINGLE_INSTANCE, Backfill, ClusterTime, Epoch, ResumeToken, StreamSeq
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Position:
+    """How far a collection is: every event up to and including `token` is stored.
+
+    Invariants: `quiet_since` and `last_event` are None if `token` implies their values, so
+    positions with the same meaning are equal.
+    """
+
+    token: ResumeToken
+    epoch: Epoch = SINGLE_INSTANCE
+    """The epoch of the owner that reached the position."""
+    backfill: Backfill | None = None
+    """The snapshot or rewind in progress. `token` is then the backfill's `token` or `since`, or the
+    `begin` of a snapshot."""
+    quiet_since: ResumeToken | None = None
+    """The start of the *quiet interval*: nothing is left to publish between this token and `token`.
+    Read it through `quiet_from`."""
+    last_event: ClusterTime | None = None
+    """The time of the collection's last change. Read it through `known_event`."""
+
+    def __post_init__(self) -> None:
+        if self.quiet_since == self.token:
+            object.__setattr__(self, "quiet_since", None)
+        if self.quiet_since is None and self.last_event == self.token.event_time:
+            object.__setattr__(self, "last_event", None)
+
+    @property
+    def quiet_from(self) -> ResumeToken:
+        """The start of the quiet interval, which is `token` if the interval is empty."""
+        return self.quiet_since or self.token
+
+    @property
+    def known_event(self) -> ClusterTime | None:
+        """The time of an event that this MongoDB must have committed, if one is known.
+
+        If MongoDB has no event at that time, it is another cluster, or was restored from a backup.
+        """
+        if self.last_event is not None or self.quiet_since is not None:
+            return self.last_event  # `token` may belong to another collection's change
+        return self.token.event_time
+
+    @property
+    def last_change(self) -> ResumeToken | None:
+        """The token of the event at `known_event`, or a token that only has its time."""
+        event = self.known_event
+        if event is None:
+            return None
+        if event == self.quiet_from.event_time:
+            return self.quiet_from
+        return ResumeToken.before(event.seconds, event.increment)
+
+    def advance(self, token: ResumeToken) -> Self:
+        """Return the position at `token`, given that the collection has no change up to there."""
+        event = self.known_event
+        return replace(self, token=token, quiet_since=self.quiet_from, last_event=event)
+
+    def begin(self, backfill: Backfill) -> Self:
+        """Return the position at which a backfill begins."""
+        return replace(self.advance(backfill.token), backfill=backfill)
+
+    def end_backfill(self) -> Self:
+        """Return the position after the backfill in progress, whose remainder is skipped."""
+        if self.backfill is None:
+            return self
+        return replace(self.advance(self.backfill.end), backfill=None)
+
+
+class BucketGeneration(NamedTuple):
+    """Identifies the events from which a collection's key-value bucket is built.
+
+    The bucket stores the `id`, and is rebuilt when the collection's generation has another one.
+    """
+
+    digest: str
+    """A digest of the settings that shape the events."""
+    since: int
+    """The stream's last sequence number before the first of these events."""
+    id: str
+    """A random id that changes with the digest, and when the stream loses acknowledged messages."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LaneProgress:
+    """The position that a lane has reached, and the fence for its next batch."""
+
+    position: Position
+    stream_seq: StreamSeq
+    """The fence: the sequence number of the collection's marker, or 0 if it has none."""
+    generation: BucketGeneration | None = None
+    """None if the collection has no key-value bucket."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Marker:
+    """The content of the message that holds a collection's position in the stream."""
+
+    position: Position
+    database: str | None = None
+    """The collection's database, which the marker's subject may leave out; None if unknown."""
+    checkpoints_id: str | None = None
+    """Identifies the checkpoint collection; None if unknown. The id changes when that collection is
+    dropped and recreated, which tells a lost checkpoint from one that was deleted on purpose."""
+    generation: BucketGeneration | None = None
+    is_paused: bool = False
+    """Whether the collection waits for `mnc resume`. The checkpoint has the pause as well, but is
+    lost when its database is dropped."""
+    is_released: bool = False
+    """Whether the collection was dropped and released; see `mnc.position.release`."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StreamPosition:
+    """How far the stream has a collection; `mnc.position.fence` derives it from the messages."""
+
+    position: Position
+    """The marker's position, or the position of the last event if that is further on."""
+    stream_seq: StreamSeq
+    """The fence for the next batch."""
+    marker: Marker | None = None
+    """None if the position rests on an event alone."""
+    former_name: str | None = None
+    """The name under which the collection's events were published, if the stream has none under its
+    present name. The name changes when MONGO_URI names another database."""
+
+    @classmethod
+    def at(cls, marker: Marker, stream_seq: StreamSeq) -> Self:
+        """Return the position of a collection whose last message is this marker."""
+        return cls(position=marker.position, stream_seq=stream_seq, marker=marker)
+
+    @property
+    def database(self) -> str | None:
+        """The marker's `database`, if there is a marker."""
+        return None if self.marker is None else self.marker.database
+
+    def belongs_to(self, database: str) -> bool:
+        """Return False if the marker belongs to a collection of another database."""
+        return self.database in {None, database}
+
+    @property
+    def checkpoints_id(self) -> str | None:
+        """The marker's `checkpoints_id`, if there is a marker."""
+        return None if self.marker is None else self.marker.checkpoints_id
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether there is a marker, and it says that the collection is paused."""
+        return self.marker is not None and self.marker.is_paused
+
+    @property
+    def progress(self) -> LaneProgress:
+        """The progress of a lane that continues here."""
+        generation = None if self.marker is None else self.marker.generation
+        return LaneProgress(
+            position=self.position, stream_seq=self.stream_seq, generation=generation
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LeftoverEvent(StreamPosition):
+    """The last event in a work queue whose consumers have removed the marker.
+
+    The consumers may have removed later events as well, so the position is only a lower bound.
+    """
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SavedCheckpoint:
+    """A collection's checkpoint in MongoDB: the progress that was saved last, and its history."""
+
+    position: Position
+    stream_seq: StreamSeq
+    """The fence at that time; 0 if the collection has never had a marker in this stream."""
+    generation: BucketGeneration | None = None
+    checkpoints_id: str | None = None
+    """The id of the collection that contains the checkpoint; None if there is none yet, or if the
+    reader didn't ask for it."""
+    first: LaneProgress | None = None
+    """Where the collection began in this stream."""
+    copied: ResumeToken | None = None
+    """The last saved position within a snapshot of all documents."""
+    found_after: ResumeToken | None = None
+    """The token of the `ReleaseRecord` that covered the name when discovery found it again."""
+
+    @property
+    def progress(self) -> LaneProgress:
+        """The progress that was saved."""
+        return LaneProgress(
+            position=self.position, stream_seq=self.stream_seq, generation=self.generation
+        )
+
+    def is_quiet_since(self, in_stream: StreamPosition) -> bool:
+        """Return whether nothing is left to publish between an earlier position and this one."""
+        if in_stream.position.backfill is not None:
+            # Otherwise the quiet interval may span the remainder of the backfill.
+            return self.position.quiet_from == in_stream.position.token
+        return self.position.quiet_from <= in_stream.position.token

@@ -1,0 +1,570 @@
+"""Every row of `plan_start`: what is stored, what the servers answer, and the resulting plan."""
+
+import doctest
+from dataclasses import replace
+from typing import NamedTuple
+
+import pytest
+from tests.fakes.values import NAMESPACE, token
+
+import mnc.position
+from mnc.errors import (
+    ChangeUnreadableError,
+    CheckpointUnavailableError,
+    EventTooLargeError,
+    ForeignPositionError,
+    MncError,
+    NotOwnerError,
+    PausedError,
+    PositionLostError,
+    RewindLostError,
+    SinkRefusedError,
+)
+from mnc.model import UNKNOWN_QUERY, ResumeToken, Rewind, Snapshot
+from mnc.position.legacy import CheckpointWithoutRecord
+from mnc.position.model import (
+    BucketGeneration,
+    LaneProgress,
+    LeftoverEvent,
+    Marker,
+    Position,
+    SavedCheckpoint,
+    StreamPosition,
+)
+from mnc.position.plan import (
+    ConfirmNoInterruption,
+    ConfirmNoLaterEvent,
+    ConfirmNotReleased,
+    CreateCheckpoint,
+    FinishRequests,
+    PlanAgain,
+    ReadAgain,
+    ReportGap,
+    ReportLostRewind,
+    ReportRenewal,
+    ResetCheckpoint,
+    Run,
+    SaveCheckpoint,
+    SuspectDataLoss,
+    WriteMarker,
+)
+from mnc.position.questions import (
+    CheckpointsId,
+    CurrentToken,
+    EventLoss,
+    HistoryLoss,
+    LastStreamSeq,
+    NextChangeLoss,
+    PositionElsewhere,
+    Question,
+    RandomId,
+    StreamReachesBack,
+)
+from mnc.position.release import ReleaseRecord
+from mnc.position.requests import Requests, RewindRequest, SnapshotRequest
+from mnc.position.start import Policy, Stored, plan_checkpoint, plan_start
+
+_ID, _FENCE = "ours", 40
+_NOW = ResumeToken.before(1_700_000_099)
+_LOST = PositionLostError("lost")
+_GENERATION = BucketGeneration("digest", 12, "old")
+
+
+def _at(number, **fields):
+    return Position(token=token(number), **fields)
+
+
+def _marker(position, **fields):
+    usual = {"database": NAMESPACE.database, "checkpoints_id": _ID}
+    return Marker(position=position, **usual | fields)
+
+
+def _stream(position, **fields):
+    return StreamPosition.at(_marker(position, **fields), _FENCE)
+
+
+def _progress(position, stream_seq=0, generation=None):
+    return LaneProgress(position=position, stream_seq=stream_seq, generation=generation)
+
+
+def _saved(position, *, first=1, **fields):
+    usual = {"stream_seq": 30, "checkpoints_id": _ID, "first": _progress(_at(first))}
+    return SavedCheckpoint(position=position, **usual | fields)
+
+
+def _history(number, *, loss=None, event_loss=None):
+    """Return the answers about whether MongoDB can continue after event `number`."""
+    answers = {HistoryLoss(token(number).cluster_time): loss}
+    return answers if loss else answers | {EventLoss(token(number)): event_loss}
+
+
+def _with_snapshot(position, **fields):
+    return position.begin(Snapshot(position.token, **fields))
+
+
+# --- the plans that many rows share, each as steps and outcome -----------------------------------
+
+
+def _creates(position, *reports, is_paused=False, generation=None):
+    first = _progress(position, generation=generation)
+    return [*reports, CreateCheckpoint(first, is_paused=is_paused)], PlanAgain()
+
+
+def _continues(position, *steps, **fields):
+    return [ConfirmNoInterruption(), *steps], Run(_marker(position, **fields))
+
+
+def _marks(position, *steps, fence=_FENCE, is_first=False, **fields):
+    write = WriteMarker(_marker(position, **fields), fence, is_first)
+    return _continues(position, write, *steps, **fields)
+
+
+def _moves(position, *reports, answered=None):
+    steps, run = _marks(
+        position,
+        ConfirmNoLaterEvent(position.token),
+        SaveCheckpoint(_marker(position)),
+        *([FinishRequests(answered)] if answered else []),
+    )
+    return [*reports, *steps], run
+
+
+def _resets(checkpoint, position, *reports, fence=_FENCE, is_first=False):
+    reset = ResetCheckpoint(_progress(position, fence), checkpoint, is_first)
+    return [SuspectDataLoss(), *reports, reset], ReadAgain()
+
+
+def _pauses(position, **fields):
+    write = WriteMarker(_marker(position, is_paused=True, **fields), _FENCE)
+    return [write, _CONFIRM_PAUSE], PausedError
+
+
+class _Row(NamedTuple):
+    stored: Stored
+    plan: tuple
+    """The steps and the outcome. An error is given by its type."""
+    answers: dict = {}  # noqa: RUF012 - never changed
+    """Exactly the questions that are asked, in order."""
+    policy: dict = {}  # noqa: RUF012 - never changed
+
+
+_CONFIRM_PAUSE = FinishRequests(Requests(pause="pause"))
+_QUIET = _at(5).advance(token(9))
+_RELEASE = ReleaseRecord(token=token(7), included=(".*",), excluded=(), kept=frozenset())
+_GLOB = {"searched_in": NAMESPACE.database}
+_BUCKET = {"bucket_digest": "digest"}
+_NEW_GENERATION = {LastStreamSeq(): 77, RandomId(): "new"}
+_SNAPSHOT = Requests(snapshot=SnapshotRequest(100))
+_REWIND = Requests(rewind=RewindRequest(100, token(2).cluster_time))
+_REWINDING = _at(5).begin(Rewind(token(5), token(3), events=2))
+_COPYING = _with_snapshot(_at(5), documents=3, after="key", request=100)
+_PARTIAL = _with_snapshot(_at(5), where=UNKNOWN_QUERY, request=100)
+_WITH_QUERY = _with_snapshot(_at(5), where="{}", request=100)
+_RENEWED = replace(_at(5).advance(_NOW), last_event=None)
+_BOTH_AT_5 = Stored(_stream(_at(5)), _saved(_at(5)))
+
+_FIRST_CHECKPOINT = {
+    "a new collection begins now": _Row(
+        Stored(),
+        _creates(Position(token=_NOW, epoch=3)),
+        {PositionElsewhere(None): None, CurrentToken(): _NOW},
+        {"epoch": 3},
+    ),
+    "a new collection begins with a snapshot": _Row(
+        Stored(),
+        _creates(_with_snapshot(Position(token=_NOW))),
+        {CurrentToken(): _NOW},
+        {"takes_snapshots": True},
+    ),
+    "a moved collection continues from its other stream": _Row(
+        Stored(),
+        _creates(_at(5)),
+        {PositionElsewhere(None): _at(5, epoch=7), HistoryLoss(token(5).cluster_time): None},
+    ),
+    "a moved collection leaves its backfill behind": _Row(
+        Stored(),
+        _creates(_at(5)),
+        {PositionElsewhere(None): _COPYING, HistoryLoss(token(5).cluster_time): None},
+    ),
+    "a moved collection whose position is lost reports the gap": _Row(
+        Stored(),
+        _creates(Position(token=_NOW), ReportGap(token(5), _NOW)),
+        {PositionElsewhere(None): _at(5), **_history(5, loss=_LOST), CurrentToken(): _NOW},
+    ),
+    "after all checkpoints were dropped, the marker applies": _Row(
+        Stored(_stream(_at(5), generation=_GENERATION)),
+        _creates(_at(5), generation=_GENERATION),
+        {CheckpointsId(): None},
+    ),
+    "a pause survives dropped checkpoints": _Row(
+        Stored(_stream(_at(5), is_paused=True)),
+        _creates(_at(5), is_paused=True),
+        {CheckpointsId(): "another"},
+    ),
+    "a partial snapshot ends if its query was dropped": _Row(
+        Stored(_stream(_PARTIAL)), _creates(_PARTIAL.end_backfill()), {CheckpointsId(): None}
+    ),
+    "a deleted checkpoint forgets the collection and its pause": _Row(
+        Stored(_stream(_at(5), is_paused=True)),
+        _creates(Position(token=_NOW)),
+        {
+            CheckpointsId(): _ID,
+            EventLoss(token(5)): None,
+            PositionElsewhere(token(5)): None,
+            CurrentToken(): _NOW,
+        },
+    ),
+    "a restored MongoDB doesn't forget the collection": _Row(
+        Stored(_stream(_at(5))),
+        _creates(_at(5)),
+        {CheckpointsId(): _ID, EventLoss(token(5)): _LOST},
+    ),
+    "another database's marker isn't the first position": _Row(
+        Stored(_stream(_at(5), database="north")),
+        _creates(Position(token=_NOW)),
+        {PositionElsewhere(None): None, CurrentToken(): _NOW},
+    ),
+    "a checkpoint collection without an id gets one": _Row(
+        Stored(None, _saved(_at(5), checkpoints_id=None)), _creates(_at(5))
+    ),
+    "a pause from another checkpoint collection is adopted": _Row(
+        Stored(_stream(_at(5), is_paused=True, checkpoints_id="another"), _saved(_at(4))),
+        _creates(_at(4), is_paused=True),
+    ),
+    "an obsolete checkpoint starts no lane": _Row(
+        _BOTH_AT_5._replace(release=_RELEASE), ([], CheckpointUnavailableError), policy=_GLOB
+    ),
+    "a released collection gets no checkpoint": _Row(
+        Stored(release=_RELEASE), ([], CheckpointUnavailableError), policy=_GLOB
+    ),
+}
+
+_RESTARTS = {
+    "a restart that changes nothing writes nothing": _Row(_BOTH_AT_5, _continues(_at(5))),
+    "after a crash before the checkpoint, the marker applies": _Row(
+        Stored(_stream(_at(5)), _saved(_at(2))), _continues(_at(5))
+    ),
+    "a quiet interval is skipped": _Row(
+        Stored(_stream(_at(5)), _saved(_QUIET)), _continues(_QUIET)
+    ),
+    "events after the marker get their marker": _Row(
+        Stored(replace(_stream(_at(3)), position=_at(5)), _saved(_at(3))), _marks(_at(5))
+    ),
+    "the first marker follows the first checkpoint": _Row(
+        Stored(None, _saved(_at(1), stream_seq=0)), _marks(_at(1), fence=0, is_first=True)
+    ),
+    "a purged stream continues at the checkpoint": _Row(
+        Stored(None, _saved(_at(5))),
+        _marks(_at(5), fence=0),
+        {StreamReachesBack(1_700_000_000): False},
+    ),
+    "a work queue continues at the checkpoint, not at a leftover event": _Row(
+        Stored(LeftoverEvent(position=_at(3), stream_seq=0), _saved(_at(5))),
+        _marks(_at(5), fence=0),
+    ),
+    "a forgotten collection ignores its old marker": _Row(
+        Stored(_stream(_at(3)), _saved(_at(8), first=8)), _marks(_at(8))
+    ),
+    "a renamed collection gets a snapshot": _Row(
+        Stored(replace(_stream(_at(5)), former_name="test.users"), _saved(_at(5))),
+        _marks(_with_snapshot(_at(5))),
+        policy={"takes_snapshots": True},
+    ),
+    "a renamed collection without snapshots only gets a marker": _Row(
+        Stored(replace(_stream(_at(5)), former_name="test.users"), _saved(_at(5))), _marks(_at(5))
+    ),
+}
+
+_OWNERS = {
+    "a new owner fences out the previous one": _Row(
+        Stored(_stream(_at(5, epoch=2)), _saved(_at(5))),
+        _marks(_at(5, epoch=3)),
+        policy={"epoch": 3},
+    ),
+    "a stale owner writes nothing": _Row(
+        Stored(_stream(_at(5, epoch=4)), _saved(_at(5))), ([], NotOwnerError), policy={"epoch": 3}
+    ),
+    "a single instance takes over from a cluster": _Row(
+        Stored(_stream(_at(5, epoch=4)), _saved(_at(5))), _marks(_at(5))
+    ),
+    "another database's marker is left alone": _Row(
+        Stored(_stream(_at(5), database="north"), _saved(_at(5))), ([], SinkRefusedError)
+    ),
+    "another MongoDB's marker is left alone": _Row(
+        Stored(_stream(_at(5), checkpoints_id="another"), _saved(_at(2))),
+        ([], SinkRefusedError),
+        _history(5, event_loss=_LOST),
+        {"lost_history": "when_needed"},
+    ),
+    "MONGO_ON_HISTORY_LOST takes over another MongoDB's marker": _Row(
+        Stored(_stream(_at(5), checkpoints_id="another"), _saved(_at(2))),
+        _marks(_at(5)),
+        policy={"lost_history": "now"},
+    ),
+    "a marker from before dropped checkpoints gets their new id": _Row(
+        Stored(_stream(_at(5), checkpoints_id="dropped"), _saved(_at(2))),
+        _marks(_at(5)),
+        _history(5),
+    ),
+}
+
+_RELEASES = {
+    "a first marker is followed by another look at the release record": _Row(
+        Stored(None, _saved(_at(8), first=8, stream_seq=0, found_after=token(7)), release=_RELEASE),
+        _marks(_at(8), ConfirmNotReleased(token(7)), fence=0, is_first=True),
+        policy=_GLOB,
+    ),
+    "a recreated collection ignores the released marker": _Row(
+        Stored(_stream(_at(3), is_released=True, checkpoints_id="old"), _saved(_at(8), first=8)),
+        _marks(_at(8)),
+        policy=_GLOB,
+    ),
+    "a recreated collection ignores the last event of its predecessor": _Row(
+        Stored(StreamPosition(position=_at(3), stream_seq=0), _saved(_at(8), first=8)),
+        _marks(_at(8), ConfirmNotReleased(None), fence=0),
+        policy=_GLOB,
+    ),
+    "so it does in a stream without markers": _Row(
+        Stored(
+            StreamPosition(position=_at(3), stream_seq=_FENCE),
+            _saved(_at(8), first=8, found_after=token(7)),
+        ),
+        _marks(_at(8)),
+        policy=_GLOB,
+    ),
+    "a collection that the record keeps continues": _Row(
+        _BOTH_AT_5._replace(release=replace(_RELEASE, kept=frozenset({"users"}))),
+        _continues(_at(5)),
+        policy=_GLOB,
+    ),
+}
+
+_DATA_LOSS = {
+    "a restored stream moves the checkpoint back": _Row(
+        Stored(_stream(_at(3)), _saved(_QUIET)), _resets(_saved(_QUIET), _at(3))
+    ),
+    "a backup from before the collection leads back to its first position": _Row(
+        Stored(None, _saved(_at(5))),
+        _resets(_saved(_at(5)), _at(1), fence=0),
+        {StreamReachesBack(1_700_000_000): True},
+    ),
+    "a lost snapshot is taken again": _Row(
+        Stored(_stream(_at(3)), _saved(_at(9), copied=_COPYING.token)),
+        _resets(_saved(_at(9), copied=_COPYING.token), _with_snapshot(_at(3))),
+    ),
+    "a snapshot in progress begins again": _Row(
+        Stored(_stream(_at(3)), _saved(_WITH_QUERY)),
+        _resets(_saved(_WITH_QUERY), _with_snapshot(_at(3), where="{}", request=100)),
+    ),
+    "a lost rewind is reported": _Row(
+        Stored(_stream(_at(3)), _saved(_REWINDING)),
+        _resets(_saved(_REWINDING), _at(3), ReportLostRewind(RewindLostError)),
+    ),
+    "a checkpoint that was created too late begins at the marker": _Row(
+        Stored(_stream(_at(3), checkpoints_id="dropped"), _saved(_at(8), first=8)),
+        _resets(_saved(_at(8), first=8), _at(3), is_first=True),
+        _history(3),
+    ),
+    "a pause doesn't delay the reset": _Row(
+        Stored(_stream(_at(3)), _saved(_at(5)), Requests(pause="pause")),
+        ([*_resets(_saved(_at(5)), _at(3))[0], *_pauses(_at(3))[0]], PausedError),
+    ),
+}
+
+_REQUESTS = {
+    "a pause is stored in the marker, and then confirmed": _Row(
+        _BOTH_AT_5._replace(requests=Requests(pause="pause")), _pauses(_at(5))
+    ),
+    "a stored pause is only confirmed": _Row(
+        Stored(_stream(_at(5), is_paused=True), _saved(_at(5)), Requests(pause="paused")),
+        ([_CONFIRM_PAUSE], PausedError),
+    ),
+    "resuming rewrites the marker before it removes the pause": _Row(
+        Stored(_stream(_at(5), is_paused=True), _saved(_at(5)), Requests(pause="resume")),
+        _marks(_at(5), SaveCheckpoint(_marker(_at(5))), FinishRequests(Requests(pause="resume"))),
+    ),
+    "a snapshot is stored before its request is removed": _Row(
+        _BOTH_AT_5._replace(requests=_SNAPSHOT),
+        _moves(_with_snapshot(_at(5), request=100), answered=_SNAPSHOT),
+    ),
+    "after a crash, an answered request is only removed": _Row(
+        Stored(_stream(_COPYING), _saved(_at(5)), _SNAPSHOT),
+        _continues(_COPYING, SaveCheckpoint(_marker(_COPYING)), FinishRequests(_SNAPSHOT)),
+    ),
+    "a partial snapshot gets its query from the checkpoint": _Row(
+        Stored(_stream(_PARTIAL), _saved(_WITH_QUERY)), _continues(_WITH_QUERY)
+    ),
+    "a rewind begins": _Row(
+        _BOTH_AT_5._replace(requests=_REWIND),
+        _moves(
+            _at(5).begin(Rewind(token(5), ResumeToken.before(1_700_000_000, 2), request=100)),
+            answered=_REWIND,
+        ),
+    ),
+    "a rewind waits for a snapshot": _Row(
+        Stored(_stream(_COPYING), _saved(_COPYING), _REWIND), _continues(_COPYING)
+    ),
+    "a snapshot repairs a cancelled rewind": _Row(
+        Stored(_stream(_REWINDING), _saved(_REWINDING), Requests(cancel=100)),
+        _moves(
+            _with_snapshot(_REWINDING.end_backfill(), request=100), answered=Requests(cancel=100)
+        ),
+    ),
+    "a snapshot repairs a rewind that the oplog has lost": _Row(
+        Stored(_stream(_REWINDING), _saved(_REWINDING)),
+        _moves(_with_snapshot(_REWINDING.end_backfill()), ReportLostRewind(RewindLostError)),
+        policy={"after": RewindLostError("lost")},
+    ),
+    "an outbox gets no such snapshot": _Row(
+        Stored(_stream(_REWINDING), _saved(_REWINDING)),
+        _moves(
+            _with_snapshot(_REWINDING.end_backfill()).end_backfill(),
+            ReportLostRewind(RewindLostError),
+        ),
+        policy={"after": RewindLostError("lost"), "has_versions": False},
+    ),
+}
+
+_LOST_HISTORY = {
+    "a lost position is kept by default": _Row(
+        _BOTH_AT_5, _continues(_at(5)), policy={"after": _LOST}
+    ),
+    "a lost position is reported, and then replaced": _Row(
+        _BOTH_AT_5,
+        _moves(_RENEWED, ReportRenewal(_at(5), _RENEWED)),
+        {**_history(5, loss=_LOST), CurrentToken(): _NOW},
+        {"after": _LOST, "lost_history": "now"},
+    ),
+    "a snapshot follows if the policy says so": _Row(
+        _BOTH_AT_5,
+        _moves(_with_snapshot(_RENEWED), ReportRenewal(_at(5), _with_snapshot(_RENEWED))),
+        {**_history(5, event_loss=_LOST), CurrentToken(): _NOW},
+        {"after": _LOST, "lost_history": "snapshot"},
+    ),
+    "a position that is still in the oplog is kept": _Row(
+        _BOTH_AT_5, _continues(_at(5)), _history(5), {"after": _LOST, "lost_history": "now"}
+    ),
+    "a position in the future is never replaced": _Row(
+        _BOTH_AT_5,
+        ([], ForeignPositionError),
+        {**_history(5, loss=_LOST), CurrentToken(): token(4)},
+        {"after": _LOST, "lost_history": "now"},
+    ),
+    "an unreadable change is skipped": _Row(
+        _BOTH_AT_5,
+        _moves(_RENEWED, ReportRenewal(_at(5), _RENEWED)),
+        {NextChangeLoss(token(5)): _LOST, CurrentToken(): _NOW},
+        {"after": ChangeUnreadableError("unreadable"), "lost_history": "now"},
+    ),
+    "another collection's unreadable change skips nothing": _Row(
+        _BOTH_AT_5,
+        _continues(_at(5)),
+        {NextChangeLoss(token(5)): None},
+        {"after": EventTooLargeError("too large"), "lost_history": "now"},
+    ),
+}
+
+_BUCKETS = {
+    "a bucket keeps its generation": _Row(
+        Stored(_stream(_at(5), generation=_GENERATION), _saved(_at(5))),
+        _continues(_at(5), generation=_GENERATION),
+        policy=_BUCKET,
+    ),
+    "without a marker, the checkpoint has the generation": _Row(
+        Stored(None, _saved(_at(5), generation=_GENERATION)),
+        _marks(_at(5), fence=0, generation=_GENERATION),
+        {StreamReachesBack(1_700_000_000): False},
+        _BUCKET,
+    ),
+    "changed settings begin a generation": _Row(
+        Stored(_stream(_at(5), generation=_GENERATION), _saved(_at(5))),
+        _marks(_at(5), generation=BucketGeneration("changed", 77, "new")),
+        _NEW_GENERATION,
+        {"bucket_digest": "changed"},
+    ),
+    "lost messages begin a generation": _Row(
+        Stored(_stream(_at(5), generation=_GENERATION), _saved(_at(5))),
+        _marks(_at(5), generation=BucketGeneration("digest", 77, "new")),
+        _NEW_GENERATION,
+        _BUCKET | {"follows_data_loss": True},
+    ),
+    "a pause keeps the generation": _Row(
+        Stored(_stream(_at(5), generation=_GENERATION), _saved(_at(5)), Requests(pause="pause")),
+        _pauses(_at(5), generation=_GENERATION),
+        policy=_BUCKET,
+    ),
+    "a removed bucket ends its generation": _Row(
+        Stored(_stream(_at(5), generation=_GENERATION), _saved(_at(5))), _marks(_at(5))
+    ),
+}
+
+_OLD_MARKER = _stream(_at(5), database=None, checkpoints_id=None)
+
+_EARLIER_RELEASES = {
+    "a marker without an id gets one": _Row(Stored(_OLD_MARKER, _saved(_at(5))), _marks(_at(5))),
+    "its bucket is adopted": _Row(
+        Stored(_OLD_MARKER, _saved(_at(5))),
+        _marks(_at(5), generation=BucketGeneration("digest", 77, "digest")),
+        {LastStreamSeq(): 77},
+        _BUCKET,
+    ),
+    "a pause leaves it without an id": _Row(
+        Stored(_OLD_MARKER, _saved(_at(5)), Requests(pause="pause")),
+        _pauses(_at(5), checkpoints_id=None),
+    ),
+    "a checkpoint without a quiet interval applies to the marker that it names": _Row(
+        Stored(
+            _OLD_MARKER,
+            CheckpointWithoutRecord(position=_at(9), stream_seq=_FENCE, checkpoints_id=_ID),
+        ),
+        _marks(_at(9)),
+    ),
+}
+
+_ROWS = {
+    **_FIRST_CHECKPOINT,
+    **_RESTARTS,
+    **_OWNERS,
+    **_RELEASES,
+    **_DATA_LOSS,
+    **_REQUESTS,
+    **_LOST_HISTORY,
+    **_BUCKETS,
+    **_EARLIER_RELEASES,
+}
+
+
+def _plan(planner, row):
+    """Return the steps and the outcome as in a row, and the questions that were asked."""
+    policy, answers = Policy(namespace=NAMESPACE, **row.policy), {}
+    while isinstance(planned := planner(row.stored, policy, answers), Question):
+        answers[planned] = row.answers[planned]
+    steps = [
+        ReportLostRewind(type(it.error)) if isinstance(it, ReportLostRewind) else it
+        for it in planned.steps
+    ]
+    outcome = planned.outcome
+    return (steps, type(outcome) if isinstance(outcome, MncError) else outcome), list(answers)
+
+
+@pytest.mark.parametrize("row", _ROWS.values(), ids=_ROWS)
+def test_each_situation_has_its_plan(row):
+    """A missing step, or two in the wrong order, would lose or duplicate events after a crash."""
+    assert _plan(plan_start, row) == (row.plan, list(row.answers))
+
+
+@pytest.mark.parametrize("row", _FIRST_CHECKPOINT.values(), ids=_FIRST_CHECKPOINT)
+def test_the_first_checkpoint_is_the_same_without_an_owner(row):
+    """A cluster's leader stores it before any instance has the collection."""
+    assert _plan(plan_checkpoint, row) == (row.plan, list(row.answers))
+
+
+def test_an_existing_checkpoint_is_left_to_its_owner():
+    """The leader must not carry out requests or write a marker."""
+    row = _Row(Stored(None, _saved(_at(5)), _SNAPSHOT), ([], ReadAgain()))
+    assert _plan(plan_checkpoint, row) == (row.plan, [])
+
+
+def test_the_example_works_as_written():
+    """Its output is what the theory of operation shows."""
+    assert doctest.testmod(mnc.position).failed == 0
