@@ -75,11 +75,11 @@ def _batch(collection, number, *, fence=0, size_bytes=_LARGE_BYTES):
     payload = to_json({**fields, "text": "x" * size_bytes})
     subject = f"cs.{collection}.insert.1"
     event = EncodedEvent(resume_token, "insert", subject, resume_token.data, payload, 0.0)
-    position = Position(token=resume_token, database="shop")
+    position = Position(token=resume_token)
     return Batch(
         events=[event],
         collection=collection,
-        marker=Marker(position=position),
+        marker=Marker(position=position, database="shop"),
         expected_seq=StreamSeq(fence),
     )
 
@@ -89,7 +89,7 @@ async def _start_lane(stream, collection):
     reached = await stream.read_position(collection)
     marker = Batch(
         collection=collection,
-        marker=Marker(position=reached.position),
+        marker=Marker(position=reached.position, database="shop"),
         expected_seq=reached.stream_seq,
     )
     await stream.publish(marker)

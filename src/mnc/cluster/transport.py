@@ -12,8 +12,7 @@ sender of an old Hello may be gone by then.
 
 Instances also exchange the status of their collections. One asks all others at once, and only while
 somebody looks at it. The question names a subject for the answers. An answer has as many messages
-as it needs, with the items of a JSON array in each, and ends with an empty one. Earlier versions of
-mnc don't listen.
+as it needs, with the items of a JSON array in each, and ends with an empty one.
 
 `mnc check` only listens to the messages of a cluster, and judges whether enough instances run.
 """

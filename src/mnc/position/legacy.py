@@ -67,8 +67,8 @@ def adopted_generation_id(
     """Return the id for a collection's first generation if its bucket needs no rebuild, or None.
 
     `checkpoints_id` is the id that applies to the stream's position. A position without one was
-    written by a release without generations, which has kept the bucket correct. The generation
-    then gets its digest as the id, by which `adopts_bucket` recognises it.
+    written by a release without generations, or without a marker, and the bucket has kept up with
+    it. The generation then gets its digest as the id, by which `adopts_bucket` recognises it.
     """
     return digest if in_stream is not None and checkpoints_id is None else None
 

@@ -141,7 +141,7 @@ def _with_every_field(row: Row) -> Mapping[str, object]:
 
 def _troubles(status: CollectionStatus) -> Iterator[Trouble]:
     reason = status.get("reason")
-    if reason is not None and "troubles" not in status:  # the owner runs an earlier version
+    if reason is not None and "troubles" not in status:  # the field is optional
         level = "starting" if status["state"] == "starting" else "error"
         yield as_trouble(level, Reason(reason))
     yield from status.get("troubles", ())
