@@ -6,16 +6,22 @@ from datetime import UTC, datetime
 
 import pytest
 from tests.cluster import SIZE, Cluster
-from tests.jetstream import read_messages
+from tests.jetstream import ask_jetstream, read_messages
 from tests.released import released_version
 from tests.soak import SOAK
 from tests.waiting import wait_until
 
-_RELEASED = "2947e3a"
-"""The first commit whose formats every later version reads, and whose instances run beside it."""
+_LAST_RELEASE = "a24e598"
+"""The commit that runs beside this one, and to which users can roll back."""
+
+_FIRST_RELEASE = "2947e3a"
+"""The first commit whose formats every later version reads."""
 
 _WITHOUT_QUIET_TIMES = "522cdc0"
-"""The last commit in which a token document doesn't say since when there are no changes."""
+"""The last commit in which a token document doesn't say since when there are no changes.
+
+Beside a later one, it leaves checkpoints with fields of both, which still have to be read.
+"""
 
 _WITHOUT_NUMBERS = "3225ebd"
 """The last commit in which requests have no numbers."""
@@ -26,9 +32,9 @@ _DOCUMENTS = 500
 @pytest.mark.parametrize(
     ("commit", "seed", "rounds"),
     [
-        (_RELEASED, 1, 1),
+        (_LAST_RELEASE, 1, 1),
         (_WITHOUT_QUIET_TIMES, 3, 1),
-        pytest.param(_RELEASED, 2, 10, marks=SOAK),
+        pytest.param(_LAST_RELEASE, 2, 10, marks=SOAK),
         pytest.param(_WITHOUT_QUIET_TIMES, 4, 10, marks=SOAK),
     ],
 )
@@ -56,6 +62,27 @@ def test_rolling_upgrades_leave_the_stream_exact(deploy, tmp_path, commit, seed,
     deployment.finish(writer.possible_events)
 
 
+def test_a_stopped_cluster_of_the_first_release_is_continued(deploy, tmp_path):
+    """Users of older commits stop all instances for the upgrade, while their application writes."""
+    released = released_version(_FIRST_RELEASE)
+    deployment = deploy()
+    assert deployment.start_ready(**released).terminate() == 0  # completes the stream, as above
+    cluster = Cluster(deployment, folder=tmp_path, instances=0)
+    for number in range(SIZE):
+        cluster.start(number, **released)
+    cluster.wait_working()
+    with deployment.writer(seed=5) as writer:
+        cluster.wait_whole()
+        cluster.kill(0)
+        for number in range(1, SIZE):
+            cluster.stop(number)
+        for number in range(SIZE):
+            cluster.start(number)
+        cluster.wait_working()
+    assert len(cluster.groups_entered()) == 1
+    deployment.finish(writer.possible_events)
+
+
 def _changed(deployment, collection, operation):
     prefix = f"{deployment.stream}.{collection}.{operation}."
     return [
@@ -63,6 +90,58 @@ def _changed(deployment, collection, operation):
         for it in read_messages(deployment.nats_url, deployment.stream)
         if it.subject.startswith(prefix)
     ]
+
+
+def test_work_in_progress_passes_to_and_from_the_last_release(deploy):
+    """A snapshot keeps its query and its progress, a pause lasts, and no bucket is rebuilt."""
+    deployment = deploy(
+        collections=("users", "orders"),
+        NATS_PAYLOAD="document",
+        NATS_KV_BUCKET="kv_{collection}",
+        MONGO_SNAPSHOT="when_needed",
+    )
+    last_release = released_version(_LAST_RELEASE)
+    connector = deployment.start_ready(**last_release)
+
+    def buckets():
+        infos = (
+            ask_jetstream(deployment.nats_url, f"STREAM.INFO.KV_kv_{name}")
+            for name in ("users", "orders")
+        )
+        return [info["config"]["sources"] for info in infos if "config" in info]
+
+    def count_read():
+        return len(_changed(deployment, "users", "read"))
+
+    wait_until(lambda: len(buckets()) == 2, timeout_s=30, what="the buckets")
+    for name in ("users", "orders"):  # after the snapshots that fill the buckets
+        wait_until(lambda: _has_ended(deployment, name), timeout_s=30, what=name)  # noqa: B023
+    sources = buckets()
+    deployment.db.users.insert_many({"_id": it, "even": it % 2 == 0} for it in range(_DOCUMENTS))
+    assert deployment.run("pause", "orders").returncode == 0
+    deployment.db.orders.insert_one({"_id": 1})
+    query = ("--where", '{"even": true}', "--documents-per-s", "20")
+    assert deployment.run("snapshot", "users", *query).returncode == 0
+    for version in ({}, last_release, {}):
+        before = count_read()
+        wait_until(lambda: count_read() > before, timeout_s=30, what="documents")  # noqa: B023
+        connector.kill()
+        connector = deployment.start(**version)
+    even = list(range(0, _DOCUMENTS, 2))
+    wait_until(lambda: count_read() >= len(even), timeout_s=60, what="the snapshot")
+    assert _changed(deployment, "orders", "insert") == []
+    assert deployment.run("resume", "orders").returncode == 0
+    wait_until(lambda: _changed(deployment, "orders", "insert"), timeout_s=30, what="orders")
+    assert _changed(deployment, "orders", "insert") == [1]
+    assert _changed(deployment, "users", "insert") == list(range(_DOCUMENTS))
+    assert _changed(deployment, "users", "read") == even
+    assert buckets() == sources
+
+
+def _has_ended(deployment, collection):
+    prefix = f"{deployment.stream}.{collection}.snapshotEnd"
+    messages = read_messages(deployment.nats_url, deployment.stream)
+    return any(it.subject.startswith(prefix) for it in messages)
 
 
 def test_an_earlier_version_finishes_what_this_one_has_begun(deploy):
