@@ -89,7 +89,8 @@ def _measure(reply: bytes, rounds: int) -> Sequence[Sequence[str]]:
                     collection=_COLLECTION,
                     reached=Position(token=ResumeToken("00")),
                     account=budget.open_account(),
-                    observer=RecordingObserver(),
+                    lifecycle=(observer := RecordingObserver()).lifecycle,
+                    observer=observer,
                 )
                 await route.deliver(encoded)
                 events = await route.take(max_events=_EVENTS, max_bytes=2**30)

@@ -15,11 +15,13 @@ from mnc.model import Epoch
 
 def publisher_of(stream, *, reached=None, epoch=0, **others):
     """Return a publisher that continues at `reached`, or begins the collection."""
+    observer = others.get("observer") or RecordingObserver()
     usual = {
         "remedies": STOPPING,
         "collection": "users",
         "in_flight": trio.CapacityLimiter(1),
-        "observer": RecordingObserver(),
+        "lifecycle": observer.lifecycle,
+        "observer": observer,
         "rng": random.Random(1),
     }
     reached = reached or checkpoint(0, stream_seq=0)

@@ -10,7 +10,7 @@ import os
 import select
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import UTC, datetime
 
 import trio
@@ -27,12 +27,13 @@ from mnc.encode.document_id import (
     from_extended_json,
     unescape,
 )
-from mnc.encode.event import CAUSE_HEADER, SUBJECT_HEADER
+from mnc.encode.event import CAUSE_HEADER, KEY_HEADER, SUBJECT_HEADER
 from mnc.encode.headers import ID_OF_DOCUMENT_HEADER, names_of, subject_of
 from mnc.encode.subject import StreamSubjects, SubjectParts, dead_letter_subject, decode_name
 from mnc.errors import SinkError, StreamMissingError
 from mnc.json_text import from_json, to_json
 from mnc.model import ChangeEvent, StreamSeq
+from mnc.nats.history import Documents, History, filters_of_documents
 from mnc.nats.stream_api import StreamMessage
 from mnc.nats.stream_config import disjoint
 from mnc.nats.tail import MessageSource
@@ -81,6 +82,9 @@ def read_event(message: StreamMessage, read_subject: ReadSubject) -> ShownEvent:
             "operationType": message.headers["ce-type"].rpartition(".")[2],
             "wallTime": {"$date": message.headers.get("ce-time")},
         }
+    if operation is not None and (actual := fields.get("operationType", operation)) != operation:
+        # The subject is from an earlier NATS_SUBJECT, which may have had the id elsewhere.
+        token = message.headers.get(KEY_HEADER, None if token == actual else token)
     if token is None:
         token = message.headers.get(ID_OF_DOCUMENT_HEADER, id_in_payload(fields))
     written_at_s = _written_at_s(fields)
@@ -279,26 +283,33 @@ class DocumentMessages:
     letters, and events whose subject has no id.
     """
 
-    def __init__(self, ids: Mapping[str, object], subjects: StreamSubjects) -> None:
-        """`ids` are given by their tokens in subjects."""
+    def __init__(
+        self, ids: Mapping[str, object], subjects: StreamSubjects, mixed: Sequence[History] = ()
+    ) -> None:
+        """`ids` are given by their tokens in subjects.
+
+        `mixed` are the histories in which the current subjects don't find all events.
+        """
         self._ids = ids
         self._subjects = subjects
+        self._mixed = mixed
+        self._documents = Documents(ids)
 
     def filters(self, collection: str | None) -> Sequence[str]:
         """Return filters that select the messages, and some others."""
         subjects = self._subjects
         templates = subjects.templates if collection is None else [subjects.template_of(collection)]
-        # Earlier events don't have the form of keys.
-        forms = {form for each in templates for form in (each, replace(each, has_keys=False))}
-        events = {
-            form.matching(subjects.stream, collection, document_id=token)
-            for form in forms
-            for token in self._ids
-        }
-        return disjoint([*events, dead_letter_subject(subjects.stream, collection)])
+        found = [dead_letter_subject(subjects.stream, collection)]
+        for template in templates:
+            found += filters_of_documents(template, subjects.stream, collection, self._ids)
+        for history in self._mixed:
+            found += history.filters
+        return disjoint(found)
 
     def has(self, message: StreamMessage) -> bool:
         """Return whether a message is about one of the documents."""
+        if self._mixed and CAUSE_HEADER not in message.headers:
+            return bool(self._documents.concerned(message))
         parts = self._subjects.read(message.headers.get(SUBJECT_HEADER, message.subject))
         if parts is not None and parts.document_id is not None:
             return parts.document_id in self._ids

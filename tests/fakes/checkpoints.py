@@ -107,6 +107,17 @@ class FakeCheckpointStore:
         found = self.others.get(namespace)
         return found if found and (after is None or after < found.token) else None
 
+    async def searched_until(self, namespace):
+        """Know of no glob; tests of changed globs use the real store on `FakeTokenDocuments`."""
+
+    async def note_search(self, discovery, selection):
+        """See `searched_until`."""
+
+    async def discovery_positions(self):
+        await trio.sleep(self._latency())
+        stored = self.checkpoints.items()
+        return [it.position.token for namespace, it in stored if not namespace.collection]
+
     async def watched(self, database):
         fault = self.load_faults()
         await trio.sleep(self._latency())

@@ -2,15 +2,20 @@
 
 from collections import Counter
 
+from tests.fakes.values import NAMESPACE
+
+from mnc.lifecycle import Capturing, Lifecycle, Listener
 from mnc.telemetry.tracing import UNTRACED
 
 
-class RecordingObserver:
+class RecordingObserver(Listener):
     """See `LaneTelemetry`."""
 
     tracer = UNTRACED
 
     def __init__(self):
+        self.lifecycle = Lifecycle(NAMESPACE)
+        self.lifecycle.listener = self
         self.openings = 0
         self.captures = 0
         self.defects = Counter()
@@ -41,11 +46,8 @@ class RecordingObserver:
     def watch_frontier(self, stored_until):
         pass
 
-    def opened(self):
-        self.openings += 1
-
-    def current(self):
-        pass
+    def entered(self, state):
+        self.openings += state == Capturing()
 
     def captured(self, events):
         self.captures += events
@@ -62,7 +64,7 @@ class RecordingObserver:
     def detached(self):
         pass
 
-    def backfill_began(self, backfill, *, estimated):
+    def backfill_began(self, backfill):
         self.backfills.append(backfill)
 
     def backfill_progressed(self, backfill):
@@ -81,11 +83,8 @@ class RecordingObserver:
     def recovered(self, events):
         self.recoveries.extend(events)
 
-    def retrying(self, error):
+    def retrying(self, error, *, is_new):
         self.retries.append(error)
-
-    def caught_up(self):
-        pass
 
     def checkpointed(self):
         self.checkpoints += 1

@@ -63,7 +63,10 @@ class FakeMessage:
     stream_seq: StreamSeq
     subject: str
     collection: str
-    content: EncodedEvent | StreamPosition
+    content: EncodedEvent | StreamPosition | None
+    """None for a message of another application."""
+    headers: dict = field(default_factory=dict)
+    """Those of such a message."""
     payload: bytes = b""
     """That of a marker, if its writer has encoded it."""
     stored_at_s: float = 0.0
@@ -224,6 +227,12 @@ class FakeStream:
         self._land()
         return self._position(collection)
 
+    def publish_foreign(self, subject, headers, payload):
+        """Store a message of another application, if the stream exists."""
+        self._land()
+        if self._exists:
+            self._append(subject, "", None, payload, headers=headers)
+
     def disconnect(self):
         """Break the connection. Batches that were sent may still be stored."""
         self._connected.value = False
@@ -360,7 +369,7 @@ class FakeStream:
         for message in messages:
             self._add(message)
 
-    def _append(self, subject, collection, content, payload=b""):
+    def _append(self, subject, collection, content, payload=b"", **others):
         self._last_seq += 1
         self._add(
             FakeMessage(
@@ -369,6 +378,7 @@ class FakeStream:
                 collection=collection,
                 content=content,
                 payload=payload,
+                **others,
                 stored_at_s=_BEGIN_S + trio.current_time(),
             )
         )
@@ -380,7 +390,7 @@ class FakeStream:
             if earlier := self._markers.get(message.collection):
                 del self._messages[earlier.stream_seq]
             self._markers[message.collection] = message.content
-        else:
+        elif message.content is not None:
             self._last_events[message.collection] = message.content
 
     def _position(self, collection):

@@ -44,7 +44,9 @@ class StreamView:
 
     async def publish(self, batch):
         """See `JetStream.publish`."""
-        marker = self._positions.encode_marker(batch.collection, batch.marker)
+        marker = self._positions.encode_marker(
+            batch.collection, batch.marker, supersedes_events=batch.supersedes_events
+        )
         fields = from_json(marker)
         known = {name: it for name, it in fields.items() if name not in self._forgets}
         subject = self._positions.subject_of(batch.collection)
@@ -102,7 +104,7 @@ def _last(messages, pattern):
             is_event = isinstance(it.content, EncodedEvent)
             return StreamMessage(
                 subject=it.subject,
-                headers=event_headers(it.content, {}) if is_event else {},
+                headers=event_headers(it.content, {}) if is_event else it.headers,
                 payload=it.content.payload if is_event else it.payload,
                 stream_seq=it.stream_seq,
                 stored_at_s=0.0,

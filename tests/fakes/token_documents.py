@@ -77,6 +77,12 @@ class FakeTokenDocuments:
         self._documents.pop(_key({"_id": key}), None)
         self._note_change()
 
+    def set_everywhere(self, name, value):
+        """Set a field in all documents, as a migration of every collection does."""
+        self._let_arrive()
+        for document in self.find({}):
+            self.update_one({"_id": document["_id"]}, {"$set": {name: value}})
+
     # --- the connection --------------------------------------------------------------------------
 
     async def run(self, function, *args, **kwargs):
@@ -145,7 +151,7 @@ class FakeTokenDocuments:
                     case "$setOnInsert":
                         pass
                     case "$currentDate":
-                        _set(document, path, self._now())
+                        _set(document, path, self.now())
                     case "$unset":
                         document.pop(path, None)
                     case _:
@@ -185,7 +191,8 @@ class FakeTokenDocuments:
             except PyMongoError as error:
                 command.error = error
 
-    def _now(self):
+    def now(self):
+        """Return the server's time."""
         now = self._source.now
         return datetime.fromtimestamp(now.seconds, UTC) + timedelta(milliseconds=now.increment)
 
@@ -253,8 +260,8 @@ def _set(document, path, value):
 
 def _matches(document, query):
     return all(
-        any(_matches(document, each) for each in wanted)
-        if path == "$or"
+        any(_matches(document, each) for each in wanted) == (path == "$or")
+        if path in {"$or", "$nor"}
         else _is_wanted(_value(document, path), wanted)
         for path, wanted in query.items()
     )
@@ -266,6 +273,7 @@ _COMPARISONS = {
     "$lt": lambda value, wanted: value is not _MISSING and value < wanted,
     "$lte": lambda value, wanted: value is not _MISSING and value <= wanted,
     "$ne": ne,
+    "$type": lambda value, wanted: isinstance(value, {"string": str}[wanted]),
 }
 
 

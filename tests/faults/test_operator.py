@@ -7,16 +7,20 @@ MNC_SEED=17 pytest tests/faults/test_operator.py plays those of a seed.
 import os
 import shutil
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 import pytest
 from pymongo import ReplaceOne
+from tests.deployment import TOKENS
 from tests.faults.test_kv_bucket import wait_equal
+from tests.nats_reader import request
 from tests.released import released_version
 from tests.soak import SOAK
 from tests.stage.operator import steps as do
-from tests.stage.operator.steps import WATCHED, generate, generate_disasters
+from tests.stage.operator.steps import WATCHED, generate, generate_disasters, generate_neighbours
+
+from mnc.encode.subject import SubjectTemplate
 
 _LONGEST_S = 3
 """Nobody waits for longer, because time isn't virtual here."""
@@ -104,6 +108,19 @@ class _Operator:
             case do.Snapshot(name, document):
                 where = () if document is None else ("--where", f'{{"_id": {document}}}')
                 self.ask("snapshot", name, *where)
+            case do.RunForget(name):
+                self.ask("forget", name, "--yes", "--no-wait")
+            case do.PublishForeign(name, kind):
+                stream = "own" if name == self._start.section else self._start.stream
+                template = SubjectTemplate(
+                    self._start.subject or SubjectTemplate.text, database.name
+                )
+                subject = template.matching(stream, name).replace("*", "other")
+                headers, payload = do.FOREIGN_MESSAGES[kind]
+                with suppress(OSError):  # there may be no stream yet
+                    request(self.deployment.nats_url, subject, payload, headers)
+            case do.Migrate(field):
+                database[TOKENS].update_many({}, {"$set": {field: do.FOREIGN_FIELDS[field]}})
             case do.Cancel(name):
                 self.ask("snapshot", name, "--cancel", "--no-wait")
 
@@ -133,7 +150,7 @@ class _Operator:
         return done.returncode
 
 
-@pytest.mark.parametrize("make", [generate, generate_disasters])
+@pytest.mark.parametrize("make", [generate, generate_disasters, generate_neighbours])
 @pytest.mark.parametrize("seed", _SEEDS)
 def test_copies_stay_true(deploy, tmp_path, start_own_mongod, start_own_nats, *, seed, make):
     """Users who read a bucket or the stream never notice commands, crashes and other settings."""

@@ -99,7 +99,9 @@ def test_events_that_cannot_be_stored_are_reported_without_their_values(deploy):
     _ask_everything(connector)
     connector.kill()
 
-    publish_message(deployment.nats_url, f"{deployment.stream}.{CANARY}.users", CANARY.encode())
+    damaged = {"ce-type": "mongodb.insert", "ce-id": CANARY}
+    subject = f"{deployment.stream}.{CANARY}.users"
+    publish_message(deployment.nats_url, subject, CANARY.encode(), damaged)
     connector = deployment.start()
     connector.wait_not_ready("is no change event")
     _ask_everything(connector)

@@ -16,10 +16,11 @@ from tests.fakes.values import saved
 
 from mnc.capture.route import ByteBudget
 from mnc.lane.build import LaneBuilder
+from mnc.lifecycle import Lifecycles
 from mnc.model import Epoch, Namespace
 from mnc.position.requests import RewindRequest, SnapshotRequest
 from mnc.service.supervisor import Supervisor
-from mnc.telemetry.lane import Lanes
+from mnc.telemetry.lane import LaneTelemetries
 from mnc.telemetry.metrics import Metrics
 
 _STREAM = "cs"
@@ -204,9 +205,11 @@ class Process:
         self.released = []
         """Each collection that was released, with its epoch."""
         self.builder = build_on(world, rng=rng, **parts)
-        self._lanes = Lanes(self.builder.home, self.metrics)
+        self._lanes = Lifecycles(self.builder.home)
+
         self.supervisor = Supervisor(
             lanes=self._lanes,
+            telemetries=LaneTelemetries(self.metrics),
             builder=self.builder,
             rng=rng,
             released=lambda name, epoch: self.released.append((name, epoch)),

@@ -218,7 +218,8 @@ def _of(written, **settings):
 def test_the_server_sends_little_else():
     """It selects by the id in the subject; only dead letters don't have one."""
     filters = _of("42").filters("users")
-    assert filters == ["cs.users.*.42", "cs.users.*.s:42", "cs_deadletter.users"]
+    with_bucket = "cs.users.*.s=3A42"  # the collection may have had one
+    assert filters == ["cs.users.*.42", "cs.users.*.s:42", with_bucket, "cs_deadletter.users"]
 
 
 def test_a_dead_letter_belongs_to_its_document():

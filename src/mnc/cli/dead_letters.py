@@ -27,6 +27,7 @@ from mnc.json_text import to_json
 from mnc.model import BRACKETS, DOCUMENT_OPERATIONS, Namespace, StreamSeq
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.documents import MongoDocuments
+from mnc.nats.history import find_history, last_event_seqs
 from mnc.nats.lookup import MessageLookup
 from mnc.nats.stream_api import StreamApi, StreamMessage, discard_all
 from mnc.nats.tail import StreamFollower
@@ -340,17 +341,17 @@ async def _outdated(
     settings: Settings, api: StreamApi, letters: Sequence[_Letter]
 ) -> set[StreamSeq]:
     """Return the numbers of the dead letters about whose documents the stream has later events."""
-    template_of = settings.subjects_of(api.stream).template_of
-    with_id = [it for it in letters if template_of(it.collection).has_id]
-    subjects = [
-        template_of(it.collection).matching(api.stream, it.collection, document_id=it.token)
-        for it in with_id
-    ]
-    return {
-        letter.stream_seq
-        for letter, event in zip(with_id, await MessageLookup(api).last(subjects), strict=True)
-        if event is not None and event.stream_seq > letter.stream_seq
-    }
+    subjects, outdated = settings.subjects_of(api.stream), set[StreamSeq]()
+    for collection in {it.collection for it in letters}:
+        own = [it for it in letters if it.collection == collection]
+        last_seqs = await last_event_seqs(
+            api,
+            await find_history(api, subjects, collection),
+            {it.token: it.document_id for it in own},
+            after=min(it.stream_seq for it in own),
+        )
+        outdated |= {it.stream_seq for it in own if last_seqs.get(it.token, 0) > it.stream_seq}
+    return outdated
 
 
 async def _remove(

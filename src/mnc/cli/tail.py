@@ -14,15 +14,15 @@ from mnc import terminal
 from mnc.cli import shared
 from mnc.config import Settings, load_settings
 from mnc.encode.document_id import ids_written_as
-from mnc.encode.subject import StreamSubjects, all_events
-from mnc.errors import ConfigError, SinkError
-from mnc.model import Namespace, StreamSeq
+from mnc.encode.event import CAUSE_HEADER
+from mnc.encode.subject import StreamSubjects, all_events, dead_letter_subject
+from mnc.errors import ConfigError, SinkError, StreamMissingError
+from mnc.model import StreamSeq
+from mnc.nats.history import History, find_history, find_mixed_histories
 from mnc.nats.large_payloads import CompleteMessages
 from mnc.nats.lookup import MessageLookup
-from mnc.nats.position_markers import LastPositions, is_about, last_positions
 from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi, StreamMessage
-from mnc.nats.stream_config import disjoint
 from mnc.nats.tail import MessageSource, StreamFollower
 from mnc.terminal import DocumentMessages, EscapingConsole, Output, SelectedMessages, ShownEvent
 
@@ -85,23 +85,24 @@ def tail(
     stream = settings.nats_stream_name
     subjects = settings.subjects_of(stream)
     filters: Sequence[str] = all_events(stream) if collection is None else subjects.of(collection)
-    wants: Callable[[StreamMessage], bool] | None = None
-    if start is not None and collection is not None:
-        last = trio.run(_last_positions, settings, subjects, collection)
-        if last is not None and last.marker is not None and last.earlier:
-            filters = disjoint([*filters, *last.earlier])
-            database = last.marker.database or ""  # MONGO_URI may not be set
-            _, _, name = collection.rpartition(f"{database}.")
-            namespace = Namespace(database=database, collection=name)
-            wants = partial(is_about, namespace=namespace)
+    # New events have the current subjects.
+    mixed = () if start is None else trio.run(_mixed, settings, subjects, collection, document_id)
+    conditions = list[Callable[[StreamMessage], bool]]()
+    if mixed and collection is not None:
+        (history,) = mixed
+        filters = [*history.filters, dead_letter_subject(stream, collection)]
+        conditions.append(lambda it: CAUSE_HEADER in it.headers or history.has(it))
     if document_id is not None:
-        messages = DocumentMessages(ids_written_as(document_id), subjects)
-        filters, wants = messages.filters(collection), messages.has
+        messages = DocumentMessages(ids_written_as(document_id), subjects, mixed)
+        filters = messages.filters(collection)
+        conditions.append(messages.has)
     session = NatsSession(settings.nats_servers, name="mnc tail", security=settings)
     follower = StreamFollower(
         session, stream=stream, subject_filters=filters, start=start, until_now=until_now
     )
-    source: MessageSource = follower if wants is None else SelectedMessages(follower, wants)
+    source: MessageSource = follower
+    for wants in conditions:
+        source = SelectedMessages(source, wants)
     if as_json:  # no other form shows the payload
         source = CompleteMessages(source, session)
     show = partial(_show, session, source, subjects, collection, count or sys.maxsize)
@@ -144,17 +145,26 @@ async def _notice(sentence: str) -> None:
     shared.tell(sentence)
 
 
-async def _last_positions(
-    settings: Settings, subjects: StreamSubjects, collection: str
-) -> LastPositions | None:
-    """Return what the stream says of a collection, or None if it can't be read."""
-    last = None
+async def _mixed(
+    settings: Settings, subjects: StreamSubjects, collection: str | None, document_id: str | None
+) -> Sequence[History]:
+    """Return the histories in which the current subjects would miss wanted events."""
+    found: Sequence[History] = ()
+    if collection is None and document_id is None:
+        return found
     try:
         async with shared.connected_stream(settings, "mnc tail", _ANSWER_S) as api:
-            last = await last_positions(api, subjects, collection)
+            if collection is None:
+                found = await find_mixed_histories(api, subjects)
+            else:
+                found = [await find_history(api, subjects, collection)]
+    except* StreamMissingError:
+        pass  # `next_events` waits for it
     except* SinkError:
-        pass  # `next_events` tells it
-    return last
+        shared.tell(
+            "the markers can't be read, so events under an earlier NATS_SUBJECT are omitted"
+        )
+    return [history for history in found if history.is_mixed]
 
 
 def _form(*, as_json: bool) -> Callable[[Sequence[ShownEvent]], str]:
@@ -185,6 +195,8 @@ async def _why_quiet(session: NatsSession, subjects: StreamSubjects, collection:
             return str(error)
     api = StreamApi(session, stream=subjects.stream, timeout_s=_ANSWER_S)
     with suppress(SinkError):  # `next_events` tells it
-        if not any(await MessageLookup(api).last(subjects.of(collection))):
+        history = await find_history(api, subjects, collection)
+        filters = [*history.filters, dead_letter_subject(subjects.stream, collection)]
+        if not any(await MessageLookup(api).last(filters)):
             return f"stream {subjects.stream} has no events of {collection} yet"
     return ""

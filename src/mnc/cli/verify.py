@@ -19,7 +19,7 @@ from mnc.cli.collection_arguments import named_collections
 from mnc.cli.output import print_json, print_row
 from mnc.config import NO_PIPELINE, CollectionSettings, Settings
 from mnc.encode.payloads import VALUE
-from mnc.encode.subject import SubjectTemplate
+from mnc.encode.subject import SubjectTemplate, dead_letter_subject
 from mnc.errors import PausedError, SinkRefusedError
 from mnc.json_text import to_json
 from mnc.lane.settings import LaneSettings
@@ -30,11 +30,11 @@ from mnc.mongo.connection import MongoConnection
 from mnc.mongo.discovery import watched_collections
 from mnc.mongo.documents import MongoDocuments
 from mnc.nats.bucket_config import WantedBucket
+from mnc.nats.history import find_history
 from mnc.nats.large_payloads import CompleteMessages
-from mnc.nats.position_markers import is_about, last_positions
+from mnc.nats.position_markers import last_positions
 from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi
-from mnc.nats.stream_config import disjoint
 from mnc.nats.tail import MessageSource, StreamFollower
 from mnc.process import configure_allocator
 from mnc.quoting import collection_argument, shell_word
@@ -172,16 +172,16 @@ class _Comparison:
         if reason := _why_incomparable(own, config):
             return Outcome(reason=reason)
         subjects = settings.subjects_of(own.nats_stream_name)
-        template, (events, dead_letters) = subjects.template_of(collection), subjects.of(collection)
-        earlier = (await last_positions(api, subjects, collection)).earlier
-        filters = disjoint([events, *earlier])
+        history = await find_history(api, subjects, collection)
+        template, filters = history.template, history.filters
+        dead_letters = dead_letter_subject(api.stream, collection)
         # nats-server finds messages several times as fast if a consumer has a single filter.
         follower = partial(StreamFollower, self._session, stream=api.stream, waits=False)
 
         async def horizon() -> float:
             link = (await last_positions(api, subjects, collection)).last_event_seq
             return await find_horizon(
-                api, filters, has_id=template.has_id, last_link=link, is_mixed=bool(earlier)
+                api, filters, has_id=template.has_id, last_link=link, is_mixed=history.is_mixed
             )
 
         wanted = await self._bucket_of(collection, horizon)
@@ -194,7 +194,7 @@ class _Comparison:
             if notes.progress.documents:
                 shared.tell(f"{collection}: continuing after {notes.progress.documents} documents")
             compared, bucket = api, None
-            reader = MessageReader(own, template, are_mixed=bool(earlier))
+            reader = MessageReader(own, template, are_mixed=history.is_mixed)
             if wanted is not None:
                 compared = StreamApi(
                     self._session, stream=wanted.bucket_stream, timeout_s=_ANSWER_S
@@ -206,8 +206,8 @@ class _Comparison:
             messages: MessageSource = CompleteMessages(stored, self._session)
             if wanted is not None:
                 messages = bucket = BucketMessages(messages, wanted, api)
-            elif earlier:
-                messages = SelectedMessages(messages, partial(is_about, namespace=namespace))
+            elif history.is_mixed:
+                messages = SelectedMessages(messages, history.has)
             verification = Verification(
                 collection=collection,
                 namespace=namespace,

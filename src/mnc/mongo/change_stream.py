@@ -315,7 +315,8 @@ class MongoChangeStream:
             # MongoDB accepts it, and would deliver nothing until then.
             raise ForeignPositionError(
                 "the position to resume from lies in the future of this MongoDB cluster",
-                remedy="check that MONGO_URI names the cluster that the stream was filled from",
+                remedy="check that MONGO_URI names the cluster that the stream was filled from; "
+                "after a restore of MongoDB, run `mnc forget` for the collection",
             )
         return _token(self._after)
 

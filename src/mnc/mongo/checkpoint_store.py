@@ -16,19 +16,33 @@ from pymongo.errors import BulkWriteError, OperationFailure, PyMongoError
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import ReadPreference
 
+from mnc.config import Selection
 from mnc.errors import CheckpointError, CheckpointRefusedError, MncError, isolated
-from mnc.model import ALL_DATABASES, NO_MESSAGE, SINGLE_INSTANCE, Namespace, ResumeToken
+from mnc.model import (
+    ALL_DATABASES,
+    DISCOVERY_NAME,
+    NO_MESSAGE,
+    SINGLE_INSTANCE,
+    Namespace,
+    ResumeToken,
+)
 from mnc.mongo import own_documents
 from mnc.mongo.connection import MongoConnection
-from mnc.mongo.failures import UNAUTHORIZED, checkpoint_error
+from mnc.mongo.failures import UNAUTHORIZED, checkpoint_error, foreign_index_in
 from mnc.mongo.own_documents import (
+    EARLIER_SEARCH,
+    HAS_PAUSE,
+    ID_COPY,
     PAUSED,
     RELEASE,
     RELEASED_AT,
+    SEARCH,
     STORE_KEY,
     StreamOf,
     TokenDocument,
+    checkpoints_id_in,
     fields_of,
+    pause_in,
     read_checkpoint,
 )
 from mnc.position import legacy
@@ -39,6 +53,8 @@ from mnc.position.requests import NO_REQUESTS, Requests
 from mnc.tasks import BatchedCalls
 
 _DUPLICATE_KEY = 11000
+
+_IDS: Final = ("id", ID_COPY)
 
 _Key = dict[str, str]
 
@@ -67,6 +83,8 @@ class MongoCheckpointStore:
         self._loaded: dict[Namespace, ResumeToken] = {}
         """The tokens that lanes have started with. They save them once more, which changes nothing,
         but MongoDB would need two attempts to find that out."""
+        self._uncopied_id: str | None = None
+        """The id of the checkpoint collection if it lacks its copy, which the next `save` adds."""
         self._find = BatchedCalls(self._find_all)
         self._write = BatchedCalls(self._write_all)
         self._find_release = BatchedCalls(self._find_releases)
@@ -108,14 +126,15 @@ class MongoCheckpointStore:
 
         Raises CheckpointError.
         """
-        found = await self._find([STORE_KEY])
-        return found[0]["id"] if found else None
+        return checkpoints_id_in(await self._find([STORE_KEY]))
 
     async def _find_with_id(self, namespace: Namespace) -> tuple[TokenDocument | None, str | None]:
         """Return a collection's document, and the id of all documents."""
         found = await self._find([self._key(namespace), STORE_KEY])
         others = [document for document in found if document["_id"] != STORE_KEY]
-        return next(iter(others), None), next((it["id"] for it in found if "id" in it), None)
+        if any(it["_id"] == STORE_KEY and ID_COPY not in it for it in found):
+            self._uncopied_id = checkpoints_id_in(found)
+        return next(iter(others), None), checkpoints_id_in(found)
 
     async def all_requests(self) -> Mapping[str, Requests]:
         """Return the requests for all collections of this connector, by their keys.
@@ -158,6 +177,26 @@ class MongoCheckpointStore:
         ):
             return None
         return read_checkpoint(latest).position
+
+    async def searched_until(self, namespace: Namespace) -> Position | None:
+        """Return up to where a discovery has looked for a collection without finding it, or None.
+
+        A collection continues there if the settings name it in place of a glob. Raises
+        CheckpointError.
+        """
+        streams, own = await self._all_streams(), self._stream_of(namespace)
+        keys = [
+            own_documents.document_key(stream, Namespace.within(database, DISCOVERY_NAME))
+            for stream in streams
+            for database in (namespace.database, ALL_DATABASES)
+        ]
+        tokens = [
+            own_documents.searched_until(it, namespace.name_in(it["_id"]["database"]))
+            for it in (await self._find(keys) if keys else ())
+            if it["_id"]["stream"] == own or self._is_own(it)
+        ]
+        newest = max(filter(None, tokens), default=None)
+        return None if newest is None else Position(token=newest)
 
     async def _latest_elsewhere(self, namespace: Namespace) -> TokenDocument | None:
         """Return a collection's latest document for another stream, of this connector if possible.
@@ -228,17 +267,18 @@ class MongoCheckpointStore:
         first = self._signed(fields_of(progress, is_first=True, found_after=found_after))
         update: dict[str, Any] = {"$setOnInsert": first}
         if is_paused:
-            query |= {PAUSED: {"$exists": False}}
+            query |= {HAS_PAUSE: {"$exists": False}}
             update |= {"$set": {PAUSED: own_documents.new_pause()}}
         elif (other := await self._latest_elsewhere(namespace)) and self._is_own(other):
-            first |= {PAUSED: other[PAUSED]} if PAUSED in other else {}
+            first |= {PAUSED: other[PAUSED]} if pause_in(other) else {}
         while True:
             await self._apply(UpdateOne(query, update, upsert=True))
             # If another instance was faster, a majority may not have its document yet.
             document, store = await self._find_with_id(namespace)
             if store is None:
-                new_id = {"$setOnInsert": {"id": token_hex(6)}}
-                await self._apply(UpdateOne({"_id": STORE_KEY}, new_id, upsert=True))
+                without_id = {"_id": STORE_KEY, "$nor": [{it: {"$type": "string"}} for it in _IDS]}
+                new_id = {"$set": dict.fromkeys(_IDS, token_hex(6))}
+                await self._apply(UpdateOne(without_id, new_id, upsert=True))
             elif document is not None:
                 stored = read_checkpoint(document, store)
                 self._loaded[namespace] = stored.position.token
@@ -254,6 +294,10 @@ class MongoCheckpointStore:
 
         Cancellation: the write may still happen, which is harmless.
         """
+        if (uncopied := self._uncopied_id) is not None:
+            self._uncopied_id = None
+            copy = {"$set": {ID_COPY: uncopied}}
+            await self._apply(UpdateOne({"_id": STORE_KEY, "id": uncopied}, copy))
         if self._loaded.pop(namespace, None) == progress.position.token:
             return
         query = {"_id": self._key(namespace), **_earlier_than(progress.position)}
@@ -277,6 +321,22 @@ class MongoCheckpointStore:
         update = {"$set": self._signed(fields_of(progress, is_first=is_first))}
         await self._apply(UpdateOne({"_id": self._key(namespace), **unchanged}, update))
 
+    async def begin_anew(
+        self, namespace: Namespace, progress: LaneProgress, *, request: int
+    ) -> None:
+        """Replace a checkpoint by a first one, and remove the `request` to forget the collection.
+
+        Does nothing unless that request is waiting. Raises and is cancelled like `save`.
+        """
+        self.forget(namespace)
+        fields = self._signed(fields_of(progress, is_first=True))
+        obsolete = {own_documents.FORGET, own_documents.PUBLISHED, "copied"} - fields.keys()
+        query = {
+            "_id": self._key(namespace),
+            own_documents.FORGET: own_documents.request_time(request),
+        }
+        await self._apply(UpdateOne(query, {"$set": fields, "$unset": dict.fromkeys(obsolete, "")}))
+
     # --- discovery, and the release of dropped collections ---------------------------------------
     #
     # `discovery` is the namespace of a discovery's own document. All of these methods raise
@@ -297,6 +357,27 @@ class MongoCheckpointStore:
             query = {"_id": self._key(namespace), **_found_before(after)}
             first = self._signed(fields_of(progress, is_first=True, found_after=found_after))
             await self._apply(UpdateOne(query, {"$set": first}, upsert=True))
+
+    async def note_search(self, discovery: Namespace, selection: Selection) -> None:
+        """Store which names a discovery looks for from its stored position on."""
+        search = {"included": list(selection.included), "excluded": list(selection.excluded)}
+        for document in await self._find([self._key(discovery)]):
+            if (earlier := document.get(SEARCH)) != search:
+                fields: TokenDocument = {SEARCH: search}
+                if isinstance(earlier, dict):
+                    fields[EARLIER_SEARCH] = earlier | {"token": document["token"]}
+                await self._apply(UpdateOne({"_id": document["_id"]}, {"$set": fields}))
+
+    async def discovery_positions(self) -> Collection[ResumeToken]:
+        """Return the positions of all discoveries; of this connector's, if it has any."""
+        found = await self._search({"_id.collection": DISCOVERY_NAME})
+        own = [
+            it
+            for it in found
+            if self._is_own(it) or own_documents.watched_namespace(it["_id"], self._stream_of)
+        ]
+        wide = [it for it in found if it["_id"].get("database") == ALL_DATABASES]
+        return [read_checkpoint(it).position.token for it in own or wide]
 
     async def load_release(self, discovery: Namespace) -> ReleaseRecord | None:
         """Return the last release record of a discovery, if one is in force."""
@@ -364,7 +445,7 @@ class MongoCheckpointStore:
 
     async def remove_obsolete(self, namespace: Namespace, record: ReleaseRecord) -> None:
         """Delete a released collection's checkpoint, unless it was found again or has requests."""
-        idle = {name: {"$exists": False} for name in (*own_documents.OF_BACKFILLS, PAUSED)}
+        idle = {name: {"$exists": False} for name in own_documents.OF_REQUESTS}
         await self._apply(DeleteOne({"_id": self._key(namespace), **_found_before(record), **idle}))
 
     def _discovery_fields(
@@ -383,9 +464,8 @@ class MongoCheckpointStore:
         async with self._finding_streams:
             if not self._streams:
                 # This reads all documents, which would take too long for each collection.
-                self._streams = await self._connection.ask_store(
-                    self._documents.distinct, "_id.stream"
-                )
+                found = await self._connection.ask_store(self._documents.distinct, "_id.stream")
+                self._streams = [it for it in found if isinstance(it, str)]
             return self._streams
 
     async def _apply(self, write: _Write) -> None:
@@ -418,7 +498,7 @@ class MongoCheckpointStore:
                 self._documents.bulk_write(writes, ordered=False)
             except BulkWriteError as error:
                 failures = (error.details or {}).get("writeErrors", ())
-                if all(failure["code"] != _DUPLICATE_KEY for failure in failures):
+                if not any(map(_is_lost_race, failures)):
                     raise
                 # Another upsert may have stored an older document at the same moment. Of those that
                 # fail again, there is a newer document.
@@ -461,6 +541,11 @@ def _has_record(record: ReleaseRecord | None) -> dict[str, object]:
     return {RELEASED_AT: {"$exists": False} if record is None else record.token.data}
 
 
+def _is_lost_race(failure: Mapping[str, Any]) -> bool:
+    """Return whether an upsert failed only because the document exists, and doesn't match."""
+    return failure["code"] == _DUPLICATE_KEY and foreign_index_in(failure) is None
+
+
 def _errors(error: BulkWriteError, *, count: int) -> Sequence[PyMongoError | None]:
     """Return an error for each of `count` writes, or None if it succeeded.
 
@@ -472,7 +557,7 @@ def _errors(error: BulkWriteError, *, count: int) -> Sequence[PyMongoError | Non
     failures = [unconfirmed[0] if unconfirmed else None] * count
     for failure in details.get("writeErrors", ()):
         # With a duplicate key, the upsert found no older document because there is a newer one.
-        if failure["code"] != _DUPLICATE_KEY:
+        if not _is_lost_race(failure):
             failures[failure["index"]] = failure
     return [it and OperationFailure(it["errmsg"], it["code"], it) for it in failures]
 

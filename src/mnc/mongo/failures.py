@@ -8,6 +8,7 @@ One code is easily misread: 136 (CappedPositionLost) means that a cursor has fal
 the position is lost. Opening the stream again shows whether it is (286).
 """
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -451,6 +452,14 @@ def _image_missing(text: str, code: int | None) -> errors.ImageMissingError:
     )
 
 
+def foreign_index_in(failure: Mapping[str, object]) -> str | None:
+    """Return the unique index that has rejected a write, unless that is the index of `_id`."""
+    found = re.search(
+        r"^E11000 .*? index: (.+?) (?:collation:|dup key)", str(failure.get("errmsg"))
+    )
+    return None if found is None or found[1] == "_id_" else found[1]
+
+
 def checkpoint_error(error: PyMongoError) -> CheckpointError:
     """Translate an error from reading or writing token documents."""
     code = _code(error)
@@ -463,6 +472,12 @@ def checkpoint_error(error: PyMongoError) -> CheckpointError:
         )
     if refusal is None and code == _ATLAS:
         refusal = _ATLAS_FULL
+    if isinstance(error, OperationFailure) and (index := foreign_index_in(error.details or {})):
+        refusal = Reason(
+            f"the unique index {index} of the checkpoint collection rejects checkpoints",
+            "drop that index of MONGO_RESUME_TOKENS_COLLECTION, and exclude the collection from "
+            "your migrations",
+        )
     if refusal is not None:
         return errors.CheckpointRefusedError(refusal.message, remedy=refusal.remedy, code=code)
     reason = _describe(error)

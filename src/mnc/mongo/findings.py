@@ -211,7 +211,7 @@ def tokens(
 
 def shared_tokens(collection: str, streams: Collection[str]) -> Finding:
     """Say that two connectors write the same token documents."""
-    return Check("MongoDB", "resume tokens").warning(
+    return Check("MongoDB", "resume tokens").problem(
         f"two connectors use {collection}, because two NATS servers have a stream that is "
         f"named {' or '.join(sorted(streams))}",
         "set MONGO_RESUME_TOKENS_COLLECTION to another name for one of them",

@@ -8,6 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import UTC
 from functools import partial
 from typing import Any, TypeVar
 
@@ -31,8 +32,9 @@ from mnc.mongo.cursor import ChangeCursor
 from mnc.mongo.discovery import list_suspicious_entries, missing_databases
 from mnc.mongo.documents import collection_kinds
 from mnc.mongo.failures import DENIED, not_a_member
-from mnc.mongo.own_documents import shared_streams, token_documents
+from mnc.mongo.own_documents import token_documents
 from mnc.mongo.read_member import ReadMember, majority_lag_s
+from mnc.mongo.shared_checkpoints import shared_streams
 from mnc.position.model import SavedCheckpoint
 from mnc.tasks import for_each
 
@@ -232,7 +234,8 @@ class _Checks:
             return [Check("MongoDB", "resume tokens").problem(error.message, error.remedy)]
         self.positions.stored = {key: found[it] for key, it in namespaces.items() if it in found}
         documents = token_documents(self._connection, collection)
-        if shared := await self._ask(partial(shared_streams, documents)):
+        now = self._hello["localTime"].replace(tzinfo=UTC)
+        if shared := await self._ask(partial(shared_streams, documents, now=now)):
             return [findings.shared_tokens(collection, shared)]
         command = self._connection.client[settings.mongo_database].command
         status = await self._ask(partial(command, "connectionStatus", showPrivileges=True))

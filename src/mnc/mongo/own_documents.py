@@ -7,41 +7,39 @@ streams may share the MongoDB collection.
 
 The requests are in fields of their own: `snapshotRequestedAt`, with `snapshotWhere` and
 `snapshotDocumentsPerS`; `rewindTo`, with `rewindError` if the last one ended early;
-`snapshotCancelledAt`, for rewinds, too; and `paused`, which is `{since, isDone, isResumed}`. The
-time of a request is its number. `published` has the number of documents of the last snapshot,
-unless it was cancelled or another one was requested.
+`snapshotCancelledAt`, for rewinds, too; `forgetRequestedAt`; and `paused`, which is `{since,
+isDone, isResumed}`. The time of a request is its number. `published` has the number of documents of
+the last snapshot, unless it was cancelled or another one was requested.
 
 Discovery's own document has the last `ReleaseRecord` in `release`, which is `{included, excluded,
 kept}`, with its token in `record.releasedAt`. `foundAfter` in a collection's document is the token
 of the release record that was in force when discovery found the collection.
 
-If two NATS servers have a stream of the same name, two connectors may use the same token documents.
-To notice that, each notes its stream in `{_id: {kind: "stream", name, created}, usedAt}`. The time
-of the stream's creation tells them apart.
+Discovery's `search` is `{included, excluded}`, the expressions for the names that it looks for.
+`earlierSearch` has the previous ones, with the `token` up to which they were in force.
+
+`mnc.mongo.shared_checkpoints` adds the heartbeats of connectors. All other documents and fields are
+foreign, such as those that an application's migration adds to every collection, and are ignored.
 
 The record of a cluster's group is `{_id: {cluster, stream}, group, generation, voters, state,
 updatedAt}`.
 """
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
-from functools import partial
-from operator import itemgetter
 from typing import Any, Final, Literal
 
-import structlog
-import trio
 from bson.codec_options import CodecOptions
 from bson.timestamp import Timestamp
 from pymongo import ReturnDocument
 from pymongo.collection import Collection as MongoCollection
-from pymongo.errors import PyMongoError
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import ReadPreference
 from pymongo.write_concern import WriteConcern
 
-from mnc.errors import CheckpointRefusedError, SinkError
+from mnc.config import Selection
+from mnc.errors import CheckpointRefusedError
 from mnc.model import (
     SINGLE_INSTANCE,
     ClusterTime,
@@ -72,16 +70,24 @@ SNAPSHOT_SPEED: Final = "snapshotDocumentsPerS"
 REWIND: Final = "rewindTo"
 REWIND_ERROR: Final = "rewindError"
 CANCEL: Final = "snapshotCancelledAt"
+FORGET: Final = "forgetRequestedAt"
 PUBLISHED: Final = "published"
 PAUSED: Final = "paused"
 RELEASE: Final = "release"
+SEARCH: Final = "search"
+EARLIER_SEARCH: Final = "earlierSearch"
 RELEASED_AT: Final = "record.releasedAt"
 
 OF_SNAPSHOTS: Final = (SNAPSHOT, SNAPSHOT_WHERE, SNAPSHOT_SPEED)
 
 OF_BACKFILLS: Final = (SNAPSHOT, REWIND, CANCEL)
 
-REQUESTED: Final = {"$or": [{field: {"$exists": True}} for field in (*OF_BACKFILLS, PAUSED)]}
+HAS_PAUSE: Final = f"{PAUSED}.isResumed"
+"""The path that exists if PAUSED is a pause, and not a foreign field of the same name."""
+
+OF_REQUESTS: Final = (*OF_BACKFILLS, FORGET, HAS_PAUSE)
+
+REQUESTED: Final = {"$or": [{field: {"$exists": True}} for field in OF_REQUESTS]}
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -104,6 +110,8 @@ def document_key(stream: str, namespace: Namespace) -> dict[str, str]:
 
 STORE_KEY: Final = {"kind": "store"}
 """The `_id` of the document with the id of this collection of token documents."""
+
+ID_COPY: Final = "checkpointsId"
 
 
 def watched_namespace(key: object, stream_of: StreamOf) -> Namespace | None:
@@ -165,8 +173,8 @@ def read_release(document: TokenDocument) -> ReleaseRecord | None:
 
 def read_requests(document: TokenDocument) -> Requests:
     """Return what operators have requested. Raises like `read_checkpoint`."""
-    snapshot, rewind, pause = (document.get(name) for name in (SNAPSHOT, REWIND, PAUSED))
-    cancel = document.get(CANCEL)
+    snapshot, rewind, cancel, forget = map(document.get, (SNAPSHOT, REWIND, CANCEL, FORGET))
+    pause = pause_in(document)
     with _explaining(document):
         return Requests(
             snapshot=snapshot
@@ -178,7 +186,8 @@ def read_requests(document: TokenDocument) -> Requests:
             rewind=rewind
             and RewindRequest(number=_number(rewind), to=ClusterTime(int(rewind.timestamp()), 0)),
             cancel=cancel and _number(cancel),
-            pause=pause and _asked_of(pause),
+            pause=None if pause is None else _asked_of(pause),
+            forget=forget and _number(forget),
         )
 
 
@@ -199,18 +208,49 @@ def removals(answered: Requests) -> list[tuple[Mapping[str, object], Mapping[str
     """Return queries and updates that remove requests, unless there are later ones."""
     found: list[tuple[Mapping[str, object], Mapping[str, object]]] = []
     if answered.snapshot is not None:
-        query = {SNAPSHOT: _time(answered.snapshot.number)}
+        query = {SNAPSHOT: request_time(answered.snapshot.number)}
         found.append((query, {"$unset": dict.fromkeys(OF_SNAPSHOTS, "")}))
     if answered.rewind is not None:
-        found.append(({REWIND: _time(answered.rewind.number)}, {"$unset": {REWIND: ""}}))
+        found.append(({REWIND: request_time(answered.rewind.number)}, {"$unset": {REWIND: ""}}))
     if answered.cancel is not None:
-        found.append(({CANCEL: _time(answered.cancel)}, {"$unset": {CANCEL: ""}}))
+        found.append(({CANCEL: request_time(answered.cancel)}, {"$unset": {CANCEL: ""}}))
     match answered.pause:
         case "pause":
             found.append(({f"{PAUSED}.isDone": False}, {"$set": {f"{PAUSED}.isDone": True}}))
         case "resume":
             found.append(({f"{PAUSED}.isResumed": True}, {"$unset": {PAUSED: ""}}))
     return found
+
+
+def pause_in(document: TokenDocument) -> Mapping[str, Any] | None:
+    """Return the field PAUSED of a checkpoint, unless that is missing or foreign."""
+    pause = document.get(PAUSED)
+    return pause if isinstance(pause, Mapping) and "isResumed" in pause else None
+
+
+def checkpoints_id_in(documents: Iterable[TokenDocument]) -> str | None:
+    """Return the id in the document with STORE_KEY, if that is among `documents`.
+
+    The document has it twice, because a migration may overwrite a field with a name as common as
+    `id`. If neither is left, the next lane that starts stores a new id.
+    """
+    found = (it.get(name) for it in documents if it["_id"] == STORE_KEY for name in (ID_COPY, "id"))
+    return next((it for it in found if isinstance(it, str)), None)
+
+
+def searched_until(discovery: TokenDocument, name: str) -> ResumeToken | None:
+    """Return up to where a discovery has looked for a collection; None if it never has."""
+    present = discovery.get(SEARCH)
+    present = {**present, "token": discovery.get("token")} if isinstance(present, dict) else None
+    for search in (present, discovery.get(EARLIER_SEARCH)):
+        match search:
+            case {"included": list(included), "excluded": list(excluded), "token": str(token)}:
+                selection = Selection(
+                    names=(), globs=(), included=(*included,), excluded=(*excluded,)
+                )
+                if selection.wants(name):
+                    return ResumeToken(token)
+    return None
 
 
 def new_pause() -> Mapping[str, object]:
@@ -230,64 +270,9 @@ def _number(time: datetime) -> int:
     return (time - _EPOCH) // timedelta(milliseconds=1)
 
 
-def _time(number: int) -> datetime:
+def request_time(number: int) -> datetime:
+    """Return the stored form of a request's number."""
     return _EPOCH + timedelta(milliseconds=number)
-
-
-_INTERVAL_S: Final = 30.0
-
-_RECENT: Final = timedelta(seconds=_INTERVAL_S + 10)
-
-
-def shared_streams(documents: MongoCollection[TokenDocument]) -> set[str]:
-    """Return the streams that connectors have lately used on two NATS servers."""
-    used: dict[str, datetime] = {}
-    shared = set()
-    found = documents.find({"_id.kind": "stream"}, hint=BY_ID)
-    for it in sorted(found, key=itemgetter("usedAt")):
-        name, at = it["_id"]["name"], it["usedAt"]
-        if name in used and at - used[name] < _RECENT:
-            shared.add(name)
-        used[name] = at
-    return shared
-
-
-async def watch_shared_documents(
-    connection: MongoConnection,
-    *,
-    collection: str,
-    created: Mapping[str, Callable[[], Awaitable[str]]],
-) -> None:
-    """Warn if another connector uses the same token documents, until cancelled.
-
-    `created` returns when each stream was created.
-    """
-
-    def note(keys: list[dict[str, str]]) -> set[str]:
-        documents = token_documents(connection, collection)
-        for key in keys:
-            documents.update_one({"_id": key}, {"$currentDate": {"usedAt": True}}, upsert=True)
-        return shared_streams(documents)
-
-    before, told = set[str](), set[str]()
-    while True:
-        with suppress(PyMongoError, SinkError):  # others report them
-            keys = [
-                {"kind": "stream", "name": it, "created": await created[it]()} for it in created
-            ]
-            shared = await connection.run(partial(note, keys))
-            # Once isn't enough: a stream that was just restored has another time, too.
-            for name in (shared & before) - told:
-                structlog.get_logger().warning(
-                    "positions.shared",
-                    stream=name,
-                    reason="another connector uses the same token documents, for a stream of this "
-                    "name on another NATS server",
-                    remedy="set MONGO_RESUME_TOKENS_COLLECTION to another name for one of them",
-                )
-                told.add(name)
-            before = shared
-        await trio.sleep(_INTERVAL_S)
 
 
 class MongoGroupRegister:
@@ -324,8 +309,9 @@ class MongoGroupRegister:
         Documents of other streams count, because a collection that moves to another stream
         continues from its old document.
         """
+        own = {"_id.stream": {"$exists": True}, "epoch": {"$type": ["int", "long"]}}
         found = await self._connection.ask_store(
-            self._documents.find_one, {}, {"epoch": 1}, sort=[("epoch", -1)]
+            self._documents.find_one, own, {"epoch": 1}, sort=[("epoch", -1)]
         )
         epoch = None if found is None else found.get("epoch")
         return Epoch(epoch) if isinstance(epoch, int) else SINGLE_INSTANCE

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from pymongo.collection import Collection
 from pymongo.errors import OperationFailure, PyMongoError
@@ -17,13 +17,15 @@ from pymongo.read_preferences import ReadPreference
 from mnc.config import parse_query
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import CheckpointRefusedError, PositionLostError
-from mnc.model import ClusterTime, Namespace
+from mnc.model import ClusterTime, Namespace, ResumeToken
 from mnc.mongo.change_stream import MongoChangeSource
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.cursor import RAW
 from mnc.mongo.failures import checkpoint_error
 from mnc.mongo.own_documents import (
     CANCEL,
+    FORGET,
+    HAS_PAUSE,
     OF_BACKFILLS,
     OF_SNAPSHOTS,
     PAUSED,
@@ -36,8 +38,10 @@ from mnc.mongo.own_documents import (
     STORE_KEY,
     StreamOf,
     TokenDocument,
+    checkpoints_id_in,
     document_key,
     new_pause,
+    pause_in,
     token_documents,
 )
 
@@ -70,6 +74,10 @@ class RequestState:
     """About how many it stores in total, if that is known."""
     published: int | None
     """How many documents the last snapshot has published; None if it was cancelled."""
+    is_forgetting: bool = False
+    """Whether a request to forget the collection waits for its owner."""
+    reached: ClusterTime | None = None
+    """The time of its checkpoint, unless that is damaged."""
 
 
 async def time_of(ago: timedelta, connection: MongoConnection) -> datetime:
@@ -86,6 +94,13 @@ async def _clock(connection: MongoConnection) -> tuple[datetime, datetime]:
     found = await connection.ask_store(connection.client.admin.command, "hello")
     now, last = found["localTime"].replace(tzinfo=UTC), found.get("operationTime")
     return now, last.as_datetime() if last else now
+
+
+def _reached(checkpoint: TokenDocument) -> ClusterTime | None:
+    try:
+        return ResumeToken(checkpoint["token"]).cluster_time
+    except (KeyError, TypeError, ValueError):
+        return None
 
 
 class MongoRequests:
@@ -178,26 +193,30 @@ class MongoRequests:
     async def resume(self, namespace: Namespace) -> bool:
         """Let a paused collection continue."""
         resumed = {"$set": {f"{PAUSED}.isResumed": True}}
-        changed = await self._update(namespace, resumed, only_if={PAUSED: {"$exists": True}})
+        changed = await self._update(namespace, resumed, only_if={HAS_PAUSE: {"$exists": True}})
         return changed or await self.state(namespace) is not None
+
+    async def forget(self, namespace: Namespace) -> bool:
+        """Request that a collection gives up its position. That replaces its waiting requests."""
+        replaced = dict.fromkeys((*OF_SNAPSHOTS, REWIND, CANCEL, PAUSED), "")
+        ended = {REWIND_ERROR: "the collection was forgotten"}  # for a command that waits for one
+        request = {"$currentDate": {FORGET: True}, "$set": ended, "$unset": replaced}
+        return await self._update(namespace, request)
 
     async def state(self, namespace: Namespace) -> RequestState | None:
         """Return what has become of the requests; None if the collection isn't watched yet."""
         key = self._key(namespace)
-
-        def find() -> dict[object, dict[str, Any]]:
-            documents = self._documents.find({"_id": {"$in": [key, STORE_KEY]}})
-            return {it["_id"] == key: it for it in documents}
-
-        documents = await self._connection.ask_store(find)
-        found = documents.get(True)
+        query = {"_id": {"$in": [key, STORE_KEY]}}
+        documents = await self._connection.ask_store(lambda: list(self._documents.find(query)))
+        found = next((it for it in documents if it["_id"] == key), None)
         if found is None:
             return None
-        snapshot, pause = found.get("snapshot"), found.get(PAUSED)
+        snapshot, pause = found.get("snapshot"), pause_in(found)
         is_whole = snapshot is not None and not snapshot.keys() & {"where", "replayed"}
+        published = found.get(PUBLISHED)  # an application may have a field of this name
         estimate = partial(self._connection.estimated_count, namespace)
         return RequestState(
-            store=documents[False]["id"] if False in documents else None,
+            store=checkpoints_id_in(documents),
             is_paused=pause is not None and pause["isDone"] and not pause["isResumed"],
             is_running=pause is None,
             is_copying=bool(snapshot or found.keys() & OF_BACKFILLS),
@@ -205,7 +224,11 @@ class MongoRequests:
             rewind_error=found.get(REWIND_ERROR, ""),
             copied=snapshot["documents"] if snapshot else 0,
             estimated=await self._connection.ask_store(estimate) if is_whole else None,
-            published=found.get(PUBLISHED),
+            published=None
+            if isinstance(published, bool) or not isinstance(published, int)
+            else published,
+            is_forgetting=FORGET in found,
+            reached=_reached(found),
         )
 
     async def _check_query(self, namespace: Namespace, where: str) -> None:

@@ -16,7 +16,7 @@ and if no consumer can be had, it uses `STREAM.MSG.GET` for a limited number of 
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum, auto
 from itertools import chain, pairwise
 from operator import attrgetter
@@ -89,6 +89,9 @@ def omitted_bytes(message: StreamMessage) -> int:
     return int(size) if size.isdecimal() and not message.payload else 0
 
 
+_IsSkipped = Callable[[StreamMessage], Awaitable[bool]]
+
+
 class MessageLookup:
     """Finds messages in one stream. Their payloads may be left out; see `whole`.
 
@@ -125,14 +128,24 @@ class MessageLookup:
         return is_dangerous
 
     async def last(
-        self, subjects: Sequence[str], *, after: StreamSeq | None = None, is_frequent: bool = False
+        self,
+        subjects: Sequence[str],
+        *,
+        after: StreamSeq | None = None,
+        is_frequent: bool = False,
+        skips: _IsSkipped | None = None,
     ) -> Sequence[StreamMessage | None]:
         """Return the last message of each subject, except for delete markers.
 
         The subjects may have wildcards. With `after`, the messages up to that number are ignored,
         and no others are expected, which is cheap to confirm. `is_frequent` is for a publisher's
-        hot path, which can't afford a consumer unless it knows of large messages.
+        hot path, which can't afford a consumer unless it knows of large messages. Messages
+        that `skips` selects are passed over, which takes a request for each.
         """
+
+        async def is_skipped(message: StreamMessage) -> bool:
+            return is_delete_marker(message.headers) or (skips is not None and await skips(message))
+
         searched = subjects
         if after is not None and not self._needs_consumer(_Risk.NO_MESSAGE):
             firsts = await self._find_all(
@@ -148,10 +161,12 @@ class MessageLookup:
         for subject, last in zip(searched, lasts, strict=True):
             if last is None or last.stream_seq < begin:
                 continue
-            if not is_delete_marker(last.headers):
+            if not await is_skipped(last):
                 found[subject] = last
-            elif "*" in subject:  # otherwise the delete marker is the only message of the subject
-                found[subject] = await self._last_between(subject, begin, last.stream_seq)
+            elif "*" in subject or not is_delete_marker(last.headers):
+                # Otherwise the delete marker is the only message of the subject.
+                end = last.stream_seq
+                found[subject] = await self._last_between(subject, begin, end, is_skipped)
         return [found.get(subject) for subject in subjects]
 
     async def last_seqs(self, subjects: Sequence[str]) -> dict[str, StreamSeq]:
@@ -186,12 +201,14 @@ class MessageLookup:
 
     # --- searching backwards ----------------------------------------------------------------------
 
-    async def _last_between(self, subject: str, begin: int, end: int) -> StreamMessage | None:
-        """Return the last message in `range(begin, end)` that isn't a delete marker."""
+    async def _last_between(
+        self, subject: str, begin: int, end: int, is_skipped: _IsSkipped
+    ) -> StreamMessage | None:
+        """Return the last message in `range(begin, end)` that isn't skipped."""
         found: list[StreamMessage] = []
 
         async def search(part: tuple[int, int]) -> None:
-            if (last := await self._bisect(subject, *part)) is not None:
+            if (last := await self._bisect(subject, *part, is_skipped)) is not None:
                 found.append(last)
 
         length = 256  # the last messages first, then four times as many each time
@@ -202,7 +219,9 @@ class MessageLookup:
             end, length = start, 4 * length
         return max(found, key=attrgetter("stream_seq"), default=None)
 
-    async def _bisect(self, subject: str, begin: int, end: int) -> StreamMessage | None:
+    async def _bisect(
+        self, subject: str, begin: int, end: int, is_skipped: _IsSkipped
+    ) -> StreamMessage | None:
         """Do the work of `_last_between`. The later half comes first, so few messages are read."""
         if begin >= end:
             return None
@@ -212,9 +231,9 @@ class MessageLookup:
         begin = first.stream_seq + 1
         middle = (begin + end) // 2
         return (
-            await self._bisect(subject, middle, end)
-            or await self._bisect(subject, begin, middle)
-            or (None if is_delete_marker(first.headers) else first)
+            await self._bisect(subject, middle, end, is_skipped)
+            or await self._bisect(subject, begin, middle, is_skipped)
+            or (None if await is_skipped(first) else first)
         )
 
     # --- choosing the way -------------------------------------------------------------------------

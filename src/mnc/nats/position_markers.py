@@ -12,10 +12,12 @@ event follows. Otherwise the last event is looked up, and of a large one only th
 """
 
 import base64
+import re
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
+from functools import partial
 from typing import Final, NamedTuple
 
 from mnc.config import CollectionSettings
@@ -46,6 +48,9 @@ that their position can be read from their headers."""
 
 _MESSAGE_ID: Final = "Nats-Msg-Id"
 """Begins with the event's resume token, or with `sha256:` if that is too long."""
+
+_TOKEN: Final = re.compile("82[0-9A-F]{16,}")
+"""A resume token begins with a cluster time, whose type is 0x82."""
 
 _AFTER_EVENTS: Final = ("Nats-Batch-Commit", "Nats-Expected-Last-Msg-Id")
 """The headers of a marker that ends an atomic batch or a chain, whose events it covers."""
@@ -150,7 +155,10 @@ async def last_positions(
             covered_seq = _covered_seq(markers[name], fields)
     lookup = lookup or MessageLookup(api)
     lasts = await lookup.last(
-        list(dict.fromkeys(searched)), after=covered_seq, is_frequent=search is Search.FREQUENT
+        list(dict.fromkeys(searched)),
+        after=covered_seq,
+        is_frequent=search is Search.FREQUENT,
+        skips=partial(_is_foreign_when_read, lookup),
     )
     found = [last and await _readable(lookup, last) for last in lasts]
     event_seqs = [it.stream_seq for it in found[:1] if it is not None and is_about(it, namespace)]
@@ -173,6 +181,10 @@ def _covered_seq(marker: StreamMessage, fields: Mapping[str, object]) -> StreamS
     covers = fields.get("covers")
     # After the stream lost messages, its writer may have known of a number that is used again.
     return StreamSeq(min(covers, marker.stream_seq)) if isinstance(covers, int) else None
+
+
+async def _is_foreign_when_read(lookup: MessageLookup, message: StreamMessage) -> bool:
+    return not _has_own_headers(message) and is_foreign(await _readable(lookup, message))
 
 
 async def _readable(lookup: MessageLookup, event: StreamMessage) -> StreamMessage:
@@ -270,6 +282,28 @@ class StoredEvent(NamedTuple):
     """The names that it has: two after a rename, and none if the database was dropped."""
 
 
+def is_foreign(message: StreamMessage) -> bool:
+    """Return whether another application has published a message on the subjects of events.
+
+    An event of mnc, even a damaged one, has a CloudEvents type of MongoDB, or a resume token as its
+    message id or in its payload. Returns False if the payload would be needed, and is omitted.
+    """
+    if _has_own_headers(message):
+        return False
+    if ID_HEADER in message.headers:
+        return True
+    with suppress(LookupError, TypeError, ValueError):
+        return not _TOKEN.match(from_json(message.payload)["_id"]["_data"])
+    return not omitted_bytes(message)
+
+
+def _has_own_headers(message: StreamMessage) -> bool:
+    headers = message.headers
+    if ID_HEADER in headers:
+        return headers.get(TYPE_HEADER, "").startswith("mongodb.")
+    return NAMESPACE_HEADER in headers or bool(_TOKEN.fullmatch(headers.get(_MESSAGE_ID, "")))
+
+
 def read_event(message: StreamMessage) -> StoredEvent:
     """Read a change event. Raises SinkRefusedError if the message isn't one."""
     try:
@@ -288,9 +322,10 @@ def read_event(message: StreamMessage) -> StoredEvent:
             token = ResumeToken(fields["_data"], bits)
             database, name = namespace.get("db"), namespace.get("coll")
             operation = event.get("operationType", "")
-        _ = token.cluster_time  # raises if the token is invalid
     except (AttributeError, KeyError, TypeError, ValueError) as error:
         raise _not_an_event(message) from error
+    if not _TOKEN.match(token.data):
+        raise _not_an_event(message)
     if name is None or not operation.endswith("rename"):
         return StoredEvent(token, database, () if name is None else (name,))
     with suppress(KeyError, TypeError, ValueError):
@@ -309,6 +344,8 @@ def position_in(message: StreamMessage) -> Position:
 
 def is_about(message: StreamMessage, namespace: Namespace) -> bool:
     """Say whether a message can be an event about a collection, by the names that it has."""
+    if is_foreign(message):
+        return False
     try:
         event = read_event(message)
     except SinkRefusedError:

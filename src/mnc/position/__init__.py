@@ -15,7 +15,7 @@ What is stored where
 | --- | --- | --- | --- |
 | marker | the stream, one for each collection | with each batch | the true position |
 | checkpoint | MongoDB, one for each collection | later, in the background | see below |
-| requests | the checkpoint's document | by operators | snapshot, rewind, cancel, pause |
+| requests | the checkpoint's document | by operators | snapshot, rewind, cancel, pause, forget |
 | release record | MongoDB, one for each discovery | after a drop | replaces marker and checkpoint |
 
 A batch consists of events followed by the next marker. It carries a *fence*: the sequence number
@@ -47,6 +47,10 @@ Invariants
 7. **A marker is removed only after a release record covers it.** No lane starts from a checkpoint
    that the record has made obsolete (`release`).
 
+Only records that mnc recognises as its own take part. Messages of other applications on a
+collection's subjects, and their fields in a checkpoint, are ignored. A damaged record of mnc stops
+the collection, and is reported by name.
+
 The only gaps are those that an operator permits: a position that the oplog has lost is replaced if
 MONGO_ON_HISTORY_LOST or MONGO_SNAPSHOT says so, and a forgotten collection begins anew.
 
@@ -62,6 +66,7 @@ A crash at each step
 | within a batch that isn't atomic | events after the marker | continues after the last event (1) |
 | between a batch and its checkpoint | a lagging checkpoint | continues at the marker (4) |
 | before a request is removed | its number in the position | only removes the request (6) |
+| within `mnc forget` | the request, and maybe its marker | forgets the collection again (6) |
 | within a release | an obsolete checkpoint | doesn't start; discovery finishes the release (7) |
 
 A process that only stalled is covered by the same rows: when it wakes up, its fence is invalid.

@@ -31,7 +31,7 @@ class CreateCheckpoint:
 class ResetCheckpoint:
     """Move the checkpoint back to what the stream has, unless it has changed meanwhile.
 
-    This is the only write that moves a checkpoint back. Without it, no later progress could be
+    Only this write and `BeginAnew` move a checkpoint back. Without it, no later progress could be
     saved until the lane had caught up, and the stream may reuse the checkpoint's sequence number
     for another marker. After a crash before this write, the next start finds the same loss.
     """
@@ -55,6 +55,8 @@ class WriteMarker:
     fence: StreamSeq
     is_first: bool = False
     """Whether the collection has never had a message in the stream, not even a removed one."""
+    supersedes_events: bool = False
+    """Whether the marker applies even if an earlier message of the collection is further on."""
 
 
 @dataclass(frozen=True)
@@ -66,6 +68,18 @@ class SaveCheckpoint:
     """
 
     marker: Marker
+
+
+@dataclass(frozen=True)
+class BeginAnew:
+    """Let the checkpoint begin at this marker, and remove the request to forget, in one write.
+
+    After a crash before it, the next start forgets the collection once more. No event is published
+    in between, and the operator hasn't been told yet.
+    """
+
+    marker: Marker
+    request: int
 
 
 @dataclass(frozen=True)
@@ -148,6 +162,7 @@ Step = (
     | ResetCheckpoint
     | WriteMarker
     | SaveCheckpoint
+    | BeginAnew
     | FinishRequests
     | ConfirmNoInterruption
     | ConfirmNotReleased

@@ -11,8 +11,10 @@ from mnc import __version__
 from mnc.config import Settings
 from mnc.encode.subject import encode_name
 from mnc.errors import Reason, SinkError
+from mnc.lifecycle import Lifecycles, Starting
 from mnc.model import Namespace
 from mnc.mongo.connection import MongoConnection
+from mnc.mongo.shared_checkpoints import SharedCheckpointsWatch
 from mnc.nats.publishing_mode import PublishingMode
 from mnc.nats.session import NatsSession
 from mnc.nats.stream import JetStream
@@ -22,9 +24,9 @@ from mnc.service.ownership import Ownership
 from mnc.service.selections import SelectionCheck, SettingsFile
 from mnc.service.stream_monitor import StreamMonitor, usage_of
 from mnc.tasks import CachedAnswer, in_turns
-from mnc.telemetry.lane import Lanes
+from mnc.telemetry.lane import LaneTelemetries
 from mnc.telemetry.stalls import StallWatch
-from mnc.telemetry.status import CollectionStatus, Publishing, Starting, Status, as_trouble
+from mnc.telemetry.status import CollectionStatus, Publishing, Status, as_trouble
 
 
 @dataclass(kw_only=True, eq=False)
@@ -38,13 +40,15 @@ class ServiceProbes:
     monitors: Sequence[StreamMonitor]
     names: SelectionCheck
     buckets: KvBuckets
+    shared: SharedCheckpointsWatch
     ownership: Ownership
-    lanes: Lanes
+    lanes: Lifecycles
+    telemetries: LaneTelemetries
     stalls: StallWatch
     file: SettingsFile | None
 
     def __post_init__(self) -> None:
-        self.metrics = self.lanes.metrics.exposition
+        self.metrics = self.telemetries.metrics.exposition
         self._started_at = time.time()
         self._begins_until = trio.current_time() + 1
         """Until then, a health check waits for all collections to begin. A client that writes as
@@ -81,7 +85,7 @@ class ServiceProbes:
 
     def _own_reasons(self) -> list[Reason]:
         """Return the reasons that concern the instance as a whole."""
-        parts = self.ownership, self.names, self.buckets
+        parts = self.shared, self.ownership, self.names, self.buckets
         reasons = [reason for part in parts if (reason := part.not_ready_because()) is not None]
         # A known cause only explains why something doesn't advance. On its own, it is a warning.
         delay = self.mongo.known_delay()
@@ -125,7 +129,7 @@ class ServiceProbes:
                 *(as_trouble("warning", each) for each in warnings),
             ],
             "ready": not self.readiness(),
-            "collections": await self._with_counts(self.lanes.statuses(), dead_letters),
+            "collections": await self._with_counts(self.telemetries.statuses(), dead_letters),
             "other_collections": await self._with_counts(others, dead_letters),
         }
 

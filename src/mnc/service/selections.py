@@ -17,10 +17,10 @@ from trio_util import AsyncValue
 
 from mnc.config import Selections, Settings, SuspiciousEntry
 from mnc.errors import ConfigError, Reason, SourceError, SourceRefusedError
+from mnc.lifecycle import Lifecycles
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.discovery import find_unwatchable, list_suspicious_entries, missing_databases
 from mnc.tasks import run_with_each
-from mnc.telemetry.lane import Lanes
 
 _POLL_S: Final = 2.0
 _LIVE: Final = "mongo_watch_collections"
@@ -36,7 +36,8 @@ class SettingsFile:
         """Grows when somebody asks to read the file now."""
         self._path = path
         self._settings = settings
-        self._watched = settings.mongo_watch_collections
+        self.watched = settings.mongo_watch_collections
+        """The entries of MONGO_WATCH_COLLECTIONS that are in force."""
         self._load = load
         self._problem: Reason | None = None
         self._log = structlog.get_logger()
@@ -64,10 +65,10 @@ class SettingsFile:
             self._problem = Reason(problem, error.remedy)
             self._log.error("settings.refused", error=str(error))
             return
-        if new.mongo_watch_collections != self._watched:
-            self._watched = new.mongo_watch_collections
+        if new.mongo_watch_collections != self.watched:
+            self.watched = new.mongo_watch_collections
             selections.value = new.selections
-            self._log.info("settings.changed", watched=",".join(self._watched))
+            self._log.info("settings.changed", watched=",".join(self.watched))
         live = {_LIVE, *self._settings.reloaded_secrets}
         waiting = ",".join(
             name.upper()
@@ -94,7 +95,7 @@ class SelectionCheck:
     """Compares MONGO_WATCH_COLLECTIONS with the databases and collections in MongoDB."""
 
     def __init__(
-        self, mongo: MongoConnection, selections: AsyncValue[Selections], lanes: Lanes
+        self, mongo: MongoConnection, selections: AsyncValue[Selections], lanes: Lifecycles
     ) -> None:
         self._mongo = mongo
         self._selections = selections

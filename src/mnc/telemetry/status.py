@@ -1,13 +1,12 @@
 """What `/status` answers: the server fills these types, and the page and `mnc status` show them.
 
 The answer, or a part of it, may come from an instance of another version. So who reads it ignores
-unknown fields, and does without those that are NotRequired. The states of a lane come last.
+unknown fields, and does without those that are NotRequired.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
-from typing import Annotated, Literal, NotRequired
-from uuid import uuid4
+from dataclasses import dataclass
+from typing import Annotated, NotRequired
 
 from pydantic import Field
 from typing_extensions import TypedDict
@@ -164,101 +163,10 @@ class Status(TypedDict):
     """Those of other instances."""
 
 
-# --- the states of a lane ------------------------------------------------------------------------
-
-STALLED_AFTER_S = 5.0
-"""An instance isn't ready if publishing fails for this long, which is longer than most restarts and
-elections of NATS servers."""
+# --- recent events -------------------------------------------------------------------------------
 
 INTERVAL_S = 10
 _INTERVALS = 30
-
-
-@dataclass(frozen=True, slots=True)
-class Starting:
-    """The lane looks for its position, or its change stream is being opened."""
-
-    after: MncError | None = None
-    """The error that ended the last lane."""
-
-
-@dataclass(frozen=True, slots=True)
-class Capturing:
-    """The change stream is open."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Copying:
-    """A snapshot is being taken."""
-
-    documents: int = 0
-    """How many were read."""
-    estimated: int = 0
-    refusal: MncError | None = None
-    """Why it waits for a person, although new changes are published."""
-
-    @property
-    def progress(self) -> Progress:
-        """The counts for `/status` and the log."""
-        return {"documents": self.documents, "estimated": self.estimated}
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Rewinding:
-    """Earlier changes are being published again."""
-
-    events: int
-    """How many were read."""
-
-
-@dataclass(frozen=True, slots=True)
-class Paused:
-    """Somebody has paused the collection."""
-
-
-@dataclass(frozen=True, slots=True)
-class Draining:
-    """Capture has ended, and what was captured is being stored."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Restarting:
-    """The lane failed and will start again."""
-
-    error: MncError
-    retry_at: float
-    """On trio's clock."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Stopped:
-    """The lane has ended, either with an error or because it was withdrawn."""
-
-    error: MncError | None
-
-
-LaneState = Starting | Capturing | Copying | Rewinding | Paused | Draining | Restarting | Stopped
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EndedBackfill:
-    """A snapshot or a rewind that has ended."""
-
-    kind: Literal["snapshot", "rewind"]
-    messages: int
-    """How many documents or changes were published."""
-    error: MncError | None = None
-    """Why it ended early."""
-    id: str = field(default_factory=lambda: uuid4().hex)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PublishTrouble:
-    """Publishing fails since `since`, on trio's clock."""
-
-    error: MncError
-    since: float
-    ended_a_lane: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -49,6 +49,7 @@ class Reading:
             collection=collection,
             reached=Position(token=frontier or self.beginning),
             account=self.budget.open_account(),
+            lifecycle=self.observers[collection].lifecycle,
             observer=self.observers[collection],
         )
 

@@ -204,7 +204,8 @@ def _route(budget):
         collection="users",
         reached=Position(token=token(0)),
         account=budget.open_account(),
-        observer=RecordingObserver(),
+        lifecycle=(observer := RecordingObserver()).lifecycle,
+        observer=observer,
     )
 
 

@@ -88,7 +88,7 @@ class LaneWorld:
             checkpoint_interval_s=INTERVAL_S,
             documents_per_s=documents_per_s,
             rng=random.Random(1),
-        ).build_lane("users", reached, Epoch(0), self.observer)
+        ).build_lane("users", reached, Epoch(0), self.observer, lifecycle=self.observer.lifecycle)
 
     async def copy(self, reached, **options):
         """Run the lane that continues at `reached` until its snapshot is complete."""

@@ -148,7 +148,7 @@ async def test_quiet_lanes_wake_up_together_but_not_all_at_once():
     """A hundred lanes wake the process up once, and thousands don't hold up its heartbeats."""
     world = await make_world()
     looks = []
-    world.observer.caught_up = lambda: looks.append(trio.current_time())  # type: ignore[method-assign] # to look at the time
+    world.observer.lifecycle.caught_up = lambda: looks.append(trio.current_time())  # type: ignore[method-assign] # to look at the time
     async with trio.open_nursery() as nursery:
         for _ in range(200):
             lane = world.lane()

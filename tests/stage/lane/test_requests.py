@@ -10,11 +10,11 @@ from tests.stage.process import OWN_STREAM, Process, World
 from trio_util import run_and_cancelling
 
 from mnc.errors import PausedError, SinkRefusedError, SourceRefusedError
+from mnc.lifecycle import Capturing, Copying
 from mnc.model import StreamSeq
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker, Position
 from mnc.position.requests import Requests
-from mnc.telemetry.status import Capturing, Copying
 
 
 def _reads(world):

@@ -14,8 +14,8 @@ from tests.stage.process import Process, World
 
 from mnc.encode.event import REWIND_HEADER
 from mnc.errors import ImageMissingError, SourceUnavailableError
+from mnc.lifecycle import Capturing
 from mnc.model import ClusterTime
-from mnc.telemetry.status import Capturing
 
 
 def _ids(events):

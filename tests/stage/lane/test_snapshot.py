@@ -17,11 +17,11 @@ from tests.stage.process import Process, World
 from trio_util import run_and_cancelling
 
 from mnc.errors import FenceLostError, OutcomeUnknownError, SourceUnavailableError, StreamFullError
+from mnc.lifecycle import Capturing, Copying
 from mnc.model import Snapshot, StreamSeq
 from mnc.nats.writers import MAX_BATCH_BYTES, Batch
 from mnc.position.model import Marker, Position
 from mnc.position.requests import SnapshotRequest
-from mnc.telemetry.status import Capturing, Copying
 
 _AWAY = SourceUnavailableError("away")
 

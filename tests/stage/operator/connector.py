@@ -18,19 +18,28 @@ from tests.fakes.source import DATABASE, FakeSource
 from tests.fakes.stream import FakeStream
 from tests.fakes.stream_view import StreamView
 from tests.fakes.token_documents import FakeTokenDocuments
-from tests.stage.operator.steps import HOMES, WATCHED, Cancel, Pause, Resume, Rewind, Snapshot
+from tests.stage.operator.steps import (
+    HOMES,
+    WATCHED,
+    Cancel,
+    Pause,
+    Resume,
+    Rewind,
+    RunForget,
+    Snapshot,
+)
 from tests.stage.process import OWN_STREAM, Process
 
 from mnc.config import Settings
 from mnc.errors import CheckpointError, CheckpointRefusedError, SourceError, SourceUnavailableError
 from mnc.lane import lane
 from mnc.lane.settings import LaneSettings
+from mnc.lifecycle import Capturing
 from mnc.model import OPERATIONS_OF_COPIES, ClusterTime, Namespace, collection_key
 from mnc.mongo import requests as mongo_requests
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.requests import MongoRequests
 from mnc.service.notices import watch_requests
-from mnc.telemetry.status import Capturing
 
 _STREAMS = ("cs", OWN_STREAM, "reports")
 
@@ -233,6 +242,8 @@ class Operator:
             case Snapshot(document=document, documents_per_s=documents_per_s):
                 where = "" if document is None else f'{{"_id": {document}}}'
                 asked = requests.snapshot(users, where=where, documents_per_s=documents_per_s)
+            case RunForget():
+                asked = requests.forget(users)
             case Cancel():
                 asked = requests.cancel(users)
         try:
@@ -251,6 +262,8 @@ class Operator:
             )
         except CheckpointError:
             return False
+        if isinstance(step, RunForget):
+            return state is None or not state.is_forgetting
         if state is None or self._store not in {None, state.store}:
             raise CheckpointRefusedError("the database was dropped")
         match step:

@@ -116,6 +116,16 @@ class _Player:
                 await self._ended.wait()
             case do.Pause() | do.Resume() | do.Rewind() | do.Snapshot() | do.Cancel():
                 await self._command(step)
+            case do.RunForget(name):
+                await self._forget(name)
+            case do.PublishForeign(name, kind):
+                settings, stream = settings_of(self._start), self._stream_of(name)
+                key = Namespace(database=DATABASE, collection=name).key(home=self._start.home)
+                events, _ = settings.subjects_of(stream).of(key)
+                subject = events.replace("*", "other")
+                self._servers.streams[stream].publish_foreign(subject, *do.FOREIGN_MESSAGES[kind])
+            case do.Migrate(field):
+                self._tokens.set_everywhere(field, do.FOREIGN_FIELDS[field])
             case do.Disaster():
                 await self._do_harm(step)
             case _:
@@ -304,6 +314,18 @@ class _Player:
         """Run a command, unless another connector may answer it."""
         if not self.promises.is_shared:
             await self._ask(step)
+
+    async def _forget(self, name):
+        if self._connector is None or self._connector.is_stopping:
+            return
+        operator, step = Operator(self._servers, self._start), do.RunForget(name)
+        self.promises.resume(name)
+        self.promises.forget(name)
+        if await operator.ask(step):
+            with trio.fail_after(_HEALING_S):
+                while not await operator.is_done(step):  # noqa: ASYNC110 - virtual time
+                    await trio.sleep(0.1)
+        self.promises.forgotten.clear()
 
     async def _ask(self, step):
         """Run a command; return whether it was accepted. Its answer is checked when it comes."""

@@ -1,6 +1,6 @@
 """Play one sequence again, and print what happens.
 
-python -m tests.stage.operator.replay SEED [--disasters] [--shorten]
+python -m tests.stage.operator.replay SEED [--disasters | --neighbours] [--shorten]
 """
 
 import re
@@ -9,7 +9,7 @@ from dataclasses import replace
 import click
 import trio
 from tests.stage.operator.player import play
-from tests.stage.operator.steps import generate, generate_disasters
+from tests.stage.operator.steps import generate, generate_disasters, generate_neighbours
 
 _PLAIN = {"first": 0, "count": 1, "document": None, "documents_per_s": None}
 """The values that say least."""
@@ -52,9 +52,11 @@ def _print(what):
 @click.argument("seed", type=int)
 @click.option("--shorten", "is_short", is_flag=True, help="Leave out the steps that don't matter.")
 @click.option("--disasters", "has_disasters", is_flag=True, help="Let servers lose something, too.")
-def main(seed, *, is_short, has_disasters):
+@click.option("--neighbours", "has_neighbours", is_flag=True, help="Let other applications write.")
+def main(seed, *, is_short, has_disasters, has_neighbours):
     """Play the sequence of SEED with a trace."""
-    steps = generate_disasters(seed) if has_disasters else generate(seed)
+    make = generate_neighbours if has_neighbours else generate
+    steps = (generate_disasters if has_disasters else make)(seed)
     if is_short:
         kinds = {kind_of(it) for it in play(steps)}
         steps = shorten(steps, lambda some: kinds & {kind_of(it) for it in play(some)})

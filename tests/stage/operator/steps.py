@@ -150,6 +150,38 @@ class Share(Disaster):
     other: str
 
 
+# --- other applications --------------------------------------------------------------------------
+
+FOREIGN_MESSAGES = {
+    "cloud event": (
+        {"ce-type": "com.shop.welcomed", "ce-id": "9b1deb4d3b7d4bad9bdd2b0d7b3d"},
+        b"{}",
+    ),
+    "id like a token": ({"ce-type": "com.shop.paid", "ce-id": "82FFFFFFFF00000001"}, b"{}"),
+    "document": ({}, b'{"_id": {"_data": "FFFFFFFFFFFFFFFFFFFFFFFF"}}'),
+    "text": ({}, b"hello"),
+}
+"""The headers and the payload of each kind of foreign message."""
+
+FOREIGN_FIELDS = {"id": {"of": 7}, "tenant": "a", "form": "short", "quietSince": 3, "store": 5}
+"""What a migration may set. Most of the names also occur in the records of mnc."""
+
+
+@dataclass(frozen=True)
+class PublishForeign:
+    """Publish one of FOREIGN_MESSAGES on a subject like those of a collection's events."""
+
+    collection: str
+    kind: str
+
+
+@dataclass(frozen=True)
+class Migrate:
+    """Set one of FOREIGN_FIELDS in every document of the checkpoint collection."""
+
+    field: str
+
+
 # --- the connector -------------------------------------------------------------------------------
 
 
@@ -233,7 +265,14 @@ class Cancel:
 
 @dataclass(frozen=True)
 class Forget(Disaster):
-    """End the connector, and delete the token document of a collection, as the manual says."""
+    """End the connector, and delete the checkpoint of a collection."""
+
+    collection: str
+
+
+@dataclass(frozen=True)
+class RunForget:
+    """Run `mnc forget` if the connector runs, and wait until it is done."""
 
     collection: str
 
@@ -323,6 +362,33 @@ def generate_disasters(seed):
         steps = [it for it in steps if it != Share("mongodb")]
     if any(isinstance(it, Promote | Purge) for it in steps):  # no marker leads to another database
         steps = [replace(it, home=HOMES[0]) if isinstance(it, Start) else it for it in steps]
+    return steps
+
+
+def generate_neighbours(seed):
+    """Return a sequence with foreign messages and fields, in which settings change in pairs."""
+    rng = random.Random(seed)
+    # Only the markers lead from one database to the next, so the streams then stay the same.
+    choices = {"subject": _SUBJECTS, "home": HOMES}
+    if rng.random() < 0.75:
+        choices = {"subject": _SUBJECTS, "stream": ("cs", "payments"), "section": ("", "users")}
+    start = Start(snapshots=rng.random() < 0.5)
+    kinds = _KINDS | {
+        lambda rng: PublishForeign(_some(rng), rng.choice([*FOREIGN_MESSAGES])): 25,
+        lambda rng: Migrate(rng.choice([*FOREIGN_FIELDS])): 15,
+        lambda rng: LosePower(rng.choice([1, 5]), rng.random() < 0.5): 3,
+        lambda rng: RunForget(_some(rng)): 5,
+    }
+    steps = [Write(_some(rng), 0, rng.randrange(1, 60)), start, Sleep(5)]
+    for _ in range(rng.randrange(4, 16)):
+        (make,) = rng.choices(list(kinds), list(kinds.values()))
+        step = make(rng)
+        steps += [step, *_wait(rng, after=step)]
+        if isinstance(step, Stop | Kill) or rng.random() < 0.2:
+            for name in rng.sample([*choices], 2):
+                others = [it for it in choices[name] if it != getattr(start, name)]
+                start = replace(start, **{name: rng.choice(others)})
+            steps += [Stop(), *_wait(rng, after=step), start]
     return steps
 
 

@@ -29,6 +29,7 @@ from tests.stage.operator.steps import (
     Write,
     generate,
     generate_disasters,
+    generate_neighbours,
 )
 
 _PLAIN = Start(snapshots=False)
@@ -167,7 +168,10 @@ def test_nothing_is_lost_or_taken_for_something_else(steps):
 _AT_ONCE = 50
 
 
-@pytest.mark.parametrize(("make", "option"), [(generate, ""), (generate_disasters, "--disasters ")])
+@pytest.mark.parametrize(
+    ("make", "option"),
+    [(generate, ""), (generate_disasters, "--disasters "), (generate_neighbours, "--neighbours ")],
+)
 @pytest.mark.parametrize("part", seeds(1, soak=200))
 def test_random_sequences_keep_every_promise(part, make, option):
     """Copies equal their collections, each change comes once, and every answer was true."""

@@ -12,7 +12,7 @@ from tests.stage.process import Process, World
 from trio_util import run_and_cancelling
 
 from mnc.errors import PositionLostError
-from mnc.telemetry.status import Capturing, Draining, Stopped
+from mnc.lifecycle import Capturing, Draining, Stopped
 
 _NAMES = ("users", "movies", "orders")
 

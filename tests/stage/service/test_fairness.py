@@ -12,7 +12,7 @@ from tests.soak import seeds
 from tests.stage.process import Process, World
 
 from mnc.errors import SourceUnavailableError, StreamFullError
-from mnc.telemetry.status import Capturing
+from mnc.lifecycle import Capturing
 
 BUDGET_BYTES = 1024 * 1024
 
@@ -75,7 +75,7 @@ async def test_a_stuck_lane_does_not_hold_up_the_others():
         assert world.is_exact("users")
         assert world.open_streams == [set(_NAMES)]
         assert {lane.state for lane in process.lanes.values()} == {Capturing()}
-        assert not any(lane._series.restarts.value for lane in process.lanes.values())
+        assert not any(lane.listener._series.restarts.value for lane in process.lanes.values())
 
 
 @pytest.mark.slow

@@ -14,13 +14,11 @@ from mnc.errors import (
     SourceUnavailableError,
     StreamFullError,
 )
+from mnc.lifecycle import Capturing, Lifecycles, Paused, Restarting, Starting
 from mnc.model import ClusterTime, ResumeToken, Rewind, Snapshot, StreamSeq
 from mnc.position.model import Position, SavedCheckpoint
 from mnc.position.requests import Requests
 from mnc.service.notices import Notices, watch_requests
-from mnc.telemetry.lane import Lanes
-from mnc.telemetry.metrics import Metrics
-from mnc.telemetry.status import Capturing, Paused, Restarting, Starting
 
 _FULL = StreamFullError("stream cs is full", remedy="make room")
 _AWAY = SourceUnavailableError("no primary")
@@ -83,7 +81,7 @@ class _Instance:
     """An owner of one collection, from its start on."""
 
     def __init__(self, nursery, stream, *, source=None, since=None):
-        lanes = Lanes(NAMESPACE.database, Metrics())
+        lanes = Lifecycles(NAMESPACE.database)
         self.lane = lanes.open(NAMESPACE.collection)
         self.lane.enter(Capturing())
         if source is None:

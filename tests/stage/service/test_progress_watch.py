@@ -90,7 +90,7 @@ async def test_a_reader_that_stops_following_the_cluster_time_is_reported(holdin
         await trio.sleep(_NOTICED_S - STALL_S)
         for lane in process.lanes.values():
             assert "the change stream has stalled; look at the shards" in lane.not_ready_because()
-            assert lane.status()["troubles"][0]["remedy"] == "look at the shards"
+            assert lane.listener.status()["troubles"][0]["remedy"] == "look at the shards"
         holding.is_on = False
         await trio.sleep(3)
         assert process.is_ready
@@ -229,7 +229,7 @@ async def test_a_slow_snapshot_stays_ready():
         await process.snapshot("users", documents_per_s=1)
         await trio.sleep(3)
         await _stays_ready(process, 150, lambda: world.write("users"))
-        assert process.lanes["users"].status()["state"] == "copying"
+        assert process.lanes["users"].listener.status()["state"] == "copying"
 
 
 @virtual_time
@@ -241,13 +241,13 @@ async def test_a_rewind_is_ready_while_it_advances(holding):
         world.source.insert("users", 20_000)
         await trio.sleep(30)
         await process.rewind("users", begin)
-        while process.lanes["users"].status()["state"] != "rewinding":  # noqa: ASYNC110
+        while process.lanes["users"].listener.status()["state"] != "rewinding":  # noqa: ASYNC110
             await trio.sleep(0.001)
         world.source._latency = lambda: 10
         await _stays_ready(process, 60, world.source.tick)
         holding.is_on = True
         await trio.sleep(_NOTICED_S + 10)
-        assert process.lanes["users"].status()["state"] == "rewinding"
+        assert process.lanes["users"].listener.status()["state"] == "rewinding"
         assert not process.is_ready
         holding.is_on = False
 

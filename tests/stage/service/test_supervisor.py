@@ -22,10 +22,10 @@ from mnc.errors import (
     SourceRefusedError,
     SourceUnavailableError,
 )
+from mnc.lifecycle import Capturing, Restarting, Starting, Stopped
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker, Position
 from mnc.tasks import _AT_ONCE
-from mnc.telemetry.status import Capturing, Restarting, Starting, Stopped
 
 _NAMES = ("users", "movies", "orders")
 _AWAY = SourceUnavailableError("away")
@@ -137,7 +137,7 @@ async def test_restarts_back_off_and_go_on_for_ever():
 
 
 def _restarts(lane):
-    return lane._series.restarts.value
+    return lane.listener._series.restarts.value
 
 
 @pytest.mark.parametrize(
@@ -394,7 +394,7 @@ async def test_another_cluster_is_recognised_by_a_quiet_collection():
 
 
 def _renewals(lane):
-    return lane._series.renewed.value
+    return lane.listener._series.renewed.value
 
 
 @virtual_time

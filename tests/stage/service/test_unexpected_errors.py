@@ -9,8 +9,8 @@ from structlog.testing import capture_logs
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import Process, World
 
+from mnc.lifecycle import Capturing
 from mnc.tasks import keep_running
-from mnc.telemetry.status import Capturing
 
 _QUIET = ("movies", "orders", "films")
 _DATA = "".join(("docu", "ment"))
@@ -151,10 +151,12 @@ async def test_events_go_on_while_their_positions_cannot_be_saved():
                 world.write("users")
                 await trio.sleep(1)
             assert process.is_ready
-            assert "_UnforeseenError" in process.lanes["users"].status()["checkpoint_error"]
+            assert (
+                "_UnforeseenError" in process.lanes["users"].listener.status()["checkpoint_error"]
+            )
         assert world.is_exact("users")
         await trio.sleep(10)
-        assert "checkpoint_error" not in process.lanes["users"].status()
+        assert "checkpoint_error" not in process.lanes["users"].listener.status()
     assert [it["event"] for it in lines if "exception" in it] == ["checkpoint.failing"]
 
 

@@ -72,7 +72,7 @@ def _of_tokens(info, **settings):
         (findings.shards(0.4), "ok", "400 ms"),
         (findings.shards(2.0), "warning", "2 s"),
         (findings.shards(None), "unknown", ""),
-        (findings.shared_tokens("tokens", ["cs"]), "warning", "named cs"),
+        (findings.shared_tokens("tokens", ["cs"]), "problem", "named cs"),
         (findings.majority(_status("PRIMARY", "SECONDARY"), 0), "ok", "confirmed"),
         (findings.majority(None, None), "ok", "confirmed"),
         (findings.majority(_status("PRIMARY", "ARBITER"), 0), "problem", "only 1 are up"),

@@ -32,6 +32,7 @@ from mnc.position.model import (
     StreamPosition,
 )
 from mnc.position.plan import (
+    BeginAnew,
     ConfirmNoInterruption,
     ConfirmNoLaterEvent,
     ConfirmNotReleased,
@@ -521,7 +522,44 @@ _EARLIER_RELEASES = {
     ),
 }
 
+
+def _forgets(position, **fields):
+    marker = _marker(position, **fields)
+    write = WriteMarker(marker, _FENCE, supersedes_events=True)
+    return [ConfirmNoInterruption(), write, BeginAnew(marker, 100)], ReadAgain()
+
+
+_FORGET = Requests(forget=100)
+_FUTURE = Position(token=ResumeToken.before(1_800_000_000))
+
+_FORGETTING = {
+    "a position in the future is forgotten, without asking whose it is": _Row(
+        Stored(_stream(_FUTURE, checkpoints_id="other", is_paused=True), _saved(_at(5)), _FORGET),
+        _forgets(Position(token=_NOW)),
+        {CurrentToken(): _NOW},
+    ),
+    "a forgotten collection gets a snapshot and a new bucket": _Row(
+        Stored(_stream(_REWINDING, generation=_GENERATION), _saved(_REWINDING), _FORGET),
+        _forgets(
+            _with_snapshot(Position(token=_NOW)), generation=BucketGeneration("digest", 77, "new")
+        ),
+        {CurrentToken(): _NOW, **_NEW_GENERATION},
+        {"takes_snapshots": True, **_BUCKET},
+    ),
+    "without markers, a forgotten collection skips from its last event": _Row(
+        Stored(StreamPosition(position=_at(5), stream_seq=_FENCE), _saved(_at(5)), _FORGET),
+        _forgets(Position(token=_NOW, quiet_since=token(5))),
+        {CurrentToken(): _NOW},
+    ),
+    "a previous owner forgets nothing": _Row(
+        Stored(_stream(_at(5, epoch=4)), _saved(_at(5)), _FORGET),
+        ([], NotOwnerError),
+        policy={"epoch": 3},
+    ),
+}
+
 _ROWS = {
+    **_FORGETTING,
     **_FIRST_CHECKPOINT,
     **_RESTARTS,
     **_OWNERS,

@@ -12,23 +12,29 @@ from tests.fakes.values import NAMESPACE, event, token
 from tests.fakes.virtual_time import virtual_time
 
 from mnc.errors import OutcomeUnknownError, PositionLostError, SinkUnavailableError, StreamFullError
-from mnc.model import ClusterTime, Namespace, ResumeToken, Rewind, Snapshot, StreamSeq
-from mnc.position.model import LaneProgress, Position
-from mnc.telemetry.lane import DiscoveryTelemetry, Lanes, LaneTelemetry
-from mnc.telemetry.metrics import Metrics
-from mnc.telemetry.status import (
+from mnc.lifecycle import (
     STALLED_AFTER_S,
     Capturing,
-    RecentEvents,
+    Lifecycle,
     Restarting,
     Starting,
     Stopped,
 )
+from mnc.model import ClusterTime, Namespace, ResumeToken, Rewind, Snapshot, StreamSeq
+from mnc.position.model import LaneProgress, Position
+from mnc.telemetry.lane import DiscoveryTelemetry, LaneTelemetries, LaneTelemetry
+from mnc.telemetry.metrics import Metrics
+from mnc.telemetry.status import RecentEvents
 
 
 @pytest.fixture
-def lane():
-    return LaneTelemetry(NAMESPACE, Metrics())
+def lifecycle():
+    return Lifecycle(NAMESPACE)
+
+
+@pytest.fixture
+def lane(lifecycle):
+    return LaneTelemetry(lifecycle, Metrics())
 
 
 _FULL = StreamFullError("stream cs is full", remedy="make room")
@@ -63,40 +69,43 @@ _FULL = StreamFullError("stream cs is full", remedy="make room")
     ],
 )
 @virtual_time
-async def test_a_lane_says_why_it_does_not_advance(lane, state, shown, reason):
+async def test_a_lane_says_why_it_does_not_advance(lane, lifecycle, state, shown, reason):
     """The reason has the last error with its remedy, and counts down to the next try."""
     began_at = trio.current_time()
     if isinstance(state, Restarting):
         state = replace(state, retry_at=began_at + state.retry_at)
-    lane.enter(state)
+    lifecycle.enter(state)
     await trio.sleep(5)
-    assert lane.not_ready_because() == reason
+    assert lifecycle.not_ready_because() == reason
     assert lane.status()["state"] == shown
 
 
 @virtual_time
-async def test_a_lane_is_not_ready_if_publishing_keeps_failing(lane):
+async def test_a_lane_is_not_ready_if_publishing_keeps_failing(lane, lifecycle):
     """Short failures don't matter. The time counts from the first of several retries."""
-    lane.enter(Capturing())
-    lane.retrying(SinkUnavailableError("no connection"))
+    lifecycle.enter(Capturing())
+    lifecycle.retrying(SinkUnavailableError("no connection"))
     await trio.sleep(STALLED_AFTER_S - 0.1)
-    assert lane.not_ready_because() is None
-    lane.retrying(OutcomeUnknownError("no answer"))
+    assert lifecycle.not_ready_because() is None
+    lifecycle.retrying(OutcomeUnknownError("no answer"))
     await trio.sleep(2)
-    assert lane.not_ready_because() == "test.users has not been able to publish for 7 s: no answer"
+    assert (
+        lifecycle.not_ready_because()
+        == "test.users has not been able to publish for 7 s: no answer"
+    )
 
 
 @virtual_time
-async def test_lag_grows_while_publishing_fails(lane):
+async def test_lag_grows_while_publishing_fails(lane, lifecycle):
     """The last good value would hide that events are waiting."""
-    lane.enter(Capturing())
+    lifecycle.enter(Capturing())
     assert lane.status()["lag_s"] is None
-    lane.retrying(StreamFullError("stream cs is full"))
+    lifecycle.retrying(StreamFullError("stream cs is full"))
     await trio.sleep(60)
-    lane.enter(Restarting(error=StreamFullError("stream cs is full"), retry_at=0))
+    lifecycle.enter(Restarting(error=StreamFullError("stream cs is full"), retry_at=0))
     await trio.sleep(60)
     assert lane.status()["lag_s"] == 120
-    lane.caught_up()
+    lifecycle.caught_up()
     assert lane.status()["lag_s"] is None
 
 
@@ -110,10 +119,10 @@ async def test_lag_grows_while_publishing_fails(lane):
 )
 @virtual_time
 async def test_a_quiet_collection_has_caught_up_if_nothing_waits(
-    lane, monkeypatch, read_s_ago, lag_s
+    lane, lifecycle, monkeypatch, read_s_ago, lag_s
 ):
     """The lag of its last event, perhaps of last week, would look like trouble."""
-    lane.enter(Capturing())
+    lifecycle.enter(Capturing())
     lane.published([event(1)._replace(committed_at_s=time.time() - 120)], ack_s=0.1)
     assert lane.status()["lag_s"] == pytest.approx(120, abs=60)
     read_until = (
@@ -129,9 +138,9 @@ async def test_a_quiet_collection_has_caught_up_if_nothing_waits(
 
 
 @virtual_time
-async def test_what_is_published_again_is_not_late(lane):
+async def test_what_is_published_again_is_not_late(lane, lifecycle):
     """A rewind would raise the alert about late events."""
-    lane.enter(Capturing())
+    lifecycle.enter(Capturing())
     old = event(1)._replace(committed_at_s=time.time() - 300)
     lane.published([old._replace(backfill=Rewind(token(9), token(1)))], ack_s=0.1)
     assert lane.status()["lag_s"] is None
@@ -140,20 +149,20 @@ async def test_what_is_published_again_is_not_late(lane):
 
 
 @virtual_time
-async def test_each_error_is_logged_once(lane):
+async def test_each_error_is_logged_once(lane, lifecycle):
     """A server that is down for a day doesn't fill the log."""
     away, full = SinkUnavailableError("away"), StreamFullError("full")
     retry_at = trio.current_time()
     with capture_logs() as lines:
         for error in (away, away, away, full, full, away):
-            lane.enter(Restarting(error=error, retry_at=retry_at))
-            lane.enter(Starting(after=error))
+            lifecycle.enter(Restarting(error=error, retry_at=retry_at))
+            lifecycle.enter(Starting(after=error))
         for _ in range(2):
-            lane.enter(Capturing())
-            lane.enter(Restarting(error=away, retry_at=retry_at))
-        lane.enter(Capturing())
-        lane.published([event(1)], ack_s=0.1)
-        lane.enter(Restarting(error=away, retry_at=retry_at))
+            lifecycle.enter(Capturing())
+            lifecycle.enter(Restarting(error=away, retry_at=retry_at))
+        lifecycle.enter(Capturing())
+        lifecycle.stored([event(1)])
+        lifecycle.enter(Restarting(error=away, retry_at=retry_at))
     failures = [line for line in lines if line["event"] == "lane.failed"]
     assert [line["error"] for line in failures if line["log_level"] == "warning"] == [
         "away",
@@ -165,19 +174,19 @@ async def test_each_error_is_logged_once(lane):
 
 
 @virtual_time
-async def test_a_snapshot_shows_its_progress(lane):
+async def test_a_snapshot_shows_its_progress(lane, lifecycle):
     """The log has its beginning, its end, and its progress every ten seconds."""
     snapshot = Snapshot(since=token(1))
     with capture_logs() as lines:
-        lane.backfill_began(snapshot, estimated=250)
+        lifecycle.backfill_began(snapshot, estimated=250)
         for second in range(25):
             await trio.sleep(1)
-            lane.backfill_progressed(snapshot._replace(documents=10 * second))
-        assert lane.not_ready_because() is None
+            lifecycle.backfill_progressed(snapshot._replace(documents=10 * second))
+        assert lifecycle.not_ready_because() is None
         assert lane.status()["snapshot"] == {"documents": 240, "estimated": 250}
-        lane.backfill_completed(snapshot._replace(documents=251))
+        lifecycle.backfill_completed(snapshot._replace(documents=251))
     assert "snapshot" not in lane.status()
-    assert lane.state == Capturing()
+    assert lifecycle.state == Capturing()
     assert [(line["event"], line.get("documents")) for line in lines] == [
         ("snapshot.began", 0),
         ("snapshot.progressed", 90),
@@ -223,28 +232,29 @@ def test_gauges_go_and_counters_stay_for_an_hour():
     """A counter continues if the collection comes back in time."""
     now = 0.0
     metrics = Metrics(clock=lambda: now)
-    lanes = Lanes("test", metrics)
+    lanes = LaneTelemetries(metrics)
     for captured in (3, 7):
-        lane = lanes.open("users")
-        lane.enter(Capturing())
+        lane = lanes.open(lifecycle := Lifecycle(NAMESPACE))
+        lifecycle.enter(Capturing())
         lane.watch_inflight(lambda: 5.0)
         lane.captured(captured)
         assert _value(metrics, "mnc_lane_capturing") == 1
         assert _value(metrics, "mnc_lane_inflight_bytes") == 5
-        lanes.close("users")
+        lanes.close(NAMESPACE)
         assert _value(metrics, "mnc_lane_capturing") is None
         assert _value(metrics, "mnc_lane_inflight_bytes") is None
     assert _value(metrics, "mnc_events_captured_total") == 10
     now = 3599
     assert _value(metrics, "mnc_events_captured_total") == 10
-    lanes.open("users")
+    lanes.open(Lifecycle(NAMESPACE))
     now = 9000
     assert _value(metrics, "mnc_events_captured_total") == 10
-    lanes.close("users")
+    lanes.close(NAMESPACE)
     now = 12601
     assert _value(metrics, "mnc_events_captured_total") is None
     assert 'collection="users"' not in exposed(metrics)
-    lanes.open("users").enter(Starting())
+    lanes.open(lifecycle := Lifecycle(NAMESPACE))
+    lifecycle.enter(Starting())
     assert _value(metrics, "mnc_events_captured_total") == 0
 
 
@@ -252,11 +262,13 @@ def test_old_counters_are_removed_without_scrapes():
     """Only those of the last hour remain."""
     now = 0.0
     metrics = Metrics(clock=lambda: now)
-    lanes = Lanes("test", metrics)
+    lanes = LaneTelemetries(metrics)
     for number in range(500):
         now += 60
-        lanes.open(f"upload_{number}").enter(Starting())
-        lanes.close(f"upload_{number}")
+        lifecycle = Lifecycle(Namespace(database="test", collection=f"upload_{number}"))
+        lanes.open(lifecycle)
+        lifecycle.enter(Starting())
+        lanes.close(lifecycle.namespace)
     assert exposed(metrics).count("mnc_events_captured_total{") <= 61
 
 
@@ -275,7 +287,7 @@ def test_a_collection_with_skipped_changes_is_named(by):
     metrics, users = Metrics(), Namespace(database="shop", collection="users")
     with capture_logs() as lines:
         if by == "lane":
-            lane = LaneTelemetry(users, metrics)
+            lane = LaneTelemetry(Lifecycle(users), metrics)
             lane.position_renewed(lost=Position(token=_LOST), found=Position(token=_FOUND))
         else:
             DiscoveryTelemetry("shop", metrics).found_late(users, lost=_LOST, found=_FOUND)

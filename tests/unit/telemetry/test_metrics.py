@@ -11,12 +11,12 @@ from tests.fakes.values import NAMESPACE, event, events
 from mnc.cluster.status import ClusterTelemetry
 from mnc.encode.event import dead_letter
 from mnc.errors import PayloadTooLargeError, SinkUnavailableError
+from mnc.lifecycle import Capturing, Lifecycle, Lifecycles, Starting
 from mnc.model import StreamSeq
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker, Position
-from mnc.telemetry.lane import Lanes, LaneTelemetry
+from mnc.telemetry.lane import LaneTelemetries, LaneTelemetry
 from mnc.telemetry.metrics import Family, Metrics
-from mnc.telemetry.status import Capturing, Starting
 
 _LANE = {"database", "collection"}
 
@@ -86,8 +86,9 @@ def _exercised():
     usage = {"bytes": 9, "payload_bytes": 0, "oldest_event_age_s": None, "full_in_s": None}
     metrics.streams.read = lambda: [{"stream": "cs", **usage}]
     ClusterTelemetry(metrics.registry)
-    lane = LaneTelemetry(NAMESPACE, metrics)
-    lane.enter(Capturing())
+    lifecycle = Lifecycle(NAMESPACE)
+    lane = LaneTelemetry(lifecycle, metrics)
+    lifecycle.enter(Capturing())
     lane.captured(3)
     lane.waited(0.5)
     lane.untold("drop", 1)
@@ -149,9 +150,10 @@ def test_the_publishing_mode_and_the_byte_budget_are_shown():
 def test_a_scrape_has_no_long_step():
     """With a thousand collections, other tasks can run every few hundred lines."""
     metrics = Metrics()
-    lanes = Lanes("test", metrics)
+    lanes, telemetries = Lifecycles("test"), LaneTelemetries(metrics)
     for number in range(1000):
-        lanes.open(f"collection_{number}").enter(Starting())
+        telemetries.open(lifecycle := lanes.open(f"collection_{number}"))
+        lifecycle.enter(Starting())
     lines = [piece.count(b"\n") for piece in metrics.exposition()]
     assert sum(lines) > 50_000
     assert max(lines) <= 500

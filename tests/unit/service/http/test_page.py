@@ -11,27 +11,29 @@ from mnc.errors import (
     Reason,
     SinkUnavailableError,
 )
+from mnc.lifecycle import (
+    Capturing,
+    Copying,
+    Lifecycle,
+    Paused,
+    Restarting,
+    Rewinding,
+    Stopped,
+)
 from mnc.model import Namespace
 from mnc.service.http.app import prefers_html
 from mnc.service.http.page import overview, row_of
 from mnc.telemetry.lane import LaneTelemetry
 from mnc.telemetry.metrics import Metrics
-from mnc.telemetry.status import (
-    Capturing,
-    Copying,
-    Paused,
-    Restarting,
-    Rewinding,
-    Stopped,
-    as_trouble,
-)
+from mnc.telemetry.status import as_trouble
 
 LOST = PositionLostError("the oplog has lost changes", remedy="decide; then restart")
 
 
 def lane(state, name="users"):
-    telemetry = LaneTelemetry(Namespace(database="shop", collection=name), Metrics())
-    telemetry.enter(state)
+    lifecycle = Lifecycle(Namespace(database="shop", collection=name))
+    telemetry = LaneTelemetry(lifecycle, Metrics())
+    lifecycle.enter(state)
     return telemetry
 
 

@@ -1,0 +1,53 @@
+"""What other applications write into mnc's stream and checkpoint collection does no harm."""
+
+import pytest
+from tests.deployment import TOKENS
+from tests.jetstream import publish_message, read_messages
+from tests.waiting import wait_until
+
+_FOREIGN = (
+    (b"{}", {"ce-type": "com.shop.welcomed", "ce-id": "9b1deb4d3b7d4bad9bdd2b0d7b3dcb6d"}),
+    (b"{}", {"ce-type": "com.shop.welcomed", "ce-id": "82FFFFFFFF000000012B042C0100296E04"}),
+    (b'{"_id": {"_data": "FFFFFFFFFFFFFFFFFFFFFFFF"}}', None),
+    (b"plain text", None),
+)
+
+
+def _wait_for_inserts(deployment, count):
+    def inserted():
+        messages = read_messages(deployment.nats_url, deployment.stream)
+        return [it.subject.rpartition(".")[2] for it in messages if ".insert." in it.subject]
+
+    wait_until(lambda: str(count - 1) in inserted(), what="the last insert")
+    assert inserted() == [*map(str, range(count))]
+
+
+@pytest.mark.slow
+def test_foreign_messages_and_fields_are_ignored(deploy):
+    """A foreign id would be taken for a position, and a foreign field for a request."""
+    deployment = deploy(collections=["users"])
+    connector = deployment.start_ready()
+    deployment.db.users.insert_one({"_id": 0})
+    _wait_for_inserts(deployment, 1)
+    connector.kill()
+    for number, (payload, headers) in enumerate(_FOREIGN):
+        subject = f"{deployment.stream}.users.welcomed.{number}"
+        publish_message(deployment.nats_url, subject, payload, headers)
+    fields = {"id": "$_id", "paused": False, "form": "short", "published": True, "tenant": 7}
+    deployment.db[TOKENS].update_many({}, [{"$set": fields}])
+    deployment.db[TOKENS].insert_one({"epoch": "first", "paused": True})
+    deployment.db.users.insert_one({"_id": 1})
+    deployment.start_ready()
+    _wait_for_inserts(deployment, 2)
+    for command in ("pause", "resume"):
+        done = deployment.run(command, "users")
+        assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.slow
+def test_a_foreign_unique_index_is_reported_by_name(deploy):
+    """It rejects every further checkpoint, which looks like a race with another instance."""
+    deployment = deploy(collections=["users"])
+    deployment.db[TOKENS].create_index("email", unique=True, name="by_email")
+    connector = deployment.start()
+    connector.wait_not_ready("unique index by_email")

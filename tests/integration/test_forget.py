@@ -1,0 +1,74 @@
+"""`mnc forget` lets a collection begin anew while the connector runs, and keeps its events."""
+
+import json
+import time
+
+import pytest
+from tests.jetstream import publish_message, read_messages
+from tests.waiting import wait_until
+
+
+def _wait_for_inserts(deployment, *ids):
+    def inserted():
+        subjects = (it.subject for it in read_messages(deployment.nats_url, deployment.stream))
+        return tuple(it.rpartition(".")[2] for it in subjects if ".insert." in it)
+
+    wait_until(lambda: ids[-1] in inserted(), what="the last insert")
+    assert inserted() == ids
+
+
+@pytest.mark.slow
+def test_a_paused_collection_begins_anew_after_confirmation(deploy):
+    """The command says what is lost first, and without a confirmation nothing happens."""
+    deployment = deploy(collections=["users"])
+    deployment.start_ready()
+    deployment.db.users.insert_one({"_id": "published"})
+    _wait_for_inserts(deployment, "published")
+    assert deployment.run("pause", "users").returncode == 0
+    deployment.db.users.insert_one({"_id": "skipped"})
+
+    refused = deployment.run("forget", "users")
+    assert refused.returncode == 1
+    assert "will be lost" in refused.stderr
+    assert "its pause will end" in refused.stderr
+    assert "paused" in deployment.token_document("users")
+    assert "has no checkpoint" in deployment.run("forget", "usres", "--yes").stderr
+
+    assert deployment.run("forget", "users", "--yes").stdout == "users: forgotten\n"
+    deployment.db.users.insert_one({"_id": "new"})
+    _wait_for_inserts(deployment, "published", "new")
+
+
+@pytest.mark.slow
+def test_a_position_in_the_future_is_given_up_for_good(deploy):
+    """After MongoDB was restored, the stream's last event is ahead of it, and stays there."""
+    deployment = deploy(collections=["users"])
+    connector = deployment.start_ready()
+    assert connector.terminate() == 0
+    token = f"82{int(time.time()) + 3600:08X}000000012B042C0100296E04"
+    event = {"_id": {"_data": token}, "ns": {"db": deployment.database, "coll": "users"}}
+    subject = f"{deployment.stream}.users.insert.future"
+    payload = json.dumps(event | {"operationType": "insert"}).encode()
+    publish_message(deployment.nats_url, subject, payload, {"Nats-Msg-Id": token})
+    connector = deployment.start()
+    connector.wait_not_ready("future")
+
+    assert deployment.run("forget", "users", "--yes").stdout == "users: forgotten\n"
+    connector.wait_ready()
+    connector.kill()
+    deployment.db.users.insert_one({"_id": "new"})
+    deployment.start_ready()
+    _wait_for_inserts(deployment, "future", "new")
+
+
+@pytest.mark.slow
+def test_a_removed_collection_begins_anew_when_it_is_watched_again(deploy):
+    """Otherwise it would publish all changes since it was removed, or stop at the oplog's end."""
+    deployment = deploy(collections=["users"])
+    assert deployment.start_ready().terminate() == 0
+    deployment.settings["MONGO_WATCH_COLLECTIONS"] = "movies"
+    assert deployment.run("forget", "users", "--yes").stdout == "users: requested\n"
+    deployment.db.users.insert_one({"_id": "skipped"})
+    deployment.start_ready(MONGO_WATCH_COLLECTIONS="users")
+    deployment.db.users.insert_one({"_id": "new"})
+    _wait_for_inserts(deployment, "new")

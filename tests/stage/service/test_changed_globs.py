@@ -1,0 +1,108 @@
+"""A restart with other globs or another stream loses no change of a watched collection."""
+
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+
+import pytest
+import trio
+from tests.fakes.discovery import discover
+from tests.fakes.source import DATABASE, FakeSource
+from tests.fakes.stream import FakeStream
+from tests.fakes.token_documents import FakeTokenDocuments
+from tests.fakes.virtual_time import virtual_time
+from tests.stage.process import Process
+from trio_util import AsyncValue, run_and_cancelling
+
+from mnc.config import Settings
+from mnc.lane.settings import LaneSettings
+from mnc.model import Namespace
+from mnc.mongo.checkpoint_store import MongoCheckpointStore
+from mnc.mongo.requests import MongoRequests
+from mnc.service.discovery import Discovery
+
+_ORDERS = Namespace(database=DATABASE, collection="orders")
+
+
+class _Servers:
+    def __init__(self):
+        self.source = FakeSource()
+        self.documents = FakeTokenDocuments(self.source)
+        self.streams = {name: FakeStream(name=name) for name in ("cs", "other")}
+
+    def stored_in(self, stream):
+        return {"connection": self.documents, "collection": "", "stream_of": lambda _: stream}
+
+    @asynccontextmanager
+    async def connector(self, watched, stream="cs"):
+        """Run a connector, for a while before and after the block."""
+        settings = Settings(
+            mongo_uri=f"mongodb://127.0.0.1:27017/{DATABASE}",
+            mongo_watch_collections=tuple(watched.split(",")),
+            nats_server_url="nats://127.0.0.1:4222",
+            nats_stream_name=stream,
+        )
+        store = MongoCheckpointStore(**self.stored_in(stream), connector="connector")
+        world = SimpleNamespace(source=self.source, store=store, streams=self.streams)
+        process = Process(world, settings=LaneSettings(settings, None))
+        discovery = Discovery(
+            AsyncValue(settings.selections),
+            lambda *selected: discover(*selected, oplog=self.source, store=store),
+        )
+
+        def assign():
+            process.assign(*discovery.known)
+
+        assign()
+        async with process, run_and_cancelling(discovery.run, assign):
+            await trio.sleep(15)
+            yield process
+            await trio.sleep(15)
+
+    def published(self, stream):
+        return [it.token for it in self.streams[stream].events]
+
+
+@pytest.mark.parametrize("stream", ["cs", "other"])
+@pytest.mark.parametrize("later", ["ord*", "orders", "a*,orders"])
+@virtual_time
+async def test_a_collection_that_is_created_during_the_restart_is_complete(later, stream):
+    """The old glob and the new settings both select it, so nobody expects a gap."""
+    servers = _Servers()
+    async with servers.connector("*"):
+        pass
+    servers.source.write("orders")
+    servers.source.tick(seconds=5)
+    async with servers.connector(later, stream):
+        servers.source.write("orders")
+    assert servers.published(stream) == servers.source.tokens("orders")
+
+
+@virtual_time
+async def test_a_collection_that_no_glob_selected_begins_now():
+    """Its earlier changes were never asked for."""
+    servers = _Servers()
+    async with servers.connector("a*"):
+        pass
+    servers.source.write("orders")
+    async with servers.connector("a*,orders"):
+        pass
+    assert not servers.published("cs")
+
+
+@virtual_time
+async def test_a_paused_collection_of_a_glob_moves_with_its_waiting_changes():
+    """Discovery is further on than the collection, whose own position has to apply."""
+    servers = _Servers()
+    async with servers.connector("*") as process:
+        servers.source.write("orders")
+        await trio.sleep(5)
+        await MongoRequests(**servers.stored_in("cs")).pause(_ORDERS)
+        await process.heed_requests()
+        await trio.sleep(5)
+        servers.source.write("orders")
+        servers.source.tick(seconds=5)
+    async with servers.connector("*", "other") as process:
+        assert not servers.published("other")
+        await MongoRequests(**servers.stored_in("other")).resume(_ORDERS)
+        await process.heed_requests()
+    assert servers.published("cs") + servers.published("other") == servers.source.tokens("orders")
