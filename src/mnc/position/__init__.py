@@ -8,6 +8,10 @@ resume token up to which every event is stored. Tokens sort in commit order, and
 same events in the same order each time. So the whole problem is to know the true position, and to
 let only one writer advance it.
 
+Three more terms: a collection's *owner* is the instance that runs its lane. *Discovery* finds the
+collections that match a glob. A *key-value bucket* is an optional NATS bucket that mirrors a
+collection, and is filled from the stream.
+
 What is stored where
 --------------------
 
@@ -84,9 +88,10 @@ When a server loses data
 | one checkpoint was deleted | the marker names this checkpoint collection | as a new collection |
 
 After a restore, the checkpoint is moved back, and the lost events are read from the oplog and
-published again, so the restored stream has each of them once. A lost snapshot is taken again, a
-lost rewind is reported, and a key-value bucket is rebuilt. A consumer that had read the lost
-messages sees them a second time. A running lane notices the loss because its fence no longer
+published again, so the restored stream has each of them once. If the oplog no longer reaches back
+that far, the lane stops with an error, unless the settings permit a gap. A lost snapshot is taken
+again, a lost rewind is reported, and a key-value bucket is rebuilt. A consumer that had read the
+lost messages sees them a second time. A running lane notices the loss because its fence no longer
 matches, or when it checks its marker after an interruption, and then starts again.
 
 Two kinds of streams can't keep a marker. Without atomic batches, the collection's last event is the

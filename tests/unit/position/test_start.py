@@ -187,6 +187,14 @@ _FIRST_CHECKPOINT = {
         _creates(_at(5)),
         {PositionElsewhere(None): _COPYING, HistoryLoss(token(5).cluster_time): None},
     ),
+    "its quiet interval never begins after its position": _Row(
+        Stored(),
+        _creates(_at(5)),
+        {
+            PositionElsewhere(None): replace(_COPYING, quiet_since=None),
+            HistoryLoss(token(5).cluster_time): None,
+        },
+    ),
     "a moved collection whose position is lost reports the gap": _Row(
         Stored(),
         _creates(Position(token=_NOW), ReportGap(token(5), _NOW)),
