@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 import trio
 from tests.contract.batches import batch_of, numbered, numbers_of, reached_at
+from tests.jetstream import publish_message
 
 from mnc.encode.event import dead_letter
 from mnc.encode.subject import StreamSubjects, dead_letter_subject
@@ -234,14 +235,25 @@ async def test_a_writer_that_stalls_after_its_check_stores_no_duplicate(
 @pytest.mark.parametrize(
     "payload", [b"", b"hello", b"{}", b"[]", b'{"_id":1}', b'{"_id":{"_data":"8"}}']
 )
-async def test_a_foreign_event_is_refused(old, payload):
-    """A person's message on an event's subject is an error, not a wrong position."""
+async def test_a_foreign_message_is_passed_over(old, payload):
+    """An application's messages on the subjects of events neither move nor hide the position."""
     await old.port.ensure()
-    batch = batch_of(old, 1)
-    await old.port.publish(replace(batch, events=[batch.events[0]._replace(payload=payload)]))
-    with pytest.raises(SinkRefusedError) as caught:
+    await old.port.publish(batch_of(old, 1))
+    for number in range(3):
+        subject = f"{old.name}.users.welcomed.{number}"
+        await trio.to_thread.run_sync(publish_message, old.port_url, subject, payload)
+    assert (await old.port.read_position("users")).progress == reached_at(1, 1)
+    assert await old.port.publish(batch_of(old, 2, fence=1)) == 5
+
+
+async def test_a_damaged_event_is_reported_by_its_number(old):
+    """Its message id shows that it is mnc's own, so passing over it might publish it again."""
+    await old.port.ensure()
+    (event,) = (batch := batch_of(old, 1)).events
+    damaged = event._replace(payload=b"{}", message_id=event.token.data)
+    await old.port.publish(replace(batch, events=[damaged]))
+    with pytest.raises(SinkRefusedError, match=f"message 1 of stream {old.name} "):
         await old.port.read_position("users")
-    assert f"message 1 of stream {old.name} " in str(caught.value)
 
 
 @pytest.mark.parametrize("steps", range(0, 30, 10))

@@ -1,7 +1,7 @@
 """An operator who never sleeps: whatever somebody does to collections, their copies stay true.
 
 The sequences are those of tests/stage/operator, which judges each answer of a command, too.
-MNC_SEED=17 pytest tests/faults/test_operator.py plays those of a seed.
+MNC_SEED=17 pytest tests/faults/test_operator.py plays those of a seed; 17,18 of several.
 """
 
 import os
@@ -26,7 +26,7 @@ _LONGEST_S = 3
 """Nobody waits for longer, because time isn't virtual here."""
 
 _SEEDS = (
-    [int(os.environ["MNC_SEED"])]
+    [*map(int, os.environ["MNC_SEED"].split(","))]
     if "MNC_SEED" in os.environ
     else [6, *(pytest.param(seed, marks=SOAK) for seed in range(20, 70))]
 )
