@@ -51,3 +51,15 @@ def test_a_foreign_unique_index_is_reported_by_name(deploy):
     deployment.db[TOKENS].create_index("email", unique=True, name="by_email")
     connector = deployment.start()
     connector.wait_not_ready("unique index by_email")
+
+
+@pytest.mark.slow
+def test_connectors_that_share_their_checkpoints_say_so(deploy, start_own_nats):
+    """Two regions with the default names take each other's requests, and nobody would know why."""
+    deployment = deploy(collections=["users"])
+    connectors = deployment.start_ready(), deployment.start(NATS_SERVER_URL=start_own_nats().url)
+    for connector in connectors:
+        connector.wait_not_ready("another connector uses the checkpoint collection", timeout_s=60)
+    checked = deployment.run("check")
+    assert checked.returncode == 1
+    assert "two connectors use" in checked.stdout

@@ -221,3 +221,15 @@ def test_instances_share_the_tenants(tenants, tmp_path):
         tenants.database(tenant)["orders"].insert_one({"_id": 2})
     both = {f"{tenant}__orders": [("insert", 1), ("insert", 2)] for tenant in "abc"}
     tenants.wait_for(**both, d__orders=[("insert", 2)])
+
+
+@pytest.mark.slow
+def test_a_glob_that_is_narrowed_to_one_database_misses_no_new_collection(deploy):
+    """The discovery of that database has no checkpoint yet, and would begin after the restart."""
+    deployment = deploy(collections=["invoices"])
+    database = deployment.database
+    assert deployment.start_ready(MONGO_WATCH_COLLECTIONS=f"{database}*.*").terminate() == 0
+    deployment.db.invoices.insert_one({"_id": "first"})
+    deployment.start_ready(MONGO_WATCH_COLLECTIONS=f"{database}.*")
+    deployment.db.invoices.insert_one({"_id": "second"})
+    deployment.finish(2)

@@ -15,7 +15,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from functools import partial
 from typing import Final, NamedTuple
 
 import structlog
@@ -29,9 +28,13 @@ from mnc.mongo.connection import MongoConnection
 from mnc.mongo.own_documents import BY_ID, TokenDocument, token_documents
 
 _INTERVAL_S: Final = 4.0
+"""How often to look at the heartbeats, and to write one while another connector may be running."""
+
+_ALONE_INTERVAL_S: Final = 30.0
+"""How often to write a heartbeat otherwise. Each one is an entry in the oplog."""
 
 _ALIVE: Final = timedelta(seconds=45)
-"""How long a heartbeat is valid. A connector may write one only every 30 seconds."""
+"""How long a heartbeat is valid."""
 
 _BEATS: Final = 2
 """How often another heartbeat must advance. A single write may have been delayed."""
@@ -110,6 +113,8 @@ class SharedCheckpointsWatch:
         self._seen: dict[tuple[str, str], tuple[datetime, int]] = {}
         """The last time of each other heartbeat, and how often it has advanced."""
         self._shared = set[str]()
+        self._due_at: dict[tuple[str, str], float] = {}
+        """When to write each own heartbeat again, on trio's clock."""
 
     def not_ready_because(self) -> Reason | None:
         """Return a sentence while another connector uses the same checkpoints, or None."""
@@ -131,12 +136,18 @@ class SharedCheckpointsWatch:
             await trio.sleep(_INTERVAL_S)
 
     async def _beat(self, stream: str, created: str) -> None:
-        usage = self.usage()
-        heartbeats = await self.connection.run(partial(self._exchange, stream, created, usage))
+        usage, now = self.usage(), trio.current_time()
+        if now >= self._due_at.get((stream, created), now):
+            await self.connection.run(self._write, stream, created, usage)
+            self._due_at[stream, created] = now + _ALONE_INTERVAL_S
+        documents = token_documents(self.connection, self.collection)
+        heartbeats = await self.connection.run(_heartbeats, documents)
         own = next((it for it in heartbeats if (it.stream, it.created) == (stream, created)), None)
         if own is None:
             return  # a majority doesn't have it yet, or the database was just dropped
         others = [it for it in heartbeats if it.stream == stream and it is not own]
+        if any(own.used_at - it.used_at < _ALIVE for it in others):
+            self._due_at[stream, created] = now
         alive = [it for it in others if self._is_alive(it, now=own.used_at)]
         home = self.connection.database.name
         if not any(it.usage is None or usage.conflicts_with(it.usage, home=home) for it in alive):
@@ -150,10 +161,10 @@ class SharedCheckpointsWatch:
                 "another NATS server",
                 remedy=REMEDY,
             )
-            await self.connection.run(partial(self._exchange, stream, created, usage))
+            await self.connection.run(self._write, stream, created, usage)
 
-    def _exchange(self, stream: str, created: str, usage: Usage) -> list[_Heartbeat]:
-        """Write a heartbeat, and return all of them. Blocks."""
+    def _write(self, stream: str, created: str, usage: Usage) -> None:
+        """Write a heartbeat. Blocks."""
         documents = token_documents(self.connection, self.collection)
         times = ("usedAt", "sharedAt") if stream in self._shared else ("usedAt",)
         update = {
@@ -162,7 +173,6 @@ class SharedCheckpointsWatch:
         }
         key = {"kind": "stream", "name": stream, "created": created}
         documents.update_one({"_id": key}, update, upsert=True)
-        return _heartbeats(documents)
 
     def _is_alive(self, other: _Heartbeat, *, now: datetime) -> bool:
         """Note another heartbeat, and return whether it keeps advancing."""
