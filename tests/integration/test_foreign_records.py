@@ -39,7 +39,7 @@ def test_foreign_messages_and_fields_are_ignored(deploy):
     deployment.db.users.insert_one({"_id": 1})
     deployment.start_ready()
     _wait_for_inserts(deployment, 2)
-    for command in ("pause", "resume"):
+    for command in ("pause", "resume", "verify"):
         done = deployment.run(command, "users")
         assert done.returncode == 0, done.stdout + done.stderr
 

@@ -32,7 +32,7 @@ from mnc.mongo.documents import MongoDocuments
 from mnc.nats.bucket_config import WantedBucket
 from mnc.nats.history import find_history
 from mnc.nats.large_payloads import CompleteMessages
-from mnc.nats.position_markers import last_positions
+from mnc.nats.position_markers import is_foreign, last_positions
 from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi
 from mnc.nats.tail import MessageSource, StreamFollower
@@ -208,6 +208,8 @@ class _Comparison:
                 messages = bucket = BucketMessages(messages, wanted, api)
             elif history.is_mixed:
                 messages = SelectedMessages(messages, history.has)
+            else:
+                messages = SelectedMessages(messages, lambda it: not is_foreign(it))
             verification = Verification(
                 collection=collection,
                 namespace=namespace,

@@ -301,7 +301,12 @@ def _has_own_headers(message: StreamMessage) -> bool:
     headers = message.headers
     if ID_HEADER in headers:
         return headers.get(TYPE_HEADER, "").startswith("mongodb.")
-    return NAMESPACE_HEADER in headers or bool(_TOKEN.fullmatch(headers.get(_MESSAGE_ID, "")))
+    return (
+        bool(_TOKEN.fullmatch(headers.get(_MESSAGE_ID, "")))
+        or SNAPSHOT_HEADER in headers
+        or REWIND_HEADER in headers
+        or NAMESPACE_HEADER in headers
+    )
 
 
 def read_event(message: StreamMessage) -> StoredEvent:
