@@ -277,6 +277,7 @@ class _Player:
             # Its request stays with the old stream, and in the old database.
             is_in_place = command.stream == self._stream_of(command.step.collection)
             command.is_open = is_at_home and is_in_place
+            command.is_left_behind = not is_at_home
         self._ended, self._running = trio.Event(), trio.CancelScope()
         self._connector = self._build(start)
         self._nursery.start_soon(self._serve, self._connector)

@@ -36,6 +36,8 @@ class Command:
     """The last message when the command said that it was done; None if it hasn't yet."""
     is_open: bool = True
     """Whether it has to be carried out yet."""
+    is_left_behind: bool = False
+    """Whether it still waited when MONGO_URI named another database, where nobody can cancel it."""
     lacking: set = field(default_factory=set)
     """What it should have published before it said that it was done."""
 
@@ -403,7 +405,7 @@ class Promises:
                 break
         # If a stream forgets the end of a rewind, that goes on.
         for cancel in () if self.has_harm else self._of(Cancel, name, stream):
-            later = any(it.asked_at > cancel.asked_at for it in rewinds)
+            later = any(it.asked_at > cancel.asked_at or it.is_left_behind for it in rewinds)
             if cancel.done and not later and any(it.seq > cancel.done for it in messages):
                 self.broken.append(f"{cancel} says that it is done, and a rewind goes on")
 
