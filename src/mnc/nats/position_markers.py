@@ -357,10 +357,16 @@ def is_about(message: StreamMessage, namespace: Namespace) -> bool:
         return True
     if event.database not in {None, namespace.database or event.database}:
         return False
-    if event.collections:
-        return namespace.collection in event.collections
+    message_id = message.headers.get(_MESSAGE_ID, "").removeprefix("sha256:")
+    names = event.collections
+    if len(names) > 1 and message_id:
+        # Both collections of a rename have a message. The id of the target's ends with its name.
+        source, target = names
+        names = (target,) if ":" in message_id else (source,)
+    if names:
+        return namespace.collection in names
     # Each collection of a dropped database has such a message, with its name in the id.
-    _, _, name = message.headers.get(_MESSAGE_ID, "").partition(":")
+    _, _, name = message_id.partition(":")
     return name in {"", encode_name(namespace.collection), encode_name(str(namespace))}
 
 

@@ -153,6 +153,11 @@ _SEQUENCES = {
         *(Write("test", 0, 1), Start(), Sleep(35), Snapshot("users", None, 20), Slow(1.5)),
         *(Stop(), Start(), Write("users", 0, 1), Sleep(35), Kill()),
     ),
+    "only the target's message of a rename is stored, under a subject that fits the source": (
+        *(Write("test", 0), _PLAIN, Sleep(4), Pause("test"), Sleep(4), Stop()),
+        *(Start(subject=_BY_DATABASE, snapshots=False), Rename("test", "users"), Sleep(4), Stop()),
+        *(Start(subject=_BY_PARTITION, snapshots=False), Sleep(4)),
+    ),
     "a collection is forgotten": (
         *(*_BEGIN, Forget("users"), Write("users", 0, 30), _PLAIN, Sleep(9)),
     ),
