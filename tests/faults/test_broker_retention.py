@@ -33,7 +33,7 @@ def test_a_backlog_larger_than_the_size_limit_gets_through(deploy, start_own_nat
     limits = {"NATS_STREAM_MAX_AGE": "12s", "NATS_STREAM_MAX_BYTES": "1MiB"}
     deployment = deploy(nats_server=server, collections=["users"], make_stream=False, **limits)
     assert deployment.start_ready().terminate() == 0
-    deployment.db.users.insert_many([{"text": "x" * 10_000} for _ in range(120)])
+    deployment.db.users.insert_many([{"text": "x" * 100_000} for _ in range(15)])
     with LiveConsumer(server.url, deployment.stream) as consumer:
         deployment.start()
         report = consumer.report(deployment.oracle.committed(), timeout_s=120)
