@@ -78,9 +78,10 @@ def test_a_snapshot_can_be_watched_and_made_faster(deploy):
     )
     assert is_copying()
     done = deployment.run("snapshot", "users", "--documents-per-s", "0", "--wait")
-    assert (done.returncode, done.stdout) == (0, "users: published 501 documents\n")
+    # The document inserted meanwhile lies beyond the snapshot's end, and came as a change.
+    assert (done.returncode, done.stdout) == (0, "users: published 500 documents\n")
     reads = [it.subject for it in _stored(deployment) if ".read." in it.subject]
-    assert len(set(reads)) == len(reads) == 501
+    assert len(set(reads)) == len(reads) == 500
     done = deployment.run("snapshot", "users", "--where", '{"n": 1}', "--wait", "--json")
     assert json.loads(done.stdout) == {
         "collection": f"{deployment.database}.users",
