@@ -52,6 +52,7 @@ class FakeEvents:
 
     def __init__(self, **content):
         self._content = content
+        self.shows_documents = bool(content)
 
     def after(self, number):
         said = ["insert orders", "update stock", "update customers", "update stock", "delete carts"]
@@ -184,6 +185,21 @@ def test_a_cluster_shows_its_instances(open_tab):
         tab.sees("shop.users on mnc-1", within="tbody tr:last-child")
         tab.sees("paused", within="tbody tr:last-child .state")
         tab.sees("500 ms", within="tbody tr:last-child .lag")
+
+
+def test_streams_show_their_size_and_forecast(open_tab):
+    """One stream will soon be full, and the other reaches no limit."""
+    empty = {"payload_bytes": 0, "oldest_event_age_s": None, "full_in_s": None, "replicas": 1}
+    filling = {"payload_bytes": 2**29, "oldest_event_age_s": 3 * 86400, "full_in_s": 7200}
+    streams = [
+        {"stream": "cs", "bytes": 2**32, "replicas": 3, **filling},
+        {"stream": "audit", "bytes": 512, **empty},
+    ]
+    with serving(FakeProbes(lanes=[collection("shop.orders")], state={"streams": streams})) as url:
+        tab = open_tab(url)
+        tab.sees("cs 4 GiB, including 512 MiB of large payloads", within="#usage")
+        tab.sees("oldest event 3 days · full in 2 h at the current rate", within="#usage")
+        tab.sees("audit 512 B · no events · reaches no limit", within="#usage")
 
 
 def test_a_thousand_collections_can_be_searched(open_tab):
