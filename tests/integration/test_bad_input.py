@@ -51,7 +51,7 @@ def _refused(**settings):
 @pytest.mark.parametrize(
     ("setting", "value"),
     [
-        ("MONGO_URI", f"mongodb://user:{SECRET}@localhost/shop?w=-1"),
+        ("MONGO_URI", f"mongodb://user:{SECRET}@localhost/shop?tls=ture"),
         ("MONGO_URI", f"mongodb://user:{SECRET}@localhost/shop?tls=true&tlsCAFile=/not/there"),
         ("NATS_SERVER_URL", f"http://user:{SECRET}@localhost"),
         ("RAFT_ELECTION_TIMEOUT_S", "0.01"),

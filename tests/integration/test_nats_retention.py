@@ -115,7 +115,11 @@ def test_replicas_apply_to_each_stream_of_a_cluster(deploy, start_own_nats, tmp_
     _wait_for(deployment, after | {"movies": (3600, 60, 3), notices: (0, 16, 3)})
     connector.wait_ready(timeout_s=60)
     deployment.db.users.insert_one({"_id": "bob"})
-    wait_until(lambda: {"ada", "bob"} <= bucket_keys(cluster.url, "users"), what="both keys")
+    # Adding replicas can end the consumer that feeds the bucket. NATS notices that after 10 to
+    # 20 s, and waits up to 30 s for the new one.
+    wait_until(
+        lambda: {"ada", "bob"} <= bucket_keys(cluster.url, "users"), timeout_s=70, what="both keys"
+    )
 
 
 @pytest.mark.slow
@@ -218,9 +222,12 @@ def test_everybody_is_told_before_the_stream_is_full(deploy, start_own_nats):
     assert "MiB of large payloads; the oldest event is" in checked.text("NATS", "usage")
 
     notices = f"{deployment.stream}_notices"
-    (message,) = wait_until(
-        lambda: read_messages(deployment.nats_url, notices), timeout_s=60, what="the notice"
+    wait_until(
+        lambda: _info(deployment, notices).get("state", {}).get("messages"),
+        timeout_s=60,
+        what="the notice",
     )
+    (message,) = read_messages(deployment.nats_url, notices)
     assert message.subject == f"{notices}.{deployment.stream}.retention"
     notice = json.loads(message.payload)
     assert (notice["event"], notice["stream"]) == ("stream_filling", deployment.stream)

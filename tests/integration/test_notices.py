@@ -50,7 +50,9 @@ def test_a_cluster_tells_once(deploy, start_own_nats, tmp_path, chat):
     )
 
     def told():
+        """Return the notices about collections. The full stream has a notice of its own."""
         found = [json.loads(it.payload) for it in read_messages(server.url, "cs_notices")]
+        found = [it for it in found if it["event"] != "stream_filling"]
         return [(it["event"], it["collection"].partition(".")[2]) for it in found]
 
     def failing():
@@ -79,7 +81,7 @@ def test_a_cluster_tells_once(deploy, start_own_nats, tmp_path, chat):
         cluster.kill(failing()[0])
         wait_until(failing, timeout_s=60, what="another owner")
         time.sleep(_TOLD_AGAIN_S)
-        assert "maximum bytes" in texts[-1]
+        assert any("maximum bytes" in text for text in texts)
         assert all(texts)
         ask_jetstream(server.url, "STREAM.UPDATE.cs", config)
         wait_until(lambda: ("recovered", "movies") in told(), timeout_s=150, what="its recovery")
