@@ -40,8 +40,8 @@ Invariants
    the same fence, one succeeds, and the other has to read the position again. Raft only decides
    who *should* write, by an *epoch* that grows with each new owner; safety doesn't depend on it.
 3. **No guessing.** Before its first batch, and after any batch without an acknowledgement, a
-   publisher replaces the marker and then reads the position (`fence.count_stored`). A batch that
-   is still on its way can't be stored after that.
+   publisher replaces the marker, even if the start has left it unchanged, and then reads the
+   position. A batch that is still on its way can't be stored after that (see `fence`).
 4. **The checkpoint follows the stream.** A position is saved only after the stream acknowledged
    every event up to it. The checkpoint may lag by any amount, and is ahead only by a quiet
    interval. If it is ahead by more, the stream lost acknowledged messages (`resume.reconcile`).
@@ -55,8 +55,9 @@ Only records that mnc recognises as its own take part. Messages of other applica
 collection's subjects, and their fields in a checkpoint, are ignored. A damaged record of mnc stops
 the collection, and is reported by name.
 
-The only gaps are those that an operator permits: a position that the oplog has lost is replaced if
-MONGO_ON_HISTORY_LOST or MONGO_SNAPSHOT says so, and a forgotten collection begins anew.
+The only gaps are those that an operator causes: a position that the oplog has lost is replaced if
+MONGO_ON_HISTORY_LOST or MONGO_SNAPSHOT says so, a forgotten collection begins anew, and the events
+of a purged or replaced stream aren't published again.
 
 A crash at each step
 --------------------
@@ -87,12 +88,16 @@ When a server loses data
 | the checkpoints were dropped | the marker names another checkpoint collection | at the marker |
 | one checkpoint was deleted | the marker names this checkpoint collection | as a new collection |
 
-After a restore, the checkpoint is moved back, and the lost events are read from the oplog and
-published again, so the restored stream has each of them once. If the oplog no longer reaches back
-that far, the lane stops with an error, unless the settings permit a gap. A lost snapshot is taken
-again, a lost rewind is reported, and a key-value bucket is rebuilt. A consumer that had read the
-lost messages sees them a second time. A running lane notices the loss because its fence no longer
-matches, or when it checks its marker after an interruption, and then starts again.
+"Older" means stored before the checkpoint's last change. So a restore from the backup of an empty
+stream can't be told from a purge, and the lost events aren't published again.
+
+After any other restore, the checkpoint is moved back, and the lost events are read from the oplog
+and published again, so the restored stream has each of them once. If the oplog no longer reaches
+back that far, the lane stops with an error, unless the settings permit a gap. A lost snapshot is
+taken again if it was of all documents or is in progress, the loss of a rewind in progress is
+reported, and a key-value bucket is rebuilt. A consumer that had read the lost messages sees them a
+second time. A running lane notices the loss because its fence no longer matches, or when it checks
+its marker after an interruption, and then starts again.
 
 Two kinds of streams can't keep a marker. Without atomic batches, the collection's last event is the
 position and the fence. In a work queue, consumers may remove the marker, and JetStream's duplicate

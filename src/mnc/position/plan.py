@@ -34,6 +34,7 @@ class ResetCheckpoint:
     Only this write and `BeginAnew` move a checkpoint back. Without it, no later progress could be
     saved until the lane had caught up, and the stream may reuse the checkpoint's sequence number
     for another marker. After a crash before this write, the next start finds the same loss.
+    After a crash behind it, `to.generation` still tells the next start to rebuild the bucket.
     """
 
     to: LaneProgress
@@ -108,8 +109,8 @@ class ConfirmNoInterruption:
 class ConfirmNotReleased:
     """The checkpoint still exists with this `found_after`, and isn't obsolete.
 
-    A first marker has no fence. While this instance stalled, another one may have published the
-    collection and released it, after which there is no marker either.
+    The fence of a first marker only demands that there is no marker. While this instance stalled,
+    another one may have published the collection and released it, which removes the marker again.
     """
 
     found_after: ResumeToken | None

@@ -130,8 +130,8 @@ def _moves(position, *reports, answered=None):
     return [*reports, *steps], run
 
 
-def _resets(checkpoint, position, *reports, fence=_FENCE, is_first=False):
-    reset = ResetCheckpoint(_progress(position, fence), checkpoint, is_first)
+def _resets(checkpoint, position, *reports, fence=_FENCE, is_first=False, generation=None):
+    reset = ResetCheckpoint(_progress(position, fence, generation), checkpoint, is_first)
     return [SuspectDataLoss(), *reports, reset], ReadAgain()
 
 
@@ -473,6 +473,11 @@ _LOST_HISTORY = {
     ),
 }
 
+_REBUILT = BucketGeneration("digest", 77, "new")
+_RESTORED = _stream(_at(5), generation=_GENERATION)
+_AHEAD = _saved(_at(9), generation=_GENERATION)
+_RESET = _saved(_at(5), stream_seq=_FENCE, generation=_REBUILT)
+
 _BUCKETS = {
     "a bucket keeps its generation": _Row(
         Stored(_stream(_at(5), generation=_GENERATION), _saved(_at(5))),
@@ -492,10 +497,28 @@ _BUCKETS = {
         {"bucket_digest": "changed"},
     ),
     "lost messages begin a generation": _Row(
-        Stored(_stream(_at(5), generation=_GENERATION), _saved(_at(5))),
-        _marks(_at(5), generation=BucketGeneration("digest", 77, "new")),
+        Stored(_RESTORED, _AHEAD),
+        _resets(_AHEAD, _at(5), generation=_REBUILT),
         _NEW_GENERATION,
-        _BUCKET | {"follows_data_loss": True},
+        _BUCKET,
+    ),
+    "that generation survives a crash after the reset": _Row(
+        Stored(_RESTORED, _RESET), _marks(_at(5), generation=_REBUILT), policy=_BUCKET
+    ),
+    "that generation survives a renewed fence": _Row(
+        Stored(_RESTORED, replace(_RESET, stream_seq=_FENCE - 1)),
+        _marks(_at(5), generation=_REBUILT),
+        policy=_BUCKET | {"follows_data_loss": True},
+    ),
+    "that generation survives a pause": _Row(
+        Stored(_RESTORED, _RESET, Requests(pause="pause")),
+        _pauses(_at(5), generation=_REBUILT),
+        policy=_BUCKET,
+    ),
+    "a lagging checkpoint doesn't bring its generation back": _Row(
+        Stored(_stream(_at(5), generation=_REBUILT), _saved(_at(5), generation=_GENERATION)),
+        _continues(_at(5), generation=_REBUILT),
+        policy=_BUCKET,
     ),
     "a pause keeps the generation": _Row(
         Stored(_stream(_at(5), generation=_GENERATION), _saved(_at(5)), Requests(pause="pause")),
