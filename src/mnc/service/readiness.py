@@ -50,13 +50,11 @@ class ServiceProbes:
     def __post_init__(self) -> None:
         self.metrics = self.telemetries.metrics.exposition
         self._started_at = time.time()
-        self._begins_until = trio.current_time() + 1
-        """Until then, a health check waits for all collections to begin. A client that writes as
-        soon as the servers are healthy expects these changes in the stream."""
+        self._created_at = trio.current_time()
         self._dead_letters = CachedAnswer(self._count_dead_letters)
         self.checks: Mapping[str, Callable[[], Awaitable[None]]] = {
             "nats": self._check_streams,
-            "mongo": self.mongo.check,
+            "mongo": self._check_mongo,
         }
         """The health check of each server by its name, in the order of `/health`.
 
@@ -66,14 +64,27 @@ class ServiceProbes:
 
     async def _check_streams(self) -> None:
         """Raise SinkError if a stream can't be reached or has no leader."""
-        with trio.move_on_at(self._begins_until):
-            # Not an event: this is for a second alone.
+        await self._wait_until_begun(within_s=1)  # less than a check may take: MongoDB may be down
+        for stream in self.streams.values():
+            await stream.check()
+
+    async def _check_mongo(self) -> None:
+        """Raise SourceError if MongoDB can't be reached."""
+        await self.mongo.check()
+        if self.session.last_error is None:
+            await self._wait_until_begun(within_s=5)
+
+    async def _wait_until_begun(self, *, within_s: float) -> None:
+        """Wait for all collections to begin, but only in the first `within_s` of this process.
+
+        A client that writes as soon as the servers are healthy expects these changes in the stream.
+        """
+        with trio.move_on_at(self._created_at + within_s):
+            # Polling is simpler than an event, and ends after a few seconds.
             while any(  # noqa: ASYNC110
                 it.began is None and it.state == Starting() for it in self.lanes.current()
             ):
                 await trio.sleep(0.02)
-        for stream in self.streams.values():
-            await stream.check()
 
     def readiness(self) -> Sequence[str]:
         """Return why this instance isn't ready, one sentence for each reason."""
