@@ -1,4 +1,4 @@
-"""`mnc forget` lets a collection begin anew while the connector runs, and keeps its events."""
+"""`mnc forget` lets a collection start over while the connector runs, and keeps its events."""
 
 import json
 import time
@@ -18,7 +18,7 @@ def _wait_for_inserts(deployment, *ids):
 
 
 @pytest.mark.slow
-def test_a_paused_collection_begins_anew_after_confirmation(deploy):
+def test_a_paused_collection_starts_over_after_confirmation(deploy):
     """The command says what is lost first, and without a confirmation nothing happens."""
     deployment = deploy(collections=["users"])
     deployment.start_ready()
@@ -62,7 +62,7 @@ def test_a_position_in_the_future_is_given_up_for_good(deploy):
 
 
 @pytest.mark.slow
-def test_a_removed_collection_begins_anew_when_it_is_watched_again(deploy):
+def test_a_removed_collection_starts_over_when_it_is_watched_again(deploy):
     """Otherwise it would publish all changes since it was removed, or stop at the oplog's end."""
     deployment = deploy(collections=["users"])
     assert deployment.start_ready().terminate() == 0

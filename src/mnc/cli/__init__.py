@@ -29,7 +29,7 @@ _COMMANDS = {
     "rewind": "Publish earlier changes of collections again.",
     "pause": "Stop collections until they are resumed.",
     "resume": "Let paused collections continue.",
-    "forget": "Give up the position of collections, and begin anew.",
+    "forget": "Give up the position of collections, and start over.",
     "verify": "Compare the stream with the collections.",
     "dead-letters": "List and remove the events that could not be published.",
 }

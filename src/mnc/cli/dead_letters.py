@@ -126,7 +126,7 @@ def retry(
     wanted = [it for it in found if is_all or it.stream_seq in named]
     if missing := named - {it.stream_seq for it in wanted}:
         raise SinkRefusedError(
-            f"message {min(missing)} is no dead letter", remedy="`mnc dead-letters` lists them"
+            f"message {min(missing)} is not a dead letter", remedy="`mnc dead-letters` lists them"
         )
     if not wanted:
         shared.tell("there are no dead letters")
@@ -202,7 +202,7 @@ async def _discard(
             message = await lookup.at(stream_seq)
             if message is None or not message.subject.startswith(beginning):
                 raise SinkRefusedError(
-                    f"nothing was removed: message {stream_seq} of {api.stream} is no dead letter",
+                    f"nothing was removed: message {stream_seq} is not a dead letter",
                     remedy="`mnc dead-letters` lists them",
                 )
         for stream_seq in wanted:

@@ -43,7 +43,7 @@ def forget(
     published events stay in the stream. The command says what will be lost, and asks first.
 
     A running connector carries this out within seconds. A collection that no connector watches now
-    begins anew when one next does.
+    starts over when one next does.
     """
     settings = command_settings()
     home = settings.mongo_database
@@ -61,7 +61,7 @@ def forget(
         else:
             print_line(f"{name}: {outcome}")
         if name in pending and not no_wait:
-            tell(f"{name} begins anew as soon as `mnc serve` watches it; the request is stored")
+            tell(f"{name} starts over as soon as `mnc serve` watches it; the request is stored")
 
 
 def _confirm() -> None:

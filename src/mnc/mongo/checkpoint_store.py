@@ -321,7 +321,7 @@ class MongoCheckpointStore:
         update = {"$set": self._signed(fields_of(progress, is_first=is_first))}
         await self._apply(UpdateOne({"_id": self._key(namespace), **unchanged}, update))
 
-    async def begin_anew(
+    async def start_over(
         self, namespace: Namespace, progress: LaneProgress, *, request: int
     ) -> None:
         """Replace a checkpoint by a first one, and remove the `request` to forget the collection.

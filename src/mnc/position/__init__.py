@@ -56,7 +56,7 @@ collection's subjects, and their fields in a checkpoint, are ignored. A damaged 
 the collection, and is reported by name.
 
 The only gaps are those that an operator causes: a position that the oplog has lost is replaced if
-MONGO_ON_HISTORY_LOST or MONGO_SNAPSHOT says so, a forgotten collection begins anew, and the events
+MONGO_ON_HISTORY_LOST or MONGO_SNAPSHOT says so, a forgotten collection starts over, and the events
 of a purged or replaced stream aren't published again.
 
 A crash at each step

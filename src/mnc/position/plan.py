@@ -31,7 +31,7 @@ class CreateCheckpoint:
 class ResetCheckpoint:
     """Move the checkpoint back to what the stream has, unless it has changed meanwhile.
 
-    Only this write and `BeginAnew` move a checkpoint back. Without it, no later progress could be
+    Only this write and `StartOver` move a checkpoint back. Without it, no later progress could be
     saved until the lane had caught up, and the stream may reuse the checkpoint's sequence number
     for another marker. After a crash before this write, the next start finds the same loss.
     After a crash behind it, `to.generation` still tells the next start to rebuild the bucket.
@@ -72,7 +72,7 @@ class SaveCheckpoint:
 
 
 @dataclass(frozen=True)
-class BeginAnew:
+class StartOver:
     """Let the checkpoint begin at this marker, and remove the request to forget, in one write.
 
     After a crash before it, the next start forgets the collection once more. No event is published
@@ -163,7 +163,7 @@ Step = (
     | ResetCheckpoint
     | WriteMarker
     | SaveCheckpoint
-    | BeginAnew
+    | StartOver
     | FinishRequests
     | ConfirmNoInterruption
     | ConfirmNotReleased

@@ -32,7 +32,6 @@ from mnc.position.model import (
     StreamPosition,
 )
 from mnc.position.plan import (
-    BeginAnew,
     ConfirmNoInterruption,
     ConfirmNoLaterEvent,
     ConfirmNotReleased,
@@ -46,6 +45,7 @@ from mnc.position.plan import (
     ResetCheckpoint,
     Run,
     SaveCheckpoint,
+    StartOver,
     SuspectDataLoss,
     WriteMarker,
 )
@@ -557,7 +557,7 @@ _EARLIER_RELEASES = {
 def _forgets(position, **fields):
     marker = _marker(position, **fields)
     write = WriteMarker(marker, _FENCE, supersedes_events=True)
-    return [ConfirmNoInterruption(), write, BeginAnew(marker, 100)], ReadAgain()
+    return [ConfirmNoInterruption(), write, StartOver(marker, 100)], ReadAgain()
 
 
 _FORGET = Requests(forget=100)
