@@ -454,9 +454,7 @@ def _image_missing(text: str, code: int | None) -> errors.ImageMissingError:
 
 def foreign_index_in(failure: Mapping[str, object]) -> str | None:
     """Return the unique index that has rejected a write, unless that is the index of `_id`."""
-    found = re.search(
-        r"^E11000 .*? index: (.+?) (?:collation:|dup key)", str(failure.get("errmsg"))
-    )
+    found = re.search(r"E11000 .*? index: (.+?) (?:collation:|dup key)", str(failure.get("errmsg")))
     return None if found is None or found[1] == "_id_" else found[1]
 
 
