@@ -127,7 +127,7 @@ async def last_positions(
     The marker keeps its name if MONGO_URI names another database than before, after which the
     collection has another name. With another template of subjects, the last event has another form.
     The marker before it says which, unless that is the common form. `earlier` has the filters for
-    such events that are known in case the stream has forgotten the marker. A caller that reads
+    such events that are known in case the stream has lost the marker. A caller that reads
     positions repeatedly passes its `lookup`.
     """
     namespace = Namespace.of(collection, home=subjects.template_of(collection).home)
