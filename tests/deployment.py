@@ -86,7 +86,7 @@ class Deployment:
         names = collections or self.collections
         return Writer(self.mongo_uri, self.database, names, seed=seed, pause_s=pause_s)
 
-    def token_document(self, collection):
+    def checkpoint_document(self, collection):
         return self.db[TOKENS].find_one(
             {"_id.database": self.database, "_id.collection": collection}
         )
@@ -119,7 +119,7 @@ class Deployment:
         assert report.expected in (range(events, events + 1) if isinstance(events, int) else events)
         assert self.oracle.count_dead_letters() == dead_letters
         for collection in self.collections:
-            marker, document = self.marker_token(collection), self.token_document(collection)
+            marker, document = self.marker_token(collection), self.checkpoint_document(collection)
             assert marker is None or ResumeToken(document["token"]) >= ResumeToken(marker)
 
     def _have_lanes(self, running):

@@ -98,7 +98,7 @@ async def test_a_checkpoint_reads_as_it_was_saved(stores, position):
     assert loaded.position.known_event == position.known_event
 
 
-async def test_large_numbers_of_a_token_document_fit_into_a_marker(mongo_store):
+async def test_large_numbers_of_a_checkpoint_document_fit_into_a_marker(mongo_store):
     """MongoDB's driver returns them as objects of its own class."""
     token = ResumeToken("82" + "0" * 16 + "2B")
     position = Position(token=token)

@@ -12,7 +12,7 @@ from tests.publishers import publisher_of
 from tests.soak import SOAK
 from trio_util import run_and_cancelling
 
-from mnc.errors import BrokenOffError, FenceLostError, SinkError, StreamFullError
+from mnc.errors import FenceLostError, PartialWriteError, SinkError, StreamFullError
 
 _EVENTS = 400
 
@@ -57,7 +57,7 @@ async def test_a_chain_breaks_where_an_event_is_refused(jetstream):
     """The events before it are stored. The next batch is atomic, and its error names the cause."""
     port = jetstream.port
     await jetstream.limit(2)
-    with pytest.raises(BrokenOffError):
+    with pytest.raises(PartialWriteError):
         await port.publish(batch_of(jetstream, 1, 2, 3, 4))
     assert await numbers_of(jetstream) == [1, 2]
     assert (await port.read_position("users")).progress == reached_at(2, 0)
@@ -71,7 +71,7 @@ async def test_nothing_of_a_chain_is_stored_after_a_gap(jetstream):
     await jetstream.amend({"max_msgs_per_subject": 1, "discard_new_per_subject": True})
     batch = batch_of(jetstream, 1, 2, 3)
     first, second, third = batch.events
-    with pytest.raises(BrokenOffError):
+    with pytest.raises(PartialWriteError):
         await port.publish(
             replace(batch, events=(first, second._replace(subject=first.subject), third))
         )

@@ -76,7 +76,7 @@ async def test_a_cancelled_call_stores_the_record_or_not(registers, steps):
     assert await registers.register().read() == stored
 
 
-async def test_a_record_is_stored_beside_the_token_documents(
+async def test_a_record_is_stored_beside_the_checkpoint_collection(
     mongo_register, mongo_store, mongo_client, database
 ):
     """They share a collection, and neither is taken for the other."""
@@ -91,7 +91,7 @@ async def test_a_record_is_stored_beside_the_token_documents(
     assert found == [{"stream": "cs", "database": "test", "collection": "users"}]
 
 
-async def test_the_newest_epoch_of_the_token_documents_is_found(mongo_register, mongo_store):
+async def test_the_newest_epoch_of_the_checkpoint_collection_is_found(mongo_register, mongo_store):
     """The group record has no epoch, and the collection may be empty."""
     register = mongo_register.register()
     assert await register.newest_epoch() == SINGLE_INSTANCE

@@ -10,7 +10,7 @@ from tests.contract.streams import JetStreamHarness
 from tests.publishers import publisher_of
 from tests.servers import login, reload
 
-from mnc.errors import BrokenOffError, OutcomeUnknownError, PayloadTooLargeError
+from mnc.errors import OutcomeUnknownError, PartialWriteError, PayloadTooLargeError
 
 
 def _account(max_payload):
@@ -65,7 +65,7 @@ async def test_a_limit_that_was_lowered_ends_the_connection_once(
     harness = JetStreamHarness(await connect(url, stream_name), url=url, name=stream_name)
     await harness.port.ensure()
     await trio.to_thread.run_sync(reload, server, _account("100KB"))
-    with pytest.raises((OutcomeUnknownError, BrokenOffError)):
+    with pytest.raises((OutcomeUnknownError, PartialWriteError)):
         await harness.port.publish(_large(harness))
     await harness.port.wait_connected()
     with pytest.raises(PayloadTooLargeError, match="max_payload"):

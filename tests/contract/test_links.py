@@ -9,7 +9,7 @@ import trio
 from tests.contract.batches import batch_of, mark_of, reached_at
 from tests.jetstream import read_messages
 
-from mnc.errors import BrokenOffError, PayloadTooLargeError
+from mnc.errors import PartialWriteError, PayloadTooLargeError
 from mnc.nats import links
 
 
@@ -50,7 +50,7 @@ async def test_links_continue_after_a_broken_chain(jetstream):
     await port.ensure()
     await port.read_position("users")
     await jetstream.limit(2)
-    with pytest.raises(BrokenOffError):
+    with pytest.raises(PartialWriteError):
         await port.publish(batch_of(jetstream, 1, 2, 3))
     await jetstream.limit(-1)
     await port.recheck_position("users")

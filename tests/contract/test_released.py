@@ -49,7 +49,7 @@ def _assert_same(position, stored):
         assert snapshot.after == stored["snapshot"]["after"]
 
 
-async def test_token_documents_are_read(connection):
+async def test_checkpoints_are_read(connection):
     """Each collection goes on where its document says."""
     store = MongoCheckpointStore(connection, collection=_TOKENS, stream_of=lambda _: "cs")
     for document in _DOCUMENTS:

@@ -133,7 +133,7 @@ async def test_a_pause_lasts_until_it_is_lifted(store, requests, users):
     assert (await requests.state(users)).is_running
 
 
-async def test_a_pause_outlives_its_token_document(store, users):
+async def test_a_pause_outlives_its_checkpoint_document(store, users):
     """Which is made again after the database was dropped, perhaps by somebody else."""
     for _ in range(2):
         await store.create(users, checkpoint(1, stream_seq=0), is_paused=True)

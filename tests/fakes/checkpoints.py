@@ -108,7 +108,7 @@ class FakeCheckpointStore:
         return found if found and (after is None or after < found.token) else None
 
     async def searched_until(self, namespace):
-        """Know of no glob; tests of changed globs use the real store on `FakeTokenDocuments`."""
+        """Return None; tests of changed globs use the real store on `FakeCheckpointCollection`."""
 
     async def note_search(self, discovery, selection):
         """See `searched_until`."""
@@ -129,7 +129,7 @@ class FakeCheckpointStore:
         return dict.fromkeys(await self.watched(database))
 
     async def load_release(self, discovery):
-        """Have no release record; tests of releases use the real store on `FakeTokenDocuments`."""
+        """Return None; tests of releases use the real store on `FakeCheckpointCollection`."""
 
     async def check_removal(self):
         """Refuse it, so that nothing is released."""

@@ -198,8 +198,8 @@ class FakeStream:
 
     # --- what a test does and sees ---------------------------------------------------------------
 
-    def doubt(self):
-        """See `JetStream.doubt`."""
+    def suspect_data_loss(self):
+        """See `JetStream.suspect_data_loss`."""
         self.interrupted_at = trio.current_time()
 
     @property
@@ -351,7 +351,7 @@ class FakeStream:
             self._append(event.subject, batch.collection, event)
             self._stored_at[event.message_id] = at
         if breaks_after is not None:
-            raise errors.BrokenOffError("the batch broke off")
+            raise errors.PartialWriteError("the batch broke off")
         stream_seq = StreamSeq(self._last_seq + 1)
         position = StreamPosition.at(read_marker(write_marker(batch.marker)), stream_seq)
         subject, payload = written

@@ -123,5 +123,5 @@ def test_documents_with_ids_of_megabytes_arrive_once(deploy, start_own_nats, see
         connector = deployment.start()
         collection.delete_many({})
     deployment.finish(range(3 * rounds, 6 * rounds))
-    document = deployment.token_document(deployment.collections[0])
+    document = deployment.checkpoint_document(deployment.collections[0])
     assert len(document["token"]) <= 513

@@ -19,7 +19,7 @@ def test_sigterm_in_a_backlog_drains_what_was_captured(deploy):
     stored = len(deployment.oracle.messages())
     assert 0 < stored < BACKLOG, "it didn't end in the middle"
     for name in deployment.collections:
-        document = deployment.token_document(name)
+        document = deployment.checkpoint_document(name)
         # Further on for the same marker, where a collection had nothing to store.
         assert document["token"] >= deployment.marker_token(name)
     deployment.start()

@@ -22,7 +22,7 @@ _ATLAS_ERROR = 8000
 _OLD_TOKEN = "8200000001000000012B0229296E04"  # noqa: S105 - a resume token of the year 1970
 
 
-def _token_document(settings, collection, *, token):
+def _checkpoint_document(settings, collection, *, token):
     name = settings["NATS_STREAM_NAME"]
     return {
         "_id": {"stream": name, "database": name, "collection": collection},
@@ -64,7 +64,7 @@ def test_thousands_of_collections_are_checked(settings, count):
     names = [f"c{number}" for number in range(count)]
     with MongoClient(settings["MONGO_URI"]) as client:
         tokens = client.get_default_database()["cs_resume_tokens"]
-        tokens.insert_many(_token_document(settings, name, token=_OLD_TOKEN) for name in names)
+        tokens.insert_many(_checkpoint_document(settings, name, token=_OLD_TOKEN) for name in names)
     create_stream(url, stream, subjects=[f"{stream}.>"])
     try:
         checked = run_check({**settings, "MONGO_WATCH_COLLECTIONS": ",".join(names)}, "--json")
@@ -98,7 +98,7 @@ def test_a_lost_position_is_a_problem(settings):
     with MongoClient(settings["MONGO_URI"]) as client:
         database = client.get_default_database()
         database["cs_resume_tokens"].insert_one(
-            _token_document(settings, "users", token=_OLD_TOKEN)
+            _checkpoint_document(settings, "users", token=_OLD_TOKEN)
         )
     checked = run_check(settings, "--json")
     assert checked.code == 1

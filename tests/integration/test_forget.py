@@ -31,7 +31,7 @@ def test_a_paused_collection_starts_over_after_confirmation(deploy):
     assert refused.returncode == 1
     assert "will be lost" in refused.stderr
     assert "its pause will end" in refused.stderr
-    assert "paused" in deployment.token_document("users")
+    assert "paused" in deployment.checkpoint_document("users")
     assert "has no checkpoint" in deployment.run("forget", "usres", "--yes").stderr
 
     assert deployment.run("forget", "users", "--yes").stdout == "users: forgotten\n"

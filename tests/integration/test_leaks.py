@@ -52,7 +52,7 @@ def test_a_denied_event_is_reported_without_its_values(deploy, start_own_nats, t
         **_SECRETS,
     )
     connector = deployment.start()
-    wait_until(lambda: deployment.token_document("users"), what="the first position")
+    wait_until(lambda: deployment.checkpoint_document("users"), what="the first position")
     deployment.db.users.insert_one(_DOCUMENT)
     connector.wait_not_ready(f"NATS denies publishing to {deployment.stream}.{denied}")
     _ask_everything(connector)

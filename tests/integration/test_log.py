@@ -1,6 +1,6 @@
 """The log of `mnc serve`: what a lane says has its collection, and no line has a document."""
 
-from tests.faults.test_token_writes import failing_token_writes
+from tests.faults.test_checkpoint_writes import failing_checkpoint_writes
 
 _DOCUMENT = "of-the-document"
 _OVER_MAX_PAYLOAD = 1_100_000
@@ -12,7 +12,7 @@ def test_no_document_and_no_token_is_logged(deploy):
     deployment = deploy(NATS_OVERSIZE="deadletter", LOG_LEVEL="debug", CHECKPOINT_INTERVAL_S="0.1")
     connector = deployment.start_ready()
     users = deployment.db["users"]
-    with failing_token_writes(deployment):
+    with failing_checkpoint_writes(deployment):
         users.insert_one({"_id": f"id-{_DOCUMENT}", "field": _DOCUMENT})
         users.insert_one({"_id": f"large-{_DOCUMENT}", "large": "x" * _OVER_MAX_PAYLOAD})
         connector.wait_for_log("checkpoint.failing")

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 from tests.deployment import TOKENS
-from tests.faults.test_token_writes import OUT_OF_DISK_SPACE
+from tests.faults.test_checkpoint_writes import OUT_OF_DISK_SPACE
 from tests.jetstream import change_stream, read_messages
 from tests.servers import failing
 from tests.waiting import wait_until

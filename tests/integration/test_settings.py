@@ -174,7 +174,7 @@ def test_the_process_listens_and_logs_as_configured(deploy):
         _, port = reserved.getsockname()
         connector = deployment.start(HTTP_HOST="127.0.0.2", HTTP_PORT=str(port))
         wait_until(lambda: f"0200007F:{port:04X}" in listening(), what="the HTTP server")
-    wait_until(lambda: deployment.token_document("users"), what="the first checkpoint")
+    wait_until(lambda: deployment.checkpoint_document("users"), what="the first checkpoint")
     assert connector.terminate() == 0
     assert "settings.unknown_variable" in connector.said()
     assert "service.started" not in connector.said()

@@ -266,11 +266,11 @@ class Process:
     async def ask(self, collection, **requests):
         """Request something as an operator does, and let the process notice it."""
         self._world.store.ask(collection, **requests)
-        await self.heed_requests()
+        await self.apply_requests()
 
-    async def heed_requests(self):
+    async def apply_requests(self):
         """Notice what operators ask; return the paused collections."""
-        return self.supervisor.heed(await self._world.store.all_requests())
+        return self.supervisor.apply_requests(await self._world.store.all_requests())
 
     def stop(self):
         self.supervisor.stop()

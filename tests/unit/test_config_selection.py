@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mnc.config import find_doubts, load_settings, suspicious_entries
+from mnc.config import find_setting_warnings, load_settings, suspicious_entries
 from mnc.config.collection import check_stream
 from mnc.config.selection import (
     Selection,
@@ -257,18 +257,18 @@ def test_a_suspicion_is_not_sure_without_a_matching_collection():
 _ENVIRON = {"MONGO_URI": "mongodb://host/shop?replicaSet=rs0"}
 
 
-def _doubts(tmp_path, text, **environ):
+def _warnings(tmp_path, text, **environ):
     path = tmp_path / "mnc.toml"
     path.write_text(text)
     environ = {**_ENVIRON, "MNC_CONFIG": str(path), **environ}
-    return [(it.kind, it.problem) for it in find_doubts(environ, load_settings(environ))]
+    return [(it.kind, it.problem) for it in find_setting_warnings(environ, load_settings(environ))]
 
 
 def test_a_key_of_the_file_that_the_environment_overrides_is_named(tmp_path):
     """A variable from an earlier try would win in silence."""
     text = 'mongo_watch_collections = "orders"\nnats_stream_name = "cs"\n'
-    assert _doubts(tmp_path, text) == []
-    (found,) = _doubts(tmp_path, text, MONGO_WATCH_COLLECTIONS="users")
+    assert _warnings(tmp_path, text) == []
+    (found,) = _warnings(tmp_path, text, MONGO_WATCH_COLLECTIONS="users")
     assert found[0] == "overridden"
     assert "mongo_watch_collections" in found[1]
 
@@ -277,7 +277,7 @@ def test_a_key_of_the_file_that_the_environment_overrides_is_named(tmp_path):
 def test_a_section_that_matches_nothing_watched_is_named(tmp_path, match, is_used):
     """It may hide a field, which would be published otherwise."""
     text = f'mongo_watch_collections = "tenant_*.users"\n[[collections]]\nmatch = "{match}"\n'
-    assert [kind for kind, _ in _doubts(tmp_path, text)] == ([] if is_used else ["section"])
+    assert [kind for kind, _ in _warnings(tmp_path, text)] == ([] if is_used else ["section"])
 
 
 @pytest.mark.parametrize(

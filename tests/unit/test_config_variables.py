@@ -5,7 +5,7 @@ import os
 import pytest
 
 from mnc.cli.shared import command_settings, nats_settings
-from mnc.config import find_doubts, load_settings, setting_descriptions
+from mnc.config import find_setting_warnings, load_settings, setting_descriptions
 from mnc.errors import ConfigError
 
 _SECRET = "a-secret-of-16-characters"  # noqa: S105 - for tests
@@ -25,7 +25,7 @@ def environ_with(tmp_path):
 
 
 def _warnings(environ):
-    return [it.problem for it in find_doubts(environ, load_settings(environ))]
+    return [it.problem for it in find_setting_warnings(environ, load_settings(environ))]
 
 
 def test_variables_are_replaced_in_strings_arrays_and_sections(environ_with):

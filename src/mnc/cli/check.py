@@ -19,7 +19,7 @@ from mnc.cli.output import print_json, print_row
 from mnc.cli.shared import SETTINGS_HELP, command_settings, hidden_fields, timeout_option
 from mnc.cluster.messages import Stamp, scope
 from mnc.cluster.transport import check_instances
-from mnc.config import Settings, find_doubts, settings_in_force
+from mnc.config import Settings, find_setting_warnings, settings_in_force
 from mnc.errors import CheckpointError, MncError, Recovery, SinkError, SinkRefusedError, SourceError
 from mnc.finding import Check, Finding, Level, format_databases, format_duration, format_names
 from mnc.json_text import to_indented_json
@@ -237,5 +237,5 @@ def _settings_findings(settings: Settings) -> Iterator[Finding]:
     if from_context := [it for it in settings_in_force(os.environ) if it.source == "NATS context"]:
         names = format_names([it.name for it in from_context])
         yield Check("settings", "context").ok(f"{names} from {from_context[0].path}")
-    for doubt in find_doubts(os.environ, settings):
-        yield Check("settings", doubt.kind).warning(doubt.problem, doubt.remedy)
+    for warning in find_setting_warnings(os.environ, settings):
+        yield Check("settings", warning.kind).warning(warning.problem, warning.remedy)

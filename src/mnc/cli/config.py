@@ -13,7 +13,7 @@ from rich.text import Text
 from mnc.cli.output import print_json, print_row
 from mnc.cli.shared import SETTINGS_HELP, tell, watched
 from mnc.config import NO_PIPELINE, CollectionSettings, toml_schema
-from mnc.config.load import SettingInForce, find_doubts, load_settings, settings_in_force
+from mnc.config.load import SettingInForce, find_setting_warnings, load_settings, settings_in_force
 from mnc.json_text import to_indented_json
 from mnc.model import DOCUMENT_OPERATIONS
 from mnc.quoting import printable
@@ -50,8 +50,8 @@ def config(*, as_json: bool, schema: bool, events: str | None) -> None:
         print_json(json.dumps(event_schema(settings.for_collection(key)), indent=2))
         return
     in_force = settings_in_force(os.environ)
-    for doubt in find_doubts(os.environ, load_settings(os.environ)):
-        tell(f"{doubt.problem}; {doubt.remedy}")
+    for warning in find_setting_warnings(os.environ, load_settings(os.environ)):
+        tell(f"{warning.problem}; {warning.remedy}")
     if as_json:
         print_json(to_indented_json({"settings": [asdict(setting) for setting in in_force]}))
     elif sys.stdout.isatty():

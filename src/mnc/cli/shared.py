@@ -42,8 +42,8 @@ def tell(text: str) -> None:
 def command_settings(load: Callable[[Mapping[str, str]], Settings] = load_settings) -> Settings:
     """Read the settings of a command that tells itself what its clients would log."""
     settings = load(os.environ)
-    for doubt in find_placeholders(os.environ):
-        tell(f"{doubt.problem}; {doubt.remedy}")
+    for warning in find_placeholders(os.environ):
+        tell(f"{warning.problem}; {warning.remedy}")
     configure_logging("error", "auto")
     return settings
 

@@ -3,7 +3,7 @@
 from mnc.config.aggregation_pipeline import NO_PIPELINE, parse_query, pipeline_stages
 from mnc.config.collection import CollectionSettings, OversizePolicy, PoisonPolicy
 from mnc.config.credentials import mask_credentials
-from mnc.config.load import config_path, find_doubts, load_settings, settings_in_force
+from mnc.config.load import config_path, find_setting_warnings, load_settings, settings_in_force
 from mnc.config.nats import NatsSecurity
 from mnc.config.retention import Retention
 from mnc.config.selection import Selection, Selections, SuspiciousEntry, suspicious_entries

@@ -38,8 +38,8 @@ from mnc.mongo.own_documents import (
     RELEASED_AT,
     SEARCH,
     STORE_KEY,
+    CheckpointDocument,
     StreamOf,
-    TokenDocument,
     checkpoints_id_in,
     fields_of,
     pause_in,
@@ -90,8 +90,8 @@ class MongoCheckpointStore:
         self._find_release = BatchedCalls(self._find_releases)
 
     @property
-    def _documents(self) -> MongoCollection[TokenDocument]:
-        return own_documents.token_documents(self._connection, self._collection)
+    def _documents(self) -> MongoCollection[CheckpointDocument]:
+        return own_documents.checkpoint_collection(self._connection, self._collection)
 
     async def load(self, namespace: Namespace) -> SavedCheckpoint | None:
         """Return the checkpoint of a collection, or None. Raises CheckpointError."""
@@ -128,7 +128,9 @@ class MongoCheckpointStore:
         """
         return checkpoints_id_in(await self._find([STORE_KEY]))
 
-    async def _find_with_id(self, namespace: Namespace) -> tuple[TokenDocument | None, str | None]:
+    async def _find_with_id(
+        self, namespace: Namespace
+    ) -> tuple[CheckpointDocument | None, str | None]:
         """Return a collection's document, and the id of all documents."""
         found = await self._find([self._key(namespace), STORE_KEY])
         others = [document for document in found if document["_id"] != STORE_KEY]
@@ -198,7 +200,7 @@ class MongoCheckpointStore:
         newest = max(filter(None, tokens), default=None)
         return None if newest is None else Position(token=newest)
 
-    async def _latest_elsewhere(self, namespace: Namespace) -> TokenDocument | None:
+    async def _latest_elsewhere(self, namespace: Namespace) -> CheckpointDocument | None:
         """Return a collection's latest document for another stream, of this connector if possible.
 
         Others may publish the collection, too, and be further on.
@@ -210,10 +212,10 @@ class MongoCheckpointStore:
         preferred = list(filter(self._is_own, found))
         return max(preferred or found, key=itemgetter("token"), default=None)
 
-    def _is_own(self, document: TokenDocument) -> bool:
+    def _is_own(self, document: CheckpointDocument) -> bool:
         return self._connector is not None and document.get("connector") == self._connector
 
-    def _signed(self, fields: TokenDocument) -> TokenDocument:
+    def _signed(self, fields: CheckpointDocument) -> CheckpointDocument:
         return fields | {"connector": self._connector}
 
     async def load_all(
@@ -363,7 +365,7 @@ class MongoCheckpointStore:
         search = {"included": list(selection.included), "excluded": list(selection.excluded)}
         for document in await self._find([self._key(discovery)]):
             if (earlier := document.get(SEARCH)) != search:
-                fields: TokenDocument = {SEARCH: search}
+                fields: CheckpointDocument = {SEARCH: search}
                 if isinstance(earlier, dict):
                     fields[EARLIER_SEARCH] = earlier | {"token": document["token"]}
                 await self._apply(UpdateOne({"_id": document["_id"]}, {"$set": fields}))
@@ -392,7 +394,7 @@ class MongoCheckpointStore:
         }
         return [records[discovery] for discovery in calls]
 
-    async def _read_release(self, document: TokenDocument) -> ReleaseRecord | None:
+    async def _read_release(self, document: CheckpointDocument) -> ReleaseRecord | None:
         record = own_documents.read_release(document)
         if record is None or legacy.has_current_record(document):
             return record
@@ -450,7 +452,7 @@ class MongoCheckpointStore:
 
     def _discovery_fields(
         self, reached: ResumeToken, record: ReleaseRecord | None
-    ) -> TokenDocument:
+    ) -> CheckpointDocument:
         progress = LaneProgress(position=Position(token=reached), stream_seq=NO_MESSAGE)
         fields = self._signed(fields_of(progress))
         if record is not None:
@@ -476,12 +478,14 @@ class MongoCheckpointStore:
 
     async def _search(
         self, query: Mapping[str, object], fields: Sequence[str] | None = None
-    ) -> Sequence[TokenDocument]:
+    ) -> Sequence[CheckpointDocument]:
         return await self._connection.ask_store(
             lambda: list(self._documents.find(query, fields, hint=own_documents.BY_ID))
         )
 
-    async def _find_all(self, calls: Sequence[Sequence[_Key]]) -> Sequence[Sequence[TokenDocument]]:
+    async def _find_all(
+        self, calls: Sequence[Sequence[_Key]]
+    ) -> Sequence[Sequence[CheckpointDocument]]:
         """Return the existing documents for the keys of each call."""
         wanted = {"_id": {"$in": [key for keys in calls for key in keys]}}
         found = {tuple(it["_id"].values()): it for it in await self._search(wanted)}

@@ -32,7 +32,7 @@ from mnc.mongo.cursor import ChangeCursor
 from mnc.mongo.discovery import list_suspicious_entries, missing_databases
 from mnc.mongo.documents import collection_kinds
 from mnc.mongo.failures import DENIED, not_a_member
-from mnc.mongo.own_documents import token_documents
+from mnc.mongo.own_documents import checkpoint_collection
 from mnc.mongo.read_member import ReadMember, majority_lag_s
 from mnc.mongo.shared_checkpoints import shared_streams
 from mnc.position.model import SavedCheckpoint
@@ -233,7 +233,7 @@ class _Checks:
         except CheckpointError as error:
             return [Check("MongoDB", "resume tokens").problem(error.message, error.remedy)]
         self.positions.stored = {key: found[it] for key, it in namespaces.items() if it in found}
-        documents = token_documents(self._connection, collection)
+        documents = checkpoint_collection(self._connection, collection)
         now = self._hello["localTime"].replace(tzinfo=UTC)
         if shared := await self._ask(partial(shared_streams, documents, now=now)):
             return [findings.shared_tokens(collection, shared)]

@@ -59,7 +59,7 @@ from mnc.raft import NodeId
 StreamOf = Callable[[Namespace], str]
 """Returns the name of a collection's stream."""
 
-TokenDocument = dict[str, Any]
+CheckpointDocument = dict[str, Any]
 
 BY_ID: Final = (("_id", 1),)
 """The index to read all token documents with. Some servers refuse queries without one."""
@@ -92,7 +92,9 @@ REQUESTED: Final = {"$or": [{field: {"$exists": True}} for field in OF_REQUESTS]
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-def token_documents(connection: MongoConnection, name: str) -> MongoCollection[TokenDocument]:
+def checkpoint_collection(
+    connection: MongoConnection, name: str
+) -> MongoCollection[CheckpointDocument]:
     """Return the collection of token documents, which are read and written on a majority."""
     return connection.database.get_collection(
         name,
@@ -134,7 +136,7 @@ def fields_of(
     is_first: bool = False,
     found_after: ResumeToken | None = None,
     published: int | None = None,
-) -> TokenDocument:
+) -> CheckpointDocument:
     """Return the fields that store a checkpoint; see `write_checkpoint`."""
     fields = stored_format.write_checkpoint(
         progress, Timestamp, is_first=is_first, found_after=found_after, published=published
@@ -142,7 +144,9 @@ def fields_of(
     return fields | {"updatedAt": datetime.now(UTC)}
 
 
-def read_checkpoint(document: TokenDocument, checkpoints_id: str | None = None) -> SavedCheckpoint:
+def read_checkpoint(
+    document: CheckpointDocument, checkpoints_id: str | None = None
+) -> SavedCheckpoint:
     """Read a checkpoint from the collection with the id `checkpoints_id`.
 
     Raises CheckpointRefusedError if somebody has damaged it.
@@ -151,12 +155,12 @@ def read_checkpoint(document: TokenDocument, checkpoints_id: str | None = None) 
         return stored_format.read_checkpoint(document, checkpoints_id)
 
 
-def release_fields(record: ReleaseRecord) -> TokenDocument:
+def release_fields(record: ReleaseRecord) -> CheckpointDocument:
     """Return the value of RELEASE, which has all of a record but its token."""
     return {"included": record.included, "excluded": record.excluded, "kept": sorted(record.kept)}
 
 
-def read_release(document: TokenDocument) -> ReleaseRecord | None:
+def read_release(document: CheckpointDocument) -> ReleaseRecord | None:
     """Return the release record in discovery's document. Raises like `read_checkpoint`."""
     with _explaining(document):
         token = (document.get("record") or {}).get("releasedAt")
@@ -171,7 +175,7 @@ def read_release(document: TokenDocument) -> ReleaseRecord | None:
         )
 
 
-def read_requests(document: TokenDocument) -> Requests:
+def read_requests(document: CheckpointDocument) -> Requests:
     """Return what operators have requested. Raises like `read_checkpoint`."""
     snapshot, rewind, cancel, forget = map(document.get, (SNAPSHOT, REWIND, CANCEL, FORGET))
     pause = pause_in(document)
@@ -192,7 +196,7 @@ def read_requests(document: TokenDocument) -> Requests:
 
 
 @contextmanager
-def _explaining(document: TokenDocument) -> Iterator[None]:
+def _explaining(document: CheckpointDocument) -> Iterator[None]:
     """Say what to do if a token document can't be read."""
     try:
         yield
@@ -222,13 +226,13 @@ def removals(answered: Requests) -> list[tuple[Mapping[str, object], Mapping[str
     return found
 
 
-def pause_in(document: TokenDocument) -> Mapping[str, Any] | None:
+def pause_in(document: CheckpointDocument) -> Mapping[str, Any] | None:
     """Return the field PAUSED of a checkpoint, unless that is missing or foreign."""
     pause = document.get(PAUSED)
     return pause if isinstance(pause, Mapping) and "isResumed" in pause else None
 
 
-def checkpoints_id_in(documents: Iterable[TokenDocument]) -> str | None:
+def checkpoints_id_in(documents: Iterable[CheckpointDocument]) -> str | None:
     """Return the id in the document with STORE_KEY, if that is among `documents`.
 
     The document has it twice, because a migration may overwrite a field with a name as common as
@@ -238,7 +242,7 @@ def checkpoints_id_in(documents: Iterable[TokenDocument]) -> str | None:
     return next((it for it in found if isinstance(it, str)), None)
 
 
-def searched_until(discovery: TokenDocument, name: str) -> ResumeToken | None:
+def searched_until(discovery: CheckpointDocument, name: str) -> ResumeToken | None:
     """Return up to where a discovery has looked for a collection; None if it never has."""
     present = discovery.get(SEARCH)
     present = {**present, "token": discovery.get("token")} if isinstance(present, dict) else None
@@ -286,11 +290,11 @@ class MongoGroupRegister:
         self._id = {"cluster": cluster, "stream": stream}
 
     @property
-    def _documents(self) -> MongoCollection[TokenDocument]:
+    def _documents(self) -> MongoCollection[CheckpointDocument]:
         # With "majority", a primary that was replaced but doesn't know it yet could return an older
         # record, and an instance would enter that group again. This costs a tenth of a second,
         # because MongoDB commits an empty write before it answers.
-        return token_documents(self._connection, self._collection).with_options(
+        return checkpoint_collection(self._connection, self._collection).with_options(
             read_concern=ReadConcern("linearizable")
         )
 

@@ -36,13 +36,13 @@ from mnc.mongo.own_documents import (
     SNAPSHOT_SPEED,
     SNAPSHOT_WHERE,
     STORE_KEY,
+    CheckpointDocument,
     StreamOf,
-    TokenDocument,
+    checkpoint_collection,
     checkpoints_id_in,
     document_key,
     new_pause,
     pause_in,
-    token_documents,
 )
 
 _MAX_QUERY_CHARS: Final = 16_000
@@ -96,7 +96,7 @@ async def _clock(connection: MongoConnection) -> tuple[datetime, datetime]:
     return now, last.as_datetime() if last else now
 
 
-def _reached(checkpoint: TokenDocument) -> ClusterTime | None:
+def _reached(checkpoint: CheckpointDocument) -> ClusterTime | None:
     try:
         return ResumeToken(checkpoint["token"]).cluster_time
     except (KeyError, TypeError, ValueError):
@@ -120,8 +120,8 @@ class MongoRequests:
         self._collection = collection
 
     @property
-    def _documents(self) -> Collection[TokenDocument]:
-        return token_documents(self._connection, self._collection)
+    def _documents(self) -> Collection[CheckpointDocument]:
+        return checkpoint_collection(self._connection, self._collection)
 
     async def snapshot(
         self,

@@ -25,7 +25,7 @@ from pymongo.errors import PyMongoError
 from mnc.config.selection import can_overlap, is_glob
 from mnc.errors import Reason, SinkError
 from mnc.mongo.connection import MongoConnection
-from mnc.mongo.own_documents import BY_ID, TokenDocument, token_documents
+from mnc.mongo.own_documents import BY_ID, CheckpointDocument, checkpoint_collection
 
 _INTERVAL_S: Final = 4.0
 """How often to look at the heartbeats, and to write one while another connector may be running."""
@@ -75,7 +75,7 @@ class _Heartbeat(NamedTuple):
     """When its connector last saw a conflicting one."""
 
 
-def _heartbeats(documents: Collection[TokenDocument]) -> list[_Heartbeat]:
+def _heartbeats(documents: Collection[CheckpointDocument]) -> list[_Heartbeat]:
     found = []
     for document in documents.find({"_id.kind": "stream"}, hint=BY_ID):
         match document:
@@ -89,7 +89,7 @@ def _heartbeats(documents: Collection[TokenDocument]) -> list[_Heartbeat]:
     return found
 
 
-def shared_streams(documents: Collection[TokenDocument], *, now: datetime) -> set[str]:
+def shared_streams(documents: Collection[CheckpointDocument], *, now: datetime) -> set[str]:
     """Return the streams for which a running connector has detected another one.
 
     `now` is MongoDB's time. Blocks, and raises PyMongoError.
@@ -140,7 +140,7 @@ class SharedCheckpointsWatch:
         if now >= self._due_at.get((stream, created), now):
             await self.connection.run(self._write, stream, created, usage)
             self._due_at[stream, created] = now + _ALONE_INTERVAL_S
-        documents = token_documents(self.connection, self.collection)
+        documents = checkpoint_collection(self.connection, self.collection)
         heartbeats = await self.connection.run(_heartbeats, documents)
         own = next((it for it in heartbeats if (it.stream, it.created) == (stream, created)), None)
         if own is None:
@@ -165,7 +165,7 @@ class SharedCheckpointsWatch:
 
     def _write(self, stream: str, created: str, usage: Usage) -> None:
         """Write a heartbeat. Blocks."""
-        documents = token_documents(self.connection, self.collection)
+        documents = checkpoint_collection(self.connection, self.collection)
         times = ("usedAt", "sharedAt") if stream in self._shared else ("usedAt",)
         update = {
             "$currentDate": dict.fromkeys(times, True),

@@ -434,8 +434,8 @@ class Verification:
             try:
                 return await call(*args, **kwargs)
             except MncError as error:
-                may_pass = error.may_pass and not isinstance(error, StreamMissingError)
-                if not may_pass or trio.current_time() >= give_up_at:
+                is_transient = error.is_transient and not isinstance(error, StreamMissingError)
+                if not is_transient or trio.current_time() >= give_up_at:
                     raise
                 self.report(f"waiting: {error.message}")
             await trio.sleep(_PAUSE.longest_s(next(attempts)))

@@ -74,7 +74,7 @@ async def test_a_marker_from_before_a_drop_still_counts_after_a_restart():
 
 
 @virtual_time
-async def test_a_marker_names_the_token_documents_that_know_its_pause():
+async def test_a_marker_names_the_checkpoint_collection_that_knows_its_pause():
     """Others don't, so with the previous database in MONGO_URI, the collection stays paused."""
     world = await make_world()
     await world.acquire()

@@ -40,7 +40,7 @@ async def test_a_request_during_another_one_survives_a_restart():
         await trio.sleep(1)
     async with Process(world, "users") as process:
         await trio.sleep(1)
-        await process.heed_requests()
+        await process.apply_requests()
         await trio.sleep(1)
     assert _reads(world) == [7, *range(50)]
 
@@ -57,7 +57,7 @@ async def test_a_pause_outlives_a_drop_of_the_database():
     async with Process(world, "users") as process:
         await trio.sleep(1)
         world.write("users")
-        assert await process.heed_requests() == ["users"]
+        assert await process.apply_requests() == ["users"]
         await trio.sleep(10)
         assert world.stored("users") == []
         await process.ask("users", pause="resume")

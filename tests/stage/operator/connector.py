@@ -14,10 +14,10 @@ from unittest.mock import patch
 
 import trio
 from pymongo.errors import ServerSelectionTimeoutError
+from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.source import DATABASE, FakeSource
 from tests.fakes.stream import FakeStream
 from tests.fakes.stream_view import StreamView
-from tests.fakes.token_documents import FakeTokenDocuments
 from tests.stage.operator.steps import (
     HOMES,
     WATCHED,
@@ -93,7 +93,8 @@ class Servers:
         self.source = FakeSource(latency=self._call, cluster=cluster)
         self.source.oldest = ClusterTime(self.source.now.seconds - 3600, 0)
         self.tokens = {
-            home: FakeTokenDocuments(self.source, latency=self._call, home=home) for home in HOMES
+            home: FakeCheckpointCollection(self.source, latency=self._call, home=home)
+            for home in HOMES
         }
         """The token documents of each database that MONGO_URI may name."""
         self.streams = {name: FakeStream(name=name, latency=self._call) for name in _STREAMS}

@@ -178,7 +178,7 @@ class _Player:
                     self.promises.forget(name)
                     self._tokens.remove(self._stream_of(name), name)
                     if self._servers.streams[self._stream_of(name)].marker(name) is None:
-                        self.promises.doubt()
+                        self.promises.suspect_data_loss()
             case _:
                 await self._change_streams(step)
                 for it in self._tokens.find({"first": None, "token": {"$exists": True}}):

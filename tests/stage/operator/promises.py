@@ -66,7 +66,7 @@ class Promises:
         """The changes of collections while they were forgotten."""
         self.forgotten = {}
         """When each collection was forgotten that hasn't begun anew."""
-        self._doubted = set()
+        self._suspected = set()
         self.is_shared = False
         """Whether another connector writes the same token documents, of which the log warns."""
         self._is_dropped = False
@@ -91,9 +91,9 @@ class Promises:
         self.forgotten[name] = self._source.now
         self.forget_pause(name)
 
-    def doubt(self):
+    def suspect_data_loss(self):
         """Hear that nothing is left by which mnc could know which collections are forgotten."""
-        self._doubted |= self.forgotten.keys()
+        self._suspected |= self.forgotten.keys()
         for unwanted in self._unwanted.values():
             unwanted.clear()
 
@@ -103,7 +103,7 @@ class Promises:
         A collection's stream looks new if its messages came later than the last change. After a
         database was dropped, the documents don't say where the collection began.
         """
-        self.doubt()
+        self.suspect_data_loss()
         for name in WATCHED:
             last_s = max(
                 (_token(it).cluster_time.seconds for it in self._source.changes(name)), default=0
@@ -115,7 +115,7 @@ class Promises:
 
     def drop(self):
         """Hear that the token documents are dropped with their database, or left behind in it."""
-        self.doubt()
+        self.suspect_data_loss()
         self._is_dropped = True
         if self.has_harm:
             self._paused.clear()
@@ -126,12 +126,12 @@ class Promises:
         for name, since in self.forgotten.items():
             tokens = [_token(it) for it in self._source.changes(name)]
             meanwhile = {it.data for it in tokens if it.cluster_time > since}
-            if name not in moved | self._doubted:  # or it was forgotten in the other one
+            if name not in moved | self._suspected:  # or it was forgotten in the other one
                 self._unwanted[name] |= meanwhile
             for stream in self._streams:
                 self._excused[stream] |= meanwhile
         self.forgotten.clear()
-        self._doubted.clear()
+        self._suspected.clear()
 
     def shrink(self):
         """Hear that streams have lost messages, or have earlier ones again."""

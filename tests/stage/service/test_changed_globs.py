@@ -5,10 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 import trio
+from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.discovery import discover
 from tests.fakes.source import DATABASE, FakeSource
 from tests.fakes.stream import FakeStream
-from tests.fakes.token_documents import FakeTokenDocuments
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import Process
 from trio_util import AsyncValue, run_and_cancelling
@@ -26,7 +26,7 @@ _ORDERS = Namespace(database=DATABASE, collection="orders")
 class _Servers:
     def __init__(self):
         self.source = FakeSource()
-        self.documents = FakeTokenDocuments(self.source)
+        self.documents = FakeCheckpointCollection(self.source)
         self.streams = {name: FakeStream(name=name) for name in ("cs", "other")}
 
     def stored_in(self, stream):
@@ -97,12 +97,12 @@ async def test_a_paused_collection_of_a_glob_moves_with_its_waiting_changes():
         servers.source.write("orders")
         await trio.sleep(5)
         await MongoRequests(**servers.stored_in("cs")).pause(_ORDERS)
-        await process.heed_requests()
+        await process.apply_requests()
         await trio.sleep(5)
         servers.source.write("orders")
         servers.source.tick(seconds=5)
     async with servers.connector("*", "other") as process:
         assert not servers.published("other")
         await MongoRequests(**servers.stored_in("other")).resume(_ORDERS)
-        await process.heed_requests()
+        await process.apply_requests()
     assert servers.published("cs") + servers.published("other") == servers.source.tokens("orders")

@@ -209,7 +209,7 @@ async def test_a_position_that_the_oplog_soon_loses_is_told_once(stream, state, 
 
 
 class _Lanes:
-    def heed(self, requests):
+    def apply_requests(self, requests):
         return list(requests)
 
 

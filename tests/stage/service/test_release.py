@@ -14,10 +14,10 @@ import trio
 import trio.lowlevel
 from pymongo.errors import OperationFailure
 from structlog.testing import capture_logs
+from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.discovery import discover
 from tests.fakes.source import DATABASE, FakeSource
 from tests.fakes.stream import RELEASE_MARKER, FakeStream
-from tests.fakes.token_documents import FakeTokenDocuments
 from tests.fakes.virtual_time import run_in_virtual_time, virtual_time
 from tests.soak import SOAK, seeds
 from tests.stage.process import Process
@@ -49,7 +49,7 @@ class _Servers:
     def __init__(self):
         self.source = FakeSource()
         self.source.tick(seconds=600)
-        self.documents = FakeTokenDocuments(self.source)
+        self.documents = FakeCheckpointCollection(self.source)
         self.stream = FakeStream(duplicate_window_s=0)
         self.requests = MongoRequests(self.documents, collection="", stream_of=lambda _: "cs")
         self.epochs = count(1)

@@ -5,8 +5,8 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 from structlog.testing import capture_logs
+from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.source import FakeSource
-from tests.fakes.token_documents import FakeTokenDocuments
 from tests.fakes.virtual_time import virtual_time
 from trio_util import run_and_cancelling
 
@@ -48,7 +48,7 @@ async def _wait(source, seconds):
 async def test_connectors_that_affect_each_other_say_so(created, first, second, is_shared):
     """Or nobody would know why a command has no effect, or why leaders keep changing."""
     source = FakeSource()
-    documents = FakeTokenDocuments(source)
+    documents = FakeCheckpointCollection(source)
     with capture_logs() as logs:
         async with _connector(documents, "9:00", first) as one:
             async with _connector(documents, created, second) as other:
@@ -65,7 +65,7 @@ async def test_connectors_that_affect_each_other_say_so(created, first, second, 
 async def test_a_restored_stream_is_not_another_connector():
     """It has a new creation time as well, and its instances have to become ready."""
     source = FakeSource()
-    documents = FakeTokenDocuments(source)
+    documents = FakeCheckpointCollection(source)
     async with _connector(documents, "9:00"):
         await _wait(source, 20)
     async with _connector(documents, "9:05") as watch:

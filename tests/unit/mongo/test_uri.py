@@ -3,7 +3,7 @@
 import pytest
 from structlog.testing import capture_logs
 
-from mnc.config import find_doubts, load_settings
+from mnc.config import find_setting_warnings, load_settings
 from mnc.errors import ConfigError
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.uri import parse_uri
@@ -142,5 +142,7 @@ def test_a_rotated_uri_must_be_for_the_same_database(tmp_path, rotated, said):
 def test_overriding_a_database_that_could_be_watched_is_a_warning(path, warns):
     """Applications use a variable of the same name, and may share their environment with mnc."""
     environ = {**_WATCHED, "MONGO_URI": f"mongodb://h{path}", "MONGO_DATABASE": "shop"}
-    problems = [doubt.problem for doubt in find_doubts(environ, load_settings(environ))]
+    problems = [
+        warning.problem for warning in find_setting_warnings(environ, load_settings(environ))
+    ]
     assert any("shop is watched instead of crm" in it for it in problems) == warns

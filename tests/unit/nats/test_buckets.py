@@ -388,4 +388,4 @@ def test_chunks_are_in_doubt_without_an_object_or_with_rivals():
         "$O.cs_payloads.C.a_nuid_of_another",
     )
     metas = [_BUCKET.meta_subject("AA"), _BUCKET.meta_subject("CC")]
-    assert _BUCKET.doubtful_chunks([whole, torn, *again, other], metas) == [torn, *again]
+    assert _BUCKET.suspect_chunks([whole, torn, *again, other], metas) == [torn, *again]

@@ -43,7 +43,7 @@ class _Command:
     error: PyMongoError | None = field(default=None, compare=False)
 
 
-class FakeTokenDocuments:
+class FakeCheckpointCollection:
     """A connection to a MongoDB whose only collection has the token documents."""
 
     def __init__(self, source, *, latency=one_millisecond, home=DATABASE):

@@ -10,23 +10,23 @@ OUT_OF_DISK_SPACE = 14031
 """A code that drivers don't take for a server that shuts down."""
 
 
-def failing_token_writes(deployment):
+def failing_checkpoint_writes(deployment):
     """Make MongoDB refuse the connector's writes, but nobody else's."""
     return failing(deployment.client, "update", "findAndModify", code=OUT_OF_DISK_SPACE)
 
 
 def tokens(deployment):
-    documents = [deployment.token_document(name) for name in deployment.collections]
+    documents = [deployment.checkpoint_document(name) for name in deployment.collections]
     return [document and document["token"] for document in documents]
 
 
-def test_crash_after_failed_token_writes_repeats_nothing(deploy):
+def test_crash_after_failed_checkpoint_writes_repeats_nothing(deploy):
     """Message ids are forgotten by then: only the position markers say what is stored."""
     deployment = deploy()
     connector = deployment.start_ready()
     with deployment.writer(seed=1) as writer:
         writer.wait_for_events(50)
-        with failing_token_writes(deployment):
+        with failing_checkpoint_writes(deployment):
             connector.wait_for_log("checkpoint.failing")
             assert "checkpoint_error" in connector.get("/status").text
             behind = tokens(deployment)
@@ -48,7 +48,7 @@ def test_crash_after_failed_token_writes_repeats_nothing(deploy):
 def test_collection_is_not_watched_before_its_first_position_is_durable(deploy):
     """Or, after a crash before the first event, the first position would be a later "now"."""
     deployment = deploy()
-    with failing_token_writes(deployment):
+    with failing_checkpoint_writes(deployment):
         connector = deployment.start()
         connector.wait_not_ready("OutOfDiskSpace", timeout_s=20)
         assert not connector.log("capture.opened")
