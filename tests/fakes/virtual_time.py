@@ -8,7 +8,7 @@ import trio
 from trio._core import _run  # to seed it: there is no public way
 from trio.testing import MockClock
 
-from mnc import tasks
+from mnc.concurrency import offload
 
 _TIMEOUT_S = 86_400
 """In virtual time; reached when nothing else is left to wait for."""
@@ -27,7 +27,7 @@ def run_in_virtual_time(function, *args, **kwargs):
         with trio.fail_after(_TIMEOUT_S):
             await function(*args, **kwargs)
 
-    with in_order, patch.object(tasks, "_INLINE_BYTES", sys.maxsize):
+    with in_order, patch.object(offload, "_INLINE_BYTES", sys.maxsize):
         trio.run(bounded, clock=MockClock(autojump_threshold=0))
 
 

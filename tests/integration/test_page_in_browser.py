@@ -12,6 +12,7 @@ import trio
 from tests.stage.service.http.serving import FakeProbes, collection, start_server, stuck
 from tests.waiting import wait_until
 
+from mnc.concurrency.cached_answer import CachedAnswer
 from mnc.errors import (
     CheckpointRefusedError,
     PositionLostError,
@@ -21,7 +22,6 @@ from mnc.errors import (
 from mnc.service.http.admin import Admin, Login
 from mnc.service.http.app import build_app
 from mnc.service.http.page import StoredEvent
-from mnc.tasks import CachedAnswer
 from mnc.telemetry.status import Recent
 
 _PICTURES = Path(__file__).parents[2] / "docs"

@@ -11,13 +11,13 @@ import trio
 from tests.fakes.virtual_time import virtual_time
 
 from mnc import process
+from mnc.concurrency.batched_calls import BatchedCalls
 from mnc.errors import CheckpointError
 from mnc.process import (
     collect_less_often,
     collector_paused,
     skip_final_collection,
 )
-from mnc.tasks import BatchedCalls
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="glibc's allocator is Linux's")
 

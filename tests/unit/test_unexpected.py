@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.fakes.values import Highest
 
+from mnc.backoff import Backoff
 from mnc.errors import Recovery, SinkUnavailableError, UnexpectedError, isolated, traceback_of
-from mnc.tasks import Backoff
 
 _AWAY = SinkUnavailableError("away")
 
@@ -37,7 +37,7 @@ def test_an_unexpected_error_says_where_it_comes_from():
     error = outcome.error
     assert isinstance(error, UnexpectedError)
     assert error.recovery is Recovery.UNKNOWN
-    assert error.message.startswith("unexpected TypeError in mnc.tasks, line ")
+    assert error.message.startswith("unexpected TypeError in mnc.backoff, line ")
     assert "longest_s" in error.traceback
     assert "traceback in the log" in error.remedy
     assert data not in f"{error}{error.traceback}"

@@ -17,6 +17,7 @@ from mnc import terminal
 from mnc.cli import shared
 from mnc.cli.output import print_json, print_line, print_row
 from mnc.cli.requests import Request, carry_out
+from mnc.concurrency.fan_out import for_each
 from mnc.config import Settings
 from mnc.encode.bson_json import to_extended_json
 from mnc.encode.document_id import Digest, decode_document_id, encode_document_id
@@ -32,7 +33,6 @@ from mnc.nats.lookup import MessageLookup
 from mnc.nats.stream_api import StreamApi, StreamMessage, discard_all
 from mnc.nats.tail import StreamFollower
 from mnc.quoting import collection_argument, printable, shell_word
-from mnc.tasks import for_each
 from mnc.terminal import EscapingConsole, ReadSubject
 
 _AT_ONCE: Final = 20_000

@@ -26,6 +26,7 @@ from bson.timestamp import Timestamp
 from pymongo.errors import OperationFailure, PyMongoError
 from pymongo.read_preferences import ReadPreference
 
+from mnc.concurrency.batched_calls import BatchedCalls
 from mnc.config import pipeline_stages
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import ForeignPositionError, ImageMissingError, PositionLostError, SourceError
@@ -38,7 +39,6 @@ from mnc.mongo.name_filter import FEW_NAMES, has_collection, is_among
 from mnc.mongo.read_member import ReadMember
 from mnc.mongo.sharded_events import ShardedEvents, passing
 from mnc.resume_token import without_conditions
-from mnc.tasks import BatchedCalls
 
 _T = TypeVar("_T")
 

@@ -16,6 +16,7 @@ from pymongo.errors import BulkWriteError, OperationFailure, PyMongoError
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import ReadPreference
 
+from mnc.concurrency.batched_calls import BatchedCalls
 from mnc.config import Selection
 from mnc.errors import CheckpointError, CheckpointRefusedError, MncError, isolated
 from mnc.model import (
@@ -50,7 +51,6 @@ from mnc.position.format import FOUND_AFTER, read_found_after
 from mnc.position.model import LaneProgress, Position, SavedCheckpoint
 from mnc.position.release import ReleaseRecord
 from mnc.position.requests import NO_REQUESTS, Requests
-from mnc.tasks import BatchedCalls
 
 _DUPLICATE_KEY = 11000
 

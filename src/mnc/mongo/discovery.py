@@ -9,6 +9,7 @@ from typing import Any
 
 from pymongo.errors import OperationFailure, PyMongoError
 
+from mnc.concurrency.fan_out import for_each
 from mnc.config import Selection, Selections, SuspiciousEntry, suspicious_entries
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import SourceRefusedError
@@ -20,7 +21,6 @@ from mnc.mongo.cursor import Stage
 from mnc.mongo.documents import collection_kinds
 from mnc.mongo.failures import source_error, unwatchable
 from mnc.mongo.name_filter import NAME, has_collection, is_among, name_in
-from mnc.tasks import for_each
 
 _LISTED_TOGETHER = 16
 """How many databases one thread asks for their collections. With a thread for each, passing on the

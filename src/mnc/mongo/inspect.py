@@ -19,6 +19,7 @@ from bson.timestamp import Timestamp
 from pymongo.errors import PyMongoError
 from pymongo.read_preferences import ReadPreference
 
+from mnc.concurrency.fan_out import for_each
 from mnc.config import Settings
 from mnc.config.change_streams import CaptureOptions, change_stream_needs
 from mnc.errors import CheckpointError, SourceError, SourceRefusedError, SourceUnavailableError
@@ -36,7 +37,6 @@ from mnc.mongo.own_documents import checkpoint_collection
 from mnc.mongo.read_member import ReadMember, majority_lag_s
 from mnc.mongo.shared_checkpoints import shared_streams
 from mnc.position.model import SavedCheckpoint
-from mnc.tasks import for_each
 
 _T = TypeVar("_T")
 _Document = dict[str, Any]

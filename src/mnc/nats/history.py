@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, Self, get_args
 
+from mnc.concurrency.fan_out import for_each
 from mnc.encode.document_id import Digest, encode_document_id, from_extended_json, from_key
 from mnc.encode.event import KEY_HEADER, SUBJECT_HEADER
 from mnc.encode.headers import ID_OF_DOCUMENT_HEADER, subject_of
@@ -25,7 +26,6 @@ from mnc.nats.position_markers import is_about, is_foreign, last_positions
 from mnc.nats.stream_api import StreamApi, StreamMessage
 from mnc.nats.stream_config import disjoint
 from mnc.nats.tail import StreamFollower
-from mnc.tasks import for_each
 
 _OPERATIONS: Final = frozenset({*get_args(Operation), "read"})
 

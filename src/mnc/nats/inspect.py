@@ -12,6 +12,7 @@ from typing import Any
 import trio
 from nats.aio.msg import Msg
 
+from mnc.concurrency.fan_out import for_each
 from mnc.config import OversizePolicy, Settings
 from mnc.encode.subject import marker_subject
 from mnc.errors import SinkError, SinkRefusedError, SinkUnavailableError, StreamMissingError
@@ -34,7 +35,6 @@ from mnc.nats.stream_api import REFUSED, StreamApi
 from mnc.nats.stream_config import BATCH_FLAGS, common, covers, moves, overlap
 from mnc.nats.stream_usage import Reading, UsageHistory
 from mnc.position.model import BucketGeneration, StreamPosition
-from mnc.tasks import for_each
 
 _Answer = dict[str, Any]
 

@@ -24,6 +24,8 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
+from mnc.concurrency.batched_calls import BatchedCalls
+from mnc.concurrency.fan_out import for_each
 from mnc.errors import (
     SinkError,
     SinkRefusedError,
@@ -34,7 +36,6 @@ from mnc.model import NO_MESSAGE, StreamSeq
 from mnc.nats.failures import CONSUMERS_FULL
 from mnc.nats.stream_api import StreamApi, StreamMessage, is_delete_marker
 from mnc.nats.tail import delivered_message, pull
-from mnc.tasks import BatchedCalls, for_each
 
 LARGE_BYTES: Final = 64 * 1024
 """From this size on, a payload costs more than the requests for a consumer."""

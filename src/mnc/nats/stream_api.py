@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import trio
 from nats.aio.msg import Msg
 
+from mnc.concurrency.batched_calls import BatchedCalls
 from mnc.encode.subject import dead_letter_subject
 from mnc.errors import (
     OutcomeUnknownError,
@@ -23,7 +24,6 @@ from mnc.model import StreamSeq
 from mnc.nats.failures import MESSAGE_NOT_FOUND, WRONG_STREAM, error_code, parse_reply, raise_error
 from mnc.nats.session import NatsSession
 from mnc.nats.wire_format import read_headers
-from mnc.tasks import BatchedCalls
 
 ANSWER_TIMEOUT_S = 5.0
 

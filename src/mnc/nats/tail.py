@@ -15,6 +15,7 @@ import trio
 from nats.aio.msg import Msg
 from nats.nuid import NUID
 
+from mnc.backoff import Backoff
 from mnc.encode.event import SUBJECT_HEADER
 from mnc.errors import SinkError, SinkRefusedError, SinkUnavailableError, StreamMissingError
 from mnc.json_text import to_json
@@ -23,7 +24,6 @@ from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import ANSWER_TIMEOUT_S, StreamApi, StreamMessage, is_delete_marker
 from mnc.nats.stream_config import common, disjoint, moves
 from mnc.nats.subscriptions import wait_for_answer
-from mnc.tasks import Backoff
 
 _BATCH_MESSAGES = 1000
 """The server may allow less (`max_request_batch`)."""

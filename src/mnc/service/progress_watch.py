@@ -11,10 +11,10 @@ from typing import Final
 import trio
 
 from mnc.capture.progress import Progress, Reading, Report, Standstill
+from mnc.concurrency.fan_out import in_turns
 from mnc.errors import MncError, SinkUnavailableError, SourceError, SourceUnavailableError
 from mnc.model import ClusterTime
 from mnc.mongo.connection import MongoConnection
-from mnc.tasks import in_turns
 
 _INTERVAL_S: Final = 2.0
 

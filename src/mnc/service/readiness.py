@@ -8,6 +8,8 @@ from dataclasses import dataclass
 import trio
 
 from mnc import __version__
+from mnc.concurrency.cached_answer import CachedAnswer
+from mnc.concurrency.fan_out import in_turns
 from mnc.config import Settings
 from mnc.encode.subject import encode_name
 from mnc.errors import Reason, SinkError
@@ -23,7 +25,6 @@ from mnc.service.kv_buckets import KvBuckets
 from mnc.service.ownership import Ownership
 from mnc.service.selections import SelectionCheck, SettingsFile
 from mnc.service.stream_monitor import StreamMonitor, usage_of
-from mnc.tasks import CachedAnswer, in_turns
 from mnc.telemetry.lane import LaneTelemetries
 from mnc.telemetry.stalls import StallWatch
 from mnc.telemetry.status import CollectionStatus, Publishing, Status, as_trouble

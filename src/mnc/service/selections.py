@@ -15,12 +15,12 @@ import structlog
 import trio
 from trio_util import AsyncValue
 
+from mnc.concurrency.rerun import run_with_each
 from mnc.config import Selections, Settings, SuspiciousEntry
 from mnc.errors import ConfigError, Reason, SourceError, SourceRefusedError
 from mnc.lifecycle import Lifecycles
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.discovery import find_unwatchable, list_suspicious_entries, missing_databases
-from mnc.tasks import run_with_each
 
 _POLL_S: Final = 2.0
 _LIVE: Final = "mongo_watch_collections"

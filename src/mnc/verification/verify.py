@@ -21,7 +21,9 @@ from typing import Final, ParamSpec, TypeVar, cast
 import trio
 from trio_util import run_and_cancelling
 
+from mnc.backoff import Backoff
 from mnc.capture.demultiplex import FIRST_BATCH_SIZE, next_batch_size
+from mnc.concurrency.offload import run_encoding
 from mnc.config import NO_PIPELINE, CollectionSettings
 from mnc.encode.bson_json import to_extended_json
 from mnc.encode.document_id import Digest, decode_document_id, encode_document_id
@@ -39,7 +41,6 @@ from mnc.nats.tail import MessageSource
 from mnc.position.model import Position
 from mnc.position.requests import paused_error
 from mnc.position.resume import resume_from
-from mnc.tasks import Backoff, run_encoding
 from mnc.verification.bucket import BucketMessages
 from mnc.verification.notes import (
     EXPIRED,

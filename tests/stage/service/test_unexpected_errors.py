@@ -9,8 +9,8 @@ from structlog.testing import capture_logs
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import Process, World
 
+from mnc.backoff import keep_running
 from mnc.lifecycle import Capturing
-from mnc.tasks import keep_running
 
 _QUIET = ("movies", "orders", "films")
 _DATA = "".join(("docu", "ment"))

@@ -3,6 +3,7 @@
 import pytest
 from tests.fakes.values import Highest
 
+from mnc.backoff import count_failures, restart_delay_s
 from mnc.cluster.replicated_state import Assignment, ClusterState, Member
 from mnc.cluster.status import ClusterView
 from mnc.config import Selections
@@ -18,7 +19,6 @@ from mnc.errors import (
 from mnc.model import Epoch, GroupId
 from mnc.raft import Configuration, NodeId, Role, SoftState
 from mnc.service.cluster_member import other_collections, watched_collections
-from mnc.tasks import count_failures, restart_delay_s
 
 _SELECTIONS = Selections.of(["users", "orders_*", "!orders_old"], home="shop")
 

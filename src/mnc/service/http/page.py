@@ -19,6 +19,8 @@ import trio
 from starlette.requests import Request
 from starlette.responses import Response
 
+from mnc.concurrency.cached_answer import CachedAnswer
+from mnc.concurrency.fan_out import in_turns
 from mnc.config import Settings
 from mnc.encode.document_id import digest_of
 from mnc.encode.subject import SubjectParts, all_events
@@ -30,7 +32,6 @@ from mnc.nats.tail import MessageSource, StreamFollower
 from mnc.quoting import printable
 from mnc.service.http.admin import Admin
 from mnc.service.readiness import ServiceProbes
-from mnc.tasks import CachedAnswer, in_turns
 from mnc.telemetry.status import ClusterStatus, CollectionStatus, Status, Trouble, as_trouble
 from mnc.terminal import ReadSubject, ShownEvent, read_event
 

@@ -15,9 +15,9 @@ from tests.stage.service.http.serving import (
     start_server,
 )
 
+from mnc.concurrency.cached_answer import CachedAnswer
 from mnc.service.http.admin import Admin, Login
 from mnc.service.http.app import ask_servers, build_app, in_pieces
-from mnc.tasks import CachedAnswer
 
 PATHS = ("/", "/health", "/livez", "/readyz", "/metrics", "/status")
 

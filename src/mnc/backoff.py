@@ -1,0 +1,96 @@
+"""Exponential backoff, and the policy for restarting lanes and tasks after a failure."""
+
+import random
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Final, assert_never
+
+import structlog
+import trio
+
+from mnc.errors import MncError, PositionLostError, Recovery, isolated
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Backoff:
+    """Delays that double from `first_s` up to `max_s`.
+
+    Each is shortened by up to half at random, so that many lanes or instances don't retry at once.
+    This is all that mnc would use of a retry library, because its loops do other work in between.
+    """
+
+    first_s: float
+    max_s: float
+
+    def delay_s(self, attempt: int, rng: random.Random) -> float:
+        """Return the delay before an attempt, counted from 1."""
+        return self.longest_s(attempt) * rng.uniform(0.5, 1.0)
+
+    def longest_s(self, attempt: int) -> float:
+        """Return the longest possible delay before an attempt."""
+        # Without the bound, the float would overflow at about the thousandth attempt.
+        return min(self.max_s, self.first_s * 2.0 ** min(attempt - 1, 64))
+
+
+RESTART: Final = Backoff(first_s=0.1, max_s=30.0)
+
+
+def count_failures(error: MncError, *, previous: int, ran_s: float) -> int:
+    """Return how many failures came in a row, including this one.
+
+    `previous` is the last result for an error with the same recovery. The row ends once a lane has
+    run for a minute, or ten times as long as its last delay, so that a lane with unrelated faults
+    waits for a tenth of the time at most. An unexpected error is rarely unrelated to the last one.
+    """
+    healthy_after_s = 60.0
+    if error.recovery is not Recovery.UNKNOWN:
+        delay_s = _backoff_of(error).longest_s(previous)
+        healthy_after_s = min(healthy_after_s, 10 * delay_s)
+    return 1 if ran_s >= healthy_after_s else previous + 1
+
+
+def restart_delay_s(
+    error: MncError, *, attempt: int, rng: random.Random, lost_history: str = "stop"
+) -> float | None:
+    """Return the seconds until the next start, or None if the lane stays stopped.
+
+    Unless `lost_history` is "stop", the next start replaces a lost position.
+    """
+    match error.recovery:
+        case Recovery.RETRY | Recovery.RECONNECT | Recovery.UNKNOWN:
+            return _backoff_of(error).delay_s(attempt, rng)
+        case Recovery.WAIT:
+            return RESTART.max_s * rng.uniform(0.5, 1.0)
+        case Recovery.STOP if lost_history == "stop" or not isinstance(error, PositionLostError):
+            return None
+        case Recovery.STOP:
+            return RESTART.delay_s(attempt, rng)
+        case _:
+            assert_never(error.recovery)
+
+
+def _backoff_of(error: MncError) -> Backoff:
+    if error.backoff_s:  # the server is overloaded
+        return Backoff(first_s=error.backoff_s, max_s=10.0)  # as in MongoDB's drivers
+    if error.recovery is Recovery.RECONNECT:
+        return Backoff(first_s=0.1, max_s=2.0)  # attempts to reconnect cost little
+    return RESTART
+
+
+async def keep_running(run: Callable[[], Awaitable[None]]) -> None:
+    """Run a task until it returns. If it fails, log each error once, and start it again."""
+    rng = random.Random()  # noqa: S311 - jitter, no secret
+    attempt, logged = 0, ""
+    while True:
+        began_at = trio.current_time()
+        with isolated() as outcome:
+            await run()
+        error = outcome.error
+        if error is None:
+            return
+        if str(error) != logged:
+            logged = str(error)
+            structlog.get_logger().error("service.task_failed", **error.fields)
+        ran_s = trio.current_time() - began_at
+        attempt = count_failures(error, previous=attempt, ran_s=ran_s)
+        await trio.sleep(RESTART.delay_s(attempt, rng))

@@ -1,0 +1,1 @@
+"""General-purpose helpers for trio tasks. They know nothing about MongoDB or NATS."""

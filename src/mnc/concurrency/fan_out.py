@@ -1,0 +1,52 @@
+"""Process thousands of items without stalling the event loop or overloading a server."""
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
+from typing import Final, TypeVar
+
+import trio
+
+from mnc.errors import MncError
+
+_ITEMS_PER_TURN = 20
+"""Starting a collection takes a tenth of a millisecond, and there may be thousands."""
+
+_AT_ONCE: Final = 64
+"""Enough to share commands (`BatchedCalls`), and few enough for large answers. Many more would time
+out on a busy machine."""
+
+_Item = TypeVar("_Item")
+
+
+async def in_turns(items: Iterable[_Item]) -> AsyncIterator[_Item]:
+    """Yield `items`, and let other tasks run after every few of them."""
+    for number, item in enumerate(items, 1):
+        yield item
+        if number % _ITEMS_PER_TURN == 0:
+            await trio.lowlevel.checkpoint()
+
+
+async def for_each(
+    items: Collection[_Item], do: Callable[[_Item], Awaitable[object]], *, at_once: int = _AT_ONCE
+) -> None:
+    """Call `do` with each item, `at_once` at the same time.
+
+    After an MncError it begins with no other item, and raises the first error when the calls in
+    progress have ended.
+    """
+    remaining = iter(items)
+    errors: list[MncError] = []
+
+    async def do_next() -> None:
+        for item in remaining:
+            try:
+                await do(item)
+            except MncError as error:
+                errors.append(error)
+            if errors:
+                break
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(min(len(items), at_once)):
+            nursery.start_soon(do_next)
+    if errors:
+        raise errors[0]

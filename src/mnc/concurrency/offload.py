@@ -1,0 +1,23 @@
+"""Run large encoding jobs in a worker thread, so that they don't stall the event loop."""
+
+from collections.abc import Callable
+from typing import TypeVar
+
+import trio
+
+_Result = TypeVar("_Result")
+
+
+_INLINE_BYTES = 32 * 1024
+"""Up to this size, events are encoded on the event loop, which takes about a millisecond.
+
+A thread would add a third of a millisecond, which is much for a single event.
+"""
+
+
+async def run_encoding(encode: Callable[[], _Result], *, size_bytes: int) -> _Result:
+    """Call `encode`, which encodes `size_bytes`, where that delays others least."""
+    if size_bytes <= _INLINE_BYTES:
+        return encode()
+    # With a limiter of its own, it never waits for other threads.
+    return await trio.to_thread.run_sync(encode, limiter=trio.CapacityLimiter(1))
