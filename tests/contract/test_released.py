@@ -22,7 +22,7 @@ from mnc.json_text import from_json, to_json
 from mnc.model import Namespace
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.connection import MongoConnection
-from mnc.mongo.own_documents import MongoGroupRegister
+from mnc.mongo.group_register import MongoGroupRegister
 
 _FOLDER = Path(__file__).with_name("released")
 _DOCUMENTS = json_util.loads((_FOLDER / "documents.json").read_text())

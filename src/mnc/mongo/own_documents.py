@@ -18,11 +18,9 @@ of the release record that was in force when discovery found the collection.
 Discovery's `search` is `{included, excluded}`, the expressions for the names that it looks for.
 `earlierSearch` has the previous ones, with the `token` up to which they were in force.
 
-`mnc.mongo.shared_checkpoints` adds the heartbeats of connectors. All other documents and fields are
-foreign, such as those that an application's migration adds to every collection, and are ignored.
-
-The record of a cluster's group is `{_id: {cluster, stream}, group, generation, voters, state,
-updatedAt}`.
+`mnc.mongo.shared_checkpoints` adds the heartbeats of connectors, and `mnc.mongo.group_register` the
+record of a cluster's Raft group. All other documents and fields are foreign, such as those that an
+application's migration adds to every collection, and are ignored.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -32,7 +30,6 @@ from typing import Any, Final, Literal
 
 from bson.codec_options import CodecOptions
 from bson.timestamp import Timestamp
-from pymongo import ReturnDocument
 from pymongo.collection import Collection as MongoCollection
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import ReadPreference
@@ -41,11 +38,7 @@ from pymongo.write_concern import WriteConcern
 from mnc.config import Selection
 from mnc.errors import CheckpointRefusedError
 from mnc.model import (
-    SINGLE_INSTANCE,
     ClusterTime,
-    Epoch,
-    GroupId,
-    GroupRecord,
     Namespace,
     ResumeToken,
 )
@@ -54,7 +47,6 @@ from mnc.position import format as stored_format
 from mnc.position.model import LaneProgress, SavedCheckpoint
 from mnc.position.release import ReleaseRecord
 from mnc.position.requests import Requests, RewindRequest, SnapshotRequest
-from mnc.raft import NodeId
 
 StreamOf = Callable[[Namespace], str]
 """Returns the name of a collection's stream."""
@@ -277,93 +269,3 @@ def _number(time: datetime) -> int:
 def request_time(number: int) -> datetime:
     """Return the stored form of a request's number."""
     return _EPOCH + timedelta(milliseconds=number)
-
-
-class MongoGroupRegister:
-    """The record of one cluster for one stream, in `MONGO_RESUME_TOKENS_COLLECTION`."""
-
-    def __init__(
-        self, connection: MongoConnection, *, collection: str, cluster: str, stream: str
-    ) -> None:
-        self._connection = connection
-        self._collection = collection
-        self._id = {"cluster": cluster, "stream": stream}
-
-    @property
-    def _documents(self) -> MongoCollection[CheckpointDocument]:
-        # With "majority", a primary that was replaced but doesn't know it yet could return an older
-        # record, and an instance would enter that group again. This costs a tenth of a second,
-        # because MongoDB commits an empty write before it answers.
-        return checkpoint_collection(self._connection, self._collection).with_options(
-            read_concern=ReadConcern("linearizable")
-        )
-
-    async def read(self) -> GroupRecord | None:
-        """Return the newest record, or None. Raises CheckpointError.
-
-        It must never return an older record than anybody has seen before: an instance that goes
-        back to an older group could vote twice in it.
-        """
-        found = await self._connection.ask_store(self._documents.find_one, {"_id": self._id})
-        return None if found is None else _read_group(found)
-
-    async def newest_epoch(self) -> Epoch:
-        """Return the newest epoch in the token documents. Raises CheckpointError.
-
-        Documents of other streams count, because a collection that moves to another stream
-        continues from its old document.
-        """
-        own = {"_id.stream": {"$exists": True}, "epoch": {"$type": ["int", "long"]}}
-        found = await self._connection.ask_store(
-            self._documents.find_one, own, {"epoch": 1}, sort=[("epoch", -1)]
-        )
-        epoch = None if found is None else found.get("epoch")
-        return Epoch(epoch) if isinstance(epoch, int) else SINGLE_INSTANCE
-
-    async def store(self, record: GroupRecord) -> GroupRecord:
-        """Store `record` if its generation is the highest; return the record that is stored now.
-
-        Raises CheckpointError. Then, and after a cancellation, `record` may be stored or not.
-        """
-        # If there is no document, its generation is missing, which MongoDB sorts before any number.
-        is_older = {"$lt": ["$generation", record.generation]}
-        fields = {
-            "_id": self._id,
-            "group": record.group,
-            "generation": record.generation,
-            "voters": sorted(record.voters),
-            "state": record.state,
-            "updatedAt": datetime.now(UTC),
-        }
-        document = await self._connection.ask_store(
-            self._documents.find_one_and_update,
-            {"_id": self._id},
-            [{"$replaceWith": {"$cond": [is_older, {"$literal": fields}, "$$ROOT"]}}],
-            upsert=True,
-            return_document=ReturnDocument.AFTER,
-        )
-        assert document is not None  # noqa: S101 - an upsert that returns the document after
-        return _read_group(document)
-
-
-def _read_group(document: dict[str, Any]) -> GroupRecord:
-    """Read the record of a group. Raises CheckpointRefusedError if somebody has damaged it."""
-    match document:
-        case {
-            "group": str(group),
-            "generation": int(generation),
-            "voters": list(voters),
-            "state": bytes(state),
-        }:
-            return GroupRecord(
-                group=GroupId(group),
-                generation=generation,
-                voters=frozenset(NodeId(str(voter)) for voter in voters),
-                state=state,
-            )
-        case _:
-            raise CheckpointRefusedError(
-                f"the group record of {document['_id']} can't be read",
-                remedy="restore it, or remove it from MONGO_RESUME_TOKENS_COLLECTION: "
-                "a running instance puts it back",
-            )
