@@ -34,8 +34,9 @@ from mnc.errors import (
 from mnc.json_text import from_json
 from mnc.model import NO_MESSAGE, Namespace, Operation, ResumeToken
 from mnc.mongo.change_stream import MongoChangeSource, StartAt
-from mnc.mongo.checkpoint_store import EarlierTokens, MongoCheckpointStore, earlier_tokens
+from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.connection import MongoConnection
+from mnc.mongo.migration import EarlierTokens, earlier_tokens
 from mnc.nats.lookup import MessageLookup
 from mnc.nats.position_markers import Search, last_positions, read_event
 from mnc.nats.session import NatsSession

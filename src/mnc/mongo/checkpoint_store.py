@@ -1,10 +1,6 @@
-"""The owner's side of the token documents: checkpoints, and the requests of operators.
-
-`mnc migrate` also reads those of earlier connectors.
-"""
+"""Reads and writes checkpoints, and the operators' requests in them, for a collection's owner."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from operator import itemgetter
 from secrets import token_hex
 from typing import Any, Final
@@ -13,8 +9,6 @@ import trio
 from pymongo import DeleteOne, UpdateOne
 from pymongo.collection import Collection as MongoCollection
 from pymongo.errors import BulkWriteError, OperationFailure, PyMongoError
-from pymongo.read_concern import ReadConcern
-from pymongo.read_preferences import ReadPreference
 
 from mnc.concurrency.batched_calls import BatchedCalls
 from mnc.config import Selection
@@ -564,75 +558,3 @@ def _errors(error: BulkWriteError, *, count: int) -> Sequence[PyMongoError | Non
         if not _is_lost_race(failure):
             failures[failure["index"]] = failure
     return [it and OperationFailure(it["errmsg"], it["code"], it) for it in failures]
-
-
-# --- earlier connectors --------------------------------------------------------------------------
-
-_NOTHING: Final[dict[str, Any]] = {"documents": 0, "readable": 0, "newest": None}
-
-_SUMMARY: list[dict[str, Any]] = [
-    # mnc's own documents may be in the same collection, but have other ids.
-    {"$match": {"_id": {"$type": "objectId"}}},
-    {"$set": {"text": {"$cond": [{"$eq": [{"$type": "$value"}, "string"]}, "$value", ""]}}},
-    # A token begins with a cluster time, whose type is 0x82.
-    {"$set": {"is_token": {"$regexMatch": {"input": "$text", "regex": "^82[0-9A-F]{16,}$"}}}},
-    {
-        "$group": {
-            "_id": None,
-            "documents": {"$sum": 1},
-            "readable": {"$sum": {"$cond": ["$is_token", 1, 0]}},
-            "newest": {"$max": {"$cond": ["$is_token", "$text", None]}},
-        }
-    },
-]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EarlierTokens:
-    """The contents of an earlier connector's token collection."""
-
-    place: str
-    """The database and the collection, with a dot between them."""
-    documents: int
-    unreadable: int
-    """How many documents have no resume token in `value`."""
-    newest: ResumeToken | None
-    """The token of the latest event, which needn't be in the document written last."""
-
-
-async def earlier_tokens(connection: MongoConnection, place: str) -> EarlierTokens:
-    """Read the resume tokens of an earlier connector, at `DATABASE.COLLECTION`.
-
-    It wrote a document `{_id: ObjectId, value: "82..."}` for each event that it published. Some
-    used a capped collection, others never removed any. The greatest token shows how far they came;
-    the document that was written last doesn't, because two instances may have written at the same
-    time.
-
-    Raises CheckpointError.
-
-    Cancellation: returns at once. The server may continue for up to a minute.
-    """
-    database, _, name = place.partition(".")
-    documents = connection.client[database].get_collection(
-        name, read_preference=ReadPreference.PRIMARY, read_concern=ReadConcern("majority")
-    )
-    try:
-        found = await connection.run_in_thread(
-            lambda: next(documents.aggregate(_SUMMARY), _NOTHING),
-            limiter=trio.CapacityLimiter(1),
-            timeout_s=60,  # there is no index, and ten million documents take about ten seconds
-        )
-    except PyMongoError as error:
-        if isinstance(error, OperationFailure) and error.code == UNAUTHORIZED:
-            raise CheckpointRefusedError(
-                f"the user in MONGO_URI may not read {place}",
-                remedy="grant the role read on that database",
-                code=error.code,
-            ) from error
-        raise checkpoint_error(error) from error
-    return EarlierTokens(
-        place=place,
-        documents=found["documents"],
-        unreadable=found["documents"] - found["readable"],
-        newest=None if found["newest"] is None else ResumeToken(found["newest"]),
-    )
