@@ -14,7 +14,7 @@ from tests.credentials import Operator, UserKey
 
 from mnc.config import load_settings, mask_credentials
 from mnc.config.credentials import mask_uri, mongo_database, nats_servers, split_nats_login
-from mnc.config.nats import split_creds
+from mnc.config.nkeys import split_creds
 from mnc.errors import ConfigError
 
 _ANY_SEED = "SU" + "A" * 56

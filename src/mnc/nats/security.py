@@ -13,7 +13,7 @@ from nats.aio.client import RawCredentials
 
 from mnc.config import NatsSecurity
 from mnc.config.credentials import read_text, shown_path, split_nats_login
-from mnc.config.nats import check_user_seed, split_creds
+from mnc.config.nkeys import check_user_seed, split_creds
 from mnc.errors import ConfigError
 
 
