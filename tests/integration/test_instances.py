@@ -7,8 +7,8 @@ from tests.integration.checking import run_check
 from tests.integration.instances import Instance
 from tests.servers import login
 
+from mnc.check.cluster import check_instances
 from mnc.cluster.messages import Stamp, scope
-from mnc.cluster.transport import check_instances
 from mnc.nats.session import NatsSession
 from mnc.raft import NodeId
 

@@ -6,7 +6,7 @@ import pytest
 import trio
 from nats.protocol.command import pub_cmd
 
-from mnc.cluster.transport import StatusExchange
+from mnc.cluster.status_exchange import StatusExchange
 from mnc.nats.session import NatsSession
 
 COLLECTIONS = [
@@ -17,7 +17,8 @@ COLLECTIONS = [
 @pytest.fixture
 async def join(nats_server, nursery, monkeypatch):
     """Return a function that adds an instance, which counts how often it is asked."""
-    monkeypatch.setattr("mnc.cluster.transport._PATIENCE_S", 3)  # a second is short when busy
+    # A second is too short on a busy machine.
+    monkeypatch.setattr("mnc.cluster.status_exchange._PATIENCE_S", 3)
     subject = f"mnc.cluster.test-{uuid4().hex[:12]}.status.scope"
 
     async def join_one(node, collections=()):

@@ -9,19 +9,10 @@ long before an election time-out. A frozen process is still subscribed, so it is
 
 A process that was frozen receives old messages when it continues. That is harmless, except that the
 sender of an old Hello may be gone by then.
-
-Instances also exchange the status of their collections. One asks all others at once, and only while
-somebody looks at it. The question names a subject for the answers. An answer has as many messages
-as it needs, with the items of a JSON array in each, and ends with an empty one.
-
-`mnc check` only listens to the messages of a cluster, and judges whether enough instances run.
 """
 
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from itertools import count
 from typing import Final
 
 import structlog
@@ -30,19 +21,16 @@ import trio
 from mnc.cluster import messages
 from mnc.cluster.messages import Arrival, ClusterMessage, Hello, Stamp, Unreachable
 from mnc.errors import SinkError
-from mnc.finding import Check, Finding
-from mnc.json_text import from_json, to_json
 from mnc.model import GroupId
 from mnc.nats.session import NO_RESPONDERS, NatsSession
 from mnc.nats.subscriptions import Msg
 from mnc.raft import NodeId
-from mnc.telemetry.status import CollectionStatus
 
-_NOT_STORED: Final = {"Nats-Expected-Stream": "."}
+NOT_STORED: Final = {"Nats-Expected-Stream": "."}
 """No stream has this name, so JetStream stores no message with this header. Otherwise a stream
 called mnc, whose subjects overlap the cluster's, would deliver heartbeats to its consumers."""
 
-_HEADER_BYTES: Final = 40
+HEADER_BYTES: Final = 40
 """An upper bound for the size of these headers, which counts towards max_payload."""
 
 _CAPACITY = 256
@@ -156,7 +144,7 @@ class NatsTransport:
 
     def _encode(self, message: ClusterMessage, group: GroupId | None, max_payload: int) -> bytes:
         data = messages.encode(message, group=group, stamp=self._stamp)
-        if len(data) + _HEADER_BYTES > max_payload:  # the server would end the connection
+        if len(data) + HEADER_BYTES > max_payload:  # the server would end the connection
             if (kind := type(message).__name__) not in self._too_large:  # they are repeated
                 self._too_large.add(kind)
                 self._log.error(
@@ -167,10 +155,10 @@ class NatsTransport:
                 )
             return b""
         if isinstance(message, Hello):
-            return self._session.encode(f"{self._subjects}.hello", data, _NOT_STORED)
+            return self._session.encode(f"{self._subjects}.hello", data, NOT_STORED)
         reply = f"{self._inbox}.{message.receiver}"
         return self._session.encode(
-            self._subject_of(message.receiver), data, _NOT_STORED, inbox=reply
+            self._subject_of(message.receiver), data, NOT_STORED, inbox=reply
         )
 
     def _is_denied(self) -> bool:
@@ -211,148 +199,3 @@ class NatsTransport:
             self.dropped += 1
         except trio.BrokenResourceError:
             pass  # the receiver has ended
-
-
-# --- the status of collections -------------------------------------------------------------------
-
-_PATIENCE_S: Final = 1.0
-
-_PART_BYTES: Final = 16 * 1024
-"""About fifty collections. Building them takes a millisecond, which delays no heartbeat."""
-
-
-@dataclass(eq=False)
-class StatusExchange:
-    """Asks and answers for one instance."""
-
-    session: NatsSession
-    subject: str
-    """It belongs to the cluster."""
-    node: NodeId
-    collections: Callable[[], Iterator[CollectionStatus]]
-    """Yields the status of the own ones."""
-
-    def __post_init__(self) -> None:
-        # There is room for more questions than a cluster has instances.
-        self._note, self._questions = trio.open_memory_channel[str](16)
-        self._numbers = count(1)
-
-    async def run(self) -> None:
-        """Answer the questions of others until cancelled."""
-        async with self.session.subscription(self.subject, self._on_question):
-            async for inbox in self._questions:
-                with suppress(SinkError):  # the other one asks again
-                    await self._answer(f"{inbox}.{self.node}")
-
-    async def ask(self, nodes: Collection[NodeId]) -> Mapping[NodeId, Sequence[CollectionStatus]]:
-        """Return the collections of each of `nodes` that answers within a second."""
-        received = defaultdict[NodeId, list[CollectionStatus]](list)
-        complete: dict[NodeId, Sequence[CollectionStatus]] = {}
-        all_complete = trio.Event()
-
-        def receive(part: Msg) -> None:
-            node = NodeId(part.subject.rpartition(".")[2])
-            if part.data:
-                received[node] += from_json(b"[%b]" % part.data)
-            else:
-                complete[node] = received[node]
-                if complete.keys() >= set(nodes):
-                    all_complete.set()
-
-        inbox = f"{self.subject}.{self.node}.{next(self._numbers)}"
-        async with self.session.subscription(f"{inbox}.*", receive):
-            with suppress(SinkError), trio.move_on_after(_PATIENCE_S):
-                question = self.session.encode(self.subject, b"", _NOT_STORED, inbox=inbox)
-                self.session.send_now([question])
-                await all_complete.wait()
-        return complete
-
-    async def _answer(self, subject: str) -> None:
-        items = map(to_json, self.collections())
-        max_bytes = min(_PART_BYTES, self.session.max_payload_bytes - _HEADER_BYTES)
-        for part in in_parts(items, max_bytes=max_bytes):
-            await self.session.send([self.session.encode(subject, part, _NOT_STORED)])
-        await self.session.send([self.session.encode(subject, b"", _NOT_STORED)])
-
-    def _on_question(self, message: Msg) -> None:
-        """Note a question. It runs in the asyncio loop, and must not raise."""
-        # Only the cluster's own subjects may be asked for, or a question could write to a stream.
-        is_ours = message.reply.startswith(f"{self.subject}.")
-        if is_ours and not message.reply.startswith(f"{self.subject}.{self.node}."):
-            with suppress(trio.WouldBlock):
-                self._note.send_nowait(message.reply)
-
-
-def in_parts(items: Iterable[bytes], *, max_bytes: int) -> Iterator[bytes]:
-    """Join items with commas to parts of at most `max_bytes`, and leave out longer items."""
-    part, size = list[bytes](), 0
-    for item in items:
-        if len(item) > max_bytes:
-            continue
-        if size + len(item) > max_bytes:
-            yield b",".join(part)
-            part, size = [], 0
-        part.append(item)
-        size += len(item) + 1
-    if part:
-        yield b",".join(part)
-
-
-# --- for `mnc check` ----------------------------------------------------------------------------
-
-_LISTEN_S = 0.7
-"""An instance without a group sends a Hello every 0.6 s, the others ten messages a second."""
-
-
-async def check_instances(session: NatsSession, *, cluster: str, stamp: Stamp) -> Finding:
-    """Judge how many instances run, after listening to them for less than a second.
-
-    The session must be connected.
-    """
-    subjects = f"mnc.cluster.{cluster}"
-    senders = set[str]()
-    groups = set[str]()
-    all_heard = trio.Event()
-
-    def receive(message: Msg) -> None:
-        try:
-            envelope = messages.decode(message.data, stamp=stamp)
-        except messages.ForeignMessageError:
-            return
-        senders.add(envelope.message.sender)
-        if envelope.group is not None:
-            groups.add(envelope.group)
-        if len(senders) >= stamp.size:
-            all_heard.set()
-
-    async with (
-        session.subscription(f"{subjects}.hello", receive),
-        session.subscription(f"{subjects}.node.*", receive),
-    ):
-        with trio.move_on_after(_LISTEN_S):
-            await all_heard.wait()
-    if session.is_denied(f"{subjects}.hello", within_s=2 * _LISTEN_S):
-        return _instances.problem(
-            f"NATS denies this user {subjects}.>, which instances use to communicate",
-            "allow the user to publish and subscribe to it",
-        )
-    return instance_finding(len(senders), size=stamp.size, has_group=bool(groups))
-
-
-_instances = Check("settings", "instances")
-
-
-def instance_finding(heard: int, *, size: int, has_group: bool) -> Finding:
-    """Judge how many instances of a cluster of this size were heard.
-
-    Too few are only a warning, because more may start later.
-    """
-    there = f"{max(heard, 1)} of {size} instances"
-    wanted = size // 2 + 1 if has_group else size
-    if heard >= wanted:
-        return _instances.ok(there)
-    return _instances.warning(
-        there,
-        f"start more: capture begins when {wanted} instances run; for a single instance, "
-        "set RAFT_CLUSTER_SIZE=1",
-    )

@@ -5,8 +5,8 @@ from io import StringIO
 import pytest
 from rich.console import Console
 
+from mnc.check.cluster import instance_finding
 from mnc.cli.check import terminal_report
-from mnc.cluster.transport import instance_finding
 from mnc.errors import SinkRefusedError
 from mnc.finding import Finding
 from mnc.nats import findings

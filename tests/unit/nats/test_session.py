@@ -17,7 +17,7 @@ from tests.fakes.virtual_time import virtual_time
 from trio.testing import wait_all_tasks_blocked
 from trio_util import run_and_cancelling
 
-from mnc.cluster.transport import in_parts
+from mnc.cluster.status_exchange import in_parts
 from mnc.encode.headers import encode_headers
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import (

@@ -1,0 +1,1 @@
+"""`mnc check`: tests the settings against both servers without changing anything."""

@@ -1,0 +1,66 @@
+"""Checks whether enough instances of a cluster are running, by listening to their messages."""
+
+import trio
+
+from mnc.cluster import messages
+from mnc.cluster.messages import Stamp
+from mnc.finding import Check, Finding
+from mnc.nats.session import NatsSession
+from mnc.nats.subscriptions import Msg
+
+_LISTEN_S = 0.7
+"""An instance without a group sends a Hello every 0.6 s, the others ten messages a second."""
+
+
+async def check_instances(session: NatsSession, *, cluster: str, stamp: Stamp) -> Finding:
+    """Judge how many instances run, after listening to them for less than a second.
+
+    The session must be connected.
+    """
+    subjects = f"mnc.cluster.{cluster}"
+    senders = set[str]()
+    groups = set[str]()
+    all_heard = trio.Event()
+
+    def receive(message: Msg) -> None:
+        try:
+            envelope = messages.decode(message.data, stamp=stamp)
+        except messages.ForeignMessageError:
+            return
+        senders.add(envelope.message.sender)
+        if envelope.group is not None:
+            groups.add(envelope.group)
+        if len(senders) >= stamp.size:
+            all_heard.set()
+
+    async with (
+        session.subscription(f"{subjects}.hello", receive),
+        session.subscription(f"{subjects}.node.*", receive),
+    ):
+        with trio.move_on_after(_LISTEN_S):
+            await all_heard.wait()
+    if session.is_denied(f"{subjects}.hello", within_s=2 * _LISTEN_S):
+        return _instances.problem(
+            f"NATS denies this user {subjects}.>, which instances use to communicate",
+            "allow the user to publish and subscribe to it",
+        )
+    return instance_finding(len(senders), size=stamp.size, has_group=bool(groups))
+
+
+_instances = Check("settings", "instances")
+
+
+def instance_finding(heard: int, *, size: int, has_group: bool) -> Finding:
+    """Judge how many instances of a cluster of this size were heard.
+
+    Too few are only a warning, because more may start later.
+    """
+    there = f"{max(heard, 1)} of {size} instances"
+    wanted = size // 2 + 1 if has_group else size
+    if heard >= wanted:
+        return _instances.ok(there)
+    return _instances.warning(
+        there,
+        f"start more: capture begins when {wanted} instances run; for a single instance, "
+        "set RAFT_CLUSTER_SIZE=1",
+    )
