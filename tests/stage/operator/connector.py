@@ -39,7 +39,7 @@ from mnc.model import OPERATIONS_OF_COPIES, ClusterTime, Namespace, collection_k
 from mnc.mongo import requests as mongo_requests
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.requests import MongoRequests
-from mnc.service.notices import watch_requests
+from mnc.service.request_polling import watch_requests
 
 _STREAMS = ("cs", OWN_STREAM, "reports")
 

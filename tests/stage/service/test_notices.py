@@ -18,7 +18,8 @@ from mnc.lifecycle import Capturing, Lifecycles, Paused, Restarting, Starting
 from mnc.model import ClusterTime, ResumeToken, Rewind, Snapshot, StreamSeq
 from mnc.position.model import Position, SavedCheckpoint
 from mnc.position.requests import Requests
-from mnc.service.notices import Notices, watch_requests
+from mnc.service.notices import Notices
+from mnc.service.request_polling import watch_requests
 
 _FULL = StreamFullError("stream cs is full", remedy="make room")
 _AWAY = SourceUnavailableError("no primary")

@@ -30,7 +30,7 @@ from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.failures import UNAUTHORIZED
 from mnc.mongo.requests import MongoRequests
 from mnc.service.discovery import Discovery
-from mnc.service.notices import watch_requests
+from mnc.service.request_polling import watch_requests
 
 _SETTLED_S = 60
 """Long enough for a release and its clean-up."""
