@@ -9,10 +9,12 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
+from mnc.cli.async_output import Output
+from mnc.cli.event_format import event_table
 from mnc.cli.up import addresses_of, dashboard, show_dashboard
 from mnc.config import load_settings
 from mnc.model import StreamSeq
-from mnc.terminal import Output, ShownEvent, event_table
+from mnc.tail.parsing import ShownEvent
 
 NOON = datetime(2026, 5, 4, 12, tzinfo=UTC)
 SETTINGS = load_settings({"MONGO_URI": "mongodb://127.0.0.1/mnc", "MONGO_WATCH_COLLECTIONS": "a"})

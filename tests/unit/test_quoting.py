@@ -8,10 +8,10 @@ import pytest
 import structlog
 from rich.text import Text
 
+from mnc.cli.console import EscapingConsole
 from mnc.cli.output import print_json, print_line, print_row
 from mnc.quoting import collection_argument, shell_word
 from mnc.telemetry.logging import configure_logging
-from mnc.terminal import EscapingConsole
 
 _NAMES = [
     "R&D; touch oops",

@@ -7,6 +7,8 @@ import pytest
 import trio
 from bson import ObjectId, Timestamp
 
+from mnc.cli.async_output import Output
+from mnc.cli.event_format import format_lag, json_line, plain_line
 from mnc.config import load_settings
 from mnc.encode.document_id import ids_written_as
 from mnc.encode.event import Encoder
@@ -14,15 +16,9 @@ from mnc.encode.subject import StreamSubjects
 from mnc.errors import SinkError, SinkUnavailableError, StreamMissingError
 from mnc.model import StreamSeq
 from mnc.nats.stream_api import StreamMessage
-from mnc.terminal import (
-    DocumentMessages,
-    Output,
-    format_lag,
-    json_line,
-    next_events,
-    plain_line,
-    read_event,
-)
+from mnc.tail.filters import DocumentMessages
+from mnc.tail.follow import next_events
+from mnc.tail.parsing import read_event
 
 READ_SUBJECT = StreamSubjects("cs").read
 

@@ -16,6 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from mnc.check.cluster import check_instances
+from mnc.cli.console import EscapingConsole
 from mnc.cli.output import print_json, print_row
 from mnc.cli.shared import SETTINGS_HELP, command_settings, hidden_fields, timeout_option
 from mnc.cluster.messages import Stamp, scope
@@ -33,7 +34,6 @@ from mnc.position.model import StreamPosition
 from mnc.position.resume import resume_from
 from mnc.position.start import check_database
 from mnc.quoting import collection_argument, printable
-from mnc.terminal import EscapingConsole
 
 
 @click.command(epilog=SETTINGS_HELP)

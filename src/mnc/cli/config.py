@@ -10,6 +10,7 @@ from typing import Any, Final
 import click
 from rich.text import Text
 
+from mnc.cli.console import EscapingConsole, text_table
 from mnc.cli.output import print_json, print_row
 from mnc.cli.shared import SETTINGS_HELP, tell, watched
 from mnc.config import NO_PIPELINE, CollectionSettings, toml_schema
@@ -17,7 +18,6 @@ from mnc.config.load import SettingInForce, find_setting_warnings, load_settings
 from mnc.json_text import to_indented_json
 from mnc.model import DOCUMENT_OPERATIONS
 from mnc.quoting import printable
-from mnc.terminal import EscapingConsole, text_table
 
 
 @click.command(epilog=SETTINGS_HELP)

@@ -13,8 +13,8 @@ from typing import Final, NamedTuple, Self
 import click
 import trio
 
-from mnc import terminal
 from mnc.cli import shared
+from mnc.cli.console import EscapingConsole, text_table
 from mnc.cli.output import print_json, print_line, print_row
 from mnc.cli.requests import Request, carry_out
 from mnc.concurrency.fan_out import for_each
@@ -33,7 +33,16 @@ from mnc.nats.lookup import MessageLookup
 from mnc.nats.stream_api import StreamApi, StreamMessage, discard_all
 from mnc.nats.tail import StreamFollower
 from mnc.quoting import collection_argument, printable, shell_word
-from mnc.terminal import EscapingConsole, ReadSubject
+from mnc.tail.parsing import (
+    ReadSubject,
+    document_id_in,
+    id_in_payload,
+    id_in_subject,
+    parsed,
+    parts_of,
+    read_event,
+    readable_id,
+)
 
 _AT_ONCE: Final = 20_000
 """How many dead letters to retry together. Each request waits for the owner for up to 3 seconds."""
@@ -178,7 +187,7 @@ async def _list(
             count += len(messages)
             if messages and sys.stdout.isatty() and not as_json:
                 rows = (_cells(message, subjects.read) for message in messages)
-                EscapingConsole().print(terminal.text_table(_COLUMNS, rows))
+                EscapingConsole().print(text_table(_COLUMNS, rows))
                 continue
             for message in messages:
                 if as_json:
@@ -250,7 +259,7 @@ class _Letter(NamedTuple):
         try:
             return cls(message.stream_seq, message.subject, *document_of(message, read))
         except ValueError as error:
-            name = terminal.read_event(message, read).collection
+            name = read_event(message, read).collection
             return cls(message.stream_seq, message.subject, name, problem=str(error))
 
     @property
@@ -391,7 +400,7 @@ def _as_json(message: StreamMessage, read_subject: ReadSubject) -> str:
     """Return a line of JSON. Its id is Extended JSON, or null if subject and payload lack it."""
     cells = dict(zip(_COLUMNS, _cells(message, read_subject), strict=True))
     token = _id_of(message, read_subject)
-    document_id = None if token is None else terminal.id_in_subject(token)
+    document_id = None if token is None else id_in_subject(token)
     return to_json({**cells, "seq": message.stream_seq, "id": document_id}).decode()
 
 
@@ -400,13 +409,13 @@ def document_of(message: StreamMessage, read_subject: ReadSubject) -> tuple[str,
 
     Raises ValueError if there is no such document, or if its `_id` is unknown, and says what to do.
     """
-    operation = terminal.read_event(message, read_subject).operation
+    operation = read_event(message, read_subject).operation
     if operation not in DOCUMENT_OPERATIONS:
         raise ValueError(f"{operation} is no event of a document; tell the consumers about it")
-    collection, parts = terminal.parts_of(message, read_subject, {})
+    collection, parts = parts_of(message, read_subject, {})
     if collection is not None:
         with suppress(ValueError):
-            return collection, terminal.document_id_in(terminal.parsed(message.payload))
+            return collection, document_id_in(parsed(message.payload))
         known = "" if parts is None or parts.document_id == NO_DOCUMENT else parts.document_id
         with suppress(ValueError):
             document_id = decode_document_id(known or "")
@@ -416,14 +425,14 @@ def document_of(message: StreamMessage, read_subject: ReadSubject) -> tuple[str,
 
 
 def _cells(message: StreamMessage, read_subject: ReadSubject) -> tuple[str, ...]:
-    event = terminal.read_event(message, read_subject)
+    event = read_event(message, read_subject)
     stored_at = datetime.fromtimestamp(message.stored_at_s, UTC)
     token = _id_of(message, read_subject)
     return (
         str(message.stream_seq),
         f"{stored_at:%Y-%m-%dT%H:%M:%SZ}",
         event.collection,
-        "-" if token is None else terminal.readable_id(token),
+        "-" if token is None else readable_id(token),
         event.dead_letter or "",
         printable(message.headers.get(ERROR_HEADER, "")),
     )
@@ -432,4 +441,4 @@ def _cells(message: StreamMessage, read_subject: ReadSubject) -> tuple[str, ...]
 def _id_of(message: StreamMessage, read_subject: ReadSubject) -> str | None:
     """Return the document's id as in subjects; from the payload if that is there."""
     parts = read_subject(message.headers.get(SUBJECT_HEADER, ""))
-    return terminal.id_in_payload(terminal.parsed(message.payload)) or (parts and parts.document_id)
+    return id_in_payload(parsed(message.payload)) or (parts and parts.document_id)

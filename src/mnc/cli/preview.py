@@ -24,7 +24,7 @@ from mnc.mongo.documents import MongoDocuments
 from mnc.mongo.requests import time_of
 from mnc.nats.session import NatsSession
 from mnc.nats.wire_format import event_headers
-from mnc.terminal import parsed
+from mnc.tail.parsing import parsed
 
 _BEFORE_ALL: Final = ResumeToken.before(0)
 """A token that sorts before those of all events."""

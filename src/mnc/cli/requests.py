@@ -21,6 +21,7 @@ import trio
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from mnc.cli.collection_arguments import named_collections
+from mnc.cli.console import EscapingConsole
 from mnc.cli.output import print_json, print_line
 from mnc.cli.shared import SETTINGS_HELP, as_duration, command_settings, tell, watched
 from mnc.config import Settings, parse_query
@@ -29,7 +30,6 @@ from mnc.json_text import to_json
 from mnc.model import Namespace
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.requests import MongoRequests, RequestState
-from mnc.terminal import EscapingConsole
 
 _POLL_S: Final = 0.5
 

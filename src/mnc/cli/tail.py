@@ -10,8 +10,10 @@ from functools import partial
 import click
 import trio
 
-from mnc import terminal
 from mnc.cli import shared
+from mnc.cli.async_output import Output
+from mnc.cli.console import EscapingConsole
+from mnc.cli.event_format import event_table, json_line, plain_line
 from mnc.config import Settings, load_settings
 from mnc.encode.document_id import ids_written_as
 from mnc.encode.event import CAUSE_HEADER
@@ -24,7 +26,9 @@ from mnc.nats.lookup import MessageLookup
 from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi, StreamMessage
 from mnc.nats.tail import MessageSource, StreamFollower
-from mnc.terminal import DocumentMessages, EscapingConsole, Output, SelectedMessages, ShownEvent
+from mnc.tail.filters import DocumentMessages, SelectedMessages
+from mnc.tail.follow import next_events
+from mnc.tail.parsing import ShownEvent
 
 _ANSWER_S = 5.0
 
@@ -121,7 +125,7 @@ async def _show(
 ) -> None:
     """Print at most `count` events."""
     output = Output(sys.stdout.fileno(), encoding=sys.stdout.encoding)
-    read = partial(terminal.next_events, source, subjects.read, _notice, lambda: session.last_error)
+    read = partial(next_events, source, subjects.read, _notice, lambda: session.last_error)
     form, shown = _form(as_json=as_json), 0
     async with trio.open_nursery() as nursery:
         await nursery.start(session.run)
@@ -170,14 +174,14 @@ async def _mixed(
 def _form(*, as_json: bool) -> Callable[[Sequence[ShownEvent]], str]:
     """Return a function that formats events as JSON, as columns on a terminal, or as lines."""
     if as_json:
-        return lambda events: "".join(f"{terminal.json_line(event)}\n" for event in events)
+        return lambda events: "".join(f"{json_line(event)}\n" for event in events)
     if not sys.stdout.isatty():
-        return lambda events: "".join(f"{terminal.plain_line(event)}\n" for event in events)
+        return lambda events: "".join(f"{plain_line(event)}\n" for event in events)
     console = EscapingConsole()
 
     def columns(events: Sequence[ShownEvent]) -> str:
         with console.capture() as captured:
-            console.print(terminal.event_table(events, today=datetime.now().astimezone()))
+            console.print(event_table(events, today=datetime.now().astimezone()))
         return captured.get()
 
     return columns

@@ -24,7 +24,10 @@ from rich.rule import Rule
 from rich.text import Text
 from trio_util import move_on_when
 
-from mnc import __version__, terminal
+from mnc import __version__
+from mnc.cli.async_output import Output
+from mnc.cli.console import EscapingConsole, text_table
+from mnc.cli.event_format import OPERATION_STYLES, event_table, format_lag, plain_line
 from mnc.cli.output import print_line
 from mnc.cli.shared import shut_down_on_signals
 from mnc.config import CollectionSettings, Settings, load_settings
@@ -38,8 +41,9 @@ from mnc.errors import ConfigError, SinkError
 from mnc.nats.session import NatsSession
 from mnc.nats.tail import StreamFollower
 from mnc.service import RunningService, run_service
+from mnc.tail.follow import Notice, next_events
+from mnc.tail.parsing import ShownEvent
 from mnc.telemetry.logging import configure_logging
-from mnc.terminal import EscapingConsole, Notice, Output, ShownEvent
 
 _TITLE = f"mnc {__version__}: MongoDB -> JetStream"
 _DATABASE = "mnc"
@@ -199,7 +203,7 @@ async def _up(
         running: RunningService = await nursery.start(serve)
         if samples:
             nursery.start_soon(_write_samples, running, settings, samples, shutdown)
-        read = partial(terminal.next_events, follower, settings.subjects_of(_STREAM).read)
+        read = partial(next_events, follower, settings.subjects_of(_STREAM).read)
         await _show(read, addresses_of(settings, running.http_port, data_dir, token), shutdown)
 
 
@@ -254,7 +258,7 @@ def addresses_of(settings: Settings, http_port: int, data_dir: Path, token: str 
 
 
 _Read = Callable[[Notice], Awaitable[Sequence[ShownEvent]]]
-"""See `mnc.terminal.next_events`."""
+"""See `mnc.tail.follow.next_events`."""
 
 
 async def _show(read: _Read, addresses: Addresses, shutdown: trio.Event) -> None:
@@ -286,7 +290,7 @@ async def show_lines(output: Output, addresses: Addresses, read: _Read) -> None:
     while True:
         if lines:
             await output.write("".join(f"{line}\n" for line in lines))
-        lines = [terminal.plain_line(event) for event in await read(notice)]
+        lines = [plain_line(event) for event in await read(notice)]
         output.check_reader()
 
 
@@ -352,17 +356,17 @@ def dashboard(
     waiting = notice or ("" if shown else "waiting for the first event")
     parts = [
         Text(f"{operation} {counts[operation]:,}", style)
-        for operation, style in terminal.OPERATION_STYLES.items()
+        for operation, style in OPERATION_STYLES.items()
     ]
-    lag = Text(f"lag {terminal.format_lag(shown[-1].lag_s if shown else None)}")
+    lag = Text(f"lag {format_lag(shown[-1].lag_s if shown else None)}")
     total = Text(f"{counts.total():,} events", "bold")
     return Group(
         Rule(Text(_TITLE, "bold"), align="left"),
-        terminal.text_table(("", ""), [(Text(name, "dim"), it) for name, it in rows.items()]),
+        text_table(("", ""), [(Text(name, "dim"), it) for name, it in rows.items()]),
         Text("try", "dim"),
         *(Text(f"  {command}", "cyan", overflow="fold") for command in commands),
         Rule(Text("   ").join([total, *parts, lag]), align="left"),
-        terminal.event_table(shown, today=today),
+        event_table(shown, today=today),
         Text(waiting, "yellow"),
         Text("Ctrl-C stops everything; the data stays", "dim"),
     )

@@ -38,7 +38,8 @@ from mnc.nats.stream_api import StreamApi
 from mnc.nats.tail import MessageSource, StreamFollower
 from mnc.process import configure_allocator
 from mnc.quoting import collection_argument, shell_word
-from mnc.terminal import SelectedMessages, id_in_subject, readable_id
+from mnc.tail.filters import SelectedMessages
+from mnc.tail.parsing import id_in_subject, readable_id
 from mnc.verification.bucket import BucketMessages, BucketReader
 from mnc.verification.expiry import expiring_limits, find_horizon
 from mnc.verification.notes import DEAD_LETTER, EXPIRED, Difference, MessageReader, Notes, Result

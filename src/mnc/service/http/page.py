@@ -32,8 +32,8 @@ from mnc.nats.tail import MessageSource, StreamFollower
 from mnc.quoting import printable
 from mnc.service.http.admin import Admin
 from mnc.service.readiness import ServiceProbes
+from mnc.tail.parsing import ReadSubject, ShownEvent, read_event
 from mnc.telemetry.status import ClusterStatus, CollectionStatus, Status, Trouble, as_trouble
-from mnc.terminal import ReadSubject, ShownEvent, read_event
 
 _FILES: Final = Path(__file__).with_name("static")
 

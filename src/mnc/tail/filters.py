@@ -1,0 +1,77 @@
+"""Selects messages on the client side, where a subject filter of NATS isn't precise enough."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+from mnc.encode.document_id import (
+    Digest,
+)
+from mnc.encode.event import CAUSE_HEADER, SUBJECT_HEADER
+from mnc.encode.headers import ID_OF_DOCUMENT_HEADER, subject_of
+from mnc.encode.subject import StreamSubjects, dead_letter_subject
+from mnc.nats.history import Documents, History, filters_of_documents
+from mnc.nats.stream_api import StreamMessage
+from mnc.nats.stream_config import disjoint
+from mnc.nats.tail import MessageSource
+from mnc.tail.parsing import id_in_payload, parsed
+
+
+class DocumentMessages:
+    """The messages about documents with certain ids.
+
+    nats-server selects them by `filters`, and this selects among the few others that it sends: dead
+    letters, and events whose subject has no id.
+    """
+
+    def __init__(
+        self, ids: Mapping[str, object], subjects: StreamSubjects, mixed: Sequence[History] = ()
+    ) -> None:
+        """`ids` are given by their tokens in subjects.
+
+        `mixed` are the histories in which the current subjects don't find all events.
+        """
+        self._ids = ids
+        self._subjects = subjects
+        self._mixed = mixed
+        self._documents = Documents(ids)
+
+    def filters(self, collection: str | None) -> Sequence[str]:
+        """Return filters that select the messages, and some others."""
+        subjects = self._subjects
+        templates = subjects.templates if collection is None else [subjects.template_of(collection)]
+        found = [dead_letter_subject(subjects.stream, collection)]
+        for template in templates:
+            found += filters_of_documents(template, subjects.stream, collection, self._ids)
+        for history in self._mixed:
+            found += history.filters
+        return disjoint(found)
+
+    def has(self, message: StreamMessage) -> bool:
+        """Return whether a message is about one of the documents."""
+        if self._mixed and CAUSE_HEADER not in message.headers:
+            return bool(self._documents.concerned(message))
+        parts = self._subjects.read(message.headers.get(SUBJECT_HEADER, message.subject))
+        if parts is not None and parts.document_id is not None:
+            return parts.document_id in self._ids
+        written = message.headers.get(ID_OF_DOCUMENT_HEADER)
+        if written is not None:
+            known = (it for it in self._ids.values() if not isinstance(it, Digest))
+            return written in map(subject_of, known)
+        return id_in_payload(parsed(message.payload)) in self._ids
+
+
+@dataclass(frozen=True, slots=True)
+class SelectedMessages:
+    """The messages of another source that `wants` selects."""
+
+    source: MessageSource
+    wants: Callable[[StreamMessage], bool]
+
+    @property
+    def is_at_end(self) -> bool:
+        """See `MessageSource.is_at_end`."""
+        return self.source.is_at_end
+
+    async def next_batch(self) -> Sequence[StreamMessage]:
+        """See `MessageSource.next_batch`."""
+        return [message for message in await self.source.next_batch() if self.wants(message)]

@@ -1,0 +1,48 @@
+"""Reads the next events from the stream, and waits while NATS is unavailable."""
+
+import math
+from collections.abc import Awaitable, Callable, Sequence
+
+import trio
+
+from mnc.errors import SinkError, StreamMissingError
+from mnc.nats.tail import MessageSource
+from mnc.tail.parsing import (
+    ReadSubject,
+    ShownEvent,
+    read_event,
+)
+
+_NOTICE_AFTER_S = 2.0
+"""Shorter outages aren't reported."""
+
+_RETRY_S = 0.1
+
+Notice = Callable[[str], Awaitable[None]]
+
+
+async def next_events(
+    source: MessageSource,
+    read_subject: ReadSubject,
+    notice: Notice,
+    last_error: Callable[[], str | None] = lambda: None,
+) -> Sequence[ShownEvent]:
+    """Return the next events of `source`, or none after about a second.
+
+    While the stream can't be read, this waits, and `notice` gets each reason once. `last_error` may
+    return why there is no connection.
+    """
+    noticed, notice_at = set[str](), math.inf
+    while True:
+        try:
+            return [read_event(message, read_subject) for message in await source.next_batch()]
+        except SinkError as error:
+            reason = f"waiting: {error}"
+            if isinstance(error, StreamMissingError):
+                reason = f"waiting until the stream exists ({error})"
+        reason = ": ".join(filter(None, (reason, last_error())))
+        notice_at = min(notice_at, trio.current_time() + _NOTICE_AFTER_S)
+        if trio.current_time() >= notice_at and reason not in noticed:
+            noticed.add(reason)
+            await notice(reason)
+        await trio.sleep(_RETRY_S)

@@ -1,0 +1,178 @@
+"""Parses a message in the stream back into an event: its collection, operation, id and lag."""
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime
+
+from mnc.encode.bson_json import to_extended_json
+from mnc.encode.document_id import (
+    Digest,
+    decode_document_id,
+    encode_document_id,
+    from_extended_json,
+    unescape,
+)
+from mnc.encode.event import CAUSE_HEADER, KEY_HEADER, SUBJECT_HEADER
+from mnc.encode.headers import ID_OF_DOCUMENT_HEADER, names_of
+from mnc.encode.subject import SubjectParts, decode_name
+from mnc.json_text import from_json
+from mnc.model import ChangeEvent, StreamSeq
+from mnc.nats.stream_api import StreamMessage
+from mnc.quoting import printable
+
+UNKNOWN = "-"
+"""What is shown if nothing is known."""
+
+ReadSubject = Callable[[str], SubjectParts | None]
+"""Returns what the subject of an event says; see `StreamSubjects.read`."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ShownEvent:
+    """A change event as it is shown.
+
+    `collection`, `operation` and `document_id` are safe to print: they contain no line breaks or
+    control characters, whoever published the message.
+    """
+
+    subject: str
+    stream_seq: StreamSeq
+    stored_at_s: float
+    """Unix time on the broker's clock."""
+    collection: str
+    operation: str
+    document_id: str | None
+    """The `_id` as in the subject, without its escapes; None if the message doesn't say it."""
+    dead_letter: str | None
+    """Why it is a dead letter, in a word; None if it isn't one."""
+    lag_s: float | None
+    """The time from the write in MongoDB to the stream, on their own clocks; None if unknown."""
+    change: object
+    """The parsed payload, or its text if it isn't JSON."""
+
+
+def read_event(message: StreamMessage, read_subject: ReadSubject) -> ShownEvent:
+    """Read a message of any publisher. A dead letter is shown as the event that it replaces."""
+    cause = message.headers.get(CAUSE_HEADER)
+    change = parsed(message.payload)
+    fields = as_mapping(change)
+    collection, operation, token = _parts(message, read_subject, as_mapping(fields.get("ns")))
+    if "ce-type" in message.headers:  # the payload may be a document, with any fields
+        fields = {
+            "operationType": message.headers["ce-type"].rpartition(".")[2],
+            "wallTime": {"$date": message.headers.get("ce-time")},
+        }
+    if operation is not None and (actual := fields.get("operationType", operation)) != operation:
+        # The subject is from an earlier NATS_SUBJECT, which may have had the id elsewhere.
+        token = message.headers.get(KEY_HEADER, None if token == actual else token)
+    if token is None:
+        token = message.headers.get(ID_OF_DOCUMENT_HEADER, id_in_payload(fields))
+    written_at_s = _written_at_s(fields)
+    return ShownEvent(
+        subject=message.subject,
+        stream_seq=message.stream_seq,
+        stored_at_s=message.stored_at_s,
+        collection=printable(collection),
+        operation=printable(str(fields.get("operationType", operation or UNKNOWN))),
+        document_id=None if token is None else readable_id(token),
+        dead_letter=None if cause is None else printable(cause),
+        lag_s=None if written_at_s is None else message.stored_at_s - written_at_s,
+        change=change,
+    )
+
+
+def parsed(payload: bytes) -> object:
+    """Return the parsed JSON of a payload, or its text if it is something else."""
+    try:
+        return from_json(payload)
+    except ValueError:
+        return payload.decode(errors="replace")
+
+
+def as_mapping(value: object) -> Mapping[str, object]:
+    return value if isinstance(value, dict) else {}
+
+
+def parts_of(
+    message: StreamMessage, read_subject: ReadSubject, namespace: Mapping[str, object]
+) -> tuple[str | None, SubjectParts | None]:
+    """Return the collection's name that a message has beside its subject, and the subject's parts.
+
+    If they differ, NATS_SUBJECT has changed since, and there are no parts. `namespace` is that in
+    the payload.
+    """
+    parts = read_subject(message.headers.get(SUBJECT_HEADER, message.subject))
+    name = names_of(message.headers)[1] or namespace.get("coll")
+    if CAUSE_HEADER in message.headers:
+        with suppress(ValueError):  # another publisher may use the header
+            name = decode_name(message.subject.rpartition(".")[2])
+    if not isinstance(name, str) or (parts is not None and parts.operation == "rename"):
+        return None, parts  # a rename may concern the new name
+    if parts is None or f".{parts.collection}".endswith(f".{name}"):
+        return name, parts
+    return name, parts if isinstance(parts.collection, Digest) else None
+
+
+def _parts(
+    message: StreamMessage, read_subject: ReadSubject, namespace: Mapping[str, object]
+) -> tuple[str, str | None, str | None]:
+    """Return the collection, operation and id of an event; they may be another publisher's."""
+    name, parts = parts_of(message, read_subject, namespace)
+    if parts is not None:
+        return str(parts.collection), parts.operation, parts.document_id
+    if name is not None:
+        return name, None, None
+    subject = message.headers.get(SUBJECT_HEADER, message.subject)
+    _, collection, operation, document_id = [*subject.split(".", 3), None, None, None][:4]
+    return collection or UNKNOWN, operation, document_id
+
+
+def document_id_in(change: object) -> object:
+    """Return the document's `_id`. Raises ValueError if this is no change event with one."""
+    match change:
+        # A document could have a field `documentKey`, too.
+        case {"operationType": _, "documentKey": {"_id": document_id}}:
+            with suppress(LookupError, TypeError):
+                return from_extended_json(document_id)
+    raise ValueError("no change event of a document")
+
+
+def id_in_payload(change: object) -> str | None:
+    """Return the document's id as in subjects, or None if this is no change event with one."""
+    try:
+        return encode_document_id(document_id_in(change))
+    except (TypeError, ValueError):
+        return None
+
+
+def readable_id(part: str) -> str:
+    """Return a document's id in a subject without its escapes, but safe to print."""
+    try:
+        return printable(unescape(part))
+    except ValueError:
+        return printable(part)
+
+
+def id_in_subject(part: str) -> object:
+    """Return a document's id in a subject as Extended JSON, or as it is if it can't be decoded."""
+    try:
+        document_id = decode_document_id(part)
+        if isinstance(document_id, Digest):
+            return part
+        return from_json(to_extended_json({"": document_id}))[""]
+    except (TypeError, ValueError):
+        return part
+
+
+def _written_at_s(change: ChangeEvent) -> float | None:
+    """Return when MongoDB wrote the change: to the millisecond if possible, or else the second."""
+    match change:
+        case {"wallTime": {"$date": str(date)}}:
+            with suppress(ValueError):
+                return datetime.fromisoformat(date).timestamp()
+        case {"wallTime": {"$date": {"$numberLong": str(ms)}}} if ms.isdecimal():
+            return int(ms) / 1000
+        case {"clusterTime": {"$timestamp": {"t": int(seconds)}}}:
+            return float(seconds)
+    return None
