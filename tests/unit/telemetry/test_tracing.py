@@ -13,7 +13,8 @@ from tests.fakes.values import NAMESPACE, events
 
 from mnc.errors import SinkRefusedError
 from mnc.telemetry.otel import OpenTelemetryTracing, ReportingExporter
-from mnc.telemetry.tracing import Tracing, open_tracing
+from mnc.telemetry.tracing import Tracing
+from mnc.telemetry.tracing_setup import open_tracing
 
 _ENDPOINT = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:1"}
 
@@ -89,7 +90,7 @@ def test_a_missing_extra_is_a_warning(monkeypatch):
 def test_opentelemetry_is_only_imported_if_it_is_used():
     """The packages needn't be installed."""
     script = (
-        "import sys; from mnc.telemetry.tracing import open_tracing;"
+        "import sys; from mnc.telemetry.tracing_setup import open_tracing;"
         "open_tracing({}); sys.exit('opentelemetry' in sys.modules)"
     )
     assert subprocess.run([sys.executable, "-c", script], check=False).returncode == 0
