@@ -59,7 +59,7 @@ def _unquoted_arguments(source):
 
 
 def test_commands_print_only_through_functions_that_escape():
-    """Use `mnc.cli.output`, `shared.tell`, or `terminal.EscapingConsole` for tables."""
+    """Use `mnc.cli.output`, or `mnc.cli.console.EscapingConsole` for tables."""
     assert [it for it in _findings(_raw_prints) if not it.startswith(_MAY_PRINT)] == []
 
 

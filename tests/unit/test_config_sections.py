@@ -2,7 +2,7 @@
 
 import pytest
 
-from mnc.cli.shared import nats_settings
+from mnc.cli.command_settings import nats_settings
 from mnc.config import load_settings, settings_in_force
 from mnc.config.collection import split_mask
 from mnc.errors import ConfigError

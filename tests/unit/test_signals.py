@@ -7,7 +7,7 @@ import pytest
 import trio
 from trio_util import AsyncValue
 
-from mnc.cli import shared
+from mnc.cli import signals
 
 
 @pytest.mark.parametrize(
@@ -16,12 +16,12 @@ from mnc.cli import shared
 )
 async def test_a_hangup(monkeypatch, has_terminal, has_file, ends):
     """A closed terminal must leave no connector behind."""
-    monkeypatch.setattr(shared, "_has_terminal", lambda: has_terminal)
+    monkeypatch.setattr(signals, "_has_terminal", lambda: has_terminal)
     shutdown, hangups = trio.Event(), AsyncValue(0)
     async with trio.open_nursery() as nursery:
         scope = nursery.cancel_scope
         nursery.start_soon(
-            shared.shut_down_on_signals, shutdown, scope, hangups if has_file else None
+            signals.shut_down_on_signals, shutdown, scope, hangups if has_file else None
         )
         await trio.testing.wait_all_tasks_blocked()
         os.kill(os.getpid(), signal.SIGHUP)

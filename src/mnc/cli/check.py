@@ -16,9 +16,10 @@ from rich.table import Table
 from rich.text import Text
 
 from mnc.check.cluster import check_instances
+from mnc.cli.command_settings import SETTINGS_HELP, command_settings, hidden_fields
 from mnc.cli.console import EscapingConsole
+from mnc.cli.options import timeout_option
 from mnc.cli.output import print_json, print_row
-from mnc.cli.shared import SETTINGS_HELP, command_settings, hidden_fields, timeout_option
 from mnc.cluster.messages import Stamp, scope
 from mnc.config import Settings, find_setting_warnings, settings_in_force
 from mnc.errors import CheckpointError, MncError, Recovery, SinkError, SinkRefusedError, SourceError

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import click
 import trio
 
-from mnc.cli.shared import GLOB_REMEDY, watched
+from mnc.cli.command_settings import GLOB_REMEDY, watched
 from mnc.config import Settings
 from mnc.config.selection import is_glob
 from mnc.model import Namespace

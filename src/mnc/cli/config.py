@@ -10,9 +10,9 @@ from typing import Any, Final
 import click
 from rich.text import Text
 
+from mnc.cli.command_settings import SETTINGS_HELP, watched
 from mnc.cli.console import EscapingConsole, text_table
-from mnc.cli.output import print_json, print_row
-from mnc.cli.shared import SETTINGS_HELP, tell, watched
+from mnc.cli.output import print_json, print_row, tell
 from mnc.config import NO_PIPELINE, CollectionSettings, toml_schema
 from mnc.config.load import SettingInForce, find_setting_warnings, load_settings, settings_in_force
 from mnc.json_text import to_indented_json

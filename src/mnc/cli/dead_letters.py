@@ -13,9 +13,11 @@ from typing import Final, NamedTuple, Self
 import click
 import trio
 
-from mnc.cli import shared
+from mnc.cli.command_settings import command_settings, nats_settings, watched
 from mnc.cli.console import EscapingConsole, text_table
-from mnc.cli.output import print_json, print_line, print_row
+from mnc.cli.nats_connection import connected_stream
+from mnc.cli.options import collection_option, timeout_option
+from mnc.cli.output import print_json, print_line, print_row, tell
 from mnc.cli.requests import Request, carry_out
 from mnc.concurrency.fan_out import for_each
 from mnc.config import Settings
@@ -57,8 +59,8 @@ _PURGED_FROM: Final = 100
 """From how many dead letters on a purge is worth its cost, which grows with the stream."""
 
 _COLUMNS = ("seq", "time", "collection", "id", "cause", "explanation")
-_collection_option = shared.collection_option("Only those of this collection.")
-_answer_option = shared.timeout_option("How long NATS may take to answer.")
+_collection_option = collection_option("Only those of this collection.")
+_answer_option = timeout_option("How long NATS may take to answer.")
 _json_option = click.option("--json", "as_json", is_flag=True, help="Print lines of JSON.")
 
 
@@ -77,7 +79,7 @@ def dead_letters(
     they are separated by tabs.
     """
     if context.invoked_subcommand is None:
-        settings = shared.command_settings(shared.nats_settings)
+        settings = command_settings(nats_settings)
         trio.run(_list, settings, collection, timeout_s, as_json)
 
 
@@ -98,7 +100,7 @@ def discard(
         raise click.UsageError("name sequence numbers, or --all")
     if collection is not None and not is_all:
         raise click.UsageError("--collection goes with --all")
-    settings = shared.command_settings(shared.nats_settings)
+    settings = command_settings(nats_settings)
     removed = trio.run(_discard, settings, sequences, collection, timeout_s)
     text = f"removed {removed} dead letter{'s' * (removed != 1)}"
     if as_json:
@@ -129,7 +131,7 @@ def retry(
     """
     if bool(sequences) == is_all:
         raise click.UsageError("name sequence numbers, or --all")
-    settings = shared.command_settings()
+    settings = command_settings()
     found, last = trio.run(_find, settings, collection, timeout_s)
     named = set(sequences)
     wanted = [it for it in found if is_all or it.stream_seq in named]
@@ -138,14 +140,14 @@ def retry(
             f"message {min(missing)} is not a dead letter", remedy="`mnc dead-letters` lists them"
         )
     if not wanted:
-        shared.tell("there are no dead letters")
+        tell("there are no dead letters")
     retried = _retry_all(settings, wanted, found, timeout_s)
     again, _ = trio.run(_find, settings, collection, timeout_s, last)
     failed = Counter(letter.collection for letter in again)
     for name in sorted(retried):
         retried[name].report(name, failed[name], as_json=as_json)
     if failed:
-        shared.tell(f"{failed.total()} became dead letters again; `mnc dead-letters` says why")
+        tell(f"{failed.total()} became dead letters again; `mnc dead-letters` says why")
     return 1 if failed or any(it.kept for it in retried.values()) else 0
 
 
@@ -170,7 +172,7 @@ async def _find(
 ) -> tuple[Sequence["_Letter"], StreamSeq]:
     """Return the dead letters `after` a message, and the number of the stream's last message."""
     read = settings.subjects_of(settings.nats_stream_name).read
-    async with shared.connected_stream(settings, "mnc dead-letters", timeout_s) as api:
+    async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
         last = await api.last_seq()
         batches = _batches(api, collection, after=after)
         return [_Letter.of(it, read) async for messages in batches for it in messages], last
@@ -182,7 +184,7 @@ async def _list(
     subjects = settings.subjects_of(settings.nats_stream_name)
     headers_only = all(template.has_id for template in subjects.templates)
     count = 0
-    async with shared.connected_stream(settings, "mnc dead-letters", timeout_s) as api:
+    async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
         async for messages in _batches(api, collection, headers_only=headers_only):
             count += len(messages)
             if messages and sys.stdout.isatty() and not as_json:
@@ -195,14 +197,14 @@ async def _list(
                 else:
                     print_row(_cells(message, subjects.read))
     if not count:
-        shared.tell("there are no dead letters")
+        tell("there are no dead letters")
 
 
 async def _discard(
     settings: Settings, sequences: Sequence[int], collection: str | None, timeout_s: float
 ) -> int:
     """Remove dead letters, or all of them without `sequences`; return how many."""
-    async with shared.connected_stream(settings, "mnc dead-letters", timeout_s) as api:
+    async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
         if not sequences:
             return await discard_all(api, collection)
         wanted = list(dict.fromkeys(map(StreamSeq, sequences)))
@@ -241,7 +243,7 @@ class _Retried:
         for why, numbers in self.kept.items():
             discard = f"`mnc dead-letters discard {' '.join(map(shell_word, numbers))}`"
             count = f"{len(numbers)} dead letter{'s stay' if len(numbers) > 1 else ' stays'}"
-            shared.tell(f"{name}: {count}: {why}, then run {discard}")
+            tell(f"{name}: {count}: {why}, then run {discard}")
 
 
 class _Letter(NamedTuple):
@@ -276,16 +278,16 @@ def _retry_all(
         if letter.problem:
             retried[letter.collection].kept[letter.problem].append(letter.stream_seq)
     letters = [letter for letter in wanted if not letter.problem]
-    shared.watched(settings, sorted({letter.collection for letter in letters}))
+    watched(settings, sorted({letter.collection for letter in letters}))
     present = {letter.stream_seq: letter.subject for letter in found}
     done = 0
     while part := _first_of(letters[done : done + _AT_ONCE]):
         if done:
-            shared.tell(f"retried {done:,} of {len(wanted):,} dead letters so far")
+            tell(f"retried {done:,} of {len(wanted):,} dead letters so far")
         try:
             trio.run(_retry, settings, part, retried, present, timeout_s)
         except (MncError, ExceptionGroup):
-            shared.tell(f"{done} of {len(wanted)} dead letters were retried")
+            tell(f"{done} of {len(wanted)} dead letters were retried")
             raise
         done += len(part)
     return retried
@@ -310,7 +312,7 @@ async def _retry(
     """
     published = await _publish(settings, letters)
     gone = [it for it in letters if it.stream_seq not in published]
-    async with shared.connected_stream(settings, "mnc dead-letters", timeout_s) as api:
+    async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
         removed = published | await _outdated(settings, api, gone)
         await _remove(api, removed, present)
     for letter in letters:

@@ -12,8 +12,8 @@ from typing import Final
 import click
 import trio
 
-from mnc.cli.output import print_json, print_line
-from mnc.cli.shared import SETTINGS_HELP, command_settings, tell
+from mnc.cli.command_settings import SETTINGS_HELP, command_settings
+from mnc.cli.output import print_json, print_line, tell
 from mnc.config import Settings
 from mnc.errors import CheckpointRefusedError
 from mnc.json_text import to_json

@@ -19,8 +19,10 @@ from typing import Literal, NamedTuple, get_args
 import click
 import trio
 
+from mnc.cli.command_settings import SETTINGS_HELP, command_settings
+from mnc.cli.nats_connection import connected_stream
+from mnc.cli.options import timeout_option
 from mnc.cli.output import print_line, print_row
-from mnc.cli.shared import SETTINGS_HELP, command_settings, connected_stream, timeout_option
 from mnc.config import Settings
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import (

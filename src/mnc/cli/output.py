@@ -30,3 +30,8 @@ def print_row(cells: Iterable[str]) -> None:
 def print_json(text: str | bytes) -> None:
     """Print JSON without changing its value, or a payload that usually is JSON."""
     click.echo(printable_json(text if isinstance(text, str) else text.decode(errors="replace")))
+
+
+def tell(text: str) -> None:
+    """Print a remark on standard error, where it doesn't disturb scripts."""
+    print_line(f"mnc: {text}", err=True)

@@ -8,9 +8,10 @@ import click
 import trio
 
 from mnc.capture.demultiplex import FIRST_BATCH_SIZE, CollectionEvents, demultiplex
-from mnc.cli import shared
 from mnc.cli.collection_arguments import named_collections
-from mnc.cli.output import print_json, print_line
+from mnc.cli.command_settings import SETTINGS_HELP, command_settings, hidden_fields
+from mnc.cli.options import as_duration
+from mnc.cli.output import print_json, print_line, tell
 from mnc.config import Settings
 from mnc.encode.event import with_token
 from mnc.errors import PositionLostError
@@ -30,12 +31,12 @@ _BEFORE_ALL: Final = ResumeToken.before(0)
 """A token that sorts before those of all events."""
 
 
-@click.command(epilog=shared.SETTINGS_HELP)
+@click.command(epilog=SETTINGS_HELP)
 @click.argument("collections", nargs=-1, metavar="[COLLECTION]...")
 @click.option(
     "--ago",
     metavar="DURATION",
-    callback=shared.as_duration,
+    callback=as_duration,
     help="Show the changes since then, such as 20m or 2h, in place of existing documents.",
 )
 @click.option(
@@ -57,7 +58,7 @@ def preview(
     The command only asks MongoDB. It also names the hidden fields that no document has, because a
     misspelt one hides nothing.
     """
-    settings = shared.command_settings()
+    settings = command_settings()
     keys = list(named_collections(settings, collections))
     trio.run(_Preview(settings, count).run, keys, ago, as_json)
 
@@ -85,10 +86,10 @@ class _Preview:
                 else:
                     _print_message(event)
             if not events:
-                shared.tell(f"{name} has no {what}")
-        hidden = shared.hidden_fields(self._settings, keys)
+                tell(f"{name} has no {what}")
+        hidden = hidden_fields(self._settings, keys)
         for finding in await find_absent_fields(self._mongo, hidden):
-            shared.tell(f"{finding.found}; {finding.remedy}")
+            tell(f"{finding.found}; {finding.remedy}")
         await self._mongo.close()
 
     async def _of_documents(self, name: str) -> Sequence[EncodedEvent]:

@@ -21,9 +21,10 @@ import trio
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from mnc.cli.collection_arguments import named_collections
+from mnc.cli.command_settings import SETTINGS_HELP, command_settings, watched
 from mnc.cli.console import EscapingConsole
-from mnc.cli.output import print_json, print_line
-from mnc.cli.shared import SETTINGS_HELP, as_duration, command_settings, tell, watched
+from mnc.cli.options import as_duration
+from mnc.cli.output import print_json, print_line, tell
 from mnc.config import Settings, parse_query
 from mnc.errors import CheckpointRefusedError, CheckpointUnavailableError, MncError
 from mnc.json_text import to_json

@@ -10,10 +10,14 @@ from functools import partial
 import click
 import trio
 
-from mnc.cli import shared
 from mnc.cli.async_output import Output
+from mnc.cli.command_settings import command_settings, nats_settings, watched
 from mnc.cli.console import EscapingConsole
 from mnc.cli.event_format import event_table, json_line, plain_line
+from mnc.cli.nats_connection import connected_stream
+from mnc.cli.options import collection_option
+from mnc.cli.output import tell
+from mnc.cli.signals import run_until_signal
 from mnc.config import Settings, load_settings
 from mnc.encode.document_id import ids_written_as
 from mnc.encode.event import CAUSE_HEADER
@@ -54,7 +58,7 @@ def _start(_: click.Context, __: click.Parameter, value: str) -> StreamSeq | Non
     callback=_start,
     help="Where to begin in the stream.",
 )
-@shared.collection_option("Only show this collection.")
+@collection_option("Only show this collection.")
 @click.option(
     "--id",
     "document_id",
@@ -85,7 +89,7 @@ def tail(
     """
     if until_now and start is None:
         raise click.UsageError("--until-now shows nothing without --from")
-    settings = shared.command_settings(shared.nats_settings)
+    settings = command_settings(nats_settings)
     stream = settings.nats_stream_name
     subjects = settings.subjects_of(stream)
     filters: Sequence[str] = all_events(stream) if collection is None else subjects.of(collection)
@@ -110,7 +114,7 @@ def tail(
     if as_json:  # no other form shows the payload
         source = CompleteMessages(source, session)
     show = partial(_show, session, source, subjects, collection, count or sys.maxsize)
-    return trio.run(shared.run_until_signal, partial(show, until_now=until_now, as_json=as_json))
+    return trio.run(run_until_signal, partial(show, until_now=until_now, as_json=as_json))
 
 
 async def _show(
@@ -131,7 +135,7 @@ async def _show(
         await nursery.start(session.run)
         events = await read()
         if not events and (reason := await _why_quiet(session, subjects, collection)):
-            shared.tell(reason)
+            tell(reason)
         while True:
             output.check_reader()
             if events := events[: count - shown]:
@@ -142,11 +146,11 @@ async def _show(
             events = await read()
         nursery.cancel_scope.cancel()
     if until_now and not shown:
-        shared.tell("there are no such events")
+        tell("there are no such events")
 
 
 async def _notice(sentence: str) -> None:
-    shared.tell(sentence)
+    tell(sentence)
 
 
 async def _mixed(
@@ -157,7 +161,7 @@ async def _mixed(
     if collection is None and document_id is None:
         return found
     try:
-        async with shared.connected_stream(settings, "mnc tail", _ANSWER_S) as api:
+        async with connected_stream(settings, "mnc tail", _ANSWER_S) as api:
             if collection is None:
                 found = await find_mixed_histories(api, subjects)
             else:
@@ -165,9 +169,7 @@ async def _mixed(
     except* StreamMissingError:
         pass  # `next_events` waits for it
     except* SinkError:
-        shared.tell(
-            "the markers can't be read, so events under an earlier NATS_SUBJECT are omitted"
-        )
+        tell("the markers can't be read, so events under an earlier NATS_SUBJECT are omitted")
     return [history for history in found if history.is_mixed]
 
 
@@ -194,7 +196,7 @@ async def _why_quiet(session: NatsSession, subjects: StreamSubjects, collection:
     with suppress(ConfigError):  # commands for NATS don't need the settings for MongoDB
         settings = load_settings(os.environ)
         try:
-            shared.watched(settings, [collection])
+            watched(settings, [collection])
         except ConfigError as error:
             return str(error)
     api = StreamApi(session, stream=subjects.stream, timeout_s=_ANSWER_S)

@@ -29,7 +29,7 @@ from mnc.cli.async_output import Output
 from mnc.cli.console import EscapingConsole, text_table
 from mnc.cli.event_format import OPERATION_STYLES, event_table, format_lag, plain_line
 from mnc.cli.output import print_line
-from mnc.cli.shared import shut_down_on_signals
+from mnc.cli.signals import shut_down_on_signals
 from mnc.config import CollectionSettings, Settings, load_settings
 from mnc.config.collection import check_unique
 from mnc.config.selection import check_collection

@@ -14,9 +14,12 @@ from typing import Any, Literal
 import click
 import trio
 
-from mnc.cli import shared
 from mnc.cli.collection_arguments import named_collections
-from mnc.cli.output import print_json, print_row
+from mnc.cli.command_settings import SETTINGS_HELP, command_settings
+from mnc.cli.nats_connection import connected_stream
+from mnc.cli.options import timeout_option
+from mnc.cli.output import print_json, print_row, tell
+from mnc.cli.signals import run_until_signal
 from mnc.config import NO_PIPELINE, CollectionSettings, Settings
 from mnc.encode.payloads import VALUE
 from mnc.encode.subject import SubjectTemplate, dead_letter_subject
@@ -58,7 +61,7 @@ _SHOWN = 10
 """How many documents with the same result to print for a collection."""
 
 
-@click.command(epilog=shared.SETTINGS_HELP)
+@click.command(epilog=SETTINGS_HELP)
 @click.argument("collections", nargs=-1, metavar="[COLLECTION]...")
 @click.option(
     "--state-dir",
@@ -68,7 +71,7 @@ _SHOWN = 10
     help="The folder for a digest of each document, about 100 bytes. It is removed at the end. "
     "After an interruption, the same command continues with it.",
 )
-@shared.timeout_option(
+@timeout_option(
     "How long to wait for a server, or for a stream that doesn't advance.", default_s=60.0
 )
 @click.option("--json", "as_json", is_flag=True, help="Print lines of JSON.")
@@ -93,13 +96,13 @@ def verify(
     an argument is wrong, and 3 if nothing differs, but something can't be compared.
     """
     configure_allocator()
-    settings = shared.command_settings()
+    settings = command_settings()
     keys = list(named_collections(settings, collections))
     results = set[str]()
 
     async def compare_all() -> None:
         mongo = MongoConnection.of(settings, app_name="mnc verify")
-        async with shared.connected_stream(settings, "mnc verify", timeout_s) as api:
+        async with connected_stream(settings, "mnc verify", timeout_s) as api:
             comparison = _Comparison(settings, mongo, api.session, state_dir, timeout_s, as_json)
             for collection in keys or await watched_collections(mongo, settings.selections):
                 outcome = await comparison.compare(collection)
@@ -107,8 +110,8 @@ def verify(
                 results.add(outcome.result)
         await mongo.close()
 
-    if code := trio.run(shared.run_until_signal, compare_all):
-        shared.tell(f"run the command again to continue; its state is in {state_dir}")
+    if code := trio.run(run_until_signal, compare_all):
+        tell(f"run the command again to continue; its state is in {state_dir}")
         return code
     return next((_EXIT_CODES[it] for it in _EXIT_CODES if it in results), 0)
 
@@ -193,7 +196,7 @@ class _Comparison:
         identity = f"{info['created']} {own!r}" if wanted is None else token_hex()
         with Notes.open(self._state_dir / f"{name}.db", identity=identity) as notes:
             if notes.progress.documents:
-                shared.tell(f"{collection}: continuing after {notes.progress.documents} documents")
+                tell(f"{collection}: continuing after {notes.progress.documents} documents")
             compared, bucket = api, None
             reader = MessageReader(own, template, are_mixed=history.is_mixed)
             if wanted is not None:
@@ -256,7 +259,7 @@ class _Comparison:
             return None
         with suppress(SinkRefusedError):  # this user may only read the stream
             if await StreamApi(self._session, stream=wanted.bucket_stream).info() is not None:
-                shared.tell(f"{collection}: events have expired, so its bucket is compared")
+                tell(f"{collection}: events have expired, so its bucket is compared")
                 return wanted
         return None
 
@@ -294,7 +297,7 @@ class _Comparison:
     def _report(self, collection: str, text: str) -> None:
         """Tell from time to time how far a comparison is."""
         if time.monotonic() >= self._report_at_s:
-            shared.tell(f"{collection}: {text}")
+            tell(f"{collection}: {text}")
             self._silence_s = min(2 * self._silence_s, _LONGEST_SILENCE_S)
             self._report_at_s = time.monotonic() + self._silence_s
 

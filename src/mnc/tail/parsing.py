@@ -91,6 +91,7 @@ def parsed(payload: bytes) -> object:
 
 
 def as_mapping(value: object) -> Mapping[str, object]:
+    """Return `value` if it is a JSON object, and otherwise an empty mapping."""
     return value if isinstance(value, dict) else {}
 
 

@@ -1,0 +1,88 @@
+"""Loads the settings for commands, including those that don't need all required settings."""
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from difflib import get_close_matches
+
+from mnc.cli.output import tell
+from mnc.config import Settings, load_settings
+from mnc.config.credentials import UNKNOWN_MONGO_URI
+from mnc.config.load import find_placeholders, only_settings
+from mnc.config.selection import is_glob
+from mnc.errors import ConfigError
+from mnc.model import Namespace
+from mnc.telemetry.logging import configure_logging
+
+SETTINGS_HELP = "The settings are those of `mnc serve`; `mnc serve --help` lists them."
+
+GLOB_REMEDY = "this command takes names, which `mnc status` lists"
+
+PLACEHOLDER_COLLECTIONS = {"MONGO_WATCH_COLLECTIONS": "unused"}
+_UNUSED = {"MONGO_URI": UNKNOWN_MONGO_URI, **PLACEHOLDER_COLLECTIONS}
+"""Required settings that a command without MongoDB doesn't use."""
+
+
+def command_settings(load: Callable[[Mapping[str, str]], Settings] = load_settings) -> Settings:
+    """Read the settings of a command that tells itself what its clients would log."""
+    settings = load(os.environ)
+    for warning in find_placeholders(os.environ):
+        tell(f"{warning.problem}; {warning.remedy}")
+    configure_logging("error", "auto")
+    return settings
+
+
+def settings_without_mongo(environ: Mapping[str, str], *prefixes: str) -> Settings:
+    """Read the settings for a command that needs those whose names begin with `prefixes`.
+
+    The others count if they are valid, because those in a TOML file may depend on them. Raises
+    ConfigError.
+    """
+    for known in (environ, {**_UNUSED, **environ}):
+        with suppress(ConfigError):
+            return load_settings(known)
+    return load_settings({**_UNUSED, **only_settings(environ, *prefixes)})
+
+
+def nats_settings(environ: Mapping[str, str]) -> Settings:
+    """Read the settings for a command that only asks NATS. Raises ConfigError.
+
+    Subjects may depend on those for MongoDB, which count if they are valid. NATS_STREAM_NAME may
+    also name the stream of a section, whose subjects needn't fit those of other collections.
+    """
+    with suppress(ConfigError):
+        return load_settings(environ)
+    stream = environ.get("NATS_STREAM_NAME")
+    with suppress(ConfigError):
+        settings = load_settings({**environ, "NATS_STREAM_NAME": ""})
+        if stream in settings.streams:
+            return settings.model_copy(update={"nats_stream_name": stream})
+    needed = ("MONGO_SNAPSHOT", "MONGO_FULL_DOCUMENT", "MONGO_WATCH_OPERATIONS")
+    return settings_without_mongo(environ, "NATS_", *needed)
+
+
+def watched(settings: Settings, collections: Sequence[str]) -> Mapping[str, Namespace]:
+    """Return collections by the keys that commands print. Raises ConfigError for unwatched ones."""
+    for name in collections:
+        if not settings.selections.wants(name):
+            if is_glob(name):
+                raise ConfigError(
+                    "MONGO_WATCH_COLLECTIONS",
+                    f"{name!r} is a glob, not the name of a watched collection",
+                    remedy=GLOB_REMEDY,
+                )
+            close = get_close_matches(name, settings.selections.names, n=1)
+            raise ConfigError(
+                "MONGO_WATCH_COLLECTIONS",
+                f"{name!r} isn't among them",
+                remedy=f"did you mean {close[0]!r}?" if close else "",
+            )
+    home = settings.mongo_database
+    namespaces = (Namespace.of(name, home=home) for name in collections)
+    return {it.key(home=home): it for it in namespaces}
+
+
+def hidden_fields(settings: Settings, keys: Sequence[str]) -> Mapping[Namespace, Sequence[str]]:
+    """Return the paths that are left out or masked, by collection."""
+    home = settings.mongo_database
+    return {Namespace.of(it, home=home): settings.for_collection(it).hidden_fields for it in keys}

@@ -1,0 +1,30 @@
+"""Connects a command to NATS and the stream."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import trio
+
+from mnc.config import Settings
+from mnc.errors import SinkUnavailableError
+from mnc.nats.session import NatsSession
+from mnc.nats.stream_api import StreamApi
+
+
+@asynccontextmanager
+async def connected_stream(
+    settings: Settings, command: str, timeout_s: float
+) -> AsyncIterator[StreamApi]:
+    """Connect to the stream NATS_STREAM_NAME. Raises SinkUnavailableError after `timeout_s`."""
+    session = NatsSession(settings.nats_servers, name=command, security=settings)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(session.run)
+        with trio.move_on_after(timeout_s) as scope:
+            await session.wait_connected()
+        if scope.cancelled_caught:
+            raise SinkUnavailableError(
+                f"NATS can't be reached: {session.last_error or 'no answer in time'}",
+                remedy="run `mnc check`",
+            )
+        yield StreamApi(session, stream=settings.nats_stream_name, timeout_s=timeout_s)
+        nursery.cancel_scope.cancel()

@@ -1,0 +1,70 @@
+"""Command-line options that several commands share."""
+
+import os
+import re
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, TypeVar
+
+import click
+
+from mnc.cli.command_settings import PLACEHOLDER_COLLECTIONS
+from mnc.config import load_settings
+from mnc.errors import ConfigError
+from mnc.model import Namespace
+
+
+def _as_key(_: click.Context, __: click.Parameter, name: str | None) -> str | None:
+    """Return the key of a collection, which may be named with the database in MONGO_URI.
+
+    Without valid settings, which commands for NATS don't need, `name` has to be the key.
+    """
+    if name is None:
+        return None
+    try:
+        home = load_settings({**PLACEHOLDER_COLLECTIONS, **os.environ}).mongo_database
+    except ConfigError:
+        return name
+    return Namespace.of(name, home=home).key(home=home)
+
+
+_Command = TypeVar("_Command", bound=Callable[..., Any])
+
+
+def collection_option(help_text: str) -> Callable[[_Command], _Command]:
+    """Return a decorator that adds `--collection`, as its key."""
+    help_text += (
+        " Write DATABASE.NAME if its database isn't the one in MONGO_URI, or if its name contains "
+        "a dot."
+    )
+    return click.option("--collection", metavar="NAME", callback=_as_key, help=help_text)
+
+
+def timeout_option(help_text: str, *, default_s: float = 5.0) -> Callable[[_Command], _Command]:
+    """Return a decorator that adds `--timeout`, in seconds, as `timeout_s`."""
+    return click.option(
+        "--timeout",
+        "timeout_s",
+        type=click.FloatRange(min=0.1, max=600),
+        default=default_s,
+        show_default=True,
+        metavar="SECONDS",
+        help=help_text,
+    )
+
+
+def as_duration(_: click.Context, __: click.Parameter, value: str | None) -> timedelta | None:
+    """Read a duration, as a callback of an option."""
+    if value is None:
+        return None
+    if not re.fullmatch(r"(\d+[smhd])+", value):
+        raise click.BadParameter("write it as in 90s, 20m, 2h30m or 1d")
+    units = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
+    parts = re.findall(r"(\d+)([smhd])", value)
+    with suppress(OverflowError):
+        each = (timedelta(**{units[unit]: int(number)}) for number, unit in parts)
+        if (duration := sum(each, timedelta())) < timedelta(seconds=time.time()):
+            return duration
+    raise click.BadParameter("no MongoDB has changes from before 1970")

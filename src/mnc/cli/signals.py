@@ -1,0 +1,56 @@
+"""Handles SIGINT, SIGTERM and SIGHUP: graceful shutdown, and reloading the configuration file."""
+
+import os
+import signal
+from collections.abc import Awaitable, Callable
+
+import trio
+from trio_util import AsyncValue, run_and_cancelling
+
+
+async def shut_down_on_signals(
+    shutdown: trio.Event, scope: trio.CancelScope, hangups: AsyncValue[int] | None = None
+) -> None:
+    """Set `shutdown` at the first signal, and cancel `scope` at the second.
+
+    They include SIGHUP, which comes when a terminal is closed. A process without a terminal counts
+    it in `hangups` instead, if that is given.
+    """
+    has_terminal = _has_terminal()
+    with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
+        async for number in signals:
+            if number == signal.SIGHUP and hangups is not None and not has_terminal:
+                hangups.value += 1
+                continue
+            if shutdown.is_set():
+                scope.cancel()
+            shutdown.set()
+
+
+def _has_terminal() -> bool:
+    """Return whether a terminal controls this process, so that closing it sends SIGHUP."""
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY))
+    except OSError:
+        return False
+    return True
+
+
+async def run_until_signal(function: Callable[[], Awaitable[None]]) -> int:
+    """Run `function`, and cancel it at SIGINT or SIGTERM. Returns the exit code.
+
+    Unlike a KeyboardInterrupt, this lets a client of NATS close its connection.
+    """
+    exit_code, scope = 0, trio.CancelScope()
+
+    async def end_at_signal() -> None:
+        nonlocal exit_code
+        with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
+            async for number in signals:
+                exit_code = 128 + number  # as a shell reports it
+                scope.cancel()
+
+    async with run_and_cancelling(end_at_signal):
+        with scope:
+            await function()
+    return exit_code
