@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from mnc.cli import _COMMANDS
+from mnc.cli.entry_point import _COMMANDS
 
 _SOURCE = Path(__file__).parents[2] / "src" / "mnc"
 
