@@ -1,1 +1,6 @@
-"""`mnc check`: tests the settings against both servers without changing anything."""
+"""`mnc check`: tests the settings against MongoDB and NATS without changing anything.
+
+Each check produces a `Finding`. `servers.py` runs the checks concurrently. `mongo.py` and `nats.py`
+query the servers, and pass the answers to the pure functions in `mongo_findings.py` and
+`nats_findings.py`, which decide on the severity and word the result. `mnc.cli.check` prints it.
+"""

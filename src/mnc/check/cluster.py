@@ -2,9 +2,9 @@
 
 import trio
 
+from mnc.check.finding import Check, Finding
 from mnc.cluster import messages
 from mnc.cluster.messages import Stamp
-from mnc.finding import Check, Finding
 from mnc.nats.session import NatsSession
 from mnc.nats.subscriptions import Msg
 

@@ -80,9 +80,3 @@ def watched(settings: Settings, collections: Sequence[str]) -> Mapping[str, Name
     home = settings.mongo_database
     namespaces = (Namespace.of(name, home=home) for name in collections)
     return {it.key(home=home): it for it in namespaces}
-
-
-def hidden_fields(settings: Settings, keys: Sequence[str]) -> Mapping[Namespace, Sequence[str]]:
-    """Return the paths that are left out or masked, by collection."""
-    home = settings.mongo_database
-    return {Namespace.of(it, home=home): settings.for_collection(it).hidden_fields for it in keys}

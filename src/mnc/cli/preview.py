@@ -8,8 +8,9 @@ import click
 import trio
 
 from mnc.capture.demultiplex import FIRST_BATCH_SIZE, CollectionEvents, demultiplex
+from mnc.check.hidden_fields import find_absent_fields, hidden_fields
 from mnc.cli.collection_arguments import named_collections
-from mnc.cli.command_settings import SETTINGS_HELP, command_settings, hidden_fields
+from mnc.cli.command_settings import SETTINGS_HELP, command_settings
 from mnc.cli.options import as_duration
 from mnc.cli.output import print_json, print_line, tell
 from mnc.config import Settings
@@ -20,7 +21,7 @@ from mnc.lane.settings import LaneSettings
 from mnc.model import ClusterTime, EncodedEvent, Namespace, ResumeToken, Snapshot
 from mnc.mongo.change_stream import MongoChangeSource, Reply, Start, StartAfter, StartAt
 from mnc.mongo.connection import MongoConnection
-from mnc.mongo.discovery import find_absent_fields, watched_collections
+from mnc.mongo.discovery import watched_collections
 from mnc.mongo.documents import MongoDocuments
 from mnc.mongo.requests import time_of
 from mnc.nats.session import NatsSession

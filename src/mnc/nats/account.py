@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Self
 
 from mnc.errors import Reason
-from mnc.finding import format_bytes, format_names
+from mnc.formatting import format_bytes, format_names
 
 Account = Mapping[str, Any]
 

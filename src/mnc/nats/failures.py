@@ -29,7 +29,7 @@ from mnc.errors import (
     StreamFullError,
     StreamMissingError,
 )
-from mnc.finding import format_names
+from mnc.formatting import format_names
 from mnc.json_text import from_json
 from mnc.nats.stream_config import keep_all_events, more_consumers
 from mnc.nats.wire_format import ApiSubjects

@@ -22,7 +22,7 @@ import trio
 from mnc.config import Retention
 from mnc.encode.event import REWIND_HEADER, SNAPSHOT_HEADER
 from mnc.errors import FenceLostError, SinkRefusedError, StreamFullError, StreamMissingError
-from mnc.finding import format_version
+from mnc.formatting import format_version
 from mnc.model import NO_MESSAGE, ResumeToken, StreamSeq
 from mnc.nats import bucket_config
 from mnc.nats.bucket_config import BOUNDARY_KEYS, BucketPlan, StreamInfo, WantedBucket

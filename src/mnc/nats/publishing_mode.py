@@ -18,7 +18,7 @@ from nats.aio.msg import Msg
 from nats.nuid import NUID
 
 from mnc.errors import OutcomeUnknownError, SinkRefusedError
-from mnc.finding import format_version
+from mnc.formatting import format_version
 from mnc.nats import stream_config
 from mnc.nats.failures import parse_reply
 from mnc.nats.session import NatsSession
@@ -144,7 +144,7 @@ async def _ask_versions(session: NatsSession, info: Mapping[str, Any]) -> _Versi
     leader = cluster.get("leader")
     names = [each["name"] for each in cluster.get("replicas") or ()]
     names += [leader] if leader else []
-    servers = await _ask_servers(session, names)
+    servers = await check_servers(session, names)
     if names:
         servers = possible_holders(servers, names)
     elif not session.is_remote:  # a new stream is placed near the connected server
@@ -170,7 +170,7 @@ def possible_holders(servers: Sequence[Server], holders: Collection[str]) -> Seq
     return [it for it in servers if it.domain in domains and it.cluster not in edges]
 
 
-async def _ask_servers(session: NatsSession, expected: Collection[str]) -> Sequence[Server]:
+async def check_servers(session: NatsSession, expected: Collection[str]) -> Sequence[Server]:
     """Return how the servers with JetStream describe themselves; none if this user may not ask.
 
     Waits longer for those with the `expected` names.

@@ -8,10 +8,11 @@ Subscribers get republished events, and so does a stream with a source, which re
 
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from dataclasses import dataclass
+from typing import Any, Final, Literal
 
 from mnc.errors import SinkError
-from mnc.finding import Check, Finding, format_names
+from mnc.formatting import format_names
 from mnc.json_text import to_json
 from mnc.nats.failures import parse_reply
 from mnc.nats.session import NatsSession
@@ -19,6 +20,15 @@ from mnc.nats.stream_config import moves, overlap
 
 _FUNCTION: Final = re.compile(r"\{\{(.*?)\}\}|(?<![^.])\$\d+(?![^.])")
 """A part of a destination that depends on the message's subject."""
+
+
+@dataclass(frozen=True, slots=True)
+class Republishing:
+    """Where a stream republishes its events, and whether they may be lost there."""
+
+    level: Literal["ok", "warning"]
+    found: str
+    remedy: str = ""
 
 
 def destination_of(config: Mapping[str, Any]) -> str | None:
@@ -43,7 +53,7 @@ def _wildcard_for(function: re.Match[str]) -> str:
 
 async def check_republishing(
     session: NatsSession, config: Mapping[str, Any], *, timeout_s: float
-) -> Finding | None:
+) -> Republishing | None:
     """Judge where a stream republishes events; return None if it doesn't."""
     destination = destination_of(config)
     if destination is None:
@@ -58,20 +68,23 @@ async def check_republishing(
     return _judge(config["name"], destination, streams)
 
 
-def _judge(name: str, destination: str, streams: Sequence[str] | None) -> Finding:
+def _judge(name: str, destination: str, streams: Sequence[str] | None) -> Republishing:
     """`streams` are those that listen to the `destination`; None if that is unknown."""
-    judged = Check("NATS", "republish")
     found = f"stream {name} republishes events to {destination}"
     reason = "republished events keep their Nats-Expected and Nats-Batch headers"
     source = f"{name} as a source, with the filter subject {name}.>"
     if streams is None:
-        return judged.warning(
+        return Republishing(
+            "warning",
             f"{found}, where a stream can't store them, because {reason}",
             f"subscribers need no change; if a stream listens there, give it {source}",
         )
     if streams:
-        return judged.warning(
+        return Republishing(
+            "warning",
             f"{found}, but stream {format_names(streams)} rejects them, because {reason}",
             f"give that stream {source}, instead of republishing to it",
         )
-    return judged.ok(f"{found}; subscribers get them, but a second stream would need {source}")
+    return Republishing(
+        "ok", f"{found}; subscribers get them, but a second stream would need {source}"
+    )

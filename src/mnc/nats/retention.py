@@ -22,7 +22,7 @@ from typing import Any, Final
 from mnc.config import Retention
 from mnc.config.retention import format_age
 from mnc.errors import Reason
-from mnc.finding import format_bytes
+from mnc.formatting import format_bytes
 from mnc.nats.stream_config import is_created_by_mnc
 from mnc.quoting import shell_word
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from mnc.errors import Reason
-from mnc.finding import format_bytes, format_duration
+from mnc.formatting import format_bytes, format_duration
 from mnc.nats.account import Quota
 from mnc.nats.retention import BATCHES_IN_LIMIT, retention_in
 from mnc.telemetry.status import StreamStatus

@@ -3,11 +3,11 @@
 import pytest
 from tests.fakes.values import checkpoint, saved
 
-from mnc.cli.check import position_findings
+from mnc.check.mongo import KnownPositions
+from mnc.check.positions import position_findings
 from mnc.config import load_settings
 from mnc.errors import CheckpointRefusedError, SinkRefusedError
 from mnc.model import ClusterTime, ResumeToken, StreamSeq
-from mnc.mongo.inspect import KnownPositions
 from mnc.position.model import LaneProgress, Marker, Position, StreamPosition
 
 _NOW = ClusterTime(1_800_000_000, 1)

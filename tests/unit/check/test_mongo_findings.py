@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 from pydantic import SecretStr
 
+from mnc.check import mongo_findings as findings
 from mnc.config import Settings
 from mnc.config.change_streams import CaptureOptions, ChangeStreamNeeds, change_stream_needs
 from mnc.errors import SourceRefusedError, SourceUnavailableError
 from mnc.model import ALL_DATABASES, ClusterTime
-from mnc.mongo import findings
 
 _NOW_S = 1_800_000_000
 _PRIMARY = {"setName": "rs", "isWritablePrimary": True}

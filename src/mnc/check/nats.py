@@ -10,15 +10,15 @@ from dataclasses import replace
 from typing import Any
 
 import trio
-from nats.aio.msg import Msg
 
+from mnc.check import nats_findings as findings
+from mnc.check.finding import Check, Finding
 from mnc.concurrency.fan_out import for_each
 from mnc.config import OversizePolicy, Settings
 from mnc.encode.subject import marker_subject
 from mnc.errors import SinkError, SinkRefusedError, SinkUnavailableError, StreamMissingError
-from mnc.finding import Check, Finding
 from mnc.json_text import from_json, to_json
-from mnc.nats import findings, retention, stream_config
+from mnc.nats import retention, stream_config
 from mnc.nats.account import DEFAULT_REPLICAS, NewStream, Quota, choose_replicas
 from mnc.nats.bucket_config import StreamInfo, WantedBucket, plan_bucket
 from mnc.nats.client import WEBSOCKET_PORTS, PatchedClient
@@ -34,6 +34,7 @@ from mnc.nats.stream import check_way
 from mnc.nats.stream_api import REFUSED, StreamApi
 from mnc.nats.stream_config import BATCH_FLAGS, common, covers, moves, overlap
 from mnc.nats.stream_usage import Reading, UsageHistory
+from mnc.nats.subscriptions import Msg
 from mnc.position.model import BucketGeneration, StreamPosition
 
 _Answer = dict[str, Any]
@@ -193,7 +194,8 @@ class _StreamChecks:
         self.findings += self._buckets(info, others)
         timeout_s = self._left_s()
         if judged := await check_republishing(self._session, info["config"], timeout_s=timeout_s):
-            self.findings.append(judged)
+            check = Check("NATS", "republish")
+            self.findings.append(check.at(judged.level, judged.found, judged.remedy))
 
     def _is_clustered(self, info: _Answer | None) -> bool | None:
         """Say whether JetStream runs in a cluster, or return None if that can't be seen."""

@@ -6,17 +6,10 @@ A stream's `config` is as in STREAM.INFO. Where an argument may be None, the ser
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, assert_never
 
+from mnc.check.finding import Check, Finding, Level
 from mnc.config import OversizePolicy
 from mnc.errors import SinkError
-from mnc.finding import (
-    Check,
-    Finding,
-    Level,
-    format_bytes,
-    format_duration,
-    format_names,
-    format_version,
-)
+from mnc.formatting import format_bytes, format_duration, format_names, format_version
 from mnc.nats import stream_config, stream_usage
 from mnc.nats.account import Account, NewStream, Quota, shortages
 from mnc.nats.retention import Difference, retention_in

@@ -8,12 +8,11 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from mnc.check.finding import Check, Finding
 from mnc.config import SuspiciousEntry
 from mnc.config.change_streams import ChangeStreamNeeds
 from mnc.errors import SourceError, SourceLimitError
-from mnc.finding import (
-    Check,
-    Finding,
+from mnc.formatting import (
     format_bytes,
     format_databases,
     format_duration,

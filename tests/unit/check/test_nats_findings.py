@@ -5,11 +5,11 @@ from io import StringIO
 import pytest
 from rich.console import Console
 
+from mnc.check import nats_findings as findings
 from mnc.check.cluster import instance_finding
-from mnc.cli.check import terminal_report
+from mnc.check.finding import Finding
+from mnc.check.report import terminal_report
 from mnc.errors import SinkRefusedError
-from mnc.finding import Finding
-from mnc.nats import findings
 from mnc.nats.account import NewStream, Quota
 from mnc.nats.stream_config import new_config
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from mnc.check.nats import copies_of, denied_subjects
 from mnc.encode.subject import StreamSubjects
-from mnc.nats.inspect import copies_of, denied_subjects
 from mnc.nats.stream_config import lacking
 
 

@@ -1,0 +1,66 @@
+"""Warns about excluded or masked fields that no document has, which suggests a typo."""
+
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
+from itertools import islice
+
+from pymongo.errors import OperationFailure
+
+from mnc.check.finding import Check, Finding
+from mnc.config import Settings
+from mnc.model import Namespace
+from mnc.mongo.connection import MongoConnection
+
+
+async def find_absent_fields(
+    connection: MongoConnection, fields: Mapping[Namespace, Collection[str]]
+) -> Sequence[Finding]:
+    """Warn about hidden fields that no document has of the collections that they are given for.
+
+    It looks at a random sample of the first twenty collections. Where these are empty, nothing is
+    absent. Raises SourceError.
+    """
+    found = dict[str, bool | None]()
+    for namespace, paths in islice(fields.items(), 20):
+        has = partial(_has, connection, namespace)
+        if paths and await connection.ask_source(has, "_id") is True:
+            for path in paths:
+                if not found.get(path):
+                    found[path] = await connection.ask_source(has, path)
+    return [
+        Check("MongoDB", "hidden fields").warning(
+            f"MongoDB can't search for the field {path}, so hiding it may hide nothing"
+            if is_present is None
+            else f"no document has the field {path}, so hiding it hides nothing",
+            "correct MONGO_EXCLUDE_FIELDS or MONGO_MASK_FIELDS if it is misspelt",
+        )
+        for path, is_present in found.items()
+        if not is_present
+    ]
+
+
+_INVALID_PATH = frozenset({2, 15, 16410})
+"""BadValue, Overflow, and the code for a name that begins with `$`."""
+
+
+def _has(connection: MongoConnection, namespace: Namespace, path: str) -> bool | None:
+    """Return whether a sampled document has the field; None if no query can name its path."""
+    stages: Sequence[Mapping[str, object]] = [
+        {"$sample": {"size": 1000}},  # reading all documents could take hours
+        {"$match": {path: {"$exists": True}}},
+        {"$limit": 1},
+        {"$project": {"_id": 1}},
+    ]
+    try:
+        reply = connection.read(namespace, "aggregate", pipeline=stages, cursor={})
+        return bool(reply["cursor"]["firstBatch"])
+    except OperationFailure as error:
+        if error.code not in _INVALID_PATH:
+            raise
+        return None
+
+
+def hidden_fields(settings: Settings, keys: Sequence[str]) -> Mapping[Namespace, Sequence[str]]:
+    """Return the paths that are left out or masked, by collection."""
+    home = settings.mongo_database
+    return {Namespace.of(it, home=home): settings.for_collection(it).hidden_fields for it in keys}

@@ -1,0 +1,30 @@
+"""Summarizes the settings, and warns about likely mistakes in them."""
+
+import os
+from collections.abc import Iterator
+
+from mnc.check.finding import Check, Finding
+from mnc.config import Settings, find_setting_warnings, settings_in_force
+from mnc.formatting import format_databases, format_names
+
+
+def settings_findings(settings: Settings) -> Iterator[Finding]:
+    """Summarize what is watched, and warn about what may be a mistake."""
+    asked_for = (
+        f"{', '.join(settings.mongo_watch_operations)} of "
+        f"{format_names(settings.mongo_watch_collections)} in "
+        f"{format_databases(tuple(settings.selections.databases))}, "
+        f"into stream{'s' if len(settings.streams) > 1 else ''} {format_names(settings.streams)}"
+    )
+    remedy = ""
+    if "drop" not in settings.mongo_watch_operations:
+        remedy = (
+            "if consumers keep copies of collections, add drop,rename,dropDatabase to "
+            "MONGO_WATCH_OPERATIONS, so that they learn about dropped and renamed ones"
+        )
+    yield Check("settings", "watched").ok(asked_for, remedy)
+    if from_context := [it for it in settings_in_force(os.environ) if it.source == "NATS context"]:
+        names = format_names([it.name for it in from_context])
+        yield Check("settings", "context").ok(f"{names} from {from_context[0].path}")
+    for warning in find_setting_warnings(os.environ, settings):
+        yield Check("settings", warning.kind).warning(warning.problem, warning.remedy)
