@@ -1,5 +1,6 @@
 """Positions are read without fetching large events, which would stall or disconnect a link."""
 
+from collections import Counter
 from contextlib import ExitStack
 from dataclasses import replace
 
@@ -22,6 +23,7 @@ from mnc.nats.lookup import MessageLookup, omitted_bytes
 from mnc.nats.session import NatsSession
 from mnc.nats.stream import JetStream
 from mnc.nats.stream_api import StreamApi
+from mnc.nats.tail import StreamFollower
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker, Position
 
@@ -166,10 +168,9 @@ async def test_a_leaf_node_keeps_its_hub(start_own_nats, start_stream, config, v
     assert leaf.disconnects == 0
 
 
-async def test_a_lookup_behind_a_leaf_node_finds_the_newest_message_of_replicas(
-    start_own_nats, start_session
-):
-    """Consumers run on any replica, and the stream allows fewer than the lookups need."""
+@pytest.fixture
+async def hub_cluster(start_own_nats, start_session):
+    """Start a cluster with a replicated stream; return it, its leaf node and the API behind it."""
 
     def start(*, extra_config, version):
         more = 'jetstream { domain: hub }\nleafnodes { listen: "127.0.0.1:-1" }'
@@ -178,7 +179,6 @@ async def test_a_lookup_behind_a_leaf_node_finds_the_newest_message_of_replicas(
     cluster = NatsCluster(start)
     create_stream(cluster.url, "cs", replicas=3)
     cluster.wait_replicated("cs")
-    change_stream(cluster.url, "cs", max_consumers=4)
     remote = f"nats-leaf://127.0.0.1:{leaf_port(cluster.server(cluster.leader('cs')))}"
     leaf = start_own_nats(
         jetstream=False, extra_config=f'leafnodes {{ remotes: [{{ url: "{remote}" }}] }}'
@@ -191,6 +191,13 @@ async def test_a_lookup_behind_a_leaf_node_finds_the_newest_message_of_replicas(
                 break
             except SinkError:
                 await trio.sleep(0.1)
+    return cluster, leaf, api
+
+
+async def test_a_lookup_behind_a_leaf_node_finds_the_newest_message_of_replicas(hub_cluster):
+    """Consumers run on any replica, and the stream allows fewer than the lookups need."""
+    cluster, leaf, api = hub_cluster
+    change_stream(cluster.url, "cs", max_consumers=4)
     lookup, payload = MessageLookup(api, is_exclusive=True), b"x" * _LARGE_BYTES
     for number in (1, 2, 3):
         publish_message(cluster.url, f"cs.users.insert.{number}", payload)
@@ -198,6 +205,35 @@ async def test_a_lookup_behind_a_leaf_node_finds_the_newest_message_of_replicas(
         assert (last.stream_seq, omitted_bytes(last), nothing) == (number, _LARGE_BYTES, None)
     assert (await lookup.whole(await lookup.at(StreamSeq(2)))).payload == payload
     assert not leaf.has_logged("Leafnode connection closed")
+
+
+async def test_a_new_consumer_is_read_although_its_first_requests_are_dropped(
+    hub_cluster, monkeypatch
+):
+    """NATS drops pull requests silently until a consumer's subscription has crossed the routes.
+
+    That race can't be provoked from outside, so the first two requests to each consumer are dropped
+    here.
+    """
+    cluster, _, api = hub_cluster
+    send_now, requests = api.session.send_now, Counter()
+
+    def send_unless_early(messages):
+        subject = messages[0].split()[1]
+        requests[subject] += 1
+        if b".MSG.NEXT." not in subject or requests[subject] > 2:
+            send_now(messages)
+
+    monkeypatch.setattr(api.session, "send_now", send_unless_early)
+    publish_message(cluster.url, "cs.users.insert.1", b"{}")
+    (last,) = await MessageLookup(api, is_exclusive=True).last(["cs.users.*.*"])
+    assert last.stream_seq == 1
+    follower = StreamFollower(api.session, stream="cs", subject_filters=["cs.>"], start=1)
+    with trio.fail_after(30):
+        while not (batch := await follower.next_batch()):
+            pass  # the consumer's replica may not have the message yet
+    assert [message.payload for message in batch] == [b"{}"]
+    assert sum(b".MSG.NEXT." in subject for subject in requests) == 2
 
 
 async def test_the_limit_of_a_hub_is_found_and_named(start_own_nats, start_stream):

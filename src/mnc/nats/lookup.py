@@ -34,8 +34,8 @@ from mnc.errors import (
 )
 from mnc.model import NO_MESSAGE, StreamSeq
 from mnc.nats.failures import CONSUMERS_FULL
+from mnc.nats.pull import delivered_message, pull, wait_until_reachable
 from mnc.nats.stream_api import StreamApi, StreamMessage, is_delete_marker
-from mnc.nats.tail import delivered_message, pull
 
 LARGE_BYTES: Final = 64 * 1024
 """From this size on, a payload costs more than the requests for a consumer."""
@@ -335,6 +335,7 @@ class MessageLookup:
         consumer = await self._create_consumer(query, info, headers_only=headers_only)
         found = None
         if consumer["num_pending"]:
+            await wait_until_reachable(self.api.session, consumer)
             found = await self._pull_one(consumer["name"])
         if self._is_current(consumer, info) or (found is not None and query.start is not None):
             return found

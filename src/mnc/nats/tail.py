@@ -6,24 +6,21 @@ messages by a subject_transform, it asks for their new subjects, and returns the
 """
 
 import math
-import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, Final, Literal, Protocol, Self
+from typing import Literal, Protocol
 
 import trio
 from nats.aio.msg import Msg
-from nats.nuid import NUID
 
 from mnc.backoff import Backoff
 from mnc.encode.event import SUBJECT_HEADER
-from mnc.errors import SinkError, SinkRefusedError, SinkUnavailableError, StreamMissingError
-from mnc.json_text import to_json
+from mnc.errors import SinkRefusedError, StreamMissingError
 from mnc.model import StreamSeq
+from mnc.nats.pull import MAX_WAIT_S, delivered_message, pull, wait_until_reachable
 from mnc.nats.session import NatsSession
-from mnc.nats.stream_api import ANSWER_TIMEOUT_S, StreamApi, StreamMessage, is_delete_marker
-from mnc.nats.stream_config import common, disjoint, moves
-from mnc.nats.subscriptions import wait_for_answer
+from mnc.nats.stream_api import StreamApi, StreamMessage, is_delete_marker
+from mnc.nats.subject_transform import SubjectTransform
 
 _BATCH_MESSAGES = 1000
 """The server may allow less (`max_request_batch`)."""
@@ -38,9 +35,6 @@ Acknowledgements on the same connection wait behind them, and nats-server discon
 doesn't take its messages within `write_deadline`, which is ten seconds by default.
 """
 
-_WAIT_S = 1.0
-"""How long a pull request waits for a first message."""
-
 _INACTIVE_NS = 30_000_000_000
 """The server removes a consumer after this time without requests, unless it allows only less."""
 
@@ -49,7 +43,6 @@ _NEXT_CONSUMER = Backoff(first_s=0.1, max_s=30.0)
 
 _FIRST = StreamSeq(1)
 _NS = 1_000_000_000
-_SHORT_REPLY_TOKENS = 9
 
 
 class MessageSource(Protocol):
@@ -167,8 +160,8 @@ class StreamFollower:
         if consumer is None:
             wait_s = self._next_consumer_at - trio.current_time()
             if wait_s > 0:
-                await trio.sleep(min(wait_s, _WAIT_S))
-                if wait_s > _WAIT_S:
+                await trio.sleep(min(wait_s, MAX_WAIT_S))
+                if wait_s > MAX_WAIT_S:
                     return []
             await self.open()
             if self._is_after_end():
@@ -210,6 +203,7 @@ class StreamFollower:
         self._useless += 1  # until it has answered
         self._next_consumer_at = trio.current_time() + _NEXT_CONSUMER.longest_s(self._useless)
         created = await self._api.query("CONSUMER.CREATE", body)
+        await wait_until_reachable(self.session, created)
         max_messages = created["config"].get("max_batch") or _BATCH_MESSAGES
         return _Consumer(name=created["name"], max_messages=min(max_messages, _BATCH_MESSAGES))
 
@@ -231,7 +225,7 @@ class StreamFollower:
         """Request messages and return them. Waits only for the first one."""
         request: dict[str, object] = {"batch": batch, **bounds, "no_wait": True}
         if self.waits and not self.until_now:
-            request["expires"] = int(_WAIT_S * _NS)
+            request["expires"] = int(MAX_WAIT_S * _NS)
         return consumer.read(await pull(self.session, self.stream, consumer.name, request))
 
     def _as_sent(self, message: StreamMessage) -> StreamMessage:
@@ -242,140 +236,7 @@ class StreamFollower:
         return message._replace(headers={**original, **message.headers})  # a dead letter has it
 
 
-async def pull(
-    session: NatsSession, stream: str, consumer: str, request: Mapping[str, object]
-) -> Sequence[Msg]:
-    """Send a pull request; return its messages, and the status that ends it early, if any.
-
-    Raises SinkError if the answer is incomplete.
-    """
-    answers: list[Msg] = []
-    complete = trio.Event()
-
-    def receive(answer: Msg) -> None:
-        if not complete.is_set():  # a status may still follow after the last message
-            answers.append(answer)
-            if not answer.reply or len(answers) == request["batch"]:  # a status wants no reply
-                complete.set()
-
-    subject = f"$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}"
-    inbox = f"{session.inbox_prefix}.{NUID().next().decode()}"
-    async with session.subscription(inbox, receive):
-        session.send_now([session.encode(subject, to_json(request), inbox=inbox)])
-        is_delayed = session.delay_check()
-        while not complete.is_set():
-            received = len(answers)
-            due_at_s = trio.current_time() + _WAIT_S + ANSWER_TIMEOUT_S
-            await wait_for_answer(complete, due_at_s=due_at_s, is_delayed=is_delayed)
-            if len(answers) == received:
-                raise session.denial([subject]) or _incomplete(session, stream, answers)
-    return answers
-
-
-def _incomplete(session: NatsSession, stream: str, answers: Sequence[Msg]) -> SinkError:
-    """Return the error for a request whose answer didn't end."""
-    if answers and not session.api.is_local:
-        return SinkRefusedError(
-            f"only the first message of stream {stream} arrived",
-            remedy="let the account with the stream export $JS.API.> with response_type: stream",
-        )
-    return SinkUnavailableError(f"stream {stream} doesn't answer")
-
-
-def delivered_message(answer: Msg) -> tuple[StreamMessage, int]:
-    """Return a message that a consumer has delivered, and its sequence number for the consumer."""
-    stream_seq, consumer_seq, stored_at_s = _numbers(answer.reply)
-    headers = answer.headers or {}
-    return StreamMessage(
-        answer.subject, stream_seq, stored_at_s, headers, answer.data
-    ), consumer_seq
-
-
 def _next_batch_bytes(batch_bytes: int, took_s: float) -> int:
     """Return the limit for the next request, after one that reached its limit in `took_s`."""
     factor = 4 if 4 * took_s <= _BATCH_S else _BATCH_S / took_s
     return min(max(int(batch_bytes * factor), _MIN_BATCH_BYTES), _MAX_BATCH_BYTES)
-
-
-def _numbers(reply: str) -> tuple[StreamSeq, int, float]:
-    """Return a message's number in the stream, that for the consumer, and when it was stored.
-
-    nats-py's `Msg.metadata` takes ten times as long.
-    """
-    tokens = reply.split(".")
-    # $JS.ACK.<stream>.<consumer>.<deliveries>.<stream number>.<consumer number>.<time>.<pending>;
-    # a newer form also has the domain and the account before the stream.
-    first = 5 if len(tokens) == _SHORT_REPLY_TOKENS else 7
-    stream_seq, consumer_seq, stored_at_ns = map(int, tokens[first : first + 3])
-    return StreamSeq(stream_seq), consumer_seq, stored_at_ns / _NS
-
-
-_WILDCARD: Final = re.compile(r"\$(\d+)|\{\{\s*[wW]ildcard\s*\(\s*(\d+)\s*\)\s*\}\}")
-"""In a destination, what a wildcard of the source has matched."""
-
-_ANY: Final = "*"
-_REST: Final = ">"
-
-
-@dataclass(frozen=True, slots=True)
-class SubjectTransform:
-    """A subject_transform in a stream's configuration."""
-
-    source: str
-    destination: str
-
-    @classmethod
-    def of(cls, config: Mapping[str, Any], filters: Sequence[str]) -> Self | None:
-        """Return that of a stream, or None if it moves nothing that was sent to these subjects."""
-        if not moves(config, filters):
-            return None
-        transform = config["subject_transform"]
-        return cls(transform.get("src") or _REST, transform["dest"])
-
-    @property
-    def is_reversible(self) -> bool:
-        """Whether `sent_to` knows the original subjects."""
-        named = {int(old or new) for old, new in _WILDCARD.findall(self.destination)}
-        others = _WILDCARD.sub("", self.destination)
-        return "{{" not in others and len(named) == self.source.split(".").count(_ANY)
-
-    def stored_at(self, filters: Sequence[str]) -> Sequence[str]:
-        """Return filters for the messages that were sent to these subjects, if it `is_reversible`.
-
-        Messages from before the transform are still there.
-        """
-        moved = [self._moved(part) for each in filters if (part := common(self.source, each))]
-        return disjoint([*filters, *moved])
-
-    def sent_to(self, subject: str) -> str:
-        """Return the subject that a stored message was sent to, if it `is_reversible`."""
-        wildcards: dict[int, str] = {}
-        tokens, rest = subject.split("."), ""
-        for index, token in enumerate(self.destination.split(".")):
-            if token == _REST:
-                rest = ".".join(tokens[index:])
-            elif index >= len(tokens):
-                return subject
-            elif found := _WILDCARD.fullmatch(token):
-                wildcards[int(found[1] or found[2])] = tokens[index]
-            elif token != tokens[index]:
-                return subject  # it was never moved
-        values = iter(wildcards[number] for number in sorted(wildcards))
-        return ".".join(
-            next(values) if token == _ANY else rest if token == _REST else token
-            for token in self.source.split(".")
-        )
-
-    def _moved(self, pattern: str) -> str:
-        """Return where messages go that match `pattern`, which is a part of the source."""
-        tokens, source = pattern.split("."), self.source.split(".")
-        wildcards = [token for token, of in zip(tokens, source, strict=False) if of == _ANY]
-        moved: list[str] = []
-        for token in self.destination.split("."):
-            if token == _REST:
-                moved += tokens[len(source) - 1 :]
-            elif found := _WILDCARD.fullmatch(token):
-                moved.append(wildcards[int(found[1] or found[2]) - 1])
-            else:
-                moved.append(token)
-        return ".".join(moved)

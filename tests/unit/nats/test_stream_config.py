@@ -19,7 +19,7 @@ from mnc.nats.stream_config import (
     obstacle,
     with_note,
 )
-from mnc.nats.tail import SubjectTransform
+from mnc.nats.subject_transform import SubjectTransform
 from mnc.nats.wire_format import ApiSubjects
 
 _SUBJECTS = StreamSubjects("cs").stored
