@@ -25,6 +25,8 @@ class FakeDocuments:
         """Called before each chunk, to write meanwhile."""
         self.delays_s = defaultdict(lambda: 0.01)
         """What a chunk of each collection takes."""
+        self.per_document_s = 0.0
+        """What each document adds to that."""
         self.search_s = 0.01
         """What a search takes."""
         self.left_out = set()
@@ -42,7 +44,8 @@ class FakeDocuments:
         fault = self.read_faults()
         self.before_read()
         found = sorted(self._source.documents[namespace.collection].items())
-        await trio.sleep(self.delays_s[namespace.collection])
+        work_s = self.per_document_s * min(limit, len(found))
+        await trio.sleep(self.delays_s[namespace.collection] + work_s)
         if fault is not None:
             raise fault
         following = [it for it in found if after < _key(it[0]) <= (until or "~")]

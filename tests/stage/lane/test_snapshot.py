@@ -104,20 +104,43 @@ async def test_a_snapshot_ends_while_the_collection_grows_below_its_greatest_id(
     assert world.latest("users") == world.committed("users")
 
 
-@virtual_time
-async def test_a_distant_mongodb_is_not_asked_for_single_documents():
-    """Each chunk takes as long as its way, so small ones would make a snapshot take for ever."""
+async def _distant_snapshot_s(*, is_busy):
+    """Return how long a snapshot takes with MongoDB 100 ms away."""
     world = World()
-    world.source.insert("users", 600)
+    world.source.insert("users", 2000)
     process = Process(world, "users", snapshot_first=True)
     process.builder.documents.delays_s["users"] = 0.1
+    process.builder.documents.per_document_s = 0.001
     began_at = trio.current_time()
     async with process:
         await trio.sleep(0.1)
         while isinstance(process.lanes["users"].state, Copying):
-            world.source.write("users", document_id=300)
+            if is_busy:
+                world.source.write("users", document_id=300)
             await trio.sleep(0.05)
-    assert trio.current_time() - began_at < 10
+        return trio.current_time() - began_at
+
+
+@virtual_time
+async def test_changes_hardly_slow_down_the_snapshot_of_a_distant_mongodb():
+    """Each chunk costs a round trip, so with small chunks a large collection would take days."""
+    quiet_s = await _distant_snapshot_s(is_busy=False)
+    assert await _distant_snapshot_s(is_busy=True) < 1.5 * quiet_s
+
+
+@virtual_time
+async def test_all_changes_that_waited_for_a_chunk_precede_the_next_chunk():
+    """With one batch per chunk, the changes of a busy collection would fall further behind."""
+    world = World()
+    world.source.insert("users", 100)
+    process = Process(world, "users", snapshot_first=True)
+    process.builder.documents.delays_s["users"] = 5
+    async with process:
+        await trio.sleep(1)
+        for _ in range(1100):
+            world.source.write("users", document_id=7)
+        await trio.sleep(6)
+        assert sum(event.operation == "insert" for event in world.stream.events) == 1100
 
 
 @pytest.mark.parametrize("seed", seeds(3, soak=60))

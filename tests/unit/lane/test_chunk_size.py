@@ -1,0 +1,56 @@
+"""The size of a snapshot's chunks follows the round trip, within the limits of memory."""
+
+import pytest
+
+from mnc.lane.chunk_size import ChunkSize
+
+_MAX_BYTES = 4 * 1024 * 1024
+
+
+def _limits(size, *, mongo_s=0.001, nats_s=0.001, each_s=8e-5, each_bytes=800, **options):
+    """Return the limits of 64 chunks from servers with these round trips."""
+    limits = []
+    for _ in range(64):
+        limit = size.limit(**{"max_bytes": _MAX_BYTES, **options})
+        work_s = limit * each_s
+        size.note_read(limit, size_bytes=limit * each_bytes, took_s=mongo_s + work_s / 2)
+        size.note_stored(limit, took_s=nats_s + work_s / 2)
+        limits.append(limit)
+    return limits
+
+
+@pytest.mark.parametrize("is_brief", [False, True])
+@pytest.mark.parametrize("distance", [{"mongo_s": 0.04}, {"nats_s": 0.04}])
+def test_round_trips_take_a_small_part_of_a_distant_snapshot(distance, is_brief):
+    limits = _limits(ChunkSize(), is_brief=is_brief, **distance)
+    assert len(limits) * 0.04 < 0.35 * sum(limits) * 8e-5
+
+
+@pytest.mark.parametrize(("mongo_s", "longest_s"), [(0.001, 0.06), (0.3, 0.45)])
+def test_changes_do_not_wait_long_for_slow_documents(mongo_s, longest_s):
+    limits = _limits(ChunkSize(), mongo_s=mongo_s, each_s=0.001, is_brief=True)
+    assert max(limits) * 0.001 < longest_s
+
+
+@pytest.mark.parametrize("each_bytes", [20, 800, 100_000, 1_000_000])
+def test_distance_does_not_grow_a_chunk_beyond_its_share_of_memory(each_bytes):
+    limits = _limits(ChunkSize(), mongo_s=1, each_bytes=each_bytes)
+    assert max(limits[1:]) * (each_bytes + 1000) <= _MAX_BYTES
+
+
+def test_a_larger_budget_allows_larger_chunks():
+    small, large = (_limits(ChunkSize(), mongo_s=0.2, max_bytes=it) for it in (2**21, 2**23))
+    assert max(large) > 3 * max(small)
+
+
+def test_chunks_follow_a_failover_to_a_distant_member_and_back():
+    size = ChunkSize()
+    near = _limits(size, is_brief=True)[-1]
+    assert _limits(size, mongo_s=0.04, is_brief=True)[-1] > 3 * near
+    assert _limits(size, is_brief=True)[-1] == pytest.approx(near, rel=0.1)
+
+
+def test_chunks_grow_again_after_documents_that_fill_one_each():
+    size = ChunkSize()
+    assert _limits(size, each_bytes=16_000_000, each_s=0.2)[-1] == 1
+    assert _limits(size)[-1] > 400
