@@ -1,3 +1,3 @@
-"""mnc keeps a NATS JetStream stream in step with MongoDB collections."""
+"""mnc: change data capture from MongoDB to NATS JetStream."""
 
 __version__ = "0.1.0"

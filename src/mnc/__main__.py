@@ -1,4 +1,4 @@
-"""`python -m mnc`, and the `mnc` that the package installs."""
+"""The entry point of the `mnc` command and of `python -m mnc`."""
 
 import sys
 

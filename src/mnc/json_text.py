@@ -1,4 +1,4 @@
-"""How `mnc` writes and reads JSON. Only this module knows the library for it."""
+"""JSON encoding and decoding. This is the only module that imports the JSON library."""
 
 import math
 from collections.abc import Callable
@@ -8,20 +8,20 @@ import msgspec
 from msgspec import Raw, field
 from msgspec import Struct as Object
 
-__all__ = ["Object", "Raw", "field"]  # others import them from here
+__all__ = ["Object", "Raw", "field"]  # re-exported
 
 _Object = TypeVar("_Object", bound=Object)
 
-_AS_IT_IS: Final = frozenset({str, int, bool, type(None)})
+_JSON_SCALARS: Final = frozenset({str, int, bool, type(None)})
 
 _EXPONENT_FROM: Final = 1e15
-"""Numbers from here on may be written with an exponent."""
+"""Floats of at least this magnitude may be written with an exponent."""
 
 _read: Final = msgspec.json.Decoder().decode
 
 
 def from_json(data: bytes | bytearray | str) -> Any:
-    """Read JSON. Raises ValueError."""
+    """Parse JSON. Raises ValueError."""
     try:
         return _read(data)
     except RecursionError as error:
@@ -29,12 +29,12 @@ def from_json(data: bytes | bytearray | str) -> Any:
 
 
 def reader_of(kind: type[_Object]) -> Callable[[bytes], _Object]:
-    """Return what reads the fields of a class from JSON, and leaves a Raw one as it is written."""
+    """Return a function that parses JSON into `kind`. Fields of type Raw stay unparsed."""
     return msgspec.json.Decoder(kind).decode
 
 
 def to_json(value: object) -> bytes:
-    """Write a value in UTF-8 and without spaces; a dataclass becomes an object.
+    """Serialize a value as compact UTF-8 JSON. A dataclass becomes an object.
 
     Raises TypeError for other classes, and ValueError for text that isn't valid Unicode.
     """
@@ -42,7 +42,7 @@ def to_json(value: object) -> bytes:
 
 
 def to_indented_json(value: object) -> str:
-    """Write a value for people, who may also read it."""
+    """Serialize a value as indented JSON, for output that people read."""
     return msgspec.json.format(to_json(value), indent=2).decode()
 
 
@@ -51,13 +51,13 @@ def plain(
     convert: Callable[[object], object],
     non_finite: Callable[[float], object] = lambda _: None,
 ) -> object:
-    """Return a value with only the types that JSON has.
+    """Convert a value recursively, so that it contains only JSON types.
 
-    `convert` is called for all others, whose results are converted, too, and `non_finite` for NaN
-    and the infinities.
+    `convert` is called for each value of another type, and its result is converted in turn.
+    `non_finite` supplies the replacement for NaN and the infinities.
     """
     kind = type(value)
-    if kind in _AS_IT_IS:
+    if kind in _JSON_SCALARS:
         return value
     if isinstance(value, float):
         return _number(value) if math.isfinite(value) else non_finite(value)
@@ -69,7 +69,7 @@ def plain(
 
 
 def _number(value: float) -> object:
-    """Write large numbers as compiled code does, and as Go does: 1e+21 instead of 1e21."""
+    """Format large floats like the C encoder and like Go: 1e+21 instead of 1e21."""
     if -_EXPONENT_FROM < value < _EXPONENT_FROM:
         return value
     return Raw(to_json(value).replace(b"e", b"e+"))

@@ -1,6 +1,6 @@
-"""The types that all stages share: namespaces, backfills and encoded events.
+"""Types shared by all stages of the pipeline: namespaces, backfills and encoded events.
 
-They are immutable, and don't depend on the clients of MongoDB and NATS.
+They are immutable, and don't depend on the MongoDB and NATS clients.
 """
 
 from collections.abc import Mapping, Sequence
@@ -13,16 +13,16 @@ from mnc.errors import MncError
 from mnc.raft import NodeId
 from mnc.resume_token import CUT, TOKEN_LIMIT, ClusterTime, ResumeToken
 
-__all__ = ["TOKEN_LIMIT", "ClusterTime", "ResumeToken"]  # others import them from here
+__all__ = ["TOKEN_LIMIT", "ClusterTime", "ResumeToken"]  # re-exported
 
 StreamSeq = NewType("StreamSeq", int)
 """The sequence number of a message in its JetStream stream."""
 
 NO_MESSAGE: Final = StreamSeq(0)
-"""Less than the number of any message."""
+"""Lower than the sequence number of any message."""
 
 Epoch = NewType("Epoch", int)
-"""A number that grows with each new owner of a collection."""
+"""A fencing token that increases each time a collection is assigned to a new owner."""
 
 SINGLE_INSTANCE: Final = Epoch(0)
 """The epoch of an instance without a cluster, which always owns all collections."""
@@ -41,10 +41,10 @@ _Expanded = Literal[
 _Bracket = Literal["snapshotBegin", "snapshotEnd"]
 
 Operation = Literal[_Write, _Ending, "invalidate", _Expanded, _Bracket]
-"""The operations that can be published, with MongoDB's names; the last two are mnc's own."""
+"""The operations that can be published. All but snapshotBegin and snapshotEnd are MongoDB's."""
 
 StoredOperation = Operation | Literal["read"]
-"""The operations of messages. `read` is an existing document from a snapshot."""
+"""The operations that occur in the stream. `read` is an existing document from a snapshot."""
 
 WRITES: Final[Sequence[Operation]] = get_args(_Write)
 """The operations on a document."""
@@ -53,45 +53,46 @@ DOCUMENT_OPERATIONS: Final = frozenset[StoredOperation]({*WRITES, "read"})
 """The operations whose events contain a document's key."""
 
 ENDINGS: Final = frozenset[Operation](get_args(_Ending))
-"""The operations after which a collection has none of its earlier documents."""
+"""The operations that remove all documents from a collection."""
 
 EXPANDED_OPERATIONS: Final = frozenset[Operation](get_args(_Expanded))
 """The operations that a change stream reports only with `showExpandedEvents`."""
 
 BRACKETS: Final = frozenset[Operation](get_args(_Bracket))
-"""With these events, a snapshot tells consumers which documents no longer exist."""
+"""The events that enclose a snapshot. Consumers use them to find documents that no longer exist."""
 
 OPERATIONS_OF_COPIES: Final = ENDINGS | BRACKETS | {*WRITES}
-"""The operations that keep a copy of a collection equal to it."""
+"""The operations that a consumer needs to keep a replica of a collection in sync."""
 
 FullDocument = Literal["off", "updateLookup", "whenAvailable", "required"]
-"""Where the document of an update comes from. The names are MongoDB's, except for "off"."""
+"""MongoDB's `fullDocument` option, with "off" in place of "default"."""
 
 BeforeChange = Literal["off", "whenAvailable", "required"]
-"""Whether an event contains the document before the change, with MongoDB's names."""
+"""MongoDB's `fullDocumentBeforeChange` option, which adds the pre-image to events."""
 
 PayloadForm = Literal["event", "canonical", "document", "debezium"]
-"""What a message contains: MongoDB's change event in relaxed or canonical Extended JSON, the
-document, or Debezium's envelope."""
+"""The payload format: MongoDB's change event in relaxed or canonical Extended JSON, the document
+alone, or Debezium's envelope."""
 
 LostHistory = Literal["stop", "snapshot", "now", "when_needed"]
-"""What to do if the oplog no longer reaches back to a position.
+"""What to do if a collection's position is no longer in the oplog.
 
-`when_needed` means `snapshot`, unless the events in the stream may be those of another MongoDB.
+`when_needed` acts like `snapshot`, unless the events in the stream may come from another MongoDB
+deployment.
 """
 
 EVENT_OVERHEAD_BYTES = 512
-"""The memory for an event without payload and headers. Its Python objects measure 460 bytes."""
+"""The memory that an event uses besides its payload and headers. Measured: 460 bytes."""
 
 ALL_DATABASES: Final = ""
-"""In place of a database's name: all databases of the deployment, as in MongoDB's privileges."""
+"""Used as a database name to mean all databases, like the empty name in MongoDB's privileges."""
 
 DISCOVERY_NAME: Final = ""
 """The collection name in discovery's own checkpoint. No collection has an empty name."""
 
 CACHED_COLLECTIONS: Final = 16_384
-"""How many collections a cache by name holds: more than an instance owns at a time, but a bound for
-tenants that come and go."""
+"""The size of per-collection caches. It is more than an instance owns at a time, and bounds memory
+when tenants are created and dropped continuously."""
 
 _TEXTS = (attrgetter("payload"), attrgetter("short_payload"), attrgetter("headers"))
 
@@ -101,9 +102,9 @@ ChangeEvent = Mapping[str, object]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Namespace:
-    """The names of a collection and its database.
+    """A database name and a collection name.
 
-    Invariants: `of` is the inverse of `key` for the same `home`.
+    Invariant: `Namespace.of(namespace.key(home=home), home=home) == namespace`.
     """
 
     database: str
@@ -111,7 +112,7 @@ class Namespace:
 
     @classmethod
     def of(cls, key: str, *, home: str) -> Self:
-        """Return the collection with this key; see `collection_key`."""
+        """Parse a collection key; see `collection_key`."""
         database, dot, collection = key.partition(".")
         if not dot:
             return cls(database=home, collection=key)
@@ -123,13 +124,13 @@ class Namespace:
 
     @classmethod
     def within(cls, database: str, name: str) -> Self:
-        """Return the collection `name` of a database; see `name_in`."""
+        """Parse a name that is relative to `database`. This is the inverse of `name_in`."""
         if database == ALL_DATABASES:
             database, _, name = name.partition(".")
         return cls(database=database, collection=name)
 
     def name_in(self, database: str) -> str:
-        """Return the collection's name in its database, or its complete name in ALL_DATABASES."""
+        """Return the collection name, or `database.collection` if `database` is ALL_DATABASES."""
         return str(self) if database == ALL_DATABASES else self.collection
 
     def __str__(self) -> str:
@@ -137,38 +138,50 @@ class Namespace:
 
 
 def collection_key(database: str, collection: str, *, home: str) -> str:
-    """Return the string that identifies a collection in subjects, logs and the cluster.
+    """Return the key that identifies a collection in subjects, logs and the cluster.
 
-    In `home`, the database that MONGO_URI names, the key is the collection's name. If that contains
-    a dot, and in all other databases, it is `<database>.<collection>`. Keys are unique, because the
-    names of databases can't contain a dot.
+    `home` is the default database, from MONGO_DATABASE or MONGO_URI. With `home="shop"`:
+
+        shop.users     has the key  users
+        shop.fs.files  has the key  shop.fs.files
+        crm.users      has the key  crm.users
+
+    Keys are unambiguous, because a database name can't contain a dot.
     """
     if database == home and "." not in collection:
         return collection
     return f"{database}.{collection}"
 
 
-# --- backfills: what is published of a collection besides its new changes ------------------------
+# --- backfills: snapshots and rewinds ------------------------------------------------------------
 #
-# A *snapshot* publishes the existing documents, and a *rewind* earlier changes once more. A
-# collection has one backfill at a time. Its progress is part of the collection's position, so a
-# crash or a new owner continues it.
+# A *snapshot* publishes a collection's existing documents, and a *rewind* republishes earlier
+# changes. A collection has at most one backfill at a time. The backfill's progress is part of the
+# collection's position, so it continues after a crash or a failover.
 #
-# The position within a backfill is a token that sorts after the change at which the backfill
-# stands, and before the next one, because `S` and `T` sort after the hexadecimal digits of
-# MongoDB's tokens.
+# Each message of a backfill gets a synthetic resume token, built from `since`, the position of the
+# change stream at that moment:
+#
+#     <since>S<count><digest>G    after `count` messages
+#     <since>TG                   at the end of the backfill
+#
+# `S` and `T` sort after the hexadecimal digits of MongoDB's tokens. A synthetic token therefore
+# sorts after the change `since` and before the next change, and markers and fences need no special
+# case for backfills.
 
 UNKNOWN_QUERY: Final = "?"
-"""The query of a snapshot whose position was read from the stream: only MongoDB has its text."""
+"""Placeholder for a snapshot's query when the position was read from the stream. The query's text
+is stored only in MongoDB."""
 
 
 class Snapshot(NamedTuple):
-    """The progress of a snapshot, which reads documents in the order of their `_id`.
+    """The progress of a snapshot, which reads documents in `_id` order.
 
-    Each document has one, and a frozen dataclass would take five times as long to create.
+    This is a NamedTuple because one is created for every document, and a frozen dataclass takes
+    five times as long to create.
 
-    Invariants: the tokens of a snapshot sort in the order in which documents were read, with `end`
-    as the last.
+    Invariant: the tokens of a snapshot sort in the order in which the documents were read, and
+    `end` sorts last.
     """
 
     since: ResumeToken
@@ -176,19 +189,20 @@ class Snapshot(NamedTuple):
     documents: int = 0
     """How many documents have been read."""
     after: str = ""
-    """The `_id` of the last one, in the source's own notation; empty before the first."""
+    """The `_id` of the last document read, as encoded by the source. Empty before the first."""
     where: str = ""
     """A query in Extended JSON that selects the documents; empty for all."""
     documents_per_s: int | None = None
-    """How fast to read the documents; 0 means no limit, and None that the settings say it."""
+    """The rate limit. 0 means unlimited, and None means MONGO_SNAPSHOT_DOCUMENTS_PER_S."""
     request: int | None = None
-    """The number of the request that the snapshot answers. Requests up to this number don't end it,
-    so one that the settings want may have the number of an earlier request, or none."""
+    """The number of the operator's request that this snapshot serves. Only a request with a higher
+    number replaces the snapshot. A snapshot started by the settings has the number of an earlier
+    request, or None."""
     skipped: int = 0
     """How many of `documents` weren't published, because the pipeline drops them."""
     until: str = ""
-    """The greatest `_id` when the snapshot began, like `after`; empty if it has to be looked up.
-    Documents beyond it were inserted later, so the change stream has them."""
+    """The highest `_id` when the snapshot began, encoded like `after`; empty if not yet known.
+    Documents with a higher `_id` were inserted later, so the change stream delivers them."""
 
     @property
     def token(self) -> ResumeToken:
@@ -197,8 +211,8 @@ class Snapshot(NamedTuple):
 
     @property
     def begin(self) -> ResumeToken:
-        """The position before the first document, if consumers are told that it follows."""
-        return ResumeToken(f"{self.since.data}S{0:012X}{CUT * 17}")  # after every digest
+        """The position of the snapshotBegin event, before the first document."""
+        return ResumeToken(f"{self.since.data}S{0:012X}{CUT * 17}")  # sorts after any digest
 
     @property
     def end(self) -> ResumeToken:
@@ -207,19 +221,19 @@ class Snapshot(NamedTuple):
 
 
 class Rewind(NamedTuple):
-    """The progress of a rewind, which publishes the changes up to `since` once more.
+    """The progress of a rewind, which republishes the changes up to `since`.
 
-    Invariants: its tokens sort like those of a snapshot.
+    Invariant: its tokens sort like the tokens of a snapshot.
     """
 
     since: ResumeToken
     """The position from which the change stream continues after the rewind."""
     replayed: ResumeToken
-    """The change that was published last, or the time before the first one."""
+    """The token of the last republished change, or the rewind's start time before the first."""
     events: int = 0
-    """How many changes have been published."""
+    """How many changes have been republished."""
     request: int | None = None
-    """The number of the request that the rewind answers, if that is known."""
+    """The number of the operator's request that this rewind serves, if known."""
 
     @property
     def token(self) -> ResumeToken:
@@ -236,10 +250,10 @@ Backfill = Snapshot | Rewind
 
 
 def _token(since: ResumeToken, count: int, last: str) -> ResumeToken:
-    """Return the position after `count` messages.
+    """Return the synthetic token for the position after `count` messages of a backfill.
 
-    It contains a digest of the last one, because after a restart another document may have the same
-    number.
+    The token includes a digest of `last`, which identifies the last message, because after a
+    restart a different document may get the same count.
     """
     digest = sha256(last.encode()).hexdigest()[:16].upper()
     return ResumeToken(f"{since.data}S{count:012X}{digest}{CUT}")
@@ -250,21 +264,21 @@ def _end(since: ResumeToken) -> ResumeToken:
 
 
 class EncodedEvent(NamedTuple):
-    """A change event in the form in which it is published."""
+    """A change event that is ready to publish."""
 
     token: ResumeToken
     operation: StoredOperation
     subject: str
     message_id: str
-    """The resume token, or a digest if it is long. JetStream drops duplicates of it."""
+    """The `Nats-Msg-Id` for JetStream's deduplication: the resume token, or its digest if long."""
     payload: bytes
-    """JSON in UTF-8; empty if a document is gone."""
+    """UTF-8 JSON. Empty if the payload format is the document and the document was deleted."""
     committed_at_s: float
-    """When MongoDB committed it, in seconds since 1970."""
+    """When MongoDB committed the change, as a Unix time."""
     short_payload: bytes = b""
-    """The payload to use if the complete one is too large; empty for small payloads."""
+    """An abridged payload for when the full one is too large for NATS. Empty for small payloads."""
     headers: str = ""
-    """The lines of headers in ASCII, without the message id; see `mnc.encode.headers`."""
+    """The ASCII header lines, without the message id; see `mnc.encode.headers`."""
     dead_letter: MncError | None = None
     """Why the event is a dead letter; None if it isn't."""
     backfill: Backfill | None = None
@@ -278,22 +292,22 @@ class EncodedEvent(NamedTuple):
 
 
 def held_bytes(events: Sequence[EncodedEvent]) -> int:
-    """Return the sum of the events' `size_bytes`, in a fraction of the time."""
+    """Return the sum of the events' `size_bytes`, without a Python call for each event."""
     texts_bytes = sum(sum(map(len, map(text_of, events))) for text_of in _TEXTS)
     return texts_bytes + EVENT_OVERHEAD_BYTES * len(events)
 
 
 GroupId = NewType("GroupId", str)
-"""The name of a group, which is never used again."""
+"""The id of a Raft group. Ids are never reused."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupRecord:
-    """The newest group of a cluster, and how it began."""
+    """The record in MongoDB that names a cluster's current Raft group and its initial state."""
 
     group: GroupId
     generation: int
-    """1 for the first group, and one more for each that replaced another."""
+    """1 for the first group, and incremented each time a new group replaces the previous one."""
     voters: frozenset[NodeId]
     state: bytes
-    """The first replicated state, encoded."""
+    """The encoded initial state of the replicated state machine."""

@@ -1,6 +1,7 @@
-"""Settings of the process: its memory allocator, garbage collector and threads.
+"""Process-wide tuning of the memory allocator, the garbage collector and thread switching.
 
-Python's collector stops all threads while it runs, so most of this keeps it from running.
+Python's garbage collector stops all threads while it runs, so most of these functions make it run
+less often.
 """
 
 import gc
@@ -16,29 +17,31 @@ _M_ARENA_MAX = -8
 """Options of mallopt(3)."""
 
 MMAP_THRESHOLD_BYTES: Final = 4 * 1024 * 1024
-"""Larger blocks are mapped separately, and returned to the system as soon as they are freed.
+"""glibc allocates larger blocks with mmap, and returns them to the system as soon as they are
+freed.
 
-Each page of a new mapping costs a page fault, so replies and batches of small events must stay
-below. Otherwise, a document of 100 KB took twice the CPU.
+Each page of a new mapping costs a page fault, so MongoDB's replies and batches of small events must
+stay below this size. With a lower threshold, documents of 100 KB took twice the CPU.
 """
 
-_KEPT_BYTES = 16 * 1024 * 1024
-"""How much free memory the heap keeps at its end: enough for the next replies of a backlog."""
+_TRIM_THRESHOLD_BYTES = 16 * 1024 * 1024
+"""How much free memory glibc keeps at the top of the heap: enough for the next few replies."""
 
-_MANY_OBJECTS = 50_000
-"""The collector needs a few milliseconds for these."""
+_FREEZE_THRESHOLD = 50_000
+"""The number of new objects that takes the garbage collector a few milliseconds to examine."""
 
-_collect_at = 0.0
+_next_full_collection_at = 0.0
 
 
 def configure_allocator() -> None:
-    """Make glibc return freed memory, so that the byte budget also limits the process.
+    """Make glibc return freed memory, so that the byte budget also bounds the process's RSS.
 
-    By default, it has a separate heap for each thread, and doesn't reuse the free memory of one in
-    another. But payloads are allocated in one thread and freed in another. It also keeps large
-    blocks after some were freed. With documents of 16 MB, the process took 196 MB instead of 120.
+    By default, glibc gives each thread its own arena, and doesn't reuse one arena's free memory in
+    another. That wastes memory here, because payloads are allocated in one thread and freed in
+    another. glibc also raises its mmap threshold once a large block is freed, and then keeps such
+    blocks. With documents of 16 MB, the defaults took 196 MB instead of 120 MB.
 
-    Call it before any thread starts. It ignores other C libraries.
+    Call this before any thread starts. It does nothing with other C libraries.
     """
     import ctypes  # noqa: PLC0415 - few commands need it
 
@@ -46,47 +49,49 @@ def configure_allocator() -> None:
     if mallopt is not None:
         mallopt(_M_ARENA_MAX, 1)
         mallopt(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
-        mallopt(_M_TRIM_THRESHOLD, _KEPT_BYTES)
+        mallopt(_M_TRIM_THRESHOLD, _TRIM_THRESHOLD_BYTES)
 
 
 def collect_less_often() -> None:
-    """Run the collector only after as many new objects as a reply of MongoDB creates."""
-    # Examining 10,000 takes 0.3 ms. With Python's default of 700, a backlog took 15 % more CPU.
+    """Raise the garbage collector's threshold to about the objects in one MongoDB reply."""
+    # Examining 10,000 objects takes 0.3 ms. With Python's default threshold of 700, draining a
+    # backlog took 15 % more CPU.
     gc.set_threshold(10_000, 10, 10)
 
 
 def skip_final_collection() -> None:
-    """Exempt all objects from the collection at exit, a quarter of the time of `mnc check`."""
+    """Skip the garbage collection at exit, which takes a quarter of `mnc check`'s run time."""
     gc.freeze()
 
 
 @contextmanager
 def collector_paused() -> Iterator[None]:
-    """Pause the collector while a large document is decoded, which creates no cycles.
+    """Disable the garbage collector while a large document is decoded.
 
-    For a million values it would run several times, and take a tenth of a second each time. If many
-    objects were created, all that exist at the end are exempt until a later call runs a full
-    collection.
+    Decoding creates no reference cycles, but for a million values the collector would run several
+    times, for 100 ms each. If the block created many objects, all live objects are frozen
+    (`gc.freeze`) afterwards, so that the next collection doesn't examine them either. A later call
+    unfreezes them and runs a full collection, at most once a minute.
     """
-    global _collect_at  # noqa: PLW0603 - there is one collector in a process
+    global _next_full_collection_at  # noqa: PLW0603 - there is one collector in a process
     now = time.monotonic()
-    if now >= _collect_at:
-        _collect_at = now + 60.0  # a full collection takes 16 ms, so at most one a minute
+    if now >= _next_full_collection_at:
+        _next_full_collection_at = now + 60.0  # a full collection takes 16 ms
         gc.unfreeze()
         gc.collect()
     gc.disable()
     try:
         yield
     finally:
-        if gc.get_count()[0] >= _MANY_OBJECTS:
+        if gc.get_count()[0] >= _FREEZE_THRESHOLD:
             gc.freeze()
         gc.enable()
 
 
 def switch_threads_often() -> None:
-    """Let a busy thread hold the interpreter for half a millisecond instead of five.
+    """Let a busy thread hold the GIL for 0.5 ms at a time instead of 5 ms.
 
-    The event loop releases the interpreter at each system call, and then has to wait for threads
-    that decode or encode. On a busy machine, that delayed heartbeats by half a second.
+    The event loop releases the GIL at each system call, and then has to wait for the threads that
+    decode or encode. On a busy machine, the default delayed Raft heartbeats by half a second.
     """
-    sys.setswitchinterval(0.0005)  # about a turn of the loop; more switches would cost too much
+    sys.setswitchinterval(0.0005)  # about one iteration of the event loop; shorter is too costly

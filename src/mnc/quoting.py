@@ -14,10 +14,10 @@ import shlex
 from typing import Final
 
 _CONTROLS: Final = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
-"""What a terminal acts on, except tabs and line feeds. That includes changes of text direction."""
+"""Control characters other than tab and line feed, including those that change text direction."""
 
 _HARMLESS: Final = re.compile(r"[\w .,'-]*")
-"""Text that a shell can't run, even if its quotes get lost."""
+"""Text that a shell can't execute, even if the quotes around it are lost."""
 
 
 def printable(text: str) -> str:
@@ -31,22 +31,23 @@ def printable(text: str) -> str:
 
 
 def printable_lines(text: str) -> str:
-    """Apply `printable` to each line of a text that is meant to have several."""
+    """Apply `printable` to each line of a multi-line text, keeping the line breaks."""
     return "\n".join(map(printable, text.split("\n")))
 
 
 def printable_json(text: str) -> str:
-    r"""Replace control characters with escapes such as `\u009b`. JSON keeps its value."""
+    r"""Replace control characters with escapes such as `\u009b` without changing the JSON value."""
     return _CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
 def shell_word(value: object) -> str:
-    """Return `str(value)` as one printable word for a POSIX shell. Ordinary names need no quotes.
+    """Quote `str(value)` as one printable word for a POSIX shell. Plain names stay unquoted.
 
-    People also copy commands out of JSON, which adds a backslash to each `"`. The usual way to
-    quote an apostrophe falls apart then, and the rest of the name would run. A backtick would look
-    like the end of the suggested command. Such names are therefore spelled with `printf`, as are
-    unprintable ones.
+    `shlex.quote` isn't enough, because people also copy commands out of JSON logs, where each `"`
+    has gained a backslash. That breaks the way `shlex` quotes an apostrophe, and the shell would
+    execute the rest of the name. A backtick would look like the end of the suggested command. Names
+    with these characters, or with unprintable ones, are therefore written as `printf` with octal
+    escapes.
     """
     text = str(value)
     if text.isprintable() and not {"'", "`", "\\"}.intersection(text):
@@ -59,7 +60,7 @@ def shell_word(value: object) -> str:
 
 
 def collection_argument(collection: object) -> str:
-    """Return a collection as the last argument of an `mnc` command, where it can't be an option."""
+    """Quote a collection as the last argument of a command, after `--` if it starts with `-`."""
     word = shell_word(collection)
     return f"-- {word}" if str(collection).startswith("-") else word
 

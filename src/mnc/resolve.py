@@ -1,7 +1,8 @@
-"""Claim checks: a payload that is too large for the stream is stored elsewhere.
+"""The claim check pattern for payloads that are too large for the stream.
 
-The message then has a short payload, which says what happened to which document, and its field
-`payload` refers to the object. Consumers in Python call `resolve`; see docs/messages.md.
+The full payload goes to JetStream's object store. The message in the stream has an abridged
+payload, which names the operation and the document, and whose field `payload` refers to the object.
+Python consumers call `resolve` to get the full payload; see docs/messages.md.
 """
 
 import asyncio
@@ -25,7 +26,7 @@ _IN_OBJECT_STORE: Final = "object-store"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PayloadReference:
-    """An object in JetStream's object store, with the size and the digest to check it by."""
+    """A reference to an object in JetStream's object store, with its size and digest."""
 
     bucket: str
     object: str
@@ -35,7 +36,7 @@ class PayloadReference:
 
 
 def with_reference(event: EncodedEvent, reference: PayloadReference) -> EncodedEvent:
-    """Return `event` with its short payload and `reference`."""
+    """Return `event` with its payload replaced by the abridged one plus `reference`."""
     # A short payload is a JSON object with at least one field.
     payload = b'%b,"payload":%b}' % (event.short_payload[:-1], to_json(asdict(reference)))
     headers = event.headers + encode_headers([(PAYLOAD_HEADER, _IN_OBJECT_STORE)])
@@ -64,7 +65,7 @@ def read_reference(headers: Mapping[str, str], payload: bytes) -> PayloadReferen
 
 
 class PayloadMismatchError(Exception):
-    """The object store has another payload than the message refers to."""
+    """The object's size or SHA-256 differs from the reference in the message."""
 
 
 async def resolve(jetstream: JetStreamContext, message: Msg, *, timeout_s: float = 30.0) -> bytes:
@@ -86,13 +87,13 @@ async def resolve(jetstream: JetStreamContext, message: Msg, *, timeout_s: float
         store = await jetstream.object_store(reference.bucket)
         try:
             await store.get(reference.object, writeinto=buffer)
-        except BadObjectMetaError as error:  # the meta is a delete marker
+        except BadObjectMetaError as error:  # the object's metadata is a delete marker
             raise ObjectNotFoundError from error
     return checked(buffer.getvalue(), reference)
 
 
 def checked(payload: bytes, reference: PayloadReference) -> bytes:
-    """Return the payload that `reference` describes. Raises PayloadMismatchError for another."""
+    """Return `payload` if it matches `reference`, or raise PayloadMismatchError."""
     if len(payload) != reference.bytes:
         raise PayloadMismatchError(
             f"object {reference.object} has {len(payload)} bytes instead of {reference.bytes}"

@@ -164,7 +164,7 @@ def test_exempt_objects_are_collected_later(monkeypatch):
     del link
     gc.collect()
     assert gone() is not None
-    monkeypatch.setattr(process, "_collect_at", time.monotonic())
+    monkeypatch.setattr(process, "_next_full_collection_at", time.monotonic())
     with collector_paused():
         pass
     assert gone() is None

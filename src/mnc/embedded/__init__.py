@@ -1,1 +1,1 @@
-"""Real servers as child processes, and sample data, for `mnc up` and the tests."""
+"""Run MongoDB and nats-server as child processes, with sample data, for `mnc up` and the tests."""

@@ -1,14 +1,15 @@
-"""Install packages of conda-forge into a new folder.
+"""Install conda-forge packages into a new folder.
 
 Usage: `python -P _install_with_rattler.py FOLDER PACKAGE...`
 
-This is a program of its own because py-rattler, after an error, may crash the Python that ends.
+This runs as a separate process, because after an error py-rattler may crash the interpreter at
+exit.
 """
 # ruff: noqa: E402
 
 import signal
 
-signal.signal(signal.SIGINT, signal.SIG_DFL)  # first, or Ctrl-C shows where the imports were
+signal.signal(signal.SIGINT, signal.SIG_DFL)  # before the imports, or Ctrl-C prints a traceback
 
 import asyncio
 import os
@@ -26,7 +27,7 @@ if __name__ == "__main__":
     code = 0
     try:
         asyncio.run(_install(*sys.argv[1:]))
-    except Exception as error:  # noqa: BLE001 - they have no common base
+    except Exception as error:  # noqa: BLE001 - rattler's errors have no common base
         sys.stderr.write(f"{error}\n")
         code = 1
     os._exit(code)

@@ -14,12 +14,12 @@ _PAUSE_S = 0.25
 _RETRY_S = 1.0
 _CLOSE_S = 2.0
 
-_FEW, _MANY = 3, 40
+_MIN_DOCUMENTS, _MAX_DOCUMENTS = 3, 40
 """The approximate bounds of a collection's size, however long the demo runs."""
 
 
 async def write_demo(uri: str, *, collections: Collection[str], rng: random.Random) -> None:
-    """Change sample documents until cancelled. Logs errors of MongoDB, and tries again.
+    """Change sample documents until cancelled. MongoDB errors are logged and retried.
 
     `uri` names the database; `collections` are keys of SAMPLES.
     """
@@ -36,21 +36,25 @@ async def write_demo(uri: str, *, collections: Collection[str], rng: random.Rand
                 structlog.get_logger().warning("demo.failed", error=type(error).__name__)
                 await trio.sleep(_RETRY_S)
     finally:
-        with trio.move_on_after(_CLOSE_S, shield=True):  # its threads run until it is closed
+        with trio.move_on_after(_CLOSE_S, shield=True):  # the client's threads run until closed
             await trio.to_thread.run_sync(client.close)
 
 
 def sample_changes(
     database: Database[dict[str, Any]], collections: Collection[str], rng: random.Random
 ) -> Iterator[None]:
-    """Make a random change in each step, which blocks; the same seed gives the same changes."""
+    """Make one random, blocking write per iteration. The same seed gives the same writes."""
     existing = {name: database[name].distinct("_id") for name in collections}
     while True:
         name = rng.choice(list(existing))
         sample, ids, collection = SAMPLES[name], existing[name], database[name]
-        weights = (3, 4, 2, 2 if len(ids) < _MANY else 4)
-        operations = ("insert", "update", "replace", "delete")
-        operation = "insert" if len(ids) < _FEW else rng.choices(operations, weights)[0]
+        delete_weight = 2 if len(ids) < _MAX_DOCUMENTS else 4
+        weights = {"insert": 3, "update": 4, "replace": 2, "delete": delete_weight}
+        if len(ids) < _MIN_DOCUMENTS:
+            operation = "insert"
+        else:
+            [operation] = rng.choices(list(weights), list(weights.values()))
+
         match operation:
             case "insert":
                 ids.append(collection.insert_one(sample.document(rng)).inserted_id)

@@ -1,8 +1,10 @@
-"""The folder with the data of `mnc up`, which one process uses at a time, and which it upgrades.
+"""The data folder of `mnc up`: locking it, and upgrading MongoDB's data files in it.
 
-MongoDB opens data of an earlier release only after the release before its own has. Each release
-marks the data, and earlier ones can't open it from then on. An upgrade that is interrupted goes on
-at the next start.
+Only one process may use the folder at a time.
+
+MongoDB can't skip a release when it upgrades: data of 6.0 must be opened by 7.0 before 8.0 accepts
+it. After each step, the feature compatibility version (FCV) is raised, and earlier releases can no
+longer open the data. An interrupted upgrade continues at the next start.
 """
 
 import fcntl
@@ -56,7 +58,7 @@ def open_data_folder(path: Path, *, reset: bool) -> Iterator[DataFolder]:
             raise ConfigError(
                 _OPTION,
                 f"{folder.path} contains files that `mnc up` didn't create",
-                remedy="choose another folder, which needn't exist",
+                remedy="choose an empty or new folder",
             )
         lock = os.open(folder.path / _LOCK, os.O_RDWR | os.O_CREAT, 0o644)
     except OSError as error:
@@ -87,22 +89,22 @@ def _acquire(lock: int, path: Path) -> None:
     os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
 
 
-_REFUSAL = re.compile(r'featureCompatibilityVersion\\", version: \\"(\d+\.\d+)')
-"""What mongod logs about data that it can't open: the release that it is marked with."""
+_INCOMPATIBLE_FCV = re.compile(r'featureCompatibilityVersion\\", version: \\"(\d+\.\d+)')
+"""Matches mongod's log line about data that it can't open, and captures the data's FCV."""
 
 
 class UpgradeError(MncError, kind="mongodb_upgrade"):
-    """MongoDB can't open the data in a folder, which stays as it is."""
+    """MongoDB can't open the data in a folder. The data is left unchanged."""
 
     def __init__(self, data_dir: Path, problem: str, *, remedy: str) -> None:
         super().__init__(
-            f"the data in {data_dir} is of MongoDB {problem}",
+            f"the data in {data_dir} was written by MongoDB {problem}",
             remedy=f"{remedy}, or choose another folder with --data-dir",
         )
 
 
 def start_upgraded(data_dir: Path, *, port: int) -> MongodProcess:
-    """Start the program of `find_mongod` on `data_dir`, and bring older data to its release.
+    """Start mongod on `data_dir`, and upgrade the data if it is from an older release.
 
     Raises UpgradeError, ServerNotFoundError and ServerFailedError.
     """
@@ -116,61 +118,62 @@ def start_upgraded(data_dir: Path, *, port: int) -> MongodProcess:
 
 
 def _start(data_dir: Path, *, port: int, program: Path) -> tuple[MongodProcess, str, str]:
-    """Start a program; return it with the releases that the data was of, and is of now."""
-    refused = None
+    """Start `program`. Return the server, and the data's FCV before and after the upgrade."""
+    incompatible = None
     try:
         server = start_mongod(data_dir, port=port, program=program)
     except ServerFailedError as error:
-        refused = _REFUSAL.search(error.log_text)
-        if refused is None:
+        incompatible = _INCOMPATIBLE_FCV.search(error.log_text)
+        if incompatible is None:
             raise
-        _open_with_release_before(program, data_dir, refused[1], port=port)
+        _upgrade_to_previous_release(program, data_dir, incompatible[1], port=port)
         server = start_mongod(data_dir, port=port, program=program)
-    marked, release = _mark(server)
-    return server, refused[1] if refused else marked, release
+    old_fcv, release = _raise_fcv(server)
+    return server, incompatible[1] if incompatible else old_fcv, release
 
 
-def _open_with_release_before(program: Path, data_dir: Path, data: str, *, port: int) -> None:
-    """Bring data of the release `data` to the one before that of `program`."""
+def _upgrade_to_previous_release(program: Path, data_dir: Path, data: str, *, port: int) -> None:
+    """Upgrade data with the FCV `data` to the release that precedes `program`'s."""
     version = subprocess.check_output([program, "--version"], text=True)  # noqa: S603 - it is mongod
     release = _release(version.partition("version v")[2])
-    earlier = [it for it in RELEASES if _number(it) < _number(release)]
-    if not earlier or _number(data) > _number(release):
+    earlier = [it for it in RELEASES if _sort_key(it) < _sort_key(release)]
+    if not earlier or _sort_key(data) > _sort_key(release):
         raise UpgradeError(
             data_dir,
             f"{data}, which {program} can't open, because it is {release}",
             remedy=f"put mongod {data} or newer on PATH",
         )
     try:
-        between = install(earlier[-1]) / "bin" / "mongod"
-        server, _, _ = _start(data_dir, port=port, program=between)
+        previous_mongod = install(earlier[-1]) / "bin" / "mongod"
+        server, _, _ = _start(data_dir, port=port, program=previous_mongod)
     except UpgradeError:
         raise
     except MncError as error:
         raise UpgradeError(
             data_dir,
-            f"{data}, and {release} opens it only after {earlier[-1]}, but {error.message}",
-            remedy=f"try again with a network, or once with mongod {earlier[-1]} on PATH",
+            f"{data}, and must be upgraded to {earlier[-1]} before {release} can open it, but "
+            f"{error.message}",
+            remedy=f"try again with network access, or run once with mongod {earlier[-1]} on PATH",
         ) from error
     server.stop()
 
 
-def _mark(server: MongodProcess) -> tuple[str, str]:
-    """Mark the data with the server's release; return the release before and now."""
+def _raise_fcv(server: MongodProcess) -> tuple[str, str]:
+    """Set the FCV to the server's release. Return the old FCV and the new one."""
     problem = "the data can't be upgraded"
     with server.killed_after_error(problem), MongoClient[dict[str, Any]](server.uri) as client:
         run = client.admin.command
-        mark = run("getParameter", featureCompatibilityVersion=1)["featureCompatibilityVersion"]
+        fcv = run("getParameter", featureCompatibilityVersion=1)["featureCompatibilityVersion"]
         release = _release(run("buildInfo")["version"])
-        if mark != {"version": release}:  # an interrupted upgrade has left other fields
+        if fcv != {"version": release}:  # an interrupted upgrade leaves additional fields
             run("setFeatureCompatibilityVersion", release, confirm=True)
-    return mark["version"], release
+    return fcv["version"], release
 
 
 def _release(version: str) -> str:
-    """Return the release of a version such as 8.0.23."""
+    """Return the release of a version: 8.0 for 8.0.23."""
     return ".".join(version.split(".")[:2])
 
 
-def _number(release: str) -> tuple[int, ...]:
+def _sort_key(release: str) -> tuple[int, ...]:
     return tuple(map(int, release.split(".")))

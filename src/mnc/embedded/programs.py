@@ -1,6 +1,6 @@
-"""Find the programs of the servers. MongoDB's are installed from conda-forge if they are missing.
+"""Find the mongod and nats-server executables, and install MongoDB from conda-forge if needed.
 
-This is the only place that knows which versions are used.
+This is the only module that knows which versions are used.
 """
 
 import fcntl
@@ -19,7 +19,7 @@ from mnc.errors import MncError
 
 
 class ServerNotFoundError(MncError, kind="server_not_found"):
-    """The server's program was not found, and can't be installed."""
+    """A server's executable was not found and can't be installed."""
 
 
 def find_nats_server() -> Path:
@@ -30,14 +30,14 @@ def find_nats_server() -> Path:
 
 
 def find(program: str) -> Path | None:
-    """Return the path of a program on PATH, or in this environment, which may not be activated."""
+    """Look for an executable on PATH, then in this Python environment, even if not activated."""
     path = shutil.which(program) or shutil.which(program, path=sysconfig.get_path("scripts"))
     return Path(path).absolute() if path else None
 
 
 def missing(program: str) -> ServerNotFoundError:
-    """Return the error for a program that the `embedded` extra would bring."""
-    # What pip calls it depends on the place where mnc was installed from.
+    """Return the error for a missing executable that the `embedded` extra provides."""
+    # The requirement to suggest depends on where mnc was installed from.
     origin = distribution("mnc").read_text("direct_url.json")
     requirement = f"mnc[embedded] @ {json.loads(origin)['url']}" if origin else "mnc[embedded]"
     return ServerNotFoundError(
@@ -47,29 +47,29 @@ def missing(program: str) -> ServerNotFoundError:
 
 
 RELEASES = {"6.0": "6.0.16", "7.0": "7.0.34", "8.0": "8.0.23", "8.3": "8.3.7"}
-"""The version that is installed of each release."""
+"""The exact version to install for each MongoDB release."""
 
 CURRENT = "8.0"
 """The release that `mnc up` uses."""
 
 _COMPLETE = "complete"
-"""The file in a folder that names its packages, and shows that nothing is missing."""
+"""A stamp file, written when an installation completes. It lists the installed packages."""
 
 _INSTALL_WITH_RATTLER = Path(__file__).with_name("_install_with_rattler.py")
 
 
 def find_mongod() -> Path:
-    """Return `mongod` from PATH, or else that of `install`. Raises ServerNotFoundError."""
+    """Return `mongod` from PATH, or else install it. Raises ServerNotFoundError."""
     return find("mongod") or install() / "bin" / "mongod"
 
 
 def install(release: str = CURRENT) -> Path:
-    """Return the folder whose `bin` has `mongod` and `mongos` of a release, a key of RELEASES.
+    """Return a folder with `bin/mongod` and `bin/mongos` for `release`, a key of RELEASES.
 
-    Installs them first if they aren't there yet, which takes some seconds, and blocks while another
-    process does so. The progress goes to stderr.
+    Installs them first if necessary, which takes a few seconds and reports progress on stderr.
+    Blocks while another process is installing the same release.
 
-    Raises ServerNotFoundError, for example without a network.
+    Raises ServerNotFoundError, for example without network access.
     """
     version = RELEASES[release]
     name = f"mongodb-{version}"
@@ -80,9 +80,9 @@ def install(release: str = CURRENT) -> Path:
             return folder
     if not shutil.which("micromamba") and not find_spec("rattler"):
         raise missing("mongod")
-    # The prefix of a Python that isn't a virtual environment may be /usr.
-    is_own = sys.prefix != sys.base_prefix and os.access(sys.prefix, os.W_OK)
-    folder = in_environment if is_own else in_cache
+    # Outside a virtual environment, `sys.prefix` may be /usr, where nothing should be installed.
+    is_writable_venv = sys.prefix != sys.base_prefix and os.access(sys.prefix, os.W_OK)
+    folder = in_environment if is_writable_venv else in_cache
     try:
         install_packages([f"mongodb={version}"], folder, title=f"MongoDB {version} (about 110 MB)")
     except (OSError, subprocess.CalledProcessError) as error:
@@ -91,15 +91,15 @@ def install(release: str = CURRENT) -> Path:
             reason = f"{error.filename}: {error.strerror}"
         raise ServerNotFoundError(
             f"MongoDB {version} can't be installed from conda-forge: {reason}",
-            remedy="try again with a network, or install mongod and put it on PATH",
+            remedy="try again with network access, or install mongod and put it on PATH",
         ) from error
     return folder
 
 
 def install_packages(packages: Sequence[str], folder: Path, *, title: str) -> None:
-    """Install packages of conda-forge into a folder of their own, unless it has them already.
+    """Install conda-forge packages into a dedicated folder, unless they are already there.
 
-    Blocks while another process does so. Raises OSError and subprocess.CalledProcessError.
+    Blocks while another process is installing them. Raises OSError and CalledProcessError.
     """
     stamp, wanted = folder / _COMPLETE, " ".join(packages)
     folder.parent.mkdir(parents=True, exist_ok=True)

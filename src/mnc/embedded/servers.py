@@ -1,10 +1,11 @@
 """Start a mongod or a nats-server, for `mnc up` and for the tests.
 
-Servers only listen on 127.0.0.1. A server can be started again on its data folder, on any port.
+The servers listen only on 127.0.0.1. A server can be restarted on its data folder with any port.
 
-A server is a child process that never outlives this one. Children have sessions of their own, so
-that Ctrl-C only reaches mnc, which stops them in order. On Linux the kernel kills a child when the
-*thread* that started it ends, so call these functions, which block, from the main thread.
+Each server is a child process that never outlives its parent. It runs in its own session, so that
+Ctrl-C reaches only mnc, which then stops the servers in the right order. On Linux, the kernel kills
+the child when the *thread* that started it exits, so call these blocking functions from the main
+thread.
 """
 
 import itertools
@@ -27,12 +28,12 @@ from mnc.embedded.programs import find_mongod, find_nats_server
 from mnc.errors import MncError
 
 PORTS = range(20_000, 30_000)
-"""Linux and macOS use higher ports for outgoing connections, and Kubernetes for nodes. A server can
-therefore always restart on its port."""
+"""Below the ephemeral ports of Linux and macOS and the node ports of Kubernetes, so that nothing
+takes a server's port while it restarts."""
 
 next_ports = itertools.cycle(random.sample(PORTS, len(PORTS)))
-"""What `free_port` tries next. No port comes twice, because the first server on it may be down only
-for a moment."""
+"""The ports that `free_port` tries next. A port isn't reused until all others have been, because
+its previous server may only be restarting."""
 
 _START_TIMEOUT_S = 60.0
 """Recovery may take this long on a slow disk. With an empty folder, a start takes a second."""
@@ -53,7 +54,7 @@ _RUN_AS_CHILD = Path(__file__).with_name("_run_as_child.py")
 
 
 class ServerFailedError(MncError, kind="server_failed"):
-    """A server ended unexpectedly, or wasn't ready in time."""
+    """A server exited unexpectedly, or wasn't ready in time."""
 
     def __init__(self, message: str, *, log_path: Path, log_text: str) -> None:
         lines = log_text.splitlines()
@@ -137,13 +138,13 @@ class ServerProcess:
             self.kill()
 
     def kill(self) -> None:
-        """End the server at once, as in a crash."""
+        """Kill the server with SIGKILL, as in a crash."""
         self._popen.kill()
         self._popen.wait()
 
     @contextmanager
     def killed_after_error(self, problem: str = "") -> Iterator[None]:
-        """Kill the server if the block fails. Errors of pymongo are reported as `problem`."""
+        """Kill the server if the block raises. A pymongo error is reported as `problem`."""
         try:
             yield
         except BaseException as error:
@@ -192,10 +193,10 @@ class NatsServerProcess(ServerProcess):
 
 
 def on_any_port(start: Callable[_P, _Server]) -> Callable[_P, _Server]:
-    """Let `port` 0, the default, mean a free one, and another if a process takes that first."""
+    """Decorate `start` so that `port=0` picks a free port, and retries if it is taken meanwhile."""
 
     @wraps(start)
-    def start_somewhere(*args: _P.args, **kwargs: _P.kwargs) -> _Server:
+    def start_on_free_port(*args: _P.args, **kwargs: _P.kwargs) -> _Server:
         if kwargs.get("port"):
             return start(*args, **kwargs)
         attempts = itertools.count(1)
@@ -207,7 +208,7 @@ def on_any_port(start: Callable[_P, _Server]) -> Callable[_P, _Server]:
                 if not error.port_taken or next(attempts) == _PORT_ATTEMPTS:
                     raise
 
-    return start_somewhere
+    return start_on_free_port
 
 
 @on_any_port
@@ -233,8 +234,8 @@ def start_mongod(
         [
             program or find_mongod(),
             *("--dbpath", database_dir, "--bind_ip", _HOST, "--port", str(port), "--nounixsocket"),
-            # The defaults for memory and disk are for a machine that runs nothing else. With less
-            # memory, MongoDB 7.0 refuses documents of 16 MB.
+            # MongoDB's defaults for memory and disk assume a dedicated machine. With a smaller
+            # cache than this, MongoDB 7.0 rejects documents of 16 MB.
             *("--wiredTigerCacheSizeGB", "0.5"),
             *("--wiredTigerEngineConfigString", "log=(prealloc=false,file_max=10MB)"),
             *("--setParameter", "diagnosticDataCollectionEnabled=false"),
@@ -291,10 +292,11 @@ def start_nats_server(
 
 
 def configure(client: MongoClient[dict[str, Any]], name: str, address: str) -> bool:
-    """Make a server, which is at `address`, the only member of its replica set.
+    """Configure the server at `address` as the only member of the replica set `name`.
 
-    Returns whether it was. Call this until then: a server that has just started may not have read
-    its configuration yet, and closes connections when it gets one.
+    Returns True if it already has that configuration. Call this repeatedly until it does: a server
+    that has just started may not have loaded its configuration yet, and closes its connections when
+    it gets a new one.
     """
     members = [{"_id": 0, "host": address}]
     try:
@@ -314,7 +316,7 @@ def configure(client: MongoClient[dict[str, Any]], name: str, address: str) -> b
 
 
 def _initiate(client: MongoClient[dict[str, Any]], config: Mapping[str, Any]) -> None:
-    """Give a server its first configuration, unless it has one after all."""
+    """Initiate the replica set, unless the server has loaded a configuration in the meantime."""
     try:
         client.admin.command("replSetInitiate", config)
     except AutoReconnect:

@@ -41,7 +41,7 @@ and `propose`, and handles what `take_ready` returns, in this order: store, send
 The first voters of a group start from `bootstrap`. Other nodes start from an empty `Persisted()`,
 and the leader adds them with `change_membership`. After a restart, a node starts from its stored
 state. The application's state is in `snapshot.data`. `compact` keeps the log short. Messages may be
-lost, repeated, delayed and reordered.
+lost, duplicated, delayed and reordered.
 
 The rules cite the sections of the paper (Ongaro & Ousterhout, "In Search of an Understandable
 Consensus Algorithm", extended version) and of the dissertation (Ongaro, "Consensus: Bridging Theory

@@ -1,7 +1,7 @@
-"""Read a key-value bucket in place of a stream whose events have expired.
+"""Verify a key-value bucket instead of a stream whose events have expired.
 
-A bucket keeps the last event of each document without a limit on its age, so all documents can be
-compared. Its messages are copies of events, apart from the deletions that `mnc` adds.
+A bucket keeps the last event of each document with no age limit, so all documents can be compared.
+Its messages are copies of events, plus the delete markers that mnc adds.
 """
 
 from collections.abc import Mapping, Sequence
@@ -18,7 +18,7 @@ from mnc.verification.notes import GONE, MessageReader, Version
 
 
 class BucketReader(MessageReader):
-    """Reads the messages of a bucket, too."""
+    """A MessageReader that also understands the messages of a key-value bucket."""
 
     def read(self, subject: str, headers: Mapping[str, str], payload: bytes) -> Version:
         """See `MessageReader.read`."""
@@ -33,7 +33,7 @@ class BucketReader(MessageReader):
 
 
 class BucketMessages:
-    """The messages of a bucket, which nats-server copies from the stream with a delay."""
+    """The messages of a bucket, which nats-server sources asynchronously from the event stream."""
 
     def __init__(self, source: MessageSource, wanted: WantedBucket, events: StreamApi) -> None:
         """`source` reads the bucket from its beginning, and `events` is the stream of events."""
@@ -41,7 +41,7 @@ class BucketMessages:
         self._events = MessageLookup(events)
         self._filters = [wanted.events(it) for it in (*OF_DOCUMENTS, *BOUNDARY_KEYS)]
         self.copied = NO_MESSAGE
-        """The number in the stream of events of the newest message that was read."""
+        """The sequence number, in the event stream, of the newest message read from the bucket."""
 
     @property
     def is_at_end(self) -> bool:
@@ -55,6 +55,6 @@ class BucketMessages:
         return messages
 
     async def last_event(self) -> StreamSeq:
-        """Return the number of the last event that the bucket has to copy. Raises SinkError."""
+        """Return the sequence number of the last event due in the bucket. Raises SinkError."""
         found = await self._events.last(self._filters)
         return max((it.stream_seq for it in found if it is not None), default=NO_MESSAGE)

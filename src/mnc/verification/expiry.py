@@ -1,8 +1,10 @@
-"""Find out which events of a collection a stream's limits may have removed.
+"""Determine which of a collection's events the stream's retention limits may have removed.
 
-Limits on age, size and count remove the oldest messages first. So a comparison is sound for every
-document whose last known message is still in the stream: no later message about it can be gone. For
-any other document, consumers that kept up may know more than the stream does.
+Limits on age, size and count remove the oldest messages first. If the stream still has a message
+for a document, it therefore also has all later ones, and the comparison is reliable. If it has
+none, the events may have expired, and a consumer that kept up would still have the document.
+
+The *horizon* is the sequence number below which events may be missing.
 """
 
 import math
@@ -31,11 +33,13 @@ def expiring_limits(config: Mapping[str, Any], *, has_id: bool) -> Sequence[str]
 
 
 def horizon(info: Mapping[str, Any], *, has_id: bool, first_seq: int, link: int | None) -> float:
-    """Return the sequence number before which a collection's events may have expired, or 0.
+    """Return the sequence number below which a collection's events may have expired.
 
-    `info` is the stream's STREAM.INFO. `first_seq` is the number of the collection's oldest event,
-    or of the stream's next message if there is none, and `link` is that event's link to its
-    predecessor (`mnc.nats.links`). The result is infinite if events may be missing anywhere.
+    The result is 0 if nothing has expired, and infinite if events may be missing anywhere.
+
+    `info` is the reply to STREAM.INFO. `first_seq` is the sequence number of the collection's
+    oldest event, or the stream's next sequence number if there is no event. `link` is that event's
+    link to its predecessor (see `mnc.nats.links`): 0 if it is the first, and None if unknown.
     """
     limits = expiring_limits(info["config"], has_id=has_id)
     if "max_msgs_per_subject" in limits:
@@ -48,7 +52,7 @@ def horizon(info: Mapping[str, Any], *, has_id: bool, first_seq: int, link: int 
 
 
 def _age_s(info: Mapping[str, Any]) -> float:
-    """Return how old a stream is. After a restore, its messages may be older than its creation."""
+    """Return the stream's age, or its oldest message's if that is greater, as after a restore."""
     times = [info["created"], *([info["state"]["first_ts"]] if info["state"]["messages"] else [])]
     return broker_time_s(info) - min(datetime.fromisoformat(time).timestamp() for time in times)
 
@@ -56,10 +60,10 @@ def _age_s(info: Mapping[str, Any]) -> float:
 async def find_horizon(
     api: StreamApi, filters: Sequence[str], *, has_id: bool, last_link: int | None, is_mixed: bool
 ) -> float:
-    """Return the present `horizon` of the events that `filters` select. Raises SinkError.
+    """Return the current `horizon` of the events that `filters` select. Raises SinkError.
 
-    `last_link` is that in the collection's marker. If the subjects have changed, the filters may
-    select events of other collections, too: `is_mixed`.
+    `last_link` is the link in the collection's marker. `is_mixed` means that NATS_SUBJECT has
+    changed, so the filters may also select events of other collections.
     """
     info = await api.ask("STREAM.INFO")
     if not expiring_limits(info["config"], has_id=has_id):
