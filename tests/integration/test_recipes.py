@@ -41,7 +41,7 @@ async def _read(url, consumer, filter_subject, *, count):
 
 def test_a_tenant_reads_its_own_events_alone(deploy, start_own_nats):
     """Nobody else's, whatever the consumer is called."""
-    blocks = _section("Keep tenants apart")
+    blocks = _section("Multi-tenancy")
     exports = _exported(blocks[0])
     (user,) = (block for block in blocks if "permissions" in block)
     server = start_own_nats(
@@ -73,7 +73,7 @@ def test_a_tenant_reads_its_own_events_alone(deploy, start_own_nats):
 
 def test_tenants_may_share_a_collection(deploy, start_own_nats):
     """On a MongoDB that stores no images, a delete has no tenant, and stops nothing."""
-    blocks = _section("Keep tenants apart")
+    blocks = _section("Multi-tenancy")
     (settings,) = (block for block in blocks if "{field:tenant}" in block)
     deployment = deploy(
         nats_server=start_own_nats(),
@@ -128,7 +128,7 @@ def test_the_advice_about_a_missing_image_helps(deploy):
 
 def test_a_message_is_sent_if_its_transaction_succeeds(deploy, start_own_nats, tmp_path):
     """It goes where the document says, with its body alone, also beside key-value buckets."""
-    blocks = _section("Send messages with a transaction")
+    blocks = _section("Transactional outbox")
     config = tmp_path / "mnc.toml"
     config.write_text(blocks[0])
     server = start_own_nats()
