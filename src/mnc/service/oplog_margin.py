@@ -13,15 +13,19 @@ from mnc.mongo.change_stream import MongoChangeSource
 from mnc.position.model import SavedCheckpoint
 
 _LEAST_MARGIN_S: Final = 3600
-"""How far the oplog has to reach back beyond a position, or half of the position's age."""
+"""The minimum for how far the oplog must reach back beyond a position.
+
+For an older position, the required margin is half of the position's age.
+"""
 
 
 async def endangered(
     waiting: Mapping[Namespace, SavedCheckpoint | CheckpointError], source: MongoChangeSource
 ) -> Sequence[tuple[Namespace, ResumeToken, int]]:
-    """Return those in danger with their position and its age in seconds, the oldest first.
+    """Return the collections whose position will soon leave the oplog, the oldest first.
 
-    There are 20 at most. If MongoDB doesn't answer, which the lanes report, some may be missing.
+    Each comes with its position and the position's age in seconds. At most 20 are returned. If
+    MongoDB doesn't answer, the result may be incomplete; the lanes report that outage.
     """
     found = []
     positions = sorted(
@@ -40,5 +44,5 @@ async def endangered(
         except SourceError:
             break
         else:
-            break  # the others are younger
+            break  # the remaining positions are newer
     return found

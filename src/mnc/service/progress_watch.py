@@ -1,7 +1,7 @@
-"""Look at the readers every few seconds, and report the collections of those that have stalled.
+"""Poll the readers' progress, and report the collections of stalled readers as not ready.
 
-`mnc.capture.progress` decides what a stall is. This only reports: a stalled reader keeps its change
-stream, and continues by itself when MongoDB does.
+`mnc.capture.progress` defines what a stall is. This module only reports it: a stalled reader keeps
+its change stream open, and continues by itself when MongoDB delivers events again.
 """
 
 from collections.abc import Callable, Mapping
@@ -19,12 +19,15 @@ from mnc.mongo.connection import MongoConnection
 _INTERVAL_S: Final = 2.0
 
 _MAX_STEP_S: Final = 7.0
-"""The most that one look adds to a standstill: the interval, and the deadline of the question for
-the cluster time. If more time has passed, this process was suspended, and so were its readers."""
+"""The most time that one poll can add to a stall.
+
+It is the interval plus the timeout for reading the cluster time. If more time has passed, the whole
+process was suspended, which says nothing about MongoDB.
+"""
 
 _BACKPRESSURE: Final = SinkUnavailableError(
     "its reader waits for a collection whose events NATS doesn't acknowledge",
-    remedy="mnc_lane_inflight_bytes shows which one; check the connection to NATS",
+    remedy="mnc_lane_inflight_bytes shows which collection; check the connection to NATS",
 )
 
 
@@ -48,7 +51,7 @@ class ProgressWatch:
             await self._report(self._find_stalls(now, elapsed_s=elapsed_s))
 
     def _has_standstill(self) -> bool:
-        """Return whether any reader is where it was. Otherwise the cluster time doesn't matter."""
+        """Return whether any reader hasn't advanced; only then is the cluster time needed."""
         before = self._standstills
         return any(
             reader in before and before[reader].progress == reading.progress
@@ -75,7 +78,7 @@ class ProgressWatch:
         return stalled
 
     async def _report(self, stalled: dict[Report, MncError]) -> None:
-        """Report what has changed. There may be thousands of collections, each with a log line."""
+        """Report new and ended stalls. Yields often, since each of thousands may log a line."""
         async for report in in_turns(self._reported.keys() - stalled.keys()):
             report(None)
         async for report, error in in_turns(stalled.items()):

@@ -23,7 +23,8 @@ from mnc.nats.stream import JetStream
 from mnc.nats.stream_api import StreamApi, count_dead_letters
 from mnc.service.kv_buckets import KvBuckets
 from mnc.service.ownership import Ownership
-from mnc.service.selections import SelectionCheck, SettingsFile
+from mnc.service.selection_check import SelectionCheck
+from mnc.service.settings_file import SettingsFile
 from mnc.service.stream_monitor import StreamMonitor, usage_of
 from mnc.telemetry.lane import LaneTelemetries
 from mnc.telemetry.stalls import StallWatch
@@ -32,7 +33,7 @@ from mnc.telemetry.status import CollectionStatus, Publishing, Status, as_troubl
 
 @dataclass(kw_only=True, eq=False)
 class ServiceProbes:
-    """The state of this process. It is shown unchanged, so it must not contain secrets."""
+    """Answers the HTTP probes. Its results are served verbatim, so they must hold no secrets."""
 
     settings: Settings
     mongo: MongoConnection
@@ -57,15 +58,16 @@ class ServiceProbes:
             "nats": self._check_streams,
             "mongo": self._check_mongo,
         }
-        """The health check of each server by its name, in the order of `/health`.
+        """The health check of each server by name, in the order in which `/health` lists them.
 
-        It returns if the server answers, and raises MncError if it is down. If it takes too long,
-        it is cancelled.
+        A check returns if its server answers, and raises MncError if the server is down. The caller
+        cancels a check that takes too long.
         """
 
     async def _check_streams(self) -> None:
         """Raise SinkError if a stream can't be reached or has no leader."""
-        await self._wait_until_begun(within_s=1)  # less than a check may take: MongoDB may be down
+        # Within a check's timeout, even if MongoDB is down.
+        await self._wait_until_begun(within_s=1)
         for stream in self.streams.values():
             await stream.check()
 
@@ -99,7 +101,8 @@ class ServiceProbes:
         """Return the reasons that concern the instance as a whole."""
         parts = self.shared, self.ownership, self.names, self.buckets
         reasons = [reason for part in parts if (reason := part.not_ready_because()) is not None]
-        # A known cause only explains why something doesn't advance. On its own, it is a warning.
+        # A known cause, such as a missing majority, only explains a stall. While everything
+        # advances, it is a warning and doesn't affect readiness.
         delay = self.mongo.known_delay()
         if delay and (reasons or any(lane.not_ready_because() for lane in self.lanes.current())):
             reasons.insert(0, delay)
@@ -108,7 +111,7 @@ class ServiceProbes:
     async def status(self) -> Status:
         """Return the state of this instance, its cluster and all collections, as JSON values.
 
-        It takes up to two seconds if others don't answer.
+        Takes up to two seconds if NATS or other instances don't answer.
         """
         others = await self.ownership.other_collections()
         dead_letters = await self._dead_letters.get()
@@ -148,7 +151,7 @@ class ServiceProbes:
     async def _with_counts(
         self, statuses: Iterable[CollectionStatus], dead_letters: Mapping[str, int] | None
     ) -> list[CollectionStatus]:
-        """Add to the status of each collection how many dead letters there are now."""
+        """Add the current number of dead letters to the status of each collection."""
         shown = list[CollectionStatus]()
         home = self.settings.mongo_database
         async for status in in_turns(statuses):
@@ -160,11 +163,11 @@ class ServiceProbes:
         return shown
 
     async def _count_dead_letters(self) -> Mapping[str, int] | None:
-        """Count them in all streams, by the collections' tokens; None if a stream doesn't say."""
+        """Count the dead letters by collection subject token; None if a stream doesn't answer."""
         counts = Counter[str]()
         try:
             for name in self.streams:
-                # Not the request's own timeout, which would wait behind events on a slow link.
+                # The request's own timeout is extended while events occupy a slow link.
                 with trio.fail_after(1):
                     counts.update(await count_dead_letters(StreamApi(self.session, stream=name)))
         except (SinkError, trio.TooSlowError):

@@ -295,7 +295,7 @@ async def test_a_position_of_another_cluster_is_never_given_up():
 async def test_it_is_not_ready_before_it_has_looked(error):
     """Until the stream has answered, collections may be missing, and readiness says so."""
     world = _World()
-    assert world.discovery.not_ready_because() == "the collections are being looked for"
+    assert world.discovery.not_ready_because() == "collection discovery is in progress"
     world.oplog.open_faults = Script(error)
     await world.run_for(0.01)
     reason = world.discovery.not_ready_because()
@@ -383,7 +383,7 @@ async def test_each_database_is_looked_through():
     discoveries = _discoveries(store, oplogs, selections)
     heard = []
     reason = discoveries.not_ready_because()
-    assert reason == "database shop: the collections are being looked for"
+    assert reason == "database shop: collection discovery is in progress"
     async with run_and_cancelling(discoveries.run, lambda: heard.append(discoveries.known)):
         await trio.sleep(2)
         assert discoveries.not_ready_because() is None

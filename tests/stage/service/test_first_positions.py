@@ -18,7 +18,7 @@ from mnc.config import Selections, load_settings
 from mnc.errors import CheckpointUnavailableError
 from mnc.service.cluster_member import FirstPositions
 from mnc.service.discovery import Discovery
-from mnc.service.selections import SettingsFile
+from mnc.service.settings_file import SettingsFile
 
 
 def _select(*entries):

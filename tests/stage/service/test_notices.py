@@ -48,10 +48,10 @@ class _Stream:
     def subject(self, namespace, topic):
         return f"{namespace}.{topic}"
 
-    async def told_of(self, topic):
+    async def subjects_of(self, topic):
         return {self.subject(name, it.topic) for name, it in self.notices if it.topic == topic}
 
-    async def tell(self, namespace, notice, *, after=None):
+    async def publish(self, namespace, notice, *, after=None):
         await trio.lowlevel.checkpoint()
         if self.fault is not None:
             raise self.fault
@@ -187,7 +187,9 @@ async def test_the_end_of_a_backfill_is_told(stream):
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize(("state", "remedy"), [("paused", "resume"), ("failing", "remove what")])
+@pytest.mark.parametrize(
+    ("state", "remedy"), [("paused", "resume"), ("failing", "fix the collection")]
+)
 @virtual_time
 async def test_a_position_that_the_oplog_soon_loses_is_told_once(stream, state, remedy):
     """In time, so that somebody can resume the collection or enlarge the oplog."""
