@@ -24,7 +24,7 @@ from mnc.errors import (
     SourceUnavailableError,
     StreamFullError,
 )
-from mnc.lane.lane import CheckpointKeeper
+from mnc.lane.checkpoints import CheckpointKeeper, WriteBudget
 
 _IDLE_PROGRESS_S = 30.0
 _CATCH_UP_S = 10.0
@@ -259,6 +259,7 @@ def _keeper(*faults, latency_s=0.001, observer=None):
         store=store,
         namespace=NAMESPACE,
         interval_s=INTERVAL_S,
+        budget=WriteBudget(interval_s=INTERVAL_S),
         observer=observer or RecordingObserver(),
         rng=random.Random(1),
     )

@@ -1,0 +1,163 @@
+"""Save each lane's position to MongoDB in the background, within a write budget for the process.
+
+Every checkpoint is an entry in the oplog, which each secondary applies and each change stream
+reads. With CHECKPOINT_INTERVAL_S as the only limit, an application with many lightly used
+collections would get a checkpoint for nearly each of its own writes.
+
+Most of these checkpoints only repeat what the marker says, so the lane *defers* them: they wait for
+a turn in the `WriteBudget`. A restart or a failover continues at the marker, however far the
+checkpoint lags. The lag matters only if the process is killed and the marker is also lost, because
+somebody purges or deletes the stream. The events since the checkpoint are then published again, so
+the wait is limited to a minute. `Lane` decides which checkpoints may be deferred.
+"""
+
+import math
+import random
+from dataclasses import dataclass, field, replace
+
+import trio
+
+from mnc.backoff import Backoff
+from mnc.errors import isolated
+from mnc.model import Namespace, ResumeToken
+from mnc.mongo.checkpoint_store import MongoCheckpointStore
+from mnc.position.model import LaneProgress
+from mnc.telemetry.lane import LaneTelemetry
+
+_LONGEST_SPACING_S = 0.5
+"""The budget allows at least two writes a second."""
+
+_BURST = 20
+"""How many writes need not wait after a quiet period."""
+
+_MAX_WAIT_S = 60.0
+"""How long a write waits at most. More than 120 busy collections therefore exceed the budget, with
+one write a minute each."""
+
+_RETRY = Backoff(first_s=0.2, max_s=10.0)
+
+
+class WriteBudget:
+    """Gives the deferred checkpoints of a process their turns, in order of arrival.
+
+    Together, all collections may write as often as a single busy one, and at least twice a second.
+    So a CHECKPOINT_INTERVAL_S of 0.1 allows ten writes a second, and 0 turns the budget off.
+    """
+
+    def __init__(self, *, interval_s: float) -> None:
+        self._spacing_s = min(interval_s, _LONGEST_SPACING_S)
+        self._next_turn_at = -math.inf
+
+    def reserve(self, now: float) -> float:
+        """Return when the caller may write, on the clock of `now`. That may be in the past."""
+        turn_at = max(self._next_turn_at, now - (_BURST - 1) * self._spacing_s)
+        # In whole seconds, so that the writes beyond the budget share a command.
+        latest_at = math.floor(now + _MAX_WAIT_S)
+        if turn_at > latest_at:
+            return latest_at
+        self._next_turn_at = turn_at + self._spacing_s
+        return turn_at
+
+
+@dataclass(slots=True, kw_only=True, eq=False)
+class CheckpointKeeper:
+    """Saves one lane's progress. Newer progress replaces any that is waiting to be saved.
+
+    Invariants: at most one write is in progress, and `run` leaves `interval_s` between two
+    successful writes.
+    """
+
+    store: MongoCheckpointStore
+    namespace: Namespace
+    interval_s: float
+    budget: WriteBudget
+    observer: LaneTelemetry
+    rng: random.Random
+    published: int | None = field(default=None, init=False)
+    """How many documents a snapshot has published, once it is complete."""
+    _newest: LaneProgress | None = field(default=None, init=False)
+    _saved: LaneProgress | None = field(default=None, init=False)
+    _start: ResumeToken | None = field(default=None, init=False)
+    """The token at which the lane started."""
+    _advanced: trio.Event = field(default_factory=trio.Event, init=False)
+    _is_urgent: bool = field(default=False, init=False)
+    """Whether the next write ignores the budget."""
+    _deadline: float = field(default=-math.inf, init=False)
+    """When a deferred write stops waiting for its turn."""
+    _turn_at: float = field(default=-math.inf, init=False)
+    _waiting: trio.CancelScope | None = field(default=None, init=False)
+
+    def advance(self, progress: LaneProgress) -> None:
+        """Have `progress` saved as soon as the interval allows. Never blocks."""
+        self._is_urgent = True
+        self.defer(progress, until=-math.inf)
+
+    def defer(self, progress: LaneProgress, *, until: float) -> None:
+        """Have `progress` saved when the budget allows, or at `until` on trio's clock.
+
+        If a write that `advance` asked for is still waiting, that write saves `progress`.
+        """
+        self._newest = progress
+        self._start = self._start or progress.position.token
+        self._advanced.set()
+        self.set_deadline(until)
+
+    def set_deadline(self, until: float) -> None:
+        """Replace the time at which deferred progress is saved regardless of the budget."""
+        self._deadline = -math.inf if self._is_urgent else until
+        if self._waiting is not None:
+            self._waiting.deadline = min(self._turn_at, self._deadline)
+
+    async def run(self) -> None:
+        """Save progress until cancelled, and retry failed writes.
+
+        Cancellation: call `flush` to save the newest progress.
+        """
+        attempt, next_at = 0, -math.inf
+        while True:
+            await self._advanced.wait()
+            if trio.current_time() < next_at:
+                await trio.sleep_until(next_at)
+            if self._may_wait:
+                await self._wait_for_turn()
+            self._advanced, self._is_urgent = trio.Event(), False
+            with isolated() as outcome:
+                await self.flush()
+            if (error := outcome.error) is None:
+                attempt, next_at = 0, trio.current_time() + self.interval_s
+                continue
+            attempt += 1
+            self._is_urgent = True
+            self._advanced.set()
+            self.observer.checkpoint_failed(error)
+            backoff = replace(_RETRY, first_s=max(_RETRY.first_s, error.backoff_s))
+            await trio.sleep(backoff.delay_s(attempt, self.rng))
+
+    @property
+    def _may_wait(self) -> bool:
+        if self._is_urgent or self._deadline <= trio.current_time() or self._newest == self._saved:
+            return False
+        # The first progress of a lane never waits. Until it is saved, the checkpoint of a new
+        # collection doesn't record that there is a marker, so the marker's loss would go unnoticed.
+        return self._saved is not None and self._saved.position.token != self._start
+
+    async def _wait_for_turn(self) -> None:
+        self._turn_at = self.budget.reserve(trio.current_time())
+        with trio.move_on_at(min(self._turn_at, self._deadline)) as self._waiting:
+            await trio.sleep_forever()
+        self._waiting = None
+
+    async def flush(self) -> None:
+        """Save the newest progress at once, unless it is saved. Don't call this during `run`.
+
+        Raises CheckpointError.
+
+        Cancellation: the write may still happen.
+        """
+        newest = self._newest
+        if newest is None or newest == self._saved:
+            return
+        with self.observer.tracer.checkpoint():
+            await self.store.save(self.namespace, newest, published=self.published)
+        self._saved = newest
+        self.observer.checkpointed()
