@@ -7,6 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 from tests.forked import run_mnc
+from tests.waiting import wait_until
 
 from mnc.cli import run
 
@@ -77,6 +78,26 @@ def test_an_instance_that_is_not_ready_says_why(deploy, capfd):
     assert run(["status", "--url", f"http://127.0.0.1:{port}"]) == 1
     assert "instance\treason\tNATS can't be reached" in capfd.readouterr().out
     assert run(["status", "--json", "--url", f"http://127.0.0.1:{port}"]) == 1
+
+
+def test_a_terminal_shows_an_outage_of_nats(deploy, start_own_nats, capsys, monkeypatch):
+    """The collections don't count as capturing, although their change stream is still open."""
+    server = start_own_nats()
+    connector = deploy(nats_server=server).start_ready()
+    port = connector.wait_for_log("service.started")[0]["http_port"]
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    monkeypatch.setenv("COLUMNS", "200")
+
+    def shown():
+        run(["status", "--url", f"http://127.0.0.1:{port}"])
+        return capsys.readouterr().out
+
+    assert "capturing" in shown()
+    server.kill()
+    wait_until(lambda: connector.get("/status").json()["nats_error"], what="the outage")
+    during_outage = shown()
+    assert "NATS can't be reached" in during_outage
+    assert "capturing" not in during_outage
 
 
 @pytest.mark.parametrize(

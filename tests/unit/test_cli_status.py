@@ -6,7 +6,9 @@ from io import StringIO
 import pytest
 from rich.console import Console
 
-from mnc.cli.status import plain_status, read_answer, sections, terminal_status
+from mnc.cli.status import read_answer
+from mnc.cli.status_lines import plain_status, sections
+from mnc.cli.status_terminal import terminal_status
 from mnc.errors import InstanceError
 from mnc.telemetry.status import Status
 
@@ -63,12 +65,10 @@ def _lines(status, reasons=()):
     )
 
 
-def _shown(status, *, width=100):
+def _shown(status, *, width=100, **options):
     out = StringIO()
-    found = list(
-        sections(read_answer(Status, json.dumps(status).encode()), ["it is [red]starting"])
-    )
-    Console(file=out, width=width).print(terminal_status(found))
+    found = read_answer(Status, json.dumps(status).encode())
+    Console(file=out, width=width).print(terminal_status(found, **options))
     return out.getvalue()
 
 
@@ -77,7 +77,7 @@ def test_a_single_instance_has_no_cluster():
     others = {"payments": {"mode": "chained"}, "clicks": {"mode": None}}
     assert _lines({**_ALONE, "other_streams": others}) == [
         "instance\tready\tready",
-        "instance\twarning\t2 dead letters; `mnc dead-letters` says why",
+        "instance\twarning\t2 dead letters; run `mnc dead-letters` to see why",
         "instance\tversion\t0.1.0",
         "instance\tuptime\t1:02:05",
         "instance\tstream\tcs, atomic",
@@ -148,8 +148,8 @@ def test_what_many_collections_have_in_common_fills_no_page():
     status = {"collections": [users, untold], "other_collections": [users, *[silent] * 1000]}
     lines = _lines({**_ALONE, "cluster": _FORMED, **status})
     assert [line for line in lines if "\twarning\t" in line] == [
-        "instance\twarning\tresume tokens can't be stored: no primary",
-        "instance\twarning\tconsumers were not told of a drop or a rename; add drop",
+        "instance\twarning\tcheckpoints can't be written: no primary",
+        "instance\twarning\ta drop or a rename was not published; add drop",
     ]
     troubles = [line for line in lines if line.startswith("trouble")]
     assert len(troubles) == 11
@@ -158,15 +158,72 @@ def test_what_many_collections_have_in_common_fills_no_page():
 
 def test_a_terminal_gets_tables():
     """Names come from another process, so markup and control characters are shown as text."""
-    status = {**_ALONE, "stream": "a\x1b[2Jb\tc\nd", "cluster": _FORMED}
+    status = {
+        **_ALONE,
+        "stream": "a\x1b[2Jb\tc\nd",
+        "cluster": _FORMED,
+        "reasons": ["it is [red]down"],
+    }
     shown = _shown(status)
-    for text in ("members", "assignment", "published", "it is [red]starting", "mnc-1"):
-        assert text in shown
-    assert "members" not in _shown(_ALONE)
+    assert "it is [red]down" in shown
     assert max(map(len, _shown(status, width=60).splitlines())) <= 60
     for text in ("\n".join(_lines(status)), shown):
         assert "a\\x1b[2Jb\\tc\\nd" in text
         assert "\x1b" not in text
+
+
+def _words(status, **options):
+    return [" ".join(line.split()) for line in _shown(status, width=140, **options).splitlines()]
+
+
+def test_a_terminal_leads_with_the_collections_and_their_problems():
+    """Failing collections come first, whoever owns them, and a shared error appears once."""
+    (users,) = _ALONE["collections"]
+    trouble = {"level": "error", "state": "", "problem": "no primary", "remedy": "elect one"}
+    failing = [
+        {**users, "collection": f"shop.{name}", "owner": "mnc-1", "state": "restarting"}
+        | {"reason": f"shop.{name} failed", "troubles": [trouble]}
+        for name in ("x", "y")
+    ]
+    lines = _words({**_ALONE, "cluster": _FORMED, "other_collections": failing})
+    assert lines[0] == "Collections"
+    assert [line.split()[:2] for line in lines[2:5]] == [
+        ["x", "restarting"],
+        ["y", "restarting"],
+        ["users", "capturing"],
+    ]
+    assert lines[6:8] == ["Problems", "error x, y: no primary; elect one"]
+    assert "warning instance mnc-1 has not responded since 03:02:01" in lines
+    assert "warning instance d can't join the cluster: another size" in lines
+
+
+def test_a_terminal_shows_raft_only_on_request():
+    """Without --raft, one line summarizes the cluster."""
+    status = {**_ALONE, "cluster": _FORMED}
+    details = {"term 3", "commit index 41", "Members", "Assignment"}
+    assert "cluster 3 members, leader mnc-0; --raft shows details" in _words(status)
+    assert details.isdisjoint(_words(status))
+    assert details.issubset(_words(status, shows_raft=True))
+
+
+@pytest.mark.parametrize(
+    ("nats_error", "reason", "state"),
+    [
+        ("connection refused", None, "waiting for NATS"),
+        ("connection refused", "shop.users can't publish", "waiting for NATS"),
+        (None, "shop.users can't publish", "stalled"),
+    ],
+)
+def test_a_terminal_does_not_say_capturing_while_nothing_can_be_published(
+    nats_error, reason, state
+):
+    """The change stream stays open during an outage, also that of an idle collection."""
+    users = {**_ALONE["collections"][0], "reason": reason, "lag_s": 0}
+    shown = "\n".join(_words({**_ALONE, "nats_error": nats_error, "collections": [users]}))
+    assert f"users {state} 1,300" in shown
+    assert "capturing" not in shown
+    assert "caught up" not in shown
+    assert ("NATS can't be reached: connection refused" in shown) == bool(nats_error)
 
 
 @pytest.mark.parametrize(

@@ -44,6 +44,13 @@ def test_an_unexpected_error_says_where_it_comes_from():
     assert error.traceback.endswith("\nTypeError")
 
 
+def test_the_remedy_for_an_unexpected_error_loses_no_data():
+    """Removing a position skips events, which is no cure for a bug."""
+    remedy = UnexpectedError(_raised(KeyError())).remedy
+    assert "report" in remedy
+    assert [it for it in ("remov", "position", "forget", "checkpoint") if it in remedy] == []
+
+
 def test_one_unexpected_error_counts_more_than_expected_ones():
     """Otherwise, nobody would hear of the bug."""
     with isolated() as outcome:
