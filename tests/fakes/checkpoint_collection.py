@@ -12,7 +12,7 @@ import heapq
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from functools import partial
+from functools import lru_cache, partial
 from itertools import count
 from operator import eq, ne
 from types import SimpleNamespace
@@ -30,6 +30,8 @@ from mnc.mongo.connection import MongoConnection
 _DUPLICATE_KEY = 11000
 
 _MISSING = object()
+
+_AWARE = bson.CodecOptions(tz_aware=True)
 
 
 @dataclass(order=True)
@@ -116,11 +118,10 @@ class FakeCheckpointCollection:
 
     def find(self, query, fields=None, *, hint=None):
         del hint  # there is only one index
-        found = filter(partial(_matches, query=query), map(_decoded, self._documents.values()))
-        return [
-            {name: it[name] for name in it if fields is None or name in {"_id", *fields}}
-            for it in found
-        ]
+        found = [_decoded(it) for it in self._documents.values() if _matches(_shared(it), query)]
+        if fields is None:
+            return found
+        return [{name: it[name] for name in it if name in {"_id", *fields}} for it in found]
 
     def find_one(self, query):
         return next(iter(self.find(query)), None)
@@ -153,7 +154,7 @@ class FakeCheckpointCollection:
                     case "$currentDate":
                         _set(document, path, self.now())
                     case "$unset":
-                        document.pop(path, None)
+                        _unset(document, path)
                     case _:
                         raise NotImplementedError(operator)
         self._documents[_key(document)] = bson.encode(document)
@@ -239,13 +240,17 @@ def _key(document):
 
 
 def _decoded(document):
-    return bson.decode(document, bson.CodecOptions(tz_aware=True))
+    return bson.decode(document, _AWARE)
+
+
+_shared = lru_cache(1024)(_decoded)
+"""Like `_decoded`, for callers that don't change the document."""
 
 
 def _value(document, path):
     """Return the value at a path such as `paused.isDone`."""
     for name in path.split("."):
-        if not isinstance(document, Mapping) or name not in document:
+        if not isinstance(document, dict) or name not in document:
             return _MISSING
         document = document[name]
     return document
@@ -256,6 +261,13 @@ def _set(document, path, value):
     for parent in parents:
         document = document.setdefault(parent, {})
     document[name] = value
+
+
+def _unset(document, path):
+    parent, _, name = path.rpartition(".")
+    found = _value(document, parent) if parent else document
+    if isinstance(found, dict):
+        found.pop(name, None)
 
 
 def _matches(document, query):

@@ -46,6 +46,7 @@ class FakeCheckpointStore:
     def __init__(self, *, latency=one_millisecond):
         self.load_faults = Script()
         self.write_faults = Script()
+        self.connector = None
         self.writes = []
         """What was written, in order."""
         self.others = {}
@@ -84,6 +85,9 @@ class FakeCheckpointStore:
     async def note_lost_rewind(self, namespace, error):
         """Forget it: nobody asks this fake."""
         await trio.sleep(self._latency())
+
+    async def remember_snapshots(self, namespace, snapshots):
+        """Keep none; tests of lost snapshots use the real store on `FakeCheckpointCollection`."""
 
     async def identity(self):
         """Return the id, which comes with the first document."""
@@ -143,7 +147,7 @@ class FakeCheckpointStore:
         await self.save(discovery, LaneProgress(position=position, stream_seq=NO_MESSAGE))
         return True
 
-    async def create(self, namespace, checkpoint, *, is_paused=False):
+    async def create(self, namespace, checkpoint, *, is_paused=False, outdated_resume=None):
         """Store the first checkpoint unless there is one."""
         stored = await self._write(namespace, checkpoint, only_first=True, is_first=True)
         assert stored is not None

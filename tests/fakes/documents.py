@@ -72,10 +72,8 @@ class FakeDocuments:
         return _key(max(self._source.documents[namespace.collection], default=0))
 
     def search(self, namespace, where):
-        """Look for documents; it only knows `{"_id": NUMBER}` and `{"_id": {"$in": NUMBERS}}`."""
-        wanted = json.loads(where)["_id"]
-        numbers = wanted["$in"] if isinstance(wanted, dict) else [wanted]
-        return _Search(self, namespace.collection, sorted(numbers))
+        """Look for documents; it only knows `_id` with a number or `$in`, and `$or` of those."""
+        return _Search(self, namespace.collection, sorted(_numbers_in(json.loads(where))))
 
     async def estimate(self, namespace):
         await trio.sleep(0.001)
@@ -97,6 +95,12 @@ class _Search:
         present = self._documents._source.documents[self._collection]
         keys = [_key(number) for number in self._numbers if number in present]
         return Found(keys=keys, after=_key(self._numbers[-1]), is_last=True)
+
+
+def _numbers_in(query):
+    if "$or" in query:
+        return set().union(*map(_numbers_in, query["$or"]))
+    return {*query["_id"]["$in"]} if isinstance(query["_id"], dict) else {query["_id"]}
 
 
 def _key(number):

@@ -162,6 +162,11 @@ class FakeStream:
         await self._answer()
         return [it.marker for it in self._markers.values()]
 
+    async def markers_elsewhere(self, namespace):
+        """Know of no other stream; `StreamView` does."""
+        del namespace
+        return {}
+
     async def last_seq(self):
         """See `JetStream.last_seq`."""
         await self._answer()

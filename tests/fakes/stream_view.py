@@ -24,8 +24,12 @@ from mnc.nats.writers import MarkedPositions
 class StreamView:
     """A fake stream that others may see in another way."""
 
-    def __init__(self, stream, subjects, *, forgets=()):
-        """`forgets` are the fields of a marker that this version doesn't know."""
+    def __init__(self, stream, subjects, *, forgets=(), account=None):
+        """`forgets` are the fields of a marker that this version doesn't know.
+
+        `account` has all fake streams by their names.
+        """
+        self._account = account or {}
         self._stream = stream
         self._subjects = subjects
         self._forgets = forgets
@@ -41,6 +45,13 @@ class StreamView:
         return await self._positions.read(collection)
 
     recheck_position = read_position
+
+    async def markers_elsewhere(self, namespace):
+        """See `JetStream.markers_elsewhere`."""
+        await self._stream.last_seq()  # which takes as long as a request
+        others = {name: it for name, it in self._account.items() if it is not self._stream}
+        found = {name: it.marker(namespace.collection) for name, it in others.items()}
+        return {name: it.marker for name, it in found.items() if it is not None}
 
     async def publish(self, batch):
         """See `JetStream.publish`."""
