@@ -254,7 +254,7 @@ async def test_a_new_address_is_read_from_its_file(tmp_path, start_own_nats, con
     connector = await connect("", NATS_SERVER_URL_FILE=str(path))
     await connector.reason("wants a login")
     path.write_text("nats://mnc:hunter2@127.0.0.1:port")
-    assert "hunter2" not in await connector.reason("the new value in its file is wrong")
+    assert "hunter2" not in await connector.reason("the new value in its file is invalid")
     path.write_text(old.url.replace("://", "://mnc:secret@"))
     await connector.store(1)
     path.write_text(start_own_nats().url)

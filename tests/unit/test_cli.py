@@ -204,7 +204,7 @@ def test_config_shows_the_settings_in_force(only, capsys):
     assert "HTTP_PORT\t3000\tdefault\n" in shown.out
     assert "NATS_TOKEN\tunset\tdefault\n" in shown.out
     assert "hush" not in shown.out
-    assert "the variable HTTP_PROT isn't a setting; if you mean HTTP_PORT" in shown.err
+    assert "the variable HTTP_PROT isn't a setting; if you meant HTTP_PORT" in shown.err
 
 
 def test_config_shows_json(only, capsys):

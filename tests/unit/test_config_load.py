@@ -215,7 +215,7 @@ def test_the_token_collection_is_not_watched(watched):
         "MONGO_WATCH_COLLECTIONS": watched,
         "MONGO_RESUME_TOKENS_COLLECTION": "tokens",
     }
-    with pytest.raises(ConfigError, match="it is among MONGO_WATCH_COLLECTIONS"):
+    with pytest.raises(ConfigError, match="it is also listed in MONGO_WATCH_COLLECTIONS"):
         load_settings(environ)
     load_settings({**environ, "MONGO_WATCH_COLLECTIONS": "crm.tokens"})
 

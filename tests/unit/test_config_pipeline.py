@@ -41,10 +41,10 @@ def test_a_pipeline_can_filter_events_and_change_documents(stage):
     [
         ("{", "it isn't Extended JSON: Expecting property name"),
         ("{}", "it isn't an array"),
-        ("[5]", "stage 1 must be an object with one name, that of the stage"),
-        ('[{"$match": {}}, {}]', "stage 2 must be an object with one name"),
-        ('[{"$match": {}, "$unset": "fullDocument"}]', "stage 1 must be an object with one"),
-        ('[{"$match": {"a": 1, "b": 2, "a": 3}}]', "an object has the same name twice"),
+        ("[5]", "stage 1 must be an object with exactly one key, the name of the stage"),
+        ('[{"$match": {}}, {}]', "stage 2 must be an object with exactly one key"),
+        ('[{"$match": {}, "$unset": "fullDocument"}]', "stage 1 must be an object with exactly"),
+        ('[{"$match": {"a": 1, "b": 2, "a": 3}}]', "an object has a duplicate key"),
         ('[{"$match": {"a": {"$oid": "1"}}}]', "it isn't Extended JSON: '1' is not a valid Obj"),
         (
             '[{"$match": {"a": {"$numberLong": "9223372036854775808"}}}]',
@@ -87,8 +87,8 @@ def test_an_unsuitable_pipeline_is_refused(text, problem):
     assert caught.value.setting == "MONGO_PIPELINE"
     assert problem in str(caught.value)
     assert str(caught.value).endswith(
-        "allowed: a JSON array of the stages $match, $project (to "
-        "leave fields out), $unset, $addFields and $set"
+        "allowed: a JSON array of the stages $match, $project (exclusions "
+        "only), $unset, $addFields and $set"
     )
 
 

@@ -152,18 +152,26 @@ def test_sections_are_among_the_settings_in_force(toml):
     ("section", "key", "problem"),
     [
         ('mongo_watch_operations = ["upsert"]', "", "found ['upsert'] in {path}; allowed"),
-        ('mongo_watch_operations = "insert,insert"', "", "found 'insert,insert' in {path}: it has"),
+        (
+            'mongo_watch_operations = "insert,insert"',
+            "",
+            "found 'insert,insert' in {path}: it lists",
+        ),
         ('nats_oversise = "stop"', "", "in '{path}', 'nats_oversise' is not a setting (did"),
-        ("http_port = 1", "", "in '{path}', 'http_port' is not a setting"),
-        ('nats_stream_name = "a.b"', "", "found 'a.b' in {path}: it is empty or has"),
+        ("http_port = 1", "", "in '{path}', 'http_port' can't be set in a section"),
+        ('nats_stream_name = "a.b"', "", "found 'a.b' in {path}: it is empty or contains"),
         ('nats_stream_name = "OBJ_cs"', "", "found 'OBJ_cs' in {path}: NATS reserves"),
         (
             'nats_payload = "document"\nmongo_full_document = "off"',
             "",
-            "found 'document' in {path}: a payload of documents needs",
+            "found 'document' in {path}: this payload format needs the full document",
         ),
         ('mongo_snapshot = "always"', "", "found 'always' in {path}; allowed: never; initial"),
-        ('nats_kv_bucket = "{collection}"', "", "found '{{collection}}' in {path}: a bucket"),
+        (
+            'nats_kv_bucket = "{collection}"',
+            "",
+            "found '{{collection}}' in {path}: a key-value bucket",
+        ),
         ("mongo_pipeline = '[5]'", "", "found '[5]' in {path}: stage 1 must be an object"),
         ('mongo_exclude_fields = "a..b"', "", "found 'a..b' in {path}: 'a..b' contains"),
         ('mongo_mask_fields = ["a:hash"]', "", "found ['a:hash'] in {path}: hashing needs"),
@@ -193,7 +201,10 @@ def test_a_wrong_section_is_explained(toml, section, key, problem):
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        ('[[collections]]\nnats_oversize = "stop"', " 1 (None), match: is not set; allowed: names"),
+        (
+            '[[collections]]\nnats_oversize = "stop"',
+            " 1 (None), match: is not set; allowed: comma-separated names",
+        ),
         ("[[collections]]\nmatch = []", " 1 ([]), match: found [] in "),
         ('[[collections]]\nmatch = "!a"', " 1 ('!a'), match: found '!a' in "),
         ('[[collections]]\nmatch = "a,!shop.a"', " 1 ('a,!shop.a'), match: found 'a,!shop.a' in "),
@@ -268,7 +279,7 @@ def test_paths_and_masks_are_read():
         ({"MONGO_MASK_FIELDS": "a:redact,a:redact"}, "covered"),
         ({"MONGO_MASK_FIELDS": "a.b:redact", "MONGO_EXCLUDE_FIELDS": "a"}, "'a.b' is covered"),
         ({"MONGO_MASK_FIELDS": "a:hash"}, "hashing needs MONGO_MASK_KEY"),
-        ({"MONGO_MASK_KEY": "guessable"}, "the value in the environment is wrong; allowed: 16"),
+        ({"MONGO_MASK_KEY": "guessable"}, "the value in the environment is invalid; allowed: 16"),
     ],
 )
 def test_a_useless_or_ambiguous_path_is_refused(variables, problem):
@@ -336,7 +347,7 @@ def test_all_subjects_of_a_stream_have_the_collection_at_the_same_place(tmp_path
     path = tmp_path / "mnc.toml"
     section = '[[collections]]\nmatch = "orders"\nnats_subject = "{stream}.{collection}.{id}"\n'
     path.write_text(section)
-    with pytest.raises(ConfigError, match="at another place than in other subjects of cs"):
+    with pytest.raises(ConfigError, match="at the same position in all subjects of stream cs"):
         load_settings(_BY_TENANT | {"MNC_CONFIG": str(path)})
     path.write_text(f'{section}nats_stream_name = "orders"')
     settings = load_settings(_BY_TENANT | {"MNC_CONFIG": str(path)})

@@ -1,4 +1,8 @@
-"""The settings, which are read and checked once, at the start."""
+"""The settings of mnc: their declarations, loading and validation.
+
+`settings.py`, `collection.py` and `nats.py` declare the settings, and `load.py` reads them from the
+environment and from files. The other modules parse and validate individual values.
+"""
 
 from mnc.config.aggregation_pipeline import NO_PIPELINE, parse_query, pipeline_stages
 from mnc.config.collection import CollectionSettings, OversizePolicy, PoisonPolicy

@@ -1,4 +1,4 @@
-"""Which collections can share a change stream, and how many the settings need. Pure."""
+"""Decide which collections can share a change stream, and count the streams needed. Pure."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -9,25 +9,26 @@ from mnc.config import NO_PIPELINE, CollectionSettings, Selections, Settings
 from mnc.model import EXPANDED_OPERATIONS, BeforeChange, FullDocument, Namespace
 
 MAX_READERS: Final = 4
-"""How many change streams with the same options an instance opens when lanes are slow.
+"""The maximum number of change streams with the same options that one instance opens.
 
-MongoDB reads its oplog once for each, and all lanes are slow while the broker is away.
+A slow lane gets a change stream of its own. This needs a limit, because MongoDB scans its oplog
+once per change stream, and all lanes are slow while NATS is down.
 """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CaptureOptions:
-    """What the events of a change stream contain.
+    """The options that a change stream is opened with.
 
     Collections can share a change stream only if their options are equal.
     """
 
     database: str | None = None
-    """The database to watch, or ALL_DATABASES; None is the one that MONGO_URI names."""
+    """The database to watch, or ALL_DATABASES. None means the default database."""
     full_document: FullDocument = "updateLookup"
-    """Where the document of an update comes from. Earlier connectors had the same default."""
+    """MongoDB's `fullDocument` option."""
     before_change: BeforeChange = "off"
-    """Whether events contain the document as it was before the change."""
+    """MongoDB's `fullDocumentBeforeChange` option, which adds pre-images."""
     expanded_events: bool = False
     """Whether to report EXPANDED_OPERATIONS, too; this adds fields to every event."""
     pipeline: str = NO_PIPELINE
@@ -48,31 +49,30 @@ class CaptureOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChangeStreamNeeds:
-    """How many change streams all instances together have open."""
+    """How many change streams all instances open in total."""
 
     at_rest: Mapping[CaptureOptions, int]
-    """The number of each kind while no collection is slow or catches up."""
+    """The count for each set of options, while no collection is slow or catching up."""
     at_most: int
 
     @property
     def total(self) -> int:
-        """The number at rest."""
+        """The total count while no collection is slow or catching up."""
         return sum(self.at_rest.values())
 
 
 def change_stream_needs(settings: Settings, watched: Sequence[str]) -> ChangeStreamNeeds:
-    """Count for the collections with the keys `watched`, and for those that globs may find later.
+    """Count the change streams for the collections `watched`, and any that globs may match.
 
-    Each instance reads all collections of one kind from one change stream, and a slow collection
-    from another. Each database with globs has one more, to discover new collections, and so do all
-    those that globs for databases match together.
+    Each instance opens one change stream per set of options, and another for each slow collection.
+    Discovery opens one for each database that has globs, and one for all database globs together.
     """
     selections = settings.selections
 
-    def kind(key: str) -> CaptureOptions:
+    def options_of(key: str) -> CaptureOptions:
         return CaptureOptions.of(key, settings.for_collection(key), selections)
 
-    collections = Counter(map(kind, watched))
+    collections = Counter(map(options_of, watched))
     # Count a pattern as one collection: the first that it will match.
     globs = [
         Namespace.within(database, glob).key(home=selections.home)
@@ -81,7 +81,7 @@ def change_stream_needs(settings: Settings, watched: Sequence[str]) -> ChangeStr
     ]
     of_sections = (entry for section in settings.collections for entry in section.match)
     for pattern in (*globs, *filter(selections.wants, of_sections)):
-        collections.setdefault(kind(pattern), 1)
+        collections.setdefault(options_of(pattern), 1)
     instances = 1 if settings.raft_assignment == "leader" else settings.raft_cluster_size
     at_rest = Counter({each: min(count, instances) for each, count in collections.items()})
     slow = sum(min(count, MAX_READERS * instances) for count in collections.values())

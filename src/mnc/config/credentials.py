@@ -1,4 +1,7 @@
-"""Check URIs and read files, which may have credentials. No error quotes any part of them."""
+"""Validate and mask URIs, and read files that may contain credentials.
+
+No error message quotes any part of such a URI or file.
+"""
 
 import codecs
 import re
@@ -11,7 +14,7 @@ from mnc.config.selection import INTERNAL_DATABASES, check_database
 from mnc.errors import ConfigError
 
 UNKNOWN_MONGO_URI: Final = "(unknown)"
-"""Stands for the missing URI where only NATS is asked."""
+"""Placeholder for MONGO_URI in commands that only connect to NATS."""
 
 _WEBSOCKET_SCHEMES = ("ws", "wss")
 
@@ -21,7 +24,7 @@ _WEBSOCKET_SCHEMES = ("ws", "wss")
 _USER_INFO = re.compile(r'://(?:(?!\\?://)(?:\\.|[^\s"\\]))*@')
 
 _PLAIN_HOST = re.compile(r"localhost|[a-z0-9-]+(\.[a-z0-9-]+)+|.+:\d+")
-"""What is a host without a scheme. Other words may be misplaced secrets."""
+"""What is accepted as a host without a scheme. Any other word may be a misplaced secret."""
 
 _NKEY_SEED = re.compile(r"S[A-Z][A-Z2-7]{56}")
 
@@ -34,7 +37,8 @@ def mask_credentials(text: str) -> str:
 def mask_uri(uri: str) -> str:
     """Mask everything but the hosts and the path of a URI, or of several.
 
-    Options may contain passwords, and a password may look like the end of its URI.
+    Options may contain passwords. An unescaped password may contain a slash or a comma, so
+    everything up to the last `@` is masked.
     """
     visible, question_mark, _ = uri.partition("?")
     hidden = re.sub("://.*@", "://***@", visible, flags=re.DOTALL)
@@ -60,16 +64,16 @@ def mongo_database(uri: str) -> str:
     if not all(_is_host(host) for host in hosts):
         raise ValueError("a host is empty, or its port isn't a number from 1 to 65535")
     if scheme == "mongodb+srv" and (len(hosts) > 1 or ":" in hosts[0]):
-        raise ValueError("a mongodb+srv:// URI has one host and no port")
+        raise ValueError("a mongodb+srv:// URI must have one host and no port")
     name = unquote_plus(path)
     return "" if name in {"", "$external", *INTERNAL_DATABASES} else check_database(name)
 
 
 def nats_servers(urls: str) -> tuple[str, ...]:
-    """Split NATS URLs at commas and add a missing `nats://`. Raises ValueError for a wrong list."""
+    """Split NATS URLs at commas and add a missing `nats://`. Raises ValueError if invalid."""
     servers = tuple(_with_scheme(url.strip()) for url in urls.split(",") if url.strip())
     if not servers:
-        raise ValueError("it has no server")
+        raise ValueError("it lists no server")
     for server in servers:
         _check_nats(server)
     if len({server.startswith(_WEBSOCKET_SCHEMES) for server in servers}) > 1:
@@ -80,8 +84,8 @@ def nats_servers(urls: str) -> tuple[str, ...]:
 def split_nats_login(servers: Sequence[str]) -> tuple[list[str], tuple[str, str | None] | None]:
     """Separate NATS URLs from their credentials.
 
-    Returns the URLs, and a user with a password, a token with None, or None if no URL has
-    credentials. Raises ValueError if two URLs have different ones.
+    Returns the bare URLs and the login, which is `(user, password)`, `(token, None)`, or None if no
+    URL has credentials. Raises ValueError if two URLs have different credentials.
     """
     bare, logins = [], set()
     for server in servers:
@@ -112,8 +116,8 @@ def _check_nats(url: str) -> None:
     has_path = scheme in _WEBSOCKET_SCHEMES and re.fullmatch(r"[\w./~%-]*", path, re.ASCII)
     if (path and not has_path) or not authority.isprintable() or set(" ?#").intersection(authority):
         raise ValueError(
-            "a server's URL has more than a user, a password, a host and a port; "
-            "in a user name or password, percent-encode @ : / ? # [ ] %"
+            "a server's URL may contain only a user, a password, a host and a port; in a user "
+            "name or password, percent-encode @ : / ? # [ ] %"
         )
     if not _is_host(authority.rpartition("@")[2]):
         raise ValueError("a server's host is empty, or its port isn't a number from 1 to 65535")
@@ -138,7 +142,7 @@ def read_text(setting: str, path: str) -> str:
         problem = f"can't read {shown_path(path)}: {error.strerror}"
     except ValueError:  # not UTF-8, or a path with a null character
         problem = f"{shown_path(path)} isn't UTF-8 text"
-    # Outside of the handler, so that the error doesn't carry the text as its cause.
+    # Raise outside the `except` block, or the traceback could include the file's content.
     raise ConfigError(setting, problem)
 
 

@@ -20,57 +20,58 @@ _Text = Annotated[str | None, Field(min_length=1)]
 
 
 class NatsSecurity(BaseModel):
-    """How to log in to NATS, how to use TLS, and how to reach JetStream.
+    """The settings for authentication, TLS and access to JetStream.
 
-    At most one kind of login is set. A user has a password, and a certificate has its key. The
-    contents of files are checked when they are used.
+    At most one authentication method may be set. A user requires a password, and a client
+    certificate requires its key. The contents of files are validated when they are used.
 
-    All are listed under `Group.CONNECTION`.
+    The manual lists all of these under `Group.CONNECTION`.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
 
-    nats_context: Annotated[str | None, Allowed("a name that nats context ls shows")] = None
-    """The context of the nats command to connect with. Settings of mnc win over its values."""
+    nats_context: Annotated[str | None, Allowed("a name listed by nats context ls")] = None
+    """A context of the nats CLI to take the connection settings from. mnc's own settings take
+    precedence."""
     nats_creds_file: Annotated[_Text, Allowed("the path of a .creds file")] = None
-    """A .creds file with the JWT and the nkey to log in with."""
+    """A .creds file with the user JWT and nkey seed to authenticate with."""
     nats_nkey_seed: Annotated[SecretStr | None, Allowed("SU and 56 more letters and digits")] = None
-    """The seed of the nkey to log in with."""
+    """The nkey seed to authenticate with."""
     nats_user: Annotated[_Text, Allowed("a name")] = None
-    """The user to log in as, with NATS_PASSWORD."""
+    """The user to authenticate as, with NATS_PASSWORD."""
     nats_password: Annotated[
         SecretStr | None, Field(min_length=1, validate_default=True), Allowed("a password")
     ] = None
     """The password of NATS_USER."""
     nats_token: Annotated[SecretStr | None, Field(min_length=1), Allowed("a token")] = None
-    """The token to log in with."""
+    """The token to authenticate with."""
     nats_inbox_prefix: Annotated[
         str,
         Field(pattern=r"^[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*$", max_length=100),
         Allowed("up to 100 letters, digits, _ and -, and dots between them"),
     ] = "_INBOX"
-    """The prefix of the subjects for replies. The user must be allowed to subscribe to them."""
+    """The prefix of reply subjects. The user needs permission to subscribe to them."""
     nats_js_domain: Annotated[
         str | None,
         Field(pattern=rf"^{_SUBJECT_PART}$"),
-        Allowed("the domain in the configuration of the server with the stream"),
+        Allowed("the JetStream domain configured on the server that hosts the stream"),
     ] = None
-    """The JetStream domain that has the stream, as a leaf node or its hub; unset, that of the
-    server."""
+    """The JetStream domain of the stream, for leaf node setups. Defaults to the domain of the
+    server that mnc connects to."""
     nats_js_api_prefix: Annotated[
         str | None,
         Field(pattern=rf"^{_SUBJECT_PART}(\.{_SUBJECT_PART})*\.?$"),
         Allowed("the subject to which the account imports $JS.API.>, without .>"),
     ] = None
-    """The prefix of JetStream's API if another account has the stream; unset, $JS.API."""
+    """The JetStream API prefix, if the stream is in another account. Defaults to $JS.API."""
     nats_tls_ca_file: Annotated[
         _Text, Allowed("the path of a PEM file with one or more certificates")
     ] = None
-    """The authorities to trust for the servers' certificates; unset, those of the system."""
+    """The certificate authorities to trust for server certificates. Defaults to the system's."""
     nats_tls_cert_file: Annotated[_Text, Allowed("the path of a PEM file with a certificate")] = (
         None
     )
-    """The client certificate, followed by any intermediate ones."""
+    """The client certificate for mutual TLS, followed by any intermediate certificates."""
     nats_tls_key_file: Annotated[
         str | None,
         Field(min_length=1, validate_default=True),
@@ -78,43 +79,43 @@ class NatsSecurity(BaseModel):
     ] = None
     """The private key of NATS_TLS_CERT_FILE."""
     nats_tls_hostname: Annotated[_Text, Allowed("a host name or an IP address")] = None
-    """The name in the servers' certificates; unset, the one in NATS_SERVER_URL."""
+    """The host name to expect in server certificates. Defaults to the host in NATS_SERVER_URL."""
     nats_tls_handshake_first: Annotated[
-        bool, Allowed("true or false, as handshake_first in the servers' configuration")
+        bool, Allowed("true or false, matching handshake_first in the server configuration")
     ] = False
-    """Whether TLS begins before the server's greeting."""
+    """Whether the TLS handshake comes before the server's INFO message."""
 
     _secret_files: Mapping[str, Callable[[], str]] = {}
-    """For each field with a secret from a file, the function that reads it again."""
+    """For each secret that came from a file, a function that rereads the file."""
 
     def model_post_init(self, context: object, /) -> None:
-        """Remember the files with secrets, which are the validation's context."""
+        """Keep the functions that reread secrets, which `load.py` passes as pydantic's context."""
         if isinstance(context, Mapping):
             self._secret_files = context
 
     @property
     def nats_login(self) -> str | None:
-        """The name of the setting with the login, or None."""
+        """The name of the setting that selects the authentication method, or None."""
         return login_setting(dict(self))
 
     @property
     def js_api_prefix(self) -> str:
-        """The prefix of JetStream's API, without a dot at its end."""
+        """The JetStream API prefix, without a trailing dot."""
         if self.nats_js_domain is not None:
             return f"$JS.{self.nats_js_domain}.API"
         return (self.nats_js_api_prefix or "$JS.API").removesuffix(".")
 
     def secret_now(self, field: str) -> str | None:
-        """Return a secret. Reads its file again, which may have changed. Raises ConfigError."""
+        """Return a secret's current value, rereading its file if it has one. Raises ConfigError."""
         if read := self._secret_files.get(field):
             return read()
         secret = getattr(self, field)
         return secret.get_secret_value() if isinstance(secret, SecretStr) else None
 
     def servers_now(self, servers: Sequence[str]) -> Sequence[str]:
-        """Return the URLs in the file with NATS_SERVER_URL, or `servers` if there is no such file.
+        """Reread NATS_SERVER_URL from its file, or return `servers` if it didn't come from one.
 
-        Raises ConfigError if the file can't be read, or its new value is wrong.
+        Raises ConfigError if the file can't be read, or its new value is invalid.
         """
         read = self._secret_files.get("nats_server_url")
         if read is None:
@@ -128,7 +129,7 @@ class NatsSecurity(BaseModel):
             if not (login and self.nats_login):
                 return current
             problem = f"it contains credentials, and {self.nats_login} is set too; keep one of them"
-        raise ConfigError("NATS_SERVER_URL", f"the new value in its file is wrong: {problem}")
+        raise ConfigError("NATS_SERVER_URL", f"the new value in its file is invalid: {problem}")
 
     @field_validator(*_LOGINS)
     @classmethod
@@ -165,5 +166,5 @@ class NatsSecurity(BaseModel):
 
 
 def login_setting(values: Mapping[str, object]) -> str | None:
-    """Return the name of the first setting in `values` that is a login, or None."""
+    """Return the name of the first authentication setting that is set in `values`, or None."""
     return next((field.upper() for field in _LOGINS if values.get(field) is not None), None)

@@ -29,7 +29,7 @@ _FILES: Final = {
     "key": "nats_tls_key_file",
     "ca": "nats_tls_ca_file",
 }
-_NOT_POSSIBLE: Final = (
+_UNSUPPORTED: Final = (
     "socks_proxy",
     "nsc",
     "user_jwt",
@@ -38,26 +38,28 @@ _NOT_POSSIBLE: Final = (
     "windows_cert_match",
     "windows_ca_certs_match",
 )
-"""What decides how the command connects, but has no setting here."""
+"""Connection options of the `nats` command for which mnc has no equivalent."""
 
 _SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):")
 _SECRET_SCHEMES: Final = ("file", "op", "nsc", "env", "data")
-"""What the command takes for a reference to a password, rather than a password."""
+"""Prefixes with which the `nats` command treats a password as a reference to a secret store."""
 
 _ALTERNATIVES: Final = (
     {"nats_creds_file", "nats_nkey_seed", "nats_user", "nats_password", "nats_token"},
     {"nats_tls_cert_file", "nats_tls_key_file"},
     {"nats_js_domain", "nats_js_api_prefix"},
 )
-"""If one of these is set elsewhere, the context's others don't count."""
+"""Groups of related settings. If the user sets one, the context's values for its group are
+ignored."""
 
 
 def read_context(
     name: str, environ: Mapping[str, str], own: Mapping[str, object]
 ) -> tuple[str, Mapping[str, object]]:
-    """Return a context's path, and its values that count beside a user's `own`. Raises ConfigError.
+    """Return a context's path, and those of its values that the user's `own` don't override.
 
-    They have the names of settings; that of `nats_nkey_seed` is a path.
+    The keys are the field names of the settings. The value of `nats_nkey_seed` is the path of a
+    file with the seed. Raises ConfigError.
     """
     path = _find_context(name, environ)
     replaced = {name for names in _ALTERNATIVES if names & own.keys() for name in names}
@@ -93,10 +95,10 @@ def _values_in(path: Path) -> Mapping[str, object]:
     except ValueError:
         fields = None
     if not isinstance(fields, dict):
-        raise ConfigError(_CONTEXT, f"{path} is no context: it isn't a JSON object")
+        raise ConfigError(_CONTEXT, f"{path} is not a NATS context: it isn't a JSON object")
     found = {key: value for key, value in fields.items() if value}
     unusable = [
-        *(key for key in _NOT_POSSIBLE if key in found),
+        *(key for key in _UNSUPPORTED if key in found),
         *(key for key in _FILES if _scheme(found.get(key, "")) not in {"", "file"}),
         *(key for key in ("password", "token") if _scheme(found.get(key, "")) in _SECRET_SCHEMES),
     ]
@@ -104,11 +106,11 @@ def _values_in(path: Path) -> Mapping[str, object]:
         raise ConfigError(
             _CONTEXT,
             f"the context in {path} has a value for {unusable[0]!r} that mnc can't use",
-            remedy="log in and connect by settings of mnc instead of NATS_CONTEXT, or save a "
-            f"context without {unusable[0]}",
+            remedy="configure the connection with mnc's own settings instead of NATS_CONTEXT, or "
+            f"save a context without {unusable[0]}",
         )
     if "jetstream_domain" in found:
-        found.pop("jetstream_api_prefix", None)  # as for the command
+        found.pop("jetstream_api_prefix", None)  # like the `nats` command
     files = {name: _expanded(str(found[key])) for key, name in _FILES.items() if key in found}
     return {name: found[key] for key, name in _SETTINGS.items() if key in found} | files
 
@@ -119,6 +121,6 @@ def _scheme(reference: object) -> str:
 
 
 def _expanded(path: str) -> str:
-    """Return a path as the command reads it."""
+    """Expand `file://`, `~` and variables in a path, as the `nats` command does."""
     bare = re.sub("^file://", "", path, flags=re.IGNORECASE)
     return os.path.expanduser(os.path.expandvars(bare))  # noqa: PTH111 - a text

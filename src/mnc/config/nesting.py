@@ -1,9 +1,9 @@
-"""Reject absurdly nested settings, which would raise a RecursionError wherever they are used."""
+"""Reject settings that are nested so deeply that using them would raise a RecursionError."""
 
 from typing import Final
 
 MAX_DEPTH: Final = 200
-"""MongoDB's limit for nested documents, and so for anything that a setting can describe."""
+"""MongoDB's nesting limit for documents. No valid setting needs more."""
 
 
 def is_too_deep(value: object) -> bool:

@@ -1,4 +1,4 @@
-"""Find settings that are valid alone, but conflict with the names of the streams. Pure."""
+"""Find settings that are valid on their own, but conflict with a stream's name. Pure."""
 
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -12,11 +12,17 @@ _NOTICES: Final = "_notices"
 def stream_conflicts(
     streams: Sequence[StreamSubjects], *, inbox_prefix: str, has_notices: bool
 ) -> Iterator[tuple[str, str]]:
-    """Yield the field of each conflicting setting, and the problem. The main stream is first."""
+    """Yield the name and the problem of each conflicting setting.
+
+    `streams` must start with the main stream.
+    """
     replies = {_shape(f"{inbox_prefix}.*"), _shape(f"{inbox_prefix}.*.*")}
     for subjects in streams:
         if not replies.isdisjoint(map(_shape, subjects.stored)):
-            yield "nats_inbox_prefix", f"stream {subjects.stream} would store the replies as events"
+            yield (
+                "nats_inbox_prefix",
+                f"stream {subjects.stream} would capture replies with this prefix as events",
+            )
     notices = streams[0].stream + _NOTICES
     if has_notices and len(notices.encode()) > STREAM_MAX_BYTES:
         problem = f"NATS_STREAM_NAME followed by {_NOTICES} is longer than {STREAM_MAX_BYTES} bytes"
@@ -26,5 +32,5 @@ def stream_conflicts(
 
 
 def _shape(subject: str) -> tuple[str, int]:
-    """Return the first token and the length, because a stream's other tokens are wildcards."""
+    """Return a subject's first token and its depth; a stream's other tokens are wildcards."""
     return subject.partition(".")[0], subject.count(".")

@@ -135,7 +135,7 @@ async def test_warnings_end_when_the_file_is_right_again(file, autojump_clock):
     selections = AsyncValue(load().selections)
     async with run_and_cancelling(followed.follow, selections):
         for text, warning in [
-            ("mongo_watch_collections = ]", "is not TOML"),
+            ("mongo_watch_collections = ]", "is not valid TOML"),
             (good + 'nats_stream_name = "other"\n', "NATS_STREAM_NAME"),
             (good, None),
             ('mongo_watch_collections = "orders"\n', None),

@@ -107,8 +107,8 @@ def test_mongo_database_takes_precedence_over_the_uri(path):
     [
         ("/admin", "", "URI has no database"),
         ("", "", "URI has no database"),
-        ("/shop", "admin", "no change streams"),
-        ("/shop", "a.b", "not the name of a database"),
+        ("/shop", "admin", "support change streams"),
+        ("/shop", "a.b", "not a valid database name"),
     ],
 )
 def test_a_database_that_can_be_watched_is_required(path, database, said):
