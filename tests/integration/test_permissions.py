@@ -94,7 +94,7 @@ def test_large_payloads_are_kept_and_read(server, deployment):
         deployment,
         "mnc serve",
         "NATS_OVERSIZE=objectstore",
-        "mnc tail, mnc verify, mnc dead-letters, and the page for browsers",
+        "mnc tail, mnc verify, mnc dead-letters, and the web UI",
         "mnc tail --json and mnc verify, for large payloads",
     )
     tail = deployment.run("tail", "--from", "start", "--count", "2", "--json")
