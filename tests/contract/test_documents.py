@@ -419,6 +419,6 @@ async def test_views_and_time_series_have_no_snapshot(users):
             await estimate(Namespace(database=database, collection=name))
         assert f"{database}.{name}" in caught.value.message
         assert "MONGO_WATCH_COLLECTIONS" in caught.value.remedy
-    with pytest.raises(SourceRefusedError, match="a collection of MongoDB's own"):
+    with pytest.raises(SourceRefusedError, match="a system collection"):
         await estimate(Namespace(database="system", collection="profile"))
     assert await estimate(users.namespace) == 1

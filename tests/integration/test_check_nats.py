@@ -129,7 +129,7 @@ def test_a_stream_is_judged_by_its_settings(settings):
     checked = run_check(settings, "--json")
     assert ask_jetstream(url, f"STREAM.INFO.{stream}")["config"] == made["config"]
     for check, level, said in (
-        ("stream", "warning", f"wasn't made by mnc, which needs {stream}_position.*"),
+        ("stream", "warning", f"wasn't created by mnc, which needs {stream}_position.*"),
         ("limits", "warning", "it has no consumers"),
         ("storage", "warning", "memory"),
         ("message size", "ok", "in the object store"),

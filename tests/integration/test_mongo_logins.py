@@ -16,7 +16,8 @@ from tests.login_server import aws_login, login_server, token_login
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import ConfigError, SourceRefusedError, SourceUnavailableError
 from mnc.mongo.change_stream import MongoChangeSource
-from mnc.mongo.connection import MongoConnection, explain_login
+from mnc.mongo.connection import MongoConnection
+from mnc.mongo.login import explain_login
 
 _TIMEOUT_S = 30
 
@@ -64,7 +65,7 @@ async def test_a_role_that_mongodb_does_not_know_is_explained(mongod, database, 
     """A user for the role is easily forgotten."""
     with (
         login_server(mongod.port, aws_login("another")) as server,
-        pytest.raises(SourceRefusedError, match="refuses the login with AWS IAM; create a user"),
+        pytest.raises(SourceRefusedError, match="rejects the login with AWS IAM; create a user"),
     ):
         await _read(server.uri_of(database, "authMechanism=MONGODB-AWS"))
 
@@ -91,7 +92,7 @@ async def test_the_token_of_a_pod_is_enough(mongod, database, monkeypatch, tmp_p
         with pytest.raises(SourceUnavailableError, match=f"no token for .*{token}"):
             await _read(uri)
         token.write_text("ey.other")
-        with pytest.raises(SourceRefusedError, match="refuses the login with OIDC"):
+        with pytest.raises(SourceRefusedError, match="rejects the login with OIDC"):
             await _read(uri)
         token.write_text("ey.hunter2")
         assert await _read(uri)

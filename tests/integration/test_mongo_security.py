@@ -124,7 +124,7 @@ _UNTRUSTED = "certificate can't be verified; add the certificate of its authorit
 _REFUSED = {
     "password": (
         lambda it: it.uri_of("writer", password=f"{SECRET}-wrong"),
-        "refuses the user or the password in MONGO_URI; correct them",
+        "rejects the user or the password in MONGO_URI; correct them",
     ),
     "unknown certificate": (
         lambda it: it.certificate_login(it.authority.issue("stranger@test")),
@@ -132,7 +132,7 @@ _REFUSED = {
     ),
     "certificate of another authority": (
         lambda it: it.certificate_login(Authority(it.folder / "clients").issue("mnc@test")),
-        "doesn't trust the one that it was shown",
+        "doesn't trust the one that it was given",
     ),
     "untrusted server": (lambda it: it.server.uri_of("writer", options="&tls=true"), _UNTRUSTED),
     "other authority": (
@@ -153,7 +153,7 @@ _REFUSED = {
         lambda it: it.server.uri_of("writer"),
         "closes the connection at once; add tls=true",
     ),
-    "no login": (lambda it: it.uri_of(""), "wants a login"),
+    "no login": (lambda it: it.uri_of(""), "requires a login"),
 }
 
 
@@ -267,7 +267,7 @@ def test_a_connector_waits_for_its_user(deploy, secured):
     """It says what it lacks, and replaces connections that MongoDB has logged out."""
     deployment = deploy(MONGO_URI=secured.uri_of("nobody"), MONGO_WATCH_COLLECTIONS="users")
     connector = deployment.start()
-    connector.wait_not_ready("may not use the token documents", timeout_s=_NOTICED_S)
+    connector.wait_not_ready("may not use the checkpoint collection", timeout_s=_NOTICED_S)
     pages = [connector.get(path) for path in ("/livez", "/health", "/status", "/metrics", "/")]
     assert pages[0].is_success
     assert not any(SECRET in page.text for page in pages)
@@ -279,7 +279,7 @@ def test_a_connector_waits_for_its_user(deploy, secured):
         client[DATABASE].command("createUser", "passing", **login)
         connector = deployment.start_ready(MONGO_URI=secured.uri_of("passing"))
         client[DATABASE].command("dropUser", "passing")
-        connector.wait_not_ready("refuses the user or the password", timeout_s=_NOTICED_S)
+        connector.wait_not_ready("rejects the user or the password", timeout_s=_NOTICED_S)
         client[DATABASE].command("createUser", "passing", **login)
         connector.wait_ready(timeout_s=_WAITED_S)
     assert connector.terminate() == 0

@@ -252,7 +252,7 @@ async def test_a_new_address_is_read_from_its_file(tmp_path, start_own_nats, con
     path = tmp_path / "url"
     path.write_text(old.url)
     connector = await connect("", NATS_SERVER_URL_FILE=str(path))
-    await connector.reason("wants a login")
+    await connector.reason("requires a login")
     path.write_text("nats://mnc:hunter2@127.0.0.1:port")
     assert "hunter2" not in await connector.reason("the new value in its file is invalid")
     path.write_text(old.url.replace("://", "://mnc:secret@"))
@@ -314,11 +314,11 @@ async def test_each_thing_that_tls_lacks_is_explained(tmp_path, start_own_nats, 
     settings = {"NATS_TLS_CA_FILE": str(authority.path)}
     await is_told("for another name", "check NATS_TLS_HOSTNAME", **settings)
     settings["NATS_TLS_HOSTNAME"] = "nats.test"
-    await is_told("wants a client certificate", "set NATS_TLS_CERT_FILE", **settings)
+    await is_told("requires a client certificate", "set NATS_TLS_CERT_FILE", **settings)
     shown = other.issue("mnc@mnc.test")
     settings |= {"NATS_TLS_CERT_FILE": str(shown.cert), "NATS_TLS_KEY_FILE": str(shown.key)}
     connector = await is_told(
-        "refuses the client certificate", "check NATS_TLS_CERT_FILE", **settings
+        "rejects the client certificate", "check NATS_TLS_CERT_FILE", **settings
     )
     renewed = authority.issue("mnc@mnc.test")
     renewed.key.rename(shown.key)
@@ -364,7 +364,7 @@ async def test_a_websocket_takes_logins_and_certificates(tmp_path, start_own_nat
     assert "check NATS_TLS_CA_FILE" in await connector.reason("not trusted")
     ca = str(authority.path)
     connector = await connect(url, NATS_TLS_CA_FILE=ca)
-    assert "set NATS_CREDS_FILE" in await connector.reason("wants a login")
+    assert "set NATS_CREDS_FILE" in await connector.reason("requires a login")
     connector = await connect(url, NATS_TLS_CA_FILE=ca, **_USER)
     await connector.store(1)
 
@@ -380,7 +380,7 @@ async def test_no_credentials_go_to_a_server_without_tls(
     else:
         ca = str(_authority(tmp_path).path)
         connector = await connect(server.url, **_USER, NATS_TLS_CA_FILE=ca)
-    await connector.reason("the settings demand TLS")
+    await connector.reason("the settings require TLS")
     assert "CONNECT" not in server.log_text()
     await (await connect(server.url, **_USER)).store(1)
     assert "CONNECT" in server.log_text()  # so that the one before was worth something

@@ -24,8 +24,8 @@ from mnc.encode.event import CAUSE_HEADER
 from mnc.encode.subject import StreamSubjects, all_events, dead_letter_subject
 from mnc.errors import ConfigError, SinkError, StreamMissingError
 from mnc.model import StreamSeq
+from mnc.nats.complete_messages import CompleteMessages
 from mnc.nats.history import History, find_history, find_mixed_histories
-from mnc.nats.large_payloads import CompleteMessages
 from mnc.nats.lookup import MessageLookup
 from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi, StreamMessage

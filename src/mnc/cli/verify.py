@@ -33,8 +33,8 @@ from mnc.mongo.connection import MongoConnection
 from mnc.mongo.discovery import watched_collections
 from mnc.mongo.documents import MongoDocuments
 from mnc.nats.bucket_config import WantedBucket
+from mnc.nats.complete_messages import CompleteMessages
 from mnc.nats.history import find_history
-from mnc.nats.large_payloads import CompleteMessages
 from mnc.nats.position_markers import is_foreign, last_positions
 from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi

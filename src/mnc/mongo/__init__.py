@@ -1,1 +1,1 @@
-"""MongoDB through pymongo: change streams, token documents, and what the servers say."""
+"""The MongoDB driver, on pymongo: change streams, documents, checkpoints and server errors."""

@@ -2,16 +2,15 @@
 
 pymongo blocks, so every call runs in a thread, and a call that waits for the server can't be
 interrupted. Short calls have a deadline. Reading a change stream has none: the server may search
-hours of oplog for the next event, and after a time-out it would have to start again. If the server
-is down or has restarted, the client's monitor notices and closes the connections. But a machine
-that loses its power ends none, TCP asks only after two minutes, and a server that is back within
-seconds answers the monitor. So `ReplicaSet` notices those.
+hours of oplog for the next event, and after a timeout it would have to start the search again.
 
-Each kind of work has its own limit of threads, so that a stuck health check doesn't delay the write
-of a token document.
+A read without a deadline must still end when its server is gone. If the server is down, pymongo's
+monitor notices and closes the connections. A power failure is harder: it closes no connection, TCP
+keepalive takes two minutes, and a server that is back within seconds answers the monitor.
+`ReplicaSet` detects such a restart, and `_end_calls` then interrupts the waiting calls.
 
-Without a password in MONGO_URI, pymongo asks the platform for credentials with each new connection:
-AWS, or the source of a token for OIDC. What fails there isn't always one of its own errors.
+Each kind of work has its own thread limit, so that a stuck health check doesn't delay a checkpoint
+write.
 
 pymongo reads a password or a certificate only once. So when a login or a connection fails,
 MONGO_URI_FILE and the TLS files in the URI are read again, and if they have changed, a new client
@@ -23,10 +22,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from hashlib import sha256
-from importlib.util import find_spec
 from pathlib import Path
 from threading import Lock
-from typing import Any, Final, ParamSpec, Self, TypeVar
+from typing import Any, ParamSpec, Self, TypeVar
 
 import pymongo
 import structlog
@@ -49,7 +47,8 @@ from mnc.config import Settings
 from mnc.errors import ConfigError, Reason
 from mnc.model import ClusterTime, Namespace
 from mnc.mongo import failures
-from mnc.mongo.failures import ExplainedError, LoginRefusedError
+from mnc.mongo.failures import ExplainedError
+from mnc.mongo.login import OIDC_ENVIRONMENTS, check_package, explain_login
 from mnc.mongo.read_member import LOAD_BALANCER, ROUTERS, Address, ReadMember, ReplicaSet, why_late
 from mnc.mongo.uri import parse_uri
 
@@ -64,17 +63,17 @@ _DEFAULTS: Mapping[str, Any] = {
     "heartbeatFrequencyMS": 1000,
     "connectTimeoutMS": 3000,
     "serverSelectionTimeoutMS": 5000,
-    # Ask each server once in that time. By default, pymongo asks twice over two connections.
+    # One check per heartbeat. By default, pymongo checks each server over two connections.
     "serverMonitoringMode": "poll",
 }
-"""Options that MONGO_URI may change."""
+"""Client options that MONGO_URI may override."""
 
 
 def _keep_to_one(servers: Sequence[ServerDescription]) -> Sequence[ServerDescription]:
-    """Choose the same one of several mongos every time, as long as it is available.
+    """Choose the same mongos out of several every time, as long as it is available.
 
-    A cursor exists only in the mongos that opened it, and even within a session pymongo would send
-    `getMore` to any of them. In a replica set, `ReadMember` has chosen already.
+    A cursor exists only in the mongos that opened it, but even within a session pymongo would send
+    `getMore` to any mongos. In a replica set, `ReadMember` has already chosen one server.
     """
     return sorted(servers, key=lambda server: server.address)[:1]
 
@@ -84,8 +83,8 @@ _FIXED: Mapping[str, Any] = {
     # These would interrupt reading a change stream, which must not have a deadline.
     "timeoutMS": None,
     "socketTimeoutMS": None,
-    # The URI may be copied from an application with a few connections. mnc needs one for each open
-    # change stream, and asks for majorities itself.
+    # The URI may be copied from an application with a small pool. mnc needs a connection for each
+    # open change stream, and sets the majority read concern itself where it matters.
     "readConcernLevel": "local",
     "maxPoolSize": 0,
     "waitQueueTimeoutMS": None,
@@ -93,17 +92,17 @@ _FIXED: Mapping[str, Any] = {
     # block.
     "connect": False,
 }
-"""Options that MONGO_URI can't change."""
+"""Client options that MONGO_URI can't override."""
 
 _OF_CURSOR: Mapping[str, Any] = {
     "maxPoolSize": 1,
     "minPoolSize": 0,
     "maxIdleTimeMS": None,
-    # No monitor notices that a mongos behind a load balancer has stopped answering. It answers
-    # within half a second, even while its shards still search their oplogs.
+    # No monitor notices that a mongos behind a load balancer has stopped answering. A healthy
+    # mongos answers within half a second, even while its shards still search their oplogs.
     "socketTimeoutMS": 15_000,
 }
-"""Options of a client that keeps one connection, see `MongoConnection.start_session`."""
+"""Options of a client with a single connection; see `MongoConnection.start_session`."""
 
 _MIN_STALENESS_S, _IDLE_WRITE_S = 90, 10
 """The bounds of maxStalenessSeconds in MongoDB's specification for drivers."""
@@ -137,7 +136,7 @@ class MongoConnection:
         self._read_uri = read_uri or (lambda: uri)
         self._rotating = Lock()
         self._rotation_error = ""
-        """Why the changed credentials can't be used, as it was last logged."""
+        """The last logged reason why rotated credentials can't be used."""
         self._use(uri)
         self._database = database or self.client.get_default_database().name
         self._work = trio.CapacityLimiter(8)
@@ -154,7 +153,7 @@ class MongoConnection:
         )
 
     def _use(self, text: str) -> None:
-        """Create the client for a URI. Raises ConfigError, and then changes nothing."""
+        """Create the client for a URI. Raises ConfigError without changing anything."""
         uri = parse_uri(text)
         # Before pymongo reads the files, so that a change in between is noticed later.
         fingerprint = _fingerprint(text, uri.tls_files)
@@ -162,7 +161,7 @@ class MongoConnection:
         options = {name: it for name, it in defaults.items() if name.lower() not in uri.options}
         connect = partial(Client, uri.text, **(options | dict(_FIXED)))
         replica_set = ReplicaSet(restarted=self._end_calls)
-        _check_package(uri.mechanism)
+        check_package(uri.mechanism)
         with _explaining_uri():
             client = connect(event_listeners=[replica_set])
             _check_staleness(client)
@@ -172,12 +171,12 @@ class MongoConnection:
         self._uri, self._fingerprint, self._connect = uri, fingerprint, connect
         self.replica_set = replica_set
         self.client = client
-        """The pymongo client. By default, it reads as MONGO_URI says."""
+        """The pymongo client. Its default read preference is that of MONGO_URI."""
 
     def _rotate_credentials(self, failed: Client) -> bool:
         """Replace a client that can't connect if its URI or its TLS files have changed.
 
-        Returns whether there is a newer client, perhaps thanks to another thread. Blocking.
+        Returns whether a newer client exists, which another thread may have created. Blocking.
         """
         with self._rotating:
             if failed is not self.client:
@@ -207,7 +206,7 @@ class MongoConnection:
     def is_sharded(self) -> bool:
         """Whether MONGO_URI leads to a mongos. Blocks until a server answers; raises PyMongoError.
 
-        pymongo's `is_mongos` waits for a primary.
+        pymongo's own `is_mongos` would wait for a primary.
         """
         return not self._server_types().isdisjoint(ROUTERS)
 
@@ -220,8 +219,8 @@ class MongoConnection:
     def start_session(self) -> ClientSession:
         """Return a session for the commands of one cursor; `end_session` ends it.
 
-        They all have to reach the server that has opened the cursor. Only a load balancer chooses
-        another one for each connection, so behind it, each cursor has a client with a single
+        All commands of a cursor must reach the server that opened it. A load balancer may choose
+        another server for each connection, so behind one, each cursor gets a client with a single
         connection. Blocks until a server answers; raises PyMongoError.
         """
         if LOAD_BALANCER not in self._server_types():
@@ -229,20 +228,21 @@ class MongoConnection:
         return self._connect(**_OF_CURSOR).start_session()
 
     def end_session(self, session: ClientSession) -> None:
-        """End a session of `start_session`, although a thread may still be using its connection."""
+        """End a session from `start_session`, even if a thread still uses its connection."""
         session.end_session()
-        if session.client is not self.client:  # its own, or one that was replaced
+        if session.client is not self.client:  # the cursor's own client, or a replaced one
             with pymongo.timeout(seconds=1):
                 session.client.close()
 
     def read_member(self) -> ReadMember:
-        """Return a member of the replica set that MONGO_URI allows to read from."""
+        """Return a selector for one replica set member that the read preference allows."""
         return ReadMember(self.client.read_preference)
 
     def read(self, namespace: Namespace, command: str, **fields: Any) -> Mapping[str, Any]:
-        """Run a command that reads a collection, on such a member. Blocking. Raises PyMongoError.
+        """Run a command that reads a collection, with the read preference of MONGO_URI.
 
-        pymongo's `Collection` is no alternative: it rejects names that MongoDB allows, like `a..b`.
+        Blocking; raises PyMongoError. pymongo's `Collection` can't be used instead, because it
+        rejects names that MongoDB allows, such as `a..b`.
         """
         database, member = self.client[namespace.database], self.read_member()
         return database.command({command: namespace.collection, **fields}, read_preference=member)
@@ -253,7 +253,7 @@ class MongoConnection:
 
     @property
     def is_majority_missing(self) -> bool:
-        """Whether the primary has long reported writes that no majority has. Never blocks."""
+        """Whether the primary's writes have long lacked a majority. Never blocks."""
         return self.replica_set.missing_majority() is not None
 
     def known_delay(self) -> Reason | None:
@@ -262,7 +262,7 @@ class MongoConnection:
         return self.replica_set.missing_majority() or late
 
     def explain_stall(self) -> Reason:
-        """Return where to look if a change stream doesn't advance. Never blocks."""
+        """Return what an operator should check when a change stream stalls. Never blocks."""
         known = self.client.topology_description.known_servers
         is_sharded = any(server.server_type_name in ROUTERS for server in known)
         return failures.SHARDS_STALLED if is_sharded else failures.MEMBER_STALLED
@@ -270,9 +270,9 @@ class MongoConnection:
     async def cluster_time(self) -> ClusterTime | None:
         """Return the time of the primary's last write, or the newest time that a mongos knows.
 
-        Returns None if the server has no oplog. Raises SourceError after five seconds at most.
+        Returns None if the server has no oplog. Raises SourceError after at most five seconds.
 
-        Cancellation: returns at once. The thread ends with the time-out.
+        Cancellation: returns at once. The thread ends with the timeout.
         """
         ping = partial(self.client.admin.command, "ping")
         try:
@@ -283,27 +283,27 @@ class MongoConnection:
         return None if time is None else ClusterTime(time.time, time.inc)
 
     def renew_connections(self) -> None:
-        """Use new connections from now on.
+        """Replace the pooled connections.
 
-        pymongo keeps one that it made before the replica set was initiated, and never uses sessions
-        with it.
+        pymongo keeps a connection that it made before the replica set was initiated, and never uses
+        sessions on it.
         """
         # pymongo's monitors may add and remove servers at any time.
         for server in list(self.client._topology._servers.values()):  # noqa: SLF001 - no public way
             server.pool.reset_without_pause()
 
     def _end_calls(self, address: Address) -> None:
-        """End all calls that wait for a server, and use new connections to it."""
+        """Interrupt all calls that wait for a server, and use new connections to it."""
         server = self.client._topology._servers.get(address)  # noqa: SLF001 - no public way
         if server is not None:
             server.pool.reset(interrupt_connections=True)
 
     @contextmanager
     def explaining(self, client: Client | None = None) -> Iterator[None]:
-        """Find out what pymongo's errors in this block don't say.
+        """Replace pymongo's errors in this block by more specific PyMongoErrors where possible.
 
-        Raises another PyMongoError instead of some of them. If MongoDB has logged out a connection,
-        all are replaced, so the next attempt logs in again. Use it in a thread.
+        If MongoDB has logged out a connection, all connections are replaced, so that the next
+        attempt logs in again. Rotated credentials are reloaded here too. Use it in a thread.
 
         `client` is the value that `self.client` had when the block's session began.
         """
@@ -319,7 +319,8 @@ class MongoConnection:
 
     def _explain(self, error: Exception) -> PyMongoError | None:
         match error:
-            case DocumentTooLarge():  # the command's, which isn't one of pymongo's PyMongoErrors
+            # The command is too large; pymongo raises no PyMongoError for that.
+            case DocumentTooLarge():
                 return OperationFailure(str(error), failures.BSON_OBJECT_TOO_LARGE)
             case NotPrimaryError() | ServerSelectionTimeoutError():
                 name = self.client.topology_description.replica_set_name
@@ -332,7 +333,7 @@ class MongoConnection:
                 return None
 
     async def run(self, function: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        """Run a short function as `run_in_thread` does; at most eight run at once."""
+        """Run a short function with `run_in_thread`; at most eight run at once."""
         return await self.run_in_thread(partial(function, *args, **kwargs), limiter=self._work)
 
     async def run_in_thread(
@@ -344,7 +345,7 @@ class MongoConnection:
     ) -> _T:
         """Run a blocking function in a thread. Raises pymongo's errors.
 
-        All its calls together have `timeout_s`, including the search for a server.
+        `timeout_s` covers all of the function's calls together, including server selection.
 
         Cancellation: returns at once. The function may still take effect.
         """
@@ -358,7 +359,7 @@ class MongoConnection:
     async def ask_source(
         self, function: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs
     ) -> _T:
-        """Do the same as `run`, but raise SourceError."""
+        """Call `run`, and translate pymongo's errors into SourceError."""
         try:
             return await self.run(function, *args, **kwargs)
         except PyMongoError as error:
@@ -367,7 +368,7 @@ class MongoConnection:
     async def ask_store(
         self, function: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs
     ) -> _T:
-        """Do the same as `run`, but raise CheckpointError."""
+        """Call `run`, and translate pymongo's errors into CheckpointError."""
         try:
             return await self.run(function, *args, **kwargs)
         except PyMongoError as error:
@@ -376,7 +377,7 @@ class MongoConnection:
     async def check(self) -> None:
         """Check that the primary answers within five seconds. Raises SourceError if it doesn't.
 
-        Cancellation: returns at once. The thread ends with the time-out.
+        Cancellation: returns at once. The thread ends with the timeout.
         """
         await self.cluster_time()
 
@@ -402,15 +403,15 @@ def _explaining_uri() -> Iterator[None]:
             warnings.simplefilter("always")
             yield
     except (ConfigurationError, InvalidURI, ValueError) as error:
-        remedy = _OIDC_ENVIRONMENTS if "a callback or a environment" in str(error) else ""
+        remedy = OIDC_ENVIRONMENTS if "a callback or a environment" in str(error) else ""
         raise ConfigError(
-            "MONGO_URI", f"MongoDB's client refuses it ({error})", remedy=remedy
+            "MONGO_URI", f"MongoDB's client rejects it ({error})", remedy=remedy
         ) from error
     except OSError as error:  # includes the errors of TLS
         raise ConfigError(
             "MONGO_URI",
             f"a file that it names can't be used ({error.strerror})",
-            remedy="tlsCAFile is a file of certificates, tlsCertificateKeyFile one of a "
+            remedy="tlsCAFile must contain certificates, and tlsCertificateKeyFile a "
             "certificate and its private key, all in PEM form",
         ) from error
     for warning in caught:
@@ -423,66 +424,3 @@ def _check_staleness(client: Client) -> None:
     least_s = max(_MIN_STALENESS_S, client.options.heartbeat_frequency + _IDLE_WRITE_S)
     if 0 <= found_s < least_s:
         raise ValueError(f"maxStalenessSeconds is {found_s}, and must be at least {least_s:g}")
-
-
-def _check_package(mechanism: str) -> None:
-    """Raise ConfigError if an authentication mechanism needs a package that is missing."""
-    module, package = _PACKAGES.get(mechanism, ("pymongo", ""))
-    if find_spec(module) is None:
-        raise ConfigError(
-            "MONGO_URI",
-            f"authMechanism={mechanism} needs a package that isn't installed",
-            remedy=f"run: pip install '{package}'",
-        )
-
-
-_AWS: Final = "MONGODB-AWS"
-_OIDC: Final = "MONGODB-OIDC"
-
-_PACKAGES: Final = {
-    _AWS: ("pymongo_auth_aws", "mnc[aws]"),
-    "GSSAPI": ("kerberos", "pymongo[gssapi]"),
-}
-"""The module that a mechanism needs, and what `pip` installs it with."""
-
-_REFUSED: Final = {
-    _AWS: Reason(
-        "MongoDB refuses the login with AWS IAM",
-        "create a user in the database $external whose name is the ARN of the role, or of the "
-        "user, that this process has in AWS",
-    ),
-    _OIDC: Reason(
-        "MongoDB refuses the login with OIDC",
-        "create a user for this identity, and compare the token's issuer and audience with those "
-        "that MongoDB is configured for",
-    ),
-}
-
-_NO_AWS_CREDENTIALS: Final = Reason(
-    "AWS gives this process no credentials for the login to MongoDB",
-    "give its pod, task or machine an IAM role, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
-)
-
-_OIDC_ENVIRONMENTS: Final = (
-    "add authMechanismProperties=ENVIRONMENT:k8s, or ENVIRONMENT:azure,TOKEN_RESOURCE:<audience>, "
-    "or the same with gcp"
-)
-"""What a login with OIDC lacks if pymongo refuses the URI."""
-
-
-def explain_login(mechanism: str, error: Exception) -> PyMongoError | None:
-    """Return why a login without a password has failed, or None for other errors."""
-    if mechanism == _AWS and "credentials could not be obtained" in str(error):
-        return ExplainedError(_NO_AWS_CREDENTIALS)
-    if isinstance(error, PyMongoError):
-        is_refused = mechanism in _REFUSED and failures.is_login_refused(error)
-        return LoginRefusedError(_REFUSED[mechanism]) if is_refused else None
-    if mechanism == _OIDC and isinstance(error, OSError | ValueError):
-        cause = str(error).partition(", but was")[0]  # the token may follow
-        return ExplainedError(
-            Reason(
-                f"there is no token for the login to MongoDB with OIDC ({cause})",
-                "check the identity of this pod or machine, and ENVIRONMENT in MONGO_URI",
-            )
-        )
-    return None

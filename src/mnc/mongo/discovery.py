@@ -1,4 +1,8 @@
-"""Find the collections that the settings match, existing and new ones, and what doesn't exist."""
+"""Query MongoDB for the collections that the settings match or name.
+
+`MongoDiscoverySource` lists the existing collections and watches for new ones. The functions after
+it find entries of the settings that name nothing, or nothing that can be watched.
+"""
 
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -21,8 +25,7 @@ from mnc.mongo.failures import source_error, unwatchable
 from mnc.mongo.name_filter import NAME, has_collection, is_among, name_in
 
 _LISTED_TOGETHER = 16
-"""How many databases one thread asks for their collections. With a thread for each, passing on the
-answers would cost more than asking."""
+"""How many databases one thread lists. A thread per database would cost more than the query."""
 
 
 async def existing_collections(
@@ -42,7 +45,7 @@ async def existing_collections(
 
 
 async def watched_collections(connection: MongoConnection, selections: Selections) -> Sequence[str]:
-    """Return the keys of all watched collections, also of missing ones. Raises SourceError."""
+    """Return the keys of all watched collections, including missing ones. Raises SourceError."""
     found = await existing_collections(connection, selections)
     return list(dict.fromkeys([*selections.names, *found]))
 
@@ -54,8 +57,8 @@ class MongoDiscoverySource:
         self._connection = connection
         self._selection = selection
         self._database = database
-        # Only names matter here, so no documents are looked up. Without expanded events, this would
-        # pass the creation of a collection, which may have to be published, before it finds one.
+        # Only names matter here, so no documents are looked up. Expanded events are needed so that
+        # a collection is discovered by its `create` event, which may itself have to be published.
         self._options = CaptureOptions(database=database, full_document="off", expanded_events=True)
 
     async def current_token(self) -> ResumeToken:
@@ -63,7 +66,7 @@ class MongoDiscoverySource:
         return await MongoChangeSource(self._connection, options=self._options).current_token()
 
     async def existing(self, *, among: AbstractSet[str] | None = None) -> Collection[str]:
-        """Return the existing collections that match, or only those `among` some names.
+        """Return the existing collections that match, or with `among`, those of these names.
 
         Raises SourceError.
         """
@@ -83,11 +86,11 @@ class MongoDiscoverySource:
         return list(filter(self._selection.wants if among is None else among.__contains__, names))
 
     async def open(self, known: Collection[str], *, since: ClusterTime) -> MongoChangeStream:
-        """Open a change stream of the matching collections; of `known`, only drops and renames.
+        """Open a change stream of the matching collections, except for those in `known`.
 
-        Its events have no document. Raises ForeignPositionError if `since` is in the future, and
-        other SourceErrors. If `since` is no longer in the oplog, either this or the first reply
-        raises PositionLostError.
+        Drops and renames of known collections are included. The events carry no documents. Raises
+        ForeignPositionError if `since` is in the future, and other SourceErrors. If `since` has
+        left the oplog, either this call or the first reply raises PositionLostError.
         """
         is_new = _filter(self._selection, known, database=self._database)
         stages: list[Stage] = [
@@ -133,16 +136,16 @@ def _filter(selection: Selection, known: Collection[str], *, database: str) -> M
     stays = {"$not": [{"$and": [is_ending, {"$eq": [NAME, name_in("ns", database=database)]}]}]}
     is_ruled_out = {"$or": [{"$and": [stays, is_among(known)]}, _matches_any(selection.excluded)]}
     is_new = {"$and": [_matches_any(selection.included), {"$not": [is_ruled_out]}]}
-    # Views and time series have none, and only expanded events tell of them.
+    # Views and time series have no UUID. They only appear among expanded events.
     has_uuid = {"$ne": [{"$type": "$collectionUUID"}, "missing"]}
     # An invalidate must pass because it ends the stream.
     is_end = {"$eq": ["$operationType", "invalidate"]}
     return {"$or": [{"$and": [has_uuid, has_collection(is_new, database=database)]}, is_end]}
 
 
-# --- what the settings name and doesn't exist ----------------------------------------------------
+# --- entries of the settings that can't be watched ------------------------------------------------
 #
-# These functions return nothing if the user in MONGO_URI may not list it, or say otherwise.
+# These functions return an empty result if the user in MONGO_URI lacks the privilege to list.
 
 
 def missing_databases(client: Client, databases: Collection[str]) -> Sequence[str]:
@@ -155,7 +158,7 @@ def missing_databases(client: Client, databases: Collection[str]) -> Sequence[st
 
 
 def list_suspicious_entries(client: Client, selections: Selections) -> Sequence[SuspiciousEntry]:
-    """Return what `suspicious_entries` finds, and databases whose name has other capitals.
+    """Return the findings of `suspicious_entries`, and database names in the wrong case.
 
     Blocking. Raises PyMongoError.
     """

@@ -1,11 +1,11 @@
-"""Translate pymongo's errors into those of `mnc.errors`. Pure.
+"""Translate pymongo's errors into those of `mnc.errors`, with a remedy. No I/O.
 
-MongoDB's error codes decide what heals an error: time, a person, or nobody without losing events.
-A temporary error that is taken for a permanent one costs half a minute of waiting. A lost position
-that is taken for a temporary error would be retried again and again without success.
+MongoDB's error code decides the recovery: wait and retry, wait for an operator, or give up a lost
+position. Mistaking a transient error for a permanent one costs half a minute of waiting. Mistaking
+a lost position for a transient error would retry for ever.
 
 One code is easily misread: 136 (CappedPositionLost) means that a cursor has fallen behind, not that
-the position is lost. Opening the stream again shows whether it is (286).
+the position is lost. Reopening the change stream shows whether it is (286).
 """
 
 import re
@@ -21,7 +21,7 @@ from mnc.model import Namespace
 
 
 class ExplainedError(pymongo.errors.AutoReconnect):
-    """An error of pymongo whose reason `MongoConnection` has found out."""
+    """A connection error whose cause `MongoConnection` has identified."""
 
     def __init__(self, reason: Reason) -> None:
         super().__init__(reason.message)
@@ -29,7 +29,7 @@ class ExplainedError(pymongo.errors.AutoReconnect):
 
 
 class LoginRefusedError(OperationFailure):
-    """MongoDB refuses a login without a password."""
+    """MongoDB has rejected a passwordless login, such as AWS IAM or OIDC."""
 
     def __init__(self, reason: Reason) -> None:
         super().__init__(reason.message)
@@ -72,11 +72,14 @@ _UNUSABLE: Mapping[int | None, tuple[type[SourceError], Reason]] = {
 BSON_OBJECT_TOO_LARGE = 10334
 
 TOO_LARGE = {BSON_OBJECT_TOO_LARGE, 16490, 16493}
-"""The complete event has more than 16 MiB. The other two have no names: the server can't build the
-event (over 64 MiB), or its resume token (over 16 MiB)."""
+"""The event exceeds 16 MiB.
+
+The two unnamed codes mean that the server can't build the event (over 64 MiB) or its resume token
+(over 16 MiB).
+"""
 
 IMAGE_MISSING = {47}
-"""NoMatchingDocument: the event doesn't have the required image."""
+"""NoMatchingDocument: the event lacks a required pre- or post-image."""
 
 FROM_EVENT = TOO_LARGE | IMAGE_MISSING | UNREADABLE
 """With these codes, a single event makes a whole reply fail."""
@@ -94,14 +97,14 @@ _PIPELINE = {
     168,  # InvalidPipelineOperator
     241,  # ConversionFailure
 }
-"""The codes of invalid or failing stages and expressions, as far as they have names."""
+"""The named codes of invalid or failing pipeline stages and expressions."""
 
 _CAUSE_LIMIT_CHARS = 300
 
 _UNWATCHABLE = {
     "view": "a view",
     "timeseries": "a time series collection",
-    "system": "a collection of MongoDB's own",
+    "system": "a system collection",
 }
 """Kinds of collections that have documents, but no change events."""
 
@@ -110,7 +113,7 @@ UNAUTHORIZED = 13
 NAMESPACE_NOT_FOUND = 26
 
 _ATLAS = 8000
-"""AtlasError. Atlas's proxy uses it for all its refusals, and only the text says why."""
+"""AtlasError. Atlas's proxy uses this code for every rejection; only the text says why."""
 
 DENIED = {
     UNAUTHORIZED,
@@ -121,7 +124,7 @@ DENIED = {
 """The codes with which MongoDB rejects a command that the user may not run."""
 
 _ATLAS_TIERS = ("atlas tier", "is not allowed or the syntax is incorrect")
-"""In refusals of the free and Flex tiers, for options and for whole commands."""
+"""Phrases with which the free and Flex tiers reject an option or a command."""
 
 _DEPLOYMENT_DENIED = Reason(
     "the user in MONGO_URI lacks find or changeStream on all databases, which a change stream of "
@@ -140,13 +143,13 @@ _NOT_INITIATED = Reason(
 _NOT_IN_CONFIGURATION = Reason(
     "the MongoDB server isn't in the configuration of its own replica set",
     "if it was removed from the set, name other members in MONGO_URI; if its address has changed, "
-    "as that of a container does, enter a lasting name in mongosh: c = rs.conf(); "
+    "as a container's does, set a stable host name in mongosh: c = rs.conf(); "
     "c.members[0].host = 'HOST:PORT'; rs.reconfig(c, {force: true})",
 )
 LOGGED_OUT = Reason(
-    "MongoDB has ended the login of a connection, as it does when the user is removed or replaced"
+    "MongoDB has logged out a connection, as it does when the user is removed or replaced"
 )
-CREDENTIALS_RELOADED = Reason("MongoDB's credentials have changed, and mnc connects again")
+CREDENTIALS_RELOADED = Reason("MongoDB's credentials have changed, and mnc reconnects")
 SHARDS_STALLED = Reason(
     "MongoDB's change stream has stalled, while the cluster time advances",
     "MongoDB holds back all events until every shard and the config servers have passed their "
@@ -158,7 +161,7 @@ MEMBER_STALLED = Reason(
     "stream is searching a long oplog; no event is lost",
 )
 _WRONG_LOGIN = Reason(
-    "MongoDB refuses the user or the password in MONGO_URI",
+    "MongoDB rejects the user or the password in MONGO_URI",
     "correct them, or create the user, or correct authSource, which names the user's database "
     "(often admin)",
 )
@@ -167,7 +170,7 @@ _UNKNOWN_CERTIFICATE = Reason(
     "create one in the database $external, with the certificate's subject as its name",
 )
 _NO_LOGIN = Reason(
-    "MongoDB wants a login, and MONGO_URI has none",
+    "MongoDB requires a login, and MONGO_URI has none",
     "put user:password@ before the host, and add authSource if the user is in another database",
 )
 _REFUSED: Mapping[int | None, Reason] = {
@@ -176,7 +179,7 @@ _REFUSED: Mapping[int | None, Reason] = {
         "start mongod with --replSet and call rs.initiate(); mnc then continues by itself",
     ),
     291: Reason(  # NoQueryExecutionPlans: only clustered collections have no index
-        "MongoDB runs with notablescan, and so refuses to read a clustered collection in parts",
+        "MongoDB runs with notablescan, and so rejects reading a clustered collection in chunks",
         "during the snapshot, allow it with db.adminCommand({setParameter: 1, notablescan: false})",
     ),
 }
@@ -185,17 +188,17 @@ _ATLAS_UNSUPPORTED = Reason(
     "choose a larger tier, or simplify MONGO_PIPELINE if there is one",
 )
 _ATLAS_LIMIT = Reason(
-    f"Atlas refuses a change stream, as it does at the limit of a cluster's tier (code {_ATLAS})",
+    f"Atlas rejects a change stream, as it does at the limit of a cluster's tier (code {_ATLAS})",
     "close other change streams, or choose a larger tier: an M0 allows 5 at a time, a Flex cluster "
     "10, M10 and M20 allow 100",
 )
 _ATLAS_FULL = Reason(
-    f"Atlas refuses to store token documents, as it does when a cluster is full (code {_ATLAS})",
-    "make room, or choose a larger tier; an M0 holds 512 MB in 500 collections",
+    f"Atlas rejects checkpoint writes, as it does when a cluster is full (code {_ATLAS})",
+    "free storage, or choose a larger tier; an M0 holds 512 MB in 500 collections",
 )
 _NO_PRIMARY = Reason(
     "MongoDB has no primary now",
-    "if this lasts, look for members that are down in rs.status(): a majority must be up",
+    "if this persists, look for members that are down in rs.status(): a majority must be up",
 )
 _UNKNOWN_HOST = Reason(
     "MongoDB can't be reached: its host's name is unknown", "correct its address in MONGO_URI"
@@ -216,8 +219,8 @@ _NO_ANSWER = Reason(
 
 _CLOSED = Reason(
     "MongoDB closes the connection at once",
-    "add tls=true to MONGO_URI if it wants TLS; if that is there, it wants a certificate "
-    "(tlsCertificateKeyFile), or doesn't trust the one that it was shown",
+    "add tls=true to MONGO_URI if the server requires TLS; if that is set, the server requires a "
+    "client certificate (tlsCertificateKeyFile), or doesn't trust the one that it was given",
 )
 
 _NO_SERVER = Reason("no MongoDB server can be used", "check the address in MONGO_URI")
@@ -272,15 +275,15 @@ _WHY_NO_SERVER: Mapping[str, Reason] = {
     "nodename nor servname": _UNKNOWN_HOST,  # its text on macOS
     "timed out": _NO_ANSWER,
 }
-"""By parts of pymongo's text, why it finds no server. The first match counts."""
+"""Why server selection failed, by a phrase in pymongo's message. The first match applies."""
 
 _NOT_WRITABLE: Mapping[int | None, Reason] = {
     121: Reason(  # DocumentValidationFailure
-        "a validator refuses the token documents (code 121)",
+        "a validator rejects the checkpoints (code 121)",
         "remove it from the collection that MONGO_RESUME_TOKENS_COLLECTION names",
     ),
     166: Reason(  # CommandNotSupportedOnView
-        "token documents can't be stored in a view (code 166)",
+        "checkpoints can't be stored in a view (code 166)",
         "set MONGO_RESUME_TOKENS_COLLECTION to a collection",
     ),
     13297: Reason(  # DatabaseDifferCase
@@ -288,13 +291,13 @@ _NOT_WRITABLE: Mapping[int | None, Reason] = {
         "use the same capitals in MONGO_DATABASE, or in the database of MONGO_URI",
     ),
 }
-"""Errors that are caused by where token documents are stored, not by the user's privileges."""
+"""Errors that are caused by the checkpoint collection itself, not by the user's privileges."""
 
 
 def source_error(error: PyMongoError) -> SourceError:
     """Translate an error from reading a change stream."""
     code, text = _code(error), str(error)
-    # A failed look-up has the code of a dead token, or one of its own.
+    # A failed document lookup has the code of an invalid resume token, or one of its own.
     if code is not None and "found more than one document matching" in text:
         return errors.SourceRefusedError(
             "two documents of a sharded collection have the same _id, so MongoDB can't look up the "
@@ -354,9 +357,9 @@ def shard_removed(code: int | None = None) -> PositionLostError:
 
 
 def not_a_member(hello: Mapping[str, Any], of: str | None = None) -> Reason | None:
-    """Return why a server is no member of the replica set `of`, by its reply to `hello`.
+    """Return why a server isn't a member of the replica set `of`, from its reply to `hello`.
 
-    Returns None if it is one, or runs without --replSet; without `of`, any set is right.
+    Returns None if it is a member, or runs without --replSet. Without `of`, any set will do.
     """
     found = hello.get("setName")
     if of is not None and found not in {None, of}:
@@ -366,18 +369,19 @@ def not_a_member(hello: Mapping[str, Any], of: str | None = None) -> Reason | No
         )
     if not hello.get("isreplicaset"):
         return None
-    # It counts the configurations that it has had since its start, and needs no privilege.
+    # The counter grows with each configuration since the server's start, and reading it needs no
+    # privilege.
     is_configured = hello.get("topologyVersion", {}).get("counter", 0) > 0
     return _NOT_IN_CONFIGURATION if is_configured else _NOT_INITIATED
 
 
 def is_logged_out(error: PyMongoError) -> bool:
-    """Return whether MongoDB refuses a command because the connection has no user."""
+    """Return whether MongoDB rejects a command because the connection has no user."""
     return _code(error) == UNAUTHORIZED and "requires authentication" in str(error)
 
 
 def is_login_refused(error: PyMongoError) -> bool:
-    """Return whether MongoDB refuses a login.
+    """Return whether MongoDB rejects a login.
 
     For a while afterwards, pymongo only reports that the server is unavailable, with the reason in
     the text.
@@ -401,7 +405,8 @@ def may_need_new_credentials(error: Exception) -> bool:
 def pipeline_error(error: PyMongoError, *, opening: bool = False) -> PipelineRefusedError | None:
     """Translate an error that the user's pipeline has caused; return None for any other.
 
-    Only errors from `opening` a stream may quote the server, because no document was read yet.
+    Only an error from `opening` a stream may quote the server, because later messages may contain
+    documents.
     """
     if not isinstance(error, OperationFailure):
         return None
@@ -413,7 +418,7 @@ def pipeline_error(error: PyMongoError, *, opening: bool = False) -> PipelineRef
         text = str((error.details or {}).get("errmsg", ""))
         words = text.rpartition(" :: caused by :: ")[2][:_CAUSE_LIMIT_CHARS]
         return PipelineRefusedError(
-            f"MongoDB refuses MONGO_PIPELINE, or a section's mongo_pipeline: {words} ({name})",
+            f"MongoDB rejects MONGO_PIPELINE, or a section's mongo_pipeline: {words} ({name})",
             remedy="correct it",
             code=error.code,
         )
@@ -438,13 +443,14 @@ def unwatchable(namespace: Namespace, *, kind: str) -> errors.SourceRefusedError
 
 
 def _image_missing(text: str, code: int | None) -> errors.ImageMissingError:
-    # The text says which image is missing. It also names the collection, so don't quote it.
+    # The server's text says which image is missing, but also names the collection, so it isn't
+    # quoted.
     is_before = "require a pre-image" in text
     image = "pre-image" if is_before else "post-image"
     setting = "MONGO_FULL_DOCUMENT_BEFORE_CHANGE" if is_before else "MONGO_FULL_DOCUMENT"
     other = "whenAvailable" if is_before else "updateLookup"
     return errors.ImageMissingError(
-        f"a change event has no {image}, and {setting}=required wants one (code {code})",
+        f"a change event has no {image}, and {setting}=required demands one (code {code})",
         remedy='for future changes, run db.getSiblingDB("<database>").runCommand({collMod: '
         '"<collection>", changeStreamPreAndPostImages: {enabled: true}}); '
         f"to publish this one without it, set {setting}={other}",
@@ -459,12 +465,12 @@ def foreign_index_in(failure: Mapping[str, object]) -> str | None:
 
 
 def checkpoint_error(error: PyMongoError) -> CheckpointError:
-    """Translate an error from reading or writing token documents."""
+    """Translate an error from reading or writing checkpoints."""
     code = _code(error)
     refusal = _NOT_WRITABLE.get(code) or _refused_login(error)
     if refusal is None and _is_unauthorized(error):
         refusal = Reason(
-            f"the user in MONGO_URI may not use the token documents (code {code})",
+            f"the user in MONGO_URI may not use the checkpoint collection (code {code})",
             "grant find, insert and update on the collection that MONGO_RESUME_TOKENS_COLLECTION "
             "names; the role readWrite has them",
         )
@@ -486,7 +492,7 @@ def checkpoint_error(error: PyMongoError) -> CheckpointError:
 
 def _backoff_s(error: PyMongoError) -> float:
     """Return how long an overloaded server asks to wait; 0 for any other error."""
-    # Refused connections have the label, too, but no request of the server.
+    # Rejected connections have the label too, but the server has requested no backoff then.
     is_overloaded = error.has_error_label("SystemOverloadedError")
     if not (is_overloaded and isinstance(error, OperationFailure)):
         return 0.0

@@ -34,9 +34,9 @@ class MongoGroupRegister:
 
     @property
     def _documents(self) -> MongoCollection[CheckpointDocument]:
-        # With "majority", a primary that was replaced but doesn't know it yet could return an older
-        # record, and an instance would enter that group again. This costs a tenth of a second,
-        # because MongoDB commits an empty write before it answers.
+        # With "majority", a deposed primary that doesn't know it yet could return an older record,
+        # and an instance would rejoin that group. "linearizable" costs a tenth of a second, because
+        # MongoDB commits an empty write before it answers.
         return checkpoint_collection(self._connection, self._collection).with_options(
             read_concern=ReadConcern("linearizable")
         )
@@ -44,17 +44,17 @@ class MongoGroupRegister:
     async def read(self) -> GroupRecord | None:
         """Return the newest record, or None. Raises CheckpointError.
 
-        It must never return an older record than anybody has seen before: an instance that goes
+        The result is never older than a record that any instance has seen: an instance that went
         back to an older group could vote twice in it.
         """
         found = await self._connection.ask_store(self._documents.find_one, {"_id": self._id})
         return None if found is None else _read_group(found)
 
     async def newest_epoch(self) -> Epoch:
-        """Return the newest epoch in the token documents. Raises CheckpointError.
+        """Return the newest epoch in any checkpoint. Raises CheckpointError.
 
-        Documents of other streams count, because a collection that moves to another stream
-        continues from its old document.
+        Checkpoints of other streams are included, because a collection that moves to another stream
+        continues from its old checkpoint.
         """
         own = {"_id.stream": {"$exists": True}, "epoch": {"$type": ["int", "long"]}}
         found = await self._connection.ask_store(
@@ -66,7 +66,7 @@ class MongoGroupRegister:
     async def store(self, record: GroupRecord) -> GroupRecord:
         """Store `record` if its generation is the highest; return the record that is stored now.
 
-        Raises CheckpointError. Then, and after a cancellation, `record` may be stored or not.
+        Raises CheckpointError. After an error or a cancellation, `record` may or may not be stored.
         """
         # If there is no document, its generation is missing, which MongoDB sorts before any number.
         is_older = {"$lt": ["$generation", record.generation]}
@@ -108,5 +108,5 @@ def _read_group(document: dict[str, Any]) -> GroupRecord:
             raise CheckpointRefusedError(
                 f"the group record of {document['_id']} can't be read",
                 remedy="restore it, or remove it from MONGO_RESUME_TOKENS_COLLECTION: "
-                "a running instance puts it back",
+                "a running instance writes it again",
             )

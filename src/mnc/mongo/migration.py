@@ -39,7 +39,7 @@ class EarlierTokens:
     """The contents of an earlier connector's token collection."""
 
     place: str
-    """The database and the collection, with a dot between them."""
+    """The collection's full name, `database.collection`."""
     documents: int
     unreadable: int
     """How many documents have no resume token in `value`."""
@@ -48,16 +48,16 @@ class EarlierTokens:
 
 
 async def earlier_tokens(connection: MongoConnection, place: str) -> EarlierTokens:
-    """Read the resume tokens of an earlier connector, at `DATABASE.COLLECTION`.
+    """Read the resume tokens of an earlier connector from `place` (`DATABASE.COLLECTION`).
 
-    It wrote a document `{_id: ObjectId, value: "82..."}` for each event that it published. Some
-    used a capped collection, others never removed any. The greatest token shows how far they came;
-    the document that was written last doesn't, because two instances may have written at the same
+    That connector wrote a document `{_id: ObjectId, value: "82..."}` for each event that it
+    published, either to a capped collection or without ever removing any. The greatest token shows
+    how far it got. The last document doesn't, because two instances may have written at the same
     time.
 
     Raises CheckpointError.
 
-    Cancellation: returns at once. The server may continue for up to a minute.
+    Cancellation: returns at once. The server may continue the query for up to a minute.
     """
     database, _, name = place.partition(".")
     documents = connection.client[database].get_collection(

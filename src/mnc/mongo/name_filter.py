@@ -1,10 +1,11 @@
 """Filter change events on the server by the names of their collections.
 
-The filters are expressions, because MongoDB evaluates those before it makes an event of an entry in
-the oplog. With a query, it would make a regular expression of each name, and try all of them.
+The filters are aggregation expressions, because MongoDB evaluates those before it turns an oplog
+entry into an event. Given a query instead, MongoDB would turn each name into a regular expression
+and try all of them.
 
-`$in` compares with one name after the other: 0.2 ms for 3,000 names, for every entry in the oplog.
-So this builds a binary search, which takes 0.02 ms.
+`$in` compares the names one by one, which takes 0.2 ms per oplog entry for 3,000 names. So this
+module builds a binary search out of `$cond`, which takes 0.02 ms.
 """
 
 from collections.abc import Collection, Mapping
@@ -15,17 +16,17 @@ from mnc.model import ALL_DATABASES
 _Expression = Mapping[str, object]
 
 NAME: Final = "$$name"
-"""The collection's name in the test of `has_collection`."""
+"""The variable that holds the collection's name within the `test` of `has_collection`."""
 
 FEW_NAMES: Final = 16
-"""How many names to compare one after the other."""
+"""Up to this many names are compared with a plain `$in`."""
 
 
 def has_collection(test: _Expression, *, database: str | None) -> _Expression:
-    """Return an expression for events with a collection whose NAME passes `test`.
+    """Return an expression that is true for events whose collection passes `test`.
 
-    NAME is the collection's name in `database`, as in `Namespace.name_in`. A rename has two
-    collections.
+    `test` refers to the collection as NAME, in the form of `Namespace.name_in(database)`. A rename
+    passes if its source or its target does.
     """
 
     def passes(field: str) -> _Expression:

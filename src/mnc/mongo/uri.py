@@ -120,7 +120,7 @@ def _in_pymongos_spelling(option: str) -> str:
 def _problem(option: str) -> str | None:
     """Return why pymongo doesn't accept an option, or None if it does."""
     try:
-        with warnings.catch_warnings(action="ignore"):  # the client repeats them
+        with warnings.catch_warnings(action="ignore"):  # the client repeats these warnings
             split_options(option)
     except (ConfigurationError, OSError, TypeError, ValueError) as error:
         return str(error).partition(" or maybe a camelCase")[0]

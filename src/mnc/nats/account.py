@@ -1,4 +1,4 @@
-"""What a NATS account has room for, according to the answer to $JS.API.INFO. Pure.
+"""Decide what a NATS account has room for, from the answer to $JS.API.INFO. No I/O.
 
 An account has either one set of limits, or *tiers*: separate limits for streams with one replica
 (`R1`), with three (`R3`), and so on, as hosted accounts do. The top-level limits of an account with
@@ -27,13 +27,13 @@ class Quota:
     """The limits that apply to streams with a certain number of replicas, and their use."""
 
     name: str
-    """How messages call it."""
+    """The name for error messages, such as "tier R3 of the account"."""
     limits: Mapping[str, Any]
     stored_bytes: int
     reserved_bytes: int
     streams: int
     copies: int
-    """How often each byte of a stream counts."""
+    """How many times each byte of a stream counts against the storage limit."""
 
     @classmethod
     def of(cls, account: Account, replicas: int) -> Self | None:
@@ -59,7 +59,7 @@ class Quota:
 
     @property
     def room_bytes(self) -> int | None:
-        """By how much a stream can still grow, or None if the account doesn't limit that."""
+        """How much a stream can still grow, or None if the account has no storage limit."""
         limit = self.max_bytes
         return None if limit is None else max(limit - self.stored_bytes, 0) // self.copies
 

@@ -1,12 +1,14 @@
-"""How the stream of a key-value bucket has to be configured, and what fills it. Pure.
+"""Decide how the stream behind a key-value bucket must be configured. No I/O.
 
-A bucket is a stream whose source is the stream of events. Its metadata say which collection it
-belongs to, the id of its generation, and since when it has this source, so every instance
-can tell whether that is right. The keys are documents' ids and OWN_KEYS.
+A bucket is a stream that sources from the event stream. Subject transforms map each document's
+events to one key, named after the document's id; the only other keys are OWN_KEYS. The bucket's
+metadata records its collection, its generation, and the sequence number at which the current source
+was set, so that any instance can check whether the bucket is still right.
 
-nats-server remembers by a source's name and transforms how far it has copied. That would be wrong
-after another stream was the source, or if the stream was deleted and created again. So each new
-source has one more transform, of a subject that has no messages, with a number of its own.
+nats-server remembers how far it has sourced by the source's name and transforms. That position is
+wrong if the event stream was recreated or replaced in the meantime. To make the server start
+afresh, each new source gets an extra transform with a unique number, for a subject that never has
+messages.
 """
 
 import hashlib
@@ -34,13 +36,13 @@ BOUNDARY_KEYS: Final = {
 """Operations that concern the whole collection, and their keys."""
 
 EXPIRING_KEY: Final = "=expiring"
-"""The key that says which deletions expire."""
+"""The key that records how far tombstones have been given a TTL; see `kv_bucket.Expiring`."""
 
 OWN_KEYS: Final = frozenset({*BOUNDARY_KEYS.values(), EXPIRING_KEY})
-"""The keys that no document can have, because `=` is before digits or capital letters there."""
+"""The keys of `mnc` itself. In a document's key, `=` only precedes digits or capital letters."""
 
 OF_DOCUMENTS: Final = ("insert", "update", "replace", "delete", "read")
-"""Operations that concern a single document, and the read of a snapshot."""
+"""Operations that concern a single document; `read` is a document from a snapshot."""
 
 _COLLECTION: Final = "mnc.collection"
 _CREATED: Final = "mnc.stream_created"
@@ -55,11 +57,17 @@ _NEEDED: Final[Mapping[str, Any]] = {
     "discard": "new",
     "allow_rollup_hdrs": True,
 }
-"""Without these, a bucket would lose documents, wait for ever at one that is too large, or refuse
-that `mnc` deletes a key with its history."""
+"""The stream settings that a bucket can't do without.
+
+Otherwise it would lose documents, stall for ever on a document that is too large, or reject the
+purge of a key.
+"""
 
 _SHORTEST_WINDOW_NS: Final = 100_000_000
-"""Snapshots in two streams can have the same message ids, which the bucket must not refuse."""
+"""The bucket's duplicate window, which is the shortest that NATS allows.
+
+Snapshots in two event streams can have the same message ids, and the bucket must store both.
+"""
 
 
 def bucket_name(template: str, collection: str) -> str:
@@ -68,7 +76,7 @@ def bucket_name(template: str, collection: str) -> str:
 
 
 def legal_name(name: str, *, cut_at: int) -> str:
-    """Return a name that a bucket may have. Where it needs a change, a digest keeps it unique."""
+    """Return a valid bucket name. If `name` has to be changed, a digest keeps it unique."""
     if re.fullmatch(r"[A-Za-z0-9_-]{1,200}", name):
         return name
     digest = hashlib.sha256(name.encode()).hexdigest()[:16]
@@ -77,16 +85,16 @@ def legal_name(name: str, *, cut_at: int) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamInfo:
-    """What JetStream says about a stream."""
+    """The parts of STREAM.INFO that matter here, for a bucket or for the event stream."""
 
     config: Mapping[str, Any]
     created: str = ""
-    """When it was created, which tells it from an earlier stream with the same name."""
+    """The creation time, which distinguishes it from an earlier stream with the same name."""
     messages: int = 0
     last_seq: StreamSeq = NO_MESSAGE
     bytes: int = 0
     waiting: int = 0
-    """How many messages of its source it hasn't copied yet."""
+    """The source lag: how many messages of its source a bucket hasn't stored yet."""
 
     @classmethod
     def of(cls, info: Mapping[str, Any]) -> Self:
@@ -103,7 +111,7 @@ class StreamInfo:
 
     @property
     def is_noted(self) -> bool:
-        """Whether a bucket's metadata say what it is for."""
+        """Whether a bucket's metadata names its collection."""
         return _COLLECTION in _metadata(self.config)
 
     @property
@@ -113,17 +121,17 @@ class StreamInfo:
 
     @property
     def since(self) -> StreamSeq:
-        """The last message that a bucket had before its source began to fill it."""
+        """The bucket's last sequence number when its current source was set."""
         return StreamSeq(_noted_number(self.config, _SINCE))
 
     @property
     def copied_from(self) -> StreamSeq:
-        """The first message that a bucket copies from its source."""
+        """The sequence number in the event stream at which the bucket's source starts."""
         sources = _sources(self.config)
         return StreamSeq((sources and sources[0].get("opt_start_seq")) or 1)
 
     def is_stuck(self, earlier: Self, *, largest_bytes: int) -> bool:
-        """Say whether a bucket has no room for the next event, and had none `earlier`."""
+        """Return whether a bucket is full and has stored nothing since `earlier`, despite lag."""
         has_room = not 0 < self.config.get("max_bytes", -1) < self.bytes + largest_bytes
         return bool(self.waiting) and self.last_seq == earlier.last_seq and not has_room
 
@@ -134,15 +142,15 @@ class WantedBucket:
 
     name: str
     collection: str
-    """As in subjects; see `collection_key`."""
+    """The collection's key, as in subjects; see `collection_key`."""
     namespace: str
-    """With its database."""
+    """The collection's full name, `database.collection`."""
     stream: str
     """The stream with the collection's events."""
     template: SubjectTemplate = SubjectTemplate()  # noqa: RUF009 - frozen
-    """That of the subjects of its events."""
+    """The subject template of the collection's events."""
     retention: Retention = Retention()  # noqa: RUF009 - frozen
-    """The settings of the stream of events, which the bucket follows except for the age."""
+    """The retention of the event stream, which the bucket follows except for the maximum age."""
 
     @classmethod
     def of(cls, settings: Settings, collection: str) -> Self | None:
@@ -166,11 +174,11 @@ class WantedBucket:
 
     @property
     def keys(self) -> str:
-        """The beginning of the subjects of all keys."""
+        """The prefix of the subjects of all keys."""
         return f"$KV.{self.name}"
 
     def events(self, operation: str) -> str:
-        """Return a filter for the events of one kind."""
+        """Return a subject filter for the collection's events with this operation."""
         return self.template.matching(self.stream, self.collection, operation=operation)
 
 
@@ -178,11 +186,11 @@ class BucketPlan(NamedTuple):
     """What to do about a bucket."""
 
     config: Mapping[str, Any] | None = None
-    """The configuration to store; None if it has the right one."""
+    """The configuration to store; None if the bucket already has it."""
     is_needed: bool = True
-    """Whether the bucket would be wrong without that."""
+    """Whether the bucket would be wrong without `config`, rather than merely outdated."""
     refusal: SinkRefusedError | None = None
-    """Why the bucket can't equal its collection."""
+    """Why the bucket can't be kept equal to its collection, if it can't."""
 
 
 def plan_bucket(
@@ -196,14 +204,16 @@ def plan_bucket(
     was_right: bool = False,
     has_payloads: bool = False,
 ) -> BucketPlan:
-    """Decide what a bucket needs, whose stream is `found`, to be filled from the stream `events`.
+    """Decide how to create or correct a bucket so that it is filled from the stream `events`.
 
-    It needs another source if it has stored another `generation`, or unless it `is_sound`. That
-    source begins with the first event of the generation.
+    `found` is the bucket's stream, or None if it doesn't exist. The bucket needs a new source if it
+    holds another `generation`, or if `is_sound` is false. A new source starts at the generation's
+    first event.
 
-    `has_ttls` says whether nats-server can remove single messages after a while; `was_right`
-    whether this connection has seen the right source, so that somebody else has changed it; and
-    `has_payloads` whether large documents were stored that may have expired.
+    - `has_ttls`: the servers support a TTL per message.
+    - `was_right`: this connection has seen the bucket with the right source, so a different source
+      now means that another connector has taken it over.
+    - `has_payloads`: large documents were stored in the payload bucket, and may have expired there.
     """
     refusal = _unusable(events.config, wanted.template)
     ttls = {"allow_msg_ttl": True} if has_ttls else {}
@@ -231,7 +241,8 @@ def plan_bucket(
         config["metadata"] = {**_metadata(config), _GENERATION: generation.id}
         generation_id = generation.id
     if refusal is not None:
-        # What spoils the bucket isn't copied. It gets a new source when the stream is right again.
+        # Stop sourcing, so that the bucket isn't corrupted. It gets a new source once the event
+        # stream is fixed.
         config["sources"] = None
         return BucketPlan(config if _sources(found.config) else None, refusal=refusal)
     is_right = (
@@ -270,7 +281,7 @@ def _source(
 ) -> Mapping[str, Any]:
     stream = wanted.stream
     transforms = _transforms(wanted, stream)
-    if number:  # which tells the sources of a bucket apart
+    if number:  # makes this source differ from the bucket's earlier ones
         unused = wanted.template.matching(
             stream, wanted.collection, operation="source", document_id=str(number)
         )
@@ -279,7 +290,7 @@ def _source(
 
 
 def _transforms(wanted: WantedBucket, stream: str) -> list[Mapping[str, str]]:
-    """Return which events are copied, and to which keys. Events of a document share one."""
+    """Return the transforms that map events to keys. All events of a document share a key."""
     template = wanted.template
     keys = dict.fromkeys(OF_DOCUMENTS, f"{{{{wildcard({template.wildcard_of_id})}}}}")
     return [
@@ -303,7 +314,7 @@ def _is_filled_from(found: StreamInfo, events: StreamInfo, wanted: WantedBucket)
 
 
 def _taken(found: StreamInfo, wanted: WantedBucket, *, was_right: bool) -> SinkRefusedError | None:
-    """Return an error if a bucket isn't this collection's, or None if it is or may be."""
+    """Return an error if the bucket belongs to something else; None if it may be used."""
     noted = _metadata(found.config).get(_COLLECTION)
     sources = _sources(found.config)
     others = [str(source.get("name")) for source in sources if source.get("name") != wanted.stream]
@@ -331,7 +342,7 @@ def _taken(found: StreamInfo, wanted: WantedBucket, *, was_right: bool) -> SinkR
 
 
 def _unusable(events: Mapping[str, Any], template: SubjectTemplate) -> SinkRefusedError | None:
-    """Say why no bucket can copy a stream of events correctly, or return None."""
+    """Return why a bucket can't source correctly from this event stream, or None."""
     name = events["name"]
     if events.get("retention") != "limits":
         return SinkRefusedError(

@@ -1,9 +1,10 @@
-"""Translate the errors of nats-py and JetStream into those of `mnc.errors`, or for people. Pure.
+"""Translate errors of nats-py and JetStream into `mnc.errors`, with a remedy. No I/O.
 
-nats-py's own texts are left out, because they may contain an address. Those of a server are quoted.
+nats-py's own messages are omitted, because they may contain an address with credentials. The
+server's messages are quoted.
 
-An event can become a dead letter only after an EventRefusedError or a PayloadTooLargeError. So
-these are only for events that no server would store.
+Only EventRefusedError and PayloadTooLargeError can turn an event into a dead letter. They must
+therefore be reserved for events that no retry could store.
 """
 
 import ssl
@@ -41,11 +42,11 @@ _WRONG_NAME = {62, 64}
 """X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH of OpenSSL."""
 
 VAGUE = (ConnectionResetError, BrokenPipeError, nats.errors.UnexpectedEOF)
-"""An earlier error of the same outage is more helpful than these."""
+"""Errors that say little about the cause, so an earlier error of the outage is shown instead."""
 
 
 class NoWebSocketError(nats.errors.Error):
-    """Something else than a WebSocket answers, perhaps with this HTTP status."""
+    """The server at the address doesn't speak WebSocket. The message includes any HTTP status."""
 
     def __init__(self, status: int | None = None) -> None:
         answer = "no WebSocket" if status is None else f"HTTP status {status} and no WebSocket"
@@ -59,17 +60,17 @@ def describe(
     login: str | None = None,
     handshake_first: bool = False,
 ) -> str:
-    """Say why a connection failed, and which setting to check.
+    """Return why a connection failed, and which setting to check.
 
-    `greeting` means that it failed between connecting and the login. `login` is the setting with
-    the credentials.
+    `greeting` means that the failure came after the TCP connection was made, but before the login.
+    `login` is the name of the setting that holds the credentials.
     """
     words = _server_text(error)
     match error:
         case ConfigError() | NoWebSocketError():
             text = str(error)
         case nats.errors.SecureConnWantedError():
-            text = "the settings demand TLS, but the server has none: check its configuration"
+            text = "the settings require TLS, but the server has none: check its configuration"
         case nats.errors.AuthorizationError():
             text = _refused("authorization violation", login)
         case nats.errors.UnexpectedEOF() | ConnectionResetError() | BrokenPipeError():
@@ -128,7 +129,7 @@ def _refused(words: str, login: str | None) -> str:
     if login:
         return f"{words}: check {login}"
     return (
-        f"{words}: the server wants a login: set NATS_CREDS_FILE, NATS_NKEY_SEED, NATS_USER or "
+        f"{words}: the server requires a login: set NATS_CREDS_FILE, NATS_NKEY_SEED, NATS_USER or "
         "NATS_TOKEN"
     )
 
@@ -151,9 +152,9 @@ def _tls_problem(error: ssl.SSLError, *, handshake_first: bool) -> str:
         why = error.verify_message
         return f"the server's certificate is not trusted ({why}): check NATS_TLS_CA_FILE"
     if "ALERT_CERTIFICATE_REQUIRED" in reason:
-        return "the server wants a client certificate: set NATS_TLS_CERT_FILE"
+        return "the server requires a client certificate: set NATS_TLS_CERT_FILE"
     if "ALERT" in reason and ("CERTIFICATE" in reason or "UNKNOWN_CA" in reason):
-        return f"the server refuses the client certificate ({spoken}): check NATS_TLS_CERT_FILE"
+        return f"the server rejects the client certificate ({spoken}): check NATS_TLS_CERT_FILE"
     hint = ": unset NATS_TLS_HANDSHAKE_FIRST unless it has handshake_first"
     return f"the TLS handshake failed ({spoken}){hint if handshake_first else ''}"
 
@@ -167,9 +168,12 @@ _SHOWN_TOKENS = {
     "$KV.": 2,
     "": 3,
 }
-"""How much of a subject is shown, by its beginning: up to the stream, the bucket or the operation.
-The rest is the random name of a consumer, or may contain a document's id. NATS_SUBJECT can put the
-id anywhere, so the subjects of events are masked first."""
+"""How many tokens of a denied subject are shown, by the subject's prefix.
+
+The tokens up to the stream, the bucket or the operation are shown. The rest is the random name of a
+consumer, or may contain a document's id. NATS_SUBJECT can put the id anywhere, so the subjects of
+events are masked first.
+"""
 
 
 class PermissionViolations:
@@ -183,12 +187,12 @@ class PermissionViolations:
     def __init__(
         self, inbox_prefix: str, api: ApiSubjects, streams: Mapping[str, StreamSubjects]
     ) -> None:
-        """`streams` are those that events are published to, by name. More may be added later."""
+        """`streams` are the event streams by name. The caller may add more to the mapping."""
         self._api = api
         self._streams = streams
         self._answers = f"{inbox_prefix}.>"
         self._denied_at_s: dict[str, float] = {}
-        """By what `_permission_for` returns."""
+        """When each permission was last denied, keyed by the result of `_permission_for`."""
 
     @property
     def includes_answers(self) -> bool:
@@ -209,7 +213,7 @@ class PermissionViolations:
         return self._denied_at_s.get(self._permission_for(self._api.sent(subject)))
 
     def add(self, denied: str, *, now_s: float) -> bool:
-        """Remember a subject from `subject_of`; say whether it is new."""
+        """Record a denied subject from `subject_of`; return whether it is new."""
         is_new = denied not in self._denied_at_s
         self._denied_at_s[denied] = now_s
         return is_new
@@ -217,7 +221,8 @@ class PermissionViolations:
     def take(self, subjects: Iterable[str]) -> SinkRefusedError | None:
         """Return the error that explains why messages to `subjects` had no effect, or None.
 
-        This forgets the violations of these subjects, which may be permitted the next time.
+        The violations of these subjects are cleared, because the permission may have been granted
+        by the next attempt.
         """
         if self.includes_answers:
             return SinkRefusedError(
@@ -238,7 +243,7 @@ class PermissionViolations:
         )
 
     def _permission_for(self, sent: str) -> str:
-        """Return the permission that a message needs which was sent there, without an id."""
+        """Return the permission that publishing to `sent` needs, with document ids masked."""
         meant = self._api.meant(sent)
         count = next(n for prefix, n in _SHOWN_TOKENS.items() if meant.startswith(prefix))
         stream = self._streams.get(meant.partition(".")[0])
@@ -253,7 +258,7 @@ WRONG_STREAM = 10060
 """The message is for another stream."""
 
 ID_STORED = 10201
-"""The stream has had a message id of the batch, within its duplicate window."""
+"""A message id of the batch is already in the stream's duplicate window."""
 
 BATCH_INCOMPLETE = 10176
 """Messages of the batch are missing, or the server couldn't write them to a file."""
@@ -310,7 +315,7 @@ _MEANINGS: Mapping[int, type[SinkError]] = {
     10111: StreamChangedError,  # no rollups allowed
     10166: StreamChangedError,  # no TTLs allowed
     10174: StreamChangedError,  # no atomic batches allowed
-    10177: StreamChangedError,  # the leader is nats-server 2.12.0 now, which refuses message ids
+    10177: StreamChangedError,  # the leader is nats-server 2.12.0 now, which rejects message ids
     # Permanent, although the status says "temporary"
     10010: SinkRefusedError,  # needs a cluster
     10035: SinkRefusedError,  # no such account
@@ -329,7 +334,7 @@ _STORE_FAILURES: Mapping[str, type[SinkError]] = {
 CONSUMERS_FULL = 10026
 
 _OFFLINE = 10194
-"""The stream uses what the server doesn't know, because a newer one had it before."""
+"""The stream uses a feature that this server lacks, because a newer server has stored it."""
 
 _MAKE_ROOM = (
     "make room: raise the stream's limits (NATS_STREAM_MAX_BYTES), or remove messages from it"
@@ -344,7 +349,7 @@ _REMEDIES = {
     10023: _MAKE_SPACE,
     10028: _MAKE_SPACE,
     10047: _MAKE_SPACE,
-    SIZE_DEMANDED: "set NATS_STREAM_MAX_BYTES, such as 10GiB: the account demands max_bytes",
+    SIZE_DEMANDED: "set NATS_STREAM_MAX_BYTES, such as 10GiB: the account requires max_bytes",
     10122: "lower NATS_STREAM_MAX_BYTES to what the account allows for a stream",
     10027: "raise the account's max_streams, or delete a stream; each bucket is a stream, too",
     10005: "start the missing NATS servers, or lower NATS_STREAM_REPLICAS or NATS_STREAM_MAX_BYTES",

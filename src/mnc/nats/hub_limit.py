@@ -100,7 +100,7 @@ class HubLimit:
     async def _measure(
         self, session: NatsSession, stream: str, failed_bytes: int, *, late_acks: int
     ) -> None:
-        """`late_acks` is the session's count from before the message was sent."""
+        """Probe for the limit. `late_acks` is the session's count from before the message."""
         if self.max_bytes is not None or self.is_known_to_pass(failed_bytes):
             return
         subject = f"$JS.API.STREAM.INFO.{stream}"

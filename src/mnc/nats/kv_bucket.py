@@ -1,12 +1,16 @@
-"""The key-value bucket of a collection: its documents, by id.
+"""The key-value bucket of a collection, which holds the current documents by id.
 
-nats-server fills it: the bucket is a stream that takes the collection's events from the stream that
-`mnc` publishes to, and keeps the last one of each document. A message without a document counts as
-a deleted key.
+nats-server fills the bucket: it is a stream that sources the collection's events from the event
+stream, and keeps the last message for each document. A delete event becomes the key's tombstone.
 
-Events that concern the whole collection mark a *boundary* in the bucket: documents that were stored
-before it no longer exist, and no event deletes them. `mnc` does, with a message for each, so that
-whoever watches the bucket is told. It also lets the messages of deleted keys expire.
+Some documents disappear without a delete event, for example when the collection is dropped. Events
+that concern the whole collection (a drop, a rename, or the begin and end of a snapshot) therefore
+mark a *boundary* in the bucket: a key whose last message precedes the boundary belongs to a
+document that no longer exists. `mnc` purges such keys one by one, so that watchers of the bucket
+see each deletion. It also replaces tombstones by ones with a TTL, so that they don't accumulate.
+
+Two kinds of sequence numbers occur here: the bucket's own, and *copied* ones, which a sourced
+message had in the event stream.
 """
 
 import math
@@ -45,25 +49,25 @@ _ID_HEADER: Final = "Nats-Msg-Id"
 _EXPIRING_HEADER: Final = "Mnc-Expiring"
 
 _SOURCE: Final = re.compile(r"\S+ (\d+)( |$)")
-"""The name of the source, and the message's number there."""
+"""Matches `Nats-Stream-Source`: the source stream's name, and the sequence number there."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Boundaries:
-    """The last events of a bucket that concerned the whole collection.
+    """The latest boundaries in a bucket.
 
-    All numbers are those of the bucket's messages, except for `copied`; 0 means none.
+    All fields are the bucket's sequence numbers, except for `copied`; 0 means none.
     """
 
     gone: StreamSeq = NO_MESSAGE
     """The last drop or rename."""
     begin: StreamSeq = NO_MESSAGE
     end: StreamSeq = NO_MESSAGE
-    """The last snapshot's begin, and the last end."""
+    """The latest `snapshotBegin` and the latest `snapshotEnd`."""
     copied: StreamSeq = NO_MESSAGE
-    """The number that the last of them has in the stream of events."""
+    """The sequence number of the latest boundary in the event stream."""
     is_complete: bool = False
-    """Whether the bucket has got every document since its source began."""
+    """Whether the bucket has received every document since its current source was set."""
 
     @classmethod
     def of(
@@ -74,46 +78,47 @@ class Boundaries:
         *,
         since: StreamSeq,
     ) -> Self:
-        """Read the messages of the three keys. The source began after the message `since`."""
+        """Build it from the last messages of the three keys. `since` is `StreamInfo.since`."""
         new = [it for it in (gone, begin, end) if it is not None and it.stream_seq > since]
         copied = max((copied_seq(it.headers) for it in new), default=NO_MESSAGE)
-        # People may have published something, which must not remove any documents.
+        # A foreign message on one of these keys must not cause documents to be removed.
         gone, begin, end = (it if it and _is_event(it) else None for it in (gone, begin, end))
-        # After a drop nothing is missing, unless a snapshot or a rewind has to follow or go on.
+        # After a drop, the collection is empty and so the bucket is complete, unless the event says
+        # that a snapshot or a rewind is pending.
         is_plain = gone in new and not {SNAPSHOT_HEADER, REWIND_HEADER} & set(gone.headers)
         return cls(
             gone=_seq(gone),
             begin=_seq(begin),
             end=_seq(end),
             copied=copied,
-            # An earlier snapshot doesn't have the documents that came with a rename.
+            # A snapshot from before a rename lacks the documents that the rename brought in.
             is_complete=is_plain or (begin in new and end in new and _seq(end) > _seq(gone)),
         )
 
     @property
     def oldest(self) -> StreamSeq:
-        """The boundary: the documents that were stored before this message no longer exist."""
+        """The effective boundary: keys last written before it belong to deleted documents."""
         return max(self.gone, self.begin if self.end > self.begin else NO_MESSAGE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Expiring:
-    """How far the deletions of a bucket were replaced by others that expire.
+    """How far the bucket's permanent tombstones have been replaced by ones with a TTL.
 
-    The newest message that nats-server has copied isn't replaced, because after a restart the
-    server continues from there.
+    The newest sourced message is never replaced, because nats-server uses it after a restart to
+    find where to resume sourcing.
     """
 
     read: StreamSeq = NO_MESSAGE
-    """The bucket's last message that was read."""
+    """The bucket's sequence number up to which it has been scanned."""
     copied: StreamSeq = NO_MESSAGE
-    """The number that the newest copied message has in the stream of events."""
+    """The sequence number in the event stream of the newest sourced message."""
     newest: StreamMessage | None = None
-    """That message, if it is a deletion."""
+    """The newest sourced message, if it is a tombstone that still has to be replaced."""
 
     @classmethod
     def of(cls, note: StreamMessage | None, *, since: StreamSeq) -> Self:
-        """Read the note of an earlier look. The source began after the message `since`."""
+        """Restore the state from the `note` of an earlier scan. `since` is `StreamInfo.since`."""
         text = "" if note is None else note.headers.get(_EXPIRING_HEADER, "")
         found = re.fullmatch(r"(\d+) (\d+)", text)
         if note is None or found is None:
@@ -123,12 +128,12 @@ class Expiring:
 
     @property
     def note(self) -> Mapping[str, str]:
-        """The headers of the message that notes this in the bucket."""
+        """The headers of the message that saves this state in the bucket."""
         read = self.read if self.newest is None else self.newest.stream_seq - 1
         return {"KV-Operation": "DEL", _EXPIRING_HEADER: f"{read} {self.copied}"}
 
     def after(self, messages: Sequence[StreamMessage]) -> tuple[Self, Sequence[StreamMessage]]:
-        """Return the state after the next messages, and the deletions to replace."""
+        """Return the state after scanning `messages`, and the tombstones to replace."""
         endless = []
         read, copied, newest = self.read, self.copied, self.newest
         for message in messages:
@@ -143,7 +148,7 @@ class Expiring:
 
 
 _CATCH_UP_S: Final = 2.0
-"""How long nats-server may take to copy what the stream has."""
+"""How long to wait for nats-server to source the events that the stream already has."""
 
 _LOOK_AGAIN_S: Final = 0.1
 
@@ -165,9 +170,9 @@ class KvBucket:
         self.retention = RetentionKeeper(self._api)
         self._keys = wanted.keys
         self._found: StreamInfo | None = None
-        """What the bucket was like when `ensure` succeeded last."""
+        """The bucket's state at the last successful `ensure`."""
         self._checked_at_s = -math.inf
-        """When the connection was made on which its newest message was checked."""
+        """The start time of the connection on which the newest message was last checked."""
         self._was_full = False
         self._may_update = True
         self._log = structlog.get_logger().bind(collection=wanted.collection)
@@ -177,13 +182,13 @@ class KvBucket:
     ) -> bool:
         """Create the bucket, or correct its source and its limits, if necessary.
 
-        `generation` is the collection's present one, and `last_change` a change that the bucket
-        must have copied, or copies soon.
+        `generation` is the collection's current generation. `last_change` is the token of a
+        published change, which the bucket must either have or be about to receive.
 
-        Returns whether the bucket is new here, or has a new source.
+        Returns True at the first call, and whenever the bucket has a new source.
 
-        Raises SinkRefusedError if the bucket can't equal the collection until a person has helped,
-        and StreamFullError if it has no room.
+        Raises SinkRefusedError if the bucket can't be kept equal to the collection without an
+        operator, and StreamFullError if it is full.
         """
         connected_at_s = self._session.connected_at_s
         info = await self._api.info()
@@ -196,14 +201,14 @@ class KvBucket:
             generation=generation,
             has_ttls=await self._may_have_ttls(found),
             is_sound=found is None or await self._is_sound(found, last_change),
-            was_right=self.is_checked,  # after a restart, a backup may have another source
+            was_right=self.is_checked,  # a restarted server may hold a restored backup
             has_payloads=found is not None and await self._has_payloads(found),
         )
         if plan.config is not None and (plan.is_needed or self._may_update):
             found = await self._store(plan, found)
         if plan.refusal is not None:
             raise plan.refusal
-        assert found is not None  # noqa: S101 - or there would be a plan
+        assert found is not None  # noqa: S101 - a missing bucket was created above
         if self._wanted.retention != Retention():
             wanted = of_bucket(self._wanted.retention, events.config, expires=False)
             if (applied := await self.retention.apply(wanted)) is not None:
@@ -221,11 +226,11 @@ class KvBucket:
 
     @property
     def is_checked(self) -> bool:
-        """Whether the newest message was checked on the present connection."""
+        """Whether the bucket's newest message was checked on the current connection."""
         return self._checked_at_s == self._session.connected_at_s
 
     async def _may_have_ttls(self, found: StreamInfo | None) -> bool:
-        """Say whether deletions can expire. The servers are asked once for each connection."""
+        """Return whether tombstones can have a TTL. The servers are asked once per connection."""
         if found is not None and found.config.get("allow_msg_ttl"):
             return True
         if self.is_checked:
@@ -240,11 +245,12 @@ class KvBucket:
         return StreamInfo.of(info)
 
     async def _is_sound(self, found: StreamInfo, last_change: ResumeToken | None) -> bool:
-        """Say whether the bucket has copied all that it should have, as far as that is known."""
+        """Return False if there is evidence that the bucket has missed events."""
         if self._was_full and found.waiting == 0:
             self._was_full = False  # events may have expired meanwhile
             return False
-        # Streams forget messages only when a server restarts.
+        # A stream only loses acknowledged messages when a server restarts, so one check per
+        # connection suffices.
         if self.is_checked or found.last_seq <= found.since:
             return True
         newest = await self._in_bucket.at(found.last_seq)
@@ -252,33 +258,34 @@ class KvBucket:
             return True
         number = copied_seq(newest.headers)
         event = await self._in_events.at(number) if number else None
-        # Its number must not be newer than this one.
+        # Read after `newest`, so that a lower number really means that messages were lost.
         last_event = (await self._info_of_events()).last_seq
         if not is_sound(newest, event, last_event=last_event):
             return False
         if not number or last_change is None or position_in(newest).token >= last_change:
             return True
-        # The last change has to follow, unless it has expired before there was room for it.
+        # The bucket lags, so the stream must still hold a later event. If it doesn't, the change
+        # expired while the bucket was full.
         return await self._last_event() > number
 
     async def _last_event(
         self, operations: Iterable[str] = (*bucket_config.OF_DOCUMENTS, *BOUNDARY_KEYS)
     ) -> StreamSeq:
-        """Return the number of the last event to copy, or 0."""
+        """Return the sequence number of the last event with one of these operations, or 0."""
         found = await self._in_events.last(list(map(self._wanted.events, operations)))
         return max(map(_seq, found), default=NO_MESSAGE)
 
     async def _has_payloads(self, found: StreamInfo) -> bool:
-        """Say whether the bucket may refer to large documents that have expired."""
+        """Return whether the bucket may refer to large payloads that have expired."""
         if not legacy.may_lack_payloads(has_metadata=found.is_noted):
             return False
         try:
             return await self._payloads.info() is not None
-        except SinkRefusedError:  # this user stores none
+        except SinkRefusedError:  # without the permission, this user has stored no payloads
             return False
 
     async def _store(self, plan: BucketPlan, found: StreamInfo | None) -> StreamInfo | None:
-        """Store the configuration; return what the bucket is like then."""
+        """Store the plan's configuration; return the bucket's state afterwards."""
         verb = "CREATE" if found is None else "UPDATE"
         try:
             reply = await self._api.ask(f"STREAM.{verb}", plan.config)
@@ -320,21 +327,22 @@ class KvBucket:
     # --- the collection as a whole --------------------------------------------------------------
 
     async def boundaries(self) -> Boundaries:
-        """Return the last events that concerned the whole collection, as far as they are copied."""
+        """Return the latest boundaries that have reached the bucket."""
         keys = ("=gone", "=begin", "=end")
         found = await self._api.last_messages([f"{self._keys}.{key}" for key in keys])
         return Boundaries.of(*found, since=self._since)
 
     async def last_boundary(self) -> StreamSeq:
-        """Return the number in the stream of events of the last such event to copy, or 0."""
+        """Return the event stream's sequence number of the last boundary to be sourced, or 0."""
         last = await self._last_event(BOUNDARY_KEYS)
         is_copied = self._found is not None and last >= self._found.copied_from
         return last if is_copied else NO_MESSAGE
 
     async def last_copied(self) -> StreamSeq:
-        """Return the number in the stream of events of the newest message.
+        """Return the event stream's sequence number of the bucket's newest message.
 
-        Returns 0 if the source hasn't filled the bucket yet, or `mnc` has stored the message.
+        Returns 0 if the current source hasn't delivered anything, or if the newest message was
+        written by `mnc` instead of being sourced.
         """
         (newest,) = await self._in_bucket.last([f"{self._keys}.>"])
         if newest is None or newest.stream_seq <= self._since:
@@ -342,7 +350,7 @@ class KvBucket:
         return copied_seq(newest.headers)
 
     async def remove_before(self, boundary: StreamSeq) -> int:
-        """Delete the documents that were stored before a message; return how many there were."""
+        """Purge the keys last written before `boundary`; return how many there were."""
         follower = self._follower(StreamSeq(1))
         removed, seq = 0, NO_MESSAGE
         while seq < boundary and not follower.is_at_end:
@@ -360,9 +368,9 @@ class KvBucket:
     # --- single documents -----------------------------------------------------------------------
 
     async def expire_deletions(self) -> int:
-        """Let the deletions expire that nats-server has copied; return how many there were.
+        """Replace sourced tombstones by ones with a TTL; return how many there were.
 
-        This reads what is new in the bucket, but only after a delete event.
+        The bucket is only scanned after a delete event, and only from where the last scan ended.
         """
         if not self._has_ttls:
             return 0
@@ -377,8 +385,8 @@ class KvBucket:
             while NO_MESSAGE < await self.last_copied() < last:  # noqa: ASYNC110 - it is on a server
                 await trio.sleep(_LOOK_AGAIN_S)
         if behind.cancelled_caught:
-            # It may be full. After a restart, its newest message has to say how far it was copied,
-            # or nobody would notice what has expired meanwhile.
+            # The bucket may be full. Its newest message must remain a sourced one, or nobody could
+            # detect after a restart that events expired before the bucket had room for them.
             return 0
         follower = self._follower(StreamSeq(state.read + 1))
         replaced = 0
@@ -409,11 +417,11 @@ class KvBucket:
         )
 
     async def _delete(self, messages: Sequence[StreamMessage]) -> None:
-        """Delete keys for a while, unless they have changed since these messages."""
+        """Purge the keys of these messages, except for keys that have been written since."""
         if not messages:
             return
         *others, last = messages
-        with suppress(FenceLostError):  # the document is there again
+        with suppress(FenceLostError):  # the document exists again
             await self._api.store(
                 last.subject,
                 b"",
@@ -424,21 +432,22 @@ class KvBucket:
             )
 
     def _deletion(self, of: StreamMessage) -> Mapping[str, str]:
-        """Return the headers that delete a key whose last message is this one.
+        """Return the headers that purge a key, provided that `of` is still its last message.
 
-        Earlier values go, too, or they would be there again when the deletion expires.
+        The rollup removes earlier values, which would otherwise reappear when the tombstone
+        expires.
         """
         return {
             "KV-Operation": "PURGE",
             "Nats-Rollup": "sub",
             "Nats-Expected-Last-Subject-Sequence": str(of.stream_seq),
-            # The deleted key stays for an hour, for clients that don't always watch the bucket.
+            # The tombstone stays for an hour, for watchers that are briefly disconnected.
             **({"Nats-TTL": "1h"} if self._has_ttls else {}),
         }
 
 
 def _is_endless(message: StreamMessage) -> bool:
-    """Say whether a message is a document's deletion that never expires."""
+    """Return whether a message is a document's tombstone without a TTL."""
     headers, key = message.headers, message.subject.rpartition(".")[2]
     return is_deletion(headers) and "Nats-TTL" not in headers and key not in bucket_config.OWN_KEYS
 
@@ -456,22 +465,23 @@ def _seq(message: StreamMessage | None) -> StreamSeq:
 
 
 def copied_seq(headers: Mapping[str, str]) -> StreamSeq:
-    """Return the number in the stream of events of a message that nats-server has copied, or 0."""
+    """Return a sourced message's sequence number in the event stream; 0 for other messages."""
     found = _SOURCE.match(headers.get("Nats-Stream-Source", ""))
     return StreamSeq(int(found[1]) if found else 0)
 
 
 def is_deletion(headers: Mapping[str, str]) -> bool:
-    """Say whether a message deletes its key."""
+    """Return whether a message is a tombstone."""
     return "KV-Operation" in headers
 
 
 def is_sound(newest: StreamMessage, event: StreamMessage | None, *, last_event: StreamSeq) -> bool:
-    """Say whether a bucket's `newest` message is one that the stream of events had.
+    """Return whether a bucket's `newest` message still agrees with the event stream.
 
-    `event` is the message that has its number there, and `last_event` is the stream's last number.
-    If they don't agree, the stream has forgotten messages or is another one, and nats-server would
-    leave out the new messages with the same numbers.
+    `event` is the message that the event stream has under the same sequence number, and
+    `last_event` is the stream's last sequence number. If they disagree, the stream has lost
+    acknowledged messages or was recreated. It then reuses sequence numbers, and nats-server would
+    skip those events when sourcing.
     """
     headers = newest.headers
     if copied_seq(headers) > last_event or is_delete_marker(headers):

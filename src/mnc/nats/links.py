@@ -1,14 +1,17 @@
-"""Links from each event to the previous event of its collection. Pure.
+"""Link each event to the previous event of its collection, for consumers to detect loss.
 
 Gaps in a stream's sequence numbers are normal: every marker replaces its predecessor, and
 collections are interleaved. So a consumer can't tell from the numbers whether a purge or a limit
 has removed an event that it hasn't read. With links it can: each event says where the previous
-one is, and the marker says where the last one is.
+event is, and the marker says where the last event is.
 
-A link is a number. A positive one is a sequence number. A negative one is relative to the message
-that has it, because the sequence numbers of a batch are only known once it is stored; a batch is
-always contiguous. 0 means that the collection has had no event. If the previous event is unknown,
-there is no link. Links skip dead letters, which consumers of events don't receive.
+A link is a number. A positive link is a sequence number. A negative link is relative to the message
+that carries it, because the sequence numbers of a batch are only known once the batch is stored,
+and a batch is always contiguous. For example, three events after one at sequence number 70 have the
+links 70, -1 and -1.
+
+0 means that the collection has had no event. If the previous event is unknown, there is no link.
+Links skip dead letters, which consumers of events don't receive.
 """
 
 from collections.abc import Sequence
@@ -22,22 +25,23 @@ HEADER: Final = "Mnc-Previous"
 
 
 def scope_of(events: str, collection: str) -> str:
-    """Return the filter that follows the link in a header; `events` selects the collection's.
+    """Return the subject filter that the header carries after the link.
 
-    It is empty if the collection is the second token, so that `cs.users.>` selects its events.
+    `events` is the filter for all events of the collection. The result is empty in the usual case
+    that the collection is the subject's second token, as in `cs.users.>`.
     """
     stream, _, _ = events.partition(".")
     return "" if events.startswith(f"{stream}.{encode_name(collection)}.") else events
 
 
 def headers_of(events: Sequence[EncodedEvent], previous: int | None, scope: str) -> Sequence[str]:
-    """Return the line with the link for each event of a batch; `previous` is that of the first."""
+    """Return the header line for each event of a batch; `previous` is the first event's link."""
     suffix = f" {scope}" if scope else ""
 
     def line(link: int | None) -> str:
         return "" if link is None else f"{HEADER}: {link}{suffix}\r\n"
 
-    if not any(map(attrgetter("dead_letter"), events)):  # as almost always
+    if not any(map(attrgetter("dead_letter"), events)):  # the usual case
         return [line(previous), *[line(-1)] * (len(events) - 1)]
     lines = []
     for event in events:
@@ -47,7 +51,7 @@ def headers_of(events: Sequence[EncodedEvent], previous: int | None, scope: str)
 
 
 def after(events: Sequence[EncodedEvent], previous: int | None) -> int | None:
-    """Return the link of the message that follows `events`; `previous` is that of the first."""
+    """Return the link for the message after `events`; `previous` is the first event's link."""
     for distance, event in enumerate(reversed(events), 1):
         if event.dead_letter is None:
             return -distance

@@ -27,8 +27,7 @@ SAMPLE_INTERVAL_S: Final = 0.5
 """How often `Liveness.note_traffic` is called."""
 
 _PING_INTERVAL_S: Final = 2.0
-"""More pings wouldn't notice a dead connection much sooner, and are most of what an idle one
-costs."""
+"""Pings are most of an idle connection's cost, and more wouldn't detect a failure much sooner."""
 
 _SILENCE_S: Final = 2.0
 """How long a connection may be without movement while a pong is due."""
@@ -40,7 +39,7 @@ _PROMPT_S: Final = 1.0
 """An answer within this time wasn't held up by the link."""
 
 _MAX_DRAIN_S: Final = 30.0
-"""The most extra time after a slow backlog, which a proxy accepts in steps and then still holds."""
+"""The most extra time after a slow backlog, part of which a proxy may still be holding."""
 
 _MIN_BYTES_PER_S: Final = 4000.0
 """The slowest link that is assumed behind a proxy."""
@@ -73,7 +72,7 @@ class _Suspicion:
     bytes_per_s: float
     stuck_bytes: int
     prompt_bytes: int = 0
-    """How much was confirmed since the last late answer. `stuck_bytes` refute the suspicion."""
+    """The bytes confirmed since the last late answer. Reaching `stuck_bytes` ends the suspicion."""
 
 
 class Liveness:
@@ -95,7 +94,7 @@ class Liveness:
         self._backlog_since_s = math.inf
         """When a backlog was first seen after the last prompt answer."""
         self._backlog_s = 0.0
-        """The time from then until the backlog last moved."""
+        """The time from `_backlog_since_s` until the backlog last moved."""
 
     def is_ping_due(self, now_s: float) -> bool:
         """Return whether to send a ping. At most one is outstanding."""

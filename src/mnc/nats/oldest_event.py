@@ -14,8 +14,8 @@ async def oldest_event_at_s(lookup: MessageLookup, info: Mapping[str, Any]) -> f
     """Return the broker's Unix time of the oldest message that isn't a marker, or None.
 
     `info` is the stream's STREAM.INFO. Its `first_ts` isn't enough, because markers never expire:
-    the marker of a quiet collection can be years older than any event. It is the
-    fallback if an optional `lookup` can't look for events. Raises SinkError.
+    the marker of a quiet collection can be years older than any event. `first_ts` is only the
+    fallback if `lookup` isn't permitted to search for events. Raises SinkError.
     """
     api = lookup.api
     config, state = info["config"], info["state"]

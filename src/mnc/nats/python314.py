@@ -1,6 +1,7 @@
-"""trio-asyncio, which doesn't support Python 3.14 by itself; on older ones it is left as it is.
+"""Import trio-asyncio, with the patches that it needs on Python 3.14.
 
-Import it from here, and remove this module once trio-asyncio has a release for Python 3.14.
+Older versions of Python get it unchanged. Always import trio-asyncio from here, and remove this
+module once trio-asyncio has a release for Python 3.14.
 """
 
 import asyncio
@@ -17,8 +18,8 @@ if sys.version_info < (3, 14):
 else:
     from asyncio.events import _BaseDefaultEventLoopPolicy, _set_running_loop
 
-    # trio-asyncio inherits from these two. asyncio has renamed the one and removed the other, which
-    # only watched for child processes.
+    # trio-asyncio subclasses these two. asyncio has renamed the first and removed the second, which
+    # only watched child processes.
     package: Any = asyncio
     package.events.BaseDefaultEventLoopPolicy = _BaseDefaultEventLoopPolicy
     package.AbstractChildWatcher = object
@@ -29,10 +30,10 @@ else:
         del package.events.BaseDefaultEventLoopPolicy, package.AbstractChildWatcher
 
     class _Handle(asyncio.Handle):
-        """A callback during which its loop is the thread's running one.
+        """A callback that sets its loop as the thread's running loop while it runs.
 
-        Since Python 3.14 a task refuses to run otherwise. trio-asyncio replaces the functions that
-        return the running loop, but tasks look it up without them.
+        Since Python 3.14, a task fails unless its loop is the running one. trio-asyncio replaces
+        the functions that return the running loop, but tasks bypass those functions.
         """
 
         __slots__ = ()
@@ -49,7 +50,7 @@ else:
     def _call_soon(
         self: Any, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
-        """Queue a callback, as the original does. Each step of a task is one."""
+        """Queue a callback like the original `call_soon`, which runs every step of a task."""
         self._check_callback(callback, "call_soon")
         handle: asyncio.Handle = self._queue_handle(_Handle(callback, args, self, context))
         return handle

@@ -27,13 +27,13 @@ from mnc.position.model import Marker, StreamPosition
 _RELEASED_TTL: Final = "10s"
 
 _RELEASE_MARKER: Final = "$released"
-"""The name of a release marker, before its database. No collection has a `$` in its name."""
+"""A release marker is named `$released.<database>`. No collection name contains a `$`."""
 
 
 class ReleasedMarkers:
-    """The markers in one stream of collections that are released. The methods raise SinkError.
+    """Expires the markers of released collections in one stream. The methods raise SinkError.
 
-    Cancellation: a marker may have been replaced. Every method can be repeated.
+    Cancellation: a marker may have been replaced. Every method can safely be repeated.
     """
 
     def __init__(self, api: StreamApi, subjects: StreamSubjects) -> None:
@@ -42,7 +42,7 @@ class ReleasedMarkers:
         self._lookup = MessageLookup(api, is_exclusive=True)
 
     async def position(self, collection: str) -> StreamPosition | None:
-        """Return how far the stream has a collection; None if it has no message of it."""
+        """Return a collection's position in the stream; None if it has no message there."""
         return (await self._last_positions(collection)).fenced_by_marker
 
     async def _last_positions(self, collection: str) -> LastPositions:

@@ -1,9 +1,11 @@
 """Detect a stream that republishes events to a second stream, which then stores none of them.
 
-nats-server republishes a message with its headers. Those of an event include its fence
+nats-server republishes a message with its headers. An event's headers include its fence
 (`Nats-Expected-…`) and its batch (`Nats-Batch-…`), which the second stream checks against its own
-state. It rejects the event, and nobody is told, because a republished message has no reply subject.
-Subscribers get republished events, and so does a stream with a source, which removes the headers.
+state. That stream rejects the event silently, because a republished message has no reply subject.
+
+Plain subscribers do receive republished events. A second stream has to use a source instead, since
+sourcing removes these headers.
 """
 
 import re
@@ -54,7 +56,7 @@ def _wildcard_for(function: re.Match[str]) -> str:
 async def check_republishing(
     session: NatsSession, config: Mapping[str, Any], *, timeout_s: float
 ) -> Republishing | None:
-    """Judge where a stream republishes events; return None if it doesn't."""
+    """Check where a stream republishes events; return None if it doesn't republish any."""
     destination = destination_of(config)
     if destination is None:
         return None
@@ -69,7 +71,7 @@ async def check_republishing(
 
 
 def _judge(name: str, destination: str, streams: Sequence[str] | None) -> Republishing:
-    """`streams` are those that listen to the `destination`; None if that is unknown."""
+    """`streams` are the streams that listen on `destination`; None if that is unknown."""
     found = f"stream {name} republishes events to {destination}"
     reason = "republished events keep their Nats-Expected and Nats-Batch headers"
     source = f"{name} as a source, with the filter subject {name}.>"

@@ -29,12 +29,18 @@ from mnc.quoting import shell_word
 _NS: Final = 1_000_000_000
 
 BATCHES_IN_LIMIT: Final = 16
-"""At least this many batches fit into a size limit. A stream rejects a whole batch that doesn't
-fit, so a batch as large as the limit would never be stored."""
+"""A batch may take at most this fraction (1/16) of a stream's size limit.
+
+A stream rejects a whole batch that doesn't fit, so a batch as large as the limit would never be
+stored.
+"""
 
 _FULLEST: Final = 0.9
-"""How much of a new size limit may be used already. The rest is for the events that other instances
-store between reading the stream's size and changing its limit."""
+"""A new size limit is applied only if the stream uses at most this share of it.
+
+The rest is for the events that other instances store between reading the stream's size and changing
+its limit.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,7 +50,7 @@ class Difference:
     stream: str
     setting: str
     found: str
-    """The stream's value, for people."""
+    """The stream's value, formatted for a message."""
     wanted: str
     change: Mapping[str, int]
     """The fields of the stream's configuration that apply the setting."""
@@ -55,7 +61,7 @@ class Difference:
         return f"stream {self.stream} has {self.found}, but {self.setting} asks for {self.wanted}"
 
     def because(self, why: str, remedy: str) -> Reason:
-        """Describe the difference with the reason why it remains."""
+        """Describe the difference, together with the reason why it remains."""
         return Reason(f"{self}: {why}", remedy)
 
 
@@ -128,7 +134,7 @@ def differences(info: Mapping[str, Any], wanted: Retention) -> Iterator[Differen
         is_tighter = limit > 0 and not 0 < config["max_bytes"] < limit
         if is_tighter and stored_bytes > _FULLEST * limit:
             obstacle = Reason(
-                f"it holds more than {_FULLEST:.0%} of that, and mnc deletes no events for it",
+                f"it holds more than {_FULLEST:.0%} of that, and mnc deletes no events to fit",
                 "raise the setting, or shrink the stream with NATS_STREAM_MAX_AGE or a purge; mnc "
                 "applies the limit as soon as there is room",
             )

@@ -16,11 +16,11 @@ from mnc.nats.stream_config import without_server_metadata
 
 _RETRY_S: Final = 30.0
 _RETRY_DENIED_S: Final = 600.0
-"""Longer, because a request that NATS denies is logged and takes until its deadline."""
+"""Longer than `_RETRY_S`, because NATS logs a denied request and lets it time out."""
 
 
 class RetentionKeeper:
-    """Gives one stream the wanted retention, and knows where that isn't possible.
+    """Applies the wanted retention to one stream, and reports what can't be applied.
 
     Once the stream has had the wanted retention, a later change is reported but not undone. Two
     instances with different settings would otherwise take turns during a rolling restart, and an

@@ -1,8 +1,8 @@
-"""Turn the settings for logins and TLS into options of nats-py.
+"""Turn the settings for authentication and TLS into options of nats-py.
 
-Credential files are read and checked here for each new client. nats-py would read them itself, but
+Credential files are read and checked here for each new client. nats-py could read them itself, but
 an incomplete .creds file blocks its event loop for ever, a wrong seed ends its attempts to
-reconnect, and an encrypted key makes it ask for a password in the terminal.
+reconnect, and an encrypted key makes it prompt for a password on the terminal.
 """
 
 import ssl
@@ -25,7 +25,8 @@ def connect_options(servers: Sequence[str], security: NatsSecurity) -> dict[str,
     bare, from_url = split_nats_login(servers)
     options: dict[str, Any] = {"servers": bare, **_login(security)}
     if from_url:
-        # nats-py doesn't decode them, and wouldn't use them for servers that it discovers.
+        # nats-py doesn't percent-decode credentials in a URL, and wouldn't use them for servers
+        # that it discovers.
         user, password = from_url
         options |= {"token": user} if password is None else {"user": user, "password": password}
     if demands_tls(servers, security):

@@ -28,8 +28,11 @@ from mnc.nats.wire_format import read_headers
 ANSWER_TIMEOUT_S = 5.0
 
 REFUSED = {"Nats-Expected-Stream": "-"}
-"""Headers that make every stream refuse a message. Its leader does so alone. After a wrong fence,
-up to version 2.11 each replica decides again, and newer ones store the message."""
+"""Headers that make any stream reject a message, for probing without storing anything.
+
+The stream's leader rejects such a message by itself. A wrong fence wouldn't do: up to nats-server
+2.11, each replica checks the fence again, and newer replicas then store the message.
+"""
 
 _Explain = Callable[[], Awaitable[SinkError | None]]
 
@@ -46,7 +49,10 @@ class StreamMessage(NamedTuple):
 
 
 class StreamApi:
-    """Reads, writes and changes one stream. The methods raise SinkError, also for an answer."""
+    """Reads, writes and changes one stream.
+
+    The methods raise SinkError, both for a failed request and for an answer that reports an error.
+    """
 
     def __init__(
         self, session: NatsSession, *, stream: str, timeout_s: float = ANSWER_TIMEOUT_S
@@ -56,7 +62,7 @@ class StreamApi:
         self._timeout_s = timeout_s
         self._find_all = BatchedCalls(self._find_each)
         self._dropping: tuple[object, object] | None = None
-        """The server, if it has a cluster, and the last message there when it dropped one."""
+        """The stream's leader and last sequence number when it last dropped a message."""
         self._dropping_since = 0.0
 
     async def query(
@@ -64,7 +70,8 @@ class StreamApi:
     ) -> dict[str, Any]:
         """Send a request and return the answer. Raises OutcomeUnknownError if there is none.
 
-        `explain` is as for `NatsSession.request`.
+        `verb` is the API subject without prefix and stream, such as "STREAM.INFO". See
+        `NatsSession.request` for `explain`.
         """
         payload = b"" if body is None else to_json(body)
         answer = await self.session.request(
@@ -73,16 +80,16 @@ class StreamApi:
         return self._checked(answer)
 
     async def find(self, query: Mapping[str, object]) -> StreamMessage | None:
-        """Return a message, or None. Raises like `query`."""
+        """Return the message for a `STREAM.MSG.GET` body, or None. Raises like `query`."""
         (found,) = await self._find_all([query])
         return found
 
     async def _find_each(
         self, calls: Sequence[Sequence[Mapping[str, object]]]
     ) -> Sequence[Sequence[StreamMessage | None]]:
-        """Return what `find` does for each query of each call; they are sent together.
+        """Answer the queries of all concurrent calls, which are sent together.
 
-        The databases of tenants ask for the same messages, which are read once.
+        Identical queries are sent once: the discoveries of many tenants ask for the same markers.
         """
         asked = [[to_json(query) for query in queries] for queries in calls]
         payloads = list(dict.fromkeys(chain.from_iterable(asked)))
@@ -109,7 +116,7 @@ class StreamApi:
     async def ask(
         self, verb: str, body: object = None, *, explain: _Explain | None = None
     ) -> dict[str, Any]:
-        """Send a request that may be repeated, so that SinkUnavailableError means no answer."""
+        """Send an idempotent request. Without an answer, raises SinkUnavailableError."""
         try:
             return await self.query(verb, body, explain=explain)
         except OutcomeUnknownError as error:
@@ -124,29 +131,29 @@ class StreamApi:
         await self.ask("STREAM.MSG.DELETE", {"seq": stream_seq, "no_erase": True})
 
     async def info(self, body: object = None) -> dict[str, Any] | None:
-        """Return what JetStream says about the stream, or None if it doesn't exist."""
+        """Return the answer to STREAM.INFO, or None if the stream doesn't exist."""
         try:
             return await self.ask("STREAM.INFO", body)
         except StreamMissingError:
             return None
 
     async def subjects(self, matching: str) -> Mapping[str, int]:
-        """Return the subjects that have messages, and how many; none if there is no stream."""
+        """Return the number of messages on each matching subject; empty without a stream."""
         info = await self.info({"subjects_filter": matching}) or {"state": {}}
         return info["state"].get("subjects") or {}
 
     async def last_seq(self) -> StreamSeq:
-        """Return the number of the last message that the stream ever had."""
+        """Return the stream's last sequence number, even if that message was removed."""
         return StreamSeq((await self.ask("STREAM.INFO"))["state"]["last_seq"])
 
     async def message(self, stream_seq: StreamSeq) -> StreamMessage | None:
-        """Return the message with this sequence number, or None. It has to be small."""
+        """Return the message with this sequence number, or None. Use it for small messages only."""
         return await self._message({"seq": stream_seq})
 
     async def last_messages(self, subjects: Sequence[str]) -> Sequence[StreamMessage | None]:
-        """Return the last message of each subject, except for delete markers; all at once.
+        """Return the last message of each subject, or None if it has none or a delete marker.
 
-        The subjects have no wildcards, and only small messages. `MessageLookup` finds events.
+        The subjects must have no wildcards and only small messages. Use `MessageLookup` for events.
         """
         found = await self.messages([{"last_by_subj": subject} for subject in subjects])
         return [None if it is None or is_delete_marker(it.headers) else it for it in found]
@@ -177,11 +184,12 @@ class StreamApi:
         *,
         preceded_by: Sequence[bytes] = (),
     ) -> dict[str, Any]:
-        """Publish a message and return JetStream's answer.
+        """Publish a message and return JetStream's acknowledgement.
 
-        The encoded messages `preceded_by` are sent directly before it. Raises OutcomeUnknownError
-        if there is no answer, and StreamFullError if that happens again because the server can't
-        write to its disk. Only the error of an answer has a `code`.
+        The encoded messages in `preceded_by` are sent directly before it. Raises
+        OutcomeUnknownError if there is no answer, and StreamFullError if answers keep missing
+        because the server can't write to its disk. An error has a `code` only if JetStream
+        answered.
         """
         answer = await self.session.request(
             subject,
@@ -204,10 +212,11 @@ class StreamApi:
     async def _why_unanswered(self, subject: str, sent_at: float) -> SinkError | None:
         """Return an error if the stream has dropped a message, or None if it may still answer.
 
-        A stream with one replica handles messages in order. So if it already refuses a later one,
-        it has dropped the first one. That happens while it moves to another server. But after a
-        failed write to its disk, nats-server drops everything that it should store. So that is the
-        reason if the same server dropped an earlier message, too, and has stored nothing since.
+        A stream with one replica handles messages in order. So if it has already rejected a later
+        probe, it has dropped the unanswered message. A single drop happens while the stream moves
+        to another server. After a failed write to its disk, however, nats-server drops every
+        message. The disk is blamed if the same server has also dropped an earlier message, and has
+        stored nothing since.
         """
         try:
             info = await self.ask("STREAM.INFO")
@@ -230,14 +239,14 @@ class StreamApi:
             )
         return StreamFullError(
             f"stream {self.stream} stores nothing: nats-server could not write to its disk",
-            remedy="make room on the disk, then restart nats-server: until then it stores nothing",
+            remedy="free disk space, then restart nats-server: until then it stores nothing",
         )
 
 
 async def read_account(
     session: NatsSession, *, timeout_s: float = ANSWER_TIMEOUT_S
 ) -> Mapping[str, Any]:
-    """Return the limits of the account and their use. Raises SinkError."""
+    """Return the account's limits and usage. Raises SinkError."""
     answer = await session.request("$JS.API.INFO", b"", timeout_s=timeout_s)
     reply = parse_reply(answer.data)
     if (code := error_code(reply)) is not None:
@@ -254,13 +263,13 @@ def is_delete_marker(headers: Mapping[str, str]) -> bool:
 
 
 async def count_dead_letters(api: StreamApi) -> Mapping[str, int]:
-    """Count the stream's dead letters, by the collection's token in subjects. Raises SinkError."""
+    """Count the stream's dead letters by the collection's subject token. Raises SinkError."""
     found = await api.subjects(dead_letter_subject(api.stream))
     return {subject.rpartition(".")[2]: count for subject, count in found.items()}
 
 
 async def discard_all(api: StreamApi, collection: str | None) -> int:
-    """Remove the present dead letters of one or all collections; count them. Raises SinkError."""
+    """Purge the dead letters of one or all collections; return their count. Raises SinkError."""
     dead_letters = dead_letter_subject(api.stream, collection)
     after = await api.last_seq() + 1
     answer = await api.ask("STREAM.PURGE", {"filter": dead_letters, "seq": after})

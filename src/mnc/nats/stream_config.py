@@ -1,4 +1,4 @@
-"""What mnc needs of a stream's configuration, and of nats-server. Pure.
+"""The stream configuration and the nats-server versions that `mnc` needs. No I/O.
 
 Missing subjects and flags are added to an existing stream. `mnc.nats.retention` has the rules for
 its limits and replicas, and all other settings stay as they are.
@@ -14,27 +14,34 @@ from mnc.quoting import shell_word
 Version = tuple[int, ...]
 
 BUCKETS: Final = (2, 10, 0)
-"""Since then, the source of a stream can move messages to keys."""
+"""The first version in which a stream's source has subject transforms, which buckets need."""
 
 MESSAGE_TTLS: Final = (2, 11, 0)
-"""Since then, single messages can expire. Every server that can hold the stream has to know the
-flag `allow_msg_ttl`, which has API level 1 in nats-server's `server/jetstream_versioning.go`."""
+"""The first version with a TTL per message.
+
+Every server that can hold the stream must know the flag `allow_msg_ttl`, which has API level 1 in
+nats-server's `server/jetstream_versioning.go`.
+"""
 
 ATOMIC_BATCHES: Final = (2, 12, 1)
-"""Since then, atomic batches can have message ids. Every server that can hold the stream has to
-know them. The flag `allow_atomic` has API level 2: version 2.11 takes a stream with it offline, and
-2.10 crashes at the first batch. Version 2.12.0 knows the flag, but refuses message ids in
-batches."""
+"""The first version whose atomic batches accept message ids.
+
+Every server that can hold the stream must be this new. The flag `allow_atomic` has API level 2:
+version 2.11 takes a stream with the flag offline, and 2.10 crashes at the first batch. Version
+2.12.0 knows the flag, but rejects message ids in batches.
+"""
 
 SAFE_COPIES: Final = (2, 14, 0)
-"""Until then, a server with a copy of the stream stops copying at the first position marker, unless
-the copy allows rollups, too."""
+"""The first version that can mirror or source markers into a stream without rollups.
+
+Earlier servers stall at the first marker, unless the copy allows rollups too.
+"""
 
 RECOMMENDED_NATS: Final = (2, 14, 4)
 """Earlier versions have bugs that affect mnc; see docs/guarantees.md."""
 
 BATCH_FLAGS = ("allow_atomic", "allow_rollup_hdrs", "allow_msg_ttl")
-"""Atomic batches; markers that replace their predecessor; markers that outlive `max_age`."""
+"""For atomic batches, markers that replace their predecessor, and markers without expiry."""
 
 _OPTIONS = {
     "allow_atomic": "--allow-batch",
@@ -47,7 +54,10 @@ NOTICES_DESCRIPTION: Final = "Notices of mnc for people"
 NOTICES_BYTES: Final = 16 * 2**20
 
 _NOTE = "mnc.batches_after"
-"""After an upgrade of NATS, when the stream may have atomic batches, or `an upgrade`."""
+"""The metadata key that postpones atomic batches during an upgrade of NATS.
+
+Its value is the time from which they may be enabled, or `an upgrade` while old servers remain.
+"""
 
 
 def new_config(stream: str, subjects: Sequence[str]) -> dict[str, Any]:
@@ -105,21 +115,22 @@ def lacking(
 
 
 def intrusion(config: Mapping[str, Any], amended: Mapping[str, Any]) -> tuple[str, str] | None:
-    """Return which subjects `amended` adds to a stream of somebody else, and the remedy, or None.
+    """Return a warning and its remedy if `amended` adds subjects to a foreign stream.
 
-    That may be right, but also a name that another program uses.
+    The operator may have declared the stream for `mnc`, but NATS_STREAM_NAME may also collide with
+    another program's stream.
     """
     added = [subject for subject in _subjects_of(amended) if subject not in _subjects_of(config)]
     if not added or config.get("description") == _DESCRIPTION:
         return None
     return (
-        f"wasn't made by mnc, which needs {', '.join(added)} in it",
+        f"wasn't created by mnc, which needs {', '.join(added)} in it",
         "if it is for something else, set NATS_STREAM_NAME to a new name, and remove them again",
     )
 
 
 def noted(config: Mapping[str, Any]) -> str | None:
-    """Return what `with_note` has put into a configuration."""
+    """Return the metadata value that `with_note` has stored, or None."""
     note: str | None = (config.get("metadata") or {}).get(_NOTE)
     return note
 
@@ -219,9 +230,9 @@ def common(one: str, other: str) -> str | None:
 
 
 def disjoint(filters: Iterable[str]) -> Sequence[str]:
-    """Return filters that select the same and perhaps more, but don't overlap.
+    """Return filters that match at least the same subjects, but don't overlap.
 
-    nats-server refuses a consumer whose filters do.
+    nats-server rejects a consumer with overlapping filters.
     """
     found = {*filters}
     while pairs := [pair for pair in combinations(sorted(found), 2) if overlap(*pair)]:
@@ -230,7 +241,7 @@ def disjoint(filters: Iterable[str]) -> Sequence[str]:
 
 
 def _union(one: str, other: str) -> str:
-    """Return a filter that selects all that two overlapping ones do."""
+    """Return one filter that matches everything that two overlapping filters match."""
     found: list[str] = []
     for left, right in zip(one.split("."), other.split("."), strict=False):
         if ">" in {left, right}:
@@ -253,9 +264,9 @@ def _subjects_of(config: Mapping[str, Any]) -> list[str]:
 
 
 def keep_all_events(stream: str) -> str:
-    """Return the command that lets a stream keep all events of a document.
+    """Return the command that removes a stream's limit of messages per subject.
 
-    nats-server refuses to remove the limit as long as the stream refuses what is beyond it.
+    It also unsets `discard_new_per_subject`, because nats-server requires a limit with that flag.
     """
     return (
         f"nats stream edit {shell_word(stream)} --no-discard-per-subject --max-msgs-per-subject=-1"
@@ -263,7 +274,7 @@ def keep_all_events(stream: str) -> str:
 
 
 def more_consumers(stream: str) -> str:
-    """Return what helps if a stream may have no further consumer."""
+    """Return the remedy for a stream that has reached its limit of consumers."""
     return (
         "delete one that nobody needs, or raise max_consumers of the account, or of the stream: "
         f"nats stream edit {shell_word(stream)} --max-consumers=-1 (since nats-server 2.12.5)"

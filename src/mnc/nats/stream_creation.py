@@ -62,7 +62,7 @@ async def _only_fits_once(api: StreamApi, max_bytes: int) -> bool:
     stream took its room, that event would stall its collection.
     """
     names = [api.stream, Bucket.of_stream(api.stream).stream]
-    with suppress(SinkError):  # this user may not ask
+    with suppress(SinkError):  # the user may lack the permission for $JS.API.INFO
         account = await read_account(api.session, timeout_s=_ACCOUNT_TIMEOUT_S)
         return choose_replicas(account, names, max_bytes) == 1
     return False

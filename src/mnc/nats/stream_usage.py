@@ -43,10 +43,10 @@ class Reading:
     events: _Info
     """The stream's STREAM.INFO."""
     payloads: _Info | None = None
-    """The payload bucket's; None if there is no bucket, or this user may not ask."""
+    """The payload bucket's STREAM.INFO; None without a bucket or without the permission."""
     oldest_event_age_s: float | None = None
     quota: Quota | None = None
-    """None if this user may not ask."""
+    """The account's limits; None without the permission for $JS.API.INFO."""
 
 
 class _Sample(NamedTuple):
@@ -84,10 +84,10 @@ class UsageHistory:
 
 
 def _presumed_past(first: _Sample, oldest_age_s: float, max_age_s: float) -> _Sample:
-    """Return the sample of up to an hour before the `first`, had the stream grown evenly.
+    """Return an estimated sample from up to an hour before `first`, assuming even growth.
 
-    It gives a forecast from a single reading, and keeps the backlog after a restart from being
-    taken for the usual rate.
+    With it, a single reading gives a forecast, and the backlog after a restart isn't mistaken for
+    the usual rate.
     """
     span_s = min(oldest_age_s, _WINDOW_S)
     is_steady = not span_s or 0 < max_age_s * _EXPIRING_FROM <= oldest_age_s

@@ -13,7 +13,7 @@ from typing import Any, Final, Self
 from mnc.nats.stream_config import common, disjoint, moves
 
 _WILDCARD: Final = re.compile(r"\$(\d+)|\{\{\s*[wW]ildcard\s*\(\s*(\d+)\s*\)\s*\}\}")
-"""In a destination, what a wildcard of the source has matched."""
+"""Matches a destination's reference to a wildcard of the source: `$1` or `{{wildcard(1)}}`."""
 
 _ANY: Final = "*"
 _REST: Final = ">"
@@ -28,7 +28,7 @@ class SubjectTransform:
 
     @classmethod
     def of(cls, config: Mapping[str, Any], filters: Sequence[str]) -> Self | None:
-        """Return that of a stream, or None if it moves nothing that was sent to these subjects."""
+        """Return a stream's transform, or None if it changes no subject that `filters` match."""
         if not moves(config, filters):
             return None
         transform = config["subject_transform"]
@@ -36,21 +36,22 @@ class SubjectTransform:
 
     @property
     def is_reversible(self) -> bool:
-        """Whether `sent_to` knows the original subjects."""
+        """Whether `sent_to` can recover the published subject, because no wildcard is dropped."""
         named = {int(old or new) for old, new in _WILDCARD.findall(self.destination)}
         others = _WILDCARD.sub("", self.destination)
         return "{{" not in others and len(named) == self.source.split(".").count(_ANY)
 
     def stored_at(self, filters: Sequence[str]) -> Sequence[str]:
-        """Return filters for the messages that were sent to these subjects, if it `is_reversible`.
+        """Return filters for the stored messages that were published to subjects in `filters`.
 
-        Messages from before the transform are still there.
+        The result includes `filters` themselves, for messages that were stored before the transform
+        was set. Requires `is_reversible`.
         """
         moved = [self._moved(part) for each in filters if (part := common(self.source, each))]
         return disjoint([*filters, *moved])
 
     def sent_to(self, subject: str) -> str:
-        """Return the subject that a stored message was sent to, if it `is_reversible`."""
+        """Return the subject that a stored message was published to. Requires `is_reversible`."""
         wildcards: dict[int, str] = {}
         tokens, rest = subject.split("."), ""
         for index, token in enumerate(self.destination.split(".")):
@@ -61,7 +62,7 @@ class SubjectTransform:
             elif found := _WILDCARD.fullmatch(token):
                 wildcards[int(found[1] or found[2])] = tokens[index]
             elif token != tokens[index]:
-                return subject  # it was never moved
+                return subject  # stored before the transform was set
         values = iter(wildcards[number] for number in sorted(wildcards))
         return ".".join(
             next(values) if token == _ANY else rest if token == _REST else token
@@ -69,7 +70,7 @@ class SubjectTransform:
         )
 
     def _moved(self, pattern: str) -> str:
-        """Return where messages go that match `pattern`, which is a part of the source."""
+        """Return the stored subjects for `pattern`, which must be a subset of the source."""
         tokens, source = pattern.split("."), self.source.split(".")
         wildcards = [token for token, of in zip(tokens, source, strict=False) if of == _ANY]
         moved: list[str] = []

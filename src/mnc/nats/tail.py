@@ -1,8 +1,9 @@
 """Follow a stream: return every message in order, even if the connection breaks.
 
-Messages come from an ephemeral consumer without acknowledgements. The follower itself keeps the
-position, and after any error or gap it creates another consumer there. If the stream moves its
-messages by a subject_transform, it asks for their new subjects, and returns the old ones.
+Messages come from an ephemeral consumer without acknowledgements. The follower keeps the position
+itself, and after any error or gap it creates a new consumer at that position. If the stream has a
+subject_transform, the follower filters by the stored subjects, and adds the published subject to
+each message's headers.
 """
 
 import math
@@ -26,7 +27,7 @@ _BATCH_MESSAGES = 1000
 """The server may allow less (`max_request_batch`)."""
 
 _MIN_BATCH_BYTES, _MAX_BATCH_BYTES = 256 * 1024, 8 * 1024 * 1024
-"""The range of the limit for a request. A larger message is returned alone."""
+"""The range for a pull request's `max_bytes`. A larger message is returned alone."""
 
 _BATCH_S = 1.0
 """How long the answers to a request should occupy the link.
@@ -36,10 +37,10 @@ doesn't take its messages within `write_deadline`, which is ten seconds by defau
 """
 
 _INACTIVE_NS = 30_000_000_000
-"""The server removes a consumer after this time without requests, unless it allows only less."""
+"""The consumer's `inactive_threshold`, unless the stream's limit is lower."""
 
 _NEXT_CONSUMER = Backoff(first_s=0.1, max_s=30.0)
-"""When to create another consumer if the last ones returned nothing. A stream may allow few."""
+"""The backoff between consumers that fail at once, since a stream may allow only a few."""
 
 _FIRST = StreamSeq(1)
 _NS = 1_000_000_000
@@ -50,7 +51,7 @@ class MessageSource(Protocol):
 
     @property
     def is_at_end(self) -> bool:
-        """Whether no message followed after the last batch when that was read."""
+        """Whether the last batch reached the end of the stream at the time it was read."""
         ...
 
     async def next_batch(self) -> Sequence[StreamMessage]:
@@ -63,8 +64,11 @@ class MessageSource(Protocol):
 
 
 _End = Literal["full", "no more", "too large", "broken"]
-"""Why a request has ended. "too large" is about the next message, which doesn't fit into the batch.
-After "broken", messages may have been missed."""
+"""Why a pull request has ended.
+
+"too large" means that the next message exceeds the remaining `max_bytes`. After "broken", messages
+may have been missed.
+"""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -106,12 +110,12 @@ class StreamFollower:
     stream: str
     subject_filters: Sequence[str]
     start: StreamSeq | None
-    """None for the end of the stream."""
+    """The first sequence number to return; None to return only new messages."""
     headers_only: bool = False
     waits: bool = True
-    """If not, an empty batch comes at once if there is no further message."""
+    """Whether to wait up to a second for a message, rather than return an empty batch at once."""
     until_now: bool = False
-    """Whether to end with the last message that the stream has at the first look."""
+    """Whether to stop at the message that is the stream's last when the follower is opened."""
 
     def __post_init__(self) -> None:
         self._api = StreamApi(self.session, stream=self.stream)
@@ -125,19 +129,19 @@ class StreamFollower:
         self.is_at_end = False
         self._batch_bytes = _MIN_BATCH_BYTES
         self._useless = 0
-        """How many consumers in a row returned nothing, not even that there is nothing."""
+        """How many consumers in a row have failed to complete even one request."""
         self._next_consumer_at = -math.inf
 
     async def open(self) -> None:
-        """Find the end of the stream, so that all later messages are returned.
+        """Fix the start position now, so that no later message is missed.
 
-        Otherwise the first `next_batch` does it. Raises the same errors.
+        Without this call, the first `next_batch` does it. Raises the same errors.
         """
         try:
             info = await self._api.query("STREAM.INFO")
         except StreamMissingError:
             if self._next_seq is None or self._created is not None:
-                self._next_seq, self._created = _FIRST, None  # all messages of a later one are new
+                self._next_seq, self._created = _FIRST, None  # a recreated stream starts again at 1
             raise
         created, last_seq = info["created"], info["state"]["last_seq"]
         self._transform = SubjectTransform.of(info["config"], self.subject_filters)
@@ -147,14 +151,14 @@ class StreamFollower:
             self._end = last_seq
         if self._next_seq is None:
             self._next_seq = StreamSeq(last_seq + 1)
-        elif self._created not in {None, created}:  # it is another stream
+        elif self._created not in {None, created}:  # the stream was recreated
             self._next_seq = _FIRST
         self._created = created
 
     async def next_batch(self) -> list[StreamMessage]:
         """See `MessageSource.next_batch`."""
         # After an error or a cancellation, the consumer may have delivered messages that were
-        # lost. So keep it only if the request is complete.
+        # lost. So the consumer is only put back once the request has completed.
         consumer, self._consumer = self._consumer, None
         self.is_at_end = False
         if consumer is None:
@@ -168,7 +172,7 @@ class StreamFollower:
                 self.is_at_end = True
                 return []
             consumer = await self._create_consumer()
-        # Only a complete request shows that the link still carries as much.
+        # After a failure, start small again: the link may no longer carry as much.
         max_bytes, self._batch_bytes = self._batch_bytes, _MIN_BATCH_BYTES
         began_at = trio.current_time()
         messages, end = await self._pull(consumer, consumer.max_messages, max_bytes=max_bytes)
@@ -208,13 +212,13 @@ class StreamFollower:
         return _Consumer(name=created["name"], max_messages=min(max_messages, _BATCH_MESSAGES))
 
     def _stored_at(self) -> Sequence[str]:
-        """Return the subjects at which the stream keeps what to read. Raises SinkRefusedError."""
+        """Return the consumer's filters, after any transform. Raises SinkRefusedError."""
         if self._transform is None:
             return self.subject_filters
         if not self._transform.is_reversible:
             raise SinkRefusedError(
                 f"stream {self.stream} moves events to {self._transform.destination}, which "
-                "doesn't tell the original subjects",
+                "doesn't preserve the original subjects",
                 remedy="let its subject_transform keep each wildcard, as from cs.> to events.>",
             )
         return self._transform.stored_at(self.subject_filters)
@@ -229,11 +233,12 @@ class StreamFollower:
         return consumer.read(await pull(self.session, self.stream, consumer.name, request))
 
     def _as_sent(self, message: StreamMessage) -> StreamMessage:
-        """Add the original subject to the headers if the stream moves messages."""
+        """Add the published subject to the headers if the stream transforms subjects."""
         if self._transform is None:
             return message
         original = {SUBJECT_HEADER: self._transform.sent_to(message.subject)}
-        return message._replace(headers={**original, **message.headers})  # a dead letter has it
+        # A dead letter keeps its own.
+        return message._replace(headers={**original, **message.headers})
 
 
 def _next_batch_bytes(batch_bytes: int, took_s: float) -> int:

@@ -75,7 +75,7 @@ def _payload_limits(events, payloads):
         (_stream(), "ok", "cs has 5 messages;"),
         (_stream(flags=["allow_atomic"]), "ok", "will add allow_atomic"),
         (_stream(sealed=True), "problem", "cs is sealed"),
-        (_stream(subjects=["other"]), "warning", "cs wasn't made by mnc"),
+        (_stream(subjects=["other"]), "warning", "cs wasn't created by mnc"),
         (findings.subjects(["cs.>"], [], moved_to="x.>"), "ok", "consumers find events at x.>"),
         (findings.subjects(["cs.>"], None), "unknown", ""),
         (findings.subjects(["cs.>"], {"b", "a"}), "problem", "those of stream a, b"),

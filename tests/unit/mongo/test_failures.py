@@ -303,7 +303,7 @@ def test_each_cause_is_told_apart(reason, found, remedy):
         (OperationFailure("Authentication failed.", 18, {}), "the user or the password"),
         (_unreachable("full error: {'codeName': 'AuthenticationFailed'}"), "the password"),
         (_unreachable("bad auth : authentication failed, full error: {}"), "the password"),
-        (OperationFailure("command aggregate requires authentication", 13, {}), "wants a login"),
+        (OperationFailure("command aggregate requires authentication", 13, {}), "requires a login"),
     ],
 )
 def test_a_refused_login_waits_for_a_person(error, found):
