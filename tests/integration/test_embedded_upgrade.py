@@ -83,6 +83,6 @@ def test_an_older_mongodb_leaves_data_alone(tmp_path, monkeypatch):
         pass
     _use("6.0", monkeypatch)
     with pytest.raises(
-        UpgradeError, match=r"of MongoDB 7\.0, which .* can't open, because it is 6\.0"
+        UpgradeError, match=r"by MongoDB 7\.0, which .* can't open, because it is 6\.0"
     ):
         start_upgraded(tmp_path, port=0)

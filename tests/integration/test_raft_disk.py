@@ -279,10 +279,10 @@ def test_a_full_disk_stops_the_votes(tmp_path):
             filler.write(bytes(2**20))
         with pytest.raises(ClusterError) as caught:
             Storage.open(disk / "state")
-        assert "make room" in caught.value.remedy
+        assert "free up space" in caught.value.remedy
         (disk / "filler").unlink()
         with closing(Storage.open(disk / "state")) as storage:
-            acknowledged = _save_until_it_fails(storage, remedy="make room")
+            acknowledged = _save_until_it_fails(storage, remedy="free up space")
         subprocess.run(["mount", "-o", "remount,size=1m", disk], check=True)
         assert _read(disk / "state") == acknowledged
     finally:

@@ -18,7 +18,7 @@ COLLECTIONS = [
 async def join(nats_server, nursery, monkeypatch):
     """Return a function that adds an instance, which counts how often it is asked."""
     # A second is too short on a busy machine.
-    monkeypatch.setattr("mnc.cluster.status_exchange._PATIENCE_S", 3)
+    monkeypatch.setattr("mnc.cluster.status_exchange._TIMEOUT_S", 3)
     subject = f"mnc.cluster.test-{uuid4().hex[:12]}.status.scope"
 
     async def join_one(node, collections=()):

@@ -1,6 +1,16 @@
-"""The group of instances: its members, its leader, and which instance owns which collection.
+"""High availability: the instances agree by Raft on which of them owns each collection.
 
-`mnc.raft` replicates a log of commands, and `replicated_state` applies them. A `Node` finds its
-group or starts one, and runs a `Replica` in it, which connects Raft to time, disk and network. If
-that leads, `leader_duties` decides how it keeps enough voters and distributes collections.
+The Raft log holds only members and assignments, never events or positions. Raft decides which
+instance *should* publish a collection. The fence in the stream decides which one *can*, so two
+instances that both believe they own a collection cause no duplicates.
+
+    node.py              finds or creates the Raft group, and runs a Replica in it
+    replica.py           connects `mnc.raft` to the clock, the disk and the network
+    replicated_state.py  the state machine: members, assignments, and the commands that change them
+    leader_duties.py     the leader's decisions: failure detection, rebalancing, membership
+    messages.py          the messages between instances, and their encoding
+    transport.py         sends those messages over core NATS
+    storage.py           stores the Raft state in SQLite
+    status.py            the cluster's part of `/status` and of the metrics
+    status_exchange.py   fetches the status of the other instances' collections
 """

@@ -1,14 +1,15 @@
-"""How the instances of a cluster talk to one another, over core NATS.
+"""Carries the messages between the instances of a cluster, over core NATS.
 
-Each instance subscribes to a subject of its own, and to one for all instances of the cluster.
-Messages aren't stored, so they may get lost, which the cluster's protocol expects.
+Each instance subscribes to its own subject, and to a broadcast subject for Hello messages. Delivery
+is at most once, which the cluster's protocol tolerates.
 
-A message to one instance has a reply subject that names the receiver. Nobody replies. But if the
-receiver's process has ended, the server sends "no responders" there, within milliseconds and so
-long before an election time-out. A frozen process is still subscribed, so it isn't noticed.
+NATS also serves as a fast failure detector. A message to one instance has a reply subject that
+names the receiver. Instances never reply, but if the receiver's process has exited, the server
+sends "no responders" to that subject within milliseconds, long before an election timeout. A frozen
+process is still subscribed, so only the timeout detects it.
 
-A process that was frozen receives old messages when it continues. That is harmless, except that the
-sender of an old Hello may be gone by then.
+A frozen process receives old messages when it resumes. That is harmless, except that the sender of
+an old Hello may be gone by then.
 """
 
 from collections.abc import Mapping, Sequence
@@ -33,32 +34,32 @@ called mnc, whose subjects overlap the cluster's, would deliver heartbeats to it
 HEADER_BYTES: Final = 40
 """An upper bound for the size of these headers, which counts towards max_payload."""
 
-_CAPACITY = 256
-"""How many received messages may wait: more than a second's from a group of nine. Further ones are
-dropped, because important messages are repeated."""
+_MAX_QUEUED = 256
+"""The size of the receive queue: more than a second of traffic in a group of nine. Further messages
+are dropped, which is safe because senders retry."""
 
-_CAPACITY_FOR_HELLO = _CAPACITY // 2
-"""Leaves room for the messages of the group if too many instances look for one."""
+_MAX_QUEUED_FOR_HELLO = _MAX_QUEUED // 2
+"""Hellos may fill only half of the queue, so that they can't crowd out Raft's messages."""
 
 _RECONNECTING_S = 1.0
 """How long "no responders" is ignored after connecting, while others reconnect and subscribe."""
 
 _SUBSCRIBE_AGAIN_S = 2.0
-"""How often a denied subscription is repeated, in case it is permitted now."""
+"""How often a denied subscription is retried, in case the permission has been granted."""
 
-_DENIED_LATELY_S = 2 * _SUBSCRIBE_AGAIN_S + 1
-"""How long a denial counts. If it persists, there is a new one within this time."""
+_DENIAL_VALID_S = 2 * _SUBSCRIBE_AGAIN_S + 1
+"""How long a denial is reported. If it persists, the next retry renews it within this time."""
 
-_SHOWN_S = 30.0
-"""How long an instance is shown after its last message. One without a group sends two messages a
-second; one of another group sends them only while it looks for its leader."""
+_FOREIGN_SHOWN_S = 30.0
+"""How long a foreign instance is shown after its last message. An instance without a group sends
+two messages per second. A member of another group sends them only while it has no leader."""
 
-_LIMIT = 64
-"""How many are remembered, so that memory stays bounded however many there are."""
+_MAX_FOREIGN_INSTANCES = 64
+"""How many foreign instances are remembered, which bounds memory."""
 
 
 class ForeignInstances:
-    """The 64 foreign instances that were heard last."""
+    """The most recently seen instances whose version or settings don't match this cluster."""
 
     def __init__(self) -> None:
         self._heard: dict[str, tuple[str, float]] = {}
@@ -68,16 +69,16 @@ class ForeignInstances:
         name = sender or "?"
         known, _ = self._heard.pop(name, (None, now_s))
         self._heard[name] = (reason, now_s)
-        while len(self._heard) > _LIMIT:
+        while len(self._heard) > _MAX_FOREIGN_INSTANCES:
             del self._heard[next(iter(self._heard))]
         return known != reason
 
     def heard_lately(self, now_s: float) -> Mapping[str, str]:
-        """Return why each instance of the last half minute is foreign, by sender."""
+        """Return the reason for the mismatch of each instance seen in the last 30 seconds."""
         return {
             name: reason
             for name, (reason, heard_at_s) in self._heard.items()
-            if now_s - heard_at_s <= _SHOWN_S
+            if now_s - heard_at_s <= _FOREIGN_SHOWN_S
         }
 
 
@@ -91,22 +92,22 @@ class NatsTransport:
         self._stamp = stamp
         self._subjects = f"mnc.cluster.{cluster}"
         self._inbox = f"{session.inbox_prefix}.mnc.{node}"
-        self._arrive, self.arrivals = trio.open_memory_channel[Arrival](_CAPACITY)
-        """Everything that arrives except for one's own Hellos, in the order of each sender.
+        self._arrivals_sender, self.arrivals = trio.open_memory_channel[Arrival](_MAX_QUEUED)
+        """All arrivals except this instance's own Hellos, in order for each sender.
 
-        While too many wait, new arrivals are dropped. A Hello may overtake other messages.
+        While the queue is full, new arrivals are dropped. A Hello may overtake other messages.
         """
         self._foreign = ForeignInstances()
         self._too_large: set[str] = set()
         self.dropped = 0
-        """How many received messages were dropped because too many waited."""
+        """How many received messages were dropped because the queue was full."""
         self._log = structlog.get_logger()
 
     @property
     def foreign_instances(self) -> Mapping[str, str]:
-        """Instances that were heard lately but don't fit this cluster, with the reason.
+        """Recently seen instances that don't match this cluster, with the reason.
 
-        This instance is one of them if it may not use the cluster's subjects.
+        This instance is included if NATS denies it permission for the cluster's subjects.
         """
         foreign = dict(self._foreign.heard_lately(trio.current_time()))
         if self._is_denied():
@@ -119,7 +120,8 @@ class NatsTransport:
         Cancellation: ends the subscriptions, so the others learn that this node is unreachable.
         """
         async with (
-            # The inbox first, because a received message may cause one to a node that is gone.
+            # Subscribe to the inbox first: an incoming message may trigger a send to a dead node,
+            # whose "no responders" must not be missed.
             self._session.subscription(f"{self._inbox}.*", self._on_undelivered),
             self._session.subscription(self._subject_of(self._node), self._on_message),
             self._session.subscription(f"{self._subjects}.hello", self._on_message),
@@ -131,9 +133,9 @@ class NatsTransport:
                     await self._session.subscribe_again(f"{self._subjects}.")
 
     async def send(self, outgoing: Sequence[ClusterMessage], *, group: GroupId | None) -> None:
-        """Send what can be sent now, and drop the rest without an error.
+        """Send messages on a best-effort basis, silently dropping those that can't be sent now.
 
-        A receiver that isn't connected arrives as Unreachable.
+        If a receiver isn't connected, an Unreachable for it appears in `arrivals`.
 
         Cancellation: some messages may have been sent.
         """
@@ -144,8 +146,8 @@ class NatsTransport:
 
     def _encode(self, message: ClusterMessage, group: GroupId | None, max_payload: int) -> bytes:
         data = messages.encode(message, group=group, stamp=self._stamp)
-        if len(data) + HEADER_BYTES > max_payload:  # the server would end the connection
-            if (kind := type(message).__name__) not in self._too_large:  # they are repeated
+        if len(data) + HEADER_BYTES > max_payload:  # the server would close the connection
+            if (kind := type(message).__name__) not in self._too_large:  # log once, despite retries
                 self._too_large.add(kind)
                 self._log.error(
                     "cluster.message_too_large",
@@ -163,7 +165,7 @@ class NatsTransport:
 
     def _is_denied(self) -> bool:
         subject = self._subject_of(self._node)
-        return self._session.is_denied(subject, within_s=_DENIED_LATELY_S)
+        return self._session.is_denied(subject, within_s=_DENIAL_VALID_S)
 
     def _subject_of(self, node: NodeId) -> str:
         return f"{self._subjects}.node.{node}"
@@ -180,21 +182,21 @@ class NatsTransport:
         if isinstance(heard.message, Hello):
             if heard.message.sender == self._node:
                 return
-            if self.arrivals.statistics().current_buffer_used >= _CAPACITY_FOR_HELLO:
+            if self.arrivals.statistics().current_buffer_used >= _MAX_QUEUED_FOR_HELLO:
                 self.dropped += 1
                 return
-        self._take(heard)
+        self._enqueue(heard)
 
     def _on_undelivered(self, message: Msg) -> None:
         if (message.headers or {}).get("Status") != NO_RESPONDERS:
             return
         if self._session.connected_for_s > _RECONNECTING_S:
             receiver = NodeId(message.subject.rpartition(".")[2])
-            self._take(Unreachable(node=receiver))
+            self._enqueue(Unreachable(node=receiver))
 
-    def _take(self, arrival: Arrival) -> None:
+    def _enqueue(self, arrival: Arrival) -> None:
         try:
-            self._arrive.send_nowait(arrival)
+            self._arrivals_sender.send_nowait(arrival)
         except trio.WouldBlock:
             self.dropped += 1
         except trio.BrokenResourceError:

@@ -339,7 +339,8 @@ async def test_one_of_three_says_how_to_work_alone():
         with capture_logs() as logs:
             cluster.start(0)
             await trio.sleep(60)
-        reason = "the cluster isn't formed yet: 1 of 3 instances; RAFT_CLUSTER_SIZE=1 works alone"
+        reason = "the cluster isn't formed yet: 1 of 3 instances; start the other instances, "
+        reason += "or set RAFT_CLUSTER_SIZE=1 to run a single one"
         assert cluster.processes[0].node.not_ready_because() == reason
         assert [line for line in logs if line["event"] == "cluster.waiting"] == [
             {"event": "cluster.waiting", "reason": reason, "log_level": "warning"}
