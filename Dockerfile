@@ -1,4 +1,4 @@
-# The connector's image: Python, the locked packages, and mnc, run by a user without rights.
+# The container image: Python, the locked dependencies and mnc, running as an unprivileged user.
 #
 # docs/deployment.md says how to build it, what it needs to run, and what its volume is for.
 
@@ -7,15 +7,15 @@ ENV PIP_DISABLE_PIP_VERSION_CHECK=1 \
     PIP_NO_CACHE_DIR=1 \
     PIP_NO_INPUT=1
 WORKDIR /build
-# For the compiled module of mnc, which needs nothing of them later.
+# A compiler for mnc's C extension. The final image doesn't need it.
 # hadolint ignore=DL3008
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends gcc libc6-dev \
     && rm -rf /var/lib/apt/lists/*
 COPY locks/build.txt locks/serve.txt locks/otel.txt locks/
-# Which of them mnc runs with: "otel" for traces.
+# The lock file to install: "serve", or "otel" to include tracing.
 ARG LOCK=serve
-# Packages before sources: a change of mnc alone takes them from the cache of layers.
+# Install dependencies before copying the source, so that source changes reuse this layer.
 RUN python -m venv tools \
     && tools/bin/pip install --require-hashes --requirement locks/build.txt \
     && python -m venv --without-pip /app \
@@ -30,13 +30,13 @@ FROM python:3.11-slim-bookworm
 ARG VERSION=unknown
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="mnc" \
-      org.opencontainers.image.description="Keeps a NATS JetStream stream in step with MongoDB collections: complete, once, in order." \
+      org.opencontainers.image.description="Change data capture from MongoDB to NATS JetStream: exactly once and in order." \
       org.opencontainers.image.licenses="MIT" \
       org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
 COPY --from=build /app /app
-# By number, so that Kubernetes can tell that it isn't root. A volume that is made for the folder
-# takes its owner.
+# The user is numeric, so that Kubernetes can verify runAsNonRoot. A new volume inherits the
+# folder's owner.
 RUN install --directory --owner=10001 --group=10001 --mode=0750 /var/lib/mnc
 ENV PATH=/app/bin:$PATH \
     PYTHONDONTWRITEBYTECODE=1 \
@@ -46,8 +46,8 @@ WORKDIR /var/lib/mnc
 VOLUME /var/lib/mnc
 EXPOSE 3000
 STOPSIGNAL SIGTERM
-# /livez, because a restart doesn't bring MongoDB or NATS back. http.client takes no proxy from the
-# environment, as urllib would.
+# Probe /livez, because a restart doesn't bring MongoDB or NATS back. Unlike urllib, http.client
+# ignores proxy variables in the environment.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=10s --retries=3 CMD ["python", "-c", "\
 import http.client, os, sys; \
 host = os.environ.get('HTTP_HOST') or '::'; \

@@ -1,5 +1,5 @@
-# Three connectors between a MongoDB replica set and a NATS server, on one machine, to try and to
-# develop. The servers ask nobody for a password, so their ports are open to this machine only.
+# Three instances of mnc, a MongoDB replica set and a NATS server, for evaluation and development.
+# The servers have no authentication, so their ports are bound to localhost only.
 #
 #   docker compose up --build --detach --wait
 #   curl http://127.0.0.1:3000/status

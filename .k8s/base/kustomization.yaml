@@ -1,4 +1,4 @@
-# Three connectors. An overlay adds the Secret "mnc", with the keys mongo-uri and nats-server-url.
+# Three instances. An overlay adds the Secret "mnc", with the keys mongo-uri and nats-server-url.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 labels:
@@ -11,7 +11,7 @@ resources:
   - statefulset.yaml
   - poddisruptionbudget.yaml
   - networkpolicy.yaml
-# Its name has a hash of its content, so that a change of a setting restarts the pods one by one.
+# The ConfigMap's name includes a content hash, so changing a setting triggers a rolling restart.
 configMapGenerator:
   - name: mnc
     envs: [settings.env]

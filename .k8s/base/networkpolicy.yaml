@@ -1,5 +1,5 @@
-# In: HTTP from the same namespace; the probes come from the node, which is always let in.
-# Out: names, MongoDB and NATS, wherever they are. An overlay may narrow that down to addresses.
+# Ingress: HTTP from the same namespace. Probes come from the node, which is always allowed.
+# Egress: DNS, MongoDB and NATS ports, to any address. An overlay can restrict the addresses.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -3,8 +3,8 @@ kind: PodDisruptionBudget
 metadata:
   name: mnc
 spec:
-  maxUnavailable: 1 # a majority has to run
-  # While MongoDB or NATS is away no pod is ready; that is no reason to keep a node from draining.
+  maxUnavailable: 1 # Raft needs a majority
+  # No pod is ready while MongoDB or NATS is down, and that shouldn't block a node drain.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:

@@ -1,11 +1,11 @@
-# Gives each pod its name. The instances themselves talk to each other through NATS.
+# A headless service that gives each pod a DNS name. The instances communicate through NATS.
 apiVersion: v1
 kind: Service
 metadata:
   name: mnc
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true # /status and /metrics tell why a pod isn't ready
+  publishNotReadyAddresses: true # keeps /status and /metrics reachable when a pod isn't ready
   ports:
     - name: http
       port: 3000

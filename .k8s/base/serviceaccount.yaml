@@ -2,4 +2,4 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: mnc
-automountServiceAccountToken: false # it asks nothing of Kubernetes
+automountServiceAccountToken: false # mnc doesn't use the Kubernetes API

@@ -4,14 +4,14 @@ metadata:
   name: mnc
 spec:
   serviceName: mnc
-  replicas: 3 # RAFT_CLUSTER_SIZE of them do the work; further ones stand by
-  podManagementPolicy: Parallel # one that waits for the first to be ready would wait for ever
+  replicas: 3 # replicas beyond RAFT_CLUSTER_SIZE are standbys
+  podManagementPolicy: Parallel # the first pod can't become ready without a majority
   minReadySeconds: 5 # a restarted instance rejoins the others before the next one is stopped
   template:
     spec:
       serviceAccountName: mnc
       automountServiceAccountToken: false
-      enableServiceLinks: false # variables for services would look like settings
+      enableServiceLinks: false # variables such as NATS_PORT would look like misspelt settings
       terminationGracePeriodSeconds: 30 # longer than SHUTDOWN_TIMEOUT_S
       securityContext:
         runAsNonRoot: true
@@ -24,7 +24,7 @@ spec:
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway # a local cluster has one node
+          whenUnsatisfiable: ScheduleAnyway # a local cluster has only one node
           labelSelector: &pods
             matchLabels:
               app.kubernetes.io/name: mnc
@@ -39,7 +39,7 @@ spec:
             - configMapRef:
                 name: mnc
           env:
-            # A pod's name outlives the pod: with an empty disk it takes the place of its namesake.
+            # The name is stable, so a pod that lost its volume replaces its own old Raft member.
             - name: RAFT_NODE_NAME
               valueFrom:
                 fieldRef:
@@ -64,7 +64,7 @@ spec:
             requests:
               cpu: 250m
               memory: 192Mi
-            # No limit for the CPU: a throttled instance misses heartbeats and loses its role.
+            # No CPU limit: a throttled instance misses heartbeats and loses its collections.
             limits:
               memory: 512Mi
           securityContext:
@@ -84,7 +84,7 @@ spec:
             secretName: mnc
             defaultMode: 0440
   volumeClaimTemplates:
-    # The instance's Raft state, a few hundred kilobytes; few providers have smaller volumes.
+    # The Raft state needs only a few hundred kilobytes, but few providers offer less than 1Gi.
     - metadata:
         name: state
       spec:

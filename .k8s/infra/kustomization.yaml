@@ -1,4 +1,4 @@
-# MongoDB and NATS for local use: one server each, which asks nobody for a password.
+# MongoDB and NATS for local use: one server each, without authentication.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: mnc

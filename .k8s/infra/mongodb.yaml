@@ -6,7 +6,7 @@ metadata:
     app.kubernetes.io/name: mongodb
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true # the server has to find itself BEFORE it can become the primary
+  publishNotReadyAddresses: true # mongod must resolve its own name before it can become primary
   selector: *labels
   ports:
     - name: mongodb
@@ -41,12 +41,12 @@ spec:
           image: mongo:8.0
           args: [--replSet, rs0, --bind_ip_all, --wiredTigerCacheSizeGB, "0.25"]
           env:
-            - name: HOME # where mongosh writes what it likes to remember
+            - name: HOME # mongosh needs a writable home directory
               value: /tmp
           ports:
             - name: mongodb
               containerPort: 27017
-          # Makes it a replica set at its first start, and is done when it takes writes.
+          # Initiates the replica set on the first start, and succeeds once it accepts writes.
           startupProbe:
             exec:
               command:

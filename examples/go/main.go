@@ -1,4 +1,4 @@
-// Keep the documents of the collection `users` in a file.
+// Watch the key-value bucket `users`, and keep its documents in a JSON file.
 package main
 
 import (
@@ -22,7 +22,7 @@ func main() {
 	for {
 		if err := copyTo(os.Args[2], stream); !errors.Is(err, mnc.ErrChangesLost) {
 			log.Fatal(err)
-		} // else the bucket is a new one
+		} // otherwise the bucket was recreated: start over
 	}
 }
 

@@ -1,4 +1,4 @@
-// Keep the documents of the collection `users` in a file.
+// Watch the key-value bucket `users`, and keep its documents in a JSON file.
 import { renameSync, writeFileSync } from "node:fs";
 import { connect } from "@nats-io/transport-node";
 import { ChangesLostError, follow, read } from "mnc-client";
@@ -15,7 +15,7 @@ async function copy() {
       if (headers?.has("KV-Operation")) delete documents[key];
       else documents[key] = JSON.parse(new TextDecoder().decode(await read(client, data)));
     }
-    if (messages.at(-1)?.info.pending) continue; // more is waiting
+    if (messages.at(-1)?.info.pending) continue; // write the file only after catching up
     writeFileSync(`${path}.new`, JSON.stringify(documents));
     renameSync(`${path}.new`, path);
   }
@@ -25,6 +25,6 @@ for (;;) {
   try {
     await copy();
   } catch (error) {
-    if (!(error instanceof ChangesLostError)) throw error; // else the bucket is a new one
+    if (!(error instanceof ChangesLostError)) throw error; // otherwise the bucket was recreated
   }
 }

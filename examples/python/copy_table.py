@@ -1,7 +1,7 @@
-"""Keep a table equal to a collection. Usage: copy_table.py NATS_URL POSTGRES_URL [COLLECTION].
+"""Replicate a collection to Postgres. Usage: copy_table.py NATS_URL POSTGRES_URL [COLLECTION].
 
-This runs the command `mnc-postgres`, except that settings of mnc that can make the table differ
-are only a warning.
+This runs `mnc-postgres`, but only warns, instead of exiting, if mnc's settings could leave the
+table out of sync.
 """
 
 import os
@@ -14,7 +14,7 @@ from mnc_postgres.command import main
 
 if len(sys.argv) not in (3, 4):
     sys.exit(__doc__)
-collection = unquote(sys.argv[3]) if len(sys.argv) > 3 else "users"  # it is given as in subjects
+collection = unquote(sys.argv[3]) if len(sys.argv) > 3 else "users"  # encoded as in subjects
 main(
     [f"--nats-url={sys.argv[1]}", f"--postgres-url={sys.argv[2]}", "--", collection],
     {"NATS_STREAM_NAME": os.environ.get("NATS_STREAM_NAME", "")},

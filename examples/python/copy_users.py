@@ -1,4 +1,4 @@
-"""Keep the documents of the collection `users` in a file."""
+"""Watch the key-value bucket `users`, and keep its documents in a JSON file."""
 
 import asyncio
 import json
@@ -18,12 +18,12 @@ async def copy(jetstream, path):
     async for messages, _ in follow(jetstream, "KV_users"):
         for message in messages:
             key = message.subject.removeprefix("$KV.users.")
-            if "KV-Operation" in (message.headers or {}):  # it is deleted
+            if "KV-Operation" in (message.headers or {}):  # a delete marker
                 documents.pop(key, None)
             else:
                 documents[key] = json.loads(await read(jetstream, message.data))
         if messages and messages[-1].metadata.num_pending:
-            continue  # more is waiting
+            continue  # write the file only after catching up
         with open(f"{path}.new", "w") as file:
             json.dump(documents, file)
         os.replace(f"{path}.new", path)
@@ -32,7 +32,7 @@ async def copy(jetstream, path):
 async def main(url, path):
     jetstream = (await nats.connect(url, max_reconnect_attempts=-1)).jetstream()
     while True:
-        with suppress(ChangesLostError):  # somebody has made the bucket again
+        with suppress(ChangesLostError):  # the bucket was recreated: start over
             await copy(jetstream, path)
 
 

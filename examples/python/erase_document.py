@@ -2,7 +2,7 @@
 
 Usage: mnc tail --from start --until-now --collection users --id 42 --json | erase_document.py URL
 
-NATS overwrites each message on its disk. The script can be repeated after an interruption.
+NATS overwrites each message on its disk. The script is safe to rerun after an interruption.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ STREAM = os.environ.get("NATS_STREAM_NAME") or "cs"
 
 
 async def erase_payload(jetstream, bucket, name):
-    """Erase an object's chunks, and then its description, which is how the chunks are found."""
+    """Erase an object's chunks, and only then its metadata, which is needed to find them."""
     stream = f"OBJ_{bucket}"
     description = f"$O.{bucket}.M.{base64.urlsafe_b64encode(name.encode()).decode()}"
     try:

@@ -1,4 +1,4 @@
-"""Apply the changes of `orders` together with other workers, those of each document in order.
+"""Consume `orders` with several parallel workers, keeping each document's changes in order.
 
 Usage: share_orders.py URL WORKER WORKERS        WORKER is a number from 0 to WORKERS - 1
 """
@@ -29,7 +29,7 @@ async def work(jetstream, partition):
         stream="cs",
         config=ConsumerConfig(
             filter_subjects=[f"cs.orders.{partition}.>", "cs.orders.k:null.>"],
-            max_ack_pending=1,  # the next change comes when this one is applied
+            max_ack_pending=1,  # one change at a time preserves the order
             ack_wait=10,
         ),
     )

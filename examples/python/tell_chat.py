@@ -1,4 +1,4 @@
-"""Pass on what mnc tells people to the webhook of a chat.
+"""Forward mnc's notices to a chat webhook.
 
 Usage: tell_chat.py URL WEBHOOK
 """
@@ -25,7 +25,7 @@ async def main(url, webhook):
         except nats.errors.TimeoutError:
             continue
         if not found:
-            continue  # the server's time-out came before the client's
+            continue  # the pull request expired on the server
         texts = [json.loads(notice.data)["text"] for notice in found]
         await asyncio.to_thread(post, webhook, "\n".join(texts))
         for notice in found:

@@ -1,14 +1,14 @@
-# The stream of mnc, declared for Terraform.
+# Declares mnc's event stream with Terraform.
 #
-# If mnc has made the stream already, import it first:
+# If mnc has already created the stream, import it first:
 #   terraform import jetstream_stream.cs JETSTREAM_STREAM_cs
-# Key-value buckets, large payloads and notices have streams of their own, which mnc makes.
+# mnc itself creates the streams for key-value buckets, large payloads and notices.
 
 terraform {
   required_providers {
     jetstream = {
       source  = "nats-io/jetstream"
-      version = ">= 0.3" # which knows allow_atomic
+      version = ">= 0.3" # for allow_atomic
     }
   }
 }
@@ -22,14 +22,14 @@ resource "jetstream_stream" "cs" {
   subjects = ["cs.>", "cs_position.*", "cs_deadletter.*"]
   replicas = 3
   max_age  = 604800 # seconds: seven days
-  discard  = "new" # the default loses events that consumers haven't read when the stream is full
+  discard  = "new" # with the default, a full stream drops unread events
 
-  # mnc needs these three.
+  # Required for exactly-once delivery.
   allow_atomic      = true
   allow_rollup_hdrs = true
   allow_msg_ttl     = true
 
   lifecycle {
-    prevent_destroy = true # some changes would replace the stream, without its events
+    prevent_destroy = true # some changes would recreate the stream and delete its events
   }
 }

@@ -1,8 +1,8 @@
-# The stream of mnc, declared for NACK 0.21 or newer: kubectl apply -f nack.yaml
+# Declares mnc's event stream with NACK 0.21 or newer: kubectl apply -f nack.yaml
 #
-# Apply it before mnc starts, or later: NACK takes over a stream that exists. It changes a stream
-# back to what is declared here, so keep what mnc needs. Key-value buckets, large payloads and
-# notices have streams of their own, which mnc makes.
+# You can apply it before or after mnc starts, because NACK adopts an existing stream. NACK reverts
+# anything that isn't declared here, so keep the subjects and flags below. mnc itself creates the
+# streams for key-value buckets, large payloads and notices.
 apiVersion: jetstream.nats.io/v1beta2
 kind: Stream
 metadata:
@@ -12,10 +12,10 @@ spec:
   subjects: ["cs.>", "cs_position.*", "cs_deadletter.*"]
   storage: file # NACK's default is memory
   replicas: 3
-  maxAge: 168h # seven days; 0s keeps events for ever, and no value for a year with --control-loop
-  discard: new # the default loses events that consumers haven't read when the stream is full
-  # mnc needs these three.
+  maxAge: 168h # seven days; 0s means no limit; if omitted, --control-loop sets one year
+  discard: new # with the default, a full stream drops unread events
+  # Required for exactly-once delivery.
   allowAtomicPublish: true
   allowRollup: true
   allowMsgTtl: true
-  preventDelete: true # or the events would go with this resource
+  preventDelete: true # otherwise, deleting this resource deletes the events

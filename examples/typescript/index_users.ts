@@ -1,4 +1,4 @@
-// Keep the Meilisearch index `users` equal to the collection `users`.
+// Keep the Meilisearch index `users` in sync with the collection `users`.
 //
 // Meilisearch has no transactions, so the position can't be stored atomically with the documents.
 // Two rules make up for that, and they suit any such destination:

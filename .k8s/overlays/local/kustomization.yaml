@@ -1,4 +1,4 @@
-# Everything on one machine, as .scripts/cluster_create.sh makes it: connectors, MongoDB and NATS.
+# mnc, MongoDB and NATS, for the local cluster that .scripts/cluster_create.sh creates.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: mnc

@@ -1,5 +1,5 @@
-# Connectors for servers that run elsewhere. Copy it, and name your image, settings and namespace.
-# The namespace and its Secret "mnc" are made beforehand: docs/deployment.md.
+# Deploys mnc for an existing MongoDB and NATS. Copy this overlay, and enter your image, settings and
+# namespace. Create the namespace and its Secret "mnc" first: docs/deployment.md#kubernetes.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: mnc
@@ -16,13 +16,13 @@ configMapGenerator:
     behavior: merge
     literals:
       - MONGO_WATCH_COLLECTIONS=users,movies
-      # Deletes older events of an existing stream, too: docs/retention.md.
+      # Also deletes older events from an existing stream: docs/retention.md.
       - NATS_STREAM_MAX_AGE=7d
 patches:
   - target:
       kind: StatefulSet
       name: mnc
-    # No two instances on one node, so that the loss of a node is the loss of one instance.
+    # One instance per node, so that a node failure takes down only one instance.
     patch: |-
       - op: replace
         path: /spec/template/spec/topologySpreadConstraints/0/whenUnsatisfiable
