@@ -17,11 +17,11 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
+from generate.programs import put_on_path
 from hypothesis import HealthCheck, settings
 from pymongo import MongoClient
 from tests.browser import browser, open_tab
 from tests.logs import unchanged_logging
-from tests.programs import put_on_path
 from tests.servers import (
     FAIL_POINTS,
     RELEASE,

@@ -1,9 +1,9 @@
 """Programs that some tests need and that are no Python packages: `.ci/tools` installs them."""
 
-import os
 import subprocess
-import sys
 from pathlib import Path
+
+from generate.programs import FOLDER, put_on_path
 
 from mnc.embedded.programs import install_packages
 
@@ -20,26 +20,19 @@ PACKAGES = (
 )
 """Those of conda-forge, with everything that they need."""
 
-_FOLDER = Path(sys.prefix) / "servers" / "programs"
-
-
-def put_on_path():
-    """Let this process find what is installed, before other versions."""
-    os.environ["PATH"] = f"{_FOLDER / 'bin'}{os.pathsep}{os.environ['PATH']}"
-
 
 def install_meilisearch():
     """Return the path of `meilisearch`, and install it the first time.
 
     It has a folder of its own, because conda-forge builds it for fewer platforms than PACKAGES.
     """
-    folder = _FOLDER.with_name("meilisearch")
+    folder = FOLDER.with_name("meilisearch")
     install_packages(["meilisearch=1.5"], folder, title="Meilisearch (85 MB)")
     return folder / "bin" / "meilisearch"
 
 
 if __name__ == "__main__":
-    install_packages(PACKAGES, _FOLDER, title="programs for tests (390 MB)")
+    install_packages(PACKAGES, FOLDER, title="programs for tests (390 MB)")
     put_on_path()
     # Otherwise, tests compile the standard library of Go at the same time, and may time out.
     subprocess.run(["go", "vet"], cwd=Path(__file__).parents[1] / "clients" / "go", check=True)

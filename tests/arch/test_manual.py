@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 import pytest
-from docs.__main__ import FOLDER, rewritten
+from generate.manual import FOLDER, rewritten
 
 from mnc.cli import main
 
@@ -19,7 +19,7 @@ _each = pytest.mark.parametrize("page", _PAGES, ids=lambda page: page.name)
 
 @_each
 def test_generated_parts_are_up_to_date(page):
-    """A page has what the code has now; if not, run `python -m docs`."""
+    """A page has what the code has now; if not, run `python -m generate`."""
     assert rewritten(page.read_text()) == page.read_text()
 
 

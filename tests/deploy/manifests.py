@@ -5,7 +5,7 @@ from functools import cache
 
 import pytest
 import yaml
-from chart.kustomize import NoKustomizeError, kustomize
+from generate.kustomize import NoKustomizeError, kustomize
 from tests.deploy.checkout import ROOT
 
 INSTANCE_LABELS = {"app.kubernetes.io/name": "mnc"}

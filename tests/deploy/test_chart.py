@@ -7,8 +7,8 @@ import shutil
 import jsonschema
 import pytest
 import yaml
-from chart.__main__ import FOLDER, files
-from chart.kustomize import NoKustomizeError
+from generate.helm_chart import FOLDER, files
+from generate.kustomize import NoKustomizeError
 from tests.deploy.checkout import output_of
 from tests.deploy.manifests import rendered
 
@@ -35,12 +35,12 @@ def _by_kind(manifests):
 
 
 def test_the_chart_is_up_to_date():
-    """It has what the manifests and the settings are now; if not, run `python -m chart`."""
+    """It has what the manifests and the settings are now; if not, run `python -m generate`."""
     try:
         made = files()
     except NoKustomizeError as error:
         pytest.skip(str(error))
-    assert made == {name: (FOLDER / name).read_text() for name in made}
+    assert made == {path: path.read_text() for path in made}
 
 
 def test_the_chart_deploys_what_kustomize_does(tmp_path):

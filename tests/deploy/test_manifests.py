@@ -6,8 +6,8 @@ import re
 from base64 import b64decode
 
 import pytest
-from chart.__main__ import FOLDER as CHART
-from monitoring.alerts import ALERTS
+from generate.helm_chart import FOLDER as CHART
+from generate.monitoring.alerts import ALERTS
 from tests.deploy.checkout import dockerfile, output_of
 from tests.deploy.kubernetes import serve_kubernetes
 from tests.deploy.manifests import INSTANCE_LABELS, rendered, the

@@ -10,7 +10,7 @@ from hashlib import sha256
 
 import nats as nats_py
 import pytest
-from clients.__main__ import FILE, written
+from generate.client_vectors import FILE, files
 from nats.aio.client import Client
 from nats.js import JetStreamContext
 from tests.consumers import copy_clients, install_example, run_tool
@@ -33,8 +33,8 @@ _READ = {
 
 
 def test_vectors_are_up_to_date():
-    """The connector writes ids in this way now; if not, run `python -m clients`."""
-    assert FILE.read_text() == written()
+    """The connector writes ids in this way now; if not, run `python -m generate`."""
+    assert files() == {FILE: FILE.read_text()}
 
 
 @pytest.mark.parametrize("vector", _VECTORS["ids"], ids=lambda it: it["token"][:30])

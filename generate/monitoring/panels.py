@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from monitoring.queries import INSTANCE, LANE, Age, Increase, Level, Quantile, Query, Rate
+from generate.monitoring.queries import INSTANCE, LANE, Age, Increase, Level, Quantile, Query, Rate
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,28 +25,30 @@ ROWS: Mapping[str, Sequence[Panel]] = {
             "short",
             [Level(metric="mnc_build", by=("version",), over="count")],
         ),
-        Panel("Captured", "bool", [Level(metric="mnc_lane_capturing", by=LANE)]),
+        Panel("Capturing", "bool", [Level(metric="mnc_lane_capturing", by=LANE)]),
         Panel("Paused", "bool", [Level(metric="mnc_lane_paused", by=LANE)]),
-        Panel("Lag, 99 % of batches", "s", [Quantile(metric="mnc_lag_seconds", by=LANE)]),
-        Panel("Waiting for the stream", "s", [Level(metric="mnc_stalled_seconds", by=LANE)]),
+        Panel("Lag, p99", "s", [Quantile(metric="mnc_lag_seconds", by=LANE)]),
+        Panel("Publishing stalled for", "s", [Level(metric="mnc_stalled_seconds", by=LANE)]),
         Panel("Publishing mode", "bool", [Level(metric="mnc_publish_mode", by=("stream", "mode"))]),
     ),
     "Events": (
-        Panel("Read", "ops", [Rate(metric="mnc_events_captured", by=LANE)]),
-        Panel("Stored", "ops", [Rate(metric="mnc_events_published", by=(*LANE, "operation"))]),
+        Panel("Events captured", "ops", [Rate(metric="mnc_events_captured", by=LANE)]),
         Panel(
-            "Covered by a token document", "ops", [Rate(metric="mnc_events_checkpointed", by=LANE)]
+            "Events published",
+            "ops",
+            [Rate(metric="mnc_events_published", by=(*LANE, "operation"))],
         ),
-        Panel("Token documents", "ops", [Rate(metric="mnc_checkpoints_written", by=LANE)]),
+        Panel("Events checkpointed", "ops", [Rate(metric="mnc_events_checkpointed", by=LANE)]),
+        Panel("Checkpoint writes", "ops", [Rate(metric="mnc_checkpoints_written", by=LANE)]),
         Panel(
-            "Drops and renames without an event",
+            "Unpublished drops and renames",
             "short",
             [Increase(metric="mnc_events_untold", by=(*LANE, "operation"))],
         ),
-        Panel("Stored bytes", "Bps", [Rate(metric="mnc_published_bytes", by=LANE)]),
-        Panel("Acknowledgements, 99 %", "s", [Quantile(metric="mnc_ack_seconds", by=LANE)]),
-        Panel("Events in a batch, 99 %", "short", [Quantile(metric="mnc_batch_events")]),
-        Panel("Size of a batch, 99 %", "bytes", [Quantile(metric="mnc_batch_bytes")]),
+        Panel("Throughput", "Bps", [Rate(metric="mnc_published_bytes", by=LANE)]),
+        Panel("Ack latency, p99", "s", [Quantile(metric="mnc_ack_seconds", by=LANE)]),
+        Panel("Events per batch, p99", "short", [Quantile(metric="mnc_batch_events")]),
+        Panel("Batch size, p99", "bytes", [Quantile(metric="mnc_batch_bytes")]),
     ),
     "Streams": (
         Panel(
@@ -67,7 +69,7 @@ ROWS: Mapping[str, Sequence[Panel]] = {
     "Snapshots": (
         Panel("Documents read", "short", [Level(metric="mnc_snapshot_documents", by=LANE)]),
         Panel(
-            "Documents to read",
+            "Estimated documents",
             "short",
             [Level(metric="mnc_snapshot_estimated_documents", by=LANE)],
         ),
@@ -80,51 +82,49 @@ ROWS: Mapping[str, Sequence[Panel]] = {
             [Increase(metric="mnc_events_dead_lettered", by=(*LANE, "kind"))],
         ),
         Panel(
-            "Incomplete",
+            "Incomplete events",
             "short",
             [Increase(metric="mnc_events_incomplete", by=(*LANE, "field", "reason"))],
         ),
         Panel(
-            "Skipped lost changes",
+            "Restarts after lost history",
             "short",
             [Increase(metric="mnc_positions_renewed", by=LANE)],
         ),
-        Panel("Restarts of collections", "short", [Increase(metric="mnc_lane_restarts", by=LANE)]),
+        Panel("Lane restarts", "short", [Increase(metric="mnc_lane_restarts", by=LANE)]),
         Panel(
-            "Stored without an acknowledgement",
+            "Events stored despite a lost ack",
             "short",
             [Increase(metric="mnc_events_recovered", by=LANE)],
         ),
     ),
-    "Memory and time": (
+    "Resources": (
         Panel(
-            "In flight",
+            "In-flight bytes",
             "bytes",
             [
-                Level(metric="mnc_inflight_bytes", by=INSTANCE, named="held"),
+                Level(metric="mnc_inflight_bytes", by=INSTANCE, named="used"),
                 Level(metric="mnc_inflight_limit_bytes", by=INSTANCE, named="limit"),
             ],
         ),
         Panel(
-            "In flight, by collection",
+            "In-flight bytes by collection",
             "bytes",
             [Level(metric="mnc_lane_inflight_bytes", by=LANE, over="sum")],
         ),
+        Panel("Backpressure", "percentunit", [Rate(metric="mnc_capture_waits_seconds", by=LANE)]),
         Panel(
-            "Waiting for memory", "percentunit", [Rate(metric="mnc_capture_waits_seconds", by=LANE)]
-        ),
-        Panel(
-            "Got a change stream of their own",
+            "Lanes moved to a dedicated change stream",
             "short",
             [Increase(metric="mnc_lane_detachments", by=LANE)],
         ),
         Panel(
-            "Stalls of the event loop, 99.9 %",
+            "Event loop stalls, p99.9",
             "s",
             [Quantile(metric="mnc_event_loop_stall_seconds", by=INSTANCE, of=0.999)],
         ),
         Panel("Memory", "bytes", [Level(metric="process_resident_memory_bytes", by=INSTANCE)]),
-        Panel("Cores", "short", [Rate(metric="process_cpu_seconds", by=INSTANCE)]),
+        Panel("CPU cores", "short", [Rate(metric="process_cpu_seconds", by=INSTANCE)]),
         Panel("Uptime", "s", [Age(metric="process_start_time_seconds", by=INSTANCE)]),
         Panel("Open files", "short", [Level(metric="process_open_fds", by=INSTANCE)]),
     ),
@@ -140,7 +140,7 @@ ROWS: Mapping[str, Sequence[Panel]] = {
             [Level(metric="mnc_cluster_owned_collections", by=INSTANCE)],
         ),
         Panel(
-            "Moved collections",
+            "Reassigned collections",
             "short",
             [Increase(metric="mnc_cluster_moves", by=(*INSTANCE, "direction"))],
         ),
@@ -151,7 +151,7 @@ ROWS: Mapping[str, Sequence[Panel]] = {
 }
 
 LEFT_OUT: Mapping[str, str] = {
-    "process_max_fds": "a limit of the machine, far above the number that an instance needs",
-    "process_virtual_memory_bytes": "most of it takes no memory",
+    "process_max_fds": "a system limit, far above what an instance needs",
+    "process_virtual_memory_bytes": "mostly address space that uses no memory",
 }
 """Metrics that aren't on the dashboard, with the reason."""

@@ -5,10 +5,18 @@ import re
 
 import promql_parser
 import pytest
-from monitoring.__main__ import FOLDER, files
-from monitoring.dashboard import dashboard
-from monitoring.panels import LEFT_OUT, ROWS
-from monitoring.queries import INSTANCE, Family, Level, Quantile, Rate, expression, families
+from generate.monitoring.dashboard import dashboard
+from generate.monitoring.files import files
+from generate.monitoring.panels import LEFT_OUT, ROWS
+from generate.monitoring.queries import (
+    INSTANCE,
+    Family,
+    Level,
+    Quantile,
+    Rate,
+    expression,
+    families,
+)
 from prometheus_client.metrics import MetricWrapperBase
 
 from mnc.cluster.status import ClusterTelemetry
@@ -17,10 +25,10 @@ from mnc.telemetry.metrics import Metrics
 _VARIABLES = {"$__rate_interval": "5m", "$job": ".*", "$namespace": ".*", "$collection": ".*"}
 
 
-@pytest.mark.parametrize("name", files())
-def test_generated_files_are_current(name):
-    """If not, run `python -m monitoring`."""
-    assert (FOLDER / name).read_text() == files()[name]
+@pytest.mark.parametrize("path", files(), ids=lambda path: path.name)
+def test_generated_files_are_current(path):
+    """If not, run `python -m generate`."""
+    assert path.read_text() == files()[path]
 
 
 def test_every_metric_is_shown_or_left_out_with_a_reason(monkeypatch):
@@ -30,7 +38,7 @@ def test_every_metric_is_shown_or_left_out_with_a_reason(monkeypatch):
     assert not shown & set(LEFT_OUT)
     assert all(LEFT_OUT.values())
     known = {**families(), "mnc_new": Family(kind="gauge", help_text="New.")}
-    monkeypatch.setattr("monitoring.dashboard.families", lambda: known)
+    monkeypatch.setattr("generate.monitoring.dashboard.families", lambda: known)
     with pytest.raises(ValueError, match="mnc_new"):
         dashboard()
 

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from generate.monitoring.queries import growth
 from mnc.nats.stream_usage import WARN_BEFORE_S
-from monitoring.queries import growth
 
 RUNBOOKS = "docs/operations.md"
 
@@ -17,11 +17,11 @@ _COLLECTION = "{{ $labels.database }}.{{ $labels.collection }}"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Alert:
-    """An alert of Prometheus."""
+    """A Prometheus alerting rule."""
 
     name: str
     severity: Literal["critical", "warning"]
-    """critical: events don't arrive, or soon won't. warning: it can wait for working hours."""
+    """`critical` if events aren't published or soon won't be. A `warning` can wait for a day."""
     expr: str
     """PromQL."""
     lasting: str = ""
@@ -36,16 +36,22 @@ ALERTS: Sequence[Alert] = (
         severity="critical",
         expr='absent(up{job="mnc"} == 1)',
         lasting="1m",
-        summary="No instance answers Prometheus",
-        description="No events are published until an instance is back. None are lost.",
+        summary="All mnc instances are down",
+        description=(
+            "Prometheus can't scrape any instance. Publishing resumes without loss when one is "
+            "back, provided that the oplog still covers the outage."
+        ),
     ),
     Alert(
         name="MncInstanceDown",
         severity="warning",
         expr='up{job="mnc"} == 0',
         lasting="2m",
-        summary="{{ $labels.pod }} {{ $labels.instance }} doesn't answer Prometheus",
-        description="Other instances have taken over, but another failure may stop all of them.",
+        summary="{{ $labels.pod }} {{ $labels.instance }} is down",
+        description=(
+            "Prometheus can't scrape this instance. The other instances have taken over its "
+            "collections, but the cluster may not survive another failure."
+        ),
     ),
     Alert(
         name="MncInstanceNotReady",
@@ -53,17 +59,18 @@ ALERTS: Sequence[Alert] = (
         expr='kube_pod_status_ready{condition="true", pod=~"mnc-[0-9]+"} == 0',
         lasting="5m",
         summary="{{ $labels.pod }} isn't ready",
-        description="Its /readyz shows why.",
+        description="The instance's /readyz endpoint gives the reason.",
     ),
     Alert(
         name="MncNoLeader",
         severity="critical",
         expr="sum by (namespace) (mnc_raft_is_leader) == 0",
         lasting="1m",
-        summary="No instance is the leader",
+        summary="The mnc cluster has no leader",
         description=(
-            "No majority of RAFT_CLUSTER_SIZE instances can communicate through NATS. Collections "
-            "are still published, but if an instance fails, nobody takes over."
+            "The cluster has lost its quorum: fewer than a majority of RAFT_CLUSTER_SIZE "
+            "instances can communicate through NATS. Publishing continues, but there is no "
+            "failover."
         ),
     ),
     Alert(
@@ -71,8 +78,8 @@ ALERTS: Sequence[Alert] = (
         severity="warning",
         expr="max by (namespace) (increase(mnc_raft_elections_total[15m])) > 3",
         lasting="5m",
-        summary="The leader keeps changing",
-        description="Instances stall or lose their connection to NATS.",
+        summary="The mnc cluster keeps electing new leaders",
+        description="Instances are stalling or losing their connection to NATS.",
     ),
     Alert(
         name="MncInstanceStalls",
@@ -85,20 +92,23 @@ ALERTS: Sequence[Alert] = (
         ),
         lasting="5m",
         summary="{{ $labels.pod }} {{ $labels.instance }} stalls for more than half a second",
-        description="It can't answer during this time, and other instances may take over.",
+        description=(
+            "The event loop is blocked, so the instance misses heartbeats, which can trigger a "
+            "failover. Check its CPU limit and the load of the node."
+        ),
     ),
     Alert(
         name="MncCollectionStopped",
         severity="critical",
-        # During a snapshot, changes wait as they should.
+        # Changes are held back on purpose during a snapshot.
         expr=(
             f"max by ({_LANE}) (mnc_lane_capturing) == 0 "
             f"unless max by ({_LANE}) (mnc_lane_paused) == 1 "
             f"unless max by ({_LANE}) (mnc_snapshot_estimated_documents) > 0"
         ),
         lasting="2m",
-        summary=f"Changes of {_COLLECTION} are not captured",
-        description="/status of the instances shows why.",
+        summary=f"Changes of {_COLLECTION} are not being captured",
+        description="Run `mnc status` or open the web UI to see the error and its remedy.",
     ),
     Alert(
         name="MncNothingStored",
@@ -109,8 +119,11 @@ ALERTS: Sequence[Alert] = (
             f"sum by ({_LANE}) (increase(mnc_events_published_total[2m])) > 0"
         ),
         lasting="5m",
-        summary=f"Changes of {_COLLECTION} are captured, but none is stored",
-        description="/readyz of the collection's owner shows why.",
+        summary=f"Changes of {_COLLECTION} are captured, but not published",
+        description=(
+            "The stream isn't acknowledging events. The /readyz endpoint of the instance that "
+            "owns the collection gives the reason."
+        ),
     ),
     Alert(
         name="MncCollectionLags",
@@ -119,10 +132,11 @@ ALERTS: Sequence[Alert] = (
             f"histogram_quantile(0.9, sum by ({_LANE}, le) (rate(mnc_lag_seconds_bucket[5m]))) > 60"
         ),
         lasting="10m",
-        summary=f"Events of {_COLLECTION} are stored more than a minute late",
+        summary=f"The p90 lag of {_COLLECTION} is above one minute",
         description=(
-            "If mnc_ack_seconds is high, the stream is slow. If mnc_capture_waits_seconds_total "
-            "grows, there are more events than it can store."
+            "If mnc_ack_seconds is high, NATS is slow to acknowledge. If "
+            "mnc_capture_waits_seconds_total grows, capture is under backpressure: MongoDB "
+            "produces events faster than the stream stores them."
         ),
     ),
     Alert(
@@ -132,8 +146,8 @@ ALERTS: Sequence[Alert] = (
         lasting="15m",
         summary="Stream {{ $labels.stream }} will be full within three days",
         description=(
-            "Publishing waits while it is full. Raise NATS_STREAM_MAX_BYTES or the account's "
-            "storage, or shorten NATS_STREAM_MAX_AGE."
+            "Publishing stalls while the stream is full. Raise NATS_STREAM_MAX_BYTES or the "
+            "account's storage, or shorten NATS_STREAM_MAX_AGE."
         ),
     ),
     Alert(
@@ -141,15 +155,18 @@ ALERTS: Sequence[Alert] = (
         severity="warning",
         expr=f"sum by ({_LANE}, kind) (increase(mnc_errors_total[10m])) > 5",
         lasting="10m",
-        summary=f"{_COLLECTION} keeps having errors of kind {{{{ $labels.kind }}}}",
-        description="The log shows the errors of this kind with their causes.",
+        summary=f"{_COLLECTION} has recurring errors of kind {{{{ $labels.kind }}}}",
+        description="Search the log for this kind to find the cause and the remedy.",
     ),
     Alert(
         name="MncDeadLetters",
         severity="warning",
         expr=(f"sum by ({_LANE}, kind) ({growth('mnc_events_dead_lettered_total', '10m')}) > 0"),
-        summary=f"Events of {_COLLECTION} have become dead letters ({{{{ $labels.kind }}}})",
-        description="They are in the stream, under its subject for dead letters.",
+        summary=f"Events of {_COLLECTION} were dead-lettered ({{{{ $labels.kind }}}})",
+        description=(
+            "These events could not be published. Run `mnc dead-letters` to see why, and to "
+            "retry or discard them."
+        ),
     ),
 )
 

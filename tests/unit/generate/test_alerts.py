@@ -8,8 +8,8 @@ from pathlib import Path
 import promql_parser
 import pytest
 import yaml
-from monitoring.__main__ import FOLDER
-from monitoring.alerts import ALERTS, RUNBOOKS, groups
+from generate.monitoring.alerts import ALERTS, RUNBOOKS, groups
+from generate.monitoring.files import FOLDER
 from tests.exposed import exposed
 
 from mnc.cluster.status import ClusterTelemetry

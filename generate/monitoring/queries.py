@@ -1,4 +1,4 @@
-"""Queries for Prometheus, by the kind of the metric."""
+"""Builds the PromQL queries of panels, and checks that each fits its metric's type."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from mnc.telemetry.metrics import Metrics
 
 LANE = ("database", "collection")
 INSTANCE = ("pod", "instance")
-"""Labels that Prometheus adds. Outside of Kubernetes, the first is empty."""
+"""Labels that Prometheus adds. Outside of Kubernetes, `pod` is empty."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Family:
-    """A metric in the code."""
+    """A metric as the code declares it."""
 
     kind: str
     """`counter`, `gauge`, `histogram` or `info`."""
@@ -27,7 +27,7 @@ def families() -> Mapping[str, Family]:
     """Return every metric of an instance in a cluster, by its name."""
     metrics = Metrics()
     ClusterTelemetry(metrics.registry)
-    once = {
+    per_instance = {
         family.name: Family(kind=family.type, help_text=family.documentation)
         for family in metrics.registry.collect()
     }
@@ -35,7 +35,7 @@ def families() -> Mapping[str, Family]:
         family.name: Family(kind=family.kind, help_text=family.help_text)
         for family in metrics.by_collection
     }
-    return {**once, **by_collection}
+    return {**per_instance, **by_collection}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,7 +61,7 @@ class Level:
     metric: str
     by: tuple[str, ...] = ()
     over: Literal["count", "max", "sum"] = "max"
-    """How series with different other labels are combined."""
+    """The aggregation over the labels that aren't in `by`."""
     named: str = ""
     """The text before the labels in the legend, for panels with several queries."""
 
@@ -86,7 +86,7 @@ class Quantile:
 def growth(counter: str, window: str) -> str:
     """Return PromQL for the growth of a counter in a window, including new series.
 
-    `increase` alone would miss the first event of a series, because a counter doesn't exist before.
+    `increase` alone would miss the first event of a series, which only appears with the value 1.
     """
     return f"({counter} unless {counter} offset {window}) or increase({counter}[{window}])"
 

@@ -1,4 +1,7 @@
-"""Write the parts of the manual that come from the code: `python -m docs`."""
+"""Generates the manual's tables of settings and metrics from their declarations in the code.
+
+In a page, a generated part lies between `<!-- NAME: ... -->` and `<!-- end -->`.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from mnc.cluster.status import ClusterTelemetry
 from mnc.config import SettingDescription, setting_descriptions
 from mnc.telemetry.metrics import Metrics
 
-FOLDER = Path(__file__).parent
+FOLDER = Path(__file__).parents[1] / "docs"
 
 
 def _settings() -> Iterator[str]:
@@ -31,11 +34,14 @@ def _setting(row: SettingDescription) -> str:
     default = "required" if row.default is None else f"`{row.default}`"
     if row.default == "unset":
         default = "unset"
-    return f"| `{row.name}` | {default} | {_marked(row.description)} | {_marked(row.allowed)} |"
+    return (
+        f"| `{row.name}` | {default} | {_with_code_spans(row.description)} | "
+        f"{_with_code_spans(row.allowed)} |"
+    )
 
 
-def _marked(text: str) -> str:
-    """Set the names of settings, and what is in braces, as code."""
+def _with_code_spans(text: str) -> str:
+    """Format the names of settings and `{placeholders}` as code."""
     names = "|".join(row.name for row in setting_descriptions())
     return re.sub(rf"(?<!`)(\b(?:{names})\b|(?:\{{\w+(?::\w+)?\}}\.?)+)", r"`\1`", text)
 
@@ -45,9 +51,9 @@ def _metrics() -> Iterator[str]:
     ClusterTelemetry(metrics.registry)
     text = b"".join(metrics.exposition()).decode()
     yield from ("| Metric | Meaning |", "| --- | --- |")
-    for name, says in re.findall(r"^# HELP (mnc_\w+) (.+)$", text, re.MULTILINE):
+    for name, help_text in re.findall(r"^# HELP (mnc_\w+) (.+)$", text, re.MULTILINE):
         if not name.endswith("_created"):
-            yield f"| `{name}` | {_marked(says)} |"
+            yield f"| `{name}` | {_with_code_spans(help_text)} |"
 
 
 _PARTS: Mapping[str, Callable[[], Iterator[str]]] = {
@@ -58,7 +64,7 @@ _PARTS: Mapping[str, Callable[[], Iterator[str]]] = {
 
 
 def rewritten(page: str) -> str:
-    """Return the text of a page with its generated parts as the code has them now."""
+    """Return the text of a page with its generated parts brought up to date."""
 
     def made(match: re.Match[str]) -> str:
         lines = "\n".join(_PARTS[match[2]]()).rstrip()
@@ -67,6 +73,6 @@ def rewritten(page: str) -> str:
     return re.sub(r"(<!-- (\w+): [^\n]*-->)\n.*?<!-- end -->", made, page, flags=re.DOTALL)
 
 
-if __name__ == "__main__":
-    for path in sorted(FOLDER.glob("*.md")):
-        path.write_text(rewritten(path.read_text()))
+def files() -> Mapping[Path, str]:
+    """Return the text of each page of the manual."""
+    return {path: rewritten(path.read_text()) for path in sorted(FOLDER.glob("*.md"))}

@@ -1,4 +1,4 @@
-"""Write what the clients are tested with: `python -m clients`."""
+"""Generates the test vectors that keep the clients' encoding of ids equal to the connector's."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from bson.binary import UUID_SUBTYPE
 from mnc.encode.bson_json import to_extended_json
 from mnc.encode.document_id import encode_document_id, to_key
 
-FILE: Final = Path(__file__).parent / "vectors.json"
+FILE: Final = Path(__file__).parents[1] / "clients" / "vectors.json"
 
 _OBJECT_ID: Final = "65f0c0ffee65f0c0ffee65f0"
 _DIGITS: Final = "4" * len(_OBJECT_ID)
@@ -37,19 +37,19 @@ _READ: Final[Mapping[str, Callable[[str], object]]] = {
     "other": float,
 }
 
-_PLACE: Final = {"bucket": "photos", "object": "ann.jpg"}
+_REFERENCE: Final = {"bucket": "photos", "object": "ann.jpg"}
 _TOKEN: Final = {"_data": "82"}
-_OTHER_CLAIMS: Final = (
-    {"_id": _TOKEN, "operationType": "insert", "fullDocument": {"_id": 1, "payload": _PLACE}},
-    {"_id": _TOKEN, "payload": _PLACE},
+_FALSE_REFERENCES: Final = (
+    {"_id": _TOKEN, "operationType": "insert", "fullDocument": {"_id": 1, "payload": _REFERENCE}},
+    {"_id": _TOKEN, "payload": _REFERENCE},
 )
-"""Documents that look as if their payload was in the object store."""
+"""Events that resemble a reference to a payload in the object store, but aren't one."""
 
 
-def written() -> str:
-    """Return what the file has to contain."""
-    payloads = [to_extended_json(change).decode() for change in _OTHER_CLAIMS]
-    return json.dumps({"ids": list(_ids()), "payloads": payloads}, indent=1) + "\n"
+def files() -> Mapping[Path, str]:
+    """Return the text of clients/vectors.json."""
+    payloads = [to_extended_json(change).decode() for change in _FALSE_REFERENCES]
+    return {FILE: json.dumps({"ids": list(_ids()), "payloads": payloads}, indent=1) + "\n"}
 
 
 def _ids() -> Iterator[Mapping[str, str]]:
@@ -57,7 +57,3 @@ def _ids() -> Iterator[Mapping[str, str]]:
         for text in texts:
             token = encode_document_id(_READ[kind](text))
             yield {"type": kind, "id": text, "token": token, "key": to_key(token)}
-
-
-if __name__ == "__main__":
-    FILE.write_text(written())

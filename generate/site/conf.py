@@ -1,7 +1,7 @@
 """Sphinx's settings for the documentation site, which `.scripts/site` builds.
 
-The pages are those of the manual, as the repository shows them. The table in the README gives the
-order of the menu.
+The site consists of the manual's Markdown files, unchanged. The table in the README's section
+"Manual" determines the order of the menu.
 """
 
 from __future__ import annotations
@@ -38,6 +38,6 @@ def _add_menu(_app: Sphinx, page: str, source: list[str]) -> None:
 
 
 def setup(app: Sphinx) -> dict[str, Any]:
-    """Connect to Sphinx."""
+    """Register the hook that adds the menu."""
     app.connect("source-read", _add_menu)
     return {"parallel_read_safe": True}

@@ -1,1 +1,0 @@
-"""The Helm chart, made from the manifests in .k8s/base."""

@@ -1,0 +1,32 @@
+"""`python -m generate` writes what is out of date, and reports a generator that fails."""
+
+import os
+
+import pytest
+from click.testing import CliRunner
+from generate import __main__ as command
+from generate.programs import GeneratorError
+
+
+@pytest.fixture(autouse=True)
+def _generators(monkeypatch, tmp_path):
+    def fail():
+        raise GeneratorError("npm is not on PATH")
+
+    generators = {"types": fail, "chart": lambda: {tmp_path / "templates" / "a.yaml": "new"}}
+    monkeypatch.setattr(command, "GENERATORS", generators)
+    monkeypatch.setenv("PATH", os.environ["PATH"])  # restored after the command has changed it
+
+
+def test_a_failing_generator_does_not_stop_the_others(tmp_path):
+    """A contributor without npm can still regenerate the chart."""
+    result = CliRunner().invoke(command.main)
+    assert result.exit_code == 1
+    assert "types: npm is not on PATH" in result.output
+    assert (tmp_path / "templates" / "a.yaml").read_text() == "new"
+
+
+def test_a_generator_can_run_alone():
+    """A second run finds nothing to write."""
+    assert CliRunner().invoke(command.main, ["chart"]).output == "chart: wrote a.yaml\n"
+    assert CliRunner().invoke(command.main, ["chart"]).output == "chart: up to date\n"
