@@ -1,5 +1,5 @@
-# For clusters with the Prometheus operator and kube-state-metrics. dashboard.json, rules.yaml and
-# prometheusrule.yaml are made: see docs/operations.md.
+# Alerts and a dashboard; see docs/operations.md. Needs the Prometheus operator and
+# kube-state-metrics. dashboard.json, rules.yaml and prometheusrule.yaml are generated.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 labels:
@@ -9,7 +9,7 @@ resources:
   - servicemonitor.yaml
   - prometheusrule.yaml
   - networkpolicy.yaml
-# Grafana's sidecar loads what has this label.
+# Grafana's sidecar loads dashboards from ConfigMaps with the label below.
 configMapGenerator:
   - name: mnc-dashboard
     files: [dashboard.json]

@@ -1,4 +1,4 @@
-# Lets Prometheus in, from the namespace that it runs in.
+# Allows scrapes from the namespace in which Prometheus runs.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
