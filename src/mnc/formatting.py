@@ -10,17 +10,18 @@ _MINUTE_S = 60
 _HOUR_S = 3600
 _DAY_S = 86400
 
-_NAMES = 10
-"""A list shows this many names, and the number of the others."""
+_MAX_NAMES = 10
+"""How many names `format_names` lists before it summarizes the rest."""
 
 
 def format_bytes(size: int) -> str:
     """Format a size in the largest unit that gives at least 1."""
-    value, units = float(size), iter(_UNITS)
-    unit = next(units)
-    while value >= _UNIT_FACTOR and unit != _UNITS[-1]:
-        value, unit = value / _UNIT_FACTOR, next(units)
-    return f"{value:.4g} {unit}"
+    value = float(size)
+    for unit in _UNITS[:-1]:
+        if value < _UNIT_FACTOR:
+            return f"{value:.4g} {unit}"
+        value /= _UNIT_FACTOR
+    return f"{value:.4g} {_UNITS[-1]}"
 
 
 def format_duration(seconds: float) -> str:
@@ -43,9 +44,9 @@ def format_version(version: tuple[int, ...]) -> str:
 
 def format_names(names: Sequence[str]) -> str:
     """Format a list of names; a long one ends with the number of the others."""
-    if len(names) <= _NAMES:
+    if len(names) <= _MAX_NAMES:
         return ", ".join(names)
-    return f"{', '.join(names[:_NAMES])} and {len(names) - _NAMES:,} more"
+    return f"{', '.join(names[:_MAX_NAMES])} and {len(names) - _MAX_NAMES:,} more"
 
 
 def format_databases(databases: Sequence[str]) -> str:

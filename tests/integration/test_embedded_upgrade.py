@@ -71,7 +71,7 @@ def test_data_stays_without_a_network(old_data, monkeypatch):
     monkeypatch.setattr(folder, "install", fail)
     with pytest.raises(UpgradeError) as failed:
         start_upgraded(old_data, port=0)
-    for words in ("of MongoDB 6.0", "can't be installed", "mongod 7.0 on PATH", "--data-dir"):
+    for words in ("by MongoDB 6.0", "can't be installed", "mongod 7.0 on PATH", "--data-dir"):
         assert words in str(failed.value)
     with _mongod("6.0", old_data) as client:
         assert client["mnc"]["users"].distinct("_id") == ["ada"]

@@ -14,7 +14,8 @@ from mnc.encode.headers import decode_headers
 from mnc.encode.payloads import payload_writer
 from mnc.encode.subject import SubjectTemplate
 from mnc.model import StreamSeq
-from mnc.verification.notes import GONE, MessageReader, Notes, Progress, Version
+from mnc.verification.message_reader import GONE, MessageReader, Version
+from mnc.verification.state import Progress, VerificationState
 from mnc.verification.verify import judge
 
 _ENVIRON = {"MONGO_URI": "mongodb://127.0.0.1/test", "MONGO_WATCH_COLLECTIONS": "users"}
@@ -145,28 +146,28 @@ def test_only_what_is_known_to_differ_is_a_difference(stored, content, result):
 
 def test_documents_match_by_their_content(tmp_path):
     """Each one for itself, also if another one has the same id, and however many there are."""
-    with Notes.open(tmp_path / "notes.db", identity="test") as notes:
+    with VerificationState.open(tmp_path / "state.db", identity="test") as state:
         versions = [
             (StreamSeq(number), Version("insert", str(number), b"%d" % number))
             for number in range(1, 1202)
         ]
-        notes.store(versions, Progress(emptied_at=StreamSeq(5)))
+        state.store(versions, Progress(emptied_at=StreamSeq(5)))
         documents = [(str(number), b"%d" % number) for number in range(1, 1301)]
         documents[600:600] = [("700", b"another")]
-        found = notes.match(documents)
+        found = state.match(documents)
         assert found == [False] * 5 + [True] * 595 + [False] + [True] * 601 + [False] * 99
         equal = [key for (key, _), is_equal in zip(documents, found, strict=True) if is_equal]
-        notes.compared(equal[1:], (), notes.progress)
-        notes.suspect_others()
-        assert [suspect.key for suspect in notes.suspects(after="", limit=10)] == equal[:1]
+        state.record_comparison(equal[1:], (), state.progress)
+        state.suspect_unmatched()
+        assert [suspect.key for suspect in state.suspects(after="", limit=10)] == equal[:1]
 
 
 def test_the_last_message_of_a_document_counts(tmp_path):
     """Also if a batch has several, or an earlier one comes again."""
-    with Notes.open(tmp_path / "notes.db", identity="test") as notes:
+    with VerificationState.open(tmp_path / "state.db", identity="test") as state:
         versions = [
             (StreamSeq(number), Version("update", "a", b"%d" % number)) for number in (1, 2, 3)
         ]
-        notes.store(versions, Progress())
-        notes.store(versions[:1], Progress())
-        assert notes.match([("a", b"1"), ("a", b"3")]) == [False, True]
+        state.store(versions, Progress())
+        state.store(versions[:1], Progress())
+        assert state.match([("a", b"1"), ("a", b"3")]) == [False, True]

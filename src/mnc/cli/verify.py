@@ -45,7 +45,8 @@ from mnc.tail.filters import SelectedMessages
 from mnc.tail.parsing import id_in_subject, readable_id
 from mnc.verification.bucket import BucketMessages, BucketReader
 from mnc.verification.expiry import expiring_limits, find_horizon
-from mnc.verification.notes import DEAD_LETTER, EXPIRED, Difference, MessageReader, Notes, Result
+from mnc.verification.message_reader import MessageReader
+from mnc.verification.state import DEAD_LETTER, EXPIRED, Difference, Result, VerificationState
 from mnc.verification.verify import Verification
 
 _EXIT_CODES = {"different": 1, "unknown": 3, "equal": 0}
@@ -190,13 +191,13 @@ class _Comparison:
 
         wanted = await self._bucket_of(collection, horizon)
         name = hashlib.sha256(f"{own.nats_stream_name} {namespace}".encode()).hexdigest()[:16]
-        # Notes belong to a stream since its creation, and to the form of its messages. Not as JSON,
-        # which can't express every setting. Those of a bucket are never continued, because its
-        # deletions expire.
+        # Saved state is valid only for the same stream and the same settings (as `repr`, because
+        # JSON can't express them all). A bucket's verification is never resumed, because its delete
+        # markers expire.
         identity = f"{info['created']} {own!r}" if wanted is None else token_hex()
-        with Notes.open(self._state_dir / f"{name}.db", identity=identity) as notes:
-            if notes.progress.documents:
-                tell(f"{collection}: continuing after {notes.progress.documents} documents")
+        with VerificationState.open(self._state_dir / f"{name}.db", identity=identity) as state:
+            if state.progress.documents:
+                tell(f"{collection}: continuing after {state.progress.documents} documents")
             compared, bucket = api, None
             reader = MessageReader(own, template, are_mixed=history.is_mixed)
             if wanted is not None:
@@ -205,7 +206,7 @@ class _Comparison:
                 )
                 filters, reader = [f"{wanted.keys}.>"], BucketReader(own, template)
             stored = follower(
-                stream=compared.stream, subject_filters=filters, start=notes.progress.next_seq
+                stream=compared.stream, subject_filters=filters, start=state.progress.next_seq
             )
             messages: MessageSource = CompleteMessages(stored, self._session)
             if wanted is not None:
@@ -238,16 +239,16 @@ class _Comparison:
                 ),
                 documents=MongoDocuments(self._mongo),
                 encode=self._lane_settings.encode,
-                notes=notes,
-                patience_s=self._timeout_s,
+                state=state,
+                timeout_s=self._timeout_s,
                 report=partial(self._report, collection),
             )
             try:
                 await verification.run()
-                outcome = self._print(collection, notes, own, config)
+                outcome = self._print(collection, state, own, config)
             except PausedError as error:
                 outcome = Outcome(reason=str(error))
-            notes.remove()
+            state.remove()
             return outcome
 
     async def _bucket_of(
@@ -264,12 +265,16 @@ class _Comparison:
         return None
 
     def _print(
-        self, collection: str, notes: Notes, own: CollectionSettings, config: Mapping[str, Any]
+        self,
+        collection: str,
+        state: VerificationState,
+        own: CollectionSettings,
+        config: Mapping[str, Any],
     ) -> Outcome:
         """Print the differences, and return what was found."""
         counts, dead_letters = Counter[Result](), Counter[Result]()
-        unknown = Counter(notes.unknown())
-        for difference in notes.differences():
+        unknown = Counter(state.unknown())
+        for difference in state.differences():
             if difference.explanation == EXPIRED:
                 unknown[EXPIRED] += 1  # only counted, like those that had expired at the start
                 continue
@@ -288,7 +293,7 @@ class _Comparison:
         if unknown[EXPIRED]:
             hints.append(_expiry_hint(collection, own, config))
         return Outcome(
-            documents=notes.progress.documents,
+            documents=state.progress.documents,
             differences=counts.total(),
             unknown=unknown,
             hints=tuple(hints),

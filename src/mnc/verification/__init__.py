@@ -1,1 +1,6 @@
-"""Compare the copy of a collection that a stream gives its consumers with the collection."""
+"""`mnc verify`: check that replaying a stream reproduces a collection.
+
+`verify.py` has the algorithm. `message_reader.py` reduces a message to a document's id and digest,
+and `state.py` keeps those on disk. `expiry.py` and `bucket.py` handle streams with retention
+limits.
+"""

@@ -14,7 +14,7 @@ from mnc.nats.kv_bucket import copied_seq, is_deletion
 from mnc.nats.lookup import MessageLookup
 from mnc.nats.stream_api import StreamApi, StreamMessage
 from mnc.nats.tail import MessageSource
-from mnc.verification.notes import GONE, MessageReader, Version
+from mnc.verification.message_reader import GONE, MessageReader, Version
 
 
 class BucketReader(MessageReader):

@@ -1,12 +1,17 @@
-"""Compare the copy that a stream gives its consumers with the collection, while writes go on.
+"""Compare a stream's contents with a collection, while the application keeps writing.
 
-First the stream is read, then the collection in the order of `_id`. Documents that seem to differ
-may just have changed, so they are looked at again: when the stream has everything up to the time of
-the second look, and still no later message about the document, the difference is real.
+There is no consistent snapshot of both sides, so a difference has to be confirmed:
 
-Documents beyond the greatest `_id` at the start are only compared if the stream has messages about
-them, so a verification ends while the collection grows. A difference that expired events could
-explain is reported as unknown; see `mnc.verification.expiry`.
+1. Read the stream, and store the digest of each document's latest version.
+2. Read the collection in `_id` order. A document that doesn't match becomes a *suspect*. It may
+   just have changed between the two reads.
+3. Read the suspects from MongoDB again, then wait until the stream has every change up to that
+   moment. If a suspect still differs and has received no new message, the difference is real. If it
+   has a new message, repeat this step.
+
+Documents above the highest `_id` at the start are compared only if the stream has messages for
+them, so that a verification finishes even while the collection grows. A difference that expired
+events could explain is reported as unknown; see `mnc.verification.expiry`.
 """
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
@@ -16,7 +21,7 @@ from datetime import UTC, datetime
 from functools import partial
 from itertools import count
 from operator import attrgetter
-from typing import Final, ParamSpec, TypeVar, cast
+from typing import Final, NamedTuple, ParamSpec, TypeVar, cast
 
 import trio
 from trio_util import run_and_cancelling
@@ -42,91 +47,90 @@ from mnc.position.model import Position
 from mnc.position.requests import paused_error
 from mnc.position.resume import resume_from
 from mnc.verification.bucket import BucketMessages
-from mnc.verification.notes import (
-    EXPIRED,
-    GONE,
-    Content,
-    Difference,
-    MessageReader,
-    Notes,
-    Result,
-    Stored,
-    Suspect,
-)
+from mnc.verification.message_reader import GONE, Content, MessageReader
+from mnc.verification.state import EXPIRED, Difference, Result, Stored, Suspect, VerificationState
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 
-_AT_ONCE: Final = 200
+_SUSPECTS_PER_QUERY: Final = 200
 """How many suspects to look up together."""
 
-_LOOKS: Final = 20
-"""How often to look at a document that changes all the time."""
+_MAX_RECHECKS: Final = 20
+"""How many times to recheck a document that keeps changing, before it is reported as unknown."""
 
 _REFRESH_S: Final = 5.0
-"""How often to read the stream while the collection is read, so that there are fewer suspects."""
+"""How often to read new messages during the collection scan, which keeps suspects few."""
 
-_PAUSE: Final = Backoff(first_s=0.02, max_s=1.0)
+_BACKOFF: Final = Backoff(first_s=0.02, max_s=1.0)
 
 _FILTERED: Final = "MONGO_PIPELINE leaves it out now"
 _UNENCODABLE: Final = "it can't be encoded"
-_TWINS: Final = "several documents have its _id, on different shards"
-_RESTLESS: Final = "it changes all the time"
+_DUPLICATE_ID: Final = "several documents have its _id, on different shards"
+_KEEPS_CHANGING: Final = "it changes all the time"
 _UNREADABLE: Final = "its id can't be read from its subject"
+
+
+class _Poll(NamedTuple):
+    """The result of checking whether the stream or a bucket has caught up."""
+
+    is_current: bool
+    progress: Position | StreamSeq
+    """A value that changes whenever there is progress."""
 
 
 @dataclass(kw_only=True)
 class Verification:
-    """Verifies one collection. Raises MncError if it can't, and continues if it is run again."""
+    """The verification of one collection. If it fails with an MncError, the next run resumes."""
 
     collection: str
-    """Its key; see `mnc.model.collection_key`."""
+    """The collection's key; see `mnc.model.collection_key`."""
     namespace: Namespace
     settings: CollectionSettings
     template: SubjectTemplate
-    """That of its subjects."""
+    """The template of the collection's subjects."""
     reader: MessageReader
     messages: MessageSource
-    """The messages of the collection from `notes.progress.next_seq` on, which doesn't wait."""
+    """The collection's messages from `state.progress.next_seq` on. Doesn't wait for new ones."""
     bucket: BucketMessages | None = None
     """The same as `messages`, if those come from a key-value bucket."""
     dead_letters: Callable[[], MessageSource]
-    """Returns a source of the collection's dead letters, which doesn't wait either."""
+    """Returns a source of the collection's dead letters. Doesn't wait for new ones either."""
     last_seq: Callable[[], Awaitable[StreamSeq]]
     horizon: Callable[[], Awaitable[float]]
-    """Returns the number before which `messages` may have expired by now, or 0."""
+    """Returns the sequence number below which `messages` may have expired by now, or 0."""
     in_stream: Callable[[], Awaitable[LastPositions]]
     checkpoints: MongoCheckpointStore
     changes: MongoChangeSource
     documents: MongoDocuments
     encode: Encode
-    notes: Notes
-    patience_s: float
+    state: VerificationState
+    timeout_s: float
     """How long to wait for a server, or for a stream that doesn't advance."""
     report: Callable[[str], None]
-    """Tells how far it is."""
+    """Receives progress messages."""
 
     async def run(self) -> None:
-        """Find all differences and note them."""
+        """Find all differences and record them in `state`."""
         # Raises SourceRefusedError for a view or a time series.
-        await self._patiently(self.documents.estimate, self.namespace)
-        since = (await self._patiently(self._position)).token.cluster_time
+        await self._with_retries(self.documents.estimate, self.namespace)
+        since = (await self._with_retries(self._position)).token.cluster_time
         await self._read_stream()
-        has_expired = await self._patiently(self.horizon) > 0
+        has_expired = await self._with_retries(self.horizon) > 0
         await self._read_collection(since, has_expired=has_expired)
-        if EXPIRED in self.notes.unknown():
+        if EXPIRED in self.state.unknown():
             await self._check_expired()
-        await self._look_again()
-        if any(True for _ in self.notes.differences()):
+        await self._resolve_suspects()
+        if any(True for _ in self.state.differences()):
             async for key, stream_seq in self._dead_letters():
-                self.notes.note_dead_letter(key, stream_seq)
-            # Last, because events also expire while they are compared.
-            self.notes.note_horizon(await self._patiently(self.horizon))
+                self.state.record_dead_letter(key, stream_seq)
+            # Do this last, because events keep expiring during the comparison.
+            self.state.apply_horizon(await self._with_retries(self.horizon))
 
     # --- the stream ------------------------------------------------------------------------------
 
     async def _read_stream(self) -> None:
-        """Note what the messages say that the stream has now."""
+        """Read all new messages, and store the document versions in them."""
         async with _reading_ahead(self._new_messages()) as batches:
             async for messages in batches:
                 size_bytes = sum(map(len, map(attrgetter("payload"), messages)))
@@ -135,17 +139,17 @@ class Verification:
 
     async def _new_messages(self) -> AsyncGenerator[Sequence[StreamMessage]]:
         """Yield the messages that the stream has now and that aren't stored yet."""
-        end = await self._patiently(self.last_seq)
-        next_seq = self.notes.progress.next_seq
+        end = await self._with_retries(self.last_seq)
+        next_seq = self.state.progress.next_seq
         while next_seq <= end:
-            if messages := await self._patiently(self.messages.next_batch):
+            if messages := await self._with_retries(self.messages.next_batch):
                 next_seq = StreamSeq(messages[-1].stream_seq + 1)
                 yield messages
             if self.messages.is_at_end:
                 return
 
     def _store(self, messages: Sequence[StreamMessage]) -> None:
-        progress = self.notes.progress
+        progress = self.state.progress
         versions = []
         for message in messages:
             subject = message.headers.get(SUBJECT_HEADER, message.subject)
@@ -160,30 +164,30 @@ class Verification:
                 emptied_at = max(progress.emptied_at, progress.snapshot_at)
                 progress = progress._replace(emptied_at=emptied_at)
         next_seq = StreamSeq(messages[-1].stream_seq + 1)
-        self.notes.store(versions, progress._replace(next_seq=next_seq))
+        self.state.store(versions, progress._replace(next_seq=next_seq))
 
     async def _dead_letters(self) -> AsyncGenerator[tuple[str, StreamSeq]]:
-        """Yield the id and the number of each dead letter that consumers got for a change."""
+        """Yield the document id and the sequence number of each dead letter."""
         source = self.dead_letters()
         while not source.is_at_end:
-            for message in await self._patiently(source.next_batch):
+            for message in await self._with_retries(source.next_batch):
                 parts = self.template.read(message.headers.get(SUBJECT_HEADER, ""))
                 if parts is not None and parts.document_id is not None:
                     yield parts.document_id, message.stream_seq
 
     async def _check_expired(self) -> None:
-        """Suspect the documents without a message for which expiry isn't the reason after all."""
-        await self._catch_up()  # they may be new
-        self.notes.suspect_others()
-        self.notes.suspect_expired([key async for key, _ in self._dead_letters()])
+        """Turn documents that were assumed expired into suspects if expiry doesn't explain them."""
+        await self._catch_up()  # the documents may have been inserted after the stream was read
+        self.state.suspect_unmatched()
+        self.state.suspect_expired([key async for key, _ in self._dead_letters()])
 
     # --- the collection --------------------------------------------------------------------------
 
     async def _read_collection(self, since: ClusterTime, *, has_expired: bool) -> None:
-        """Compare each document, and note those that seem to differ."""
-        if not self.notes.progress.until:
-            until = await self._patiently(self.documents.last_key, self.namespace, since=since)
-            self.notes.compared((), (), self.notes.progress._replace(until=until))
+        """Compare each document with the stream's version, and record the suspects."""
+        if not self.state.progress.until:
+            until = await self._with_retries(self.documents.last_key, self.namespace, since=since)
+            self.state.record_comparison((), (), self.state.progress._replace(until=until))
         refresh_at = trio.current_time() + _REFRESH_S
         async with _reading_ahead(self._chunks(since)) as chunks:
             async for chunk in chunks:
@@ -192,18 +196,18 @@ class Verification:
                     refresh_at = trio.current_time() + _REFRESH_S
                 compare = partial(self._compare, chunk, has_expired=has_expired)
                 await run_encoding(compare, size_bytes=chunk.size_bytes)
-                self.report(f"compared {self.notes.progress.documents} documents")
+                self.report(f"compared {self.state.progress.documents} documents")
 
     async def _chunks(self, since: ClusterTime) -> AsyncGenerator[Chunk]:
         """Yield the documents that weren't compared yet, and an empty chunk at the end."""
-        if self.notes.progress.is_read:
+        if self.state.progress.is_read:
             return
-        until = self.notes.progress.until
+        until = self.state.progress.until
         read = partial(self.documents.read, self.namespace, since=since, until=until)
-        after, limit = self.notes.progress.after, FIRST_BATCH_SIZE
+        after, limit = self.state.progress.after, FIRST_BATCH_SIZE
         pipeline = self.settings.mongo_pipeline
         while True:
-            chunk = await self._patiently(read, after=after, limit=limit, pipeline=pipeline)
+            chunk = await self._with_retries(read, after=after, limit=limit, pipeline=pipeline)
             yield chunk
             if not chunk.documents:
                 return
@@ -211,36 +215,37 @@ class Verification:
             limit = next_batch_size(limit, events=len(chunk.documents), size_bytes=chunk.size_bytes)
 
     def _compare(self, chunk: Chunk, *, has_expired: bool) -> None:
-        progress = self.notes.progress
+        progress = self.state.progress
         if not chunk.documents:
-            self.notes.suspect_others()
-            self.notes.compared((), (), progress._replace(is_read=True))
+            self.state.suspect_unmatched()
+            self.state.record_comparison((), (), progress._replace(is_read=True))
             return
         equal, others = self._match(_changes(chunk))
         found: dict[str, tuple[Content, ChangeEvent]] = {}
         for change in others:
             key, content = self._content(change)
-            found[key] = _TWINS if key in found else content, change
-        stored = self.notes.find(found)
+            found[key] = _DUPLICATE_ID if key in found else content, change
+        stored = self.state.find(found)
         suspects, expired = [], []
         for key, (content, change) in found.items():
             if judge(stored[key].content, content) is None:
                 equal.append(key)
             elif has_expired and not stored[key].stream_seq:
-                expired.append(key)  # which may be most, so they aren't looked up again
+                expired.append(key)  # this may apply to most documents, so they aren't rechecked
             else:
-                suspects.append(Suspect(key, _written(_id(change))))
+                suspects.append(Suspect(key, _as_extended_json(_id(change))))
         after, documents = chunk.documents[-1].key, progress.documents + len(chunk.documents)
         progress = progress._replace(after=after, documents=documents)
-        self.notes.compared(equal, suspects, progress, expired=expired)
+        self.state.record_comparison(equal, suspects, progress, expired=expired)
 
     def _match(self, changes: Sequence[ChangeEvent]) -> tuple[list[str], Sequence[ChangeEvent]]:
-        """Return the keys of documents that are certainly equal, and all other documents.
+        """Return the keys of documents that certainly match, and the remaining documents.
 
-        Most are equal, and that shows in a fraction of the time that it takes to encode a message.
+        This is a fast path: most documents match, and hashing a document takes a fraction of the
+        time of encoding it as a message.
         """
         read = [self.reader.read_document(change) for change in changes]
-        matches = iter(self.notes.match([document for document in read if document]))
+        matches = iter(self.state.match([document for document in read if document]))
         equal, others = [], []
         for change, document in zip(changes, read, strict=True):
             if document is not None and next(matches):
@@ -251,7 +256,7 @@ class Verification:
 
     def _content(self, change: ChangeEvent) -> tuple[str, Content]:
         """Return a document's id as in subjects, and its content as a message would have it."""
-        change = with_token(change, _ANY, read_at=datetime.now(UTC).replace(tzinfo=None))
+        change = with_token(change, _DUMMY_POSITION, read_at=datetime.now(UTC).replace(tzinfo=None))
         try:
             event = self.encode(change, self.collection)
         except MncError:
@@ -261,24 +266,24 @@ class Verification:
             return encode_document_id(_id(change)), _UNENCODABLE
         return version.key, version.content
 
-    # --- what seems to differ --------------------------------------------------------------------
+    # --- suspects --------------------------------------------------------------------------------
 
-    async def _look_again(self) -> None:
-        """Look at suspects until it is clear whether they differ."""
-        for look in range(1, _LOOKS + 1):
-            if not await self._look():
+    async def _resolve_suspects(self) -> None:
+        """Recheck the suspects until each is either equal or a confirmed difference."""
+        for attempt in range(1, _MAX_RECHECKS + 1):
+            if not await self._recheck():
                 return
-            await self._decide(is_last=look == _LOOKS)
-            await trio.sleep(_PAUSE.longest_s(look))
+            await self._decide(is_last=attempt == _MAX_RECHECKS)
+            await trio.sleep(_BACKOFF.longest_s(attempt))
 
-    async def _look(self) -> bool:
+    async def _recheck(self) -> bool:
         """Compare all suspects once more, and return whether any of them still seems to differ."""
         await self._read_stream()
         # The collection is read as of this position or later, so that it isn't behind the stream.
-        position = await self._patiently(self._position)
-        is_any = False
+        position = await self._with_retries(self._position)
+        has_suspects = False
         for suspects in self._suspects():
-            stored = self.notes.find(suspect.key for suspect in suspects)
+            stored = self.state.find(suspect.key for suspect in suspects)
             contents = await self._find(suspects, position.token.cluster_time)
             equal, others = [], []
             for suspect in suspects:
@@ -287,20 +292,20 @@ class Verification:
                     equal.append(suspect.key)
                 else:
                     others.append(seen)
-            self.notes.look(equal, suspects=others)
-            is_any |= bool(others)
-            self.report(f"looked again at documents up to {suspects[-1].key}")
-        return is_any
+            self.state.record_recheck(equal, suspects=others)
+            has_suspects |= bool(others)
+            self.report(f"rechecked documents up to {suspects[-1].key}")
+        return has_suspects
 
     async def _decide(self, *, is_last: bool) -> None:
-        """Find out which suspects differ, as of the last look; those that changed stay suspects.
+        """Confirm the differences from the last recheck. Suspects that have changed stay suspects.
 
-        This waits once for all of them, because the stream of a sharded cluster may be ten seconds
-        behind.
+        This waits once for all suspects, because the change stream of a sharded cluster may lag by
+        ten seconds.
         """
         await self._catch_up()
         for suspects in self._suspects():
-            stored = self.notes.find(suspect.key for suspect in suspects)
+            stored = self.state.find(suspect.key for suspect in suspects)
             equal, differences = [], []
             for key, _, before, content in suspects:
                 result = judge(stored[key].content, content)
@@ -309,89 +314,106 @@ class Verification:
                 elif stored[key] == before:
                     differences.append(_difference(key, result, before, content))
                 elif is_last:
-                    differences.append(Difference(key, "unknown", _RESTLESS))
-            self.notes.look(equal, differences=differences)
+                    differences.append(Difference(key, "unknown", _KEEPS_CHANGING))
+            self.state.record_recheck(equal, differences=differences)
 
     def _suspects(self) -> Iterator[Sequence[Suspect]]:
         """Yield all suspects, some at a time."""
         after = ""
-        while suspects := self.notes.suspects(after=after, limit=_AT_ONCE):
+        while suspects := self.state.suspects(after=after, limit=_SUSPECTS_PER_QUERY):
             yield suspects
             after = suspects[-1].key
 
     async def _find(self, suspects: Sequence[Suspect], since: ClusterTime) -> Mapping[str, Content]:
-        """Return the present contents of suspects in the collection."""
+        """Read the current contents of suspects from the collection.
+
+        Documents that MONGO_PIPELINE doesn't return are read again without it, to tell a filtered
+        document from a deleted one.
+        """
         contents: dict[str, Content] = {}
-        left = {it.key: it.document_id or _id_in_subject(it.key) for it in suspects}
-        read = partial(self.documents.read, self.namespace, after="", since=since, limit=_AT_ONCE)
-        for pipeline in dict.fromkeys((self.settings.mongo_pipeline, NO_PIPELINE)):
+        not_found = {it.key: it.document_id or _id_in_subject(it.key) for it in suspects}
+        read = partial(
+            self.documents.read, self.namespace, after="", since=since, limit=_SUSPECTS_PER_QUERY
+        )
+        pipelines = [self.settings.mongo_pipeline]
+        if self.settings.mongo_pipeline != NO_PIPELINE:
+            pipelines.append(NO_PIPELINE)
+        for pipeline in pipelines:
             after, is_last = "", False
-            while not is_last and (ids := ",".join(filter(None, left.values()))):
+            while not is_last and (ids := ",".join(filter(None, not_found.values()))):
                 search = self.documents.search(self.namespace, f'{{"_id":{{"$in":[{ids}]}}}}')
-                found = await self._patiently(search.next, after, since=since, limit=_AT_ONCE)
+                found = await self._with_retries(
+                    search.next, after, since=since, limit=_SUSPECTS_PER_QUERY
+                )
                 after, is_last, keys = found.after, found.is_last, found.keys
                 while keys:
-                    chunk = await self._patiently(read, pipeline=pipeline, keys=keys)
+                    chunk = await self._with_retries(read, pipeline=pipeline, keys=keys)
                     keys = chunk.rest_of(keys)
                     for change in _changes(chunk):
                         key, content = self._content(change)
                         if pipeline != self.settings.mongo_pipeline:
                             content = _FILTERED
-                        contents[key] = _TWINS if key in contents else content
-                        left.pop(key, None)
-        return contents | {key: GONE if written else _UNREADABLE for key, written in left.items()}
+                        contents[key] = _DUPLICATE_ID if key in contents else content
+                        not_found.pop(key, None)
+        for key, document_id in not_found.items():
+            contents[key] = GONE if document_id else _UNREADABLE
+        return contents
 
-    # --- how far the stream is -------------------------------------------------------------------
+    # --- waiting for the stream ------------------------------------------------------------------
 
     async def _catch_up(self) -> None:
         """Read the messages of all changes up to now."""
-        now = (await self._patiently(self.changes.current_token)).cluster_time
-        # The token is one tick later than the last change, and an idle MongoDB gets there only
-        # after ten seconds.
+        now = (await self._with_retries(self.changes.current_token)).cluster_time
+        # The current token is one tick after the last change. Wait for that change instead, because
+        # an idle MongoDB reaches the next tick only after ten seconds.
         await self._wait_until_stored(ClusterTime(now.seconds, now.increment - 1))
-        await self._read_stream()
-        if self.bucket is not None:
-            await self._wait_until_copied(self.bucket)
-
-    async def _wait_until_copied(self, bucket: BucketMessages) -> None:
-        """Read a bucket until it has every event that the stream has now."""
-        last, advanced_at = await self._patiently(bucket.last_event), trio.current_time()
-        for look in count(1):
-            if (copied := bucket.copied) >= last:
-                return
-            if trio.current_time() - advanced_at > self.patience_s:
-                raise SinkUnavailableError(
-                    f"{self.collection}: its key-value bucket lacks events, and didn't advance for "
-                    f"{self.patience_s:g} s",
-                    remedy="`mnc status` says why; then run this command again",
-                )
-            self.report("waiting until the bucket has the latest events")
-            await trio.sleep(_PAUSE.longest_s(look))
+        if self.bucket is None:
             await self._read_stream()
-            if bucket.copied > copied:
-                advanced_at = trio.current_time()
+        else:
+            await self._read_until_sourced(self.bucket)
 
     async def _wait_until_stored(self, time: ClusterTime) -> None:
         """Wait until the stream has every change up to `time`."""
-        last: Position | None = None
-        advanced_at = trio.current_time()
-        for look in count(1):
-            position = await self._patiently(self._position)
-            if await self._patiently(self._has_all, position, time):
+
+        async def poll() -> _Poll:
+            position = await self._with_retries(self._position)
+            return _Poll(await self._with_retries(self._has_all, position, time), position)
+
+        await self._wait_until_current("the stream", poll)
+
+    async def _read_until_sourced(self, bucket: BucketMessages) -> None:
+        """Read a bucket until it has every event that the stream has now."""
+        last_seq = await self._with_retries(bucket.last_event)
+
+        async def poll() -> _Poll:
+            await self._read_stream()
+            return _Poll(bucket.copied >= last_seq, bucket.copied)
+
+        await self._wait_until_current("the key-value bucket", poll)
+
+    async def _wait_until_current(self, name: str, poll: Callable[[], Awaitable[_Poll]]) -> None:
+        """Poll the stream or the bucket until it has caught up, for as long as it makes progress.
+
+        Raises SinkUnavailableError if it makes no progress for `timeout_s`.
+        """
+        last_progress, advanced_at = None, trio.current_time()
+        for attempt in count(1):
+            is_current, progress = await poll()
+            if is_current:
                 return
-            if position != last:
-                last, advanced_at = position, trio.current_time()
-            elif trio.current_time() - advanced_at > self.patience_s:
+            if progress != last_progress:
+                last_progress, advanced_at = progress, trio.current_time()
+            elif trio.current_time() - advanced_at > self.timeout_s:
                 raise SinkUnavailableError(
-                    f"{self.collection}: the stream lacks changes, and didn't advance for "
-                    f"{self.patience_s:g} s",
-                    remedy="`mnc status` says why; then run this command again, and it continues",
+                    f"{self.collection}: {name} lacks changes, and didn't advance for "
+                    f"{self.timeout_s:g} s",
+                    remedy="find the cause with `mnc status`, then run this command again",
                 )
-            self.report("waiting until the stream has the latest changes")
-            await trio.sleep(_PAUSE.longest_s(look))
+            self.report(f"waiting until {name} has the latest changes")
+            await trio.sleep(_BACKOFF.longest_s(attempt))
 
     async def _position(self) -> Position:
-        """Return how far the collection is. Raises PausedError if it stays there."""
+        """Return the collection's current position. Raises PausedError if it is paused."""
         in_stream = (await self.in_stream()).fenced_by_marker
         stored, requests = await self.checkpoints.inspect(self.namespace)
         if requests.must_pause:
@@ -425,11 +447,11 @@ class Verification:
         is_published = change["operationType"] in self.settings.operations
         return is_published and token_of(change) > position.token
 
-    async def _patiently(
+    async def _with_retries(
         self, call: Callable[_P, Awaitable[_T]], *args: _P.args, **kwargs: _P.kwargs
     ) -> _T:
-        """Call a function again while a server is away. Raises its last error."""
-        give_up_at = trio.current_time() + self.patience_s
+        """Call a function, and retry transient errors for up to `timeout_s`."""
+        give_up_at = trio.current_time() + self.timeout_s
         attempts = count(1)
         while True:
             try:
@@ -439,17 +461,18 @@ class Verification:
                 if not is_transient or trio.current_time() >= give_up_at:
                     raise
                 self.report(f"waiting: {error.message}")
-            await trio.sleep(_PAUSE.longest_s(next(attempts)))
+            await trio.sleep(_BACKOFF.longest_s(next(attempts)))
 
 
-_ANY: Final = Snapshot(since=ResumeToken.before(0))
-"""A position for the events that are only made to be compared."""
+_DUMMY_POSITION: Final = Snapshot(since=ResumeToken.before(0))
+"""The position given to events that are encoded only for the comparison."""
 
 
 def judge(stored: Content, content: Content) -> Result | None:
-    """Compare a document of the copy with that of the collection; None means equal.
+    """Compare the stream's version of a document with the collection's. None means equal.
 
-    A document whose content is unknown on a side counts as equal if both have it.
+    If the stream's content is unknown, the document counts as equal as long as both sides have it.
+    If the collection's content is unknown, the result is "unknown".
     """
     if stored == GONE:
         return None if content in {GONE, _FILTERED, _UNREADABLE} else "missing"
@@ -480,10 +503,10 @@ def _id_in_subject(key: str) -> str:
         document_id = decode_document_id(key)
     except ValueError:
         return ""
-    return "" if isinstance(document_id, Digest) else _written(document_id)
+    return "" if isinstance(document_id, Digest) else _as_extended_json(document_id)
 
 
-def _written(document_id: object) -> str:
+def _as_extended_json(document_id: object) -> str:
     return to_extended_json({"": document_id})[len(b'{"":') : -1].decode()
 
 

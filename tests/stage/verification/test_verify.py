@@ -15,7 +15,8 @@ from mnc.model import StreamSeq
 from mnc.nats.position_markers import LastPositions
 from mnc.nats.stream_api import StreamMessage
 from mnc.position.model import Position, StreamPosition
-from mnc.verification.notes import EXPIRED, MessageReader, Notes
+from mnc.verification.message_reader import MessageReader
+from mnc.verification.state import EXPIRED, VerificationState
 from mnc.verification.verify import Verification
 
 _ENVIRON = {"MONGO_URI": "mongodb://127.0.0.1/test", "MONGO_WATCH_COLLECTIONS": "users"}
@@ -89,13 +90,13 @@ class _QuietCluster(FakeSource):
 
 
 @pytest.fixture
-def notes(tmp_path):
-    """Keep the notes of one verification."""
-    with Notes.open(tmp_path / "notes.db", identity="test") as notes:
-        yield notes
+def state(tmp_path):
+    """Keep the state of one verification."""
+    with VerificationState.open(tmp_path / "state.db", identity="test") as state:
+        yield state
 
 
-async def _verify(cluster, notes, *, twins=(), before_read=lambda: None):
+async def _verify(cluster, state, *, twins=(), before_read=lambda: None):
     """Return what differs, by the documents' ids."""
     documents = FakeDocuments(cluster)
     documents.twins, documents.before_read = set(twins), before_read
@@ -114,16 +115,16 @@ async def _verify(cluster, notes, *, twins=(), before_read=lambda: None):
         changes=cluster,
         documents=documents,
         encode=Encoder(stream="cs").encode,
-        notes=notes,
-        patience_s=60.0,
+        state=state,
+        timeout_s=60.0,
         report=lambda _: None,
     )
     await verification.run()
-    return {int(difference.key): difference.result for difference in notes.differences()}
+    return {int(difference.key): difference.result for difference in state.differences()}
 
 
 @virtual_time
-async def test_a_quiet_shard_is_waited_for_once(notes):
+async def test_a_quiet_shard_is_waited_for_once(state):
     """It delays all events by ten seconds, which a look at each document would take again.
 
     Documents that change meanwhile are looked at once more, and are equal then.
@@ -141,23 +142,23 @@ async def test_a_quiet_shard_is_waited_for_once(notes):
     write()
     cluster.while_waiting = write
     began_at = trio.current_time()
-    assert await _verify(cluster, notes) == dict.fromkeys(lost, "missing")
+    assert await _verify(cluster, state) == dict.fromkeys(lost, "missing")
     assert cluster.waits == 1
     assert trio.current_time() - began_at < 2 * _QUIET_S
 
 
 @virtual_time
-async def test_documents_with_the_same_id_cannot_be_compared(notes):
+async def test_documents_with_the_same_id_cannot_be_compared(state):
     """Consumers take them for one, so they can't have both."""
     cluster = _QuietCluster()
     for number in range(3):
         cluster.write("users", document_id=number)
     cluster.publish()
-    assert await _verify(cluster, notes, twins={1}) == {1: "unknown"}
+    assert await _verify(cluster, state, twins={1}) == {1: "unknown"}
 
 
 @virtual_time
-async def test_it_ends_while_the_collection_grows(notes):
+async def test_it_ends_while_the_collection_grows(state):
     """More documents are inserted during each chunk than a chunk has."""
     cluster = _QuietCluster()
     cluster.insert("users", 100)
@@ -169,12 +170,12 @@ async def test_it_ends_while_the_collection_grows(notes):
         for number in range(size, size + 1000):
             cluster.write("users", document_id=number)
 
-    assert await _verify(cluster, notes, before_read=grow) == {7: "missing"}
-    assert notes.progress.documents == 100
+    assert await _verify(cluster, state, before_read=grow) == {7: "missing"}
+    assert state.progress.documents == 100
 
 
 @virtual_time
-async def test_expired_documents_are_counted_and_the_others_compared(notes):
+async def test_expired_documents_are_counted_and_the_others_compared(state):
     """A document that is only waiting for its message doesn't count as expired."""
     cluster = _QuietCluster()
     cluster.insert("users", 10)
@@ -184,12 +185,12 @@ async def test_expired_documents_are_counted_and_the_others_compared(notes):
     cluster.write("users", operation="delete", document_id=8)
     cluster.publish(lost={7, 8})
     cluster.write("users", document_id=10)
-    assert await _verify(cluster, notes) == {7: "changed", 8: "extra"}
-    assert notes.unknown() == {EXPIRED: 5}
+    assert await _verify(cluster, state) == {7: "changed", 8: "extra"}
+    assert state.unknown() == {EXPIRED: 5}
 
 
 @virtual_time
-async def test_events_that_expire_before_they_are_read_make_no_difference(notes):
+async def test_events_that_expire_before_they_are_read_make_no_difference(state):
     """The command was interrupted or is slow, so it has read only a document's older message."""
     cluster = _QuietCluster()
     cluster.insert("users", 3)
@@ -204,5 +205,5 @@ async def test_events_that_expire_before_they_are_read_make_no_difference(notes)
             cluster.publish()
             cluster.messages.horizon = len(cluster.messages.stored) + 1
 
-    found = await _verify(cluster, notes, before_read=change_and_expire)
+    found = await _verify(cluster, state, before_read=change_and_expire)
     assert found == dict.fromkeys(range(3), "unknown")
