@@ -389,18 +389,18 @@ func (r *reader) round(ctx context.Context, s *subscription) (_ []delivery, hasR
 			r.reopenedAt = before.seq
 			return nil, false, errUnavailable // a new consumer looks for the anchor
 		}
-		doubt := ""
+		possibleLoss := ""
 		if s.lacksAnchor && s.info.shouldHaveAnchor(before) {
-			doubt = "the last message that was read is gone, as after a purge or a restore"
+			possibleLoss = "the last message that was read is gone, as after a purge or a restore"
 		} else if !isProven {
-			doubt = s.info.removalAfter(before, s.rounds == 1)
+			possibleLoss = s.info.removalAfter(before, s.rounds == 1)
 		}
 		if isEmpty {
-			hasResult, err = r.quietRound(ctx, s, infoBefore, len(pulled) == 0, doubt)
+			hasResult, err = r.quietRound(ctx, s, infoBefore, len(pulled) == 0, possibleLoss)
 			return nil, hasResult, err
 		}
-		if doubt != "" {
-			return nil, false, r.lost(doubt)
+		if possibleLoss != "" {
+			return nil, false, r.lost(possibleLoss)
 		}
 	}
 	s.lacksAnchor, s.quietInfo = false, nil
@@ -472,7 +472,7 @@ func (r *reader) trace(pulled []*message, s *subscription) (deliveries []deliver
 // quietRound finishes a round without new messages: it moves the position past the messages of
 // other subjects, so that their expiry doesn't look like a loss. It says whether the new position
 // is due to be returned.
-func (r *reader) quietRound(ctx context.Context, s *subscription, infoBefore *streamInfo, isEmpty bool, doubt string) (bool, error) {
+func (r *reader) quietRound(ctx context.Context, s *subscription, infoBefore *streamInfo, isEmpty bool, possibleLoss string) (bool, error) {
 	// One empty pull proves nothing: it may have expired while the server was searching.
 	position, quietInfo := *r.position, s.quietInfo
 	s.quietInfo = nil
@@ -484,8 +484,8 @@ func (r *reader) quietRound(ctx context.Context, s *subscription, infoBefore *st
 	}
 	hasAdvanced := position.seq != r.returnedSeq || infoBefore.Config.MaxAge > 0
 	isDue := hasAdvanced && time.Since(r.returnedAt) >= min(quietInterval, infoBefore.maxAge()/5)
-	if doubt != "" || isDue || s.rounds == 1 {
-		if err := r.checkMarker(ctx, position, doubt); err != nil {
+	if possibleLoss != "" || isDue || s.rounds == 1 {
+		if err := r.checkMarker(ctx, position, possibleLoss); err != nil {
 			return false, err
 		}
 	}
@@ -497,7 +497,7 @@ func (r *reader) quietRound(ctx context.Context, s *subscription, infoBefore *st
 }
 
 // checkMarker compares the collection's last event, which its marker names, with the last one delivered.
-func (r *reader) checkMarker(ctx context.Context, position position, doubt string) error {
+func (r *reader) checkMarker(ctx context.Context, position position, possibleLoss string) error {
 	marker, err := r.marker(ctx)
 	if err != nil {
 		return err
@@ -513,7 +513,7 @@ func (r *reader) checkMarker(ctx context.Context, position position, doubt strin
 	case !marker.hasLink || marker.filter != r.subject:
 	case previous > position.seq:
 		// The event is either new or removed. A new consumer receives it in the first case.
-		if doubt != "" && previous != r.awaitedEvent {
+		if possibleLoss != "" && previous != r.awaitedEvent {
 			r.awaitedEvent = previous
 			return errUnavailable
 		}
@@ -524,8 +524,8 @@ func (r *reader) checkMarker(ctx context.Context, position position, doubt strin
 	default:
 		isExplained = position.isLastDelivered(previous)
 	}
-	if doubt != "" && !isExplained {
-		return r.lost(doubt)
+	if possibleLoss != "" && !isExplained {
+		return r.lost(possibleLoss)
 	}
 	return nil
 }
