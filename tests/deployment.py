@@ -102,7 +102,7 @@ class Deployment:
 
         So many of the events have to be dead letters.
 
-        Each connector has to end well, and their token documents have to be as far as the stream.
+        Each connector has to end well, and their checkpoints have to be as far as the stream.
         """
         report = self.oracle.report(timeout_s=_COMPLETE_S)
         assert report.is_exact, report

@@ -124,7 +124,7 @@ async def test_a_single_instance_and_a_cluster_take_over_from_each_other(collect
 
 
 async def test_a_position_is_given_up_without_batches_too(unbatched):
-    """Without markers, the token document is further on than the last event."""
+    """Without markers, the checkpoint is further on than the last event."""
     collection = _Collection(unbatched)
     owner = await collection.owner(0)
     await owner.publish([collection.event(1)])

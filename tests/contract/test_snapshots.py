@@ -21,7 +21,7 @@ async def _world(harness):
 
 
 async def _goes_on(harness):
-    """Break a snapshot off, lose its token document, and let it go on."""
+    """Break a snapshot off, lose its checkpoint, and let it go on."""
     world = await _world(harness)
     world.documents.read_faults = Script(None, None, SourceUnavailableError("away"))
     with pytest.raises(SourceUnavailableError):
@@ -48,7 +48,7 @@ async def test_a_snapshot_goes_on_behind_its_last_event(unbatched):
 
 
 async def test_a_snapshot_may_end_twice_without_batches(unbatched):
-    """If the token document can't be written, the next lane finds out that nothing is left."""
+    """If the checkpoint can't be written, the next lane finds out that nothing is left."""
     world = await _world(unbatched)
     reached = await world.acquire(snapshot_first=True)
     world.store.write_faults = lambda: _AWAY

@@ -38,7 +38,7 @@ async def test_publishing_goes_on_without_the_marker(queue):
 
 
 async def test_events_that_the_worker_had_are_not_repeated(queue):
-    """After a crash the token document is behind, but JetStream knows the ids."""
+    """After a crash the checkpoint is behind, but JetStream knows the ids."""
     await queue.port.publish(batch_of(queue, *range(1, 8)))
     await queue.purge()
     assert await queue.port.read_position("users") is None

@@ -76,7 +76,7 @@ def test_the_image_says_how_it_runs(engine):
 
 
 def test_only_the_volume_can_be_written_to(engine):
-    """The user of the image has the rights for its state, and for nothing else."""
+    """The user of the image has the privileges for its state, and for nothing else."""
     folders = ["/app", "/app/lib", "/etc", "/tmp", "/var/lib/mnc"]  # noqa: S108 - in the container
     write = 'for folder; do touch "$folder/x" 2>/dev/null && echo "$folder"; done; id -u'
     assert engine.run("sh", "-c", write, "sh", *folders).split() == ["/var/lib/mnc", "10001"]

@@ -1,4 +1,4 @@
-"""The Kubernetes manifests: valid, without rights, and in step with the connector."""
+"""The Kubernetes manifests: valid, without privileges, and in step with the connector."""
 
 import copy
 import json
@@ -71,7 +71,7 @@ def test_kubernetes_makes_the_pods(source, others):
 
 @pytest.mark.parametrize("folder", _OVERLAYS)
 def test_an_instance_runs_as_the_image_wants_it(folder):
-    """It keeps its name and disk, and is restarted if it stands still, but not for a server."""
+    """It keeps its name and disk, and is restarted if it stalls, but not for a server."""
     pod, container = _instance(folder)
     user, group = re.findall(r"^USER (\d+):(\d+)$", dockerfile(), re.MULTILINE)[0]
     assert pod["securityContext"]["runAsUser"] == int(user)

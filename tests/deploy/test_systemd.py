@@ -1,4 +1,4 @@
-"""The service of systemd: a valid unit with few rights, and settings that mnc accepts."""
+"""The service of systemd: a valid unit with few privileges, and settings that mnc accepts."""
 
 import re
 import shutil

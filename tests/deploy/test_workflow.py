@@ -1,4 +1,4 @@
-"""The workflow that tests and releases on GitHub: valid, pinned, and without needless rights."""
+"""The workflow that tests and releases on GitHub: valid, pinned, and with minimal privileges."""
 
 import re
 import shutil

@@ -1,4 +1,4 @@
-"""The collection of token documents in memory, for the real drivers of positions and requests.
+"""The checkpoint collection in memory, for the real drivers of positions and requests.
 
 It takes the place of a `MongoConnection`, and understands what these drivers send. So tests in
 virtual time see what they really store, overwrite and forget.
@@ -46,7 +46,7 @@ class _Command:
 
 
 class FakeCheckpointCollection:
-    """A connection to a MongoDB whose only collection has the token documents."""
+    """A connection to a MongoDB whose only collection has the checkpoints."""
 
     def __init__(self, source, *, latency=one_millisecond, home=DATABASE):
         """Each write is an entry in the oplog of `source`. `home` is the database in MONGO_URI."""
@@ -204,7 +204,7 @@ class FakeCheckpointCollection:
 
 
 class _OtherCollections:
-    """What the drivers ask a client about other collections than that of the token documents."""
+    """What the drivers ask a client about other collections than that of the checkpoints."""
 
     def __init__(self, source):
         self._source = source

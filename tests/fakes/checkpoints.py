@@ -1,4 +1,4 @@
-"""The token documents, in memory.
+"""The checkpoints, in memory.
 
 A write that was sent lands at a time of its own, also when its sender was cancelled meanwhile: the
 thread that writes is abandoned then. Landing happens when anybody next looks, in the order of the

@@ -65,7 +65,7 @@ def test_short_outages_mid_batch_leave_the_stream_exact(deploy, start_own_nats, 
 
 
 def test_broker_restored_from_a_backup_gets_what_it_lost(deploy, start_own_nats, tmp_path):
-    """As after a power failure. No further event is needed, and token documents don't count."""
+    """As after a power failure. No further event is needed, and checkpoints don't count."""
     server = start_own_nats()
     deployment = deploy(nats_server=server)
     connector = deployment.start_ready()

@@ -1,4 +1,4 @@
-"""What a broker's operators change by a reload, while events flow: rights, logins and limits."""
+"""Reloading nats-server's permissions, logins and limits while events flow."""
 
 import random
 from typing import NamedTuple

@@ -1,4 +1,4 @@
-"""Token documents that can't be written cost nothing: the stream knows how far it is."""
+"""Checkpoints that can't be written cost nothing: the stream knows how far it is."""
 
 import time
 

@@ -58,7 +58,7 @@ def test_no_write_is_lost_around_drops_and_renames(deploy, rounds):
 
 
 def test_drops_while_the_connector_is_down_lose_nothing(deploy):
-    """The token documents go with a dropped database: the position markers are enough."""
+    """The checkpoints go with a dropped database: the position markers are enough."""
     deployment = deploy()
     connector = deployment.start_ready()
     events = insert(deployment, 100)

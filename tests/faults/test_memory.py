@@ -61,7 +61,7 @@ def wait_drained(connector, load):
 def test_memory_stays_bounded_while_the_broker_is_slow(
     deploy, start_own_mongod, start_own_nats, load
 ):
-    """Gigabytes drain through a slow link, which stands still in between, in under 200 MB."""
+    """Gigabytes drain through a slow link, which stalls in between, in under 200 MB."""
     mongod, nats_server = start_own_mongod(oplog_size_mb=8192), start_own_nats()
     with threaded(nats_server.port) as link:
         deployment = deploy(

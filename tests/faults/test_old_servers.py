@@ -16,7 +16,7 @@ from tests.soak import SOAK
 
 BATCH_BYTES = 50_000
 RARELY_S = "60"
-"""How rarely token documents are written: they lag, and the stream says where to go on."""
+"""How rarely checkpoints are written: they lag, and the stream says where to go on."""
 
 *_OLDER, _NEWEST = OLD_SERVERS
 _FAULTY = [OLD_SERVERS[0], *(pytest.param(version, marks=SOAK) for version in OLD_SERVERS[1:])]

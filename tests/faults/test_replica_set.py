@@ -91,7 +91,7 @@ def primary_steps_down(scene):
 
 
 def primary_frozen(scene):
-    """Let the primary stand still, and go on in the belief that it is one."""
+    """Let the primary stall, and go on in the belief that it is one."""
     primary = scene.cluster.primary()
     scene.cluster.freeze(primary)
     scene.leave_for(*scene.rng.choice(((0.1, 2), (2, 12))))
@@ -99,10 +99,10 @@ def primary_frozen(scene):
 
 
 def primary_frozen_until_noticed(scene):
-    """Let the primary stand still until the connector, unlike a patient client, gives it up."""
+    """Let the primary stall until the connector, unlike a patient client, gives it up."""
     read = scene.read_member()
     with scene.cluster.connected(read) as patient, ThreadPoolExecutor() as threads:
-        patient.admin.command("ping")  # it is connected before the node stands still
+        patient.admin.command("ping")  # it is connected before the node stalls
         failed = len(scene.connector.log("lane.failed"))
         scene.cluster.freeze(read)
         answered = threads.submit(patient.admin.command, "ping")

@@ -38,7 +38,7 @@ def _wait_stored(deployment, *ids):
 def test_a_collection_goes_on_after_a_restart(cluster, deploy):
     """Its last event is found, although the token of a mongos's reply is ahead of it."""
     deployment = deploy(mongod=cluster)
-    other = f"{deployment.database}_crm"  # without token documents, whose events would follow
+    other = f"{deployment.database}_crm"  # without checkpoints, whose events would follow
     deployment.settings["MONGO_WATCH_COLLECTIONS"] = f"{other}.users"
     users = deployment.client[other]["users"]
     connector = deployment.start_ready()

@@ -18,7 +18,7 @@ _FIRST_RELEASE = "2947e3a"
 """The first commit whose formats every later version reads."""
 
 _WITHOUT_QUIET_TIMES = "522cdc0"
-"""The last commit in which a token document doesn't say since when there are no changes.
+"""The last commit in which a checkpoint doesn't say since when there are no changes.
 
 Beside a later one, it leaves checkpoints with fields of both, which still have to be read.
 """

@@ -165,7 +165,7 @@ def break_one_link(scene, rng):
     link.inject(Heal())
 
 
-# --- rights: members can't talk while JetStream works -----------------------------------------
+# --- permissions: members can't talk while JetStream works -----------------------------------
 
 
 def deny_one(scene, rng):

@@ -2,7 +2,7 @@
 
 `_intercept_writes` starts the server. Before each of its writes and syncs, the kernel then asks a
 thread here, which answers one call at a time, after a delay. This needs Linux 5.5 or newer on
-x86-64 or ARM, but no special rights.
+x86-64 or ARM, but no special privileges.
 """
 
 import errno

@@ -7,7 +7,7 @@ from tests.injection.faults import Freeze, Kill, Start, Thaw
 
 
 def freeze(process):
-    """Stop a process, and return when its threads, too, stand still."""
+    """Freeze a process, and return once all its threads have stopped."""
     os.kill(process.pid, signal.SIGSTOP)
     os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOWAIT)
 

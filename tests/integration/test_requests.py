@@ -11,7 +11,7 @@ from tests.servers import failing
 from tests.waiting import wait_until
 
 _REQUESTED = [{name: {"$exists": True}} for name in ("paused", "snapshotRequestedAt", "rewindTo")]
-"""What the token document of a collection has after a request."""
+"""What the checkpoint of a collection has after a request."""
 
 
 def _stored(deployment):

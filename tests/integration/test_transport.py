@@ -48,7 +48,7 @@ async def _wait_foreign(instance, *, hears=None):
 
 
 async def test_killed_process_is_reported_by_the_broker_and_a_frozen_one_is_not(nats_server, join):
-    """Only time tells that a process stands still. Of a dead one, its senders hear at once."""
+    """Only time tells that a process stalls. Of a dead one, its senders hear at once."""
     with start_child(nats_server.url, join.cluster, _B) as child:
         a = await join(_A)
         await trio.sleep(_PAST_SETTLING_S)

@@ -75,7 +75,7 @@ async def test_an_unavailable_mongodb_is_no_lost_position():
 
 @virtual_time
 async def test_the_token_wins_over_an_older_event_in_the_stream():
-    """The token document names the stream's fence."""
+    """The checkpoint names the stream's fence."""
     source, stream, store = FakeSource(), FakeStream(), FakeCheckpointStore()
     event, newest = source.write("users"), source.write("movies")
     await mark(stream, event)

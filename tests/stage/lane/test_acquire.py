@@ -62,7 +62,7 @@ async def test_a_new_stream_begins_where_the_collection_stood_in_another():
 
 @virtual_time
 async def test_a_marker_from_before_a_drop_still_counts_after_a_restart():
-    """Discovery has made a new token document, whose later beginning would skip a change."""
+    """Discovery has made a new checkpoint, whose later beginning would skip a change."""
     world = await make_world()
     begun = await world.acquire()
     world.store.drop()
@@ -142,7 +142,7 @@ async def test_a_lane_resumes_at_the_document_when_the_stream_is_new():
 
 @virtual_time
 async def test_a_lost_document_leaves_the_first_position_in_the_stream():
-    """Whoever drops the database takes the token documents along, and nothing is skipped."""
+    """Whoever drops the database takes the checkpoints along, and nothing is skipped."""
     world = await make_world()
     first = await world.acquire()
     world.store.drop()

@@ -1,7 +1,7 @@
 """The whole pipeline in virtual time: whatever fails when, the stream becomes and stays exact.
 
 Every run is decided by its seed: writes to the database, faults of the database, of the stream and
-of the token documents, batches that land long after they were given up, outages, crashes, graceful
+of the checkpoints, batches that land long after they were given up, outages, crashes, graceful
 stops, and a second connector that believes that it owns the same collections. A run that fails
 prints its seed and what happened when.
 """

@@ -180,7 +180,7 @@ async def test_another_database_in_mongo_uri_skips_no_changes():
 
 @virtual_time
 async def test_a_pause_outlives_another_database_in_mongo_uri():
-    """Its token document was in the one before."""
+    """Its checkpoint was in the one before."""
     world = await make_world(home=NAMESPACE.database)
     first = await world.acquire()
     world.store.ask(NAMESPACE.collection, pause="pause")

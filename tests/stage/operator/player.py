@@ -56,13 +56,13 @@ class _Player:
         self._back_at = dict.fromkeys(("mongodb", "nats"), 0.0)
         """When each server can be reached again."""
         self._has_decided = False
-        """Whether MONGO_ON_HISTORY_LOST is set, because without token documents a person has to."""
+        """Whether MONGO_ON_HISTORY_LOST is set, because without checkpoints a person has to."""
         self._must_decide = False
         """Whether a person has to in the end, because nothing else gives up lost changes."""
         self._has_expired = False
         """Whether the oplog may have lost what a collection needs."""
         self._homes = set()
-        """The databases that MONGO_URI has named. Each knows only its own token documents."""
+        """The databases that MONGO_URI has named. Each knows only its own checkpoints."""
         self._saved = {}
         """The last backup of the streams."""
         self._beside = None
@@ -204,7 +204,7 @@ class _Player:
                 if not step.has_markers:
                     self.promises.lose_markers(self._stream_of)
             case do.Purge() if self.promises.is_shared:
-                return  # the other one's token documents would say where this one continues
+                return  # the other one's checkpoints would say where this one continues
             case do.Purge():
                 self.promises.purge()
                 # Until then, JetStream takes purged events that come again for duplicates.
@@ -291,7 +291,7 @@ class _Player:
         return Connector(self._servers, start, epoch=epoch, has_decided=self._has_decided)
 
     def _forget_beginnings(self):
-        """Let collections begin that nobody can know; return those with a token document."""
+        """Let collections begin that nobody can know; return those with a checkpoint."""
         begun = self._tokens.collections(self._stream_of)
         for name in {*WATCHED} - begun:
             stream = self._servers.streams[self._stream_of(name)]

@@ -68,9 +68,9 @@ class Promises:
         """When each collection was forgotten that hasn't begun anew."""
         self._suspected = set()
         self.is_shared = False
-        """Whether another connector writes the same token documents, of which the log warns."""
+        """Whether another connector writes the same checkpoints, of which the log warns."""
         self._is_dropped = False
-        """Whether the token documents were, so that only the streams knew of pauses then."""
+        """Whether the checkpoints were, so that only the streams knew of pauses then."""
 
     # --- what others do --------------------------------------------------------------------------
 
@@ -114,7 +114,7 @@ class Promises:
                 self.purge()
 
     def drop(self):
-        """Hear that the token documents are dropped with their database, or left behind in it."""
+        """Hear that the checkpoints are dropped with their database, or left behind in it."""
         self.suspect_data_loss()
         self._is_dropped = True
         if self.has_harm:
@@ -308,7 +308,7 @@ class Promises:
     def _check_moves(self, name, skipped):
         """Check that without snapshots, no change is missing between two streams.
 
-        Only the token documents say where a collection was in another one.
+        Only the checkpoints say where a collection was in another one.
         """
         if self._takes_snapshots or self.has_harm or self._is_dropped or self.is_shared:
             return

@@ -66,7 +66,7 @@ class Drop:
 
 @dataclass(frozen=True)
 class DropDatabase:
-    """Drop the database, and with it the token documents."""
+    """Drop the database, and with it the checkpoints."""
 
 
 @dataclass(frozen=True)
@@ -200,7 +200,7 @@ class Start:
     snapshots: bool = True
     """Whether MONGO_SNAPSHOT is `when_needed`."""
     home: str = HOMES[0]
-    """The database in MONGO_URI, which has the token documents."""
+    """The database in MONGO_URI, which has the checkpoints."""
 
 
 @dataclass(frozen=True)

@@ -50,7 +50,7 @@ class _Observer:
 
 @dataclass(kw_only=True)
 class _World:
-    """A database, its token documents, and instances that discover, one after the other."""
+    """A database, its checkpoints, and instances that discover, one after the other."""
 
     entries: Sequence[str] = ("orders_*", "users", "!orders_old")
     oplog: FakeSource = field(default_factory=FakeSource)

@@ -86,7 +86,7 @@ async def test_added_collections_are_waited_for():
 
 @virtual_time
 async def test_a_published_collection_keeps_its_position():
-    """Dropping a database removes its token document, and the stream still has the position."""
+    """Dropping a database removes its checkpoint, and the stream still has the position."""
     instance = _Instance(watched=AsyncValue(_select("users")))
     world = instance.world
     async with Process(world, "users"):

@@ -74,7 +74,7 @@ def _has_users(batch):
     ],
     ids=[
         "find the marker",
-        "find the token document",
+        "find the checkpoint",
         "answer requests",
         "open",
         "read",

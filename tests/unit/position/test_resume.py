@@ -60,7 +60,7 @@ def test_an_event_that_consumers_have_left_over_may_not_be_the_last():
 
 
 def test_a_snapshot_in_progress_goes_on():
-    """A second connector with the same token documents may have completed its own."""
+    """A second connector with the same checkpoints may have completed its own."""
     begun = checkpoint(3, stream_seq=9)
     begun = replace(begun, position=begun.position.begin(Snapshot(token(3))))
     assert resume_from(marked(begun), saved(idle(3, 5))) == begun

@@ -119,7 +119,7 @@ def by_name(spans):
 
 
 def test_publish_belongs_to_its_batch(lane, spans):
-    """The write of a token document belongs to none, because it covers many batches."""
+    """The write of a checkpoint belongs to none, because it covers many batches."""
     published = events(1, 3)
     with lane.batch(published), lane.publish(published):
         pass
