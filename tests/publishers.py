@@ -2,7 +2,6 @@
 
 import random
 
-import trio
 from tests.fakes.faults import Script
 from tests.fakes.observer import RecordingObserver
 from tests.fakes.payloads import STOPPING
@@ -19,7 +18,6 @@ def publisher_of(stream, *, reached=None, epoch=0, **others):
     usual = {
         "remedies": STOPPING,
         "collection": "users",
-        "in_flight": trio.CapacityLimiter(1),
         "lifecycle": observer.lifecycle,
         "observer": observer,
         "rng": random.Random(1),

@@ -142,4 +142,4 @@ async def test_a_forgotten_marker_is_noticed_after_it_was_replaced(jetstream):
     await port._api.ask("STREAM.PURGE")
     assert await port.read_position("users") is None
     await port.publish(batch_of(jetstream, 2))
-    assert [await port._positions.has_forgotten() for _ in range(2)] == [True, False]
+    assert [await port._positions.has_lost_markers() for _ in range(2)] == [True, False]

@@ -20,7 +20,8 @@ from mnc.errors import (
 from mnc.nats.publishing_mode import PublishingMode
 from mnc.nats.stream_api import StreamApi
 from mnc.nats.stream_config import BATCH_FLAGS
-from mnc.nats.writers import SequentialWriter, UnmarkedPositions
+from mnc.nats.writers.positions import UnmarkedPositions
+from mnc.nats.writers.unmarked import SequentialWriter
 
 _TYPE_BITS = b"\x82\xc0\x1e"
 

@@ -19,7 +19,7 @@ from trio_util import AsyncBool
 from mnc import errors
 from mnc.encode.subject import marker_subject
 from mnc.model import EncodedEvent, StreamSeq
-from mnc.nats.writers import MAX_BATCH_BYTES, Batch
+from mnc.nats.writers import MAX_BATCH_BYTES, MAX_BATCH_EVENTS, Batch
 from mnc.position.fence import fenced_by_marker
 from mnc.position.format import read_backfill, read_marker, write_backfill, write_marker
 from mnc.position.model import Position, StreamPosition
@@ -99,8 +99,9 @@ class FakeStream:
         """Says which events JetStream refuses."""
         self.refusal = errors.EventRefusedError("too many headers", code=10097)
         """What it says of them."""
-        self.max_batch_events = None
+        self.allowed_batch_events = None
         """How many events an operator allows in a batch."""
+        self.max_batch_events = MAX_BATCH_EVENTS
         self.max_batch_bytes = MAX_BATCH_BYTES
         self.max_messages = None
         self.batches = []
@@ -341,7 +342,7 @@ class FakeStream:
             raise errors.SinkUnavailableError("JetStream does not answer: no such stream")
         if any(map(self.refused, batch.events)):
             raise self.refusal
-        if self.max_batch_events is not None and len(batch.events) > self.max_batch_events:
+        if self.allowed_batch_events is not None and len(batch.events) > self.allowed_batch_events:
             raise errors.BatchRefusedError("the batch is too large", code=10199)
         for event in batch.events:
             if at - self._stored_at.get(event.message_id, float("-inf")) < self._duplicate_window_s:

@@ -18,7 +18,7 @@ from mnc.json_text import from_json, to_json
 from mnc.model import EncodedEvent
 from mnc.nats.stream_api import StreamMessage
 from mnc.nats.wire_format import event_headers
-from mnc.nats.writers import MarkedPositions
+from mnc.nats.writers.positions import MarkedPositions
 
 
 class StreamView:
@@ -75,7 +75,7 @@ class StreamView:
         """See `JetStream.watch`."""
         while True:
             await trio.sleep(10)
-            if await self._positions.has_forgotten():
+            if await self._positions.has_lost_markers():
                 self._forgot_at = trio.current_time()
 
 

@@ -13,7 +13,7 @@ TIMEOUT_S = 240
 # Each is a program that removes the mechanism, the test that has to fail, and what it has to say.
 NO_FENCE = (
     """
-from mnc.nats.writers import MarkedWriter
+from mnc.nats.writers.marked import MarkedWriter
 MarkedWriter._fence = lambda self, batch: {}
 """,
     "test_two_connectors.py::test_stale_writers_cannot_append",

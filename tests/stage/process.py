@@ -186,7 +186,6 @@ def build_on(
             stream=_STREAM, snapshot_first=snapshot_first, lost_history=lost_history
         ),
         budget=ByteBudget(budget_bytes),
-        max_inflight_batches=4,
         checkpoint_interval_s=1.0,
         documents_per_s=0,
         rng=rng,

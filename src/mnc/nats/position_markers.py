@@ -52,8 +52,8 @@ _MESSAGE_ID: Final = "Nats-Msg-Id"
 _TOKEN: Final = re.compile("82[0-9A-F]{16,}")
 """A resume token begins with a cluster time, whose type is 0x82."""
 
-_AFTER_EVENTS: Final = ("Nats-Batch-Commit", "Nats-Expected-Last-Msg-Id")
-"""The headers of a marker that ends an atomic batch or a chain, whose events it covers."""
+_AFTER_EVENTS: Final = ("Nats-Batch-Id", "Nats-Expected-Last-Msg-Id")
+"""The headers of a marker that follows events in an atomic batch or a chain, and covers them."""
 
 
 class Coverage(NamedTuple):

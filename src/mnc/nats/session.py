@@ -256,12 +256,17 @@ class NatsSession:
         accepts: Callable[[Msg], bool] | None = None,
         explain: Callable[[], Awaitable[SinkError | None]] | None = None,
         is_local: bool = False,
+        ends_if_denied: bool = False,
     ) -> Msg:
         """Send a request and return the first answer that `accepts` allows.
 
         The encoded messages `preceded_by` are sent directly before it. If the answer is late,
         `explain` is called, and may return an error to raise instead of waiting longer. `is_local`
         is for the API of the JetStream that the connection has without a domain or a prefix.
+
+        With `ends_if_denied`, the request fails as soon as the server denies its subject, instead
+        of at its timeout. This works for short subjects, such as those of markers, and is only
+        right if no other request to the subject is in flight.
 
         Raises OutcomeUnknownError if no answer came in time or the connection broke;
         SinkRefusedError if the user lacks a permission; SinkUnavailableError if there is no
@@ -286,6 +291,7 @@ class NatsSession:
                 accepts=accepts,
                 explain=explain,
                 is_delayed=self.delay_check(),
+                deniable=sent_to if ends_if_denied else None,
             )
         except trio.TooSlowError:
             raise self._too_slow(subject) from None
@@ -467,6 +473,7 @@ class NatsSession:
                 self._log.warning("nats.permission_denied", subject=denied)
             if self._violations.includes_answers:
                 self._pending.fail()
+            self._pending.fail_denied(denied)
             return
         if client.is_connecting or (not client.is_connected and self._has_new_servers()):
             deadline = trio.current_time() + _REFUSED_S

@@ -183,6 +183,7 @@ class StreamApi:
         headers: Mapping[str, str] | None = None,
         *,
         preceded_by: Sequence[bytes] = (),
+        ends_if_denied: bool = False,
     ) -> dict[str, Any]:
         """Publish a message and return JetStream's acknowledgement.
 
@@ -190,6 +191,8 @@ class StreamApi:
         OutcomeUnknownError if there is no answer, and StreamFullError if answers keep missing
         because the server can't write to its disk. An error has a `code` only if JetStream
         answered.
+
+        `ends_if_denied` is as for `NatsSession.request`.
         """
         answer = await self.session.request(
             subject,
@@ -197,6 +200,7 @@ class StreamApi:
             timeout_s=self._timeout_s,
             headers=headers,
             preceded_by=preceded_by,
+            ends_if_denied=ends_if_denied,
             explain=partial(self._why_unanswered, subject, trio.current_time()),
         )
         reply = self._checked(answer)

@@ -93,6 +93,7 @@ class Subscriptions:
 @dataclass(slots=True, eq=False)
 class _Request:
     accepts: Callable[[Msg], bool] | None = None
+    deniable: str | None = None
     done: trio.Event = field(default_factory=trio.Event)
     answer: Msg | None = None
 
@@ -121,13 +122,16 @@ class PendingRequests:
         accepts: Callable[[Msg], bool] | None = None,
         explain: Callable[[], Awaitable[SinkError | None]] | None = None,
         is_delayed: IsDelayed | None = None,
+        deniable: str | None = None,
     ) -> Msg | None:
         """Return the first answer at `inbox` that `accepts` allows, or None after `fail`.
 
         Raises trio.TooSlowError if there is none after `timeout_s`, unless it `is_delayed`. Before
         that, if the answer is late, raises the error that `explain` returns.
+
+        With a subject as `deniable`, also returns None after `fail_denied` for that subject.
         """
-        request = self._requests[inbox] = _Request(accepts)
+        request = self._requests[inbox] = _Request(accepts, deniable)
         # Each scope and each wait takes a hundredth of the CPU for an event.
         first_s = timeout_s if explain is None else 0.4 * timeout_s  # then the answer is late
         try:
@@ -184,3 +188,9 @@ class PendingRequests:
         """End all requests without an answer."""
         for request in self._requests.values():
             request.done.set()
+
+    def fail_denied(self, subject: str) -> None:
+        """End the requests that wait with this `deniable` subject, without an answer."""
+        for request in self._requests.values():
+            if request.deniable == subject:
+                request.done.set()

@@ -4,23 +4,30 @@ Encoded messages are the same as nats-py's, which takes several times as long be
 every header of every message.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from mnc.encode.headers import decode_headers, encode_headers
 from mnc.model import EncodedEvent
 
-_MAX_GROUP_PIECES = 3 * 512
+MAX_SLICE_PIECES: Final = 3 * 512
 """It takes half a millisecond to encode 512 messages, and ten times as long on a busy machine."""
 
-_MAX_GROUP_BYTES = 512 * 1024
-"""While a group is sent, it may be in memory twice."""
+MAX_SLICE_BYTES: Final = 512 * 1024
+"""While a slice is sent, it may be in memory twice."""
 
 
 def event_headers(event: EncodedEvent, extra: Mapping[str, str]) -> dict[str, str]:
     """Return the `extra` headers of an event's message, and the event's own."""
     return {**extra, "Nats-Msg-Id": event.message_id, **decode_headers(event.headers)}
+
+
+def chain_headers(fence: str, common: str, events: Sequence[EncodedEvent]) -> Iterator[str]:
+    """Yield the headers of each message of a chain: the fence, or the predecessor's id."""
+    yield f"{common}{fence}"
+    for event in events:
+        yield f"{common}Nats-Expected-Last-Msg-Id: {event.message_id}\r\n"
 
 
 def read_headers(block: bytes) -> dict[str, str]:
@@ -34,25 +41,25 @@ def read_headers(block: bytes) -> dict[str, str]:
 
 
 def encode_events(
-    events: Iterable[EncodedEvent], extras: Iterable[str], *, max_bytes: int = _MAX_GROUP_BYTES
+    events: Iterable[EncodedEvent], extras: Iterable[str], *, max_bytes: int = MAX_SLICE_BYTES
 ) -> Iterator[list[bytes]]:
-    """Yield the messages of events, in groups so small that other tasks can run in between.
+    """Yield the messages of events, in slices so small that other tasks can run in between.
 
-    A group is a list of pieces, so that payloads can be sent without a copy. `extras` are further
+    A slice is a list of pieces, so that payloads can be sent without a copy. `extras` are further
     headers for each event, as `encode_headers` returns.
     """
     pieces: list[bytes] = []
-    group_bytes = 0
+    slice_bytes = 0
     for event, extra in zip(events, extras, strict=False):
         headers = f"NATS/1.0\r\n{extra}Nats-Msg-Id: {event.message_id}\r\n{event.headers}\r\n"
         payload = event.payload
         # Only a stream's name can be non-ASCII. `isascii` reads a flag, whereas `encode` copies.
         headers_bytes = len(headers) if headers.isascii() else len(headers.encode())
         size = headers_bytes + len(payload)
-        group_bytes += size
-        if pieces and (group_bytes > max_bytes or len(pieces) >= _MAX_GROUP_PIECES):
+        slice_bytes += size
+        if pieces and (slice_bytes > max_bytes or len(pieces) >= MAX_SLICE_PIECES):
             yield pieces
-            pieces, group_bytes = [], size
+            pieces, slice_bytes = [], size
         command = f"HPUB {event.subject} {headers_bytes} {size}\r\n{headers}"
         pieces += command.encode(), payload, b"\r\n"
     if pieces:

@@ -84,7 +84,6 @@ class LaneWorld:
             store=self.store,
             settings=FakeLaneSettings(stream=self._name, options=CaptureOptions(pipeline=pipeline)),
             budget=self.budget,
-            max_inflight_batches=1,
             checkpoint_interval_s=INTERVAL_S,
             documents_per_s=documents_per_s,
             rng=random.Random(1),

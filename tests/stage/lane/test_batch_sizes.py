@@ -37,7 +37,7 @@ async def test_a_batch_is_no_larger_than_the_stream_takes_well():
 async def test_batches_fit_into_what_an_operator_allows():
     """Batches that are refused for their length shrink at once, and hardly any is sent in vain."""
     stream, observer = await stream_with(), RecordingObserver()
-    stream.max_batch_events = 100
+    stream.allowed_batch_events = 100
     publisher = publisher_of(stream, observer=observer)
     for last in range(999, 20_000, 999):
         await publisher.publish(events(last - 998, last))
@@ -55,3 +55,12 @@ async def test_an_event_whose_batch_is_refused_alone_is_tried_again():
     await publisher_of(stream, observer=observer).publish(events(1, 1))
     assert stream.events == events(1, 1)
     assert [type(error) for error in observer.retries] == [BatchRefusedError] * 3
+
+
+@virtual_time
+async def test_a_batch_has_as_many_events_as_the_stream_wants():
+    """For a distant server, that is more than fit into an atomic batch."""
+    stream = await stream_with()
+    stream.max_batch_events = 2000
+    await publisher_of(stream).publish(events(1, 2500))
+    assert [len(batch.events) for batch in stream.batches] == [2000, 500]

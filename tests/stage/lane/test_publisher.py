@@ -11,7 +11,6 @@ from tests.fakes.values import checkpoint, event, events
 from tests.fakes.virtual_time import virtual_time
 from tests.publishers import publisher_of, stream_with
 from tests.soak import seeds
-from trio.testing import wait_all_tasks_blocked
 
 from mnc.errors import (
     DuplicateInBatchError,
@@ -230,54 +229,17 @@ async def test_attempts_are_counted_from_the_last_success():
     assert stream.events == events(1, 80)
 
 
-@virtual_time
-async def test_batches_in_flight_are_limited():
-    """Of many publishers no more than the limiter allows have a batch in flight."""
-    stream = await stream_with()
-    limiter = trio.CapacityLimiter(2)
-    async with trio.open_nursery() as nursery:
-        for number in range(1, 11):
-            publisher = publisher_of(stream, collection=f"{number}", in_flight=limiter)
-            nursery.start_soon(publisher.publish, [event(number)])
-        while len(stream.events) < 10:
-            await wait_all_tasks_blocked()
-            assert limiter.borrowed_tokens <= 2
-            await trio.sleep(0.0001)
-    assert len(stream.events) == 10
-    assert limiter.borrowed_tokens == 0
-
-
-@virtual_time
-async def test_nobody_holds_a_place_while_disconnected_or_backing_off():
-    """A publisher that waits leaves its place in flight to others."""
-    stream = await stream_with()
-    limiter = trio.CapacityLimiter(1)
-    stream.disconnect()
-    with trio.move_on_after(10):
-        await publisher_of(stream, in_flight=limiter).publish(events(1, 3))
-    assert limiter.borrowed_tokens == 0
-    stream.connect()
-    stream.publish_faults = Script(*[SinkUnavailableError("busy")] * 8)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(publisher_of(stream, in_flight=limiter).publish, events(1, 3))
-        await trio.sleep(0.02)
-        assert limiter.borrowed_tokens == 0
-        stream.publish_faults = Script()
-
-
 @pytest.mark.parametrize("at_s", [0.0006, 1.02])
 @virtual_time
 async def test_a_cancelled_publish_is_found_out_by_a_new_publisher(at_s):
     """Cancelled at any step, a publisher leaves a stream that its successor completes exactly."""
     stream = await stream_with(NEVER_STORED, duplicate_window_s=0)
-    limiter = trio.CapacityLimiter(1)
     with trio.move_on_after(at_s):
-        await publisher_of(stream, in_flight=limiter).publish(events(1, 3))
-    assert limiter.borrowed_tokens == 0
+        await publisher_of(stream).publish(events(1, 3))
     marker = await stream.read_position("users")
     reached = marker.progress if marker else _ZERO
     rest = [it for it in events(1, 5) if it.token > reached.position.token]
-    await publisher_of(stream, reached=reached, in_flight=limiter).publish(rest)
+    await publisher_of(stream, reached=reached).publish(rest)
     assert stream.events == events(1, 5)
 
 

@@ -36,7 +36,11 @@ from mnc.nats.wire_format import (
     encode_request,
     event_headers,
 )
-from mnc.nats.writers import Batch, MarkedPositions, MarkedWriter, UnmarkedPositions, UnmarkedWriter
+from mnc.nats.writers import Batch
+from mnc.nats.writers.marked import MarkedWriter
+from mnc.nats.writers.positions import MarkedPositions, UnmarkedPositions
+from mnc.nats.writers.sizing import BatchSizer
+from mnc.nats.writers.unmarked import UnmarkedWriter
 from mnc.position.model import Marker
 
 MAX_PAYLOAD_BYTES = 1000
@@ -168,11 +172,12 @@ _BATCH = Batch(
 
 
 def _writer(api):
-    return MarkedWriter(api, MarkedPositions(api, StreamSubjects("cs")), chains=True)
+    sizer = BatchSizer(max_inflight_bytes=2**25)
+    return MarkedWriter(api, MarkedPositions(api, StreamSubjects("cs")), sizer, chains=True)
 
 
 async def _send_atomic(api):
-    await _writer(api)._send_batch(_BATCH)
+    await _writer(api).publish_atomic([_BATCH])
 
 
 async def _send_chain(api, *, count):
@@ -207,7 +212,7 @@ async def test_chains_are_long_only_while_the_link_is_quick(autojump_clock):
         return {"seq": 1, "count": 2}  # a batch over the limit is atomic, and doesn't raise it
 
     writer = _writer(SimpleNamespace(stream="cs", store=store, session=SimpleNamespace(send=store)))
-    for size, takes_s, limit_mb in [(2**21, 0, 1), (10**6, 0.01, 4), (9, 1, 4), (10**6, 0.1, 1)]:
+    for size, takes_s, limit_mb in [(2**21, 0, 1), (10**6, 0.01, 4), (10**5, 1, 4), (10**6, 1, 1)]:
         await writer.publish(replace(_BATCH, events=[EVENTS[0]._replace(payload=bytes(size))]))
         assert writer.max_batch_bytes == limit_mb * 2**20, takes_s
 

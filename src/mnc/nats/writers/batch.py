@@ -1,0 +1,53 @@
+"""What a lane asks the stream to store, and JetStream's limits on it. Pure."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from operator import attrgetter
+from typing import Final
+
+from mnc.model import EncodedEvent, StreamSeq
+from mnc.position.model import Marker
+
+MAX_BATCH_MESSAGES: Final = 1000
+"""The most messages in an atomic batch, unless the server's operator has set another limit."""
+
+MAX_BATCH_EVENTS: Final = MAX_BATCH_MESSAGES - 1
+"""The last message of an atomic batch is a marker."""
+
+MAX_BATCH_BYTES: Final = 4 * 1024 * 1024
+"""The size limit for a nearby server, which keeps a batch in memory until it is committed."""
+
+UNREACHABLE_SEQ: Final = StreamSeq(2**62)
+"""A sequence number that no message will ever have."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Batch:
+    """One collection's events in order, followed by its new marker; or only a marker.
+
+    `expected_seq` is the fence: the stream rejects the batch unless the collection's marker has
+    this sequence number. 0 means that there is no marker.
+    """
+
+    events: Sequence[EncodedEvent] = ()
+    collection: str
+    marker: Marker
+    expected_seq: StreamSeq
+    headers: Mapping[str, str] = field(default_factory=dict)
+    """Additional headers for the message of each event, such as the context of a trace."""
+    allows_chain: bool = True
+    """False if a broken chain could leave an event after the marker that is unsafe to look up."""
+    is_first: bool = False
+    """Whether the collection has never had a message in the stream, not even a removed one."""
+    supersedes_events: bool = False
+    """Whether the marker takes precedence even over a stored event with a later position."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the payloads, without headers and the marker."""
+        return sum(map(len, map(attrgetter("payload"), self.events)))
+
+    @property
+    def messages(self) -> int:
+        """The number of messages, including the marker."""
+        return len(self.events) + 1
