@@ -129,14 +129,28 @@ _SHOWN = "(?:debug|info|warning|error|, )+"
 
 def _logged(path):
     """Yield the events that a module logs, and a level of each."""
-    for node in ast.walk(ast.parse(path.read_text())):
+    nodes = [*ast.walk(ast.parse(path.read_text()))]
+    assignments = sorted(
+        (node for node in nodes if isinstance(node, ast.Assign)), key=lambda node: node.lineno
+    )
+    for node in nodes:
         if not isinstance(node, ast.Call) or not node.args:
             continue
         name = node.args[0]
         if not isinstance(name, ast.Constant) or not _NAME.fullmatch(str(name.value)):
             continue
-        for level in _levels(node.func):
+        for level in _levels(_resolved(node.func, assignments)):
             yield str(name.value), level
+
+
+def _resolved(function, assignments):
+    """Replace a variable, as in `log = logger.info if ... else ...`, with its latest value."""
+    if isinstance(function, ast.Name):
+        for assignment in reversed(assignments):
+            is_target = ast.unparse(assignment.targets[0]) == function.id
+            if is_target and assignment.lineno < function.lineno:
+                return assignment.value
+    return function
 
 
 def _levels(function):
