@@ -100,7 +100,7 @@ class Metrics:
         )
         self.ack_seconds = _histogram(
             "mnc_ack_seconds",
-            "Time from sending a batch to its acknowledgement.",
+            "Time from submitting a batch to its acknowledgement, including the wait for its turn.",
             bounds=_LATENCY_BUCKETS_S,
         )
         self.lag_seconds = _histogram(
