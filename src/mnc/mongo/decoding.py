@@ -87,6 +87,7 @@ class Events:
         Raises BSONError if their lengths don't add up.
         """
         self._raw = raw
+        self.span = span
         self._count = 0
         self._sample = _Sample()
         self._runs = deque[Span]()
@@ -114,14 +115,26 @@ class Events:
         array = b"".join([b"\x03%d\x00%b" % each for each in enumerate(raws)])
         return cls(array, Span(0, len(array)))
 
+    @property
+    def raw(self) -> bytes:
+        """The BSON that contains the events at `span`, until they are iterated over."""
+        return self._raw
+
+    def spans(self) -> Iterator[tuple[int, int]]:
+        """Yield the offsets in `raw` at which each event begins and ends."""
+        raw, (end, last) = self._raw, self.span
+        while end < last:
+            begin = raw.index(0, end) + 1  # after the element's type and name
+            end = begin + _INT32.unpack_from(raw, begin)[0]
+            yield begin, end
+
     def contain(self, some: bytes) -> bool:
         """Return whether the reply contains these bytes anywhere, before it is iterated over."""
         return some in self._raw
 
     def raws(self) -> Sequence[bytes]:
         """Return the BSON of each event, before they are iterated over."""
-        raw = self._raw
-        return [raw[value:end] for run in self._runs for _, value, end in elements(raw, run)]
+        return [self._raw[begin:end] for begin, end in self.spans()]
 
     def __len__(self) -> int:
         """Return how many events the reply had."""
