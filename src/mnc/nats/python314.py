@@ -1,6 +1,6 @@
 """Import trio-asyncio, with the patches that it needs on Python 3.14.
 
-Older versions of Python get it unchanged. Always import trio-asyncio from here, and remove this
+Up to Python 3.13 it is left unchanged. Always import trio-asyncio from here, and remove this
 module once trio-asyncio has a release for Python 3.14.
 """
 
