@@ -45,7 +45,8 @@ def test_the_site_loads_nothing_from_elsewhere(site):
 def test_the_search_finds_a_setting(url, open_tab):
     """It runs in the browser."""
     tab = open_tab(f"{url}/search.html?q=MONGO_PIPELINE")
-    tab.sees("Filter on the server", within="#search-results")
+    for page in ("Settings", "Events"):
+        tab.sees(page, within="#search-results")
 
 
 def test_the_menu_has_every_page(url, open_tab):
