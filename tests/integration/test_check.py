@@ -155,7 +155,7 @@ def test_missing_servers_are_a_problem_each():
     checked = run_check(_NOWHERE, "--json", "--timeout", "5")
     assert checked.code == 1
     assert "connection refused; start it" in checked.text("MongoDB", "reachable")
-    assert "connection refused; start it" in checked.text("NATS", "reachable")
+    assert "connection refused; start the server" in checked.text("NATS", "reachable")
 
 
 def test_both_servers_are_asked_at_the_same_time(settings, mongod, nats_server):

@@ -130,7 +130,7 @@ def test_a_stream_is_judged_by_its_settings(settings):
     assert ask_jetstream(url, f"STREAM.INFO.{stream}")["config"] == made["config"]
     for check, level, said in (
         ("stream", "warning", f"wasn't created by mnc, which needs {stream}_position.*"),
-        ("limits", "warning", "it has no consumers"),
+        ("limits", "warning", "the stream has no consumers"),
         ("storage", "warning", "memory"),
         ("message size", "ok", "in the object store"),
     ):

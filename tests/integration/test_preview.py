@@ -40,7 +40,7 @@ def test_documents_are_shown_as_messages(settings, users, database):
     assert [line["subject"] for line in lines] == [f"{database}.users.read.{it}" for it in (0, 1)]
     assert [line["payload"] for line in lines] == [{"_id": it, "name": "Ann"} for it in (0, 1)]
     assert lines[0]["headers"]["ce-type"] == "mongodb.read"
-    assert "no document has the field emial" in found.stderr
+    assert "no sampled document has the field emial" in found.stderr
     assert "field email" not in found.stderr
     info = ask_jetstream(settings["NATS_SERVER_URL"], f"STREAM.INFO.{database}")
     assert info["error"]["code"] == 404

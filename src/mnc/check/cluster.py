@@ -13,7 +13,7 @@ _LISTEN_S = 0.7
 
 
 async def check_instances(session: NatsSession, *, cluster: str, stamp: Stamp) -> Finding:
-    """Judge how many instances run, after listening to them for less than a second.
+    """Count the running instances, by listening to their messages for less than a second.
 
     The session must be connected.
     """
@@ -51,7 +51,7 @@ _instances = Check("settings", "instances")
 
 
 def instance_finding(heard: int, *, size: int, has_group: bool) -> Finding:
-    """Judge how many instances of a cluster of this size were heard.
+    """Check that enough instances were `heard`: all to form a cluster, a majority to keep it going.
 
     Too few are only a warning, because more may start later.
     """

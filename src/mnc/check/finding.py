@@ -7,8 +7,8 @@ from typing import Literal
 Area = Literal["settings", "MongoDB", "NATS"]
 
 Level = Literal["ok", "unknown", "warning", "problem"]
-"""A problem keeps `mnc serve` from working, a warning may become a problem, and what is unknown
-could not be checked."""
+"""A `problem` keeps `mnc serve` from working, a `warning` may become a problem, and `unknown` means
+that the check could not be run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -17,7 +17,7 @@ class Finding:
 
     area: Area
     check: str
-    """What was checked, in a word or two; the same in every run."""
+    """What was checked, in a word or two. Scripts rely on these names, so they don't change."""
     level: Level
     found: str
     remedy: str = ""
@@ -26,7 +26,7 @@ class Finding:
 
 @dataclass(frozen=True)
 class Check:
-    """Something that is checked. Its methods return what was found, and perhaps a remedy."""
+    """A named check, which builds its findings: `Check("NATS", "storage").ok("file")`."""
 
     area: Area
     name: str

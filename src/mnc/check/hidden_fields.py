@@ -15,10 +15,10 @@ from mnc.mongo.connection import MongoConnection
 async def find_absent_fields(
     connection: MongoConnection, fields: Mapping[Namespace, Collection[str]]
 ) -> Sequence[Finding]:
-    """Warn about hidden fields that no document has of the collections that they are given for.
+    """Warn about each excluded or masked field that occurs in none of its collections.
 
-    It looks at a random sample of the first twenty collections. Where these are empty, nothing is
-    absent. Raises SourceError.
+    Samples 1,000 documents from each of the first twenty collections, and skips empty collections.
+    Raises SourceError.
     """
     found = dict[str, bool | None]()
     for namespace, paths in islice(fields.items(), 20):
@@ -29,9 +29,9 @@ async def find_absent_fields(
                     found[path] = await connection.ask_source(has, path)
     return [
         Check("MongoDB", "hidden fields").warning(
-            f"MongoDB can't search for the field {path}, so hiding it may hide nothing"
+            f"MongoDB can't search for the field {path}, so hiding it may have no effect"
             if is_present is None
-            else f"no document has the field {path}, so hiding it hides nothing",
+            else f"no sampled document has the field {path}, so hiding it has no effect",
             "correct MONGO_EXCLUDE_FIELDS or MONGO_MASK_FIELDS if it is misspelt",
         )
         for path, is_present in found.items()
@@ -61,6 +61,6 @@ def _has(connection: MongoConnection, namespace: Namespace, path: str) -> bool |
 
 
 def hidden_fields(settings: Settings, keys: Sequence[str]) -> Mapping[Namespace, Sequence[str]]:
-    """Return the paths that are left out or masked, by collection."""
+    """Return the paths that are excluded or masked, by collection."""
     home = settings.mongo_database
     return {Namespace.of(it, home=home): settings.for_collection(it).hidden_fields for it in keys}

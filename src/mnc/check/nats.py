@@ -1,7 +1,7 @@
-"""Ask NATS what `mnc check` wants to know, without changing anything.
+"""Queries NATS for `mnc check`, without changing anything.
 
-Requests are sent at the same time, because one that the user may not send gets no answer and takes
-until the deadline.
+NATS doesn't answer a request that the user lacks the permission for, so such a request takes until
+the deadline. Requests are therefore sent concurrently.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -40,15 +40,15 @@ from mnc.position.model import BucketGeneration, StreamPosition
 _Answer = dict[str, Any]
 
 Markers = Mapping[str, StreamPosition | SinkError]
-"""The positions of the collections that have one in their stream, by their keys."""
+"""Each collection's position in its stream, by collection key; missing if it has none."""
 
 _USER_INFO = "$SYS.REQ.USER.INFO"
 _STREAMS = "$JS.API.STREAM.LIST"
 _ANSWER_MIN_S = 0.5
-"""The time for a request after the deadline, if connecting took that long."""
+"""The minimum timeout of a request, even if connecting has used up the deadline."""
 
 _RISKS: tuple[OversizePolicy, ...] = ("stop", "deadletter", "objectstore")
-"""The riskiest first."""
+"""The policies for oversized events, riskiest first."""
 
 
 async def check_nats(
@@ -64,7 +64,7 @@ async def check_nats(
         await session.wait_connected()
     if scope.cancelled_caught:
         reason = session.last_error or "no answer in time"
-        remedy = "" if "NATS_" in reason else "start it, or correct NATS_SERVER_URL"
+        remedy = "" if "NATS_" in reason else "start the server, or correct NATS_SERVER_URL"
         error = SinkUnavailableError(f"NATS can't be reached: {reason}", remedy=remedy)
         return [findings.problem("reachable", error)], None
     streams = {name: _StreamChecks(session, settings, name, deadline) for name in settings.streams}
@@ -91,7 +91,9 @@ async def check_nats(
         )
     if len(answered) < len(streams):
         return found, None
-    markers = {key: it for each in answered.values() for key, it in (each.markers or {}).items()}
+    markers: dict[str, StreamPosition | SinkError] = {}
+    for checks in answered.values():
+        markers.update(checks.markers or {})
     return found, markers
 
 
@@ -117,18 +119,19 @@ class _StreamChecks:
         self.config: Mapping[str, Any] | None = None
         """The stream's configuration; None if it doesn't exist."""
         self.account: _Answer | None = None
-        """The answer to $JS.API.INFO; None if this user may not know it."""
+        """The answer to $JS.API.INFO; None if the user lacks the permission."""
         self.needed_streams: list[NewStream] = []
         """The streams and key-value buckets that `mnc serve` has to create."""
         self.optional_streams: list[NewStream] = []
-        """The missing streams for large payloads and notices, without which events still flow."""
+        """The missing streams for large payloads and notices, which publishing can do without."""
         self._wanted = settings.retention_of(stream)
         self._payload_stream = Bucket.of_stream(stream).stream
         self._user: _Answer = {}
-        """What the server says about the user and itself, if anything."""
+        """The answer to $SYS.REQ.USER.INFO, with the user's permissions; empty if there was
+        none."""
 
     async def run(self) -> None:
-        """Ask everything about the stream, and judge the answers."""
+        """Run all checks of the stream, and collect the results in `findings`."""
         stored = self._subjects.stored
         user, account, streams, found, *names = await self._ask_all(
             [
@@ -153,7 +156,7 @@ class _StreamChecks:
         elif not isinstance(found, StreamMissingError):
             refused = found
         config = self.config = None if info is None else info["config"]
-        needed = self._needed(config, has_markers=not plan.waits_for_upgrade)
+        needed = self._needed_subjects(config, has_markers=not plan.waits_for_upgrade)
         for_payloads = self._needed_for_payloads(others) if self.keeps_payloads else ()
         self.findings.append(findings.permissions(self._denied(needed), self._denied(for_payloads)))
         if refused is not None:
@@ -171,7 +174,7 @@ class _StreamChecks:
             else retention.applied(info, self._wanted)
         )
         quota = None if self.account is None else Quota.of(self.account, expected["num_replicas"])
-        self._find_missing(expected, None if isinstance(streams, SinkError) else configs)
+        self._note_missing_streams(expected, None if isinstance(streams, SinkError) else configs)
         self.findings += [
             findings.jetstream(quota),
             findings.publishing(
@@ -193,12 +196,16 @@ class _StreamChecks:
         self.findings += await self._retention(info, expected, others, quota)
         self.findings += self._buckets(info, others)
         timeout_s = self._left_s()
-        if judged := await check_republishing(self._session, info["config"], timeout_s=timeout_s):
+        if republishing := await check_republishing(
+            self._session, info["config"], timeout_s=timeout_s
+        ):
             check = Check("NATS", "republish")
-            self.findings.append(check.at(judged.level, judged.found, judged.remedy))
+            self.findings.append(
+                check.at(republishing.level, republishing.found, republishing.remedy)
+            )
 
     def _is_clustered(self, info: _Answer | None) -> bool | None:
-        """Say whether JetStream runs in a cluster, or return None if that can't be seen."""
+        """Return whether JetStream is clustered, or None if that can't be determined."""
         server = self._user.get("server", {})
         # A leaf node is a cluster of its own, with its own name. Without a cluster, a server names
         # itself as the leader of a stream, but names no cluster.
@@ -223,7 +230,7 @@ class _StreamChecks:
             "max_msgs_per_subject": -1,
         }
 
-    def _find_missing(
+    def _note_missing_streams(
         self, expected: Mapping[str, Any], others: Sequence[Mapping[str, Any]] | None
     ) -> None:
         """Note which streams are missing. `others` is None if this user may not list streams."""
@@ -252,7 +259,7 @@ class _StreamChecks:
         return filter(None, (WantedBucket.of(self._settings, it) for it in self.watched))
 
     def _contents(self, found: _Answer, *, has_full_disk: bool) -> Iterator[Finding]:
-        """Judge what the stream keeps."""
+        """Check the stream's storage, limits and duplicate window."""
         config, consumers = found["config"], found["state"].get("consumer_count", 0)
         limits = [config] if self.account is None else [config, *_all_limits(self.account)]
         allowed = [it for each in limits if (it := each.get("max_consumers", 0)) > 0]
@@ -269,7 +276,7 @@ class _StreamChecks:
         others: Sequence[Mapping[str, Any]],
         quota: Quota | None,
     ) -> Sequence[Finding]:
-        """Judge the stream's usage, and compare the stream and its buckets with the settings.
+        """Report the stream's usage, and compare the stream and its buckets with the settings.
 
         `expected` is the stream's configuration once `mnc serve` has applied the settings.
         """
@@ -296,11 +303,14 @@ class _StreamChecks:
         return found
 
     def _lacks_for_batches(self, config: Mapping[str, Any]) -> bool:
-        """Say whether atomic batches need more; they do without the subject for dead letters."""
+        """Return whether the stream lacks a flag or a subject that atomic batches need.
+
+        The last of the stored subjects is for dead letters, which batches don't need.
+        """
         return stream_config.amended_config(config, self._subjects.stored[:-1]) is not None
 
     async def _streams(self, page: _Answer | SinkError) -> Sequence[Mapping[str, Any]]:
-        """Return what JetStream says about all streams. `page` is the first answer."""
+        """Return the info of all streams. `page` is the first page of the STREAM.LIST response."""
         found: list[Mapping[str, Any]] = []
         while not isinstance(page, SinkError) and (streams := page.get("streams")):
             found += streams
@@ -310,13 +320,13 @@ class _StreamChecks:
         return found
 
     def _buckets(self, found: _Answer, others: Sequence[Mapping[str, Any]]) -> Sequence[Finding]:
-        """Return why `mnc serve` can't keep key-value buckets, each reason once."""
+        """Return the distinct reasons why `mnc serve` can't maintain the key-value buckets."""
         events = StreamInfo.of(found)
         infos = {other["config"]["name"]: StreamInfo.of(other) for other in others}
         refusals = {}
         for wanted in self._kv_buckets():
             bucket = infos.get(wanted.bucket_stream)
-            # The owner of the collection looks after its generation.
+            # Assume that the bucket's generation is current; only the lane's owner knows.
             generation = BucketGeneration(
                 "", events.last_seq, (bucket and bucket.generation_id) or ""
             )
@@ -325,15 +335,16 @@ class _StreamChecks:
             refusal = plan.refusal
             if refusal is None and plan.config and plan.is_needed and self._denied([change]):
                 refusal = SinkRefusedError(
-                    f"the bucket {wanted.name} isn't right, and this user may not change that",
-                    remedy=f"permit it to publish to {self._session.api.sent(change)}",
+                    f"the bucket {wanted.name} must be created or updated, but this user lacks "
+                    "the permission",
+                    remedy=f"permit this user to publish to {self._session.api.sent(change)}",
                 )
             if refusal is not None:
                 refusals[refusal.message] = refusal
         return [findings.problem("buckets", refusal) for refusal in refusals.values()]
 
     async def _plan_batches(self, found: _Answer | SinkError) -> BatchPlan:
-        """Return whether the servers allow atomic batches; yes if JetStream doesn't answer."""
+        """Return whether the servers allow atomic batches; assume so if there is no answer."""
         if isinstance(found, StreamMissingError):
             found = {"config": stream_config.new_config(self._stream, self._subjects.stored)}
         if isinstance(found, SinkError):
@@ -367,9 +378,9 @@ class _StreamChecks:
         return {name: position for name, position in found.items() if position is not None}
 
     async def _has_full_disk(self) -> bool:
-        """Say whether the server fails to write an atomic batch to its disk.
+        """Return whether the server fails to stage an atomic batch on its disk.
 
-        It is never stored, because it is for another stream.
+        The test batch is never stored, because it has an expectation that no stream meets.
         """
         subject = marker_subject(self._stream, next(iter(self.watched), ""))
         if self._denied([subject]):
@@ -391,7 +402,9 @@ class _StreamChecks:
             others.update(answer.get("streams") or ())
         return others - {self._stream}
 
-    def _needed(self, config: Mapping[str, Any] | None, *, has_markers: bool) -> Sequence[str]:
+    def _needed_subjects(
+        self, config: Mapping[str, Any] | None, *, has_markers: bool
+    ) -> Sequence[str]:
         """Return the subjects that the user must be allowed to publish to."""
         verbs = ["INFO", "MSG.GET"]
         if config is None:
@@ -434,7 +447,7 @@ class _StreamChecks:
         command = stream_config.update_command(config, self._subjects.stored)
         return SinkRefusedError(
             f"this user may not add to stream {self._stream}: {', '.join(lacking)}",
-            remedy=f"permit it to publish to {update}, or run: {command}",
+            remedy=f"permit this user to publish to {update}, or run: {command}",
         )
 
     async def _ask_all(
@@ -462,9 +475,9 @@ class _StreamChecks:
         return [answers[number] for number in range(len(questions))]
 
     def _is_of_our_server(self, answer: Msg) -> bool:
-        """Say whether the connected server sent the answer.
+        """Return whether an answer comes from the server that we are connected to.
 
-        If it is a leaf node, the server behind it answers, too, but for the user of the leaf node.
+        If that server is a leaf node, its hub answers too, but about the leaf node's own user.
         """
         try:
             return bool(from_json(answer.data)["server"]["id"] == self._session.server_id)
@@ -476,7 +489,7 @@ class _StreamChecks:
 
 
 def copies_of(stream: str, configs: Iterable[Mapping[str, Any]]) -> Mapping[str, bool]:
-    """Return which streams copy `stream`, and whether they pile up its position markers. Pure.
+    """Return the streams that mirror or source `stream`, and whether markers pile up there. Pure.
 
     A copy that allows rollups keeps only one marker for each collection, like the stream itself.
     """
@@ -497,7 +510,7 @@ def copies_of(stream: str, configs: Iterable[Mapping[str, Any]]) -> Mapping[str,
 def denied_subjects(publish: Mapping[str, Iterable[str]], needed: Iterable[str]) -> Collection[str]:
     """Return the subjects among the `needed` ones that a user may not publish to. Pure.
 
-    If only a part of a needed subject is allowed, all of it counts as denied.
+    If only a part of a needed subject is allowed, the whole subject is reported as denied.
     """
     allow, deny = tuple(publish.get("allow") or ">"), tuple(publish.get("deny") or ())
     denied: list[str] = []
@@ -510,11 +523,12 @@ def denied_subjects(publish: Mapping[str, Iterable[str]], needed: Iterable[str])
 
 
 def _all_limits(info: _Answer) -> Sequence[_Answer]:
-    """Return an account's limits; it may have others for each number of replicas."""
+    """Return an account's limits, including those of its tiers (R1, R3 and so on)."""
     return [info["limits"], *(tier["limits"] for tier in (info.get("tiers") or {}).values())]
 
 
 async def _server(client: PatchedClient) -> list[Finding]:
+    """Report the address and the version of the connected server."""
     url, version = client.connected_url, client.connected_server_version
     # `netloc` contains the password.
     address = f"{url.hostname}:{url.port or WEBSOCKET_PORTS.get(url.scheme)}" if url else ""

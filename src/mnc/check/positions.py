@@ -25,7 +25,8 @@ def position_findings(
 ) -> Iterator[Finding]:
     """Compare the positions of the `watched` collections with the oplog.
 
-    Each collection is in one finding, unless MongoDB tells too little for any.
+    Each collection appears in exactly one finding. There are no findings if the checkpoints or the
+    cluster time couldn't be read.
     """
     stored, now, oldest = in_mongo.stored, in_mongo.now, in_mongo.oldest
     if stored is None or now is None:
@@ -56,7 +57,8 @@ def position_findings(
     known = [name for name in reached if name not in gone]
     if ahead:
         yield _positions.problem(
-            f"the positions of {format_names(ahead)} are in the future of this MongoDB",
+            f"the positions of {format_names(ahead)} are in the future, according to this "
+            "MongoDB's cluster time",
             "check that MONGO_URI names the cluster whose events are in NATS_STREAM_NAME",
         )
     if lost:
@@ -70,7 +72,7 @@ def position_findings(
         age_s = max(now.seconds - min(reached[name].seconds for name in known), 0)
         yield _positions.ok(
             f"{format_names(known)}: the oldest is from {format_duration(age_s)} ago",
-            f"MONGO_SNAPSHOT is for new collections; for {example}, "
+            f"MONGO_SNAPSHOT only applies to new collections; for {example}, "
             f"run mnc snapshot {collection_argument(example)}"
             if example
             else "",

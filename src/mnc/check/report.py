@@ -26,9 +26,9 @@ def _conclusion(findings: Sequence[Finding]) -> str:
     counts = Counter(finding.level for finding in findings)
     warnings = f"{counts['warning']} warning{'' if counts['warning'] == 1 else 's'}"
     if not counts["problem"]:
-        return f"No problem and {warnings}: `mnc serve` can run with these settings."
+        return f"No problems and {warnings}: `mnc serve` can run with these settings."
     problems = f"{counts['problem']} problem{'' if counts['problem'] == 1 else 's'}"
-    return f"{problems} and {warnings}: solve the problems before you run `mnc serve`."
+    return f"{problems} and {warnings}: fix the problems before you run `mnc serve`."
 
 
 def _area_table(area: str, findings: Iterable[Finding]) -> Table:

@@ -19,7 +19,7 @@ def settings_findings(settings: Settings) -> Iterator[Finding]:
     remedy = ""
     if "drop" not in settings.mongo_watch_operations:
         remedy = (
-            "if consumers keep copies of collections, add drop,rename,dropDatabase to "
+            "if consumers replicate collections, add drop,rename,dropDatabase to "
             "MONGO_WATCH_OPERATIONS, so that they learn about dropped and renamed ones"
         )
     yield Check("settings", "watched").ok(asked_for, remedy)

@@ -1,4 +1,4 @@
-"""`mnc check`: test the settings with both servers, and suggest remedies."""
+"""`mnc check`: runs the checks in `mnc.check`, and prints their findings."""
 
 import sys
 from dataclasses import asdict
@@ -17,14 +17,14 @@ from mnc.json_text import to_indented_json
 
 
 @click.command(epilog=SETTINGS_HELP)
-@timeout_option("How long each server may take to answer.")
-@click.option("--json", "as_json", is_flag=True, help="Print one object of JSON.")
+@timeout_option("How long to wait for each server.")
+@click.option("--json", "as_json", is_flag=True, help="Print the findings as one JSON object.")
 def check(timeout_s: float, *, as_json: bool) -> int:
-    """Test the settings with both servers, and suggest remedies.
+    """Test the settings against MongoDB and NATS, and suggest fixes.
 
-    The command changes nothing on MongoDB and NATS. On a terminal it prints a table. Elsewhere it
-    prints a line for each finding, separated by tabs: its level (ok, unknown, warning or problem),
-    its area, the check, what was found, and the remedy.
+    Changes nothing on either server. On a terminal, the output is a table. Piped, each finding is a
+    line of tab-separated fields: the level (ok, unknown, warning or problem), the area, the check,
+    the result and the remedy.
 
     The exit code is 1 if a problem keeps `mnc serve` from working, and 2 if a setting is wrong.
     """

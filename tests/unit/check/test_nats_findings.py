@@ -63,11 +63,11 @@ def _payload_limits(events, payloads):
         (findings.permissions(None), "unknown", ""),
         (findings.permissions(["cs.>"], ["x"]), "problem", "cs.>"),
         (findings.permissions([], ["$O.x"]), "warning", "NATS_OVERSIZE"),
-        (findings.jetstream(None), "ok", "answers"),
+        (findings.jetstream(None), "ok", "is available"),
         (findings.jetstream(_account(-1)), "ok", "2 KiB for"),
         (findings.jetstream(_account(4096)), "ok", "2 KiB of 4 KiB"),
         (findings.publishing(None), "ok", ""),
-        (findings.publishing(_OLD), "warning", "/status shows which guarantees"),
+        (findings.publishing(_OLD), "warning", "/status lists the guarantees"),
         (findings.publishing(_OLD, require_fencing=True), "problem", "NATS_REQUIRE_FENCING"),
         # `mnc serve` would refuse the stream.
         (findings.publishing(_OLD, moved_to="x.>"), "problem", "run a newer one"),
@@ -91,13 +91,13 @@ def _payload_limits(events, payloads):
         (findings.storage(_config()), "ok", "file"),
         (findings.storage(_config(storage="memory")), "warning", "loses the events"),
         (findings.storage(_config(), has_full_disk=True), "problem", "restart nats-server"),
-        (findings.limits(_config(retention="workqueue")), "ok", "consumer has acknowledged it"),
+        (findings.limits(_config(retention="workqueue")), "ok", "a consumer acknowledges them"),
         (findings.limits(_config(retention="interest")), "warning", "create the consumers"),
         (findings.limits(_config(retention="interest"), consumers=1), "ok", "once all consumers"),
         (findings.limits(_config(max_bytes=2048, discard="old")), "warning", "beyond 2 KiB"),
         (findings.limits(_config(discard="old")), "warning", "--max-age=7d"),
         (findings.limits(_config(**_OWN)), "warning", "set NATS_STREAM_MAX_AGE"),
-        (findings.limits(_config(max_msgs=10)), "ok", "when it has 10 messages, mnc waits"),
+        (findings.limits(_config(max_msgs=10)), "ok", "publishing stalls at 10 messages"),
         (findings.limits(_config(max_msgs_per_subject=1)), "warning", "--max-msgs-per-subject"),
         (
             findings.limits(_config(discard_new_per_subject=True)),
@@ -111,7 +111,7 @@ def _payload_limits(events, payloads):
         (findings.message_size(_config(max_msg_size=64 * _MIB), "stop"), "ok", "64 MiB"),
         (findings.max_payload(16 * _MIB, "objectstore"), "ok", "in the object store"),
         (findings.max_payload(32 * _MIB, "stop"), "ok", "32 MiB"),
-        (next(findings.consumers("cs", 1, limit=2)), "ok", "1 of the 2"),
+        (next(findings.consumers("cs", 1, limit=2)), "ok", "1 of at most 2"),
         (next(findings.consumers("cs", 2, limit=2)), "warning", "--max-consumers"),
         (next(findings.copies("cs", {"copy": False})), "ok", "copy"),
         (next(findings.copies("cs", {"copy": True})), "warning", "the filter subject cs.>"),
@@ -193,9 +193,9 @@ _FINDINGS = {
 @pytest.mark.parametrize(
     ("levels", "conclusion"),
     [
-        (["ok", "unknown"], "No problem and 0 warnings: `mnc serve` can run"),
-        (["ok", "warning"], "No problem and 1 warning:"),
-        (["problem", "problem", "warning"], "2 problems and 1 warning: solve the problems"),
+        (["ok", "unknown"], "No problems and 0 warnings: `mnc serve` can run"),
+        (["ok", "warning"], "No problems and 1 warning:"),
+        (["problem", "problem", "warning"], "2 problems and 1 warning: fix the problems"),
     ],
 )
 def test_a_terminal_shows_remedies_and_a_conclusion(levels, conclusion):
