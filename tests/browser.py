@@ -110,6 +110,15 @@ class Tab:
         script = "all => all.filter(it => it.scrollWidth > it.clientWidth).map(it => it.innerText)"
         return self._do(self._page.locator(selector).evaluate_all(script))
 
+    def wrapped(self, selector):
+        """Return the texts of the elements that take more than one line."""
+        script = """all => all.filter(it => {
+            const range = new Range();
+            range.selectNodeContents(it);
+            return range.getClientRects().length > 1;
+        }).map(it => it.innerText)"""
+        return self._do(self._page.locator(selector).evaluate_all(script))
+
     def click(self, name):
         self._do(self._page.get_by_role("button", name=name, exact=True).click())
 

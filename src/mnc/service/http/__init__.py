@@ -1,1 +1,1 @@
-"""The HTTP server with health, readiness, metrics and status."""
+"""The HTTP server: health and readiness probes, metrics, status and the web UI."""

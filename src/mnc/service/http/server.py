@@ -4,10 +4,10 @@ In `hypercorn.trio.serve`, an error in one connection ends the whole server, and
 requests cause one, such as a broken upgrade to HTTP/2 (hypercorn issue 225). It also can't
 cancel a connection whose client doesn't read.
 
-So here, trio accepts the connections, and each runs hypercorn's `TCPServer` in its own nursery.
-Errors end there, and a cancellation closes the socket. If there are too many connections, the
-oldest is closed, because it is probably stuck. So probes are answered even if a client holds many
-connections open.
+Here, trio accepts the connections, and each runs hypercorn's `TCPServer` in its own nursery.
+Errors stay within that nursery, and a cancellation closes the socket. If there are too many
+connections, the oldest is closed, because it is probably stuck. So probes are answered even if a
+client holds many connections open.
 """
 
 import errno
@@ -30,7 +30,7 @@ MAX_CONNECTIONS = 100
 """More than Kubernetes, Prometheus and a few people need, but few enough to limit the memory."""
 
 _KEEP_ALIVE_S = 2.0
-"""How long a connection may be idle, or take to send the head of a request."""
+"""How long a connection may be idle, or take to send a request's headers."""
 
 _GRACE_S = 2.0
 """How long pending responses may take when the server stops. A health check takes up to 2 s."""
@@ -56,7 +56,7 @@ def bind(host: str, port: int) -> socket.socket:
 
 def _explain(error: OSError, host: str, port: int) -> ConfigError:
     if error.errno == errno.EADDRINUSE:
-        remedy = "end that process, or set HTTP_PORT to a free port"
+        remedy = "stop that process, or set HTTP_PORT to a free port"
         return ConfigError("HTTP_PORT", f"port {port} is in use by another process", remedy=remedy)
     if error.errno in (errno.EACCES, errno.EPERM):
         problem = f"this process may not listen on port {port}"
@@ -109,7 +109,7 @@ class _Connections:
         self._config.errorlog = None
         self.context = WorkerContext(max_requests=None)
         self._open: dict[trio.CancelScope, None] = {}
-        """The scope of each connection, beginning with the oldest."""
+        """The cancel scope of each open connection, oldest first."""
 
     async def handle(self, stream: trio.SocketStream) -> None:
         """Serve one connection. Raises no errors, whatever the client sends."""
@@ -140,7 +140,7 @@ class _Connections:
 async def _answer_websockets_late(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
     """Call `app`, but let hypercorn reject a WebSocket upgrade with a body first.
 
-    If its 400 and the app's 403 are sent at the same time, the client gets neither.
+    If hypercorn's 400 and the app's 403 are sent at the same time, the client gets neither.
     """
     if scope["type"] == "websocket":
         await trio.sleep(_WEBSOCKET_DELAY_S)

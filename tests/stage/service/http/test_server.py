@@ -39,7 +39,7 @@ async def test_taken_port_is_one_clear_line():
                 server.bind(host, port)
             assert str(raised.value) == (
                 f"HTTP_PORT: port {port} is in use by another process; "
-                "end that process, or set HTTP_PORT to a free port"
+                "stop that process, or set HTTP_PORT to a free port"
             )
 
 

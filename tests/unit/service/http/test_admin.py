@@ -6,7 +6,7 @@ from starlette.exceptions import HTTPException
 from mnc.service.http.admin import (
     SESSION_S,
     Login,
-    comes_from_the_page,
+    is_same_origin,
 )
 
 KEY = "a token for tests"
@@ -58,9 +58,9 @@ def test_trying_tokens_takes_too_long():
     clock = Clock()
     login = Login(KEY, clock=clock)
     for guess in ("", "é", KEY[:-1], KEY + " ", "x" * 4000):
-        with pytest.raises(HTTPException, match="isn't HTTP_ADMIN_TOKEN"):
+        with pytest.raises(HTTPException, match="doesn't match HTTP_ADMIN_TOKEN"):
             login.session(guess, address="1")
-    with pytest.raises(HTTPException, match="too many"):
+    with pytest.raises(HTTPException, match="Too many"):
         login.session(KEY, address="1")
     assert login.session(KEY, address="2")
     clock.now += 60
@@ -71,7 +71,7 @@ def test_addresses_are_forgotten():
     """Many addresses with wrong tokens take little memory."""
     login = Login(KEY)
     for address in range(3000):
-        with pytest.raises(HTTPException, match="isn't HTTP_ADMIN_TOKEN"):
+        with pytest.raises(HTTPException, match="doesn't match HTTP_ADMIN_TOKEN"):
             login.session("wrong", address=str(address))
     assert len(login._failures) == 1000
 
@@ -92,4 +92,4 @@ def test_addresses_are_forgotten():
 )
 def test_only_the_page_may_ask(headers, is_own):
     """Another site can't use the session of somebody who is signed in."""
-    assert comes_from_the_page({"host": "mnc:3000", **headers}) is is_own
+    assert is_same_origin({"host": "mnc:3000", **headers}) is is_own

@@ -1,12 +1,13 @@
-// What people can do once they are signed in. The server checks all of it.
+// The web UI's sign-in and its actions on collections. The server authorizes every request.
 
 export const byId = (id) => document.getElementById(id);
 
 let known = []; // the collections that are shown
-let chosen = null; // the name of the one in the dialog
-const pauses = new Map(); // whether somebody has just paused or resumed it, until its state shows that
+let chosen = null; // the name of the collection in the dialog
+// By collection, a pause (true) or resume (false) that was requested but isn't in its state yet.
+const pauses = new Map();
 
-// `refresh` shows the new state of the instance.
+// `refresh` reloads the instance's state.
 export function setUpActions(refresh) {
   byId("sign").addEventListener("click", async () => {
     if (!document.body.classList.contains("signed-in")) return byId("sign-in").showModal();
@@ -16,32 +17,32 @@ export function setUpActions(refresh) {
   byId("sign-in").addEventListener("submit", async (event) => {
     event.preventDefault();
     const problem = await post("sign-in", { token: byId("token").value });
-    tell(byId("sign-in"), problem);
+    showMessage(byId("sign-in"), problem);
     if (problem) return;
     byId("sign-in").close();
     refresh();
   });
   byId("rows").addEventListener("click", ({ target }) => {
-    if (!target.matches(".change button")) return;
+    if (!target.matches(".actions button")) return;
     chosen = target.closest("tr").querySelector(".name").textContent;
-    byId("change-name").textContent = chosen;
+    byId("actions-name").textContent = chosen;
     showPause();
-    byId("change").showModal();
+    byId("actions").showModal();
   });
-  byId("change").addEventListener("submit", (event) => event.preventDefault());
-  byId("change").addEventListener("click", async ({ target }) => {
+  byId("actions").addEventListener("submit", (event) => event.preventDefault());
+  byId("actions").addEventListener("click", async ({ target }) => {
     const action = target.value;
     if (target.type !== "button" || action === "close") return;
-    if (target.dataset.agoS) return choose(Date.now() - target.dataset.agoS * 1000);
+    if (target.dataset.agoS) return setRewindTime(Date.now() - target.dataset.agoS * 1000);
     if (action === "rewind" && !byId("since").reportValidity()) return;
-    tell(byId("change"), "…");
+    showMessage(byId("actions"), "…");
     // The field has a local time, and the server wants one with a time zone.
     const details = action === "rewind" ? { to: new Date(byId("since").value).toISOString() } : {};
     const problem = await post("actions", { action, collection: chosen, ...details });
     if (!problem && (action === "pause" || action === "resume")) pauses.set(chosen, action === "pause");
     const waits = isPaused() && (action === "snapshot" || action === "rewind");
     const begins = waits ? "when the collection is resumed" : "within seconds";
-    tell(byId("change"), problem || `Requested. It begins ${begins}.`);
+    showMessage(byId("actions"), problem || `Requested. It takes effect ${begins}.`);
     refresh();
   });
   signInByAddress().then(refresh);
@@ -49,19 +50,19 @@ export function setUpActions(refresh) {
     dialog.querySelector("[value=close]").addEventListener("click", () => dialog.close());
     dialog.addEventListener("close", () => {
       byId("token").value = "";
-      tell(dialog, "");
+      showMessage(dialog, "");
     });
   }
 }
 
-// `mnc up --demo` shows an address that ends in the token.
+// `mnc up --demo` prints a URL with the token as its fragment.
 async function signInByAddress() {
   const token = location.hash.slice(1);
   history.replaceState(null, "", location.pathname);
   if (token) await post("sign-in", { token });
 }
 
-// `isSignedIn` is null if nobody can sign in.
+// `isSignedIn` is null if HTTP_ADMIN_TOKEN isn't set.
 export function showActions(isSignedIn, collections) {
   byId("sign").hidden = isSignedIn === null;
   byId("sign").textContent = isSignedIn ? "Sign out" : "Sign in";
@@ -72,7 +73,7 @@ export function showActions(isSignedIn, collections) {
   showPause();
 }
 
-// Says whether the chosen collection is paused, or soon will be; undefined if nobody knows.
+// Returns whether the chosen collection is paused, or soon will be; undefined if that is unknown.
 function isPaused() {
   const found = known.find(({ collection, state }) => collection === chosen && state !== "unknown");
   return pauses.get(chosen) ?? (found && found.state === "paused");
@@ -81,28 +82,28 @@ function isPaused() {
 function showPause() {
   const [pause, resume] = [byId("pause"), byId("resume")];
   const focused = document.activeElement;
-  pause.hidden = isPaused() === true;
-  resume.hidden = isPaused() === false;
+  pause.hidden = byId("pause-help").hidden = isPaused() === true;
+  resume.hidden = byId("resume-help").hidden = isPaused() === false;
   if (focused === pause && pause.hidden) resume.focus();
   if (focused === resume && resume.hidden) pause.focus();
 }
 
-// The field counts whole seconds, as if the local time were UTC.
-function choose(then) {
+// `valueAsNumber` takes a local time as if it were UTC, and the field only has whole seconds.
+function setRewindTime(then) {
   const local = then - new Date(then).getTimezoneOffset() * 60000;
   byId("since").valueAsNumber = Math.floor(local / 1000) * 1000;
 }
 
-function tell(dialog, text) {
+function showMessage(dialog, text) {
   dialog.querySelector("[role=status]").textContent = text;
 }
 
-// Returns what went wrong, or an empty text.
+// Returns an error message, or an empty string on success.
 async function post(path, fields) {
   try {
     const answer = await fetch(path, { method: "POST", body: JSON.stringify(fields) });
     return answer.ok ? "" : (await answer.json()).error;
   } catch {
-    return "This instance doesn't answer. Try again.";
+    return "This instance is not responding. Try again.";
   }
 }

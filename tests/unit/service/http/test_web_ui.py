@@ -1,4 +1,4 @@
-"""What the page shows first, and who gets it."""
+"""What the web UI shows first, and who gets it."""
 
 import pytest
 import trio
@@ -22,7 +22,7 @@ from mnc.lifecycle import (
 )
 from mnc.model import Namespace
 from mnc.service.http.app import prefers_html
-from mnc.service.http.page import overview, row_of
+from mnc.service.http.web_ui import overview, row_of
 from mnc.telemetry.lane import LaneTelemetry
 from mnc.telemetry.metrics import Metrics
 from mnc.telemetry.status import as_trouble
@@ -105,7 +105,7 @@ def test_a_new_collection_is_only_starting():
 
 @pytest.mark.parametrize(("lag_s", "troubles"), [(None, 0), (4.9, 0), (15, 1)])
 def test_a_long_lag_is_a_warning(lag_s, troubles):
-    """Nobody would look for a reason if the page said that all is well."""
+    """Nobody would look for a reason if the web UI said that all is well."""
     assert len(look(collection("a.b", lag_s=lag_s))["troubles"]) == troubles
 
 

@@ -1,4 +1,4 @@
-"""What the page of a running connector asks for; test_page_in_browser.py has what it shows."""
+"""What the web UI of a running connector asks for; test_web_ui_in_browser.py has what it shows."""
 
 import httpx
 from tests.waiting import wait_until

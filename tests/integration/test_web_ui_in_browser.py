@@ -1,4 +1,4 @@
-"""What a person sees on the page. With MNC_SCREENSHOTS=1, the manual gets its pictures."""
+"""What a person sees in the web UI. With MNC_SCREENSHOTS=1, the manual gets its pictures."""
 
 import os
 import threading
@@ -21,7 +21,7 @@ from mnc.errors import (
 )
 from mnc.service.http.admin import Admin, Login
 from mnc.service.http.app import build_app
-from mnc.service.http.page import StoredEvent
+from mnc.service.http.latest_events import StoredEvent
 from mnc.telemetry.status import Recent
 
 _PICTURES = Path(__file__).parents[2] / "docs"
@@ -49,6 +49,8 @@ class FakeEvents:
     """The latest events of a small shop."""
 
     problem = None
+    operation = None
+    """Replaces the operation of the newest event."""
 
     def __init__(self, **content):
         self._content = content
@@ -61,7 +63,7 @@ class FakeEvents:
                 number=each,
                 stored_at_s=1772442847 + each / 2,
                 collection=f"shop.{said[each % 5].split()[1]}",
-                operation=said[each % 5].split()[0],
+                operation=(each == 6 and self.operation) or said[each % 5].split()[0],
                 is_dead_letter=False,
                 **self._content,
             )
@@ -72,7 +74,7 @@ class FakeEvents:
 
 @contextmanager
 def serving(probes, **parts):
-    """Serve the page in another thread, because the browser makes this one wait."""
+    """Serve the web UI in another thread, because the browser makes this one wait."""
     ready = threading.Event()
     server = {}
 
@@ -94,13 +96,13 @@ def serving(probes, **parts):
         thread.join()
 
 
-def test_all_is_well(open_tab):
-    """A calm page shows the collections, and events without their documents."""
+def test_a_healthy_instance_is_shown(open_tab):
+    """A healthy instance shows the collections, and events without their documents."""
     probes = FakeProbes(lanes=[collection("shop.orders"), collection("shop.stock", lag_s=0.5)])
     with serving(probes, events=FakeEvents()) as url:
         tab = open_tab(url)
-        tab.sees("All is well")
-        tab.sees("a single instance")
+        tab.sees("Healthy")
+        tab.sees("single instance")
         assert tab.texts("tbody tr .name") == ["shop.orders", "shop.stock"]
         assert tab.texts("tbody tr .lag") == ["12 ms", "500 ms"]
         assert tab.texts("#stored li")[0].split()[1:] == ["update", "shop.stock"]
@@ -130,13 +132,13 @@ def test_an_outage_is_said_and_ends(open_tab, state, error):
     probes = FakeProbes(lanes=[stuck(it, error, state) for it in names])
     with serving(probes) as url:
         tab = open_tab(url)
-        tab.sees("2 of 2 collections can't advance")
+        tab.sees("2 of 2 collections can't publish")
         tab.sees("shop.orders, shop.stock", within="#troubles")
-        tab.sees(error.message[1:], within="#troubles .problem")  # the page writes T for t
+        tab.sees(error.message[1:], within="#troubles .problem")  # it writes T for t
         tab.sees(error.remedy, within="#troubles .remedy")
         probes.lanes = [*map(collection, names)]
         tab.skip(2)
-        tab.sees("All is well")
+        tab.sees("Healthy")
         assert tab.texts("#troubles li") == []
 
 
@@ -153,14 +155,14 @@ def test_trouble_comes_first(open_tab):
     )
     with serving(probes, events=FakeEvents()) as url:
         tab = open_tab(url, viewport={"width": 1000, "height": 560})
-        tab.sees("1 of 3 collections can't advance")
+        tab.sees("1 of 3 collections can't publish")
         tab.sees("set MONGO_ON_HISTORY_LOST to snapshot", within="#troubles li:first-child")
         tab.sees("41,200 of 120,000", within="tbody tr:nth-child(2)")
         if "MNC_SCREENSHOTS" in os.environ:
-            tab.screenshot(_PICTURES / "page.png")
+            tab.screenshot(_PICTURES / "web-ui.png")
             phone = open_tab(url, viewport={"width": 390, "height": 740}, color_scheme="dark")
             phone.sees("shop.carts")
-            phone.screenshot(_PICTURES / "page-phone.png")
+            phone.screenshot(_PICTURES / "web-ui-phone.png")
 
 
 def test_a_cluster_shows_its_instances(open_tab):
@@ -178,9 +180,9 @@ def test_a_cluster_shows_its_instances(open_tab):
     )
     with serving(probes) as url:
         tab = open_tab(url)
-        tab.sees("instance mnc-2 doesn't answer")
-        tab.sees("mnc-0 this one, leads, 1 collection", within="#members")
-        tab.sees("silent since 09:14:07", within="#members")
+        tab.sees("instance mnc-2 is not responding")
+        tab.sees("mnc-0 this instance, leader, 1 collection", within="#members")
+        tab.sees("not responding since 09:14:07", within="#members")
         tab.sees("2 dead letters", within="tbody tr:first-child")
         tab.sees("shop.users on mnc-1", within="tbody tr:last-child")
         tab.sees("paused", within="tbody tr:last-child .state")
@@ -199,11 +201,11 @@ def test_streams_show_their_size_and_forecast(open_tab):
         tab = open_tab(url)
         tab.sees("cs 4 GiB, including 512 MiB of large payloads", within="#usage")
         tab.sees("oldest event 3 days · full in 2 h at the current rate", within="#usage")
-        tab.sees("audit 512 B · no events · reaches no limit", within="#usage")
+        tab.sees("audit 512 B · no events · won't fill up", within="#usage")
 
 
 def test_a_thousand_collections_can_be_searched(open_tab):
-    """The page shows a part of them, and finds the others by name."""
+    """The web UI shows a part of them, and finds the others by name."""
     probes = FakeProbes(lanes=[collection(f"shop.c{number:03}") for number in range(1000)])
     with serving(probes) as url:
         tab = open_tab(url)
@@ -249,37 +251,41 @@ def test_a_collection_can_be_paused_resumed_and_rewound(open_tab):
     requests = FakeRequests(probes)
     with serving(probes, admin=Admin(requests, Login(KEY), home="shop")) as url:
         tab = open_tab(url, timezone_id="Europe/Berlin")
-        tab.sees("All is well")
-        tab.misses("Change")
+        tab.sees("Healthy")
+        tab.misses("Actions")
         tab.click("Sign in")
         tab.fill("HTTP_ADMIN_TOKEN", "a wrong token, of course")
         tab.press("Enter")
-        tab.sees("This isn't HTTP_ADMIN_TOKEN", within="#sign-in")
+        tab.sees("doesn't match HTTP_ADMIN_TOKEN", within="#sign-in")
         tab.fill("HTTP_ADMIN_TOKEN", KEY)
         tab.press("Enter")
-        tab.click("Change shop.orders")
+        tab.click("Actions for shop.orders")
+        tab.sees("Stop publishing", within="#actions")
+        tab.misses("Resume", within="#actions")
         tab.click("Pause")
-        tab.sees("Requested", within="#change")
-        tab.misses("Pause", within="#change")
+        tab.sees("Requested", within="#actions")
+        tab.misses("Pause", within="#actions")
         tab.sees("capturing", within="tbody .state")  # the owner hasn't looked yet
         requests.carry_out()
         tab.skip(2)
         tab.sees("paused", within="tbody .state")
         tab.sees("1 of them paused", within="#health")
+        tab.sees("Resume publishing where it stopped", within="#actions")
+        tab.misses("Stop publishing", within="#actions")
         tab.press("Enter")  # the focus has moved to "Resume"
-        tab.sees("Pause", within="#change")
+        tab.sees("Pause", within="#actions")
         requests.carry_out()
         tab.skip(2)
         tab.sees("capturing", within="tbody .state")
-        tab.fill("Publish all changes again since", "2024-03-02T09:14:07")
+        tab.fill("Republish all changes since", "2024-03-02T09:14:07")
         tab.click("Rewind")
-        tab.sees("Requested", within="#change")
+        tab.sees("Requested", within="#actions")
         tab.click("Snapshot")
-        tab.sees("wait until it has ended", within="#change")
+        tab.sees("wait until it has ended", within="#actions")
         tab.click("Pause")
-        tab.misses("Pause", within="#change")
+        tab.misses("Pause", within="#actions")
         tab.click("Rewind")
-        tab.sees("when the collection is resumed", within="#change")
+        tab.sees("when the collection is resumed", within="#actions")
         tab.click("An hour ago")
         tab.click("Rewind")
         wait_until(lambda: len(requests.asked) == 6, what="the request")
@@ -308,10 +314,29 @@ def test_everything_has_room_on_a_phone(open_tab):
     )
     with serving(probes, admin=Admin(FakeRequests(probes), Login(KEY), home="shop")) as url:
         tab = open_tab(f"{url}#{KEY}", viewport={"width": 360, "height": 740})
-        tab.sees("Change", within="tbody tr:first-child")
+        tab.sees("Actions", within="tbody tr:first-child")
         assert tab.texts("tbody .rate")[0] == "123.5k/s"
         assert tab.texts("tbody .lag") == ["9.1 s", "caught up"]
         assert tab.overflowing("html, tbody td") == []
+
+
+@pytest.mark.parametrize("width", [360, 1000])
+def test_a_long_operation_stays_on_one_line(open_tab, width):
+    """It neither wraps nor runs into the collection's name, and a long id moves no column."""
+    events = FakeEvents(document_id="7" * 200, payload="{}")
+    events.operation = "snapshotEnd"
+    with serving(FakeProbes(lanes=[collection("shop.stock")]), events=events) as url:
+        tab = open_tab(url, viewport={"width": width, "height": 740})
+        tab.sees("snapshotEnd", within="#stored")
+        assert tab.wrapped("#stored .operation, #stored li:first-child .source") == []
+        assert tab.overflowing("html, #stored .operation") == []
+
+
+def test_a_collection_that_cannot_publish_is_shown_as_stalled(open_tab):
+    """Its state in `/status` is "capturing", because its change stream is open."""
+    stalled = {**stuck("shop.orders", NATS_DOWN), "state": "capturing"}
+    with serving(FakeProbes(lanes=[stalled])) as url:
+        open_tab(url).sees("stalled", within="tbody .state")
 
 
 def test_a_name_stays_text(open_tab):
@@ -327,8 +352,8 @@ def test_an_instance_that_ends_is_noticed(open_tab):
     """Old numbers are never shown as if they were new."""
     with serving(FakeProbes(lanes=[collection("shop.orders")])) as url:
         tab = open_tab(url)
-        tab.sees("All is well")
+        tab.sees("Healthy")
     tab.skip(2)
     tab.skip(2)
-    tab.sees("This instance doesn't answer")
-    tab.misses("All is well")
+    tab.sees("This instance is not responding")
+    tab.misses("Healthy")

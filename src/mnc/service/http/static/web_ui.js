@@ -1,5 +1,5 @@
-// Asks the instance for its state every two seconds, and shows it. Names and ids are users' text:
-// they are only ever set as text.
+// Polls the instance's state every two seconds, and renders it. Names and ids are untrusted input, so
+// they are only ever set as `textContent`.
 
 import { byId, setUpActions, showActions } from "./actions.js";
 
@@ -47,17 +47,17 @@ function verdict({ levels, paused, troubles, total }) {
   if (levels.error)
     return [
       "error",
-      `${numbers.format(levels.error)} of ${count(total, "collection")} can't advance`,
-      "Meanwhile, changes wait in MongoDB's oplog.",
+      `${numbers.format(levels.error)} of ${count(total, "collection")} can't publish`,
+      "Pending changes can be recovered for as long as they are in MongoDB's oplog.",
     ];
   if (worst === "error") return ["error", "This instance isn't ready", ""];
-  if (worst === "warning") return ["warning", "There is a warning", ""];
+  if (worst === "warning") return ["warning", "Running with warnings", ""];
   if (levels.starting) return ["starting", `${count(levels.starting, "collection")} starting`, ""];
-  const rest = paused ? `${numbers.format(paused)} of them paused` : "and no trouble";
-  return ["well", "All is well", `${count(total, "collection")}, ${rest}.`];
+  const rest = paused ? `${numbers.format(paused)} of them paused` : "no problems";
+  return ["well", "Healthy", `${count(total, "collection")}, ${rest}.`];
 }
 
-// --- parts of the page ---------------------------------------------------------------------------
+// --- rendering -----------------------------------------------------------------------------------
 
 function showHealth([level, text, summary], troubles, title = text) {
   byId("health").dataset.level = level;
@@ -69,7 +69,7 @@ function showHealth([level, text, summary], troubles, title = text) {
 
 function troubleItem({ level, problem, remedy, state, collections, others }) {
   const names = collections.join(", ") + (others ? ` and ${numbers.format(others)} more` : "");
-  // The state is a sentence about one collection.
+  // `state` completes a sentence about one collection, such as "is stopped".
   const who = collections.length === 1 ? `${names} ${state}` : names;
   const item = copyOf("trouble", { ".who": who, ".problem": problem });
   item.dataset.level = level;
@@ -77,7 +77,7 @@ function troubleItem({ level, problem, remedy, state, collections, others }) {
   return item;
 }
 
-// Commands in a remedy stand between backticks.
+// Commands in a remedy are enclosed in backticks.
 function codeIfOdd(text, index) {
   if (index % 2 === 0) return text;
   return Object.assign(document.createElement("code"), { textContent: text });
@@ -85,7 +85,7 @@ function codeIfOdd(text, index) {
 
 function showInstances({ instance, members }) {
   const here = members.find((member) => member.is_here);
-  const facts = [here?.name ?? "a single instance", `stream ${instance.stream}`, `version ${instance.version}`];
+  const facts = [here?.name ?? "single instance", `stream ${instance.stream}`, `version ${instance.version}`];
   setTexts(document, { "#facts": facts.filter(Boolean).join(" · ") });
   byId("cluster").hidden = !members.length;
   byId("members").replaceChildren(...members.map(memberItem));
@@ -93,11 +93,11 @@ function showInstances({ instance, members }) {
 
 function memberItem(member) {
   const facts = [
-    member.is_here && "this one",
-    member.leads && "leads",
+    member.is_here && "this instance",
+    member.leads && "leader",
     !member.votes && "spare",
     count(member.collections, "collection"),
-    member.silent_since && `silent since ${times.format(new Date(member.silent_since))}`,
+    member.silent_since && `not responding since ${times.format(new Date(member.silent_since))}`,
   ];
   const item = copyOf("member", { strong: member.name, span: facts.filter(Boolean).join(", ") });
   item.dataset.level = member.silent_since ? "error" : "well";
@@ -120,7 +120,7 @@ function streamItem({ stream, bytes, payload_bytes, oldest_event_age_s, full_in_
 }
 
 function forecast(seconds) {
-  if (seconds === null) return "reaches no limit at the current rate";
+  if (seconds === null) return "won't fill up at the current rate";
   return seconds ? `full in ${duration(seconds)} at the current rate` : "full";
 }
 
@@ -163,7 +163,7 @@ function fillRow(row, status) {
     ".name": name,
     ".note": notes.filter(Boolean).join(", "),
     ".owner": owner ? `on ${owner}` : "",
-    ".state span": state,
+    ".state span": stateText(state, level),
     ".rate": recent ? `${rates.format(recent.per_s).toLowerCase()}/s` : "",
     ".lag": duration(lag_s),
   });
@@ -176,7 +176,12 @@ function fillRow(row, status) {
   }
   const path = chart(recent?.counts ?? []);
   if (at("path").getAttribute("d") !== path) at("path").setAttribute("d", path);
-  at(".change button").setAttribute("aria-label", `Change ${name}`);
+  at(".actions button").setAttribute("aria-label", `Actions for ${name}`);
+}
+
+// The state is "capturing" for as long as the change stream is open, even if nothing can be published.
+function stateText(state, level) {
+  return state === "capturing" && level === "error" ? "stalled" : state;
 }
 
 function snapshotText({ documents, estimated }) {
@@ -196,7 +201,7 @@ function showEvents(events) {
   if (added.length) lastEvent = added[0].number;
   byId("stored").prepend(...added.map(eventItem));
   while (byId("stored").children.length > EVENTS) byId("stored").lastElementChild.remove();
-  const quiet = byId("stored").children.length ? "" : "None yet.";
+  const quiet = byId("stored").children.length ? "" : "No events yet.";
   setTexts(document, { "#quiet": events.problem ?? quiet });
 }
 
@@ -219,7 +224,7 @@ function copyOf(template, texts = {}) {
   return copy;
 }
 
-// `texts` are by selector. Unchanged text isn't set again, so that a screen reader doesn't repeat it.
+// `texts` maps selectors to text. Unchanged text isn't set again, so that a screen reader doesn't repeat it.
 function setTexts(parent, texts) {
   for (const [selector, text] of Object.entries(texts)) {
     const element = parent.querySelector(selector);
@@ -227,9 +232,9 @@ function setTexts(parent, texts) {
   }
 }
 
-// --- asking --------------------------------------------------------------------------------------
+// --- polling-------------------------------------------------------------------------------------
 
-async function ask() {
+async function poll() {
   clearTimeout(timer);
   request?.abort();
   const current = new AbortController();
@@ -244,11 +249,11 @@ async function ask() {
     if (!answer.ok) throw new Error(answer.statusText);
     show(await answer.json());
   } catch {
-    if (!isReplaced()) showSilence();
+    if (!isReplaced()) showUnreachable();
   } finally {
     clearTimeout(late);
   }
-  if (!isReplaced() && !document.hidden) timer = setTimeout(ask, INTERVAL_MS);
+  if (!isReplaced() && !document.hidden) timer = setTimeout(poll, INTERVAL_MS);
 }
 
 function show(state) {
@@ -263,26 +268,26 @@ function show(state) {
   showActions(state.is_signed_in, state.collections);
 }
 
-function showSilence() {
+function showUnreachable() {
   failures += 1;
-  if (failures < 2) return; // a connection may break now and then
+  if (failures < 2) return; // tolerate a single failed request
   document.body.classList.add("stale");
-  const last = `The last answer came at ${times.format(answeredAt)}.`;
-  const summary = `${last} If it doesn't restart by itself, its log says why.`;
-  showHealth(["error", "This instance doesn't answer", summary], [], "No answer");
+  const last = `The last response was at ${times.format(answeredAt)}.`;
+  const summary = `${last} If the instance doesn't come back, check its log.`;
+  showHealth(["error", "This instance is not responding", summary], [], "Not responding");
 }
 
 byId("name").addEventListener("input", () => {
   wantedRows = ROWS;
-  ask();
+  poll();
 });
 byId("more").addEventListener("click", () => {
   wantedRows += ROWS;
-  ask();
+  poll();
 });
-byId("live").addEventListener("change", ask);
+byId("live").addEventListener("change", poll);
 document.addEventListener("visibilitychange", () => {
   if (document.hidden) clearTimeout(timer);
-  else ask();
+  else poll();
 });
-setUpActions(ask);
+setUpActions(poll);

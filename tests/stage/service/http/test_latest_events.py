@@ -10,7 +10,7 @@ from mnc.encode.subject import StreamSubjects
 from mnc.errors import SinkUnavailableError
 from mnc.model import StreamSeq
 from mnc.nats.stream_api import StreamMessage
-from mnc.service.http.page import FollowedEvents
+from mnc.service.http.latest_events import FollowedEvents
 
 
 class Stream:
