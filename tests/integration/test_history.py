@@ -1,6 +1,7 @@
 """Commands find a collection's events under the subjects that it had before."""
 
 import json
+from functools import partial
 
 import pytest
 from tests.waiting import wait_until
@@ -36,6 +37,17 @@ def test_a_document_keeps_its_history(deploy, later, payload):
         done = deployment.run("tail", "--from", "start", "--until-now", "--id", "ada", *only)
         shown = [line.split("\t")[1:4] for line in done.stdout.splitlines()]
         assert shown == [["users", "insert", "ada"], ["users", "update", "ada"]]
+
+
+@pytest.mark.slow
+def test_a_document_keeps_its_history_after_placeholders_were_swapped_back(deploy):
+    """The oldest and the newest event have the same form, so only the marker shows the change."""
+    deployment = deploy(collections=["users"], make_stream=False)
+    write = partial(deployment.db.users.update_one, {"_id": "ada"}, {"$inc": {"n": 1}}, upsert=True)
+    for subject in (_DEFAULT, "{stream}.{collection}.{id}.{operation}", _DEFAULT, _DEFAULT):
+        _publish(deployment, subject, write)
+    done = deployment.run("tail", "--from", "start", "--until-now", "--id", "ada")
+    assert [line.split("\t")[2] for line in done.stdout.splitlines()] == ["insert", *["update"] * 3]
 
 
 @pytest.mark.slow

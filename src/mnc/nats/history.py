@@ -70,7 +70,7 @@ class History:
 def filters_of_documents(
     template: SubjectTemplate, stream: str, collection: str | None, ids: Collection[str]
 ) -> Sequence[str]:
-    """Return filters for what a template publishes of documents, with and without a bucket."""
+    """Return filters for the events of some documents, in both encodings of ids in subjects."""
     forms = {replace(template, has_keys=has_keys) for has_keys in (False, True)}
     return sorted({it.matching(stream, collection, document_id=i) for it in forms for i in ids})
 
@@ -81,8 +81,9 @@ async def find_history(api: StreamApi, subjects: StreamSubjects, collection: str
     history = History.assumed(subjects, collection)
     last = await last_positions(api, subjects, collection, lookup=lookup)
     earlier = set(last.earlier)
-    # Two templates have the same filter if they only order their placeholders differently, so the
-    # marker can't list the earlier one. The oldest event shows it.
+    # Two templates have the same filter if they only order their placeholders differently. The
+    # marker then lists the present filter in `earlier`. Without a marker that has recorded the
+    # earlier order, only the oldest event shows it.
     current = history.template.matching(api.stream, collection)
     if history.template.has_id and not earlier:
         oldest = await lookup.first(current)
@@ -122,7 +123,7 @@ def _has_other_form(event: StreamMessage, template: SubjectTemplate) -> bool:
 
 
 def _stated_id(event: StreamMessage) -> str | None:
-    """Return the encoded id that an event has beside its subject, if it has one with its type."""
+    """Return the encoded id from an event's key header or payload; None if neither has it."""
     if (encoded := event.headers.get(KEY_HEADER)) is not None:
         return encoded
     with suppress(LookupError, TypeError, ValueError):
@@ -133,7 +134,7 @@ def _stated_id(event: StreamMessage) -> str | None:
 
 
 class Documents:
-    """Recognises the events of certain documents, whatever form their subjects have."""
+    """Recognises the events of certain documents, regardless of their subjects' template."""
 
     def __init__(self, ids: Mapping[str, object]) -> None:
         """`ids` has each `_id`, or its Digest, by its encoded form."""

@@ -17,13 +17,19 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
-from functools import partial
-from typing import Final, NamedTuple
+from functools import cache, partial
+from typing import Any, Final, NamedTuple
 
 from mnc.config import CollectionSettings
 from mnc.encode.event import REWIND_HEADER, SNAPSHOT_HEADER
 from mnc.encode.headers import ID_HEADER, TYPE_HEADER, names_in, names_of
-from mnc.encode.subject import StreamSubjects, common_events, encode_name, marker_subject
+from mnc.encode.subject import (
+    StreamSubjects,
+    SubjectTemplate,
+    common_events,
+    encode_name,
+    marker_subject,
+)
 from mnc.errors import SinkRefusedError, SinkUnavailableError
 from mnc.json_text import from_json, to_json
 from mnc.model import (
@@ -147,7 +153,8 @@ async def last_positions(
         after = fields.get("events", common_events(api.stream, name))
         if links.scope_of(after, collection) == links.scope_of(filters[0], collection):
             linked = links.resolve(fields.get("previous"), marker.stream_seq)
-        earlier = {*fields.get("earlier", ()), after} - {filters[0]}
+        order = placeholder_order(subjects.template_of(collection))
+        earlier = _earlier_filters(fields, after, present=filters[0], order=order)
         if name != collection and after != filters[0]:
             marker = replace(marker, former_name=name)
         searched.append(after)
@@ -172,6 +179,30 @@ async def last_positions(
         earlier=sorted(earlier),
         last_event_seq=max([*event_seqs, linked or 0]) or linked,
     )
+
+
+def _earlier_filters(
+    fields: Mapping[str, Any], marked: str, *, present: str, order: str
+) -> Collection[str]:
+    """Return the filters for events whose subjects differ from those of the present template.
+
+    `marked` is the filter for the events of the marker with these `fields`. The result includes the
+    `present` filter once that has matched subjects with two orders of placeholders.
+    """
+    earlier = set(fields.get("earlier", ()))
+    if marked != present:
+        return (earlier | {marked}) - {present}
+    return earlier if fields.get("order", order) == order else earlier | {present}
+
+
+@cache
+def placeholder_order(template: SubjectTemplate) -> str:
+    """Return what the wildcards in a collection's filter stand for, which the filter doesn't show.
+
+    "o" is the operation, "i" the id, and "-" any other value. The default template has "oi".
+    """
+    tokens = template.matching("", "db.name", operation="{o}", document_id="{i}").split(".")
+    return "".join({"{o}": "o", "{i}": "i", "*": "-"}.get(token, "") for token in tokens)
 
 
 def _covered_seq(marker: StreamMessage, fields: Mapping[str, object]) -> StreamSeq | None:
@@ -229,6 +260,7 @@ def encode_marker(
     *,
     events: str | None = None,
     earlier: Collection[str] = (),
+    order: str | None = None,
     covers: StreamSeq | None = None,
     previous: int | None = None,
     settings: Mapping[str, object] | None = None,
@@ -241,11 +273,13 @@ def encode_marker(
     those for older events that differ. `previous` is the link to the collection's last event, and
     `settings` is from `settings_for_consumers`. Up to the sequence number `covers`, no event is
     further on than the position; a marker that ends a batch of events needn't say so.
+    `order` is from `placeholder_order`.
     """
     fields = {
         **stored_format.write_marker(marker),
         "events": events,
         "earlier": earlier or None,
+        "order": order,
         "covers": covers,
         "previous": previous,
         "settings": settings,

@@ -15,6 +15,7 @@ from mnc.nats.position_markers import (
     Search,
     encode_marker,
     last_positions,
+    placeholder_order,
 )
 from mnc.nats.stream_api import StreamApi
 from mnc.nats.writers.batch import UNREACHABLE_SEQ, Batch
@@ -160,6 +161,7 @@ class MarkedPositions:
             marker,
             events=events,
             earlier=earlier,
+            order=placeholder_order(self._subjects.template_of(collection)),
             covers=covers,
             previous=link,
             settings=settings,
