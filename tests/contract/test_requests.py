@@ -1,6 +1,7 @@
 """Requests of operators stay in MongoDB until the owner has carried them out."""
 
 import json
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -16,7 +17,7 @@ from mnc.model import ClusterTime, Namespace, Rewind, StreamSeq
 from mnc.mongo.change_stream import MongoChangeSource
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.requests import MongoRequests
-from mnc.position.model import LaneProgress
+from mnc.position.model import LaneProgress, PartialSnapshot
 from mnc.position.requests import NO_REQUESTS, Requests
 
 
@@ -120,14 +121,16 @@ async def test_a_pause_lasts_until_it_is_lifted(store, requests, users):
     assert await requests.pause(users)
     assert await requests.pause(users)
     _, asked = await store.load_with_requests(users)
-    assert asked == Requests(pause="pause")
+    paused_at = asked.pause_changed_at
+    assert asked == Requests(pause="pause", pause_changed_at=paused_at)
     assert not (await requests.state(users)).is_paused
     await store.finish(users, asked)
     assert (await requests.state(users)).is_paused
-    assert (await store.load_with_requests(users))[1] == Requests(pause="paused")
+    assert (await store.load_with_requests(users))[1] == replace(asked, pause="paused")
     assert await requests.resume(users)
     _, asked = await store.load_with_requests(users)
-    assert asked == Requests(pause="resume")
+    assert asked.pause == "resume"
+    assert asked.pause_changed_at >= paused_at
     assert not (await requests.state(users)).is_running
     await store.finish(users, asked)
     assert (await requests.state(users)).is_running
@@ -140,8 +143,27 @@ async def test_a_pause_outlives_its_checkpoint_document(store, users):
     found, waiting = await store.load_with_requests(users)
     assert (found.progress, waiting) == (
         checkpoint(1, stream_seq=0),
-        Requests(pause="pause"),
+        Requests(pause="pause", pause_changed_at=waiting.pause_changed_at),
     )
+
+
+async def test_only_an_outdated_resume_is_replaced_by_a_pause(store, requests, users):
+    """An operator may request it again between the read and the write."""
+    await requests.pause(users)
+    await requests.resume(users)
+    resumed_at = (await store.inspect(users))[1].pause_changed_at
+    for outdated, expected in ((resumed_at - 1, "resume"), (resumed_at, "pause")):
+        first = checkpoint(1, stream_seq=0)
+        _, waiting = await store.create(users, first, is_paused=True, outdated_resume=outdated)
+        assert waiting.pause == expected
+
+
+async def test_partial_snapshots_outlast_later_checkpoints(store, users):
+    """Their queries are needed after a restore of the stream, however much later that is."""
+    snapshots = (PartialSnapshot(token(2), 1_700_000_000_000, '{"a":{"$gt":1}}'),)
+    await store.remember_snapshots(users, snapshots)
+    await store.save(users, checkpoint(9, stream_seq=5))
+    assert (await store.load(users)).partial_snapshots == snapshots
 
 
 async def test_a_rewind_is_requested_once(store, requests, users):

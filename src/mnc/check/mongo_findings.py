@@ -11,7 +11,7 @@ from typing import Any
 from mnc.check.finding import Check, Finding
 from mnc.config import SuspiciousEntry
 from mnc.config.change_streams import ChangeStreamNeeds
-from mnc.errors import SourceError, SourceLimitError
+from mnc.errors import Reason, SourceError, SourceLimitError
 from mnc.formatting import (
     format_bytes,
     format_databases,
@@ -208,13 +208,9 @@ def tokens(
     return judged.ok(f"{name} can be read and written")
 
 
-def shared_tokens(collection: str, streams: Collection[str]) -> Finding:
-    """Say that two connectors write the same token documents."""
-    return Check("MongoDB", "resume tokens").problem(
-        f"two connectors use {collection}, because two NATS servers have a stream that is "
-        f"named {' or '.join(sorted(streams))}",
-        "set MONGO_RESUME_TOKENS_COLLECTION to another name for one of them",
-    )
+def connector_conflict(conflict: Reason) -> Finding:
+    """Report that two connectors affect each other through their checkpoint collection."""
+    return Check("MongoDB", "resume tokens").problem(conflict.message, conflict.remedy)
 
 
 def oplog(oplog: Oplog | None, *, is_sharded: bool = False) -> Finding:

@@ -28,6 +28,8 @@ from mnc.mongo.own_documents import (
     EARLIER_SEARCH,
     HAS_PAUSE,
     ID_COPY,
+    INHERITED_FROM,
+    PAUSE_CHANGED_AT,
     PAUSED,
     RELEASE,
     RELEASED_AT,
@@ -41,8 +43,13 @@ from mnc.mongo.own_documents import (
     read_checkpoint,
 )
 from mnc.position import legacy
-from mnc.position.format import FOUND_AFTER, read_found_after
-from mnc.position.model import LaneProgress, Position, SavedCheckpoint
+from mnc.position.format import (
+    FOUND_AFTER,
+    PARTIAL_SNAPSHOTS,
+    read_found_after,
+    write_partial_snapshots,
+)
+from mnc.position.model import LaneProgress, PartialSnapshot, Position, SavedCheckpoint
 from mnc.position.release import ReleaseRecord
 from mnc.position.requests import NO_REQUESTS, Requests
 
@@ -86,6 +93,11 @@ class MongoCheckpointStore:
     @property
     def _documents(self) -> MongoCollection[CheckpointDocument]:
         return own_documents.checkpoint_collection(self._connection, self._collection)
+
+    @property
+    def connector(self) -> str:
+        """The connector's name and the name of its checkpoint collection, for `Policy`."""
+        return f"{self._connector}@{self._connection.database.name}.{self._collection}"
 
     async def load(self, namespace: Namespace) -> SavedCheckpoint | None:
         """Return the checkpoint of a collection, or None. Raises CheckpointError."""
@@ -159,6 +171,13 @@ class MongoCheckpointStore:
         """Tell whoever asked for a rewind why it has ended early. Raises CheckpointError."""
         note = {"$set": {own_documents.REWIND_ERROR: str(error)}}
         await self._apply(UpdateOne({"_id": self._key(namespace)}, note))
+
+    async def remember_snapshots(
+        self, namespace: Namespace, snapshots: Iterable[PartialSnapshot]
+    ) -> None:
+        """Replace the `partial_snapshots` of a checkpoint. Raises CheckpointError."""
+        update = {"$set": write_partial_snapshots(snapshots)}
+        await self._apply(UpdateOne({"_id": self._key(namespace)}, update))
 
     async def elsewhere(
         self, namespace: Namespace, *, after: ResumeToken | None = None
@@ -251,22 +270,29 @@ class MongoCheckpointStore:
         progress: LaneProgress,
         *,
         is_paused: bool = False,
+        outdated_resume: int | None = None,
         found_after: ResumeToken | None = None,
     ) -> tuple[SavedCheckpoint, Requests]:
         """Store the first checkpoint of a collection, or return the existing one, with requests.
 
         So if several instances start at the same time, all begin at the same position. With
-        `is_paused`, the collection waits for `mnc resume`, which may have been asked for already.
-        It also does if it is paused in another stream. Raises CheckpointError.
+        `is_paused`, the collection waits for `mnc resume`, unless that was already requested at
+        another time than `outdated_resume`. A new checkpoint also inherits the pause from this
+        connector's checkpoint for another stream. Raises CheckpointError.
         """
         query: dict[str, Any] = {"_id": self._key(namespace)}
         first = self._signed(fields_of(progress, is_first=True, found_after=found_after))
         update: dict[str, Any] = {"$setOnInsert": first}
         if is_paused:
-            query |= {HAS_PAUSE: {"$exists": False}}
-            update |= {"$set": {PAUSED: own_documents.new_pause()}}
+            if outdated_resume is None:
+                query[HAS_PAUSE] = {"$exists": False}
+            else:
+                query[PAUSE_CHANGED_AT] = own_documents.request_time(outdated_resume)
+            update["$set"] = {PAUSED: own_documents.new_pause()}
+            update["$currentDate"] = {PAUSE_CHANGED_AT: True}
         elif (other := await self._latest_elsewhere(namespace)) and self._is_own(other):
-            first |= {PAUSED: other[PAUSED]} if pause_in(other) else {}
+            pause, source = pause_in(other), {INHERITED_FROM: other["_id"]["stream"]}
+            first |= {} if pause is None else {PAUSED: {**pause, **source}}
         while True:
             await self._apply(UpdateOne(query, update, upsert=True))
             # If another instance was faster, a majority may not have its document yet.
@@ -326,7 +352,8 @@ class MongoCheckpointStore:
         """
         self.forget(namespace)
         fields = self._signed(fields_of(progress, is_first=True))
-        obsolete = {own_documents.FORGET, own_documents.PUBLISHED, "copied"} - fields.keys()
+        history = {own_documents.PUBLISHED, "copied", PARTIAL_SNAPSHOTS}
+        obsolete = {own_documents.FORGET, *history} - fields.keys()
         query = {
             "_id": self._key(namespace),
             own_documents.FORGET: own_documents.request_time(request),

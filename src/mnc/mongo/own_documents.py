@@ -5,11 +5,17 @@ the fields of `mnc.position.format`, `updatedAt`, and what operators have reques
 the RAFT_CLUSTER_NAME of its owner. The key contains the stream, because connectors with different
 streams may share the MongoDB collection.
 
-The requests are in fields of their own: `snapshotRequestedAt`, with `snapshotWhere` and
-`snapshotDocumentsPerS`; `rewindTo`, with `rewindError` if the last one ended early;
-`snapshotCancelledAt`, for rewinds, too; `forgetRequestedAt`; and `paused`, which is `{since,
-isDone, isResumed}`. The time of a request is its number. `published` has the number of documents of
-the last snapshot, unless it was cancelled or another one was requested.
+| Request | Fields |
+| --- | --- |
+| snapshot | `snapshotRequestedAt`, `snapshotWhere`, `snapshotDocumentsPerS` |
+| rewind | `rewindTo`; `rewindError` if the last rewind ended early |
+| cancel a snapshot or a rewind | `snapshotCancelledAt` |
+| forget | `forgetRequestedAt` |
+| pause, resume | `paused: {since, isDone, isResumed, inheritedFrom}`, `pauseChangedAt` |
+
+A request's time, in milliseconds, is its number. `inheritedFrom` is the stream from whose
+checkpoint the pause was copied. `published` is the number of documents in the last snapshot; it is
+missing if that snapshot was cancelled or another one was requested.
 
 Discovery's own document has the last `ReleaseRecord` in `release`, which is `{included, excluded,
 kept}`, with its token in `record.releasedAt`. `foundAfter` in a collection's document is the token
@@ -54,7 +60,7 @@ StreamOf = Callable[[Namespace], str]
 CheckpointDocument = dict[str, Any]
 
 BY_ID: Final = (("_id", 1),)
-"""The index to read all token documents with. Some servers refuse queries without one."""
+"""The hint for reading all documents. With `notablescan`, a server rejects collection scans."""
 
 SNAPSHOT: Final = "snapshotRequestedAt"
 SNAPSHOT_WHERE: Final = "snapshotWhere"
@@ -65,6 +71,8 @@ CANCEL: Final = "snapshotCancelledAt"
 FORGET: Final = "forgetRequestedAt"
 PUBLISHED: Final = "published"
 PAUSED: Final = "paused"
+PAUSE_CHANGED_AT: Final = "pauseChangedAt"
+INHERITED_FROM: Final = "inheritedFrom"
 RELEASE: Final = "release"
 SEARCH: Final = "search"
 EARLIER_SEARCH: Final = "earlierSearch"
@@ -87,7 +95,7 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 def checkpoint_collection(
     connection: MongoConnection, name: str
 ) -> MongoCollection[CheckpointDocument]:
-    """Return the collection of token documents, which are read and written on a majority."""
+    """Return the checkpoint collection, with majority read and write concerns."""
     return connection.database.get_collection(
         name,
         codec_options=CodecOptions(tz_aware=True),
@@ -98,21 +106,21 @@ def checkpoint_collection(
 
 
 def document_key(stream: str, namespace: Namespace) -> dict[str, str]:
-    """Return the `_id` of a collection's token document."""
+    """Return the `_id` of a collection's checkpoint."""
     return {"stream": stream, "database": namespace.database, "collection": namespace.collection}
 
 
 STORE_KEY: Final = {"kind": "store"}
-"""The `_id` of the document with the id of this collection of token documents."""
+"""The `_id` of the document that holds the id of the checkpoint collection."""
 
 ID_COPY: Final = "checkpointsId"
 
 
 def watched_namespace(key: object, stream_of: StreamOf) -> Namespace | None:
-    """Return the collection of the token document with this `_id`.
+    """Return the collection whose checkpoint has this `_id`.
 
-    Returns None if it is for another stream: it belongs to another connector, or the collection was
-    moved to another stream since.
+    Returns None for other documents, and for the checkpoint of another stream. That one belongs to
+    another connector, or dates from before the collection moved to its present stream.
     """
     match key:
         case {"stream": str(stream), "database": str(database), "collection": str(collection)}:
@@ -141,14 +149,14 @@ def read_checkpoint(
 ) -> SavedCheckpoint:
     """Read a checkpoint from the collection with the id `checkpoints_id`.
 
-    Raises CheckpointRefusedError if somebody has damaged it.
+    Raises CheckpointRefusedError if the checkpoint is damaged.
     """
     with _explaining(document):
         return stored_format.read_checkpoint(document, checkpoints_id)
 
 
 def release_fields(record: ReleaseRecord) -> CheckpointDocument:
-    """Return the value of RELEASE, which has all of a record but its token."""
+    """Return the value of RELEASE, which has all fields of a record except its token."""
     return {"included": record.included, "excluded": record.excluded, "kept": sorted(record.kept)}
 
 
@@ -170,7 +178,7 @@ def read_release(document: CheckpointDocument) -> ReleaseRecord | None:
 def read_requests(document: CheckpointDocument) -> Requests:
     """Return what operators have requested. Raises like `read_checkpoint`."""
     snapshot, rewind, cancel, forget = map(document.get, (SNAPSHOT, REWIND, CANCEL, FORGET))
-    pause = pause_in(document)
+    pause, changed_at = pause_in(document), document.get(PAUSE_CHANGED_AT)
     with _explaining(document):
         return Requests(
             snapshot=snapshot
@@ -182,26 +190,27 @@ def read_requests(document: CheckpointDocument) -> Requests:
             rewind=rewind
             and RewindRequest(number=_number(rewind), to=ClusterTime(int(rewind.timestamp()), 0)),
             cancel=cancel and _number(cancel),
-            pause=None if pause is None else _asked_of(pause),
+            pause=None if pause is None else _pause_state(pause),
+            pause_changed_at=_number(changed_at) if pause and changed_at else None,
             forget=forget and _number(forget),
         )
 
 
 @contextmanager
 def _explaining(document: CheckpointDocument) -> Iterator[None]:
-    """Say what to do if a token document can't be read."""
+    """Turn the errors of reading a damaged checkpoint into CheckpointRefusedError."""
     try:
         yield
     except (AttributeError, KeyError, TypeError, ValueError) as error:
         raise CheckpointRefusedError(
-            f"the token document of {document['_id']} can't be read",
+            f"the checkpoint of {document['_id']} in MONGO_RESUME_TOKENS_COLLECTION can't be read",
             remedy="restore it, or remove it: the collection then continues from its position "
             "marker in the stream, or from now if there is none",
         ) from error
 
 
 def removals(answered: Requests) -> list[tuple[Mapping[str, object], Mapping[str, object]]]:
-    """Return queries and updates that remove requests, unless there are later ones."""
+    """Return the queries and updates that remove answered requests, but not newer ones."""
     found: list[tuple[Mapping[str, object], Mapping[str, object]]] = []
     if answered.snapshot is not None:
         query = {SNAPSHOT: request_time(answered.snapshot.number)}
@@ -250,12 +259,12 @@ def searched_until(discovery: CheckpointDocument, name: str) -> ResumeToken | No
 
 
 def new_pause() -> Mapping[str, object]:
-    """Return the field PAUSED of a collection that somebody pauses now."""
+    """Return the value of PAUSED for a pause that is requested now."""
     return {"since": datetime.now(UTC), "isDone": False, "isResumed": False}
 
 
-def _asked_of(pause: Mapping[str, object]) -> Literal["pause", "paused", "resume"]:
-    """Return what somebody asks who has paused a collection."""
+def _pause_state(pause: Mapping[str, object]) -> Literal["pause", "paused", "resume"]:
+    """Return the `Requests.pause` for a value of PAUSED."""
     if pause["isResumed"]:
         return "resume"
     return "paused" if pause["isDone"] else "pause"

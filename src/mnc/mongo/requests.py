@@ -1,6 +1,7 @@
-"""What operators ask of a collection's owner. It is stored in the token document.
+"""Store the requests of operators for a collection's owner, and read their progress.
 
-So a command needs no other login than that for MongoDB, and a new owner finds the request, too.
+Requests are stored in the collection's checkpoint. So a command only needs access to MongoDB, and a
+request survives a change of the owner.
 """
 
 import json
@@ -26,8 +27,10 @@ from mnc.mongo.own_documents import (
     CANCEL,
     FORGET,
     HAS_PAUSE,
+    INHERITED_FROM,
     OF_BACKFILLS,
     OF_SNAPSHOTS,
+    PAUSE_CHANGED_AT,
     PAUSED,
     PUBLISHED,
     REWIND,
@@ -46,22 +49,22 @@ from mnc.mongo.own_documents import (
 )
 
 _MAX_QUERY_CHARS: Final = 16_000
-"""The limit for a query of an operator. Every checkpoint of the snapshot contains the query."""
+"""The limit for the query of `mnc snapshot --where`; the checkpoint stores that query."""
 
 _IDLE: Final = {field: {"$exists": False} for field in OF_BACKFILLS} | {"snapshot": None}
-"""No snapshot or rewind was requested or is in progress."""
+"""Matches a checkpoint in which no snapshot or rewind is requested or in progress."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RequestState:
-    """What has become of the requests for one collection."""
+    """The progress of the requests for one collection."""
 
     store: str | None
-    """The id of all token documents. It is another one if they were dropped meanwhile."""
+    """The id of the checkpoint collection. It changes when that collection is dropped."""
     is_paused: bool
-    """Whether its owner has stopped it, which follows seconds after the request."""
+    """Whether the owner has confirmed a pause, which takes a few seconds after the request."""
     is_running: bool
-    """Whether it wasn't paused, or its owner has started it again."""
+    """Whether no pause is requested or in force, and no request to resume is waiting."""
     is_copying: bool
     """Whether a snapshot or a rewind was requested, or is in progress."""
     is_rewinding: bool
@@ -69,28 +72,29 @@ class RequestState:
     rewind_error: str
     """Why the last rewind ended early; empty if it didn't."""
     copied: int
-    """How many messages the one in progress has stored."""
+    """How many messages the snapshot or rewind in progress has stored."""
     estimated: int | None
-    """About how many it stores in total, if that is known."""
+    """The estimated total for `copied`; None except during a snapshot of all documents."""
     published: int | None
     """How many documents the last snapshot has published; None if it was cancelled."""
     is_forgetting: bool = False
     """Whether a request to forget the collection waits for its owner."""
     reached: ClusterTime | None = None
-    """The time of its checkpoint, unless that is damaged."""
+    """The time of the checkpoint's position; None if that is damaged."""
 
 
 async def time_of(ago: timedelta, connection: MongoConnection) -> datetime:
-    """Return when it was so long ago. Raises CheckpointError.
+    """Return the time `ago` before now, on MongoDB's clock. Raises CheckpointError.
 
-    Changes have the time of the member that was the primary then. If the server's clock differs
-    from the last one, the earlier time counts, so that no change is missing.
+    A change has the time of the member that was the primary when it was written. That clock may
+    differ from the present server's, so "now" is the earlier of the server's time and the time of
+    its last change. This errs towards including more changes.
     """
     return min(await _clock(connection)) - ago
 
 
 async def _clock(connection: MongoConnection) -> tuple[datetime, datetime]:
-    """Return the server's time and that of its last change."""
+    """Return the server's time, and the time of its last change."""
     found = await connection.ask_store(connection.client.admin.command, "hello")
     now, last = found["localTime"].replace(tzinfo=UTC), found.get("operationTime")
     return now, last.as_datetime() if last else now
@@ -131,11 +135,12 @@ class MongoRequests:
         documents_per_s: int | None = None,
         max_query_chars: int = _MAX_QUERY_CHARS,
     ) -> bool:
-        """Request a snapshot, with `where` of some documents.
+        """Request a snapshot of all documents, or of those that match the query `where`.
 
         `documents_per_s` also changes the speed of a snapshot in progress.
 
-        Raises CheckpointRefusedError if `where` is wrong, or must wait for another snapshot.
+        Raises CheckpointRefusedError if `where` is invalid or too long, or if it is set while
+        another snapshot or a rewind is in progress.
         """
         options = {SNAPSHOT_WHERE: where, SNAPSHOT_SPEED: documents_per_s}
         request = {"$set": options, "$currentDate": {SNAPSHOT: True}, "$unset": {PUBLISHED: ""}}
@@ -152,11 +157,11 @@ class MongoRequests:
         return await self._request_if_idle(namespace, request)
 
     async def rewind(self, namespace: Namespace, *, to: datetime | timedelta) -> bool:
-        """Request that all changes since a time, or since so long ago, are published again.
+        """Request that all changes since `to`, a time or an age, are published again.
 
         Raises CheckpointRefusedError while another rewind or a snapshot is in progress, if the time
-        is in MongoDB's future, and if the oplog no longer reaches back to it; SourceError if that
-        can't be found out.
+        is in MongoDB's future, and if the oplog no longer reaches back to it; SourceError if the
+        oplog can't be checked.
         """
         if isinstance(to, timedelta):
             to = await time_of(to, self._connection)
@@ -170,7 +175,7 @@ class MongoRequests:
         return await self._request_if_idle(namespace, update)
 
     async def cancel(self, namespace: Namespace) -> bool:
-        """Request that the snapshot or the rewind of a collection ends as it is."""
+        """Request that a collection's snapshot or rewind ends early, and remove waiting ones."""
         requested = dict.fromkeys((*OF_SNAPSHOTS, REWIND), "")
         return await self._update(namespace, {"$currentDate": {CANCEL: True}, "$unset": requested})
 
@@ -185,26 +190,32 @@ class MongoRequests:
         )
 
     async def pause(self, namespace: Namespace) -> bool:
-        """Request that a collection stops until `resume`. A second request changes nothing."""
+        """Request that a collection stops until `resume`.
+
+        If the collection is already paused, the pause only gets the present time, and is no longer
+        regarded as inherited.
+        """
         running = {f"{PAUSED}.isResumed": {"$ne": False}}
-        changed = await self._update(namespace, {"$set": {PAUSED: new_pause()}}, only_if=running)
-        return changed or await self.state(namespace) is not None
+        now = {"$currentDate": {PAUSE_CHANGED_AT: True}}
+        if await self._update(namespace, {"$set": {PAUSED: new_pause()}, **now}, only_if=running):
+            return True
+        return await self._update(namespace, {"$unset": {f"{PAUSED}.{INHERITED_FROM}": ""}, **now})
 
     async def resume(self, namespace: Namespace) -> bool:
         """Let a paused collection continue."""
-        resumed = {"$set": {f"{PAUSED}.isResumed": True}}
+        resumed = {"$set": {f"{PAUSED}.isResumed": True}, "$currentDate": {PAUSE_CHANGED_AT: True}}
         changed = await self._update(namespace, resumed, only_if={HAS_PAUSE: {"$exists": True}})
         return changed or await self.state(namespace) is not None
 
     async def forget(self, namespace: Namespace) -> bool:
-        """Request that a collection gives up its position. That replaces its waiting requests."""
+        """Request that a collection gives up its position, and remove its other requests."""
         replaced = dict.fromkeys((*OF_SNAPSHOTS, REWIND, CANCEL, PAUSED), "")
         ended = {REWIND_ERROR: "the collection was forgotten"}  # for a command that waits for one
         request = {"$currentDate": {FORGET: True}, "$set": ended, "$unset": replaced}
         return await self._update(namespace, request)
 
     async def state(self, namespace: Namespace) -> RequestState | None:
-        """Return what has become of the requests; None if the collection isn't watched yet."""
+        """Return the progress of the requests; None if the collection isn't watched yet."""
         key = self._key(namespace)
         query = {"_id": {"$in": [key, STORE_KEY]}}
         documents = await self._connection.ask_store(lambda: list(self._documents.find(query)))
@@ -232,13 +243,13 @@ class MongoRequests:
         )
 
     async def _check_query(self, namespace: Namespace, where: str) -> None:
-        """Let MongoDB plan a query, because a wrong one would stop the collection."""
-        # In the order of a snapshot, for which there is always an index.
+        """Have MongoDB validate a query, because an invalid one would stall the snapshot."""
+        # Sorted like a snapshot, so that the `_id` index applies even with `notablescan`.
         query = {"find": namespace.collection, "filter": parse_query(where), "sort": {"_id": 1}}
         explain = {"explain": query, "verbosity": "queryPlanner"}
         database = self._connection.client[namespace.database]
         try:
-            # The reply repeats the query, which may have dates that Python lacks.
+            # The reply repeats the query, which may have dates outside Python's range.
             await self._connection.run(database.command, explain, codec_options=RAW)
         except OperationFailure as error:
             raise CheckpointRefusedError(
@@ -281,7 +292,7 @@ class MongoRequests:
         *,
         only_if: Mapping[str, object] | None = None,
     ) -> bool:
-        """Change a token document; return False if none matches."""
+        """Update a checkpoint; return False if it is missing or doesn't match `only_if`."""
         query = {"_id": self._key(namespace), **(only_if or {})}
         result = await self._connection.ask_store(self._documents.update_one, query, update)
         return result.matched_count == 1

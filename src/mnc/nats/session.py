@@ -15,8 +15,16 @@ request's timeout doesn't expire while the request or its answer waits behind da
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any, Final, TypeVar, TypeVarTuple
 
@@ -91,6 +99,8 @@ class NatsSession:
         """The errors that were logged in this outage."""
         self.event_subjects: dict[str, StreamSubjects] = {}
         """By stream, the subjects of the events that are published. Errors mask the ids in them."""
+        self._optional = list[str]()
+        """The subjects of the requests within `expecting_denial`."""
         self._violations = PermissionViolations(self.inbox_prefix, self.api, self.event_subjects)
         self._log = structlog.get_logger()
 
@@ -348,6 +358,15 @@ class NatsSession:
             self._replace_client()  # a new one subscribes again; the permission may be there now
         return self._violations.take(subjects)
 
+    @contextmanager
+    def expecting_denial(self, subject: str) -> Iterator[None]:
+        """Don't log a missing permission for an optional request to JetStream's API meanwhile."""
+        self._optional.append(sent := self.api.sent(subject))
+        try:
+            yield
+        finally:
+            self._optional.remove(sent)
+
     def is_denied(self, subject: str, *, within_s: float) -> bool:
         """Say whether the server has denied a subject in the last `within_s` seconds.
 
@@ -469,7 +488,8 @@ class NatsSession:
     async def _on_error(self, client: Client, error: Exception) -> None:
         denied = self._violations.subject_of(error)
         if denied is not None:
-            if self._violations.add(denied, now_s=trio.current_time()):
+            is_new = self._violations.add(denied, now_s=trio.current_time())
+            if is_new and denied not in self._optional:
                 self._log.warning("nats.permission_denied", subject=denied)
             if self._violations.includes_answers:
                 self._pending.fail()

@@ -87,17 +87,22 @@ When a server loses data
 | the stream was purged or replaced | no marker, and no older messages | at the checkpoint |
 | the checkpoints were dropped | the marker names another checkpoint collection | at the marker |
 | one checkpoint was deleted | the marker names this checkpoint collection | as a new collection |
+| the checkpoints are gone, and the stream is another one | see below | as a new collection |
 
 "Older" means stored before the checkpoint's last change. So a restore from the backup of an empty
 stream can't be told from a purge, and the lost events aren't published again.
 
-After any other restore, the checkpoint is moved back, and the lost events are read from the oplog
-and published again, so the restored stream has each of them once. If the oplog no longer reaches
-back that far, the lane stops with an error, unless the settings permit a gap. A lost snapshot is
-taken again if it was of all documents or is in progress, the loss of a rewind in progress is
-reported, and a key-value bucket is rebuilt. A consumer that had read the lost messages sees them a
-second time. A running lane notices the loss because its fence no longer matches, or when it checks
-its marker after an interruption, and then starts again.
+A collection that has neither a checkpoint nor a marker in its stream looks like one of a new
+connector. If another stream has a marker for it, that is reported. Only a pause that a connector
+with the same names stored there is adopted, together with its position.
+
+After a restore from a backup with messages, the checkpoint is moved back, and the lost events are
+read from the oplog and published again, so the restored stream has each of them once. If the oplog
+no longer reaches back that far, the lane stops with an error, unless the settings permit a gap. A
+lost snapshot is taken again (`lost_snapshots`), the loss of a rewind in progress is reported, and a
+key-value bucket is rebuilt. A consumer that had read the lost messages sees them a second time. A
+running lane notices the loss because its fence no longer matches, or when it checks its marker
+after an interruption, and then starts again.
 
 Two kinds of streams can't keep a marker. Without atomic batches, the collection's last event is the
 position and the fence. In a work queue, consumers may remove the marker, and JetStream's duplicate
@@ -141,6 +146,7 @@ The modules, in reading order
 | `model` | positions, markers and checkpoints |
 | `fence` | the stream's position, and what became of a batch |
 | `resume` | whether the marker or the checkpoint takes precedence |
+| `lost_snapshots` | how snapshots are repeated after the stream lost them |
 | `requests` | snapshots, rewinds and pauses |
 | `release` | dropped collections |
 | `start` | `plan_start`, which combines all of these, with its `questions` and its `plan` |

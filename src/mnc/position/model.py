@@ -121,6 +121,10 @@ class Marker:
     is_paused: bool = False
     """Whether the collection waits for `mnc resume`. The checkpoint has the pause as well, but is
     lost when its database is dropped."""
+    paused_at: int | None = None
+    """The `Requests.pause_changed_at` of the pause; None if unknown."""
+    paused_by: str | None = None
+    """The `Policy.connector` that stored the pause; None if unknown."""
     is_released: bool = False
     """Whether the collection was dropped and released; see `mnc.position.release`."""
 
@@ -180,6 +184,16 @@ class LeftoverEvent(StreamPosition):
     """
 
 
+class PartialSnapshot(NamedTuple):
+    """A snapshot with a query, which is remembered in case the stream loses its messages."""
+
+    begun: ResumeToken
+    """The position at which the snapshot began."""
+    request: int | None
+    where: str
+    """The query, or UNKNOWN_QUERY if the checkpoint has no room for it."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SavedCheckpoint:
     """A collection's checkpoint in MongoDB: the progress that was saved last, and its history."""
@@ -195,6 +209,8 @@ class SavedCheckpoint:
     """Where the collection began in this stream."""
     copied: ResumeToken | None = None
     """The last saved position within a snapshot of all documents."""
+    partial_snapshots: tuple[PartialSnapshot, ...] = ()
+    """The latest snapshots with a query, oldest first; see `mnc.position.lost_snapshots`."""
     found_after: ResumeToken | None = None
     """The token of the `ReleaseRecord` that covered the name when discovery found it again."""
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from mnc.errors import MncError
 from mnc.model import ResumeToken, StreamSeq
-from mnc.position.model import LaneProgress, Marker, Position, SavedCheckpoint
+from mnc.position.model import LaneProgress, Marker, PartialSnapshot, Position, SavedCheckpoint
 from mnc.position.requests import Requests
 
 # --- writes --------------------------------------------------------------------------------------
@@ -25,6 +25,8 @@ class CreateCheckpoint:
     first: LaneProgress
     is_paused: bool = False
     """Whether to store a pause as well, unless the checkpoint has a request about one."""
+    outdated_resume: int | None = None
+    """The `pause_changed_at` of a request to resume that the pause replaces all the same."""
 
 
 @dataclass(frozen=True)
@@ -69,6 +71,17 @@ class SaveCheckpoint:
     """
 
     marker: Marker
+
+
+@dataclass(frozen=True)
+class RememberSnapshots:
+    """Replace the checkpoint's `partial_snapshots`.
+
+    This precedes the removal of the snapshot's request, or the reset that begins the snapshot
+    again. So after a crash, the next start writes the same list.
+    """
+
+    snapshots: tuple[PartialSnapshot, ...]
 
 
 @dataclass(frozen=True)
@@ -158,11 +171,32 @@ class ReportLostRewind:
     error: MncError
 
 
+@dataclass(frozen=True)
+class ReportLostSnapshot:
+    """The stream lost a snapshot with a query, and the checkpoint no longer has that query."""
+
+    since: ResumeToken
+    """The snapshot began after this position."""
+
+
+@dataclass(frozen=True)
+class ReportMarkerElsewhere:
+    """The collection begins as a new one, although another stream has a marker for it.
+
+    Either another connector publishes the collection there, or this connector did so with other
+    checkpoints. Only an operator knows which.
+    """
+
+    stream: str
+    marker: Marker
+
+
 Step = (
     CreateCheckpoint
     | ResetCheckpoint
     | WriteMarker
     | SaveCheckpoint
+    | RememberSnapshots
     | StartOver
     | FinishRequests
     | ConfirmNoInterruption
@@ -172,6 +206,8 @@ Step = (
     | ReportRenewal
     | ReportGap
     | ReportLostRewind
+    | ReportLostSnapshot
+    | ReportMarkerElsewhere
 )
 
 # --- outcomes ------------------------------------------------------------------------------------

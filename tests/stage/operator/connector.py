@@ -177,7 +177,9 @@ class Connector:
         settings = settings_of(start, has_decided=has_decided)
         forgets, store = (_NEW_FIELDS, _OldStore) if start.is_old else ((), MongoCheckpointStore)
         streams = {
-            name: StreamView(stream, settings.subjects_of(name), forgets=forgets)
+            name: StreamView(
+                stream, settings.subjects_of(name), forgets=forgets, account=servers.streams
+            )
             for name, stream in servers.streams.items()
         }
         self._streams = streams.values()

@@ -18,6 +18,7 @@ from tests.stage.operator.steps import (
     Purge,
     Rename,
     Restore,
+    Resume,
     Rewind,
     Share,
     Sleep,
@@ -157,6 +158,30 @@ _SEQUENCES = {
         *(Write("test", 0), _PLAIN, Sleep(4), Pause("test"), Sleep(4), Stop()),
         *(Start(subject=_BY_DATABASE, snapshots=False), Rename("test", "users"), Sleep(4), Stop()),
         *(Start(subject=_BY_PARTITION, snapshots=False), Sleep(4)),
+    ),
+    "the stream loses a whole snapshot of some documents": (
+        *(Write("users", 0, 20), *_BEGIN, BackUp(), Snapshot("users", 11), Sleep(40), Restore()),
+    ),
+    "the stream loses two snapshots of some documents, and a change between them": (
+        *(Write("users", 0, 20), *_BEGIN, BackUp(), Snapshot("users", 11), Sleep(9)),
+        *(Write("users", 0), Snapshot("users", 12), Sleep(40), Restore()),
+    ),
+    "the stream loses a snapshot of some documents twice": (
+        *(Write("users", 0, 20), *_BEGIN, BackUp(), Snapshot("users", 11), Sleep(40), Restore()),
+        *(_PLAIN, Sleep(40), Restore()),
+    ),
+    "the database is dropped while a paused collection moves": (
+        *(*_WITH_SNAPSHOTS, Pause("users"), Sleep(9), Stop(), Start("payments"), DropDatabase()),
+        Sleep(4),
+    ),
+    "the database is dropped while a paused collection returns to its first stream": (
+        *(*_BEGIN, Stop(), Start("payments", snapshots=False), Write("users", 5), Sleep(4)),
+        *(Pause("users"), Sleep(9), Stop(), Sleep(1), Write("users", 6), DropDatabase(), _PLAIN),
+        Sleep(4),
+    ),
+    "a request to resume stays behind in a database, and a later pause returns there": (
+        *(*_BEGIN, Pause("users"), Sleep(9), Stop(), Sleep(1), Resume("users")),
+        *(Start(snapshots=False, home="office"), Sleep(4), Pause("users"), Sleep(9), *_RESTART),
     ),
     "a collection is forgotten": (
         *(*_BEGIN, Forget("users"), Write("users", 0, 30), _PLAIN, Sleep(9)),

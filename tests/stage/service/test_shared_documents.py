@@ -1,4 +1,4 @@
-"""Two connectors that use the same checkpoints for streams on two NATS servers."""
+"""Two connectors that affect each other through their checkpoint collection."""
 
 from contextlib import asynccontextmanager
 
@@ -7,21 +7,28 @@ import trio
 from structlog.testing import capture_logs
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.source import FakeSource
+from tests.fakes.values import NAMESPACE, token
 from tests.fakes.virtual_time import virtual_time
 from trio_util import run_and_cancelling
 
-from mnc.mongo.shared_checkpoints import SharedCheckpointsWatch, Usage, shared_streams
+from mnc.mongo.checkpoint_store import MongoCheckpointStore
+from mnc.mongo.requests import MongoRequests
+from mnc.mongo.shared_checkpoints import SharedCheckpointsWatch, Usage, conflicts
+from mnc.position.model import LaneProgress, Position
 
 _USERS = Usage(["users"], None)
 
 
 @asynccontextmanager
-async def _connector(documents, created, usage=_USERS):
+async def _connector(documents, created, usage=_USERS, streams=("cs",)):
     async def ask():
         return created
 
     watch = SharedCheckpointsWatch(
-        connection=documents, collection="tokens", created={"cs": ask}, usage=lambda: usage
+        connection=documents,
+        collection="tokens",
+        created=dict.fromkeys(streams, ask),
+        usage=lambda: usage,
     )
     async with run_and_cancelling(watch.run):
         yield watch
@@ -41,8 +48,17 @@ async def _wait(source, seconds):
         ("9:05", Usage(["a_*"], None), Usage(["b_*"], None), True),
         ("9:05", _USERS, Usage(["movies"], None), False),
         ("9:00", _USERS, _USERS, False),
+        ("9:00", Usage(["a_*"], None), Usage(["b_*"], None), True),
+        ("9:00", Usage(["a_*"], "north"), Usage(["test.b_*"], "south"), True),
+        ("9:00", Usage(["a_*"], "north"), Usage(["b_*"], "north"), False),
+        ("9:00", Usage(["a_*"], None), Usage(["office.b_*", "movies"], None), False),
+        ("9:00", Usage(["a_*", "users"], None), Usage(["a_*"], None), False),
     ],
-    ids=["a collection", "a group", "a discovery", "nothing in common", "one NATS"],
+    ids=[
+        *("a collection", "a group", "a discovery", "nothing in common", "one NATS"),
+        *("globs on one stream", "globs of two clusters", "new globs within a cluster"),
+        *("globs in two databases", "the same globs"),
+    ],
 )
 @virtual_time
 async def test_connectors_that_affect_each_other_say_so(created, first, second, is_shared):
@@ -52,12 +68,12 @@ async def test_connectors_that_affect_each_other_say_so(created, first, second, 
     with capture_logs() as logs:
         async with _connector(documents, "9:00", first) as one:
             async with _connector(documents, created, second) as other:
-                await _wait(source, 20)
+                await _wait(source, 20 if created != "9:00" else 45)
                 assert [bool(it.not_ready_because()) for it in (one, other)] == [is_shared] * 2
-                assert bool(shared_streams(documents, now=documents.now())) == is_shared
+                assert bool(conflicts(documents, now=documents.now())) == is_shared
             await _wait(source, 100)
             assert one.not_ready_because() is None
-            assert not shared_streams(documents, now=documents.now())
+            assert not conflicts(documents, now=documents.now())
     assert [it["event"] for it in logs] == ["positions.shared"] * 2 * is_shared
 
 
@@ -72,3 +88,76 @@ async def test_a_restored_stream_is_not_another_connector():
         for _ in range(60):
             await _wait(source, 1)
             assert watch.not_ready_because() is None
+
+
+@virtual_time
+async def test_a_rolling_restart_with_other_globs_stays_ready():
+    """The old instance is only stopped once the new one is ready."""
+    source = FakeSource()
+    documents = FakeCheckpointCollection(source)
+    with capture_logs() as logs:
+        async with _connector(documents, "9:00", Usage(["b_*"], None)):
+            async with _connector(documents, "9:00", Usage(["a_*"], None)):
+                await _wait(source, 25)
+            await _wait(source, 150)
+    assert not logs
+    (heartbeats,) = documents.find({})
+    assert len(heartbeats["usageByDigest"]) == 1
+
+
+async def _inherit(documents, *, is_paused):
+    """Create checkpoints for the streams cs and reports; return the requests for the second."""
+    first = LaneProgress(position=Position(token=token(1)), stream_seq=0)
+    for stream in ("cs", "reports"):
+        place = {"collection": "tokens", "stream_of": lambda _, stream=stream: stream}
+        store = MongoCheckpointStore(documents, **place, connector="connector")
+        await store.create(NAMESPACE, first, is_paused=is_paused and stream == "cs")
+    return MongoRequests(documents, **place)
+
+
+@pytest.mark.parametrize("decide", [MongoRequests.resume, MongoRequests.pause])
+@virtual_time
+async def test_a_pause_from_another_connector_is_reported_until_an_operator_decides(decide):
+    """With the default names, a second connector would be ready and publish nothing."""
+    source = FakeSource()
+    documents = FakeCheckpointCollection(source)
+    async with _connector(documents, "9:00") as first:
+        await _wait(source, 5)
+        requests = await _inherit(documents, is_paused=True)
+        async with _connector(documents, "9:05", streams=["reports"]) as second:
+            await _wait(source, 45)
+            assert "mnc resume test.users" in second.not_ready_because()
+            assert conflicts(documents, now=documents.now()) == [second.not_ready_because()]
+            assert first.not_ready_because() is None
+            await decide(requests, NAMESPACE)
+            await _wait(source, 5)
+            assert second.not_ready_because() is None
+            assert not conflicts(documents, now=documents.now())
+
+
+_CLUSTER = Usage(["users"], "connector")
+
+
+@pytest.mark.parametrize(
+    ("is_paused", "old", "old_s", "new"),
+    [
+        (False, {}, 200, {}),
+        (True, {}, 20, {}),
+        (True, {"usage": Usage(["movies"], None)}, 200, {}),
+        (True, {}, 200, {"streams": ["cs", "reports"]}),
+        (True, {"usage": _CLUSTER, "streams": ["cs", "main"]}, 200, {"usage": _CLUSTER}),
+    ],
+    ids=["no pause", "a rolling restart", "handed over", "a new section", "a slow cluster"],
+)
+@virtual_time
+async def test_a_move_to_another_stream_is_not_a_conflict(is_paused, old, old_s, new):
+    """The previous stream's heartbeat goes on for a while, or for other collections."""
+    source = FakeSource()
+    documents = FakeCheckpointCollection(source)
+    await _inherit(documents, is_paused=is_paused)
+    with capture_logs() as logs:
+        async with _connector(documents, "9:00", **{"streams": ["reports", "main"]} | new):
+            async with _connector(documents, "9:00", **old):
+                await _wait(source, old_s)
+            await _wait(source, 100)
+    assert not logs

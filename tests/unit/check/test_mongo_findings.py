@@ -8,7 +8,7 @@ from pydantic import SecretStr
 from mnc.check import mongo_findings as findings
 from mnc.config import Settings
 from mnc.config.change_streams import CaptureOptions, ChangeStreamNeeds, change_stream_needs
-from mnc.errors import SourceRefusedError, SourceUnavailableError
+from mnc.errors import Reason, SourceRefusedError, SourceUnavailableError
 from mnc.model import ALL_DATABASES, ClusterTime
 
 _NOW_S = 1_800_000_000
@@ -72,7 +72,7 @@ def _of_tokens(info, **settings):
         (findings.shards(0.4), "ok", "400 ms"),
         (findings.shards(2.0), "warning", "2 s"),
         (findings.shards(None), "unknown", ""),
-        (findings.shared_tokens("tokens", ["cs"]), "problem", "named cs"),
+        (findings.connector_conflict(Reason("named cs", "rename it")), "problem", "named cs"),
         (findings.majority(_status("PRIMARY", "SECONDARY"), 0), "ok", "confirmed"),
         (findings.majority(None, None), "ok", "confirmed"),
         (findings.majority(_status("PRIMARY", "ARBITER"), 0), "problem", "only 1 are up"),

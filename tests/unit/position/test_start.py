@@ -27,6 +27,7 @@ from mnc.position.model import (
     LaneProgress,
     LeftoverEvent,
     Marker,
+    PartialSnapshot,
     Position,
     SavedCheckpoint,
     StreamPosition,
@@ -39,8 +40,11 @@ from mnc.position.plan import (
     FinishRequests,
     PlanAgain,
     ReadAgain,
+    RememberSnapshots,
     ReportGap,
     ReportLostRewind,
+    ReportLostSnapshot,
+    ReportMarkerElsewhere,
     ReportRenewal,
     ResetCheckpoint,
     Run,
@@ -55,10 +59,12 @@ from mnc.position.questions import (
     EventLoss,
     HistoryLoss,
     LastStreamSeq,
+    MarkersElsewhere,
     NextChangeLoss,
     PositionElsewhere,
     Question,
     RandomId,
+    SearchedUntil,
     StreamReachesBack,
 )
 from mnc.position.release import ReleaseRecord
@@ -101,6 +107,10 @@ def _history(number, *, loss=None, event_loss=None):
 
 def _with_snapshot(position, **fields):
     return position.begin(Snapshot(position.token, **fields))
+
+
+def _partial(number, request, where):
+    return PartialSnapshot(Snapshot(token(number)).token, request, where)
 
 
 # --- the plans that many rows share, each as steps and outcome -----------------------------------
@@ -162,13 +172,14 @@ _COPYING = _with_snapshot(_at(5), documents=3, after="key", request=100)
 _PARTIAL = _with_snapshot(_at(5), where=UNKNOWN_QUERY, request=100)
 _WITH_QUERY = _with_snapshot(_at(5), where="{}", request=100)
 _RENEWED = replace(_at(5).advance(_NOW), last_event=None)
+_PAUSED_BY_OTHERS = _stream(_at(5), is_paused=True, paused_at=200, checkpoints_id="another")
 _BOTH_AT_5 = Stored(_stream(_at(5)), _saved(_at(5)))
 
 _FIRST_CHECKPOINT = {
     "a new collection begins now": _Row(
         Stored(),
         _creates(Position(token=_NOW, epoch=3)),
-        {PositionElsewhere(None): None, CurrentToken(): _NOW},
+        {PositionElsewhere(None): None, SearchedUntil(): None, CurrentToken(): _NOW},
         {"epoch": 3},
     ),
     "a new collection begins with a snapshot": _Row(
@@ -231,7 +242,20 @@ _FIRST_CHECKPOINT = {
     "another database's marker isn't the first position": _Row(
         Stored(_stream(_at(5), database="north")),
         _creates(Position(token=_NOW)),
-        {PositionElsewhere(None): None, CurrentToken(): _NOW},
+        {PositionElsewhere(None): None, SearchedUntil(): None, CurrentToken(): _NOW},
+    ),
+    "a name in place of a glob continues where discovery was": _Row(
+        Stored(),
+        _creates(_at(5)),
+        {
+            PositionElsewhere(None): None,
+            SearchedUntil(): _at(5),
+            HistoryLoss(token(5).cluster_time): None,
+        },
+    ),
+    "a resume from before another checkpoint collection's pause is replaced": _Row(
+        Stored(_PAUSED_BY_OTHERS, _saved(_at(4)), Requests(pause="resume", pause_changed_at=100)),
+        ([CreateCheckpoint(_progress(_at(4)), is_paused=True, outdated_resume=100)], PlanAgain()),
     ),
     "a checkpoint collection without an id gets one": _Row(
         Stored(None, _saved(_at(5), checkpoints_id=None)), _creates(_at(5))
@@ -260,7 +284,9 @@ _RESTARTS = {
         Stored(replace(_stream(_at(3)), position=_at(5)), _saved(_at(3))), _marks(_at(5))
     ),
     "the first marker follows the first checkpoint": _Row(
-        Stored(None, _saved(_at(1), stream_seq=0)), _marks(_at(1), fence=0, is_first=True)
+        Stored(None, _saved(_at(1), stream_seq=0)),
+        _marks(_at(1), fence=0, is_first=True),
+        {MarkersElsewhere(): {}},
     ),
     "a purged stream continues at the checkpoint": _Row(
         Stored(None, _saved(_at(5))),
@@ -321,7 +347,8 @@ _RELEASES = {
     "a first marker is followed by another look at the release record": _Row(
         Stored(None, _saved(_at(8), first=8, stream_seq=0, found_after=token(7)), release=_RELEASE),
         _marks(_at(8), ConfirmNotReleased(token(7)), fence=0, is_first=True),
-        policy=_GLOB,
+        {MarkersElsewhere(): {}},
+        _GLOB,
     ),
     "a recreated collection ignores the released marker": _Row(
         Stored(_stream(_at(3), is_released=True, checkpoints_id="old"), _saved(_at(8), first=8)),
@@ -363,7 +390,11 @@ _DATA_LOSS = {
     ),
     "a snapshot in progress begins again": _Row(
         Stored(_stream(_at(3)), _saved(_WITH_QUERY)),
-        _resets(_saved(_WITH_QUERY), _with_snapshot(_at(3), where="{}", request=100)),
+        _resets(
+            _saved(_WITH_QUERY),
+            _with_snapshot(_at(3), where="{}", request=100),
+            RememberSnapshots((_partial(3, 100, "{}"),)),
+        ),
     ),
     "a lost rewind is reported": _Row(
         Stored(_stream(_at(3)), _saved(_REWINDING)),
@@ -380,7 +411,124 @@ _DATA_LOSS = {
     ),
 }
 
+_X, _Y = '{"x":1}', '{"y":1}'
+_AFTER_TWO = _saved(_at(9), partial_snapshots=(_partial(4, 100, _X), _partial(6, 101, _Y)))
+_AFTER_UNKNOWN = _saved(_at(9), partial_snapshots=(_partial(4, 100, UNKNOWN_QUERY),))
+_WITHIN_FIRST = _with_snapshot(_at(4), documents=1, where=UNKNOWN_QUERY, request=100)
+_EITHER = '{"$or":[{"x":1},{"y":1}]}'
+_ONLY_FIRST = _AFTER_TWO.partial_snapshots[:1]
+
+_PARTIAL_SNAPSHOTS = {
+    "a query is remembered before its request is removed": _Row(
+        _BOTH_AT_5._replace(requests=Requests(snapshot=SnapshotRequest(100, "{}"))),
+        _marks(
+            _WITH_QUERY,
+            ConfirmNoLaterEvent(_WITH_QUERY.token),
+            SaveCheckpoint(_marker(_WITH_QUERY)),
+            RememberSnapshots((_partial(5, 100, "{}"),)),
+            FinishRequests(Requests(snapshot=SnapshotRequest(100, "{}"))),
+        ),
+    ),
+    "only the lost query is repeated": _Row(
+        Stored(_stream(_at(5)), _AFTER_TWO),
+        _resets(
+            _AFTER_TWO,
+            _with_snapshot(_at(5), where=_Y, request=101),
+            RememberSnapshots((*_ONLY_FIRST, _partial(5, 101, _Y))),
+        ),
+    ),
+    "two lost queries become one snapshot": _Row(
+        Stored(_stream(_at(3)), _AFTER_TWO),
+        _resets(
+            _AFTER_TWO,
+            _with_snapshot(_at(3), where=_EITHER, request=101),
+            RememberSnapshots((_partial(3, 101, _EITHER),)),
+        ),
+    ),
+    "a snapshot whose end was lost continues with its query": _Row(
+        Stored(_stream(_WITHIN_FIRST), replace(_AFTER_TWO, partial_snapshots=_ONLY_FIRST)),
+        _resets(
+            replace(_AFTER_TWO, partial_snapshots=_ONLY_FIRST),
+            _with_snapshot(_at(4), documents=1, where=_X, request=100),
+        ),
+    ),
+    "a lost query that the checkpoint had no room for is reported": _Row(
+        Stored(_stream(_at(3)), _AFTER_UNKNOWN),
+        _resets(_AFTER_UNKNOWN, _at(3), ReportLostSnapshot(token(3)), RememberSnapshots(())),
+    ),
+}
+
+_NEW = Stored(None, _saved(_at(8), first=8, stream_seq=0))
+_LEFT = _marker(_at(5), checkpoints_id="dropped")
+_LEFT_PAUSED = replace(_LEFT, is_paused=True, paused_by="connector@test.tokens")
+_SAME_NAMES = {"connector": "connector@test.tokens"}
+
+
+def _begins_anew(*reports):
+    steps, run = _marks(_at(8), fence=0, is_first=True)
+    return [*reports, *steps], run
+
+
+_OTHER_STREAMS = {
+    "a pause and its changes survive a move whose checkpoints are dropped": _Row(
+        _NEW,
+        _creates(_at(5), ResetCheckpoint(_progress(_at(5)), _NEW.checkpoint, True), is_paused=True),
+        {MarkersElsewhere(): {"old": _LEFT_PAUSED}, **_history(5)},
+        _SAME_NAMES,
+    ),
+    "that pause also survives its position in the oplog": _Row(
+        _NEW,
+        _creates(_at(8), ReportGap(token(5), token(8)), is_paused=True),
+        {MarkersElsewhere(): {"old": _LEFT_PAUSED}, **_history(5, loss=_LOST)},
+        _SAME_NAMES,
+    ),
+    "the pause of another MongoDB isn't adopted": _Row(
+        _NEW,
+        _begins_anew(ReportMarkerElsewhere("old", _LEFT_PAUSED)),
+        {MarkersElsewhere(): {"old": _LEFT_PAUSED}, **_history(5, event_loss=_LOST)},
+        _SAME_NAMES,
+    ),
+    "the pause of a connector with other names is only reported": _Row(
+        _NEW,
+        _begins_anew(ReportMarkerElsewhere("old", _LEFT_PAUSED)),
+        {MarkersElsewhere(): {"old": _LEFT_PAUSED}},
+        {"connector": "connector@test.other_tokens"},
+    ),
+    "only the latest marker elsewhere applies": _Row(
+        _NEW,
+        _begins_anew(ReportMarkerElsewhere("later", replace(_LEFT, position=_at(6)))),
+        {MarkersElsewhere(): {"old": _LEFT_PAUSED, "later": replace(_LEFT, position=_at(6))}},
+        _SAME_NAMES,
+    ),
+    "a marker of the same checkpoints isn't reported": _Row(
+        _NEW, _begins_anew(), {MarkersElsewhere(): {"old": _marker(_at(5))}}
+    ),
+}
+
 _REQUESTS = {
+    "the marker says when and by which connector it was paused": _Row(
+        _BOTH_AT_5._replace(requests=Requests(pause="pause", pause_changed_at=300)),
+        _pauses(_at(5), paused_at=300, paused_by=_SAME_NAMES["connector"]),
+        policy=_SAME_NAMES,
+    ),
+    "a repeated pause renews the marker's time": _Row(
+        Stored(
+            _stream(_at(5), is_paused=True, paused_at=200),
+            _saved(_at(5)),
+            Requests(pause="paused", pause_changed_at=300),
+        ),
+        _pauses(_at(5), paused_at=300),
+    ),
+    "an adopted pause gets a marker of its own": _Row(
+        Stored(_PAUSED_BY_OTHERS, _saved(_at(5)), Requests(pause="pause", pause_changed_at=300)),
+        _pauses(_at(5), paused_at=300),
+        _history(5),
+    ),
+    "a resume after another checkpoint collection's pause applies": _Row(
+        Stored(_PAUSED_BY_OTHERS, _saved(_at(5)), Requests(pause="resume", pause_changed_at=300)),
+        _marks(_at(5), SaveCheckpoint(_marker(_at(5))), FinishRequests(Requests(pause="resume"))),
+        _history(5),
+    ),
     "a pause is stored in the marker, and then confirmed": _Row(
         _BOTH_AT_5._replace(requests=Requests(pause="pause")), _pauses(_at(5))
     ),
@@ -596,6 +744,8 @@ _ROWS = {
     **_OWNERS,
     **_RELEASES,
     **_DATA_LOSS,
+    **_PARTIAL_SNAPSHOTS,
+    **_OTHER_STREAMS,
     **_REQUESTS,
     **_LOST_HISTORY,
     **_BUCKETS,
