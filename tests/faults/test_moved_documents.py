@@ -3,10 +3,13 @@
 import json
 import random
 
+import bson
 import pytest
+from tests import lookups
 from tests.faults.test_kv_bucket import wait_equal
 from tests.injection.proxy import threaded
 from tests.jetstream import read_messages
+from tests.lookups import BULK, SERVER
 from tests.sharded_cluster import ShardedCluster
 from tests.soak import SOAK
 from tests.waiting import wait_until
@@ -110,6 +113,51 @@ def test_a_document_that_gets_its_shard_key_late_stays_in_its_bucket(cluster, de
     wait_equal(deployment)
     wait_until(lambda: len(published(deployment, "movies")) == 5, what="all movies")
     assert operations(published(deployment, "movies")) == [*4 * ["delete"], "insert"]
+
+
+@pytest.mark.parametrize("key", ["_id", "region", "address.zip"])
+async def test_a_bulk_lookup_finds_the_documents_of_all_shards(cluster, deploy, key):
+    """Some documents lack the shard key, and a second collection isn't sharded."""
+    deployment = deploy(mongod=cluster)
+    db, uri = deployment.db, cluster.database_uri(deployment.database)
+    cluster.shard_collection(f"{db.name}.users", key=key, split=5)
+    db.users.insert_many([{"_id": n, "region": n, "address": {"zip": 9 - n}} for n in range(10)])
+    for name in ("users", "movies"):
+        db[name].insert_one({"_id": 10})
+    start = lookups.now(db)
+    for name in ("movies", "users"):
+        db[name].update_many({}, {"$set": {"seen": True}})
+    db.users.delete_many({"_id": {"$in": [0, 9]}})
+    reading = await lookups.compare(uri, db, ["users", "movies"], start, count=14)
+    assert reading.lookups == [BULK]
+
+
+async def test_a_bulk_lookup_finds_a_document_that_has_moved(cluster, deploy):
+    """MongoDB's own lookup searches under the earlier shard key, and finds nothing."""
+    deployment = deploy(mongod=cluster)
+    db, uri = deployment.db, cluster.database_uri(deployment.database)
+    name = shard_users(cluster, deployment)
+    db.users.insert_one({"_id": 1, "region": 1})
+    start = lookups.now(db)
+    db.users.update_one({"_id": 1, "region": 1}, {"$set": {"seen": True}})
+    cluster.move_document(name, 1, 7, is_delete_last=True)
+    reading = await lookups.read(uri, ["users"], start, count=3)
+    events = [bson.decode(raw) for raw in reading.events]
+    assert [it["operationType"] for it in events] == ["update", "insert", "replace"]
+    assert [it["fullDocument"]["region"] for it in events] == [7, 7, 7]
+    assert reading.lookups == [BULK]
+
+
+async def test_a_bulk_lookup_does_not_confuse_documents_with_the_same_id(cluster, deploy):
+    """They are on two shards, and only their shard keys tell them apart."""
+    deployment = deploy(mongod=cluster)
+    db, uri = deployment.db, cluster.database_uri(deployment.database)
+    shard_users(cluster, deployment)
+    db.users.insert_many([{"_id": 1, "region": region} for region in (1, 7)])
+    start = lookups.now(db)
+    db.users.update_many({}, {"$set": {"seen": True}})
+    reading = await lookups.compare(uri, db, ["users"], start, count=2)
+    assert reading.lookups[:2] == [BULK, SERVER]
 
 
 def test_a_load_balancer_changes_nothing(cluster, deploy):

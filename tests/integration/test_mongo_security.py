@@ -8,6 +8,7 @@ import pytest
 import trio
 from cryptography.x509 import load_pem_x509_certificate
 from pymongo import MongoClient
+from tests import lookups
 from tests.credentials import Authority, Certificates
 from tests.guarded import DATABASE, SECRET, GuardedMongod, guarded_mongod
 from tests.integration.checking import run_check
@@ -117,6 +118,24 @@ async def test_who_logs_in_can_read_changes_and_keep_tokens(secured, tmp_path, l
         await store.create(_USERS, first)
         assert (await store.load(_USERS)).progress == first
         await connection.close()
+
+
+async def test_the_least_privileges_suffice_for_bulk_lookups(secured):
+    """The user may not list collections, yet a clustered one is recognised and never scanned."""
+    uri = secured.uri_of("minimal")
+    with MongoClient(secured.root_uri) as client:
+        db, names = client[DATABASE], ["plain", "collated", "clustered"]
+        db.create_collection("collated", collation={"locale": "en", "strength": 2})
+        db.create_collection("clustered", clusteredIndex={"key": {"_id": 1}, "unique": True})
+        for name in names:
+            db[name].insert_many([{"_id": "a"}, {"_id": "b"}])
+        start = lookups.now(db)
+        for name in names:
+            db[name].update_many({}, {"$set": {"seen": True}})
+        indexed = await lookups.compare(uri, db, ["plain", "collated"], start, count=4)
+        clustered = await lookups.compare(uri, db, ["clustered"], start, count=2)
+    assert {it.get("find") for it in indexed.queries} == {"plain", "collated"}
+    assert not clustered.queries
 
 
 _UNTRUSTED = "certificate can't be verified; add the certificate of its authority"

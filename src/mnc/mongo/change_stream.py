@@ -8,6 +8,10 @@ large, a required image is missing, or the user's pipeline fails on it. Then the
 again after the last reply, and its events are read one by one. An event that is too large is read
 field by field (`read_large_event`). Any other error is raised after the good events are delivered.
 A mongos can't read events one by one, so `read_around_failure` does it in another way.
+
+While updates are plentiful, their documents are looked up in bulk (`mnc.mongo.update_lookup`). The
+cursor is reopened after the last reply to change between that and MongoDB's own lookup. Recovery
+from a failing event always uses MongoDB's lookup.
 """
 
 from __future__ import annotations
@@ -38,6 +42,7 @@ from mnc.mongo.decoding import Document, Events
 from mnc.mongo.name_filter import FEW_NAMES, has_collection, is_among
 from mnc.mongo.read_member import ReadMember
 from mnc.mongo.sharded_events import ShardedEvents, passing
+from mnc.mongo.update_lookup import UpdateLookup
 from mnc.resume_token import without_conditions
 
 _T = TypeVar("_T")
@@ -57,6 +62,9 @@ _OPENING_AWAIT_MS = 10
 _SHARDS_AWAIT_MS = 500
 """The same for the first reply of a mongos, whose shards report only then that their oplogs don't
 reach back to the start."""
+
+_BACKLOG_S = 2
+"""A change stream that starts this far in the past probably has a backlog."""
 
 _LONG_TOKEN = 64 * 1024
 """After a token with more digits, the cursor is opened at its cluster time, with a filter for later
@@ -96,9 +104,11 @@ class Reply:
     token: ResumeToken
     """The post-batch resume token: every event up to it has been read."""
     size_bytes: int
-    """The reply's size on the wire."""
+    """The size of the reply's BSON, including the documents that were looked up."""
     invalidated: bool
     """Whether the server closed the cursor: continue with `StartAfter(token)`."""
+    fixed_cost_s: float = 0.0
+    """The time that such a reply takes however few events it has, mostly for round trips."""
 
 
 class MongoChangeSource:
@@ -278,6 +288,9 @@ class MongoChangeStream:
         )
         self._cursor = self._make_cursor()
         self._sharded = ShardedEvents(connection, options)
+        self._updates = UpdateLookup(connection, options, self._member)
+        self._is_bulk = False
+        """Whether the open cursor leaves the documents of updates to `_updates`."""
         self._images = unreadable_events.MissingImages(connection, options)
         self._stage = {
             "fullDocument": "default" if options.full_document == "off" else options.full_document,
@@ -307,7 +320,7 @@ class MongoChangeStream:
             where, self._reached = _at(start.cluster_time), start.reached
         elif isinstance(start, StartAfter):
             where = {"startAfter": _document(start.token)}
-        now = await self._in_thread(partial(self._open, where), opening=True)
+        now = await self._in_thread(partial(self._open_first, where), opening=True)
         if now is not None:
             self.opening_time = ClusterTime(now.time, now.inc)
         latest_s = inf if now is None else now.time + _FUTURE_SLACK_S
@@ -386,17 +399,37 @@ class MongoChangeStream:
         if not found.events and _token(found.token) < _token(self._after):
             found = replace(found, token=self._after)  # see _LONG_TOKEN
         self._after = found.token
+        # The first replies of a mongos are empty even in a backlog, while its shards still search.
+        if not found.events and _token(found.token).cluster_time >= self.opening_time:
+            self._updates.choice.note_idle()
         self._single_reads = max(0, self._single_reads - len(found.events))
         return Reply(
             events=found.events,
             token=_position(found.token),
             size_bytes=found.size_bytes,
             invalidated=found.is_last,
+            fixed_cost_s=self._cursor.round_trip_s + found.lookup_s,
         )
 
+    def _open_first(self, start: Mapping[str, object]) -> Timestamp | None:
+        now = self._open(start)
+        if now is not None and self._updates.is_possible and self._connection.is_sharded:
+            # At the first `getMore`, each shard reads up to 16 MiB of events ahead, whatever the
+            # batch size. It would look up all their documents before a reply shows the backlog.
+            behind_s = now.time - _token(self._after).cluster_time.seconds
+            if behind_s >= _BACKLOG_S:
+                self._updates.choice.expect_backlog()
+                return self._open(start)
+        return now
+
     def _open(self, start: Mapping[str, object]) -> Timestamp | None:
+        """Open the cursor with the lookup that is preferred now; return the cluster time."""
+        was_bulk, self._is_bulk = self._is_bulk, self._updates.choice.is_bulk
+        # When only the lookup changes, the last event is unlikely to be too large. Emptying it
+        # would add a stage that costs time for every later event.
+        pipeline = self._pipeline(start, empties_last=was_bulk == self._is_bulk)
         try:
-            opened_at, now = self._cursor.open(self._pipeline(start))
+            opened_at, now = self._cursor.open(pipeline)
         except OperationFailure as error:
             if self._may_be_elsewhere(error):
                 return self._open(start)
@@ -406,7 +439,7 @@ class MongoChangeStream:
             self._await_ms = _SHARDS_AWAIT_MS
         return now
 
-    def _pipeline(self, start: Mapping[str, object]) -> list[Mapping[str, object]]:
+    def _pipeline(self, start: Mapping[str, object], *, empties_last: bool = True) -> list[Stage]:
         filters, user_stages = self._filters(start), self._user_stages
         match start:
             case {"startAfter": {"_data": token}} if len(token) > _LONG_TOKEN:
@@ -415,10 +448,15 @@ class MongoChangeStream:
                 # MongoDB resumes after a token only if its event passes the pipeline once more. If
                 # `$match` tests the looked-up document, that may have changed since.
                 user_stages = [passing({"_id._data": token}, stage) for stage in user_stages]
-                if self._connection.is_sharded:
+                if empties_last and self._connection.is_sharded:
                     user_stages.append(unreadable_events.emptying(token))
-        user_stages = self._sharded.marking(user_stages)
-        return [{"$changeStream": {**self._stage, **start}}, *filters, *user_stages]
+        stage = {**self._stage, **start}
+        if self._is_bulk:
+            stage["fullDocument"] = "default"
+            filters = [*filters, self._updates.placeholder_stage]
+        is_looked_up = stage["fullDocument"] == "updateLookup"
+        user_stages = self._sharded.marking(user_stages, is_looked_up=is_looked_up)
+        return [{"$changeStream": stage}, *filters, *user_stages]
 
     def _filters(self, start: Mapping[str, object]) -> Sequence[Stage]:
         """Return the stages that select events from `start` on."""
@@ -432,17 +470,30 @@ class MongoChangeStream:
         if self._member.is_outdone(self._connection.client.topology_description):
             self._member.choose_again()
             self._open({"startAfter": self._after})
+        elif self._is_bulk != self._updates.choice.is_bulk:
+            self._open({"startAfter": self._after})
         size = 1 if self._single_reads else batch_size
         try:
             reply = self._cursor.get_more(size, await_ms=self._await_ms)
             missing = self._images.share_of(reply)
-            if not missing or not self._leave_member(missing=missing):
-                return reply
+            is_best_member = not missing or not self._leave_member(missing=missing)
+            if is_best_member and (complete := self._with_documents(reply)):
+                return complete
+            del reply  # up to 16 MiB, which would stay in memory during the next attempt
         except OperationFailure as error:
             if not self._may_be_elsewhere(error):
-                return self._read_past(error, size=size, batch_size=batch_size)
+                if not (self._is_bulk and self._is_from_event(error)):
+                    return self._read_past(error, size=size, batch_size=batch_size)
+                self._updates.choice.note_failure()
         self._open({"startAfter": self._after})
         return self._read(batch_size)
+
+    def _with_documents(self, reply: CursorReply) -> CursorReply | None:
+        """Return the reply with the documents of its updates; None if it must be read again."""
+        if self._is_bulk:
+            return self._updates.complete(reply, round_trip_s=self._cursor.round_trip_s)
+        self._updates.observe(reply, round_trip_s=self._cursor.round_trip_s)
+        return reply
 
     def _read_past(self, error: OperationFailure, *, size: int, batch_size: int) -> CursorReply:
         """Read on after an event has made a reply of `size` events fail. Raises other errors."""

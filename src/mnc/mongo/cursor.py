@@ -5,9 +5,11 @@ a reply and its post-batch resume token, and has one batch size for all. Replies
 events are decoded later (`mnc.mongo.decoding`).
 """
 
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from math import inf
 from threading import Lock
 from typing import Any, cast
 
@@ -62,6 +64,8 @@ class CursorReply:
     size_bytes: int
     is_last: bool
     """Whether the server has closed the cursor."""
+    lookup_s: float = 0.0
+    """The estimated fixed cost of the bulk lookup that added the documents, if there was one."""
 
 
 class ChangeCursor:
@@ -92,6 +96,15 @@ class ChangeCursor:
         gives the session to two later cursors."""
         self._id = 0
         self._collection = ""
+        self._quickest_s = inf
+        """The duration of the quickest command so far."""
+
+    @property
+    def round_trip_s(self) -> float:
+        """The network's round-trip time to the server of an open cursor. Never blocks."""
+        # A command's duration includes the server's work, so it is only an upper bound. It is all
+        # there is behind a load balancer, where pymongo sends no heartbeats.
+        return min(self._quickest_s, self._host.round_trip_s(self._client.topology_description))
 
     def open(self, pipeline: Sequence[Stage]) -> tuple[Document, Timestamp | None]:
         """Open the cursor; return its first resume token, and the current cluster time."""
@@ -184,9 +197,12 @@ class ChangeCursor:
             with self._connection.explaining(self._client):
                 if self._session is None:
                     self._session = self._connection.start_session()
-                return self._session.client[self._database].command(
+                began_at = time.monotonic()
+                reply = self._session.client[self._database].command(
                     command, codec_options=RAW, session=self._session, read_preference=self._member
                 )
+                self._quickest_s = min(self._quickest_s, time.monotonic() - began_at)
+                return reply
         except ConfigurationError:  # without sessions; the next attempt has them
             self._connection.renew_connections()
             raise

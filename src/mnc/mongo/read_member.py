@@ -119,6 +119,16 @@ class ReadMember(Nearest):
         # Then events wait for a member that matches, and the next command says which is missing.
         return any(it.address == self._address for it in topology.known_servers)
 
+    def round_trip_s(self, topology: TopologyDescription) -> float:
+        """Return the round-trip time of heartbeats to this member; infinite if it is unknown."""
+        times = [
+            # The minimum of the last ten ignores pauses of this process, but needs two heartbeats.
+            it.min_round_trip_time or it.round_trip_time
+            for it in topology.known_servers
+            if self._address in (None, it.address)
+        ]
+        return min(filter(None, times), default=inf)
+
     def pinned(self) -> ReadMember:
         """Return a read preference for the current member, which doesn't follow later changes."""
         pinned = ReadMember(ReadPreference.NEAREST)

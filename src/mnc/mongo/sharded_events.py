@@ -19,7 +19,6 @@ the first one. So every connector decides the same, also after a restart between
 A stage before the user's pipeline marks all these events, so the others cost nothing.
 """
 
-import base64
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -31,6 +30,7 @@ import pymongo
 from bson.timestamp import Timestamp
 from pymongo.database import Database
 from pymongo.errors import OperationFailure, PyMongoError
+from pymongo.read_preferences import ReadPreference
 
 from mnc.config import pipeline_stages
 from mnc.config.change_streams import CaptureOptions
@@ -40,7 +40,7 @@ from mnc.model import WRITES, ClusterTime, ResumeToken
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.cursor import RAW, ChangeCursor, CursorReply, RawDocument, Stage
 from mnc.mongo.decoding import Document, Events, decode
-from mnc.mongo.documents import among
+from mnc.mongo.document_lookup import DocumentLookup, RawId, Target, id_of
 from mnc.mongo.failures import (
     NAMESPACE_NOT_FOUND,
     TOO_LARGE,
@@ -48,8 +48,8 @@ from mnc.mongo.failures import (
     pipeline_error,
     source_error,
 )
-from mnc.mongo.incremental_decoder import Span, as_document, elements, first_element
 from mnc.mongo.paging import ResultTooLargeError, read_all
+from mnc.mongo.read_member import ReadMember
 from mnc.mongo.unreadable_events import LARGE_FIELDS
 
 _Event = dict[str, Any]
@@ -73,23 +73,24 @@ class ShardedEvents:
 
     def __init__(self, connection: MongoConnection, options: CaptureOptions) -> None:
         self._connection = connection
-        self._is_looked_up = options.full_document == "updateLookup"
+        self._documents = DocumentLookup(connection, ReadMember(ReadPreference.PRIMARY))
         self._user_stages = pipeline_stages(options.pipeline)
         self._is_sharded = False
         self._parts: list[CursorReply] = []
         """The rest of a reply, with its next part at the end."""
 
-    def marking(self, user_stages: Sequence[Stage]) -> Sequence[Stage]:
+    def marking(self, user_stages: Sequence[Stage], *, is_looked_up: bool) -> Sequence[Stage]:
         """Return the user's pipeline, after a stage that marks events for `correct`.
 
         Marked updates always pass it, because it can't judge them without their document.
+        `is_looked_up` says whether MongoDB itself looks up the documents of updates.
         """
         with self._connection.explaining():
             self._is_sharded = self._connection.is_sharded
         if not self._is_sharded:
             return user_stages
         stages = (passing({_MARK: "update"}, stage) for stage in user_stages)
-        return [marking_stage(is_looked_up=self._is_looked_up), *stages]
+        return [marking_stage(is_looked_up=is_looked_up), *stages]
 
     def correct(self, read: Callable[[], CursorReply]) -> CursorReply:
         """Return what `read` returns, with correct events. Raises PyMongoError.
@@ -137,7 +138,7 @@ class ShardedEvents:
         for (database, collection), changes in by_collection.items():
             if self._may_have_moved(database, collection, changes):
                 documents = self._look_up(database, collection, changes, is_single=is_single)
-                found += [it for it in changes if set_document(it, documents.get(_key_of(it)))]
+                found += [it for it in changes if set_document(it, documents.get(_id_of(it)))]
         passed: dict[str, bytes | None] = {_token(event): bson.encode(event) for event in marked}
         if self._user_stages and found:
             passed |= dict.fromkeys(map(_token, found))
@@ -181,19 +182,15 @@ class ShardedEvents:
 
     def _look_up(
         self, database: str, collection: str, changes: Sequence[_Event], *, is_single: bool
-    ) -> Mapping[str, RawDocument]:
-        """Return the documents of these events that exist, by their keys."""
-        keys = {_key_of(event) for event in changes}
-        time = _time(changes[-1])
-        since = Timestamp(time.seconds, time.increment)
-        find = {
-            "find": collection,
-            "filter": among(sorted(keys)),
-            "batchSize": len(keys) + 1,  # which saves a round trip to close the cursor
-            "readConcern": {"level": "majority", "afterClusterTime": since},
-        }
-        documents = self._query(database, find, max_bytes=None if is_single else _COMMAND_BYTES)
-        return {_key(first_element(found.raw)): found for found in documents}
+    ) -> Mapping[RawId, RawDocument]:
+        """Return the documents of these events that exist, by their ids."""
+        target = Target(database, collection)
+        found = self._documents.find(
+            {target: {_id_of(event) for event in changes}},
+            after=_time(changes[-1]),
+            max_bytes=None if is_single else _COMMAND_BYTES,
+        )
+        return {id_of(raw): bson.decode(raw, RAW) for raw in found[target]}
 
     def _through_pipeline(self, events: Sequence[_Event], *, is_single: bool) -> dict[str, bytes]:
         """Return the events that pass the user's pipeline, by their tokens."""
@@ -332,18 +329,8 @@ def _token(event: Mapping[str, Any]) -> str:
     return data
 
 
-def _key_of(event: _Event) -> str:
-    """Return the key of an event's document, as `among` expects it."""
-    raw = event["documentKey"].raw
-    return next(
-        _key(as_document(raw[begin:end]))
-        for begin, value, end in elements(raw, Span(4, len(raw) - 1))
-        if raw[begin + 1 : value] == b"_id\x00"
-    )
-
-
-def _key(document: bytes) -> str:
-    return base64.b64encode(document).decode()
+def _id_of(event: _Event) -> RawId:
+    return id_of(event["documentKey"].raw)
 
 
 def is_repeated(connection: MongoConnection, event: Mapping[str, Any]) -> bool:

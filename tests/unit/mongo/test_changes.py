@@ -158,7 +158,7 @@ def _event(number, operation, *, is_marked=True, **fields):
 def _read(server, *events, is_raw=True):
     """Return the operations and documents of all parts of a reply, and the parts' tokens."""
     sharded = ShardedEvents(server, CaptureOptions())
-    sharded.marking(())
+    sharded.marking((), is_looked_up=True)
     given = Events.of([bson.encode(event) for event in events]) if is_raw else events
     replies = [CursorReply(events=given, token={"_data": "end"}, size_bytes=1, is_last=True)]
     found, tokens = [], []
@@ -228,7 +228,7 @@ def test_a_replica_set_gets_the_pipeline_as_it_is():
     """Its documents can't move, so nothing is marked."""
     stages = [{"$match": {"operationType": "insert"}}]
     sharded = ShardedEvents(_Server(is_sharded=False), CaptureOptions())
-    assert sharded.marking(stages) is stages
+    assert sharded.marking(stages, is_looked_up=True) is stages
 
 
 _UNCONFIRMED = {"code": 64, "errmsg": "waiting for replication timed out"}

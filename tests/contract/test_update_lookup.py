@@ -1,0 +1,286 @@
+"""Documents that are looked up in bulk make the same events as MongoDB's own `updateLookup`."""
+
+import json
+from datetime import datetime
+from functools import partial
+from uuid import UUID
+
+import bson
+import pytest
+import trio
+from bson import Binary, Code, DBRef, Decimal128, Int64, MaxKey, MinKey, ObjectId, Timestamp
+from bson.datetime_ms import DatetimeMS
+from bson.raw_bson import RawBSONDocument
+from tests import lookups
+from tests.contract.sources import opened, read_after
+from tests.lookups import BULK, SERVER, now
+from tests.servers import failing
+
+from mnc.mongo.change_stream import StartAt
+from mnc.mongo.cursor import RAW
+from mnc.mongo.incremental_decoder import as_document
+
+_TOUCH = {"$inc": {"version": 1}}
+_IGNORING_CASE = {"locale": "en", "strength": 2}
+
+_IDS = [
+    *(ObjectId(), 1, Int64(2), Int64(2**53 + 1), 2.5, -0.0, float("nan"), float("inf")),
+    *(Decimal128("3.10"), "", "text", "ünï\0code", "$dollar", "k" * 5000, None, True),
+    *(datetime(2026, 1, 5), DatetimeMS(-(2**62)), Timestamp(5, 1), MinKey(), MaxKey()),  # noqa: DTZ001
+    *(b"bytes", Binary.from_uuid(UUID(int=7)), Binary(b"old", 2), Code("f()"), DBRef("users", 1)),
+    *({}, {"a": 1, "b": [2]}, {"b": [2], "a": 1}, {"_id": {"a.b": 1.5}}),
+]
+
+
+@pytest.fixture(autouse=True)
+def nearby():
+    with lookups.nearby():
+        yield
+
+
+@pytest.fixture
+def db(mongo_client, database):
+    return mongo_client[database]
+
+
+@pytest.fixture
+def compare(mongod, db):
+    return partial(lookups.compare, mongod.database_uri(db.name), db)
+
+
+def _documents(reading):
+    events = [bson.decode(raw, RAW) for raw in reading.events]
+    return [it["fullDocument"] for it in events if it["operationType"] == "update"]
+
+
+async def test_every_type_of_id_finds_its_document(db, compare):
+    """A third of the documents is gone by the time of the lookup, so their updates have null."""
+    db.users.insert_many([{"_id": each, "n": n} for n, each in enumerate(_IDS)])
+    start = now(db)
+    db.users.update_many({}, _TOUCH)
+    deleted = db.users.delete_many({"n": {"$mod": [3, 0]}}).deleted_count
+    reading = await compare(["users"], start, count=len(_IDS) + deleted)
+    assert reading.lookups == [BULK]
+    assert _documents(reading).count(None) == deleted
+
+
+async def test_documents_that_python_cannot_decode_stay_as_they_are(db, compare):
+    """Some also contain bytes that look like the fields of an event."""
+    lookalike = {"operationType": "update", "ns": {"db": db.name, "coll": "x"}, "documentKey": {}}
+    raws = [
+        bson.encode({"_id": 1, "text": "??"}).replace(b"??", b"\xff\xfe"),
+        bson.encode({"_id": 2, "twice": 1, "TWICE": 2}).replace(b"TWICE", b"twice"),
+        bson.encode({"_id": 3, "at": DatetimeMS(2**62), **lookalike, "fullDocument": bytes(16)}),
+        as_document(b"\x10_id\0\x04\0\0\0\x06undefined\0\x0esymbol\0\x02\0\0\0s\0"),
+    ]
+    start = now(db)
+    db.users.insert_many([RawBSONDocument(raw) for raw in raws])
+    db.movies.insert_many([RawBSONDocument(raw) for raw in raws])
+    db.users.update_many({}, {"$set": {"copy": lookalike}})
+    db.movies.update_many({}, _TOUCH)
+    reading = await compare(["users", "movies"], start, count=4 * len(raws))
+    assert reading.lookups == [BULK]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"before_change": "whenAvailable", "expanded_events": True}],
+    ids=["default", "pre-images and expanded events"],
+)
+async def test_each_collection_gets_its_own_documents(db, compare, options):
+    """The collections have the same ids, and a transaction mixes their changes."""
+    names = ["users", "movies", "books"]
+    for name in names:
+        db.create_collection(name, changeStreamPreAndPostImages={"enabled": True})
+        db[name].insert_many([{"_id": n, "of": name} for n in range(3)])
+    start = now(db)
+
+    def write(session):
+        for name in names:
+            db[name].update_many({}, _TOUCH, session=session)
+            db[name].replace_one({"_id": 1}, {"new": name}, session=session)
+            db[name].update_one({"_id": 1}, _TOUCH, session=session)
+            db[name].insert_one({"_id": 3}, session=session)
+
+    with db.client.start_session() as session:
+        session.with_transaction(write)
+    for name in names:
+        db[name].delete_one({"_id": 2})
+    reading = await compare(names, start, count=7 * len(names), **options)
+    assert reading.lookups == [BULK]
+    # More queries would cost a round trip each, which MongoDB 6.0 can't avoid.
+    is_old = db.client.server_info()["versionArray"][0] < 7
+    assert len(reading.queries) <= len(reading.reply_bytes) * (len(names) if is_old else 1)
+
+
+async def test_a_collation_applies_only_to_its_own_collection(mongod, db, request):
+    """Each query uses the index of `_id`, which needs the collation of its collection."""
+    db.create_collection("users", collation=_IGNORING_CASE)
+    db.users.insert_many([{"_id": "ann"}, {"_id": "Bob"}])
+    for name in ("movies", "books"):
+        db[name].insert_many([{"_id": "up"}, {"_id": "UP"}])
+    start = now(db)
+    db.users.update_one({"_id": "ANN"}, _TOUCH)
+    db.users.update_one({"_id": "bob"}, _TOUCH)
+    db.users.delete_one({"_id": "bob"})
+    db.movies.update_one({"_id": "up"}, _TOUCH)
+    db.books.update_one({"_id": "UP"}, _TOUCH)
+    names = ["users", "movies", "books"]
+    expected = lookups.read_from_server(db, names, start, count=5)
+    request.getfixturevalue("no_table_scans")  # only now, because the lookup of a mongos scans
+    reading = await lookups.read(mongod.database_uri(db.name), names, start, count=5)
+    assert reading.events == expected
+    assert reading.lookups == [BULK]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_updated_again"),
+    [(1, 1.0, False), (1, Int64(1), True), ({"n": 1}, {"n": 1.0}, True), ("ann", "ANN", True)],
+    ids=str,
+)
+async def test_an_equal_id_in_another_spelling_is_noticed(db, compare, old, new, is_updated_again):
+    """Null would tell consumers that the document is gone."""
+    db.create_collection("users", collation=_IGNORING_CASE)
+    db.users.insert_one({"_id": old})
+    start = now(db)
+    db.users.update_one({}, _TOUCH)
+    db.users.delete_one({})
+    db.users.insert_one({"_id": new})
+    if is_updated_again:
+        db.users.update_one({}, _TOUCH)
+    reading = await compare(["users"], start, count=3 + is_updated_again)
+    assert reading.lookups[:2] == [BULK, SERVER]
+
+
+@pytest.mark.parametrize(
+    ("ending", "is_recreated"), [("drop", False), ("drop", True), ("rename", True)]
+)
+async def test_a_collection_may_be_gone_or_recreated(db, compare, ending, is_recreated):
+    """MongoDB 6.0 follows the collection's UUID, and later versions follow its name."""
+    for name in ("users", "movies"):
+        db[name].insert_one({"_id": 1})
+    start = now(db)
+    db.movies.update_one({}, _TOUCH)
+    db.users.update_one({}, _TOUCH)
+    if ending == "drop":
+        db.users.drop()
+    else:
+        db.users.rename("former")
+    if is_recreated:
+        db.users.insert_one({"_id": 1, "is_new": True})
+        db.users.update_one({}, _TOUCH)
+    await compare(["users", "movies"], start, count=3 + 2 * is_recreated)
+
+
+async def test_a_collection_may_be_recreated_after_its_first_lookup(mongo, db):
+    """What mnc remembers about the old collection doesn't change the result."""
+    for name in ("users", "movies"):
+        db[name].insert_many([{"_id": n} for n in range(350)])
+    token = await mongo.source.current_token()
+    for name in ("users", "movies"):
+        db[name].update_many({}, _TOUCH)
+    async with opened(mongo.source, ["users", "movies"], StartAt(token.cluster_time)) as stream:
+        count = 0
+        while count < 700:
+            count += len((await stream.next_reply(batch_size=300)).events)
+        start = now(db)
+        for name in ("users", "movies"):
+            db[name].update_one({"_id": 1}, _TOUCH)
+        db.users.drop()
+        db.users.insert_one({"_id": 1, "is_new": True})
+        expected = lookups.read_from_server(db, ["users", "movies"], start, count=4)
+        found = []
+        while len(found) < len(expected):
+            found += (await stream.next_reply(batch_size=300)).events.raws()
+    assert lookups.of_documents(found) == lookups.of_documents(expected)
+
+
+async def test_a_clustered_collection_is_left_to_the_server(db, compare):
+    """A query for several ids would scan the collection."""
+    db.create_collection("users", clusteredIndex={"key": {"_id": 1}, "unique": True})
+    db.users.insert_many([{"_id": n} for n in range(3)])
+    start = now(db)
+    db.users.update_many({}, _TOUCH)
+    assert not (await compare(["users"], start, count=3)).queries
+
+
+@pytest.mark.parametrize(("documents", "updates"), [(24, 1), (1, 24)])
+async def test_small_updates_of_large_documents_make_no_larger_replies(
+    db, compare, documents, updates
+):
+    """The events alone have a few kilobytes, and 24 MB with their documents."""
+    db.users.insert_many([{"_id": n, "text": "x" * 1_000_000} for n in range(documents)])
+    start = now(db)
+    for _ in range(updates):
+        db.users.update_many({}, _TOUCH)
+    reading = await compare(["users"], start, count=24)
+    assert max(reading.reply_bytes) <= 17 * 1024 * 1024
+
+
+async def test_an_event_over_16_mib_ends_a_backlog_in_order(mongo_with, db):
+    """It is too large even without its document, because it has a pre-image."""
+    mongo, size = mongo_with(before_change="whenAvailable"), 14 * 1024 * 1024
+    db.create_collection("users", changeStreamPreAndPostImages={"enabled": True})
+    db.users.insert_many([{"_id": n} for n in range(700)])
+    db.users.insert_one({"_id": "large", "text": "a" * size})
+    start = await mongo.source.current_token()
+    db.users.update_many({"text": None}, _TOUCH)
+    db.users.update_one({"_id": "large"}, {"$set": {"text": "b" * size}})
+    db.users.update_one({"_id": 0}, _TOUCH)
+    found = await read_after(mongo.source, ["users"], start, count=702, batch_size=300)
+    assert [it["fullDocument"]["_id"] for it in found] == [*range(700), "large", 0]
+    assert found[-2]["fullDocument"]["text"] == "b" * size
+    assert found[-2]["fullDocumentBeforeChange"]["text"] == "a" * size
+
+
+async def test_a_rejected_query_loses_nothing(db, compare):
+    """A proxy in front of MongoDB may not know an option of the query."""
+    db.users.insert_one({"_id": 1})
+    start = now(db)
+    db.users.update_one({}, _TOUCH)
+    with failing(db.client, "find", code=8000, app="lookups"):
+        reading = await compare(["users"], start, count=1)
+    assert reading.lookups == [BULK, SERVER]
+
+
+@pytest.mark.parametrize(
+    ("stage", "is_bulk"),
+    [
+        ({"$match": {"updateDescription.updatedFields.version": 1}}, True),
+        ({"$unset": ["updateDescription", "fullDocumentBeforeChange.secret"]}, True),
+        ({"$match": {"fullDocument.secret": 1}}, False),
+        ({"$unset": "fullDocument.secret"}, False),
+        ({"$match": {"$expr": {"$gt": [{"$bsonSize": "$$ROOT"}, 1]}}}, False),
+    ],
+    ids=str,
+)
+async def test_a_backlog_is_looked_up_in_bulk_unless_the_pipeline_needs_it(
+    db, compare, stage, is_bulk
+):
+    """No event is lost or repeated when the lookup changes in the middle of the backlog."""
+    db.users.insert_many([{"_id": n, "secret": 1} for n in range(700)])
+    start = now(db)
+    db.users.update_many({}, _TOUCH)
+    pipeline = json.dumps([stage])
+    reading = await compare(["users"], start, count=700, is_forced=False, pipeline=pipeline)
+    assert reading.lookups == ([SERVER, BULK] if is_bulk else [SERVER])
+    assert len(reading.queries) <= len(reading.reply_bytes)
+
+
+async def test_a_lone_update_after_a_backlog_needs_no_query(mongo, db):
+    """The query would add a round trip to its latency, so MongoDB looks up the document."""
+    db.users.insert_many([{"_id": n} for n in range(700)])
+    start = await mongo.source.current_token()
+    db.users.update_many({}, _TOUCH)
+    async with opened(mongo.source, ["users"], StartAt(start.cluster_time)) as stream:
+        count = 0
+        with trio.fail_after(120):
+            while (reply := await stream.next_reply(batch_size=300)).events or count < 700:
+                count += len(reply.events)
+            await stream.next_reply(batch_size=300)
+            db.users.update_one({"_id": 7}, _TOUCH)
+            # This error would end the stream, whereas others make it fall back to MongoDB's lookup.
+            with failing(db.client, "find", code=6, app="contract", closeConnection=True):
+                while not (reply := await stream.next_reply(batch_size=300)).events:
+                    pass
+    assert [it["fullDocument"] for it in reply.events] == [{"_id": 7, "version": 2}]

@@ -1,0 +1,132 @@
+"""Compare mnc's bulk lookup of documents with MongoDB's own `updateLookup`, byte for byte."""
+
+from contextlib import aclosing
+from dataclasses import dataclass, field
+from unittest.mock import patch
+
+import trio
+from pymongo.synchronous.pool import Connection
+
+from mnc.config import pipeline_stages
+from mnc.config.change_streams import CaptureOptions
+from mnc.model import ClusterTime
+from mnc.mongo import update_lookup
+from mnc.mongo.change_stream import MongoChangeSource, StartAt
+from mnc.mongo.connection import MongoConnection
+from mnc.mongo.cursor import RAW, ChangeCursor
+from mnc.mongo.lookup_choice import LookupChoice
+
+BULK, SERVER = "default", "updateLookup"
+"""The option `fullDocument` of a change stream, by who looks up the documents."""
+
+_TIMEOUT_S = 60
+
+
+class _AlwaysBulk(LookupChoice):
+    """Chooses bulk lookups for even a single update, except for the reply after a failure."""
+
+    def __init__(self):
+        super().__init__()
+        self.is_bulk = True
+
+    def note(self, _workload):
+        self.is_bulk = True
+
+    def note_idle(self):
+        pass
+
+
+@dataclass
+class Reading:
+    """What mnc has read, and how."""
+
+    events: list[bytes] = field(default_factory=list)
+    reply_bytes: list[int] = field(default_factory=list)
+    commands: list[dict] = field(default_factory=list)
+    """Every command that mnc sent, with the server's port under the key `port`."""
+
+    @property
+    def lookups(self):
+        """Who looked up the documents: BULK or SERVER, for each stretch of the change stream."""
+        stages = [it["pipeline"][0] for it in self.commands if "pipeline" in it]
+        opened = [it["$changeStream"].get("fullDocument") for it in stages if "$changeStream" in it]
+        opened = [it for it in opened if it]
+        return [it for it, last in zip(opened, [None, *opened], strict=False) if it != last]
+
+    @property
+    def queries(self):
+        """The commands that fetched documents by their ids."""
+        return [it for it in self.commands if "afterClusterTime" in it.get("readConcern", ())]
+
+
+def nearby():
+    """Ignore the measured round trip, which a busy machine makes look like another region."""
+    return patch.object(ChangeCursor, "round_trip_s", 0.0)
+
+
+def now(database):
+    """Return a cluster time after all writes so far."""
+    time = database.command("ping")["operationTime"]
+    return type(time)(time.time, time.inc + 1)
+
+
+async def read(uri, collections, start, *, count, is_forced=True, **options):
+    """Read `count` events from the time `start` on. `is_forced` begins with bulk lookups."""
+    reading, send = Reading(), Connection.command
+
+    def noting(connection, database, command, *args, **kwargs):
+        reading.commands.append({**command, "port": connection.address[1]})
+        return send(connection, database, command, *args, **kwargs)
+
+    connection = MongoConnection(uri, app_name="lookups")
+    source = MongoChangeSource(connection, options=CaptureOptions(**options))
+    with (
+        trio.fail_after(_TIMEOUT_S),
+        nearby(),
+        patch.object(Connection, "command", noting),
+        patch.object(update_lookup, "LookupChoice", _AlwaysBulk if is_forced else LookupChoice),
+    ):
+        at = StartAt(ClusterTime(start.time, start.inc))
+        try:
+            async with aclosing(await source.open(collections, start=at)) as stream:
+                while len(reading.events) < count:
+                    reply = await stream.next_reply(batch_size=300)
+                    reading.events += reply.events.raws() if reply.events else ()
+                    reading.reply_bytes.append(reply.size_bytes)
+        finally:
+            with trio.CancelScope(shield=True):
+                await connection.close()
+    return reading
+
+
+def read_from_server(database, collections, start, *, count, **options):
+    """Return the BSON of `count` events, for which MongoDB has looked up the documents."""
+    wanted = CaptureOptions(**options)
+    with database.with_options(codec_options=RAW).watch(
+        [{"$match": {"ns.coll": {"$in": collections}}}, *pipeline_stages(wanted.pipeline)],
+        full_document="updateLookup",
+        full_document_before_change=wanted.before_change,
+        show_expanded_events=wanted.expanded_events,
+        start_at_operation_time=start,
+    ) as stream:
+        return [next(stream).raw for _ in range(count)]
+
+
+def of_documents(events):
+    """Leave out drops and renames, to which mnc adds a field of its own behind a mongos."""
+    return [raw for raw in events if b"\x03documentKey\x00" in raw]
+
+
+async def compare(uri, database, collections, start, *, count, is_forced=True, **options):
+    """Assert that mnc reads the same bytes as a change stream with `updateLookup`.
+
+    Returns how mnc has read them.
+    """
+    expected = read_from_server(database, collections, start, count=count, **options)
+    reading = await read(uri, collections, start, count=count, is_forced=is_forced, **options)
+    assert len(reading.events) == count, len(reading.events)
+    pairs = zip(of_documents(reading.events), of_documents(expected), strict=True)
+    # Not a comparison of the lists, because pytest would take minutes to show the difference.
+    different = [index for index, (own, other) in enumerate(pairs) if own != other]
+    assert not different, f"these events differ: {different}"
+    return reading
