@@ -112,14 +112,16 @@ def store_positions(
 ) -> None:
     """Run a connector until it has stored a position for each collection."""
     connector = servers.start(collections, NATS_STREAM_NAME=stream, **settings)
+    checkpoints = servers.database[settings.get("MONGO_RESUME_TOKENS_COLLECTION", TOKENS)]
     stored = {"_id.stream": stream}
 
     def has_positions() -> bool:
         if not connector.is_alive:
             raise RuntimeError(f"the connector ended: {connector.said()}")
-        return servers.database[TOKENS].count_documents(stored) == len(collections)
+        return checkpoints.count_documents(stored) == len(collections)
 
     wait_until(has_positions, timeout_s=_SETTLE_S, what="a position for each collection")
+    connector.wait_ready()  # then each collection has its marker, too
     _end(connector)
 
 

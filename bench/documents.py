@@ -45,6 +45,11 @@ def _with_id(number: int, elements: bytes) -> RawBSONDocument:
     return RawBSONDocument((len(elements) + 4).to_bytes(4, "little") + elements)
 
 
+def id_of(number: int) -> ObjectId:
+    """Return the `_id` of an order."""
+    return ObjectId(_ID_PREFIX + number.to_bytes(8))
+
+
 def number_of(order_id: ObjectId | str) -> int:
     """Return the number of an order, from its `_id` or that in hexadecimal digits."""
     return int(str(order_id)[8:], 16)

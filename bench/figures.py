@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from statistics import median
 
 
 def percentile(ordered: Sequence[float], share: float) -> float:
@@ -19,7 +20,26 @@ def per_event_us(spent_s: float, events: int) -> float:
 
 def print_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
     """Print a title and a table in Markdown."""
-    print(f"{title}:\n\n{markdown_table(columns, list(rows))}\n")
+    print(f"{title}:\n\n{markdown_table(columns, list(rows))}\n", flush=True)
+
+
+def print_medians(
+    title: str, formats: Mapping[str, str], rounds: Mapping[str, Sequence[Sequence[float | None]]]
+) -> None:
+    """Print a table with a row for each name in `rounds`, which has the medians of its rounds.
+
+    `formats` has the format of each column. A figure that is None leaves its cell empty.
+    """
+
+    def cell(form: str, figures: Sequence[float | None]) -> str:
+        known = [figure for figure in figures if figure is not None]
+        return form.format(median(known)) if known else ""
+
+    rows = [
+        (name, *map(cell, formats.values(), zip(*figures, strict=True)))
+        for name, figures in rounds.items()
+    ]
+    print_table(title, ("", *formats), rows)
 
 
 def markdown_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

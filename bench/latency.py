@@ -196,7 +196,9 @@ def measure_connector(
 
 
 def _start_plain(servers: Servers, collection: str, command: Sequence[str]) -> ConnectorProcess:
-    connector = servers.start([collection], command=command)
+    connector = servers.start(
+        [collection], command=command, MONGO_RESUME_TOKENS_COLLECTION="plain_tokens"
+    )
     wait_until(lambda: "ready" in connector.said(), timeout_s=10, what="the plain connector")
     return connector
 

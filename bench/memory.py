@@ -101,12 +101,12 @@ def _snapshot(servers: Servers, megabytes: int) -> tuple[ConnectorProcess, int]:
     return servers.start(_COLLECTIONS, MONGO_SNAPSHOT="initial"), events
 
 
-_SCENARIOS: Mapping[str, _Scenario] = {
+SCENARIOS: Mapping[str, _Scenario] = {
     "at rest": _rest,
     "backlog of small documents": _small,
     "documents of 100 KB": _large,
     "documents of 16 MB, and their updates": _giant,
-    "broker away, 150 MB of 10 KB wait": _outage,
+    "NATS outage, backlog of 150 MB": _outage,
     "snapshot of documents of 100 KB": _snapshot,
 }
 
@@ -115,16 +115,15 @@ _SCENARIOS: Mapping[str, _Scenario] = {
 @click.option(
     "--megabytes", default=500, show_default=True, help="Total size of the 100 KB documents."
 )
-@click.option("--only", type=click.Choice(list(_SCENARIOS)), help="Only run this scenario.")
+@click.option("--only", type=click.Choice(list(SCENARIOS)), help="Only run this scenario.")
 def main(*, megabytes: int, only: str | None) -> None:
     """Print the connector's peak memory in each scenario."""
     rows = []
 
-    for name, scenario in _SCENARIOS.items():
+    for name, scenario in SCENARIOS.items():
         if only in (None, name):
             click.echo(f"{name} ...", err=True)
-            events, seconds, peak = _measure(scenario, megabytes)
-
+            events, seconds, peak = measure_memory(scenario, megabytes, {})
             rows.append((name, f"{events:,}", f"{seconds:.1f}", f"{peak:.0f}"))
     print_table(
         f"Peak of resident memory, {megabytes:,} MB of documents of 100 KB",
@@ -153,9 +152,15 @@ def _imports() -> Iterator[tuple[str, str]]:
             before_mb = after_mb
 
 
-def _measure(scenario: _Scenario, megabytes: int) -> tuple[int, float, float]:
-    """Return the number of events, the seconds until they were stored, and the peak in MiB."""
+def measure_memory(
+    scenario: _Scenario, megabytes: int, environment: Mapping[str, str]
+) -> tuple[int, float, float]:
+    """Return the number of events, the seconds until they were stored, and the peak in MiB.
+
+    `environment` is as in `Servers`.
+    """
     with fresh_servers() as servers:
+        servers.environment = environment
         servers.create_stream(max_age_s=_KEPT_S)
         began_at = time.monotonic()
         connector, events = scenario(servers, megabytes)

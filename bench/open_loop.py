@@ -8,10 +8,11 @@ counts. `bench.child_processes` runs the functions whose first argument is `read
 from __future__ import annotations
 
 import asyncio
+import math
 import sys
-import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
@@ -33,8 +34,8 @@ _MAX_CALLS_PER_S = 200
 """Above this rate, a call inserts several documents, because single inserts would use up two
 cores."""
 
-_THREADS = 16
-"""The most calls at the same time."""
+THREADS = 16
+"""The most calls at the same time. Each thread makes every 16th call, one after the other."""
 
 _SWITCH_S = 0.0005
 _AWAIT_MS = 500
@@ -57,11 +58,13 @@ class Load:
     """The time before `seconds`, which isn't measured."""
     first: int = 0
     """The first document's number."""
+    call_size: int | None = None
+    """Documents in one call; by default, as few as the machine can keep up with."""
 
     @property
     def per_call(self) -> int:
         """Documents in one call."""
-        return -(-self.per_s // _MAX_CALLS_PER_S)
+        return self.call_size or math.ceil(self.per_s / _MAX_CALLS_PER_S)
 
     @property
     def calls(self) -> int:
@@ -92,32 +95,35 @@ class Load:
 
 def write(ready: Ready, uri: str, collection: str, load: Load) -> Sequence[float]:
     """Insert the documents. Returns how late the calls began, sorted."""
-    sys.setswitchinterval(_SWITCH_S)
-    late_s: list[float] = []
     with MongoClient[dict[str, Any]](uri) as client:
         # Keep the default write concern, majority. With w: 1, mongod syncs its journal only every
         # 100 ms, which would delay the change stream.
         documents = client.get_default_database()[collection]
 
-        def call_in_turn(first: int) -> None:
-            for call in range(first, load.calls, _THREADS):
-                number = load.first + call * load.per_call
-                batch = [order(number + index) for index in range(load.per_call)]
-                due_at = start_at + load.due_s(call)
-                time.sleep(max(0.0, due_at - time.monotonic()))
-                late_s.append(time.monotonic() - due_at)
-                documents.insert_many(batch)
+        def insert(call: int) -> None:
+            number = load.first + call * load.per_call
+            documents.insert_many([order(number + index) for index in range(load.per_call)])
 
         client.admin.command("ping")
-        order(load.first)  # the first one takes a fifth of a second, and longer in each thread
-        start_at = ready()
-        threads = [
-            threading.Thread(target=call_in_turn, args=(first,)) for first in range(_THREADS)
-        ]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
+        return call_on_time(ready, load, insert)
+
+
+def call_on_time(ready: Ready, load: Load, send: Callable[[int], None]) -> Sequence[float]:
+    """Call `send` with each call's number when it is due. Returns how late they began, sorted."""
+    sys.setswitchinterval(_SWITCH_S)
+    late_s: list[float] = []
+
+    def call_in_turn(first: int) -> None:
+        for call in range(first, load.calls, THREADS):
+            due_at = start_at + load.due_s(call)
+            time.sleep(max(0.0, due_at - time.monotonic()))
+            late_s.append(time.monotonic() - due_at)
+            send(call)
+
+    order(load.first)  # the first order takes a fifth of a second, and longer in each thread
+    start_at = ready()
+    with ThreadPoolExecutor(THREADS) as threads:
+        list(threads.map(call_in_turn, range(THREADS)))  # raises the errors of the threads
     return sorted(late_s)
 
 
@@ -149,7 +155,13 @@ def watch_raw(ready: Ready, uri: str, collection: str, load: Load) -> Seen:
 
 
 def consume(ready: Ready, url: str, subjects: str, load: Load) -> Seen:
-    """Read the stream with a push consumer, and return when each document arrived.
+    """Read the inserts of `load` from the stream, and return when each document arrived."""
+    came = receive(ready, url, subjects, load.documents)
+    return [(number_of(from_json(data)["documentKey"]["_id"]["$oid"]), at) for at, data in came]
+
+
+def receive(ready: Ready, url: str, subjects: str, messages: int) -> Sequence[tuple[float, bytes]]:
+    """Read new messages with a push consumer, and return the time and the payload of each.
 
     It does without nats-py, which at 5,000 a second would need as much CPU as the connector.
     """
@@ -160,10 +172,10 @@ def consume(ready: Ready, url: str, subjects: str, load: Load) -> Seen:
         wanted = {"stream_name": stream, "config": {**config, "deliver_subject": connection.inbox}}
         ask_jetstream(url, f"CONSUMER.CREATE.{stream}", wanted)
         ready()
-        for _ in range(load.documents):
+        for _ in range(messages):
             payload = connection.receive().payload
             came.append((time.monotonic(), payload))
-    return [(number_of(from_json(data)["documentKey"]["_id"]["$oid"]), at) for at, data in came]
+    return came
 
 
 def publish(ready: Ready, url: str, subject: str, load: Load) -> Sequence[float]:

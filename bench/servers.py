@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
@@ -12,8 +12,10 @@ from typing import Any
 from pymongo import MongoClient
 from pymongo.database import Database
 from tests.connector import ConnectorProcess
-from tests.jetstream import ask_jetstream
+from tests.jetstream import ask_jetstream, create_stream
+from tests.nats_cluster import NODES, NatsCluster
 
+from bench.distance import distant_port
 from bench.processes import CpuMeter
 from mnc.embedded.servers import MongodProcess, NatsServerProcess, start_mongod, start_nats_server
 
@@ -24,6 +26,8 @@ TOKENS = "cs_resume_tokens"
 MNC_SERVE = (sys.executable, "-m", "mnc", "serve")
 
 _DATABASE = "bench"
+_DUPLICATE_WINDOW_S = 120
+"""The default of nats-server."""
 _OPLOG_MB = 4096
 """Large enough for everything that a bench writes."""
 
@@ -41,6 +45,8 @@ class Servers:
         """All connectors in the order of their start."""
         self.folder = folder
         """A temporary folder for logs and Raft state."""
+        self.environment: Mapping[str, str] = {}
+        """Further variables for the next connectors, which may select another version of mnc."""
 
     @property
     def database(self) -> Database[dict[str, Any]]:
@@ -60,6 +66,7 @@ class Servers:
             "NATS_SERVER_URL": self.nats_server.url,
             "NATS_STREAM_NAME": STREAM,
             "MONGO_RESUME_TOKENS_COLLECTION": TOKENS,
+            **self.environment,
         }
 
     def start(
@@ -124,5 +131,80 @@ def fresh_servers(*, nats_config: str = "") -> Iterator[Servers]:
         nats_server = start_nats_server(folder / "nats", extra_config=nats_config)
         cleanup.callback(nats_server.kill)
         servers = Servers(mongod, nats_server, folder=folder)
+        cleanup.callback(servers.close)
+        yield servers
+
+
+class ReplicatedServers(Servers):
+    """A mongod and a NATS cluster of three servers, which connectors reach through a delay.
+
+    The NATS servers are not delayed among themselves, and neither are the bench's own clients.
+    """
+
+    def __init__(
+        self, mongod: MongodProcess, cluster: NatsCluster, *, ports: Sequence[int], folder: Path
+    ) -> None:
+        """`ports` are the delayed ports of the mongod and of the first NATS server."""
+        super().__init__(mongod, cluster.server(NODES[0]), folder=folder)
+        self._cluster = cluster
+        mongo_port, nats_port = ports
+        self.distant_uri = f"mongodb://127.0.0.1:{mongo_port}/{_DATABASE}?directConnection=true"
+        self._distant_nats_url = f"nats://127.0.0.1:{nats_port}"
+
+    def settings(self, collections: Sequence[str]) -> dict[str, str]:
+        """Return the settings for a connector."""
+        return super().settings(collections) | {
+            "MONGO_URI": self.distant_uri,
+            "NATS_SERVER_URL": self._distant_nats_url,
+        }
+
+    def cpu_meter(self, connector: ConnectorProcess) -> CpuMeter:
+        """Return a meter for the CPU of a connector, the mongod, and all NATS servers together."""
+        return CpuMeter(
+            {
+                "connector": [connector.pid],
+                "mongod": [self.mongod.pid],
+                "nats-server": [self._cluster.server(name).pid for name in NODES],
+            }
+        )
+
+    def create_replicated_stream(self, stream: str) -> None:
+        """Create a stream, led by the server that connectors use, so that all runs are alike."""
+        create_stream(
+            self.nats_server.url,
+            stream,
+            duplicate_window_s=_DUPLICATE_WINDOW_S,
+            replicas=len(NODES),
+        )
+        self._cluster.wait_replicated(stream)
+        self._cluster.lead(stream, NODES[0])
+
+    def delete_stream(self, stream: str) -> None:
+        """Delete a stream, so that the next run doesn't pay for its memory."""
+        ask_jetstream(self.nats_server.url, f"STREAM.DELETE.{stream}")
+
+
+@contextmanager
+def replicated_servers(
+    *, round_trip_s: float, nats_program: Path | None = None
+) -> Iterator[ReplicatedServers]:
+    """Run servers with temporary folders. `nats_program` replaces the embedded nats-server."""
+    with ExitStack() as cleanup:
+        folder = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="mnc-bench-")))
+        mongod = start_mongod(folder / "mongod", oplog_size_mb=_OPLOG_MB)
+        cleanup.callback(mongod.kill)
+
+        def start_node(*, extra_config: str, **_: object) -> NatsServerProcess:
+            data_dir = Path(tempfile.mkdtemp(prefix="nats-", dir=folder))
+            node = start_nats_server(data_dir, extra_config=extra_config, program=nats_program)
+            cleanup.callback(node.kill)
+            return node
+
+        cluster = NatsCluster(start_node)
+        ports = [
+            cleanup.enter_context(distant_port(server.port, round_trip_s=round_trip_s))
+            for server in (mongod, cluster.server(NODES[0]))
+        ]
+        servers = ReplicatedServers(mongod, cluster, ports=ports, folder=folder)
         cleanup.callback(servers.close)
         yield servers

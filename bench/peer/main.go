@@ -1,10 +1,12 @@
 // Peer is the plainest connector with the official drivers, for comparison in benches.
 //
-// For each change event, it publishes a message, waits for JetStream's acknowledgement, and stores
-// the resume token. It keeps none of mnc's promises: a crash between two steps repeats an event.
+// Each collection has its own change stream. For each change event, Peer publishes a message, waits
+// for JetStream's acknowledgement, and stores the resume token. It has none of mnc's guarantees: a
+// crash between two steps duplicates an event.
 //
-// Settings: MONGO_URI, with a database; MONGO_WATCH_COLLECTIONS, with one collection;
-// NATS_SERVER_URL; NATS_STREAM_NAME, the name of an existing stream.
+// Settings: MONGO_URI, with a database; MONGO_WATCH_COLLECTIONS; MONGO_RESUME_TOKENS_COLLECTION;
+// NATS_SERVER_URL; NATS_STREAM_NAME, the name of an existing stream; and optionally START_AT, a
+// cluster time as SECONDS.INCREMENT.
 package main
 
 import (
@@ -13,7 +15,9 @@ import (
 	"log"
 	"net/url"
 	"os"
+	"os/signal"
 	"strings"
+	"syscall"
 
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
@@ -22,10 +26,10 @@ import (
 	"go.mongodb.org/mongo-driver/v2/mongo/options"
 )
 
-const tokens = "peer_tokens"
-
 func main() {
-	if err := run(context.Background()); err != nil {
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
+	defer stop()
+	if err := run(ctx); err != nil && ctx.Err() == nil {
 		log.Fatal(err)
 	}
 }
@@ -49,14 +53,35 @@ func run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	name := os.Getenv("MONGO_WATCH_COLLECTIONS")
-	changes, err := database.Collection(name).Watch(
-		ctx, mongo.Pipeline{}, options.ChangeStream().SetFullDocument(options.UpdateLookup),
-	)
-	if err != nil {
-		return err
+	wanted := options.ChangeStream().SetFullDocument(options.UpdateLookup)
+	if text := os.Getenv("START_AT"); text != "" {
+		var start bson.Timestamp
+		if _, err := fmt.Sscanf(text, "%d.%d", &start.T, &start.I); err != nil {
+			return err
+		}
+		wanted.SetStartAtOperationTime(&start)
+	}
+	names := strings.Split(os.Getenv("MONGO_WATCH_COLLECTIONS"), ",")
+	ended := make(chan error, len(names))
+	for _, name := range names {
+		changes, err := database.Collection(name).Watch(ctx, mongo.Pipeline{}, wanted)
+		if err != nil {
+			return err
+		}
+		go func() { ended <- follow(ctx, database, stream, name, changes) }()
 	}
 	fmt.Println("ready")
+	return <-ended
+}
+
+// follow stores the events of one collection, until an error occurs or ctx ends.
+func follow(
+	ctx context.Context,
+	database *mongo.Database,
+	stream jetstream.JetStream,
+	name string,
+	changes *mongo.ChangeStream,
+) error {
 	for changes.Next(ctx) {
 		if err := store(ctx, database, stream, name, changes); err != nil {
 			return err
@@ -83,7 +108,7 @@ func store(
 	if _, err := stream.Publish(ctx, subject, event); err != nil {
 		return err
 	}
-	_, err = database.Collection(tokens).UpdateOne(
+	_, err = database.Collection(os.Getenv("MONGO_RESUME_TOKENS_COLLECTION")).UpdateOne(
 		ctx,
 		bson.M{"_id": name},
 		bson.M{"$set": bson.M{"token": changes.ResumeToken()}},

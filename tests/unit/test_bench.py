@@ -1,13 +1,15 @@
 """The arithmetic of the benches, and their help."""
 
 import re
+from collections import Counter
 from importlib import import_module
 from pathlib import Path
 
 import pytest
 from bench.figures import percentile
-from bench.open_loop import Load
+from bench.open_loop import THREADS, Load
 from bench.placement import speed_up
+from bench.workload import Workload
 from click.testing import CliRunner
 
 _ROOT = Path(__file__).parents[2]
@@ -52,3 +54,31 @@ def test_the_busiest_instance_limits_the_rate():
     owners = {"a": "x", "b": "x", "c": "y"}
     assert speed_up(owners, {"a": 1, "b": 1, "c": 2}) == pytest.approx(2)
     assert speed_up(owners, {"a": 2, "b": 1, "c": 1}) == pytest.approx(4 / 3)
+
+
+def test_the_realistic_workload_is_what_the_manual_says():
+    writes = [
+        (write, request.is_transaction)
+        for request in Workload().requests(10_000)
+        for write in request.writes
+    ]
+    operations = Counter(write.operation for write, _ in writes)
+    expected = {"insert": 3000, "update": 6000, "delete": 1000}
+    assert operations == pytest.approx(expected, rel=0.1)
+    assert sum(is_transaction for _, is_transaction in writes) == 2000
+    collections = Counter(write.collection for write, _ in writes)
+    assert len(collections) == 50
+    assert max(collections.values()) == pytest.approx(2200, rel=0.1)
+
+
+def test_every_write_of_the_realistic_workload_finds_its_document():
+    """Otherwise it causes no event. Only the requests of one thread have a fixed order."""
+    workload = Workload()
+    threads = {it.document: it.number % THREADS for it in workload.existing}
+    for index, request in enumerate(workload.requests(10_000)):
+        for write in request.writes:
+            if write.operation == "insert":
+                threads[write.document] = index % THREADS
+            assert threads[write.document] == index % THREADS
+            if write.operation == "delete":
+                del threads[write.document]

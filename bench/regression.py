@@ -1,0 +1,109 @@
+"""Compare inserts, the latency of a lone event, and memory with an earlier commit.
+
+    python -m bench.regression [--against a24e598] [--rounds 3]
+
+These are the simple cases, which tuning for other workloads must not make worse: one collection,
+and one MongoDB and one nats-server on the same machine. The versions alternate, and the tables show
+the median of the rounds. `bench.drain`, `bench.latency` and `bench.memory` describe the methods.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
+
+import click
+from tests.jetstream import ask_jetstream
+
+from bench.backlog import drain, insert, store_positions
+from bench.figures import percentile, print_medians
+from bench.latency import measure_connector
+from bench.memory import SCENARIOS, measure_memory
+from bench.open_loop import Load
+from bench.release_build import against_option, build_versions
+from bench.servers import fresh_servers
+
+_Versions = Mapping[str, Mapping[str, str]]
+_Measured = Mapping[str, Sequence[Sequence[float]]]
+
+_COLLECTIONS = ("orders",)
+_LONE_EVENTS = Load(per_s=25, seconds=6, warm_up_s=1)
+_LARGE_DOCUMENTS_MB = 100
+
+_INSERT_COLUMNS = {
+    "events /s": "{:,.0f}",
+    "CPU µs: connector": "{:.1f}",
+    "mongod": "{:.1f}",
+    "nats-server": "{:.1f}",
+    "peak RSS MB": "{:.0f}",
+}
+
+
+@click.command()
+@against_option
+@click.option("--rounds", default=3, type=click.IntRange(min=1), show_default=True)
+@click.option("--events", default=60_000, show_default=True, help="Inserts in the backlog.")
+def main(*, against: str, rounds: int, events: int) -> None:
+    """Print the figures of the working tree next to those of an earlier commit."""
+    with tempfile.TemporaryDirectory(prefix="mnc-bench-") as folder:
+        versions = build_versions(against, Path(folder))
+        inserts = _measure_inserts(versions, rounds=rounds, events=events)
+        print_medians(f"Backlog of {events:,} inserts", _INSERT_COLUMNS, inserts)
+        latency = _measure_lone_events(versions, rounds=rounds)
+        print_medians("Latency of a lone event", {"p50 ms": "{:.2f}", "p99 ms": "{:.2f}"}, latency)
+        print_medians("Peak RSS MB", dict.fromkeys(versions, "{:.0f}"), _measure_memory(versions))
+
+
+def _measure_inserts(versions: _Versions, *, rounds: int, events: int) -> _Measured:
+    click.echo("inserts ...", err=True)
+    names = [*versions] * rounds
+    streams = {f"inserts{number}": name for number, name in enumerate([names[-1], *names])}
+    measured = defaultdict[str, list[Sequence[float]]](list)
+    with fresh_servers() as servers:
+        for stream, name in streams.items():
+            servers.environment = versions[name]
+            store_positions(servers, _COLLECTIONS, stream=stream)
+        insert(servers.database, _COLLECTIONS, events)
+        servers.client.admin.command("fsync")  # now, rather than during a round
+        os.sync()
+        for number, (stream, name) in enumerate(streams.items()):
+            servers.environment = versions[name]
+            start = partial(servers.start, _COLLECTIONS, NATS_STREAM_NAME=stream)
+            drained = drain(servers, start, events=events, stream=stream)
+            ask_jetstream(servers.nats_server.url, f"STREAM.DELETE.{stream}")
+            if number > 0:  # the first run only warms the servers up
+                figures = (drained.per_s, *drained.cpu_us.values(), drained.peak_rss_mb)
+                measured[name].append(figures)
+    return measured
+
+
+def _measure_lone_events(versions: _Versions, *, rounds: int) -> _Measured:
+    click.echo("lone events ...", err=True)
+    measured = defaultdict[str, list[Sequence[float]]](list)
+    with fresh_servers() as servers:
+        for number, name in enumerate([*versions] * rounds):
+            servers.environment, collection = versions[name], f"orders{number}"
+            connector = servers.start([collection])
+            connector.wait_ready()
+            latencies_s = measure_connector(servers, collection, _LONE_EVENTS).seconds
+            connector.terminate()
+            measured[name].append([percentile(latencies_s, it) * 1000 for it in (0.5, 0.99)])
+    return measured
+
+
+def _measure_memory(versions: _Versions) -> _Measured:
+    """Return one round for each scenario, because memory hardly depends on the machine's load."""
+    measured = {}
+    for name, scenario in SCENARIOS.items():
+        click.echo(f"memory, {name} ...", err=True)
+        runs = (measure_memory(scenario, _LARGE_DOCUMENTS_MB, it) for it in versions.values())
+        measured[name] = [[peak_mb for _, _, peak_mb in runs]]
+    return measured
+
+
+if __name__ == "__main__":
+    main()
