@@ -224,3 +224,22 @@ async def test_moved_events_need_batches(old_nats, connect, stream_name):
     with pytest.raises(SinkRefusedError, match="subject_transform"):
         await harness.port.ensure()
     await harness.delete()
+
+
+async def test_markers_last_unless_a_full_stream_evicts_them(jetstream):
+    """Only lasting markers allow a checkpoint to lag."""
+    await jetstream.port.ensure()
+    for settings, is_lasting in (
+        ({"discard": "old", "max_age": 3600 * 10**9}, True),
+        ({"max_msgs": 1000}, False),
+        ({"max_msgs": -1, "max_bytes": 10**7}, False),
+        ({"discard": "new"}, True),
+    ):
+        await jetstream.amend(settings)
+        await jetstream.port.ensure()
+        assert jetstream.port.has_lasting_markers == is_lasting, settings
+
+
+async def test_a_stream_without_batches_has_no_lasting_markers(unchangeable):
+    await unchangeable.port.ensure()
+    assert not unchangeable.port.has_lasting_markers

@@ -103,6 +103,7 @@ class FakeStream:
         """How many events an operator allows in a batch."""
         self.max_batch_events = MAX_BATCH_EVENTS
         self.max_batch_bytes = MAX_BATCH_BYTES
+        self.has_lasting_markers = True
         self.max_messages = None
         self.batches = []
         """Every batch with events that was sent, in order."""

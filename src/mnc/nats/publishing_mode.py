@@ -263,6 +263,17 @@ def keeps_markers(config: Mapping[str, Any]) -> bool:
     return config.get("retention") == "limits"
 
 
+def has_lasting_markers(config: Mapping[str, Any], mode: PublishingMode | None) -> bool:
+    """Return whether a stream has markers that only an operator can remove, as with a purge.
+
+    A full stream with `discard: old` evicts markers like any other message. `max_age` doesn't apply
+    to markers.
+    """
+    has_limit = config.get("max_msgs", 0) > 0 or config.get("max_bytes", 0) > 0
+    evicts = has_limit and config.get("discard") == "old"
+    return mode is PublishingMode.ATOMIC and keeps_markers(config) and not evicts
+
+
 def takes_chains(config: Mapping[str, Any], *, in_cluster: bool) -> bool:
     """Say whether a stream gets fenced chains instead of atomic batches.
 
