@@ -22,7 +22,7 @@ from mnc.errors import (
 from mnc.service.http.admin import Admin, Login
 from mnc.service.http.app import build_app
 from mnc.service.http.latest_events import StoredEvent
-from mnc.telemetry.status import Recent
+from mnc.telemetry.event_rate import Recent
 
 _PICTURES = Path(__file__).parents[2] / "docs"
 

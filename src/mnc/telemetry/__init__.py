@@ -1,1 +1,1 @@
-"""What people see of a running instance: its log, metrics, traces and status."""
+"""Observability: logs, metrics, traces and the schema of `/status`."""

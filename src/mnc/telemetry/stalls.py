@@ -1,12 +1,12 @@
-"""Measure stalls of the event loop, during which heartbeats and answers have to wait.
+"""Measure stalls of the event loop, during which heartbeats and HTTP responses are delayed.
 
 A stall has one of two causes. Either the tasks of one turn of the loop take long; if one step of a
 task took most of this time, the task is named. Or the loop continues too late after waiting,
-because a thread held the interpreter's lock, for example to decode a large document, or the machine
+because a thread held the GIL, for example to decode a large document, or the machine
 was busy.
 
-Measuring uses only trio's instruments, so it never wakes an idle process. It implements as few of
-them as possible, because their calls take up to a third of a turn.
+Measuring uses only trio's instruments, so it never wakes an idle process. It implements as few
+hooks as possible, because calling them takes up to a third of a turn.
 """
 
 import time

@@ -1,11 +1,9 @@
-"""What `/status` answers: the server fills these types, and the page and `mnc status` show them.
+"""The schema of `/status`. The server fills in these types; the web UI and `mnc status` read them.
 
-The answer, or a part of it, may come from an instance of another version. So who reads it ignores
-unknown fields, and does without those that are NotRequired.
+The response, or a part of it, may come from an instance that runs another version. Readers must
+therefore ignore unknown fields, and cope with missing ones that are `NotRequired`.
 """
 
-from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Annotated, NotRequired
 
 from pydantic import Field
@@ -15,7 +13,7 @@ from mnc.errors import MncError, Reason
 
 
 class Trouble(TypedDict):
-    """Something that a person should know, or do something about."""
+    """A problem and its remedy, for display."""
 
     level: str
     """`error`, `warning` or `starting`."""
@@ -26,7 +24,7 @@ class Trouble(TypedDict):
 
 
 def as_trouble(level: str, why: Reason | MncError, *, state: str = "") -> Trouble:
-    """Return the parts of a reason or an error."""
+    """Convert a reason or an error to a `Trouble`."""
     return Trouble(level=level, state=state, problem=why.message, remedy=why.remedy)
 
 
@@ -38,35 +36,35 @@ class Progress(TypedDict):
 
 
 class CollectionStatus(TypedDict):
-    """A collection, as its owner sees it. Most fields are missing if that doesn't answer."""
+    """A collection's status. Most fields are missing if its owner didn't respond."""
 
     collection: str
-    """Its name with the database."""
+    """The namespace, such as `shop.users`."""
     state: str
-    """The name of a `LaneState` in small letters, or `unknown`."""
+    """The name of a `LaneState` in lower case, or `unknown`."""
     owner: NotRequired[str]
-    """The instance that publishes it, if that is another one."""
+    """The instance that publishes the collection; missing if it is this instance."""
     reason: NotRequired[str | None]
-    """Why it doesn't advance, in a sentence."""
+    """Why the collection isn't ready, in a sentence; None if it is."""
     troubles: NotRequired[list[Trouble]]
-    """The same in parts, and what else people should know."""
+    """`reason` in structured form, if there is one, followed by warnings."""
     events_captured: NotRequired[int]
     events_published: NotRequired[int]
     events_checkpointed: NotRequired[int]
     events_dead_lettered: NotRequired[int]
-    """All of them since the collection came to its owner."""
+    """The four `events_*` counters start at 0 when the owner takes over the collection."""
     dead_letters: NotRequired[int | None]
-    """How many are in the stream now; None if that is unknown."""
+    """How many dead letters are in the stream now; None if that is unknown."""
     lag_s: NotRequired[float | None]
-    """How late the last events were stored, or how late the waiting ones are by now; 0 if none were
-    stored lately and none wait."""
+    """The end-to-end latency of the last batch, or how long publishing has been stalled if that is
+    longer. 0 if the collection is idle and caught up."""
     recent: NotRequired[object]
-    """The rate and a small chart; see `Recent`."""
+    """The event rate and its history; see `event_rate.Recent`."""
     snapshot: NotRequired[Progress]
     rewind: NotRequired[dict[str, int]]
     """How many events a rewind has read."""
     untold: NotRequired[dict[str, int | str]]
-    """How often the collection was dropped or renamed without an event, and the remedy."""
+    """The number of unpublished drops and renames by operation, and the `remedy`."""
     checkpoint_error: NotRequired[str]
 
 
@@ -102,9 +100,9 @@ class ClusterStatus(TypedDict):
     members: NotRequired[list[Member]]
     assignment: NotRequired[list[Assigned]]
     strangers: NotRequired[dict[str, str]]
-    """Why instances that use the cluster's subjects don't belong to it, by sender."""
+    """Mismatched instances, which use the cluster's subjects but can't join, with the reasons."""
     dropped: NotRequired[int]
-    """How many messages the instance had no room for."""
+    """How many cluster messages the instance dropped because its queue was full."""
 
 
 class LoopStatus(TypedDict):
@@ -115,7 +113,7 @@ class LoopStatus(TypedDict):
 
 
 class Publishing(TypedDict):
-    """How events are stored in a stream."""
+    """A stream's publishing mode."""
 
     mode: str | None
     not_promised: NotRequired[list[str]]
@@ -135,11 +133,11 @@ class StreamStatus(TypedDict):
     oldest_event_age_s: float | None
     """None if the stream has no events."""
     full_in_s: int | None
-    """When it will reject events at the current rate; None if it reaches no known limit."""
+    """The time until the stream is full at the current rate; None if it won't fill up."""
 
 
 class Status(TypedDict):
-    """The whole answer."""
+    """The whole response."""
 
     version: str
     uptime_s: Annotated[float, Field(ge=0, le=1e10)]  # 300 years, which a timedelta can still hold
@@ -148,7 +146,7 @@ class Status(TypedDict):
     publishing: Publishing
     other_streams: NotRequired[dict[str, Publishing]]
     streams: NotRequired[list[StreamStatus]]
-    """Those that exist and have answered lately."""
+    """The streams whose usage is known from a recent query."""
     cluster: NotRequired[ClusterStatus | None]
     loop: NotRequired[LoopStatus | None]
     nats_error: NotRequired[str | None]
@@ -156,50 +154,8 @@ class Status(TypedDict):
     """Why the instance as a whole isn't ready."""
     warnings: NotRequired[list[str]]
     troubles: NotRequired[list[Trouble]]
-    """Both in parts."""
+    """`reasons` and `warnings` in structured form."""
     ready: bool
     collections: list[CollectionStatus]
     other_collections: NotRequired[list[CollectionStatus]]
-    """Those of other instances."""
-
-
-# --- recent events -------------------------------------------------------------------------------
-
-INTERVAL_S = 10
-_INTERVALS = 30
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Recent:
-    """How many events a collection had lately."""
-
-    per_s: float
-    """The rate in the last ten to twenty seconds."""
-    counts: Sequence[int]
-    """The events of each of the last 30 complete intervals, the oldest first."""
-
-
-class RecentEvents:
-    """Counts events in intervals of ten seconds, for five minutes. It needs no task."""
-
-    def __init__(self) -> None:
-        self._counts: dict[int, int] = {}
-        """The events of each interval that has any."""
-
-    def add(self, events: int, now: float) -> None:
-        """Count events at `now`, in seconds of any clock that doesn't go back."""
-        interval = int(now // INTERVAL_S)
-        if interval not in self._counts:
-            oldest = interval - _INTERVALS
-            self._counts = {each: n for each, n in self._counts.items() if each >= oldest}
-        self._counts[interval] = self._counts.get(interval, 0) + events
-
-    def at(self, now: float) -> Recent:
-        """Return the counts as of `now`."""
-        oldest = int(now // INTERVAL_S) - _INTERVALS
-        counts = [0] * (_INTERVALS + 1)
-        for interval, events in self._counts.items():
-            if interval >= oldest:
-                counts[interval - oldest] = events
-        seconds = INTERVAL_S + now % INTERVAL_S
-        return Recent(per_s=round(sum(counts[-2:]) / seconds, 1), counts=counts[:-1])
+    """The collections that other instances own."""

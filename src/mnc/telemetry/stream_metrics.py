@@ -27,7 +27,7 @@ _GAUGES: Final[Sequence[tuple[str, str, Callable[[StreamStatus], float]]]] = (
     ),
     (
         "mnc_stream_full_in_seconds",
-        "Time until a stream rejects events at the current rate; +Inf if it reaches no limit.",
+        "Time until a stream rejects events at the current rate; +Inf if it won't fill up.",
         lambda usage: math.inf if usage["full_in_s"] is None else usage["full_in_s"],
     ),
 )

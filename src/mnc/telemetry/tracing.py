@@ -1,8 +1,8 @@
-"""Trace batches with OpenTelemetry, if its standard variables ask for it.
+"""The tracing interface that lanes call, and its default implementation, which does nothing.
 
-Each batch of a lane is a span, with a child span for each attempt to publish it. Each write of a
-token document is a span of its own. Messages carry the context of their attempt in headers, so that
-consumers can continue the trace. OpenTelemetry is only imported if it is used.
+Each batch is a span, with a child span for each attempt to publish it. Each checkpoint write is a
+separate span. Messages carry the trace context of their attempt in headers, so that consumers can
+continue the trace. `otel.py` has the real implementation, and `tracing_setup.py` selects it.
 """
 
 from collections.abc import Mapping, Sequence
@@ -16,7 +16,7 @@ _NO_HEADERS = nullcontext[Mapping[str, str]]({})
 
 
 class Tracing:
-    """Traces nothing. `mnc.telemetry.otel` has a class that does, with the error of each block."""
+    """Traces nothing. The subclass in `otel.py` records a span, and any error, for each block."""
 
     def lane(self, _: Namespace, /) -> Self:
         """Return the tracing for a collection's lane."""
@@ -31,7 +31,7 @@ class Tracing:
         return _NO_HEADERS
 
     def checkpoint(self) -> AbstractContextManager[None]:
-        """Trace a write of the token document."""
+        """Trace a checkpoint write."""
         return _NOTHING
 
     def close(self) -> None:

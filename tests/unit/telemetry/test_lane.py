@@ -22,9 +22,9 @@ from mnc.lifecycle import (
 )
 from mnc.model import ClusterTime, Namespace, ResumeToken, Rewind, Snapshot, StreamSeq
 from mnc.position.model import LaneProgress, Position
+from mnc.telemetry.event_rate import RecentEvents
 from mnc.telemetry.lane import DiscoveryTelemetry, LaneTelemetries, LaneTelemetry
 from mnc.telemetry.metrics import Metrics
-from mnc.telemetry.status import RecentEvents
 
 
 @pytest.fixture

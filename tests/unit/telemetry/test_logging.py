@@ -11,7 +11,8 @@ from datetime import UTC, datetime
 import pytest
 import structlog
 
-from mnc.telemetry.logging import configure_logging, log_stray_errors, written_in_thread
+from mnc.telemetry.log_writer import written_in_thread
+from mnc.telemetry.logging import configure_logging, log_stray_errors
 
 
 class _Terminal(io.StringIO):

@@ -15,8 +15,9 @@ from mnc.lifecycle import Capturing, Lifecycle, Lifecycles, Starting
 from mnc.model import StreamSeq
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker, Position
+from mnc.telemetry.exposition import Family
 from mnc.telemetry.lane import LaneTelemetries, LaneTelemetry
-from mnc.telemetry.metrics import Family, Metrics
+from mnc.telemetry.metrics import Metrics
 
 _LANE = {"database", "collection"}
 

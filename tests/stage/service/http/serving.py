@@ -10,7 +10,7 @@ import trio
 from mnc.errors import SourceUnavailableError
 from mnc.service.http.app import build_app
 from mnc.service.http.server import bind, serve
-from mnc.telemetry.status import Recent
+from mnc.telemetry.event_rate import Recent
 
 
 async def answer_up():

@@ -1,0 +1,43 @@
+"""Tracks a collection's event rate over the last five minutes, for the web UI's charts."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+INTERVAL_S = 10
+_INTERVALS = 30
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Recent:
+    """A collection's recent throughput."""
+
+    per_s: float
+    """The rate in the last ten to twenty seconds."""
+    counts: Sequence[int]
+    """The events of each of the last 30 complete intervals, the oldest first."""
+
+
+class RecentEvents:
+    """Counts events in intervals of ten seconds, for five minutes. It needs no task."""
+
+    def __init__(self) -> None:
+        self._counts: dict[int, int] = {}
+        """The events of each interval that has any."""
+
+    def add(self, events: int, now: float) -> None:
+        """Count events at `now`, in seconds on a monotonic clock."""
+        interval = int(now // INTERVAL_S)
+        if interval not in self._counts:
+            oldest = interval - _INTERVALS
+            self._counts = {each: n for each, n in self._counts.items() if each >= oldest}
+        self._counts[interval] = self._counts.get(interval, 0) + events
+
+    def at(self, now: float) -> Recent:
+        """Return the counts as of `now`."""
+        oldest = int(now // INTERVAL_S) - _INTERVALS
+        counts = [0] * (_INTERVALS + 1)
+        for interval, events in self._counts.items():
+            if interval >= oldest:
+                counts[interval - oldest] = events
+        seconds = INTERVAL_S + now % INTERVAL_S
+        return Recent(per_s=round(sum(counts[-2:]) / seconds, 1), counts=counts[:-1])
