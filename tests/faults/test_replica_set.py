@@ -153,7 +153,7 @@ def majority_behind(scene):
     with scene.cluster.replication_stopped():
         scene.connector.wait_not_ready("no majority of its replica set has them", timeout_s=READY_S)
         checked = scene.deployment.run("check", "--timeout", "30").stdout
-        assert "lacks the writes of the last" in checked, checked
+        assert "the majority commit point is" in checked, checked
         assert "in the future" not in checked
     scene.connector.wait_for_log("mongo.majority_back")
 

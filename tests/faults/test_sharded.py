@@ -80,7 +80,7 @@ def test_a_quiet_shard_is_found(cluster, deploy):
         threads.submit(write)
         try:
             wait_until(
-                lambda: "for the slowest one" in deployment.run("check").stdout,
+                lambda: "the slowest shard delays" in deployment.run("check").stdout,
                 timeout_s=60,
                 what="shards that write often to be found",
             )

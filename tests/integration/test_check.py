@@ -41,7 +41,7 @@ def test_good_servers_are_no_problem(settings):
     if is_sharded():
         assert "a sharded cluster" in checked.text("MongoDB", "topology")
         assert checked.level("MongoDB", "shards") == "ok"  # they write every second
-        assert "how far" in checked.text("MongoDB", "oplog")
+        assert "oplog windows" in checked.text("MongoDB", "oplog")
     else:
         assert checked.level("MongoDB", "topology") == "ok"
         assert checked.level("MongoDB", "majority") == "ok"

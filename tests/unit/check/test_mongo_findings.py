@@ -47,7 +47,7 @@ def _collections(watched=_BOTH, kinds=(), *, databases=("shop",)):
 
 
 def _of_tokens(info, **settings):
-    return findings.tokens(info, database="shop", collection="tokens", **settings)
+    return findings.checkpoints(info, database="shop", collection="tokens", **settings)
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def _of_tokens(info, **settings):
     [
         (findings.version((6, 0, 0)), "ok", "6.0.0"),
         (findings.version((5, 0, 26)), "warning", "5.0.26"),
-        (findings.version(None), "unknown", "may not see it"),
+        (findings.version(None), "unknown", "lacks the privilege"),
         (findings.topology(_PRIMARY), "ok", "the primary of replica set rs"),
         (findings.topology({"msg": "isdbgrid"}), "ok", "sharded"),
         (
@@ -73,8 +73,8 @@ def _of_tokens(info, **settings):
         (findings.shards(2.0), "warning", "2 s"),
         (findings.shards(None), "unknown", ""),
         (findings.connector_conflict(Reason("named cs", "rename it")), "problem", "named cs"),
-        (findings.majority(_status("PRIMARY", "SECONDARY"), 0), "ok", "confirmed"),
-        (findings.majority(None, None), "ok", "confirmed"),
+        (findings.majority(_status("PRIMARY", "SECONDARY"), 0), "ok", "majority-committed"),
+        (findings.majority(None, None), "ok", "majority-committed"),
         (findings.majority(_status("PRIMARY", "ARBITER"), 0), "problem", "only 1 are up"),
         (findings.majority(_status("PRIMARY", "SECONDARY", "(not healthy)"), 0), "warning", "c is"),
         (findings.majority(None, 10), "ok", ""),
@@ -84,9 +84,9 @@ def _of_tokens(info, **settings):
         (
             _opened(databases=["shop", ALL_DATABASES])[0],
             "ok",
-            "on database shop and the whole deployment; MongoDB reads its oplog once for each",
+            "on database shop and the whole deployment; each change stream scans the oplog",
         ),
-        (_of_tokens(None), "unknown", "doesn't say"),
+        (_of_tokens(None), "unknown", "doesn't report"),
         (_of_tokens(_tokens("find", "insert", "update")), "ok", "shop.tokens"),
         (_of_tokens(_tokens("find", "insert", "update"), has_globs=True), "warning", "remove"),
         (_of_tokens(_tokens("find")), "problem", "insert and update on shop.tokens"),
