@@ -207,7 +207,7 @@ class Snapshot(NamedTuple):
     @property
     def token(self) -> ResumeToken:
         """The position after the last document that was read."""
-        return _token(self.since, self.documents, self.after)
+        return ResumeToken(backfill_token_data(self.since, self.documents, self.after))
 
     @property
     def begin(self) -> ResumeToken:
@@ -238,7 +238,7 @@ class Rewind(NamedTuple):
     @property
     def token(self) -> ResumeToken:
         """The position after the last change that was published again."""
-        return _token(self.since, self.events, self.replayed.data)
+        return ResumeToken(backfill_token_data(self.since, self.events, self.replayed.data))
 
     @property
     def end(self) -> ResumeToken:
@@ -249,14 +249,14 @@ class Rewind(NamedTuple):
 Backfill = Snapshot | Rewind
 
 
-def _token(since: ResumeToken, count: int, last: str) -> ResumeToken:
-    """Return the synthetic token for the position after `count` messages of a backfill.
+def backfill_token_data(since: ResumeToken, count: int, last: str) -> str:
+    """Return the text of the synthetic token for the position after `count` messages of a backfill.
 
     The token includes a digest of `last`, which identifies the last message, because after a
     restart a different document may get the same count.
     """
     digest = sha256(last.encode()).hexdigest()[:16].upper()
-    return ResumeToken(f"{since.data}S{count:012X}{digest}{CUT}")
+    return f"{since.data}S{count:012X}{digest}{CUT}"
 
 
 def _end(since: ResumeToken) -> ResumeToken:

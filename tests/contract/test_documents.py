@@ -21,7 +21,7 @@ from tests.sharded_cluster import ShardedCluster
 from tests.unit.encode.bson_values import raw_int, raw_old_binary, raw_string
 
 from mnc.config import NO_PIPELINE
-from mnc.encode.raw_events import Defect, find_defects
+from mnc.encode.defects import Defect, find_defects
 from mnc.errors import PipelineRefusedError, SourceRefusedError, SourceUnavailableError
 from mnc.model import ClusterTime, Namespace
 from mnc.mongo.connection import MongoConnection

@@ -8,7 +8,7 @@ import trio
 from tests.contract.batches import batch_of, numbered, numbers_of, reached_at
 from tests.jetstream import publish_message
 
-from mnc.encode.event import dead_letter
+from mnc.encode.dead_letter import dead_letter
 from mnc.encode.subject import StreamSubjects, dead_letter_subject
 from mnc.errors import (
     DuplicateInBatchError,

@@ -11,7 +11,8 @@ from tests.asyncio_loop import run_asyncio
 from tests.forked import run_mnc
 from tests.jetstream import ask_jetstream
 
-from mnc.encode.event import Encoder, dead_letter
+from mnc.encode.dead_letter import dead_letter
+from mnc.encode.event import Encoder
 from mnc.encode.headers import decode_headers
 from mnc.encode.subject import dead_letter_subject
 from mnc.errors import PayloadTooLargeError

@@ -6,7 +6,8 @@ import pytest
 from bson import ObjectId
 
 from mnc.cli.dead_letters import document_of
-from mnc.encode.event import Encoder, dead_letter
+from mnc.encode.dead_letter import dead_letter
+from mnc.encode.event import Encoder
 from mnc.encode.headers import decode_headers
 from mnc.encode.payloads import payload_writer
 from mnc.encode.subject import StreamSubjects, SubjectTemplate

@@ -22,8 +22,8 @@ from mnc.cli.requests import Request, carry_out
 from mnc.concurrency.fan_out import for_each
 from mnc.config import Settings
 from mnc.encode.bson_json import to_extended_json
+from mnc.encode.dead_letter import ERROR_HEADER, SUBJECT_HEADER
 from mnc.encode.document_id import Digest, decode_document_id, encode_document_id
-from mnc.encode.event import ERROR_HEADER, SUBJECT_HEADER
 from mnc.encode.subject import NO_DOCUMENT, dead_letter_subject
 from mnc.errors import MncError, SinkRefusedError
 from mnc.json_text import to_json

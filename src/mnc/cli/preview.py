@@ -14,7 +14,7 @@ from mnc.cli.command_settings import SETTINGS_HELP, command_settings
 from mnc.cli.options import as_duration
 from mnc.cli.output import print_json, print_line, tell
 from mnc.config import Settings
-from mnc.encode.event import with_token
+from mnc.encode.snapshot import with_token
 from mnc.errors import PositionLostError
 from mnc.json_text import to_json
 from mnc.lane.settings import LaneSettings

@@ -19,8 +19,8 @@ from mnc.cli.options import collection_option
 from mnc.cli.output import tell
 from mnc.cli.signals import run_until_signal
 from mnc.config import Settings, load_settings
+from mnc.encode.dead_letter import CAUSE_HEADER
 from mnc.encode.document_id import ids_written_as
-from mnc.encode.event import CAUSE_HEADER
 from mnc.encode.subject import StreamSubjects, all_events, dead_letter_subject
 from mnc.errors import ConfigError, SinkError, StreamMissingError
 from mnc.model import StreamSeq

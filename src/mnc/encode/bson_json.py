@@ -39,6 +39,8 @@ from bson.json_util import JSONMode, JSONOptions
 from mnc.json_text import plain, to_json
 from mnc.process import MMAP_THRESHOLD_BYTES
 
+NS_PER_MS: Final = 1_000_000
+
 _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001 - BSON decodes dates to naive datetimes in UTC
 _MILLISECOND = timedelta(milliseconds=1)
 _LAST_ISO_MS = 253_402_300_799_999

@@ -17,6 +17,7 @@ from bson.datetime_ms import DatetimeMS
 from mnc import __version__
 from mnc.encode.bson_json import (
     DATA_ERRORS,
+    NS_PER_MS,
     convert,
     millis,
     non_finite,
@@ -26,18 +27,7 @@ from mnc.encode.bson_json import (
     to_plain_json,
     write_json,
 )
-from mnc.encode.raw_events import (
-    CANONICAL,
-    EMPTY,
-    NOW,
-    NS_PER_MS,
-    Form,
-    Frame,
-    Style,
-    Unless,
-    Value,
-    to_frames,
-)
+from mnc.encode.plan import EMPTY, NOW, Form, Frame, IfAbsent, Style, Value, to_frames
 from mnc.json_text import Raw, to_json
 from mnc.model import DOCUMENT_OPERATIONS, ChangeEvent, PayloadForm, ResumeToken
 
@@ -51,8 +41,8 @@ class PayloadWriter:
 
     write: Callable[[Mapping[str, object]], bytes]
     """Does it for a decoded event. Raises TypeError if it can't."""
-    frames: bytes | None = EMPTY
-    """The frames for compiled code, see `mnc.encode.raw_events`; None if it can't do it."""
+    frames: bytes = EMPTY
+    """The frames with which the compiled encoder writes the same payloads; see `Plan.frames`."""
     has_transaction: bool = True
     """Whether the payload says which transaction the event belongs to."""
 
@@ -64,8 +54,7 @@ class PayloadWriter:
 def payload_writer(form: str, *, stream: str) -> PayloadWriter:
     """Return what writes payloads of this form for a stream: a PayloadForm, or `field:PATH`."""
     if form.startswith(VALUE):
-        path = form.removeprefix(VALUE).split(".")
-        return PayloadWriter(partial(to_value, path=path), frames=None, has_transaction=False)
+        return _value_writer(form.removeprefix(VALUE))
     match cast(PayloadForm, form):
         case "event":
             return EVENT
@@ -77,6 +66,15 @@ def payload_writer(form: str, *, stream: str) -> PayloadWriter:
             return PayloadWriter(partial(to_envelope, name=stream), envelope_frames(stream))
         case _ as other:
             assert_never(other)
+
+
+def _value_writer(path: str) -> PayloadWriter:
+    value = Value(f"fullDocument.{path}", Style.PLAIN, Form.BARE, IfAbsent.EMPTY)
+    return PayloadWriter(
+        partial(to_value, path=path.split(".")),
+        to_frames(dict.fromkeys(DOCUMENT_OPERATIONS, (value,))),
+        has_transaction=False,
+    )
 
 
 def to_document(change: ChangeEvent) -> bytes:
@@ -115,17 +113,15 @@ def to_value(change: ChangeEvent, *, path: Sequence[str]) -> bytes:
 
 EVENT: Final = PayloadWriter(to_extended_json)
 
-_CANONICAL: Final = PayloadWriter(to_canonical_json, CANONICAL)
+_CANONICAL: Final = PayloadWriter(
+    to_canonical_json, to_frames(dict.fromkeys(DOCUMENT_OPERATIONS, Style.CANONICAL))
+)
 
-# The headers name a transaction, which only Python does.
-_DELETED: Final = (Unless("txnNumber"),)
-_ONLY_DOCUMENT: Final = (*_DELETED, Value("fullDocument", Style.PLAIN, is_required=True))
+_PLAIN_DOCUMENT: Final = (Value("fullDocument", Style.PLAIN, Form.BARE, IfAbsent.DECLINE),)
 
 _DOCUMENT: Final = PayloadWriter(
     to_document,
-    to_frames(
-        {name: _DELETED if name == "delete" else _ONLY_DOCUMENT for name in DOCUMENT_OPERATIONS}
-    ),
+    to_frames({name: () if name == "delete" else _PLAIN_DOCUMENT for name in DOCUMENT_OPERATIONS}),
     has_transaction=False,
 )
 
@@ -215,7 +211,7 @@ def _frame(operation: str, name: str) -> Frame:
 
     is_snapshot = operation == "read"
     quoted = partial(Value, style=Style.STRICT, form=Form.QUOTED)
-    update: object = piece(Value("updateDescription", Style.NOTHING, Form.NULL_IF_EMPTY))
+    update: object = piece(Value("updateDescription", Style.DECLINE, Form.NULL_IF_EMPTY))
     if operation == "update":
         removed, updated, truncated = (
             f"updateDescription.{field}"
@@ -223,13 +219,12 @@ def _frame(operation: str, name: str) -> Frame:
         )
         update = {
             "removedFields": piece(Value(removed, form=Form.NULL_IF_EMPTY)),
-            "updatedFields": piece(Value(updated, form=Form.QUOTED, is_required=True)),
-            # Its items have other names in the envelope.
-            "truncatedArrays": piece(Value(truncated, Style.NOTHING, Form.NULL_IF_EMPTY)),
+            "updatedFields": piece(Value(updated, form=Form.QUOTED, if_absent=IfAbsent.DECLINE)),
+            "truncatedArrays": piece(Value(truncated, form=Form.TRUNCATED_ARRAYS)),
         }
-    committed = Value("clusterTime", Style.TIME, is_required=True)
-    increment = Value("clusterTime", Style.INCREMENT, is_required=True)
-    wall_time = Value("wallTime", Style.TIME, is_required=True)
+    committed = Value("clusterTime", Style.TIME, if_absent=IfAbsent.DECLINE)
+    increment = Value("clusterTime", Style.INCREMENT)
+    wall_time = Value("wallTime", Style.TIME)
     envelope = {
         "before": piece(quoted("fullDocumentBeforeChange")),
         "after": piece(quoted("fullDocument")),

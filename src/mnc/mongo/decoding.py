@@ -14,6 +14,8 @@ from __future__ import annotations
 
 import math
 import re
+from base64 import b64encode
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
@@ -26,15 +28,15 @@ from typing import Any, Final, NamedTuple
 import bson
 from bson.errors import BSONError, InvalidBSON
 
-from mnc.encode.event import EVENT_HEAD, as_change_event
-from mnc.encode.raw_events import DecodingDefect, RawEvents, read_events, with_defects
+from mnc.encode.defects import DecodingDefect, with_defects
+from mnc.encode.raw_events import RawEvents, find_documents, read_events, read_keys, wrap_documents
+from mnc.encode.snapshot import as_change_event
 from mnc.model import Namespace
 from mnc.mongo.incremental_decoder import (
     RUN_BYTES,
     TYPE_NAMES,
     IncrementalDecoder,
     Span,
-    as_document,
     decode_at_once,
     decode_run,
     elements,
@@ -61,7 +63,6 @@ hundred or more for a reply."""
 
 _TYPE_NAME = re.compile(rb"\$(?:%b)\x00" % "|".join(name[1:] for name in TYPE_NAMES).encode())
 
-_KEY: Final = b"\x03documentKey\x00"
 _FULL_DOCUMENT: Final = b"\x03fullDocument\x00"
 _WRAPPER_BYTES: Final = 7
 """The size of a document without the value of its only field, whose name is empty."""
@@ -152,7 +153,7 @@ class Events:
                 self._raw = b""  # free the reply before its last events are used
             found = read_events(raw, *run) if run.end - run.begin <= _RAW_BYTES else ()
             if any(found):
-                yield RawEvents(raw, run, found, decode_all=partial(self._decode, raw, run))
+                yield RawEvents(raw, run, found, decode=partial(self._decode_one, raw))
                 continue
             decoded = self._decode(raw, run)
             del raw
@@ -164,6 +165,10 @@ class Events:
         events = _decode_events(raw, run)
         self._check_sample(events, raw, run)
         return events
+
+    def _decode_one(self, raw: bytes, begin: int, end: int) -> Document:
+        (event,) = self._decode(raw, Span(begin, end))
+        return event
 
     def _check_sample(self, events: list[Document], raw: bytes, run: Span) -> None:
         for index, (_, value, end) in enumerate(elements(raw, run)):
@@ -205,42 +210,71 @@ def decode(raw: bytes) -> Document:
         return IncrementalDecoder(raw).document(0, len(raw))
 
 
+def document_key(raw: bytes) -> str:
+    """Return the key of a document: in base64, a document with only its `_id`."""
+    return b64encode(first_element(raw)).decode()  # MongoDB always stores `_id` first
+
+
+def document_keys(raw: bytes, span: Span) -> Sequence[str]:
+    """Return the `document_key` of each document in an array. Raises BSONError for other data."""
+    return read_keys(raw, *span) or [*map(document_key, _values(raw, span))]
+
+
 def documents_as_events(
-    namespace: Namespace, raws: Sequence[bytes]
+    namespace: Namespace, raw: bytes, span: Span
 ) -> Iterator[Mapping[str, object]]:
-    """Return documents of a collection as `as_change_event` does, with their defects.
+    """Yield an event for each of a collection's documents in an array; see `as_change_event`.
 
-    Raises BSONError for other data.
+    As with changes, an event stays BSON if the compiled encoder can read it. Raises BSONError for
+    other data.
     """
-
-    def decode_all() -> list[Mapping[str, object]]:
-        return [
-            with_defects(as_change_event(namespace, document), defects)
-            for document, defects in decode_documents(raws)
-        ]
-
-    if sum(map(len, raws)) <= _RAW_BYTES:
-        events = _events_of(namespace, raws)
-        span = Span(0, len(events))
-        found = read_events(events, *span)
-        if any(found):
-            return iter(RawEvents(events, span, found, decode_all=decode_all))
-    return iter(decode_all())
-
-
-def _events_of(namespace: Namespace, raws: Sequence[bytes]) -> bytes:
-    """Return the elements of an array with an event for each document, still without its token."""
     names = {"db": namespace.database, "coll": namespace.collection}
-    head = bson.encode({**EVENT_HEAD, "ns": names})[_INT32.size : -1]
-    events = [b"".join((head, _KEY, first_element(raw), _FULL_DOCUMENT, raw)) for raw in raws]
-    return b"".join([_ELEMENT + as_document(event) for event in events])
+    shared_fields = bson.encode({"operationType": "read", "ns": names})[_INT32.size : -1]
+    sample = _Sample()
+
+    def decode_all(documents: Sequence[bytes]) -> Iterator[Mapping[str, object]]:
+        for document, defects in decode_documents(documents, sample):
+            yield with_defects(as_change_event(namespace, document), defects)
+
+    def decode_one(events: bytes, begin: int, end: int) -> Mapping[str, object]:
+        event = Span(begin + len(_ELEMENT) + _INT32.size, end - 1)
+        _, fields = find_container(events, b"fullDocument", event)
+        return next(decode_all([events[fields.begin - _INT32.size : fields.end + 1]]))
+
+    for run in _in_runs(raw, span):
+        is_small = run.end - run.begin <= _RAW_BYTES
+        events = wrap_documents(raw, *run, shared_fields) if is_small else b""
+        found = read_events(events, 0, len(events))
+        if any(found):
+            decode_event = partial(decode_one, events)
+            yield from RawEvents(events, (0, len(events)), found, decode=decode_event)
+        else:
+            yield from decode_all(_values(raw, run))
+
+
+def _in_runs(raw: bytes, span: Span) -> Iterator[Span]:
+    """Split an array of documents into runs, each of which ends once it has _LONG_RUN_BYTES."""
+    offsets = find_documents(raw, *span) or [element for element, _, _ in elements(raw, span)]
+    begin = span.begin
+    while begin < span.end:
+        following = bisect_left(offsets, begin + _LONG_RUN_BYTES)
+        end = offsets[following] if following < len(offsets) else span.end
+        yield Span(begin, end)
+        begin = end
+
+
+def _values(raw: bytes, span: Span) -> Sequence[bytes]:
+    return [raw[value:end] for _, value, end in elements(raw, span)]
 
 
 def decode_documents(
-    raws: Sequence[bytes],
+    raws: Sequence[bytes], sample: _Sample | None = None
 ) -> Iterator[tuple[Document, AbstractSet[DecodingDefect]]]:
-    """Decode documents of a collection, each with its defects. Raises BSONError for other data."""
-    sample = _Sample()
+    """Decode documents of a collection, each with its defects. Raises BSONError for other data.
+
+    Calls for parts of the same reply share a `sample`.
+    """
+    sample = sample or _Sample()
     decoded = _decode_together(raws)
     for index, raw in enumerate(raws):
         span = Span(0, len(raw))

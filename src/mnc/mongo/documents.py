@@ -35,13 +35,20 @@ from bson.timestamp import Timestamp
 from pymongo.errors import ExecutionTimeout, NetworkTimeout, OperationFailure, PyMongoError
 
 from mnc.config import parse_query, pipeline_stages
+from mnc.encode.snapshot import Document
 from mnc.errors import SourceRefusedError
 from mnc.model import ChangeEvent, ClusterTime, Namespace
 from mnc.mongo.connection import Client, MongoConnection
 from mnc.mongo.cursor import RAW, RawDocument, Stage
-from mnc.mongo.decoding import decode, decode_reply, documents_as_events
+from mnc.mongo.decoding import (
+    decode,
+    decode_reply,
+    document_key,
+    document_keys,
+    documents_as_events,
+)
 from mnc.mongo.failures import pipeline_error, source_error, unwatchable
-from mnc.mongo.incremental_decoder import as_document, first_element
+from mnc.mongo.incremental_decoder import Span, as_document, find_container, first_element
 from mnc.mongo.paging import ResultTooLargeError, read_all
 
 _T = TypeVar("_T")
@@ -71,16 +78,6 @@ _FIRST_WINDOW: Final = 8192
 
 _UNLIMITED: Final = 2**31 - 1
 """A `batchSize` with which only the size of a reply leaves a cursor open."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Document:
-    """A document of a collection, in its current version."""
-
-    change: ChangeEvent | None
-    """The document as a change event without a token; None if the pipeline drops it."""
-    key: str
-    """Its `_id` in the source's own notation: ASCII, of bounded length."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -384,9 +381,8 @@ class _Collection:
         return keys[: end or 1] if self._connection.is_sharded else keys[: end + 1]
 
     def _documents(self, reply: RawDocument) -> Sequence[Document]:
-        raws = [found.raw for found in reply["cursor"]["firstBatch"]]
-        changes = documents_as_events(self._namespace, raws)
-        return [Document(change=it, key=_key(raw)) for raw, it in zip(raws, changes, strict=True)]
+        changes = documents_as_events(self._namespace, *_first_batch(reply))
+        return [*map(Document._make, zip(changes, _keys(reply), strict=True))]
 
     def _following(self, after: str, *, limit: int, **options: object) -> RawDocument:
         """Return the reply with the documents after a key."""
@@ -406,7 +402,7 @@ class _Collection:
                 if error.code not in _EMPTY_RANGE:
                     raise
             else:
-                if reply["cursor"]["firstBatch"]:
+                if not _is_empty(reply):
                     return reply
         # The range excludes its upper bound, even if that is MaxKey, which may be an `_id`, too.
         return self._find({**later, **among([self._until])}, limit=limit, **options)
@@ -465,16 +461,37 @@ def _named(key: str, name: bytes) -> RawBSONDocument:
     return RawBSONDocument(first_element(base64.b64decode(key), name=name))
 
 
+def _first_batch(reply: RawDocument) -> tuple[bytes, Span]:
+    """Locate a reply's documents. Indexing the reply would create an object for each of them."""
+    raw = reply.raw
+    _, cursor = find_container(raw, b"cursor")
+    _, documents = find_container(raw, b"firstBatch", cursor)
+    return raw, documents
+
+
+def _is_empty(reply: RawDocument) -> bool:
+    _, documents = _first_batch(reply)
+    return documents.begin == documents.end
+
+
 def _keys(reply: RawDocument) -> Sequence[str]:
-    return [_key(found.raw) for found in reply["cursor"]["firstBatch"]]
+    """Return the keys of a reply's documents. Raises SourceRefusedError like `_key`."""
+    keys = document_keys(*_first_batch(reply))
+    _check_size(max(keys, key=len, default=""))
+    return keys
 
 
 def _key(raw: bytes) -> str:
     """Return the key of a document. Raises SourceRefusedError if its `_id` is too large."""
-    element = first_element(raw)  # MongoDB always stores `_id` first
-    if len(element) > _KEY_LIMIT_BYTES:
+    key = document_key(raw)
+    _check_size(key)
+    return key
+
+
+def _check_size(key: str) -> None:
+    size_bytes = len(key.rstrip("=")) * 3 // 4
+    if size_bytes > _KEY_LIMIT_BYTES:
         raise SourceRefusedError(
-            f"the snapshot can't go past a document whose _id has {len(element)} bytes",
+            f"the snapshot can't go past a document whose _id has {size_bytes} bytes",
             remedy=f"change or remove it: the limit is {_KEY_LIMIT_BYTES} bytes",
         )
-    return base64.b64encode(element).decode()

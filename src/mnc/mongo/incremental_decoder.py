@@ -29,7 +29,7 @@ from bson.binary import OLD_BINARY_SUBTYPE
 from bson.codec_options import CodecOptions, DatetimeConversion
 from bson.errors import BSONError, InvalidBSON
 
-from mnc.encode.raw_events import DecodingDefect
+from mnc.encode.defects import DecodingDefect
 
 RUN_BYTES: Final = 1024 * 1024
 """How much bson decodes at once, plus one element: 35 ms of the half second above."""

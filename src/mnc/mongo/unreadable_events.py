@@ -32,7 +32,7 @@ from pymongo.errors import NetworkTimeout, OperationFailure, PyMongoError
 from pymongo.read_preferences import ReadPreference
 
 from mnc.config.change_streams import CaptureOptions
-from mnc.encode.raw_events import merge_fields
+from mnc.encode.defects import merge_fields
 from mnc.model import ChangeEvent, ResumeToken
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.cursor import ChangeCursor, CursorReply, Stage

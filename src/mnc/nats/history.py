@@ -14,9 +14,9 @@ from dataclasses import dataclass, replace
 from typing import Final, Self, get_args
 
 from mnc.concurrency.fan_out import for_each
+from mnc.encode.dead_letter import SUBJECT_HEADER
 from mnc.encode.document_id import Digest, encode_document_id, from_extended_json, from_key
-from mnc.encode.event import KEY_HEADER, SUBJECT_HEADER
-from mnc.encode.headers import ID_OF_DOCUMENT_HEADER, subject_of
+from mnc.encode.headers import ID_OF_DOCUMENT_HEADER, KEY_HEADER, subject_of
 from mnc.encode.subject import StreamSubjects, SubjectTemplate, decode_name, marker_subject
 from mnc.errors import SinkRefusedError
 from mnc.json_text import from_json

@@ -24,7 +24,7 @@ import structlog
 import trio
 
 from mnc.config import Retention
-from mnc.encode.event import REWIND_HEADER, SNAPSHOT_HEADER
+from mnc.encode.progress_header import REWIND_HEADER, SNAPSHOT_HEADER
 from mnc.errors import FenceLostError, SinkRefusedError, StreamFullError, StreamMissingError
 from mnc.formatting import format_version
 from mnc.model import NO_MESSAGE, ResumeToken, StreamSeq

@@ -21,8 +21,8 @@ from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
 from mnc.config import CollectionSettings
-from mnc.encode.event import REWIND_HEADER, SNAPSHOT_HEADER
 from mnc.encode.headers import ID_HEADER, TYPE_HEADER, names_in, names_of
+from mnc.encode.progress_header import REWIND_HEADER, SNAPSHOT_HEADER
 from mnc.encode.subject import (
     StreamSubjects,
     SubjectTemplate,

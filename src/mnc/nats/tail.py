@@ -15,7 +15,7 @@ import trio
 from nats.aio.msg import Msg
 
 from mnc.backoff import Backoff
-from mnc.encode.event import SUBJECT_HEADER
+from mnc.encode.dead_letter import SUBJECT_HEADER
 from mnc.errors import SinkRefusedError, StreamMissingError
 from mnc.model import StreamSeq
 from mnc.nats.pull import MAX_WAIT_S, delivered_message, pull, wait_until_reachable

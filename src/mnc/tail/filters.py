@@ -3,10 +3,10 @@
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
+from mnc.encode.dead_letter import CAUSE_HEADER, SUBJECT_HEADER
 from mnc.encode.document_id import (
     Digest,
 )
-from mnc.encode.event import CAUSE_HEADER, SUBJECT_HEADER
 from mnc.encode.headers import ID_OF_DOCUMENT_HEADER, subject_of
 from mnc.encode.subject import StreamSubjects, dead_letter_subject
 from mnc.nats.history import Documents, History, filters_of_documents

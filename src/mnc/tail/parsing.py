@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from mnc.encode.bson_json import to_extended_json
+from mnc.encode.dead_letter import CAUSE_HEADER, SUBJECT_HEADER
 from mnc.encode.document_id import (
     Digest,
     decode_document_id,
@@ -13,8 +14,7 @@ from mnc.encode.document_id import (
     from_extended_json,
     unescape,
 )
-from mnc.encode.event import CAUSE_HEADER, KEY_HEADER, SUBJECT_HEADER
-from mnc.encode.headers import ID_OF_DOCUMENT_HEADER, names_of
+from mnc.encode.headers import ID_OF_DOCUMENT_HEADER, KEY_HEADER, names_of
 from mnc.encode.subject import SubjectParts, decode_name
 from mnc.json_text import from_json
 from mnc.model import ChangeEvent, StreamSeq

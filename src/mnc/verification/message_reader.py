@@ -20,7 +20,8 @@ from mnc.encode.document_id import (
     from_key,
 )
 from mnc.encode.headers import ID_OF_DOCUMENT_HEADER, TYPE_HEADER, subject_of
-from mnc.encode.raw_events import Plan, RawEvent, Value, to_frames
+from mnc.encode.plan import IfAbsent, Plan, Value, to_frames
+from mnc.encode.raw_events import RawEvent
 from mnc.encode.subject import SubjectTemplate
 from mnc.json_text import Object, Raw, field, from_json, reader_of
 from mnc.model import DOCUMENT_OPERATIONS, ChangeEvent
@@ -32,7 +33,9 @@ Content = bytes | str
 GONE: Final = b""
 """The content of a document that doesn't exist."""
 
-_DOCUMENT: Final = Plan.of(frames=to_frames({"read": (Value("fullDocument", is_required=True),)}))
+_DOCUMENT: Final = Plan(
+    frames=to_frames({"read": (Value("fullDocument", if_absent=IfAbsent.DECLINE),)})
+)
 
 _NO_DOCUMENT: Final = "its last event has no document"
 _TRUNCATED: Final = "its last event lacks a field that is over MongoDB's limit"
@@ -125,10 +128,9 @@ class MessageReader:
         """
         if not self._can_skip_encoding or not isinstance(change, RawEvent):
             return None
-        written = change.write(_DOCUMENT)
-        if written is None:
+        document = change.payload(_DOCUMENT)
+        if document is None:
             return None
-        document, _ = written
         return change.encoded_id, _digest(document)
 
     def _content_of_event(self, event: _Event, *, is_compact: bool) -> Content:

@@ -31,9 +31,11 @@ from mnc.capture.demultiplex import FIRST_BATCH_SIZE, next_batch_size
 from mnc.concurrency.offload import run_encoding
 from mnc.config import NO_PIPELINE, CollectionSettings
 from mnc.encode.bson_json import to_extended_json
+from mnc.encode.dead_letter import SUBJECT_HEADER
 from mnc.encode.document_id import Digest, decode_document_id, encode_document_id
-from mnc.encode.event import SUBJECT_HEADER, Encode, token_of, with_token
+from mnc.encode.event import Encode, token_of
 from mnc.encode.headers import decode_headers
+from mnc.encode.snapshot import with_token
 from mnc.encode.subject import SubjectTemplate
 from mnc.errors import MncError, SinkRefusedError, SinkUnavailableError, StreamMissingError
 from mnc.model import ENDINGS, ChangeEvent, ClusterTime, Namespace, ResumeToken, Snapshot, StreamSeq

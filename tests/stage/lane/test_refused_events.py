@@ -12,7 +12,7 @@ from tests.fakes.values import event, events
 from tests.fakes.virtual_time import virtual_time
 from tests.publishers import publisher_of
 
-from mnc.encode.event import CAUSE_HEADER, ERROR_HEADER, SUBJECT_HEADER
+from mnc.encode.dead_letter import CAUSE_HEADER, ERROR_HEADER, SUBJECT_HEADER
 from mnc.encode.headers import decode_headers
 from mnc.errors import PayloadTooLargeError, SinkRefusedError, SinkUnavailableError
 from mnc.lane.settings import Remedies

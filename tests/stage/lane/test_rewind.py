@@ -12,7 +12,7 @@ from tests.fakes.virtual_time import virtual_time
 from tests.soak import seeds
 from tests.stage.process import Process, World
 
-from mnc.encode.event import REWIND_HEADER
+from mnc.encode.progress_header import REWIND_HEADER
 from mnc.errors import ImageMissingError, SourceUnavailableError
 from mnc.lifecycle import Capturing
 from mnc.model import ClusterTime

@@ -14,8 +14,8 @@ from mnc.capture.demultiplex import (
     next_batch_size,
 )
 from mnc.capture.reader import Pace
+from mnc.encode.defects import Defect, find_defects, merge_fields, with_defects
 from mnc.encode.event import token_of
-from mnc.encode.raw_events import Defect, find_defects, merge_fields, with_defects
 from mnc.model import ResumeToken
 from mnc.mongo.change_stream import Reply
 

@@ -16,16 +16,8 @@ from tests.fakes.values import event
 from tests.unit.encode.bson_values import DECODED_LIKE_CAPTURE, values
 
 from mnc.encode.bson_json import rfc3339, to_plain_json
-from mnc.encode.event import (
-    CAUSE_HEADER,
-    ERROR_HEADER,
-    EXISTS,
-    SUBJECT_HEADER,
-    Encoder,
-    EventUnencodableError,
-    dead_letter,
-    token_of,
-)
+from mnc.encode.dead_letter import CAUSE_HEADER, ERROR_HEADER, SUBJECT_HEADER, dead_letter
+from mnc.encode.event import EXISTS, Encoder, EventUnencodableError, token_of
 from mnc.encode.headers import decode_headers
 from mnc.encode.payloads import SHORTENED_FROM_BYTES, PayloadWriter, payload_writer
 from mnc.encode.subject import SubjectTemplate

@@ -1,5 +1,6 @@
-"""Events that compiled code has written are, byte for byte, those that Python writes."""
+"""The compiled encoder writes the same bytes as Python, and handles all ordinary events."""
 
+import struct
 from collections import Counter
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -9,7 +10,8 @@ from unittest.mock import patch
 
 import bson
 import pytest
-from bson import Binary, DBRef, Decimal128, Int64, ObjectId, Regex, Timestamp
+from bson import Binary, Code, DBRef, Decimal128, Int64, MaxKey, MinKey, ObjectId, Regex, Timestamp
+from bson.datetime_ms import DatetimeMS
 from bson.errors import BSONError
 from bson.raw_bson import RawBSONDocument
 from hypothesis import example, given
@@ -30,15 +32,19 @@ from tests.unit.encode.bson_values import (
 )
 
 from mnc.capture.demultiplex import demultiplex
-from mnc.encode.event import EXISTS, Encoder, with_token
+from mnc.encode.defects import find_defects
+from mnc.encode.event import EXISTS, Encoder
 from mnc.encode.hidden_fields import Exclude, Hash, HiddenFields, Redact
 from mnc.encode.payloads import payload_writer
-from mnc.encode.raw_events import RawEvent, RawEvents, find_defects
+from mnc.encode.progress_header import with_progress
+from mnc.encode.raw_events import RawEvent, RawEvents, read_keys
+from mnc.encode.snapshot import Document, as_change_event, encode_documents, with_token
 from mnc.encode.subject import SubjectTemplate
 from mnc.errors import MncError
 from mnc.model import Namespace, PayloadForm, ResumeToken, Snapshot
 from mnc.mongo import decoding
-from mnc.mongo.decoding import decode_reply, documents_as_events
+from mnc.mongo.decoding import decode_reply, document_key, documents_as_events
+from mnc.mongo.incremental_decoder import TYPE_NAMES, Span
 
 pytest.importorskip("mnc.encode._transcoder", reason="mnc was installed without a compiler")
 
@@ -59,12 +65,16 @@ _ENCODERS = tuple(
         hidden_fields=hidden,
         has_cloud_event_headers=form != "event" or bool(hidden),
     )
-    for form in get_args(PayloadForm)
+    for form in (*get_args(PayloadForm), "field:a", "field:b.a", "field:c")
     for hidden in (HiddenFields(), _HIDDEN)
 )
+_BY_FIELD = Encoder(
+    stream="cs", subject=SubjectTemplate("{stream}.{collection}.{field:a}.{id}.{field:b.a}")
+)
+_WITH_INDEX = Encoder(stream="cs", hidden_fields=HiddenFields.of({"a.0": Redact()}))
 
-_PARTLY = (*_ENCODERS, Encoder(stream="cs", write=payload_writer("field:a", stream="cs")))
-"""Those that decode some events, too."""
+_PARTLY = (*_ENCODERS, _BY_FIELD, _WITH_INDEX)
+"""Includes encoders that leave more events to Python."""
 
 
 def _event(document, **fields):
@@ -142,11 +152,12 @@ def test_messages_are_those_of_python(found, document_id, encoder):
 
 _ODD = (
     {"fullDocument": None},
-    {"fullDocument": {"a": 1e16}},
+    {"fullDocument": {"$date": 1}},
+    {"truncated": ["fullDocument"]},
+    {"operationType": "rename", "to": {"db": "test", "coll": "users"}},
     {"operationType": "drop", EXISTS: True},  # a snapshot follows
     {"operationType": "drop", "clusterTime": 1, "wallTime": 1},  # it can't be encoded
 )
-_BY_FIELD = Encoder(stream="cs", subject=SubjectTemplate("{stream}.{collection}.{field:a}"))
 
 
 def _split(events, encoder, **changed):
@@ -161,7 +172,7 @@ def _split(events, encoder, **changed):
     return {name: replace(own, error=str(own.error)) for name, own in found.items()}
 
 
-@pytest.mark.parametrize("encoder", [*_PARTLY[::4], _ENCODERS[1], _BY_FIELD])
+@pytest.mark.parametrize("encoder", [*_ENCODERS[:9:4], _ENCODERS[1], _BY_FIELD, _WITH_INDEX])
 def test_whole_runs_give_the_same_as_single_events(encoder):
     """Whatever is in between: other collections, events from before, and those that end a lane."""
     rng, encoder = Random(0), replace(encoder, has_needed_snapshots=True)
@@ -184,7 +195,7 @@ def test_everyday_events_are_encoded_in_whole_runs():
     assert [event.operation for event in found["orders"].events] == ["insert", "delete"]
 
 
-@pytest.mark.parametrize("encoder", _ENCODERS[::2])
+@pytest.mark.parametrize("encoder", _ENCODERS[:8:2])
 @given(st.lists(st.one_of(st.floats(), st.floats(1e-6, 1e17), st.floats(0, 100)), max_size=20))
 @example([sign * 1.5 * 10.0**power for power in range(-8, 18) for sign in (1, -1)] + [1e-5, 1e-4])
 def test_doubles_are_those_of_python(encoder, doubles):
@@ -192,6 +203,65 @@ def test_doubles_are_those_of_python(encoder, doubles):
     exact = [round(double, places) for double in doubles for places in (1, 2, 5, 15, 16, 17)]
     halves = [double // 1 / 8 for double in doubles]  # often in the middle between two numbers
     _assert_same(_reply(*(_event({"a": it}) for it in [*doubles, *exact, *halves])), encoder)
+
+
+def _assert_written_like_python(event, encoders=_ENCODERS):
+    for encoder in encoders:
+        assert _is_written(event, encoder)
+        _assert_same(_reply(event), encoder)
+
+
+def test_doubles_of_every_magnitude_are_those_of_python():
+    """Each exponent has its own power of ten, and a power of two has a nearer lower neighbour."""
+    rng = Random(0)
+    fractions = [0, 1, 2, 2**52 - 1, *[rng.getrandbits(52) for _ in range(4)]]
+    bits = [exponent << 52 | fraction for exponent in range(2048) for fraction in fractions]
+    doubles = struct.unpack(f"{len(bits)}d", struct.pack(f"{len(bits)}Q", *bits))
+    round_ones = [float(f"{digits}e{power}") for power in range(-324, 309) for digits in (1, -95)]
+    _assert_written_like_python(_event({"a": [*doubles, *round_ones]}), _ENCODERS[:4:2])
+
+
+def test_decimals_of_every_length_and_magnitude_are_those_of_python():
+    rng = Random(0)
+    decimals = [
+        Decimal128(f"{rng.choice('+-')}{rng.randrange(10**digits)}E{exponent}")
+        for digits in range(35)
+        for exponent in (-6176, *range(-42, 3), 6111)
+    ]
+    _assert_written_like_python(_event({"a": decimals}), _ENCODERS[:1])
+
+
+def test_dates_of_every_era_are_those_of_python():
+    """Plain JSON has another form for years before 1 and after 9999."""
+    rng = Random(0)
+    limits = [-(2**63) + 1, -62_167_219_200_000, -62_135_596_800_000, 0, 253_402_300_800_000]
+    near_limits = [limit + offset for limit in limits for offset in (-1, 0, 1)]
+    others = [rng.randrange(-(2**bits), 2**bits) for bits in range(30, 64) for _ in range(20)]
+    event = _event({"a": [DatetimeMS(ms) for ms in (*near_limits, *others)]})
+    _assert_written_like_python(event, _ENCODERS[:8:2])
+
+
+_reference_fields = st.dictionaries(
+    st.sampled_from(["$ref", "$id", "$db", "$other", "a", "c"]),
+    st.sampled_from(["text", "text", 1, None, Code("text"), {"a": 1}]),
+)
+
+
+@given(_reference_fields, st.sampled_from(["a", "b", "d", "_id", None]), st.sampled_from(_PARTLY))
+def test_documents_that_resemble_a_dbref_are_those_of_python(fields, name, encoder):
+    """Python reorders the fields of a DBRef, and doesn't follow the path of a field into one."""
+    _assert_same(_reply(_event({name: fields} if name else fields)), encoder)
+
+
+@given(st.one_of(values, st.text("0af-:s.", max_size=25), st.text("ab.", min_size=60)))
+@example("65f0c0ffee65f0c0ffee65F0")
+@example("a" * 200)
+@example("a" * 201)
+@example([2.0**63, -(2.0**63), -0.0, 1e-7])
+def test_ids_and_fields_in_subjects_and_headers_are_those_of_python(value):
+    event = _event({"_id": value, "a": value, "b": {"a": value}})
+    deleted = event | {"fullDocument": None, "fullDocumentBeforeChange": event["fullDocument"]}
+    _assert_same(_reply(event, deleted), replace(_BY_FIELD, has_cloud_event_headers=True))
 
 
 _paths = st.lists(st.sampled_from(["a", "b", "c", "d", "e", "0", ""]), min_size=1, max_size=3).map(
@@ -237,7 +307,10 @@ def test_quoted_documents_are_those_of_python(text):
     _assert_same(_reply(_event({"a": text})), encoder)
 
 
-@pytest.mark.parametrize("element", [b"\x05\x00" + bytes(5), b"\x02\x00\x63\0\0\0" + bytes(99)])
+@pytest.mark.parametrize(
+    "element",
+    [b"\x05\x00" + bytes(5), b"\x02\x00\x63\0\0\0" + bytes(99), b"\x0b\0\0\0", b"\xff\0"],
+)
 def test_there_is_room_for_values_that_grow_most(element):
     array = b"\x04a\x00" + raw_document(*[element] * 30_000)
     event = bson.encode(_event({"_id": 1}) | {"fullDocument": RawBSONDocument(raw_document(array))})
@@ -253,6 +326,10 @@ def test_hashes_are_those_of_python(text, key):
     _assert_same(_reply(_event({"a": text})), encoder)
 
 
+def _deep(levels):
+    return {"a": _deep(levels - 1)} if levels else 1
+
+
 @pytest.mark.parametrize(
     "value",
     [
@@ -265,14 +342,75 @@ def test_hashes_are_those_of_python(text, key):
         {"": {"deeper": [[{"a.b": {}}], []]}},
         {"n" * size + end: end + "t" * size + end for size in range(34) for end in ("", "ä", '"')},
         "x" * 100_000,
+        "ends with a comma,",
+        [float("nan"), float("inf"), -float("inf"), 1e16, 1e-7, 5e-324, 1.7e308],
+        [datetime(1960, 5, 1, tzinfo=UTC), DatetimeMS(-(2**63)), DatetimeMS(2**63 - 1)],
+        [Decimal128(it) for it in ("1E+3", "1E-9", "NaN", "-Infinity", "0." + "3" * 34)],
+        [DBRef("shops", 1), DBRef("shops", ObjectId(bytes(12)), "other", name="Zürich")],
+        {"$schema": "draft-07", "properties": {"title": "a", "$ref": "#/a"}},
+        [Regex('^"ä"', "xi"), Code("f()"), Code("f()", {"a": 1}), MinKey(), MaxKey()],
+        Binary(b"old", 2),
+        _deep(99),
+        {f"user{number}": number for number in range(5000)},
     ],
+    ids=lambda value: repr(value)[:20],
 )
 def test_everyday_values_need_no_decoding(value):
     """Otherwise, they would be as slow as without the compiled code, and nobody would notice."""
-    event = _event({"_id": value, "value": value})
-    for encoder in _ENCODERS:
-        assert _is_written(event, encoder)
+    _assert_written_like_python(_event({"_id": value, "a": value, "value": value}))
+
+
+@pytest.mark.parametrize(
+    "element",
+    [
+        b"\x06a\0",
+        b"\x0e" + raw_string(b"a", b"symbol")[1:],
+        b"\x0c" + raw_string(b"a", b"pointer")[1:] + bytes(12),
+        b"\x0ba\0pattern\0zxii\0",
+    ],
+)
+def test_deprecated_types_need_no_decoding(element):
+    """PyMongo can't write undefined, symbols and DBPointers, but old databases contain them."""
+    event = _event({"_id": 1}) | {"fullDocument": RawBSONDocument(raw_document(element))}
+    _assert_written_like_python(event, _ENCODERS[:8:2])
+    for encoder in _PARTLY:
         _assert_same(_reply(event), encoder)
+
+
+@pytest.mark.parametrize(
+    "value",
+    ["CH", "Zürich 1", "", 7, 7.0, 0.5, True, None, Binary(bytes(16), 4), {"x": 1, "y": ["z"]}],
+)
+def test_fields_in_subjects_need_no_decoding(value):
+    _assert_written_like_python(_event({"a": value, "b": [{"a": 1}]}), [_BY_FIELD])
+
+
+_UPDATE = {
+    "operationType": "update",
+    "updateDescription": {"updatedFields": {}, "removedFields": [], "truncatedArrays": []},
+}
+_TRUNCATED = [{"field": "a", "newSize": 1}, {"field": "e", "newSize": 0}]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        _UPDATE | {"fullDocument": None},
+        _UPDATE | {"fullDocumentBeforeChange": None},
+        _UPDATE | {"updateDescription": {"updatedFields": {}, "truncatedArrays": _TRUNCATED}},
+        {"txnNumber": Int64(3), "lsid": {"id": Binary(bytes(range(16)), 4), "uid": b"a"}},
+        {"_id": {"_data": "82" * 300}, "padding": "x" * 5000},
+    ],
+    ids=["deleted document", "expired pre-image", "truncated arrays", "transaction", "long token"],
+)
+def test_everyday_events_need_no_decoding(fields):
+    _assert_written_like_python(_event({"a": 1}) | fields, [*_ENCODERS, _BY_FIELD])
+
+
+def test_an_event_needs_no_decoding_if_a_pipeline_has_removed_its_wall_time():
+    event = _event({"a": 1})
+    del event["wallTime"]
+    _assert_written_like_python(event)
 
 
 @pytest.mark.parametrize("operation", ["insert", "update", "replace", "delete"])
@@ -287,34 +425,16 @@ def test_every_change_of_a_document_needs_no_decoding(operation):
         _assert_same(_reply(event), encoder)
 
 
-def _deep(levels):
-    return {"a": _deep(levels - 1)} if levels else 1
-
-
 @pytest.mark.parametrize(
     "event",
     [
-        _event({"a": raw}) if not isinstance(raw, bytes) else raw
-        for raw in (
-            float("nan"),
-            float("inf"),
-            1e16,
-            1e-7,
-            Regex("a"),
-            DBRef("a", 1),
-            {"$date": 1},
-            datetime(1969, 12, 31, tzinfo=UTC),
-            Decimal128("1E+3"),
-            _deep(40),
-            {str(number): number for number in range(300)},
-        )
-    ]
-    + [
-        _event({}, fullDocument=None),
+        _event({"a": {"$date": 1}}),
+        _event({"a": {"$id": 1, "$ref": "shops"}}),
+        _event({"a": Decimal128.from_bid(b"\xff" * 14 + b"\x41\x30")}),  # more than 34 digits
+        _event({"a": _deep(120)}),
         _event({}, truncated=["fullDocument"]),
         _event({}, operationType="drop"),
         _event({}, wallTime=5),
-        _event({}, _id={"_data": "82" * 300}),
         _event({}, ns={"db": "test"}),
         _event({}, documentKey={}),
     ],
@@ -329,15 +449,34 @@ def test_unusual_events_are_left_to_python(event):
     _assert_same(reply)
 
 
+@pytest.mark.parametrize("odd", [{"fullDocument": {"$date": 1}}, {"operationType": "drop"}])
+def test_an_unusual_event_costs_only_itself(odd):
+    """Otherwise, one such event in a hundred would double the CPU time of a backlog."""
+    events = [_event({"a": 1})] * 5
+    events = [*events, _event({}) | odd, *events]
+    encoder, in_python = _ENCODERS[0], []
+
+    def encode(change, collection):
+        in_python.append(change)
+        return encoder.encode(change, collection)
+
+    with patch.object(decoding, "decode_run", wraps=decoding.decode_run) as decode_run:
+        assert len(_split(events, encoder, encode=encode)["orders"].events) == len(events)
+    ((_, span),) = [call.args for call in decode_run.call_args_list]
+    assert span.end - span.begin < 2 * len(bson.encode(events[0]))
+    assert len(in_python) == 1
+
+
 @pytest.mark.parametrize(
     ("elements", "defect"),
     [
+        ([raw_int(b"%d" % (number % 100), 1) for number in range(101)], "repeated_field"),
         ([raw_int(b"a", 1), raw_int(b"a", 2)], "repeated_field"),
         ([raw_string(b"a", b"\xff")], "not_utf8"),
         ([raw_string(b"a", b"\xed\xa0\x80")], "not_utf8"),
         ([raw_string(b"a", b"\xc0\x80")], "not_utf8"),
         ([raw_string(b"a", b"\xf4\x90\x80\x80")], "not_utf8"),
-        ([raw_int(b"$date", 1)], "reads_as_type"),
+        *[([raw_int(name.encode(), 1)], "reads_as_type") for name in sorted(TYPE_NAMES)],
     ],
 )
 def test_defects_are_found(elements, defect):
@@ -371,37 +510,80 @@ def test_a_large_event_has_the_same_short_payload():
 @given(
     st.lists(st.one_of(documents, st.dictionaries(st.sampled_from("abcdef"), _usual)), max_size=4),
     st.one_of(values, scalars),
-    st.sampled_from(_ENCODERS),
+    st.sampled_from(_PARTLY),
     st.sampled_from(["82", "82" * 300]),
 )
 def test_documents_of_a_snapshot_are_those_of_python(found, document_id, encoder, since):
-    """They get the token of the snapshot's progress and the time of reading."""
-    raws = [bson.encode({"_id": document_id, **document}) for document in found]
+    """That holds for a whole chunk, and for single documents as `mnc verify` encodes them."""
+    raws = [bson.encode({"_id": document_id, **document}) for document in [*found, {}]]
     snapshot = Snapshot(since=ResumeToken(since), documents=5, after="a")
-    read_at = datetime(2026, 12, 17, 19, 31, 21, 123_456)  # noqa: DTZ001 - as bson decodes dates
 
-    def outcomes():
-        outcomes = []
-        for document in documents_as_events(Namespace(database="a", collection="b"), raws):
-            change = with_token(document, snapshot, read_at=read_at)
-            try:
-                outcomes.append((encoder.encode(change, "b"), find_defects(document)))
-            except MncError as error:
-                outcomes.append((str(error), ()))
-            assert change["wallTime"] == read_at
-        return outcomes
+    def one_by_one():
+        events = []
+        for number, document in enumerate(_as_events(raws)):
+            progress = snapshot._replace(documents=6 + number, after=str(number))
+            change = with_token(document, progress, read_at=_READ_AT)
+            events.append(with_progress(encoder.encode(change, "b"), progress))
+        return events
 
-    with patch("time.time_ns", lambda: 1_797_535_882_000_000_000):  # for Debezium
+    with patch.object(decoding, "read_events", lambda *_: []):
+        expected = one_by_one()
+    assert one_by_one() == expected
+    assert _encode_chunk(_as_events(raws), encoder, snapshot) == expected
+
+
+_NAMESPACE = Namespace(database="a", collection="b")
+_READ_AT = datetime(2026, 12, 17, 19, 31, 21, 123_456)  # noqa: DTZ001 - as bson decodes dates
+
+
+def _array(raws):
+    array = b"".join(b"\x03%d\x00%b" % each for each in enumerate(raws))
+    return array, Span(0, len(array))
+
+
+def _as_events(raws):
+    return documents_as_events(_NAMESPACE, *_array(raws))
+
+
+@given(st.lists(values, max_size=4))
+def test_the_keys_of_documents_are_those_of_python(ids):
+    """They are stored in positions, from which a snapshot continues."""
+    raws = [bson.encode({"_id": document_id, "a": 1}) for document_id in ids]
+    array, span = _array(raws)
+    assert read_keys(array, *span) == [document_key(raw) for raw in raws]
+
+
+def _encode_chunk(changes, encoder, snapshot):
+    return encode_documents(
+        [Document(change, str(number)) for number, change in enumerate(changes)],
+        snapshot,
+        "b",
+        read_at=_READ_AT,
+        encode=encoder.encode,
+        encode_run=encoder.encode_run,
+    ).events
+
+
+def test_only_the_unusual_documents_of_a_snapshot_are_decoded():
+    """That holds for a chunk of any size; otherwise a snapshot would take several times as long."""
+    raws = [bson.encode({"_id": number, "text": "x" * 100_000}) for number in range(60)]
+    raws[7] = bson.encode({"_id": 7, "a": {"$date": 1}})
+    with patch.object(decoding, "decode_documents", wraps=decoding.decode_documents) as decode:
+        changes = _as_events(raws)
+        assert len(_encode_chunk(changes, _ENCODERS[0], Snapshot(ResumeToken("82")))) == len(raws)
+    assert [call.args[0] for call in decode.call_args_list] == [[raws[7]]]
+
+
+@pytest.mark.parametrize("added", [{}, {"tenant": 1}, {"fullDocument": None}])
+def test_documents_that_passed_a_pipeline_need_no_decoding(added):
+    """MongoDB wraps them in events itself, which have no token yet."""
+    reply = _reply(as_change_event(_NAMESPACE, {"_id": 1, "a": "x" * 5000}) | added)
+    snapshot = Snapshot(ResumeToken("82"))
+    for encoder in _ENCODERS:
         with patch.object(decoding, "read_events", lambda *_: []):
-            expected = outcomes()
-        assert outcomes() == expected
-
-
-def test_an_everyday_document_of_a_snapshot_needs_no_decoding():
-    """Otherwise, a snapshot would take several times as long."""
-    raws = [bson.encode({"_id": ObjectId(), "text": "x" * size}) for size in (10, 10_000)]
-    changes = documents_as_events(Namespace(database="a", collection="b"), raws)
-    assert {type(change) for change in changes} == {RawEvent}
+            expected = _encode_chunk(decode_reply(reply).events, encoder, snapshot)
+        with patch.object(RawEvents, "decoded", side_effect=AssertionError):
+            assert _encode_chunk(decode_reply(reply).events, encoder, snapshot) == expected
 
 
 def test_fields_can_still_be_read():

@@ -63,7 +63,7 @@ def _write(template, collection="users", operation="insert", document_id=7, **ch
         collection=collection,
         operation=operation,
         document_id=encode_document_id(document_id),
-        change=change,
+        field_tokens=template.field_tokens(change),
     )
 
 

@@ -23,7 +23,7 @@ from tests.unit.encode.bson_values import (
 )
 
 from mnc.encode.bson_json import to_extended_json
-from mnc.encode.raw_events import find_defects
+from mnc.encode.defects import find_defects
 from mnc.mongo.decoding import decode, decode_documents, decode_reply
 from mnc.mongo.incremental_decoder import RUN_BYTES, IncrementalDecoder, replacements
 

@@ -1,0 +1,45 @@
+"""The headers that carry the progress of a snapshot or a rewind.
+
+In a stream without markers, a collection's position is read from its last message, and any message
+may turn out to be the last one before a crash. So every message that is stored during a backfill
+carries the backfill's progress, including the changes between a snapshot's documents. Consumers
+also use these headers to recognise a backfill.
+"""
+
+from typing import Final
+
+from mnc.json_text import Raw, to_json
+from mnc.model import Backfill, EncodedEvent, Rewind, Snapshot
+from mnc.position.format import write_backfill
+
+SNAPSHOT_HEADER: Final = "Mnc-Snapshot"
+REWIND_HEADER: Final = "Mnc-Rewind"
+
+
+def progress_line(name: str, backfill: Backfill) -> str:
+    """Return the line of the header `name`. A snapshot's query is never part of it."""
+    return _line(name, write_backfill(backfill, with_query=False))
+
+
+def progress_template(name: str, backfill: Backfill) -> tuple[str, str, str]:
+    """Split `progress_line` at the two values that differ between the messages of a backfill.
+
+    The line for a message is `f"{before}{count}{between}{last}{after}"`, which takes a tenth of the
+    time. `count` is `Snapshot.documents` or `Rewind.events`. `last` is `Snapshot.after` or the text
+    of `Rewind.replayed`, neither of which needs escaping in JSON.
+    """
+    fields = write_backfill(backfill, with_query=False)
+    fields["documents"] = Raw(b"\0")  # JSON never contains this character
+    fields["replayed" if isinstance(backfill, Rewind) else "after"] = Raw(b'"\0"')
+    before, between, after = _line(name, fields).split("\0")
+    return before, between, after
+
+
+def _line(name: str, fields: object) -> str:
+    return f"{name}: {to_json(fields).decode()}\r\n"
+
+
+def with_progress(event: EncodedEvent, snapshot: Snapshot) -> EncodedEvent:
+    """Return `event` with the progress that `snapshot` has once the event is stored."""
+    headers = event.headers + progress_line(SNAPSHOT_HEADER, snapshot)
+    return event._replace(headers=headers, backfill=snapshot)

@@ -1,0 +1,58 @@
+"""The messages of a rewind, which publishes earlier changes again.
+
+A change is encoded exactly as it was the first time, so its subject and payload are the same. The
+rewind then gives it a new position, a new message id and the header `Mnc-Rewind`.
+"""
+
+from collections.abc import Sequence
+
+from mnc.encode.headers import decode_headers, encode_headers
+from mnc.encode.message_id import rewound_message_id
+from mnc.encode.progress_header import (
+    REWIND_HEADER,
+    SNAPSHOT_HEADER,
+    progress_line,
+    progress_template,
+)
+from mnc.model import EncodedEvent, ResumeToken, Rewind, Snapshot, backfill_token_data
+
+
+def rewound(events: Sequence[EncodedEvent], rewind: Rewind) -> list[EncodedEvent]:
+    """Return the messages with which `rewind` continues, given the changes that follow it.
+
+    Changes after the end of the rewind are left out. If the last event begins a snapshot, as a
+    rename to the collection may, that snapshot takes the place of the rewind.
+    """
+    since, request = rewind.since, rewind.request
+    if events and events[-1].token > since:
+        events = [event for event in events if event.token <= since]
+    before, between, after = progress_template(REWIND_HEADER, rewind)
+    messages = []
+    for count, event in enumerate(events, rewind.events + 1):
+        # Unpacking and building the tuple takes a third of the time of `_replace`.
+        replayed, operation, subject, old_id, payload, at_s, short, headers, error, snapshot = event
+        if snapshot is not None:
+            messages.append(_beginning_snapshot(event, Snapshot(rewind.end)))
+            continue
+        token = ResumeToken(backfill_token_data(since, count, replayed.data))
+        new_id = rewound_message_id(old_id, token)
+        headers = f"{headers}{before}{count}{between}{replayed.data}{after}"
+        progress = Rewind(since, replayed, count, request)
+        messages.append(
+            EncodedEvent(
+                token, operation, subject, new_id, payload, at_s, short, headers, error, progress
+            )
+        )
+    return messages
+
+
+def _beginning_snapshot(event: EncodedEvent, snapshot: Snapshot) -> EncodedEvent:
+    """Replace the snapshot that `event` originally began by one that begins after the rewind."""
+    headers = decode_headers(event.headers)
+    headers.pop(SNAPSHOT_HEADER, None)
+    return event._replace(
+        token=snapshot.token,
+        message_id=rewound_message_id(event.message_id, snapshot.token),
+        headers=encode_headers(headers.items()) + progress_line(REWIND_HEADER, snapshot),
+        backfill=snapshot,
+    )

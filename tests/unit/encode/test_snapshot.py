@@ -1,0 +1,62 @@
+"""Each message of a snapshot has the progress from which a restart can continue."""
+
+from datetime import datetime
+
+from tests.fakes.values import NAMESPACE, token
+
+from mnc.encode.defects import Defect
+from mnc.encode.event import Encoder
+from mnc.encode.headers import decode_headers
+from mnc.encode.progress_header import SNAPSHOT_HEADER
+from mnc.encode.snapshot import Document, as_change_event, encode_documents
+from mnc.json_text import from_json, to_json
+from mnc.model import Snapshot
+from mnc.position.format import write_backfill
+
+_SNAPSHOT = Snapshot(token(1), documents=10, after="0", documents_per_s=5, request=3, until="z")
+
+
+def _encode(keys):
+    """Encode a document for each letter; the pipeline drops those with an upper-case one."""
+    encoder = Encoder(stream="cs")
+    return encode_documents(
+        [
+            Document(None if key.isupper() else as_change_event(NAMESPACE, {"_id": key}), key)
+            for key in keys
+        ],
+        _SNAPSHOT,
+        "users",
+        read_at=datetime(2026, 1, 2, 3, 4, 5, 678_901),  # noqa: DTZ001 - as bson decodes dates
+        encode=encoder.encode,
+        encode_run=encoder.encode_run,
+    )
+
+
+def test_dropped_documents_count_as_progress():
+    encoded = _encode("aBcD")
+    assert [event.backfill for event in encoded.events] == [
+        _SNAPSHOT._replace(documents=11, after="a"),
+        _SNAPSHOT._replace(documents=13, after="c", skipped=1),
+    ]
+    assert encoded.snapshot == _SNAPSHOT._replace(documents=14, after="D", skipped=2)
+
+
+def test_a_restart_reads_all_documents_with_the_same_id_again():
+    """They are on different shards, and a query for the ids after one would skip the others."""
+    encoded = _encode("aabbb")
+    assert [event.backfill.after for event in encoded.events] == ["0", "a", "a", "a", "b"]
+    assert encoded.defects == {Defect("", "same_id"): 3}
+
+
+def test_the_header_and_the_token_agree_with_the_progress():
+    """In a stream without markers, the position is read from them."""
+    for event in _encode("aBcDEff").events:
+        stored = to_json(write_backfill(event.backfill, with_query=False)).decode()
+        assert decode_headers(event.headers) == {SNAPSHOT_HEADER: stored}
+        assert event.token.data == from_json(event.payload)["_id"]["_data"]
+        assert event.token == event.backfill.token
+
+
+def test_the_time_has_the_precision_of_a_bson_date():
+    (event,) = _encode("a").events
+    assert from_json(event.payload)["wallTime"] == {"$date": "2026-01-02T03:04:05.678Z"}
