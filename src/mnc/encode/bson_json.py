@@ -1,12 +1,15 @@
 """Write decoded documents as JSON.
 
-Relaxed Extended JSON v2 is exactly what MongoDB's Go driver writes. Plain JSON is for tools that
-don't know MongoDB. Each type of BSON has one form there, described in docs/messages.md. Nothing is
-rounded: what a double can't hold becomes a string.
+There are three styles:
 
-With `DatetimeConversion.DATETIME_AUTO`, `bson` decodes a date to a naive datetime in UTC, or to a
-DatetimeMS outside of Python's years 1 to 9999. Deprecated types don't occur here, because `bson`
-decodes a symbol to a string, undefined to None and a DBPointer to a DBRef.
+- Relaxed Extended JSON v2, byte for byte as MongoDB's Go driver writes it.
+- Canonical Extended JSON, which also keeps the types of numbers.
+- Plain JSON, for tools that don't know MongoDB. docs/messages.md lists the form of each BSON type.
+  Nothing is rounded: a number that a double can't hold becomes a string.
+
+The input comes from `bson` with `DatetimeConversion.DATETIME_AUTO`, so a date is a naive datetime
+in UTC, or a DatetimeMS if it is outside of Python's years 1 to 9999. Deprecated types never occur,
+because `bson` decodes a symbol to a string, undefined to None and a DBPointer to a DBRef.
 """
 
 import math
@@ -46,16 +49,16 @@ _MILLISECOND = timedelta(milliseconds=1)
 _LAST_ISO_MS = 253_402_300_799_999
 """9999-12-31T23:59:59.999Z: relaxed Extended JSON writes ISO 8601 from 1970 up to here."""
 
-_DATES_KEPT = 64
-"""How many dates to cache: events that were committed together have the same ones."""
+_CACHED_DATES = 64
+"""A small cache is enough, because events that were committed together share their dates."""
 
-_HALVES = Struct("<QQ")
-_FIRST_POINT = -5
-"""Python writes smaller numbers with an exponent."""
+_DECIMAL_HALVES = Struct("<QQ")
+_LEAST_POINT_POSITION = -5
+"""`str` writes a decimal with an exponent if more than five zeros would follow the point."""
 _DECIMAL_DIGITS = 34
-"""A decimal128 with more digits is zero."""
+"""By the standard, a decimal128 whose coefficient has more digits has the value zero."""
 
-_OPTIONS = {
+_REGEX_OPTIONS = {
     "i": re.IGNORECASE,
     "l": re.LOCALE,
     "m": re.MULTILINE,
@@ -63,10 +66,10 @@ _OPTIONS = {
     "u": re.UNICODE,
     "x": re.VERBOSE,
 }
-"""BSON's option letters, sorted as BSON requires."""
+"""Python's flag for each option letter, in the alphabetical order that BSON requires."""
 
 
-@lru_cache(maxsize=_DATES_KEPT)
+@lru_cache(maxsize=_CACHED_DATES)
 def iso_date(date: datetime | DatetimeMS) -> str | None:
     """Write `date` as the Go driver does; return None outside of the years 1970 to 9999.
 
@@ -84,12 +87,12 @@ def iso_date(date: datetime | DatetimeMS) -> str | None:
 
 def decimal_text(value: Decimal128) -> str:
     """Return `str(value)`, in a tenth of its time for everyday numbers such as prices."""
-    low, high = _HALVES.unpack(value.bid)
+    low, high = _DECIMAL_HALVES.unpack(value.bid)
     exponent = (high >> 49 & 0x3FFF) - 6176
     coefficient = (high & 0x1_FFFF_FFFF_FFFF) << 64 | low
     digits = str(coefficient)
     point = len(digits) + exponent
-    if exponent > 0 or point < _FIRST_POINT or len(digits) > _DECIMAL_DIGITS:
+    if exponent > 0 or point < _LEAST_POINT_POSITION or len(digits) > _DECIMAL_DIGITS:
         return str(value)  # also for NaN and the infinities, which have the largest exponents
     if point <= 0:
         digits = f"0.{'0' * -point}{digits}"
@@ -103,7 +106,7 @@ def millis(date: datetime | DatetimeMS) -> int:
     return int(date) if isinstance(date, DatetimeMS) else (date - _EPOCH) // _MILLISECOND
 
 
-@lru_cache(maxsize=_DATES_KEPT)
+@lru_cache(maxsize=_CACHED_DATES)
 def seconds(date: datetime) -> float:
     """Return the seconds since 1970, with BSON's precision of a millisecond."""
     return (date - _EPOCH).total_seconds()
@@ -119,11 +122,11 @@ def from_millis(value: int) -> datetime | DatetimeMS:
 
 def regex_options(flags: int) -> str:
     """Return the letters of a BSON regular expression's options, sorted."""
-    return "".join(letter for letter, flag in _OPTIONS.items() if flags & flag)
+    return "".join(letter for letter, flag in _REGEX_OPTIONS.items() if flags & flag)
 
 
 Convert = Callable[[object], object]
-"""Returns what to write for a value of a BSON type that JSON doesn't have."""
+"""Converts a value of a BSON type that JSON doesn't have to the value to write in its place."""
 
 
 def write_json(
@@ -131,19 +134,19 @@ def write_json(
 ) -> bytes:
     """Write `document` in UTF-8 and without spaces.
 
-    `convert` is called for the types of BSON, and `non_finite` for NaN and the infinities. `bson`
+    `convert` is called for BSON's own types, and `non_finite` for NaN and the infinities. `bson`
     must have decoded the document with `DatetimeConversion.DATETIME_AUTO` and no UUID
     representation.
 
-    Raises TypeError for a value that isn't from BSON, and for text that isn't valid Unicode.
+    Raises TypeError for a type that BSON doesn't have, and for a string that isn't valid Unicode.
     """
     try:
         written = to_json(plain(document, convert, non_finite))
     except UnicodeEncodeError as error:
-        raise TypeError("a text isn't valid Unicode") from error
+        raise TypeError("a string isn't valid Unicode") from error
     if len(written) >= MMAP_THRESHOLD_BYTES:
-        return written  # the unused part of such a buffer takes no memory
-    return b"".join((written, b""))  # a copy, because the result keeps its whole buffer
+        return written  # the buffer is memory-mapped, so its unused part takes no memory
+    return b"".join((written, b""))  # copy it, or it would keep msgspec's oversized buffer alive
 
 
 def name_of_double(value: float) -> str:
@@ -174,7 +177,7 @@ def to_canonical_json(document: Mapping[str, object]) -> bytes:
 
 
 def convert(value: object) -> object:
-    """Return what to write for a value of a BSON type. Frequent types come first."""
+    """Return the Extended JSON form of a BSON value. The most frequent types are checked first."""
     if type(value) is datetime:
         return {"$date": iso_date(value) or {"$numberLong": str(millis(value))}}
     if type(value) is Timestamp:
@@ -219,11 +222,11 @@ _INFREQUENT: Final[Mapping[type, Callable[[Any], object]]] = {
 
 
 def non_finite(value: float) -> object:
-    """Return what to write for NaN or an infinity."""
+    """Return the Extended JSON form of NaN or an infinity."""
     return {"$numberDouble": name_of_double(value)}
 
 
-_EXACT: Final = 2**53
+_MAX_EXACT_INTEGER: Final = 2**53
 """Up to this number, a double holds every integer."""
 
 _UUID_BYTES: Final = 16
@@ -239,7 +242,7 @@ def to_plain_json(document: Mapping[str, object]) -> bytes:
 
 
 def rfc3339(date: datetime | DatetimeMS) -> str:
-    """Write a date of BSON as in RFC 3339, with milliseconds.
+    """Write a BSON date as in RFC 3339, with milliseconds.
 
     Years before 1 and after 9999, which RFC 3339 doesn't have, get a sign and six digits, as in
     JavaScript.
@@ -247,21 +250,21 @@ def rfc3339(date: datetime | DatetimeMS) -> str:
     if isinstance(date, datetime):
         return f"{date.isoformat(timespec='milliseconds')}Z"
     cycles, rest_ms = divmod(int(date), _CYCLE_MS)
-    moved = from_millis(rest_ms)  # to a year from 1970 to 2370
+    moved = from_millis(rest_ms)  # the same day of the 400-year cycle that begins in 1970
     assert isinstance(moved, datetime)  # noqa: S101 - for mypy
     year = moved.year + cycles * _CYCLE_YEARS
     return f"{year:+07}{moved.isoformat(timespec='milliseconds')[4:]}Z"
 
 
 def _plain(value: object) -> object:
-    """Return what to write for a value of a BSON type. Frequent types come first."""
+    """Return the plain JSON form of a BSON value. The most frequent types are checked first."""
     if type(value) is datetime:
         return rfc3339(value)
     if type(value) is ObjectId:
         return value.binary.hex()
     if type(value) is Int64:
-        return int(value) if -_EXACT <= value <= _EXACT else str(int(value))
-    write = _INFREQUENT_PLAIN.get(type(value), convert)  # a document, or no type of BSON
+        return int(value) if -_MAX_EXACT_INTEGER <= value <= _MAX_EXACT_INTEGER else str(int(value))
+    write = _INFREQUENT_PLAIN.get(type(value), convert)  # `convert` handles documents and errors
     return write(value)
 
 

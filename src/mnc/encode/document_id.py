@@ -1,18 +1,22 @@
-"""Subject tokens: escaped text and ids of documents, for between the dots of a subject.
+"""Encode a document's `_id`, or any other BSON value, as one token of a NATS subject.
 
-ASCII letters, digits and `-_:@` stay as they are. Everything else is escaped as in a URL, with `%`
-and two hexadecimal digits for each byte of UTF-8. nats-server would accept other letters, but some
-clients garble or refuse them (nats.java#1143, nats.net#1023), and some look alike or are invisible.
-It also makes a limit in characters a limit in bytes.
+ASCII letters, digits and `-_:@` stay as they are. Every other byte of UTF-8 is percent-encoded, as
+in a URL. nats-server would accept non-ASCII letters, but some clients garble or reject them
+(nats.java#1143, nats.net#1023), and some of them look alike or are invisible. With ASCII only, a
+limit in characters is also a limit in bytes.
 
-Common ids stay readable: an ObjectId is its 24 hexadecimal digits, an integer its decimal digits,
-and a string without special characters itself. All others begin with a tag, a lower-case letter and
-a colon, and so does a string that looks like one of these forms. Documents and arrays keep their
-order and types: their elements are between brackets, which are escaped everywhere else.
+Common ids stay readable: an ObjectId becomes its 24 hexadecimal digits, an integer its decimal
+digits, and a string without special characters stays itself. Every other value begins with a *tag*,
+a lower-case letter and a colon. So does a string that could be mistaken for another type: the
+string "42" becomes `s:42`. Documents and arrays list their elements in parentheses, which are
+escaped everywhere else: `{a: 1, b: "x"}` becomes `d:(a=1,b=x)`.
 
-Two ids have the same subject token exactly if they are the same key for MongoDB, which compares
-numbers by value: 42, 42.0 and NumberDecimal("42.0") are one key, and a replacement of the document
-may change which one it has. Decoding returns the first type that fits: int, double or Decimal128.
+Two ids have the same token if and only if MongoDB treats them as the same key. MongoDB compares
+numbers by value, so 42, 42.0 and NumberDecimal("42.0") are one key, and replacing the document may
+change which of these types is stored. Decoding returns the first type that can hold the number:
+int, double or Decimal128.
+
+`_transcoder.c` writes the same tokens for the common types.
 """
 
 import hashlib
@@ -49,9 +53,9 @@ from mnc.encode.bson_json import from_millis, iso_date, millis, name_of_double, 
 from mnc.json_text import from_json, to_json
 
 SUBJECT_TOKEN_LIMIT: Final = 200
-"""The most characters of a token; longer ones are replaced by a digest. nats-server closes the
-connection if a control line has more than 4,096 bytes (its default), and it keeps every subject of
-a stream in memory."""
+"""The maximum length of a token; a longer one is replaced by a digest. nats-server closes the
+connection if a control line exceeds 4,096 bytes (by default), and keeps every subject of a stream
+in memory."""
 
 SAFE: Final = "A-Za-z0-9_:@-"
 """Characters that aren't escaped, for a character class of a regular expression."""
@@ -98,7 +102,8 @@ _OBJECT_ID = re.compile(r"[0-9a-f]{24}")
 _INTEGER = re.compile(r"-?[0-9]+")
 _TAGGED = re.compile(r"[a-z]:")
 _PLAIN = re.compile(rf"(?!(?:[0-9A-Fa-f]{{24}}|-?[0-9]+)\Z|[a-z]:)[{SAFE}]+")
-"""A string that needs neither escapes nor a tag. Upper-case ObjectIds get one to avoid mistakes."""
+"""A string that needs neither escapes nor a tag. 24 hexadecimal digits get a tag even in upper
+case, because a reader might mistake them for an ObjectId."""
 
 _INT64: Final = range(-(2**63), 2**63)
 _DECIMAL128 = Context(prec=34)
@@ -106,11 +111,11 @@ _UUID_BYTES: Final = 16
 
 
 def encode_document_id(document_id: object) -> str:
-    """Return the subject token for a decoded `_id`; pass None if there is none.
+    """Return the subject token for a decoded `_id`; pass None for an event without a document.
 
     Raises TypeError for a type that BSON doesn't have.
     """
-    # These two are the most frequent.
+    # A shortcut for the two most frequent types.
     if type(document_id) is ObjectId:
         return document_id.binary.hex()
     if type(document_id) is int:
@@ -279,35 +284,43 @@ _DECODERS: Final[Mapping[str, Callable[[str], object]]] = {
     "u": lambda body: Binary(UUID(body).bytes, UUID_SUBTYPE),
     "w": _decode_scoped_code,
 }
-"""By tag, functions that decode the text after it."""
+"""For each tag, the function that decodes the text after the tag."""
 
-_ILLEGAL: Final = re.compile(r"[^A-Za-z0-9_-]")
-_ESCAPE: Final = re.compile(r"==|=([0-9A-F]{2})")
+# --- keys of key-value buckets, which allow fewer characters than subjects -----------------------
+
+_ILLEGAL_IN_KEY: Final = re.compile(r"[^A-Za-z0-9_-]")
+_KEY_ESCAPE: Final = re.compile(r"==|=([0-9A-F]{2})")
 
 
 def to_key(token: str) -> str:
-    """Return the key for a subject token of `encode_document_id`."""
-    return _ILLEGAL.sub(lambda it: "==" if it[0] == "%" else f"={ord(it[0]):02X}", token)
+    """Convert a result of `encode_document_id` to a legal key for a key-value bucket.
+
+    `%` becomes `==`, and any other illegal character `=` and its hexadecimal code. For example,
+    `s:a%20b` becomes `s=3Aa==20b`.
+    """
+    return _ILLEGAL_IN_KEY.sub(lambda it: "==" if it[0] == "%" else f"={ord(it[0]):02X}", token)
 
 
 def from_key(token: str) -> str:
-    """Undo `to_key`. Other subject tokens stay as they are."""
-    if "=" not in token or "(" in token:  # `=` is also between the fields of a document
+    """Undo `to_key`. A subject token that isn't a key is returned unchanged."""
+    if "=" not in token or "(" in token:  # a document's token has `=`, but isn't a key
         return token
-    return _ESCAPE.sub(lambda it: chr(int(it[1], 16)) if it[1] else "%", token)
+    return _KEY_ESCAPE.sub(lambda it: chr(int(it[1], 16)) if it[1] else "%", token)
 
+
+# --- ids that people type, as in `mnc tail --id` -------------------------------------------------
 
 _JSON_OPTIONS: Final = json_util.JSONOptions(
     datetime_conversion=DatetimeConversion.DATETIME_AUTO,
     tz_aware=False,
     uuid_representation=UuidRepresentation.UNSPECIFIED,
 )
-"""So that values have the types that the encoders of this package expect."""
+"""Makes `json_util` return the same types as decoding BSON does."""
 
-_IN_SHELL: Final = re.compile(r"""(\w+)\((["']?)(.*)\2\)""", re.DOTALL)
+_SHELL_SYNTAX: Final = re.compile(r"""(\w+)\((["']?)(.*)\2\)""", re.DOTALL)
 """A value as in MongoDB's shell, such as `ObjectId("65f0c0ffee65f0c0ffee65f0")`."""
 
-_TYPES: Final = {
+_SHELL_TYPES: Final = {
     "ObjectId": "$oid",
     "UUID": "$uuid",
     "ISODate": "$date",
@@ -315,7 +328,7 @@ _TYPES: Final = {
     "NumberLong": "$numberLong",
     "NumberDecimal": "$numberDecimal",
 }
-"""By the names of the shell, those of Extended JSON."""
+"""For each type's name in the shell, its name in Extended JSON."""
 
 _BARE: Final = {
     "$oid": re.compile(r"[0-9A-Fa-f]{24}"),
@@ -323,13 +336,13 @@ _BARE: Final = {
     "$date": re.compile(r"\d{4}-\d\d-\d\dT.+"),
     "$numberDecimal": re.compile(r"-?[0-9.]+"),
 }
-"""What values look like without their type."""
+"""For each type of Extended JSON, the pattern of a value that is typed without naming the type."""
 
 
 def from_extended_json(value: object) -> object:
-    """Return the value of BSON that parsed Extended JSON stands for.
+    """Return the BSON value that parsed Extended JSON stands for.
 
-    Raises TypeError or ValueError if it is no valid Extended JSON.
+    Raises TypeError or ValueError if `value` isn't valid Extended JSON.
     """
     try:
         document: dict[str, object] = json_util.loads(
@@ -341,25 +354,26 @@ def from_extended_json(value: object) -> object:
 
 
 def ids_written_as(text: str) -> Mapping[str, object]:
-    """Return all ids that `text` may mean, by their tokens in subjects; a long one as its Digest.
+    """Return every id that `text` may mean, by subject token. A digest stands for itself.
 
-    It may be a string, a number, an ObjectId, a UUID or a date, a value as in MongoDB's shell or in
-    Extended JSON, or an id as in subjects, with or without its escapes.
+    For example, `42` means both the number and the string. `text` may be a string, a number, an
+    ObjectId, a UUID or a date; a value in the syntax of MongoDB's shell or of Extended JSON; or a
+    subject token, with or without its escapes.
     """
     digest = digest_of(text)
     found: dict[str, object] = {} if digest is None else {text: digest}
-    for value in _readings(text):
+    for value in _interpretations(text):
         with suppress(TypeError, ValueError):  # a lone surrogate
             found[encode_document_id(value)] = value
     return found
 
 
-def _readings(text: str) -> Iterator[object]:
+def _interpretations(text: str) -> Iterator[object]:
     yield text
     written = [{name: text} for name, form in _BARE.items() if form.fullmatch(text)]
-    in_shell = _IN_SHELL.fullmatch(text)
-    if in_shell and in_shell[1] in _TYPES:
-        written.append({_TYPES[in_shell[1]]: in_shell[3]})
+    in_shell = _SHELL_SYNTAX.fullmatch(text)
+    if in_shell and in_shell[1] in _SHELL_TYPES:
+        written.append({_SHELL_TYPES[in_shell[1]]: in_shell[3]})
     for value in written:
         with suppress(TypeError, ValueError):
             yield from_extended_json(value)

@@ -1,6 +1,7 @@
-"""The forms of payloads: what a message says of a change event.
+"""The payload formats of NATS_PAYLOAD, and the short payload that replaces an oversized one.
 
-Each can be written by Python, and most of them by compiled code, too.
+Each format is defined twice, and both definitions produce the same bytes: as a function that takes
+a decoded event, and as frames for the compiled encoder (see `mnc.encode.plan`).
 """
 
 import time
@@ -32,19 +33,19 @@ from mnc.json_text import Raw, to_json
 from mnc.model import DOCUMENT_OPERATIONS, ChangeEvent, PayloadForm, ResumeToken
 
 VALUE: Final = "field:"
-"""What the form begins with if the payload is the value of a field."""
+"""The prefix of the format `field:PATH`, whose payload is the value of one field."""
 
 
 @dataclass(frozen=True, slots=True)
 class PayloadWriter:
-    """Writes the payloads of change events in one form."""
+    """Writes the payloads of change events in one format."""
 
     write: Callable[[Mapping[str, object]], bytes]
-    """Does it for a decoded event. Raises TypeError if it can't."""
+    """Writes the payload of a decoded event. Raises TypeError if that is impossible."""
     frames: bytes = EMPTY
     """The frames with which the compiled encoder writes the same payloads; see `Plan.frames`."""
     has_transaction: bool = True
-    """Whether the payload says which transaction the event belongs to."""
+    """Whether the payload identifies the event's transaction. If not, a header does."""
 
     def __call__(self, change: ChangeEvent, /) -> bytes:
         """Write the payload of a decoded event."""
@@ -52,7 +53,7 @@ class PayloadWriter:
 
 
 def payload_writer(form: str, *, stream: str) -> PayloadWriter:
-    """Return what writes payloads of this form for a stream: a PayloadForm, or `field:PATH`."""
+    """Return the writer for a value of NATS_PAYLOAD. Only Debezium's format needs `stream`."""
     if form.startswith(VALUE):
         return _value_writer(form.removeprefix(VALUE))
     match cast(PayloadForm, form):
@@ -78,9 +79,10 @@ def _value_writer(path: str) -> PayloadWriter:
 
 
 def to_document(change: ChangeEvent) -> bytes:
-    """Write the document as plain JSON, or nothing if it is gone.
+    """Write the document as plain JSON, or an empty payload if the document was deleted.
 
-    Events that concern no document are written themselves, because a rename has a target.
+    An event that isn't about a document is written whole, without its token, because consumers need
+    details such as the target of a rename.
     """
     operation = change["operationType"]
     if operation not in DOCUMENT_OPERATIONS:
@@ -94,7 +96,10 @@ def to_document(change: ChangeEvent) -> bytes:
 
 
 def to_value(change: ChangeEvent, *, path: Sequence[str]) -> bytes:
-    """Write the value of a field alone: text and binary data as they are, all others as JSON."""
+    """Write the value of one field: a string or binary data as its bytes, others as plain JSON.
+
+    The payload is empty if the field is missing or null.
+    """
     if change["operationType"] not in DOCUMENT_OPERATIONS:
         return to_document(change)
     value = change.get("fullDocument")
@@ -126,12 +131,13 @@ _DOCUMENT: Final = PayloadWriter(
 )
 
 SHORTENED_FROM_BYTES: Final = 4096
-"""The smallest payload that has a short one, too. If a message limit is lower, events wait."""
+"""From this size on, an event also gets a short payload. If the stream rejects a smaller event as
+too large, there is no substitute, and its collection waits."""
 
-_FIELDS: Final = ("operationType", "clusterTime", "wallTime", "ns", "to", "documentKey")
+_SHORT_FIELDS: Final = ("operationType", "clusterTime", "wallTime", "ns", "to", "documentKey")
 
 _FIELD_LIMIT_BYTES: Final = 1024
-"""Larger fields are left out, because a document's key may have megabytes."""
+"""A short payload leaves out larger fields, because even a document's key may have megabytes."""
 
 
 def write_short_payload(change: ChangeEvent, token: ResumeToken) -> bytes:
@@ -140,7 +146,9 @@ def write_short_payload(change: ChangeEvent, token: ResumeToken) -> bytes:
     Fields that are too large or can't be encoded are left out.
     """
     kept: dict[str, object] = {"_id": {"_data": token.data}}
-    kept |= {name: change[name] for name in _FIELDS if name in change and _is_small(change[name])}
+    kept |= {
+        name: change[name] for name in _SHORT_FIELDS if name in change and _is_small(change[name])
+    }
     return to_extended_json(kept)
 
 
@@ -151,9 +159,17 @@ def _is_small(value: object) -> bool:
         return False
 
 
-# --- Debezium: documents are strings, in an older Extended JSON that has other forms for some types
+# --- Debezium's envelope -------------------------------------------------------------------------
+#
+# The envelope has each document as a string, which contains the older "strict" Extended JSON.
 
-_CODES: Final = {"insert": "c", "update": "u", "replace": "u", "delete": "d", "read": "r"}
+_DEBEZIUM_OPERATIONS: Final = {
+    "insert": "c",
+    "update": "u",
+    "replace": "u",
+    "delete": "d",
+    "read": "r",
+}
 
 _SOURCE: Final = {"version": __version__, "connector": "mongodb"}
 
@@ -161,10 +177,10 @@ _SOURCE: Final = {"version": __version__, "connector": "mongodb"}
 def to_envelope(change: ChangeEvent, *, name: str) -> bytes:
     """Write a change event in the envelope of Debezium's connector, without its schema.
 
-    `name` is the name of the connector. Events that concern no document have no envelope there;
-    they are written as Extended JSON.
+    `name` becomes the connector's name in `source`. Debezium has no envelope for events that aren't
+    about a document, so those are written as Extended JSON.
     """
-    code = _CODES.get(str(change["operationType"]))
+    code = _DEBEZIUM_OPERATIONS.get(str(change["operationType"]))
     if code is None:
         return to_extended_json(change)
     namespace, cluster_time, wall_time = map(change.get, ("ns", "clusterTime", "wallTime"))
@@ -189,7 +205,7 @@ def to_envelope(change: ChangeEvent, *, name: str) -> bytes:
                 "wallTime": wall_ms,
             },
             "op": code,
-            # A document of a snapshot is processed when it is read.
+            # The processing time. For a snapshot's document, that is the time of reading.
             "ts_ms": time.time_ns() // NS_PER_MS if committed else wall_ms,
             "transaction": None,
         }
@@ -198,16 +214,17 @@ def to_envelope(change: ChangeEvent, *, name: str) -> bytes:
 
 @cache
 def envelope_frames(name: str) -> bytes:
-    """Return the frames with which compiled code writes the same envelopes."""
-    return to_frames({operation: _frame(operation, name) for operation in _CODES})
+    """Return the frames with which the compiled encoder writes the same as `to_envelope`."""
+    return to_frames({operation: _frame(operation, name) for operation in _DEBEZIUM_OPERATIONS})
 
 
 def _frame(operation: str, name: str) -> Frame:
+    """Write an envelope with a numbered placeholder for each value, and split the JSON at those."""
     pieces: list[Value | None] = []
 
     def piece(value: Value | None) -> object:
         pieces.append(value)
-        return Raw(b"\0%d\0" % (len(pieces) - 1))  # JSON has no such characters
+        return Raw(b"\0%d\0" % (len(pieces) - 1))  # JSON never contains a zero byte
 
     is_snapshot = operation == "read"
     quoted = partial(Value, style=Style.STRICT, form=Form.QUOTED)
@@ -241,7 +258,7 @@ def _frame(operation: str, name: str) -> Frame:
             "txnNumber": piece(Value("txnNumber")),
             "wallTime": piece(NOW if is_snapshot else wall_time),
         },
-        "op": _CODES[operation],
+        "op": _DEBEZIUM_OPERATIONS[operation],
         "ts_ms": piece(NOW),
         "transaction": None,
     }
@@ -275,7 +292,7 @@ def _binary(value: bytes) -> object:
     return {"$binary": b64encode(value).decode(), "$type": f"{subtype:02x}"}
 
 
-_OTHER_FORMS: Final[Mapping[type, Callable[[Any], object]]] = {
+_STRICT_FORMS: Final[Mapping[type, Callable[[Any], object]]] = {
     Int64: lambda value: {"$numberLong": str(int(value))},
     datetime: lambda value: {"$date": millis(value)},
     DatetimeMS: lambda value: {"$date": millis(value)},
@@ -283,8 +300,8 @@ _OTHER_FORMS: Final[Mapping[type, Callable[[Any], object]]] = {
     Binary: _binary,
     Regex: lambda value: {"$regex": value.pattern, "$options": regex_options(value.flags)},
 }
-"""By type of BSON, what Debezium writes in another way than Extended JSON."""
+"""The BSON types for which strict Extended JSON differs from relaxed Extended JSON."""
 
 
 def _strict(value: object) -> object:
-    return _OTHER_FORMS.get(type(value), convert)(value)
+    return _STRICT_FORMS.get(type(value), convert)(value)
