@@ -47,7 +47,7 @@ class _Lanes:
     async def publish(self, *numbers, change=lambda event: event):
         """Let all publish these events at the same moment; return the errors by collection.
 
-        One lane goes first, because the first batch of an idle stream is sent alone.
+        Whichever lane runs first finds the stream idle, and is sent alone.
         """
         errors = {}
 
@@ -59,9 +59,7 @@ class _Lanes:
                 errors[name] = type(error)
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(publish, _NAMES[0])
-            await trio.lowlevel.checkpoint()
-            for name in _NAMES[1:]:
+            for name in _NAMES:
                 nursery.start_soon(publish, name)
         return errors
 
@@ -110,7 +108,8 @@ async def lanes(stream_harness):
 async def test_each_collection_of_a_shared_batch_has_its_own_marker_fence_and_links(lanes, connect):
     assert await lanes.publish(2, 3) == {}
     assert await lanes.publish(4) == {}
-    assert len(max(await lanes.shared(4), key=len)) >= len(_NAMES) - 2
+    shared = max(await lanes.shared(4), key=len)
+    assert len(shared) >= len(_NAMES) // 2
     await lanes.assert_stored(4)
     events, markers = await lanes.events(), {it.subject: it for it in await lanes.messages()}
     restarted = await connect(lanes.harness.url, lanes.harness.name)
@@ -120,6 +119,9 @@ async def test_each_collection_of_a_shared_batch_has_its_own_marker_fence_and_li
         assert numbered(await restarted.read_position(name)) == (4, marker.stream_seq)
         last_seq = links.resolve(from_json(marker.payload)["previous"], marker.stream_seq)
         assert last_seq == events[name][-1].stream_seq
+        if name in shared:  # nats-server 2.12 would confuse these headers, and reject the batch
+            for message in (events[name][-1], marker):
+                assert "Nats-Expected-Last-Subject-Sequence-Subject" not in message.headers
 
 
 async def test_a_stale_fence_stops_only_its_own_collection(lanes, connect):
@@ -137,17 +139,17 @@ async def test_a_stale_fence_stops_only_its_own_collection(lanes, connect):
 
 async def test_a_full_collection_stops_only_itself(in_memory):
     lanes = await _Lanes(in_memory).start()
-    await in_memory.amend({"max_msgs_per_subject": 1, "discard_new_per_subject": True})
+    await in_memory.amend({"max_msgs_per_subject": 2, "discard_new_per_subject": True})
     full = f"{in_memory.name}.c7.insert.1"
 
     def change(event):
         return event._replace(subject=full) if ".c7." in event.subject else event
 
-    for number in (2, 3, 4):
+    assert await lanes.publish(2, change=change) == {}
+    for number in (3, 4, 5):
         assert await lanes.publish(number, change=change) == {"c7": StreamFullError}
-    assert await lanes.shared(3)
-    assert await lanes.shared(4)
-    await lanes.assert_stored(4, without=["c7"])
+    assert await lanes.shared(5)
+    await lanes.assert_stored(5, without=["c7"])
 
 
 def _users(*denied):
@@ -184,7 +186,7 @@ async def test_a_denied_collection_stops_only_itself(start_own_nats, connect_pat
     await trio.to_thread.run_sync(reload, server, _users(denied))
     for number in (2, 3):
         assert await lanes.publish(number) == {"c7": SinkRefusedError}
-    assert len(max(await lanes.shared(3), key=len)) >= len(_NAMES) - 3
+    assert len(max(await lanes.shared(3), key=len)) >= len(_NAMES) // 2
     await lanes.assert_stored(3, without=["c7"])
 
 

@@ -53,7 +53,7 @@ class _ThreeServers:
         leader = self._cluster.leader(stream)
         self._cluster.kill(leader)
         self._cluster.come_back(leader)
-        self._cluster.wait_replicated(stream)
+        self._cluster.replace_lost(stream)
 
 
 class _Scene:
