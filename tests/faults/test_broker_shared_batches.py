@@ -139,7 +139,7 @@ def _break_connection(scene):
 
 
 def _replace_stalled_connector(scene):
-    """The rest of its batch arrives after its successor has stored the same events."""
+    """Let the rest of its batch arrive after a successor has stored the same events."""
     scene.connector.pause()
     stalled = scene.connector
     successor = scene.deployment.start_ready(NATS_SERVER_URL=scene.servers.url)
