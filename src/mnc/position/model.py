@@ -107,6 +107,14 @@ class LaneProgress:
     """None if the collection has no key-value bucket."""
 
 
+class InheritedRewind(NamedTuple):
+    """A rewind that was in progress when the connector changed to another checkpoint collection."""
+
+    checkpoints_id: str
+    """The previous checkpoint collection, which may still have the request."""
+    request: int
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Marker:
     """The content of the message that holds a collection's position in the stream."""
@@ -125,6 +133,8 @@ class Marker:
     """The `Requests.pause_changed_at` of the pause; None if unknown."""
     paused_by: str | None = None
     """The `Policy.connector` that stored the pause; None if unknown."""
+    inherited_rewind: InheritedRewind | None = None
+    """Keeps that request from being carried out again if the connector changes back."""
     is_released: bool = False
     """Whether the collection was dropped and released; see `mnc.position.release`."""
 

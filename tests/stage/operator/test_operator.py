@@ -183,6 +183,13 @@ _SEQUENCES = {
         *(*_BEGIN, Pause("users"), Sleep(9), Stop(), Sleep(1), Resume("users")),
         *(Start(snapshots=False, home="office"), Sleep(4), Pause("users"), Sleep(9), *_RESTART),
     ),
+    **{
+        f"a rewind begins {calls} calls before the database changes, and then that changes back": (
+            *(*_BEGIN, Stop(), Sleep(1), Rewind("users", 60), _PLAIN, Calls(calls), Kill()),
+            *(Start(snapshots=False, home="office"), Sleep(4), *_RESTART),
+        )
+        for calls in range(6, 14)
+    },
     "a collection is forgotten": (
         *(*_BEGIN, Forget("users"), Write("users", 0, 30), _PLAIN, Sleep(9)),
     ),

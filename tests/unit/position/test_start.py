@@ -24,6 +24,7 @@ from mnc.model import UNKNOWN_QUERY, ResumeToken, Rewind, Snapshot
 from mnc.position.legacy import CheckpointWithoutRecord
 from mnc.position.model import (
     BucketGeneration,
+    InheritedRewind,
     LaneProgress,
     LeftoverEvent,
     Marker,
@@ -173,6 +174,10 @@ _PARTIAL = _with_snapshot(_at(5), where=UNKNOWN_QUERY, request=100)
 _WITH_QUERY = _with_snapshot(_at(5), where="{}", request=100)
 _RENEWED = replace(_at(5).advance(_NOW), last_event=None)
 _PAUSED_BY_OTHERS = _stream(_at(5), is_paused=True, paused_at=200, checkpoints_id="another")
+_REQUESTED_REWIND = _at(5).begin(Rewind(token(5), token(3), events=2, request=100))
+_AFTER_INHERITED_REWIND = _stream(
+    _at(5), checkpoints_id="another", inherited_rewind=InheritedRewind(_ID, 100)
+)
 _BOTH_AT_5 = Stored(_stream(_at(5)), _saved(_at(5)))
 
 _FIRST_CHECKPOINT = {
@@ -557,6 +562,19 @@ _REQUESTS = {
             _at(5).begin(Rewind(token(5), ResumeToken.before(1_700_000_000, 2), request=100)),
             answered=_REWIND,
         ),
+    ),
+    "a rewind from another checkpoint collection is noted in the marker": _Row(
+        Stored(_stream(_REQUESTED_REWIND, checkpoints_id="another"), _saved(_at(2))),
+        _marks(_REQUESTED_REWIND, inherited_rewind=InheritedRewind("another", 100)),
+        _history(5),
+    ),
+    "back in that checkpoint collection, its request is only removed": _Row(
+        Stored(_AFTER_INHERITED_REWIND, _saved(_at(2)), _REWIND),
+        ([FinishRequests(_REWIND)], ReadAgain()),
+        _history(5),
+    ),
+    "the note is then removed, so the same rewind can be requested again": _Row(
+        Stored(_AFTER_INHERITED_REWIND, _saved(_at(2))), _marks(_at(5)), _history(5)
     ),
     "a rewind waits for a snapshot": _Row(
         Stored(_stream(_COPYING), _saved(_COPYING), _REWIND), _continues(_COPYING)
