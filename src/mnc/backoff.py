@@ -13,10 +13,10 @@ from mnc.errors import MncError, PositionLostError, Recovery, isolated
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Backoff:
-    """Delays that double from `first_s` up to `max_s`.
+    """Exponential backoff with jitter: the delay doubles from `first_s` up to `max_s`.
 
-    Each is shortened by up to half at random, so that many lanes or instances don't retry at once.
-    This is all that mnc would use of a retry library, because its loops do other work in between.
+    Each delay is shortened by up to half at random, so that lanes and instances don't all retry at
+    once. A retry library wouldn't fit, because mnc's loops do other work between attempts.
     """
 
     first_s: float
@@ -36,11 +36,13 @@ RESTART: Final = Backoff(first_s=0.1, max_s=30.0)
 
 
 def count_failures(error: MncError, *, previous: int, ran_s: float) -> int:
-    """Return how many failures came in a row, including this one.
+    """Return the number of consecutive failures including this one, which determines the backoff.
 
-    `previous` is the last result for an error with the same recovery. The row ends once a lane has
-    run for a minute, or ten times as long as its last delay, so that a lane with unrelated faults
-    waits for a tenth of the time at most. An unexpected error is rarely unrelated to the last one.
+    `previous` is the count for the last error with the same recovery, and `ran_s` is how long the
+    lane ran before it failed again. The count resets after a run of a minute, or of ten times the
+    last delay if that is shorter. For example, a lane that waited 0.4 s and then ran for 4 s starts
+    again at 1. So occasional, unrelated faults cost a lane at most a tenth of its time. Unexpected
+    errors tend to recur, so only a full minute resets their count.
     """
     healthy_after_s = 60.0
     if error.recovery is not Recovery.UNKNOWN:
@@ -54,7 +56,8 @@ def restart_delay_s(
 ) -> float | None:
     """Return the seconds until the next start, or None if the lane stays stopped.
 
-    Unless `lost_history` is "stop", the next start replaces a lost position.
+    `lost_history` is MONGO_ON_HISTORY_LOST. Unless it is "stop", a lane whose position has fallen
+    off the oplog restarts too, and then gets a new position.
     """
     match error.recovery:
         case Recovery.RETRY | Recovery.RECONNECT | Recovery.UNKNOWN:
@@ -78,7 +81,7 @@ def _backoff_of(error: MncError) -> Backoff:
 
 
 async def keep_running(run: Callable[[], Awaitable[None]]) -> None:
-    """Run a task until it returns. If it fails, log each error once, and start it again."""
+    """Run a task until it returns. Restart it with backoff if it fails, and log new errors."""
     rng = random.Random()  # noqa: S311 - jitter, no secret
     attempt, logged = 0, ""
     while True:

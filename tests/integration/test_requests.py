@@ -138,10 +138,10 @@ def test_what_cannot_be_done_is_refused(deploy):
     deployment.db["movies"].insert_many({"_id": number} for number in range(500))
     for arguments, code, reason in (
         (("pause", "users"), 1, "isn't watched for stream"),
-        (("pause", "oders"), 2, "'oders' isn't among them"),
+        (("pause", "oders"), 2, "'oders' is not a watched collection"),
         (("rewind", "users"), 2, "either --to or --ago"),
         (("rewind", "users", "--ago", "20"), 2, "90s, 20m, 2h30m or 1d"),
-        (("rewind", "users", "--to", "2999-01-01"), 2, "it lies in the future"),
+        (("rewind", "users", "--to", "2999-01-01"), 2, "is in the future"),
         (("rewind", "users", "--to", "yesterday"), 2, "2026-03-02T09:14"),
     ):
         done = deployment.run(*arguments)

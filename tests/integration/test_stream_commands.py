@@ -81,7 +81,7 @@ def test_a_wrong_name_or_id_is_no_silence(run, tmp_path):
     with (tmp_path / "mnc.toml").open("a") as config:
         config.write('\nmongo_watch_collections = ["orders"]\n')
     error = run("tail", *quiet, "--collection", "oders").stderr
-    assert "'oders' isn't among them; did you mean 'orders'?" in error
+    assert "'oders' is not a watched collection; did you mean 'orders'?" in error
     assert not run("tail", *quiet, "--collection", "movies").stderr
 
 

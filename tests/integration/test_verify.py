@@ -51,7 +51,7 @@ def test_lost_messages_are_found(deploy, tmp_path):
     assert done.returncode == 1
     assert "continuing after" in done.stderr
     *differences, summary = map(json.loads, done.stdout.splitlines())
-    assert "before the first start" in summary["hints"][0]
+    assert "predate the first start" in summary["hints"][0]
     assert sorted((it["result"], it["id"]) for it in differences) == [
         ("changed", 1.5),
         ("extra", "gone"),
@@ -209,15 +209,15 @@ def test_a_limit_that_has_removed_nothing_hides_no_difference(deploy, tmp_path):
     change_stream(deployment.nats_url, deployment.stream, max_bytes=10**9, discard="old")
     images = {"changeStreamPreAndPostImages": {"enabled": True}}
     users = deployment.db.create_collection("users", **images)
-    users.insert_one({"_id": "from before"})
+    users.insert_one({"_id": "predate"})
     connector = deployment.start_ready()
     users.insert_many([{"_id": "gone"}, {"_id": "large"}])
-    users.update_many({"_id": {"$ne": "from before"}}, {"$set": {"text": "x" * 2**20}})
+    users.update_many({"_id": {"$ne": "predate"}}, {"$set": {"text": "x" * 2**20}})
     users.delete_one({"_id": "gone"})
     wait_until(lambda: connector.counted("events_published") == 5, what="the changes")
     ask_jetstream(deployment.nats_url, f"STREAM.PURGE.OBJ_{deployment.stream}_payloads")
     code, differences, summary = _verified(deployment, tmp_path)
-    assert (code, differences) == (1, {"from before": "missing"})
+    assert (code, differences) == (1, {"predate": "missing"})
     assert list(summary["unknown"].values()) == [1]
 
 

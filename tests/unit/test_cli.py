@@ -218,8 +218,12 @@ def test_config_shows_json(only, capsys):
 @pytest.mark.parametrize(
     ("command", "watched", "said"),
     [
-        (["snapshot", "movies"], "users,crm.movies", "among them; did you mean 'crm.movies'?"),
-        (["snapshot", "crm.users"], "users,crm.movies", "'crm.users' isn't among them"),
+        (
+            ["snapshot", "movies"],
+            "users,crm.movies",
+            "watched collection; did you mean 'crm.movies'?",
+        ),
+        (["snapshot", "crm.users"], "users,crm.movies", "'crm.users' is not a watched collection"),
         (["snapshot", "users", "--cancel", "--where", '{"a": 1}'], "users", "--where"),
         (["pause", "tenant_*.orders"], "tenant_*.orders", "is a glob"),
         (["verify", "orders_*"], "users", "is a glob"),

@@ -11,7 +11,7 @@ from rich.console import Console
 
 from mnc.cli.async_output import Output
 from mnc.cli.event_format import event_table
-from mnc.cli.up import addresses_of, dashboard, show_dashboard
+from mnc.cli.up_view import addresses_of, dashboard, show_dashboard
 from mnc.config import load_settings
 from mnc.model import StreamSeq
 from mnc.tail.parsing import ShownEvent

@@ -14,17 +14,17 @@ from mnc.errors import ConfigError
 from mnc.model import Namespace
 from mnc.telemetry.logging import configure_logging
 
-SETTINGS_HELP = "The settings are those of `mnc serve`; `mnc serve --help` lists them."
+SETTINGS_HELP = "This command uses the same settings as `mnc serve`; `mnc serve --help` lists them."
 
 GLOB_REMEDY = "this command takes names, which `mnc status` lists"
 
 PLACEHOLDER_COLLECTIONS = {"MONGO_WATCH_COLLECTIONS": "unused"}
 _UNUSED = {"MONGO_URI": UNKNOWN_MONGO_URI, **PLACEHOLDER_COLLECTIONS}
-"""Required settings that a command without MongoDB doesn't use."""
+"""Placeholders for required settings, for commands that don't connect to MongoDB."""
 
 
 def command_settings(load: Callable[[Mapping[str, str]], Settings] = load_settings) -> Settings:
-    """Read the settings of a command that tells itself what its clients would log."""
+    """Load a command's settings, and only log errors: commands report problems themselves."""
     settings = load(os.environ)
     for warning in find_placeholders(os.environ):
         tell(f"{warning.problem}; {warning.remedy}")
@@ -33,9 +33,10 @@ def command_settings(load: Callable[[Mapping[str, str]], Settings] = load_settin
 
 
 def settings_without_mongo(environ: Mapping[str, str], *prefixes: str) -> Settings:
-    """Read the settings for a command that needs those whose names begin with `prefixes`.
+    """Load the settings for a command that only needs those whose names start with `prefixes`.
 
-    The others count if they are valid, because those in a TOML file may depend on them. Raises
+    The other settings are used if they are valid, because a TOML file may depend on them, and are
+    otherwise ignored. Raises
     ConfigError.
     """
     for known in (environ, {**_UNUSED, **environ}):
@@ -45,10 +46,13 @@ def settings_without_mongo(environ: Mapping[str, str], *prefixes: str) -> Settin
 
 
 def nats_settings(environ: Mapping[str, str]) -> Settings:
-    """Read the settings for a command that only asks NATS. Raises ConfigError.
+    """Load the settings for a command that only connects to NATS. Raises ConfigError.
 
-    Subjects may depend on those for MongoDB, which count if they are valid. NATS_STREAM_NAME may
-    also name the stream of a section, whose subjects needn't fit those of other collections.
+    Subjects can depend on MongoDB's settings, so those are used if they are valid.
+
+    To read the stream of a section, users set NATS_STREAM_NAME to it. That would also move all
+    other collections to this stream, where their subjects may conflict. In that case, the settings
+    are validated without the variable, and the stream's name is applied afterwards.
     """
     with suppress(ConfigError):
         return load_settings(environ)
@@ -74,7 +78,7 @@ def watched(settings: Settings, collections: Sequence[str]) -> Mapping[str, Name
             close = get_close_matches(name, settings.selections.names, n=1)
             raise ConfigError(
                 "MONGO_WATCH_COLLECTIONS",
-                f"{name!r} isn't among them",
+                f"{name!r} is not a watched collection",
                 remedy=f"did you mean {close[0]!r}?" if close else "",
             )
     home = settings.mongo_database

@@ -11,9 +11,9 @@ from mnc.quoting import printable, printable_lines
 
 
 class EscapingConsole(Console):
-    """A console of rich that escapes the control characters in whatever it is given.
+    """A rich console that escapes the control characters in everything it prints.
 
-    The escapes are added after the layout, so a cell stays aligned only if it is `printable`.
+    Escaping happens after layout, so pass cells through `printable` to keep a table aligned.
     """
 
     def render(
@@ -26,7 +26,7 @@ class EscapingConsole(Console):
 
 
 def text_table(header: Sequence[str], rows: Iterable[Sequence[str | Text]]) -> Table:
-    """Return a table without lines. Its header is left out if all names in it are empty."""
+    """Return a table without borders. The header is omitted if all of its names are empty."""
     table = Table.grid(padding=(0, 2, 0, 0))
     table.show_header = any(header)
     for name in header:

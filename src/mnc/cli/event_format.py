@@ -63,7 +63,7 @@ OPERATION_STYLES = {"insert": "green", "update": "yellow", "replace": "cyan", "d
 def event_table(events: Iterable[ShownEvent], *, today: datetime) -> Table:
     """Return a table of time, collection, operation, id and lag, without a header.
 
-    Its widths are fixed, so that one table continues another. Times are in the time zone of
+    Its widths are fixed, so that consecutive tables line up. Times are in the time zone of
     `today`; events of other days show their date instead.
     """
     table = Table.grid(padding=(0, 2, 0, 0), expand=True)

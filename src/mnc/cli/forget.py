@@ -1,6 +1,6 @@
-"""`mnc forget`: give up a collection's position, so that it begins again like a new collection.
+"""`mnc forget`: discards a collection's position, so that it starts over like a new collection.
 
-The command only stores a request. The collection's owner carries it out behind its fence, like any
+The command only stores a request. The collection's owner carries it out as a fenced write, like any
 other request, so no instance has to stop and no event has to be removed from the stream.
 """
 
@@ -24,26 +24,27 @@ from mnc.mongo.requests import MongoRequests, RequestState
 _POLL_S: Final = 0.25
 
 _WAIT_S: Final = 15.0
-"""How long to wait for an owner. It looks for requests every three seconds."""
+"""How long to wait for an owner. Owners poll for requests every three seconds."""
 
 
 @click.command(epilog=SETTINGS_HELP)
 @click.argument("collections", nargs=-1, required=True, metavar="COLLECTION...")
 @click.option("--yes", "-y", "is_confirmed", is_flag=True, help="Don't ask for confirmation.")
 @click.option(
-    "--no-wait", is_flag=True, help="Only store the request, and don't wait until it is done."
+    "--no-wait", is_flag=True, help="Submit the request without waiting for it to complete."
 )
 @click.option("--json", "as_json", is_flag=True, help="Print a line of JSON for each collection.")
 def forget(
     collections: tuple[str, ...], *, is_confirmed: bool, no_wait: bool, as_json: bool
 ) -> None:
-    """Give up the position of collections, so that they begin again like new ones.
+    """Discard the position of collections, so that they start over like new ones.
 
     Changes that are not published yet are skipped, and a pause, a snapshot or a rewind ends. The
-    published events stay in the stream. The command says what will be lost, and asks first.
+    published events stay in the stream. The command lists what will be lost, and asks for
+    confirmation.
 
-    A running connector carries this out within seconds. A collection that no connector watches now
-    starts over when one next does.
+    A running connector carries this out within seconds. A collection that isn't watched at the
+    moment starts over when a connector next watches it.
     """
     settings = command_settings()
     home = settings.mongo_database
@@ -74,7 +75,7 @@ def _confirm() -> None:
 
 
 def _losses(settings: Settings, name: str, state: RequestState) -> Iterator[str]:
-    """Yield what forgetting a collection means, in sentences."""
+    """Yield the consequences of forgetting a collection, one sentence each."""
     own = settings.for_collection(name)
     since = "its position"
     if state.reached is not None:
@@ -87,7 +88,7 @@ def _losses(settings: Settings, name: str, state: RequestState) -> Iterator[str]
     if own.takes_snapshots:
         yield "a snapshot will publish all of its documents again"
     else:
-        yield "consumers that keep a copy may be out of date until you run `mnc snapshot`"
+        yield "consumers that replicate it may be out of date until you run `mnc snapshot`"
     yield f"its published events stay in stream {own.nats_stream_name}"
 
 
@@ -111,7 +112,7 @@ async def _states(settings: Settings, named: Mapping[str, Namespace]) -> Mapping
 
 
 async def _request(settings: Settings, named: Mapping[str, Namespace], wait_s: float) -> set[str]:
-    """Store the requests, and return the collections whose owner hasn't answered in time."""
+    """Store the requests, and return the collections whose owner hasn't completed it in time."""
     mongo, requests = _open(settings)
     for name, namespace in named.items():
         if not await requests.forget(namespace):

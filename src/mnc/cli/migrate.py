@@ -1,10 +1,12 @@
-"""`mnc migrate`: continue where an earlier connector stopped.
+"""`mnc migrate`: takes over from an earlier connector, at the position where that one stopped.
 
-Two things show how far the earlier connector came. The collection's last event in the stream is
-exact, because events are stored in order, so it counts whenever there is one. The newest resume
-token is less reliable: it was written after publishing, so the stream may be one event ahead, and
-it was also written when publishing failed, so the stream may be behind. It counts for a collection
-without events in the stream, and for one whose last event is older than the oplog.
+There are two sources for this position:
+
+- The collection's last event in the stream. It is exact, because events are stored in order, so it
+  takes precedence.
+- The earlier connector's newest resume token. It was written after publishing, so the stream may be
+  one event ahead. It was also written when publishing failed, so the stream may be behind. It is
+  only used if the stream has no event of the collection, or the last one has fallen off the oplog.
 """
 
 from __future__ import annotations
@@ -60,7 +62,9 @@ def _place(_: click.Context, __: click.Parameter, value: str | None) -> str | No
 
 
 @click.command(epilog=SETTINGS_HELP)
-@click.option("--apply", "is_applied", is_flag=True, help="Make the changes, not only show them.")
+@click.option(
+    "--apply", "is_applied", is_flag=True, help="Store the positions; otherwise a dry run."
+)
 @click.option(
     "--tokens",
     "place",
@@ -76,16 +80,16 @@ def _place(_: click.Context, __: click.Parameter, value: str | None) -> str | No
     help="The stream that the earlier connector published to, unless it is NATS_STREAM_NAME; a * "
     "stands for the collection's name in upper case.",
 )
-@timeout_option("How long NATS may take to answer.")
+@timeout_option("How long to wait for NATS.")
 def migrate(
     place: str | None, earlier_streams: str | None, timeout_s: float, *, is_applied: bool
 ) -> int:
-    """Continue where an earlier connector stopped, without losing or repeating events.
+    """Take over from an earlier connector, without losing or duplicating events.
 
-    Stop the earlier connector first. The command prints a line for each collection in
-    MONGO_WATCH_COLLECTIONS, separated by tabs: the decision (take over, keep or refuse), the
-    collection, the reason, and the remedy. With --apply it then stores the positions, unless it
-    refuses a collection.
+    Stop the earlier connector first. Without --apply, this is a dry run. For each collection in
+    MONGO_WATCH_COLLECTIONS, prints tab-separated fields: the decision (take over, keep or refuse),
+    the collection, the reason and the remedy. With --apply, it then stores the positions, unless
+    any collection is refused.
 
     The exit code is 2 if a collection is refused or a setting is wrong.
     """
@@ -194,12 +198,12 @@ class Decision(NamedTuple):
     """Where a collection continues, and why."""
 
     word: Literal["take over", "keep", "refuse"]
-    """`keep` means mnc's own position, which is as good. `refuse` changes nothing, because events
-    might be lost or repeated: a person has to decide."""
+    """`keep` keeps mnc's own position, which is equivalent. `refuse` changes nothing, because
+    events might be lost or duplicated, so an operator has to decide."""
     found: str
     remedy: str = ""
     token: ResumeToken | None = None
-    """After which event to take over. MongoDB can still resume from it."""
+    """The token of the event after which mnc takes over. MongoDB can still resume from it."""
 
 
 def candidates(positions: Iterable[KnownPositions]) -> set[ResumeToken]:
@@ -239,8 +243,8 @@ def decide(known: KnownPositions, lost: _Lost) -> Decision:
 
 
 _AFTER_A_LOSS = (
-    "the events in between are lost: `mnc check` shows how far the oplog reaches back, "
-    "docs/deployment.md how to continue from now"
+    "the events in between are lost: `mnc check` shows the oplog window, and "
+    "docs/deployment.md explains how to continue from now"
 )
 
 
@@ -248,10 +252,10 @@ def _start(known: KnownPositions, newest: ResumeToken, lost: _Lost) -> tuple[Res
     """Return the token to continue after, and a description of it."""
     event, published = known.event, known.published
     if event is not None and (event >= newest or event not in lost):
-        return event, f"after its last event in the stream, of {_time(event)}"
+        return event, f"after its last event in the stream, at {_time(event)}"
     if published is not None and published > newest:
-        return published, f"after its last event in the earlier stream, of {_time(published)}"
-    return newest, f"after the newest token in {known.earlier.place}, of {_time(newest)}"
+        return published, f"after its last event in the earlier stream, at {_time(published)}"
+    return newest, f"after the newest token in {known.earlier.place}, at {_time(newest)}"
 
 
 def _keep(own: ResumeToken, start: ResumeToken, event: ResumeToken | None, lost: _Lost) -> Decision:
@@ -262,12 +266,12 @@ def _keep(own: ResumeToken, start: ResumeToken, event: ResumeToken | None, lost:
         return Decision(
             "refuse",
             found=f"mnc watches it already, from {_time(own)} on, and the earlier connector's "
-            f"newest token is of {_time(start)}",
+            f"newest token is from {_time(start)}",
             remedy="if you have already run this command with --apply, nothing is left to do; if "
             "`mnc serve` was started before it, the events in between are missing in the stream: "
             "see docs/deployment.md",
         )
-    return Decision("keep", f"mnc has a position of its own, of {_time(own)}")
+    return Decision("keep", f"mnc already has a position, at {_time(own)}")
 
 
 def _time(token: ResumeToken) -> str:
@@ -302,7 +306,7 @@ async def take_over(
 
     Raises StreamMovedError if the stream has later events; CheckpointError, SinkError.
 
-    Cancellation: the token document may have been written.
+    Cancellation: the checkpoint may have been written.
     """
     fence = await stream.read_position(name)
     if fence is not None and fence.position.token > token:
@@ -310,7 +314,8 @@ async def take_over(
             f"{name}: another event was stored in the meantime",
             remedy="stop the earlier connector, and run this command again",
         )
-    # All earlier changes are published, so the last event in the stream mustn't win over it.
+    # All earlier changes are published, so this position must take precedence over the last event
+    # in the stream.
     if fence is None:
         reached = LaneProgress(position=Position(token=token), stream_seq=NO_MESSAGE)
     else:

@@ -17,9 +17,9 @@ from mnc.model import Namespace
 
 
 def _as_key(_: click.Context, __: click.Parameter, name: str | None) -> str | None:
-    """Return the key of a collection, which may be named with the database in MONGO_URI.
+    """Convert a collection's name to its key: "shop.users" is "users" if MONGO_URI names shop.
 
-    Without valid settings, which commands for NATS don't need, `name` has to be the key.
+    Commands that only use NATS may run without MONGO_URI. `name` must then be the key already.
     """
     if name is None:
         return None
@@ -56,15 +56,15 @@ def timeout_option(help_text: str, *, default_s: float = 5.0) -> Callable[[_Comm
 
 
 def as_duration(_: click.Context, __: click.Parameter, value: str | None) -> timedelta | None:
-    """Read a duration, as a callback of an option."""
+    """Parse a duration such as 2h30m. This is the callback of an option."""
     if value is None:
         return None
     if not re.fullmatch(r"(\d+[smhd])+", value):
-        raise click.BadParameter("write it as in 90s, 20m, 2h30m or 1d")
+        raise click.BadParameter("expected a duration such as 90s, 20m, 2h30m or 1d")
     units = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
     parts = re.findall(r"(\d+)([smhd])", value)
     with suppress(OverflowError):
         each = (timedelta(**{units[unit]: int(number)}) for number, unit in parts)
         if (duration := sum(each, timedelta())) < timedelta(seconds=time.time()):
             return duration
-    raise click.BadParameter("no MongoDB has changes from before 1970")
+    raise click.BadParameter("the duration reaches back to before 1970")

@@ -33,5 +33,5 @@ def print_json(text: str | bytes) -> None:
 
 
 def tell(text: str) -> None:
-    """Print a remark on standard error, where it doesn't disturb scripts."""
+    """Print a message for the user on standard error, where it doesn't disturb scripts."""
     print_line(f"mnc: {text}", err=True)

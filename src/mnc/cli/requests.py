@@ -1,9 +1,8 @@
-"""`mnc pause`, `resume`, `rewind` and `snapshot`: ask a collection's owner for something.
+"""Submits a request (pause, resume, rewind or snapshot), and waits until it is carried out.
 
-The owner finds the request in MongoDB within seconds. So a command works from any machine, and the
-request outlives the command, the owner and a restart.
-
-On a terminal, a bar shows how far a snapshot or a rewind is; elsewhere, lines do.
+A command writes its request to the collection's checkpoint in MongoDB, where the collection's owner
+finds it within seconds. So commands work from any machine, and a request survives the command's
+exit, a failover and a restart. Progress is shown as a bar on a terminal, and as lines elsewhere.
 """
 
 import math
@@ -12,7 +11,6 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Final
 
@@ -21,11 +19,10 @@ import trio
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from mnc.cli.collection_arguments import named_collections
-from mnc.cli.command_settings import SETTINGS_HELP, command_settings, watched
+from mnc.cli.command_settings import command_settings, watched
 from mnc.cli.console import EscapingConsole
-from mnc.cli.options import as_duration
 from mnc.cli.output import print_json, print_line, tell
-from mnc.config import Settings, parse_query
+from mnc.config import Settings
 from mnc.errors import CheckpointRefusedError, CheckpointUnavailableError, MncError
 from mnc.json_text import to_json
 from mnc.model import Namespace
@@ -35,216 +32,40 @@ from mnc.mongo.requests import MongoRequests, RequestState
 _POLL_S: Final = 0.5
 
 _LINE_S: Final = 5.0
-"""How often there is a line."""
+"""How often to print a progress line if standard error isn't a terminal."""
 
 _REQUESTED: Final = "requested"
 _NOT_REQUESTED: Final = "not requested"
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
-_collections = click.argument("collections", nargs=-1, required=True, metavar="COLLECTION...")
-_no_wait = click.option(
-    "--no-wait", is_flag=True, help="Only store the request, and don't wait until it is done."
+collections_argument = click.argument(
+    "collections", nargs=-1, required=True, metavar="COLLECTION..."
 )
-_json = click.option(
+no_wait_option = click.option(
+    "--no-wait", is_flag=True, help="Submit the request without waiting for it to complete."
+)
+json_option = click.option(
     "--json", "as_json", is_flag=True, help="Print a line of JSON for each collection."
 )
 
 
-@click.command(epilog=SETTINGS_HELP)
-@_collections
-@_no_wait
-@_json
-def pause(collections: tuple[str, ...], *, no_wait: bool, as_json: bool) -> None:
-    """Stop collections until `mnc resume`, also over restarts.
-
-    Nothing is lost: their changes wait in MongoDB's oplog. The log warns before they
-    are lost there.
-    """
-    request = Request(store=MongoRequests.pause, is_done=_is_paused, done="paused")
-    ask(collections, request, no_wait=no_wait, as_json=as_json)
-
-
-def _is_paused(state: RequestState) -> bool:
-    """Return whether a collection has stopped. Raises CheckpointRefusedError if it won't."""
-    if state.is_running:
-        raise CheckpointRefusedError(
-            "it isn't paused: somebody has resumed it, or its database was dropped meanwhile"
-        )
-    return state.is_paused
-
-
-@click.command(epilog=SETTINGS_HELP)
-@_collections
-@_no_wait
-@_json
-def resume(collections: tuple[str, ...], *, no_wait: bool, as_json: bool) -> None:
-    """Let paused collections continue where they stopped."""
-    request = Request(store=MongoRequests.resume, is_done=lambda it: it.is_running, done="resumed")
-    ask(collections, request, no_wait=no_wait, as_json=as_json)
-
-
-def _time(_: click.Context, __: click.Parameter, value: str | None) -> datetime | None:
-    """Read a time; without an offset, it is in the local time zone."""
-    if value is None:
-        return None
-    try:
-        return datetime.fromisoformat(value).astimezone(UTC)
-    except (ValueError, OverflowError):
-        raise click.BadParameter("write it as in 2026-03-02T09:14, or with Z for UTC") from None
-
-
-@click.command(epilog=SETTINGS_HELP)
-@_collections
-@click.option("--to", metavar="TIME", callback=_time, help="Begin at this time.")
-@click.option(
-    "--ago", metavar="DURATION", callback=as_duration, help="Begin this long ago: 20m, 2h."
-)
-@_no_wait
-@_json
-def rewind(
-    collections: tuple[str, ...],
-    to: datetime | None,
-    ago: timedelta | None,
-    *,
-    no_wait: bool,
-    as_json: bool,
-) -> None:
-    """Publish all changes since an earlier time again, in order and once.
-
-    Their messages have the header Mnc-Rewind. New changes follow after them.
-    """
-    if (to is None) == (ago is None):
-        raise click.UsageError("say since when, with either --to or --ago")
-    if to is not None:
-        # East of Greenwich, 1970-01-01 in local time is up to 14 hours before the Unix epoch.
-        if not _EPOCH - timedelta(days=1) < to <= datetime.now(UTC):
-            raise click.BadParameter("it lies in the future, or before 1970", param_hint="--to")
-        to = max(to, _EPOCH)
-    store = partial(MongoRequests.rewind, to=to or ago or timedelta())
-    request = Request(store=store, is_done=_is_rewound, done="published again", needs_idle=True)
-    ask(collections, request, no_wait=no_wait, as_json=as_json)
-
-
-def _is_rewound(state: RequestState) -> bool:
-    """Return whether a rewind is complete. Raises CheckpointRefusedError if it never will be."""
-    if not state.is_copying and state.rewind_error:
-        raise CheckpointRefusedError(state.rewind_error)
-    return not state.is_copying
-
-
-def _query(_: click.Context, __: click.Parameter, value: str) -> str:
-    try:
-        return value if value and parse_query(value) else ""
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from error
-
-
-@click.command(epilog=SETTINGS_HELP)
-@_collections
-@click.option(
-    "--where",
-    metavar="QUERY",
-    default="",
-    callback=_query,
-    help='Only publish documents that match a query, as in \'{"country": "FR"}\'.',
-)
-@click.option(
-    "--documents-per-s",
-    type=click.IntRange(min=0),
-    metavar="N",
-    help="How fast to read, also for the snapshot in progress; 0 is as fast as can be.  "
-    "[default: MONGO_SNAPSHOT_DOCUMENTS_PER_S]",
-)
-@click.option("--status", "shows_status", is_flag=True, help="Only show the progress.")
-@click.option("--cancel", is_flag=True, help="End the snapshot or the rewind in progress.")
-@click.option(
-    "--wait/--no-wait", help="Wait until it is done, or only store the request, as by default."
-)
-@_json
-def snapshot(
-    collections: tuple[str, ...],
-    where: str,
-    documents_per_s: int | None,
-    *,
-    shows_status: bool,
-    cancel: bool,
-    wait: bool,
-    as_json: bool,
-) -> None:
-    """Publish the existing documents of collections, as events with the operation `read`.
-
-    Name a collection as in MONGO_WATCH_COLLECTIONS: with its database, unless that is the one in
-    MONGO_URI.
-
-    The command stores a request in MongoDB, and the instance that owns the collection begins the
-    snapshot within seconds. Changes are published meanwhile.
-    """
-    if (cancel or shows_status) and (where or documents_per_s is not None):
-        raise click.UsageError("--cancel and --status don't go with --where or --documents-per-s")
-    if shows_status:
-        settings = command_settings()
-        trio.run(_show_status, settings, named_collections(settings, collections), as_json)
-        return
-    make = partial(MongoRequests.snapshot, where=where, documents_per_s=documents_per_s)
-    request = Request(
-        store=_cancel if cancel else make,
-        done="cancelled" if cancel else "published",
-        counts_documents=not cancel,
-        needs_idle=bool(where),
-    )
-    ask(collections, request, no_wait=not wait, as_json=as_json)
-
-
-async def _cancel(requests: MongoRequests, namespace: Namespace) -> bool:
-    """Request the end of a snapshot or a rewind, and say what follows."""
-    state = await requests.state(namespace)
-    if state is not None and state.is_rewinding:
-        tell(
-            f"{namespace}: unless only inserts are published, a snapshot follows, so that the last "
-            "message of each document is its latest version; if you cancel that, too, old versions "
-            "remain"
-        )
-    return await requests.cancel(namespace)
-
-
-async def _show_status(
-    settings: Settings, collections: Mapping[str, Namespace], as_json: bool
-) -> None:
-    async with _open_requests(settings) as requests:
-        for name, namespace in collections.items():
-            state = await requests.state(namespace)
-            is_copying = state is not None and state.is_copying
-            if as_json:
-                found = {
-                    "collection": str(namespace),
-                    "state": "copying" if is_copying else "idle",
-                    "documents": state.copied if state else 0,
-                    "estimated": state.estimated if state else None,
-                }
-                print_json(to_json(found))
-                continue
-            progress = _progress(state) if state and is_copying else "no snapshot"
-            print_line(f"{name}: {progress}")
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
-    """Something to ask of the owners of collections."""
+    """How to submit one kind of request, and how to recognise that it is complete."""
 
     store: Callable[[MongoRequests, Namespace], Awaitable[bool]]
-    """Stores it for a collection, and returns whether that is watched."""
+    """Stores the request for a collection. Returns False if the collection isn't watched."""
     is_done: Callable[[RequestState], bool] = lambda state: not state.is_copying
-    """Raises CheckpointRefusedError if it never will be."""
+    """Returns whether the request is complete. Raises CheckpointRefusedError if it has failed."""
     done: str = "done"
-    """What to report then."""
+    """The word to print when the request is complete."""
     counts_documents: bool = False
     """Whether to report how many documents were published, too."""
     needs_idle: bool = False
-    """Whether no collection may have a snapshot or a rewind in progress."""
+    """Whether to reject the request while a snapshot or a rewind is in progress."""
 
 
-def ask(collections: Sequence[str], request: Request, *, no_wait: bool, as_json: bool) -> None:
-    """Carry out a request for each of `collections`, and print what has become of it."""
+def submit(collections: Sequence[str], request: Request, *, no_wait: bool, as_json: bool) -> None:
+    """Submit a request for each of `collections`, and print the outcomes."""
     settings = command_settings()
     keys = list(named_collections(settings, collections))
 
@@ -272,16 +93,17 @@ async def carry_out(
 ) -> None:
     """Store a request for each of `collections`, and wait until all are done.
 
-    If one collection has to be refused, nothing is requested. `report` is called with the state of
-    each collection, after an error in the middle, too, but not if nothing was requested.
+    The preconditions of all collections are checked first; if any fails, nothing is requested.
+    `report` is called with each collection's outcome, even after an error, unless no request was
+    stored at all.
 
     Raises ConfigError if a collection isn't among the watched ones, and CheckpointError or an
     ExceptionGroup of them.
     """
     names = {namespace: key for key, namespace in watched(settings, collections).items()}
-    states = dict.fromkeys(names, _NOT_REQUESTED)  # of those that weren't reported yet
-    async with _open_requests(settings) as requests:
-        store = await _check(requests, names, request, settings)
+    states = dict.fromkeys(names, _NOT_REQUESTED)  # removed once reported
+    async with open_requests(settings) as requests:
+        store = await _check_preconditions(requests, names, request, settings)
 
         def is_done(state: RequestState) -> bool:
             if store not in {None, state.store}:
@@ -312,15 +134,15 @@ async def carry_out(
                 del states[namespace]
         except MncError:
             if set(states.values()) != {_NOT_REQUESTED}:
-                for namespace, become in states.items():
-                    report(namespace, become, None)
+                for namespace, outcome in states.items():
+                    report(namespace, outcome, None)
             raise
 
 
-async def _check(
+async def _check_preconditions(
     requests: MongoRequests, names: Mapping[Namespace, str], request: Request, settings: Settings
 ) -> str | None:
-    """Return the id of the token documents. Raises an ExceptionGroup of the refusals, if any."""
+    """Return the checkpoint collection's id. Raises an ExceptionGroup of failed preconditions."""
     refusals, store = [], None
     for namespace, name in names.items():
         state = await requests.state(namespace)
@@ -330,7 +152,7 @@ async def _check(
         store = state.store
         if request.needs_idle and state.is_copying:
             problem = f"{name} has a snapshot or a rewind in progress"
-            remedy = "wait until it has ended; `mnc status` shows how far it is"
+            remedy = "wait until it has ended; `mnc status` shows its progress"
             refusals.append(CheckpointRefusedError(problem, remedy=remedy))
     if refusals:
         if len(names) > 1:
@@ -353,33 +175,35 @@ async def _wait(
     name: str,
     is_done: Callable[[RequestState], bool],
 ) -> RequestState:
-    """Wait until a request is done, show the progress, and say so if the owner doesn't answer.
+    """Wait until a request is complete, and show its progress. Warns if no owner picks it up.
 
-    Raises CheckpointError if it never will be.
+    Raises CheckpointError if the request has failed.
     """
-    ask_at = trio.current_time() + 10.0  # then the command says what it waits for
+    warn_at = trio.current_time() + 10.0
     with _shown_progress(name) as show:
         while (state := await requests.state(namespace)) is not None:
             if is_done(state):
                 return state
             show(state)
-            if trio.current_time() >= ask_at:
-                ask_at = math.inf
+            if trio.current_time() >= warn_at:
+                warn_at = math.inf
                 if not (state.copied or state.is_paused):
                     text = "is `mnc serve` running? The request is stored, so you can stop waiting"
-                    tell(f"{name} hasn't answered yet: {text}")
+                    tell(f"{name} hasn't picked up the request yet: {text}")
             await trio.sleep(_POLL_S)
     raise _dropped()
 
 
 def _dropped() -> CheckpointRefusedError:
     return CheckpointRefusedError(
-        "the request was dropped with the database of the token documents", remedy="ask again"
+        "the request was lost because the checkpoint collection was dropped",
+        remedy="run the command again",
     )
 
 
 @asynccontextmanager
-async def _open_requests(settings: Settings) -> AsyncIterator[MongoRequests]:
+async def open_requests(settings: Settings) -> AsyncIterator[MongoRequests]:
+    """Connect to the checkpoint collection, which holds the requests."""
     mongo = MongoConnection.of(settings, app_name="mnc")
     yield MongoRequests(
         mongo, collection=settings.mongo_resume_tokens_collection, stream_of=settings.stream_of
@@ -389,7 +213,7 @@ async def _open_requests(settings: Settings) -> AsyncIterator[MongoRequests]:
 
 @contextmanager
 def _shown_progress(name: str) -> Iterator[Callable[[RequestState], None]]:
-    """Return a function that shows the progress of a collection on stderr."""
+    """Yield a function that shows the progress of a collection on stderr."""
     if sys.stderr.isatty():
         title, left = TextColumn("{task.description}", markup=False), TextColumn("left:")
         columns = (title, BarColumn(), MofNCompleteColumn(), left, TimeRemainingColumn())
@@ -403,11 +227,12 @@ def _shown_progress(name: str) -> Iterator[Callable[[RequestState], None]]:
         nonlocal next_line_at
         if state.copied and time.monotonic() >= next_line_at:
             next_line_at += _LINE_S
-            tell(f"{name}: {_progress(state)}")
+            tell(f"{name}: {format_progress(state)}")
 
     yield show
 
 
-def _progress(state: RequestState) -> str:
+def format_progress(state: RequestState) -> str:
+    """Format the progress of a snapshot or a rewind. Scripts parse this text."""
     total = "" if state.estimated is None else f" of about {state.estimated:,}"
     return f"{state.copied:,}{total} stored so far"

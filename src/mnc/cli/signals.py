@@ -13,8 +13,8 @@ async def shut_down_on_signals(
 ) -> None:
     """Set `shutdown` at the first signal, and cancel `scope` at the second.
 
-    They include SIGHUP, which comes when a terminal is closed. A process without a terminal counts
-    it in `hangups` instead, if that is given.
+    The signals are SIGINT, SIGTERM and SIGHUP, which a closed terminal sends. If the process has no
+    terminal and `hangups` is given, SIGHUP increments `hangups` instead, to request a reload.
     """
     has_terminal = _has_terminal()
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
@@ -39,7 +39,7 @@ def _has_terminal() -> bool:
 async def run_until_signal(function: Callable[[], Awaitable[None]]) -> int:
     """Run `function`, and cancel it at SIGINT or SIGTERM. Returns the exit code.
 
-    Unlike a KeyboardInterrupt, this lets a client of NATS close its connection.
+    Unlike a KeyboardInterrupt, this lets a NATS client close its connection.
     """
     exit_code, scope = 0, trio.CancelScope()
 

@@ -1,35 +1,23 @@
-"""`mnc up`: run the connector with its own servers, and show events in a live view or as lines."""
+"""`mnc up`: runs the connector with an embedded MongoDB and NATS."""
 
-import io
 import os
 import random
 import secrets
-import shlex
 import signal
 import sys
-from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
-from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import click
-import structlog
 import trio
-from rich.console import Group, RenderableType
-from rich.live import Live
-from rich.rule import Rule
-from rich.text import Text
 from trio_util import move_on_when
 
-from mnc import __version__
-from mnc.cli.async_output import Output
-from mnc.cli.console import EscapingConsole, text_table
-from mnc.cli.event_format import OPERATION_STYLES, event_table, format_lag, plain_line
 from mnc.cli.output import print_line
 from mnc.cli.signals import shut_down_on_signals
+from mnc.cli.up_view import STREAM, addresses_of, show_events
 from mnc.config import CollectionSettings, Settings, load_settings
 from mnc.config.collection import check_unique
 from mnc.config.selection import check_collection
@@ -41,13 +29,10 @@ from mnc.errors import ConfigError, SinkError
 from mnc.nats.session import NatsSession
 from mnc.nats.tail import StreamFollower
 from mnc.service import RunningService, run_service
-from mnc.tail.follow import Notice, next_events
-from mnc.tail.parsing import ShownEvent
+from mnc.tail.follow import next_events
 from mnc.telemetry.logging import configure_logging
 
-_TITLE = f"mnc {__version__}: MongoDB -> JetStream"
 _DATABASE = "mnc"
-_STREAM = "cs"
 _PORTS = {"mongo": 27017, "nats": 4222, "http": 3000}
 
 _PASSED_ON = (
@@ -56,17 +41,10 @@ _PASSED_ON = (
     "HTTP_ADMIN_TOKEN",
     "HTTP_SHOW_DOCUMENTS",
 )
-"""Settings that a user may want to try. Others could be meant for other servers."""
+"""The settings taken from the environment. The others could be meant for the user's servers."""
 
 _CHECK_INTERVAL_S = 0.5
 _READY_INTERVAL_S = 0.1
-_REFRESH_INTERVAL_S = 0.1
-_RESTORE_S = 1.0
-
-_FEWEST_ROWS = 3
-
-_OTHER_LINES = 6
-"""The dashboard's lines other than events, addresses and commands."""
 
 
 def _port_option(server: str, whose: str, *, envvar: str | None = None) -> Callable[..., Any]:
@@ -85,7 +63,7 @@ def _collections(_: click.Context, __: click.Parameter, value: str) -> tuple[str
 
 
 @click.command()
-@click.option("--demo", is_flag=True, help="Change sample documents a few times a second.")
+@click.option("--demo", is_flag=True, help="Write sample changes a few times a second.")
 @click.option(
     "--collections",
     default=",".join(SAMPLES),
@@ -115,15 +93,15 @@ def up(
     nats_port: int | None,
     http_port: int | None,
 ) -> None:
-    """Run the connector with its own servers, and show the events.
+    """Run the connector with an embedded MongoDB and NATS, and show the events.
 
-    The command starts a mongod (a replica set with one member) and a nats-server (with JetStream),
-    which only accept connections from this machine. Changes of the watched collections in the
-    database `mnc` arrive in the stream `cs`. Ctrl-C stops everything; the next run continues with
-    the same data. Settings that a section may have count here, too, such as NATS_PAYLOAD.
+    Starts a mongod (a single-member replica set) and a nats-server with JetStream, both listening
+    on localhost only. Changes in the database `mnc` are published to the stream `cs`. Ctrl-C stops
+    everything, and the next run continues with the same data. Per-collection settings, such as
+    NATS_PAYLOAD, are read from the environment.
 
-    The programs of the servers come from PATH. Without them, MongoDB is installed at the first
-    start, and nats-server comes with the `embedded` extra.
+    mongod and nats-server are taken from PATH. If they aren't there, MongoDB is downloaded on the
+    first run, and nats-server comes from the `embedded` extra.
     """
     samples = [name for name in collections if name in SAMPLES] if demo else []
     if demo and not samples:
@@ -140,15 +118,18 @@ def up(
         resources.callback(mongod.stop)
         nats_server = start_nats_server(folder.nats_dir, port=_port("nats", nats_port))
         resources.callback(nats_server.stop)
-        shown = {"HTTP_SHOW_DOCUMENTS": "true", "HTTP_ADMIN_TOKEN": secrets.token_urlsafe(12)}
+        demo_settings = {
+            "HTTP_SHOW_DOCUMENTS": "true",
+            "HTTP_ADMIN_TOKEN": secrets.token_urlsafe(12),
+        }
         settings = load_settings(
-            (shown if demo else {})
+            (demo_settings if demo else {})
             | {name: os.environ[name] for name in _PASSED_ON if name in os.environ}
             | {
                 "MONGO_URI": mongod.database_uri(_DATABASE),
                 "MONGO_WATCH_COLLECTIONS": ",".join(f"{_DATABASE}.{name}" for name in collections),
                 "NATS_SERVER_URL": nats_server.url,
-                "NATS_STREAM_NAME": _STREAM,
+                "NATS_STREAM_NAME": STREAM,
                 "RAFT_CLUSTER_SIZE": "1",
                 "HTTP_HOST": "127.0.0.1",
                 "HTTP_PORT": str(_port("http", http_port)),
@@ -181,13 +162,14 @@ async def _up(
     settings: Settings, servers: Sequence[ServerProcess], data_dir: Path, samples: Sequence[str]
 ) -> None:
     """Run the connector, the view and the sample changes until a signal, and drain."""
-    is_own_token = not samples or "HTTP_ADMIN_TOKEN" in os.environ  # which needn't be shown
-    secret = None if is_own_token else settings.http_admin_token
+    # Only the token that --demo generates is shown, never one that the user has set.
+    is_generated = bool(samples) and "HTTP_ADMIN_TOKEN" not in os.environ
+    secret = settings.http_admin_token if is_generated else None
     token = secret.get_secret_value() if secret else ""
     shutdown = trio.Event()
     session = NatsSession(settings.nats_servers, name="mnc up")
-    filters = all_events(_STREAM)
-    follower = StreamFollower(session, stream=_STREAM, subject_filters=filters, start=None)
+    filters = all_events(STREAM)
+    follower = StreamFollower(session, stream=STREAM, subject_filters=filters, start=None)
 
     async def serve(task_status: trio.TaskStatus[RunningService]) -> None:
         await run_service(settings, shutdown=shutdown, task_status=task_status)
@@ -203,12 +185,14 @@ async def _up(
         running: RunningService = await nursery.start(serve)
         if samples:
             nursery.start_soon(_write_samples, running, settings, samples, shutdown)
-        read = partial(next_events, follower, settings.subjects_of(_STREAM).read)
-        await _show(read, addresses_of(settings, running.http_port, data_dir, token), shutdown)
+        read = partial(next_events, follower, settings.subjects_of(STREAM).read)
+        await show_events(
+            read, addresses_of(settings, running.http_port, data_dir, token), shutdown
+        )
 
 
 async def _watch_servers(servers: Sequence[ServerProcess]) -> None:
-    """Raise ServerFailedError when a server ends."""
+    """Raise ServerFailedError when a server exits."""
     while True:
         for server in servers:
             if not server.is_alive:
@@ -226,147 +210,3 @@ async def _write_samples(
             await trio.sleep(_READY_INTERVAL_S)
         rng = random.Random(872)  # noqa: S311 - with this seed, every operation soon occurs
         await write_demo(settings.mongo_uri.get_secret_value(), collections=samples, rng=rng)
-
-
-class Addresses(NamedTuple):
-    """The addresses of what one `mnc up` runs."""
-
-    by_name: Mapping[str, str]
-    commands: Sequence[str]
-    """Settings for all commands of mnc, and commands to explore the servers with."""
-
-
-def addresses_of(settings: Settings, http_port: int, data_dir: Path, token: str = "") -> Addresses:
-    """Return the addresses. With a `token`, that of the page signs people in."""
-    mongo_uri = settings.mongo_uri.get_secret_value()
-    nats_url = settings.nats_server_url.get_secret_value()
-    by_name = {
-        "MongoDB": mongo_uri,
-        "NATS": f"{nats_url}, stream {_STREAM}",
-        "HTTP": f"http://127.0.0.1:{http_port}/{token and f'#{token}'} in a browser",
-        "data": str(data_dir),
-    }
-    commands = (
-        f'export MONGO_URI="{mongo_uri}"',
-        f"export MONGO_WATCH_COLLECTIONS={shlex.quote(','.join(settings.mongo_watch_collections))}",
-        f"export NATS_SERVER_URL={nats_url} HTTP_PORT={http_port}",
-        "mnc tail --from start --json",
-        'mongosh "$MONGO_URI"',
-        f"nats --server {nats_url} stream view {_STREAM}",
-    )
-    return Addresses(by_name, commands)
-
-
-_Read = Callable[[Notice], Awaitable[Sequence[ShownEvent]]]
-"""See `mnc.tail.follow.next_events`."""
-
-
-async def _show(read: _Read, addresses: Addresses, shutdown: trio.Event) -> None:
-    """Show the events until cancelled. If that fails, the connector keeps running."""
-    output = Output(sys.stdout.fileno(), encoding=sys.stdout.encoding)
-    view = show_dashboard if sys.stdout.isatty() else show_lines
-    try:
-        await view(output, addresses, read)
-    except BrokenPipeError:
-        shutdown.set()  # the reader has seen enough, as in `mnc up --demo | head`
-    except Exception:  # noqa: BLE001 - a terminal's problem must not end the connector
-        structlog.get_logger().exception("view.failed")
-
-
-async def show_lines(output: Output, addresses: Addresses, read: _Read) -> None:
-    """Write addresses and commands, and then a line for each event. Notices go to the log."""
-
-    async def notice(sentence: str) -> None:
-        await trio.lowlevel.checkpoint()
-        structlog.get_logger().warning("view.waiting", reason=sentence)
-
-    lines = [
-        _TITLE,
-        *(f"{name:<9}{address}" for name, address in addresses.by_name.items()),
-        "try:",
-        *(f"  {command}" for command in addresses.commands),
-        "time, collection, operation, id and lag in ms of each event:",
-    ]
-    while True:
-        if lines:
-            await output.write("".join(f"{line}\n" for line in lines))
-        lines = [plain_line(event) for event in await read(notice)]
-        output.check_reader()
-
-
-async def show_dashboard(output: Output, addresses: Addresses, read: _Read) -> None:
-    """Show a dashboard, which remains on the terminal afterwards."""
-    buffer = io.StringIO()  # rich's output that hasn't been written to the terminal yet
-    counts, newest = Counter[str](), deque[ShownEvent](maxlen=200)  # more than a terminal shows
-    live = Live(
-        console=EscapingConsole(file=buffer, force_terminal=True),
-        auto_refresh=False,
-        redirect_stdout=False,
-        redirect_stderr=False,
-        vertical_overflow="crop",
-    )
-    next_refresh = trio.current_time()
-
-    async def flush() -> None:
-        text = buffer.getvalue()
-        buffer.seek(0)
-        buffer.truncate()
-        await output.write(text)
-
-    async def refresh(notice: str) -> None:
-        nonlocal next_refresh
-        height, today = live.console.height, datetime.now().astimezone()
-        view = dashboard(addresses, counts, newest, notice=notice, height=height, today=today)
-        live.update(view, refresh=True)
-        await flush()
-        next_refresh = trio.current_time() + _REFRESH_INTERVAL_S
-
-    try:
-        with live:
-            while True:
-                events = await read(refresh)
-                counts.update(event.operation for event in events)
-                newest.extend(events)
-                if not events or trio.current_time() >= next_refresh:
-                    await refresh("")
-    finally:
-        # The last output makes the cursor visible again.
-        with trio.move_on_after(_RESTORE_S, shield=True), suppress(OSError):
-            await flush()
-
-
-def dashboard(
-    addresses: Addresses,
-    counts: Counter[str],
-    newest: Iterable[ShownEvent],
-    *,
-    notice: str,
-    height: int,
-    today: datetime,
-) -> RenderableType:
-    """Return the view for a terminal with `height` lines.
-
-    `counts` has the number of events of each operation, and `newest` the last ones in the stream's
-    order. `notice` is a message about the view itself, or empty. Times are in the time zone of
-    `today`.
-    """
-    rows, commands = addresses
-    room = max(height - len(rows) - len(commands) - _OTHER_LINES, _FEWEST_ROWS)
-    shown = list(newest)[-room:]
-    waiting = notice or ("" if shown else "waiting for the first event")
-    parts = [
-        Text(f"{operation} {counts[operation]:,}", style)
-        for operation, style in OPERATION_STYLES.items()
-    ]
-    lag = Text(f"lag {format_lag(shown[-1].lag_s if shown else None)}")
-    total = Text(f"{counts.total():,} events", "bold")
-    return Group(
-        Rule(Text(_TITLE, "bold"), align="left"),
-        text_table(("", ""), [(Text(name, "dim"), it) for name, it in rows.items()]),
-        Text("try", "dim"),
-        *(Text(f"  {command}", "cyan", overflow="fold") for command in commands),
-        Rule(Text("   ").join([total, *parts, lag]), align="left"),
-        event_table(shown, today=today),
-        Text(waiting, "yellow"),
-        Text("Ctrl-C stops everything; the data stays", "dim"),
-    )

@@ -50,13 +50,13 @@ from mnc.verification.state import DEAD_LETTER, EXPIRED, Difference, Result, Ver
 from mnc.verification.verify import Verification
 
 _EXIT_CODES = {"different": 1, "unknown": 3, "equal": 0}
-"""By the result of a collection; the first one that occurs counts."""
+"""The exit code for each result, in order of precedence."""
 
 _ANSWER_S = 5.0
 
 _FIRST_REPORT_S = 1.0
 _LONGEST_SILENCE_S = 30.0
-"""How often to tell how far the command is: more rarely, the longer it takes."""
+"""The interval between progress messages doubles until it reaches this."""
 
 _SHOWN = 10
 """How many documents with the same result to print for a collection."""
@@ -69,8 +69,8 @@ _SHOWN = 10
     type=click.Path(path_type=Path, file_okay=False),
     default=Path("mnc-verify"),
     show_default=True,
-    help="The folder for a digest of each document, about 100 bytes. It is removed at the end. "
-    "After an interruption, the same command continues with it.",
+    help="A working folder, which needs about 100 bytes per document and is removed at the end. "
+    "After an interruption, the same command resumes from it.",
 )
 @timeout_option(
     "How long to wait for a server, or for a stream that doesn't advance.", default_s=60.0
@@ -79,19 +79,18 @@ _SHOWN = 10
 def verify(
     collections: tuple[str, ...], state_dir: Path, timeout_s: float, *, as_json: bool
 ) -> int:
-    """Compare the copy that consumers have of collections with the collections.
+    """Check that the stream matches the collections in MongoDB.
 
-    The copy is what results from applying the messages of the stream in their order. Writes may go
-    on meanwhile. Name a collection as in MONGO_WATCH_COLLECTIONS; without a name, all that are
-    watched are compared.
+    Replays the stream as a consumer would, and compares the result with each collection. Writes can
+    continue meanwhile. Name collections as in MONGO_WATCH_COLLECTIONS; the default is all of them.
 
-    A document whose events may have expired can't be compared, and is only counted. If the
-    collection has a key-value bucket, the command compares that instead.
+    Documents whose events may have expired can't be compared, and are only counted. If events have
+    expired and the collection has a key-value bucket, the bucket is compared instead.
 
-    The command prints a line for each document that is missing in the copy, extra or changed, and
-    one for each collection, separated by tabs: the collection, the result, the document's id or the
-    number of documents, and an explanation. Lines with the word hint name possible causes, and a
-    repair. Of many documents only the first are printed, unless you ask for JSON.
+    Prints a line for each document that is missing, extra or changed in the stream, and a summary
+    for each collection. The tab-separated fields are the collection, the result, the document's id
+    or the number of documents, and an explanation. Lines marked "hint" suggest causes and fixes.
+    Only the first ten documents of each result are printed, except with --json.
 
     The exit code is 0 if all are equal, 1 if one differs or the command failed, 2 if a setting or
     an argument is wrong, and 3 if nothing differs, but something can't be compared.
@@ -119,7 +118,7 @@ def verify(
 
 @dataclass(frozen=True, kw_only=True)
 class Outcome:
-    """What was found out about a collection. Its fields are those of the line of JSON."""
+    """The result for a collection. These fields are printed by --json, so they must not change."""
 
     documents: int = 0
     differences: int = 0
@@ -138,7 +137,7 @@ class Outcome:
         return "unknown" if self.unknown or self.reason else "equal"
 
     def print(self, collection: str, *, as_json: bool) -> None:
-        """Print the last lines about a collection; as JSON, it is a single one."""
+        """Print the collection's summary and hints; as JSON, in a single line."""
         if as_json:
             print_json(to_json({"collection": collection, "result": self.result, **vars(self)}))
             return
@@ -286,8 +285,10 @@ class _Comparison:
             if difference.result == "unknown":
                 unknown[difference.explanation] += 1
         if not self._as_json:
-            for result, count in (counts - Counter(dict.fromkeys(counts, _SHOWN))).items():
-                print_row((collection, result, f"and {count:,} more", "--json lists them all"))
+            for result, count in counts.items():
+                if count > _SHOWN:
+                    more = f"and {count - _SHOWN:,} more"
+                    print_row((collection, result, more, "--json lists them all"))
         del counts["unknown"]
         hints = list(_hints(collection, counts, dead_letters, own))
         if unknown[EXPIRED]:
@@ -300,7 +301,7 @@ class _Comparison:
         )
 
     def _report(self, collection: str, text: str) -> None:
-        """Tell from time to time how far a comparison is."""
+        """Print the progress, unless it was printed recently."""
         if time.monotonic() >= self._report_at_s:
             tell(f"{collection}: {text}")
             self._silence_s = min(2 * self._silence_s, _LONGEST_SILENCE_S)
@@ -312,7 +313,7 @@ async def _nothing_expires() -> float:
 
 
 def _why_incomparable(own: CollectionSettings, config: Mapping[str, Any]) -> str:
-    """Return why nobody can have a copy of a collection, or an empty string."""
+    """Return why a collection can't be rebuilt from its messages, or an empty string."""
     if config["retention"] != "limits":
         return f"stream {own.nats_stream_name} removes messages that were consumed"
     if left_out := [name for name in WRITES if name not in own.operations]:
@@ -333,15 +334,15 @@ def _hints(
     """Yield what may have caused the differences, and what repairs them."""
     if dead_letters:
         yield (
-            f"when you have removed the cause, "
+            f"after fixing the cause, "
             f"`mnc dead-letters retry --all --collection {shell_word(collection)}` "
             "publishes the documents of dead letters, or says what to do"
         )
     counts = counts - dead_letters
     if counts["missing"]:
-        yield "documents from before the first start only come with a snapshot"
+        yield "documents that predate the first start are only published by a snapshot"
     if counts["extra"] and "drop" not in own.operations:
-        yield "consumers don't hear of a dropped collection: MONGO_WATCH_OPERATIONS has no drop"
+        yield "a drop of the collection is not published, because MONGO_WATCH_OPERATIONS omits drop"
     if counts and own.mongo_pipeline != NO_PIPELINE:
         yield "MONGO_PIPELINE may have left out changes"
     if counts["missing"] or counts["changed"]:

@@ -10,20 +10,21 @@ import trio
 from mnc.errors import MncError
 
 _MAX_BATCH = 500
-"""The most calls in a command. Thousands of writes would always miss its deadline."""
+"""The maximum number of calls per command. A command with thousands of writes would time out."""
 _Argument = TypeVar("_Argument")
 _Result = TypeVar("_Result")
 
 
 class BatchedCalls(Generic[_Argument, _Result]):
-    """Send the arguments of several callers in one command.
+    """Coalesces the calls of concurrent tasks into one command to a server.
 
-    A command costs both sides about a third of a millisecond, however little it asks for, and
-    thousands of collections that start together need the same few commands. So one command is sent
-    at a time, and the calls that come meanwhile share the next one.
+    A command costs the client and the server about a third of a millisecond, however little it asks
+    for, and thousands of collections that start together need the same few commands. So only one
+    command is in flight at a time, and the calls that arrive meanwhile share the next command.
 
-    Invariants: one command is in progress at a time, and it began after each of its calls. While
-    calls wait, one of them is the sender.
+    There is no background task: one of the waiting callers, the *sender*, sends commands until its
+    own call has a result, and then hands that role to the oldest waiting call. A command always
+    starts after each of its calls was made, so no caller gets a result that predates its call.
     """
 
     def __init__(self, send: Callable[[Sequence[_Argument]], Awaitable[Sequence[_Result]]]) -> None:
@@ -34,11 +35,13 @@ class BatchedCalls(Generic[_Argument, _Result]):
         """All calls without a result, the oldest first."""
 
     async def __call__(self, argument: _Argument) -> _Result:
-        """Return the result for `argument`. Raises the error of its command.
+        """Return the result for `argument`. Raises the MncError of the command that it was part of.
 
-        After an unexpected error, each call gets a command of its own.
+        If a shared command fails with an unexpected error, each of its calls is retried alone, so
+        that only the call with the bad argument fails.
 
-        Cancellation: the command may still take effect, and the other calls repeat it.
+        Cancellation: the command may still take effect. If the sender is cancelled, the next sender
+        repeats the command for the other calls.
         """
         call = _Call[_Argument, _Result](argument)
         self._waiting[call] = None
@@ -48,7 +51,7 @@ class BatchedCalls(Generic[_Argument, _Result]):
             if self._sender is not call:
                 await call.woken.wait()
             if self._sender is call:
-                await trio.lowlevel.checkpoint()  # for those that come at the same time
+                await trio.lowlevel.checkpoint()  # let concurrent callers join the command
                 while call in self._waiting:
                     await self._send_oldest()
         finally:
@@ -71,7 +74,7 @@ class BatchedCalls(Generic[_Argument, _Result]):
         except MncError as error:
             for call in calls:
                 call.error = error
-        except Exception:  # unforeseen, so perhaps one argument has caused it
+        except Exception:  # unexpected, so a single argument may be the cause
             if len(calls) == 1:
                 raise
             for call in calls:
@@ -92,6 +95,6 @@ class _Call(Generic[_Argument, _Result]):
     """The result, once there is one."""
     error: MncError | None = None
     is_alone: bool = False
-    """Whether it gets a command of its own, because an argument has made a common one fail."""
+    """Whether the call is retried alone, because a shared command failed unexpectedly."""
     woken: trio.Event = field(default_factory=trio.Event)
     """Set when there is a result, or when the call has to send the next command."""

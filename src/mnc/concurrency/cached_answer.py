@@ -10,21 +10,24 @@ _Result = TypeVar("_Result")
 
 
 class CachedAnswer(Generic[_Result]):
-    """An answer for all who ask while it is found out, in case many people or probes do."""
+    """Runs one query at a time, and gives its result to every caller that was waiting.
+
+    This keeps many browsers or probes from multiplying the load on the servers.
+    """
 
     def __init__(self, ask: Callable[[], Awaitable[_Result]], *, reuse_s: float = 1.0) -> None:
-        """Use an answer again for `reuse_s`; with 0, only for those who wait for it."""
+        """Cache a result for `reuse_s`. With 0, only callers that were already waiting share it."""
         self._ask = ask
         self._reuse_s = reuse_s
         self._lock = trio.Lock()
         self._answers: list[_Result] = []
-        """The last one."""
+        """The cached result, if any. A list, because None can be a result."""
         self._answered_at = -math.inf
 
     async def get(self) -> _Result:
-        """Return the answer.
+        """Return the cached result, or run the query.
 
-        Cancellation: the next waiting caller asks again.
+        Cancellation: the next waiting caller runs the query again.
         """
         asked_at = trio.current_time()
         async with self._lock:
@@ -33,5 +36,5 @@ class CachedAnswer(Generic[_Result]):
                 self._answered_at = trio.current_time()
             (answer,) = self._answers
             if not (self._reuse_s or self._lock.statistics().tasks_waiting):
-                self._answers.clear()  # it may have megabytes
+                self._answers.clear()  # it may be megabytes large
             return answer

@@ -8,11 +8,11 @@ import trio
 from mnc.errors import MncError
 
 _ITEMS_PER_TURN = 20
-"""Starting a collection takes a tenth of a millisecond, and there may be thousands."""
+"""Keeps a turn near 2 ms: starting a collection takes 0.1 ms, and there may be thousands."""
 
 _AT_ONCE: Final = 64
-"""Enough to share commands (`BatchedCalls`), and few enough for large answers. Many more would time
-out on a busy machine."""
+"""The default concurrency: enough for `BatchedCalls` to coalesce requests, but low enough that
+large replies fit in memory and requests don't time out on a busy machine."""
 
 _Item = TypeVar("_Item")
 
@@ -28,10 +28,10 @@ async def in_turns(items: Iterable[_Item]) -> AsyncIterator[_Item]:
 async def for_each(
     items: Collection[_Item], do: Callable[[_Item], Awaitable[object]], *, at_once: int = _AT_ONCE
 ) -> None:
-    """Call `do` with each item, `at_once` at the same time.
+    """Call `do` for each item, with at most `at_once` calls running concurrently.
 
-    After an MncError it begins with no other item, and raises the first error when the calls in
-    progress have ended.
+    After an MncError, no further calls start. The first error is raised once the running calls have
+    finished.
     """
     remaining = iter(items)
     errors: list[MncError] = []

@@ -11,13 +11,13 @@ _Result = TypeVar("_Result")
 _INLINE_BYTES = 32 * 1024
 """Up to this size, events are encoded on the event loop, which takes about a millisecond.
 
-A thread would add a third of a millisecond, which is much for a single event.
+A thread would add a third of a millisecond, a noticeable latency for a single event.
 """
 
 
 async def run_encoding(encode: Callable[[], _Result], *, size_bytes: int) -> _Result:
-    """Call `encode`, which encodes `size_bytes`, where that delays others least."""
+    """Call `encode`: inline if its input of `size_bytes` is small, and otherwise in a thread."""
     if size_bytes <= _INLINE_BYTES:
         return encode()
-    # With a limiter of its own, it never waits for other threads.
+    # A separate limiter, so that encoding never queues behind other threads' work.
     return await trio.to_thread.run_sync(encode, limiter=trio.CapacityLimiter(1))

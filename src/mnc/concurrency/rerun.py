@@ -11,7 +11,7 @@ _Result = TypeVar("_Result")
 async def run_with_each(
     value: AsyncValue[_Result], run: Callable[[_Result], Awaitable[None]]
 ) -> None:
-    """Run `run` with the value. Cancel it when the value changes, and run it with the new one."""
+    """Run `run` with the current value, and cancel and restart it whenever the value changes."""
     while True:
         current = value.value
         async with run_and_cancelling(run, current):

@@ -17,18 +17,18 @@ from mnc.tail.parsing import id_in_payload, parsed
 
 
 class DocumentMessages:
-    """The messages about documents with certain ids.
+    """Selects the messages about documents with given ids.
 
-    nats-server selects them by `filters`, and this selects among the few others that it sends: dead
-    letters, and events whose subject has no id.
+    nats-server does most of the work with the subject `filters`. Those also match dead letters and
+    events whose subject has no id, so `has` checks each message that arrives.
     """
 
     def __init__(
         self, ids: Mapping[str, object], subjects: StreamSubjects, mixed: Sequence[History] = ()
     ) -> None:
-        """`ids` are given by their tokens in subjects.
+        """`ids` maps each id's subject token to the id.
 
-        `mixed` are the histories in which the current subjects don't find all events.
+        `mixed` are the histories that include events under an earlier NATS_SUBJECT.
         """
         self._ids = ids
         self._subjects = subjects

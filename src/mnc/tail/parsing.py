@@ -22,15 +22,15 @@ from mnc.nats.stream_api import StreamMessage
 from mnc.quoting import printable
 
 UNKNOWN = "-"
-"""What is shown if nothing is known."""
+"""The placeholder for an unknown value."""
 
 ReadSubject = Callable[[str], SubjectParts | None]
-"""Returns what the subject of an event says; see `StreamSubjects.read`."""
+"""Parses the subject of an event; see `StreamSubjects.read`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShownEvent:
-    """A change event as it is shown.
+    """An event from the stream, prepared for display.
 
     `collection`, `operation` and `document_id` are safe to print: they contain no line breaks or
     control characters, whoever published the message.
@@ -43,17 +43,17 @@ class ShownEvent:
     collection: str
     operation: str
     document_id: str | None
-    """The `_id` as in the subject, without its escapes; None if the message doesn't say it."""
+    """The `_id` as in the subject, without its escapes; None if the message doesn't contain it."""
     dead_letter: str | None
-    """Why it is a dead letter, in a word; None if it isn't one."""
+    """The cause of a dead letter, such as `payload_too_large`; None for other events."""
     lag_s: float | None
-    """The time from the write in MongoDB to the stream, on their own clocks; None if unknown."""
+    """The time from the write (MongoDB's clock) to storage (NATS' clock); None if unknown."""
     change: object
     """The parsed payload, or its text if it isn't JSON."""
 
 
 def read_event(message: StreamMessage, read_subject: ReadSubject) -> ShownEvent:
-    """Read a message of any publisher. A dead letter is shown as the event that it replaces."""
+    """Parse a message from any publisher. A dead letter is shown as the event it replaces."""
     cause = message.headers.get(CAUSE_HEADER)
     change = parsed(message.payload)
     fields = as_mapping(change)
@@ -98,10 +98,11 @@ def as_mapping(value: object) -> Mapping[str, object]:
 def parts_of(
     message: StreamMessage, read_subject: ReadSubject, namespace: Mapping[str, object]
 ) -> tuple[str | None, SubjectParts | None]:
-    """Return the collection's name that a message has beside its subject, and the subject's parts.
+    """Return the collection that a message's headers or payload name, and its subject's parts.
 
-    If they differ, NATS_SUBJECT has changed since, and there are no parts. `namespace` is that in
-    the payload.
+    If the subject names another collection, the message was published under an earlier
+    NATS_SUBJECT. The subject then can't be interpreted, and the parts are None. `namespace` is the
+    payload's field `ns`.
     """
     parts = read_subject(message.headers.get(SUBJECT_HEADER, message.subject))
     name = names_of(message.headers)[1] or namespace.get("coll")
@@ -118,19 +119,20 @@ def parts_of(
 def _parts(
     message: StreamMessage, read_subject: ReadSubject, namespace: Mapping[str, object]
 ) -> tuple[str, str | None, str | None]:
-    """Return the collection, operation and id of an event; they may be another publisher's."""
+    """Return the collection, operation and id of a message, which may be from another publisher."""
     name, parts = parts_of(message, read_subject, namespace)
     if parts is not None:
         return str(parts.collection), parts.operation, parts.document_id
     if name is not None:
         return name, None, None
     subject = message.headers.get(SUBJECT_HEADER, message.subject)
-    _, collection, operation, document_id = [*subject.split(".", 3), None, None, None][:4]
-    return collection or UNKNOWN, operation, document_id
+    # Assume the default layout, <stream>.<collection>.<operation>.<id>.
+    tokens = dict(enumerate(subject.split(".", 3)))
+    return tokens.get(1) or UNKNOWN, tokens.get(2), tokens.get(3)
 
 
 def document_id_in(change: object) -> object:
-    """Return the document's `_id`. Raises ValueError if this is no change event with one."""
+    """Return the document's `_id`. Raises ValueError unless this is a change event with an id."""
     match change:
         # A document could have a field `documentKey`, too.
         case {"operationType": _, "documentKey": {"_id": document_id}}:
@@ -140,7 +142,7 @@ def document_id_in(change: object) -> object:
 
 
 def id_in_payload(change: object) -> str | None:
-    """Return the document's id as in subjects, or None if this is no change event with one."""
+    """Return the document's id as in subjects, or None unless this is a change event with an id."""
     try:
         return encode_document_id(document_id_in(change))
     except (TypeError, ValueError):

@@ -1,0 +1,42 @@
+"""`mnc pause` and `mnc resume`."""
+
+import click
+
+from mnc.cli.command_settings import SETTINGS_HELP
+from mnc.cli.requests import Request, collections_argument, json_option, no_wait_option, submit
+from mnc.errors import CheckpointRefusedError
+from mnc.mongo.requests import MongoRequests, RequestState
+
+
+@click.command(epilog=SETTINGS_HELP)
+@collections_argument
+@no_wait_option
+@json_option
+def pause(collections: tuple[str, ...], *, no_wait: bool, as_json: bool) -> None:
+    """Pause publishing for collections until `mnc resume`, even across restarts.
+
+    Their changes wait in MongoDB's oplog, so resume them within the oplog window. The connector
+    logs a warning before the window runs out.
+    """
+    request = Request(store=MongoRequests.pause, is_done=_is_paused, done="paused")
+    submit(collections, request, no_wait=no_wait, as_json=as_json)
+
+
+def _is_paused(state: RequestState) -> bool:
+    """Return whether a collection has stopped. Raises CheckpointRefusedError if it won't."""
+    if state.is_running:
+        raise CheckpointRefusedError(
+            "the collection isn't paused: it was resumed, or its database was dropped, in the "
+            "meantime"
+        )
+    return state.is_paused
+
+
+@click.command(epilog=SETTINGS_HELP)
+@collections_argument
+@no_wait_option
+@json_option
+def resume(collections: tuple[str, ...], *, no_wait: bool, as_json: bool) -> None:
+    """Resume paused collections from where they stopped."""
+    request = Request(store=MongoRequests.resume, is_done=lambda it: it.is_running, done="resumed")
+    submit(collections, request, no_wait=no_wait, as_json=as_json)
