@@ -103,5 +103,5 @@ def test_an_event_of_a_collection_has_no_document(operation):
     """It isn't taken for one of the document whose `_id` is null."""
     change = _change(operation, document_id=None)
     event = Encoder(stream="cs").encode(change, "users")
-    with pytest.raises(ValueError, match=f"{operation} is no event of a document"):
+    with pytest.raises(ValueError, match=f"{operation} is not an event of a document"):
         document_of(_refused(event), _READ)

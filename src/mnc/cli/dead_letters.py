@@ -1,4 +1,4 @@
-"""`mnc dead-letters`: list, remove and publish again the events that could not be published."""
+"""`mnc dead-letters`: lists, discards and retries the events that could not be published."""
 
 import sys
 from collections import Counter, defaultdict
@@ -50,33 +50,32 @@ _AT_ONCE: Final = 20_000
 """How many dead letters to retry together. Each request waits for the owner for up to 3 seconds."""
 
 _IDS_BYTES: Final = 1024 * 1024
-"""How long their ids may be in JSON. The collection's checkpoint contains them for a while."""
+"""The maximum JSON size of the ids in one retry. They are stored in the checkpoint meanwhile."""
 
 _QUERY_CHARS: Final = 8 * _IDS_BYTES
-"""More than the query for these ids can have, even if each character has to be escaped."""
+"""An upper bound for the query with these ids, even if each character has to be escaped."""
 
 _PURGED_FROM: Final = 100
-"""From how many dead letters on a purge is worth its cost, which grows with the stream."""
+"""Purge instead of deleting one by one from this many dead letters. A purge scans the stream."""
 
 _COLUMNS = ("seq", "time", "collection", "id", "cause", "explanation")
-_collection_option = collection_option("Only those of this collection.")
-_answer_option = timeout_option("How long NATS may take to answer.")
+_collection_option = collection_option("Only the dead letters of this collection.")
+_timeout_option = timeout_option("How long to wait for NATS.")
 _json_option = click.option("--json", "as_json", is_flag=True, help="Print lines of JSON.")
 
 
 @click.group("dead-letters", invoke_without_command=True)
 @_collection_option
-@_answer_option
-@click.option("--json", "as_json", is_flag=True, help="Print each one as a line of JSON.")
+@_timeout_option
+@click.option("--json", "as_json", is_flag=True, help="Print each dead letter as a line of JSON.")
 @click.pass_context
 def dead_letters(
     context: click.Context, collection: str | None, timeout_s: float, *, as_json: bool
 ) -> None:
     """List the events that could not be published, in the stream NATS_STREAM_NAME.
 
-    For each dead letter the command prints its sequence number, when it was stored, the collection,
-    the document's id, the cause, and an explanation. On a terminal these are columns; elsewhere
-    they are separated by tabs.
+    Prints each dead letter's sequence number, time, collection, document id, cause and explanation.
+    Piped, the fields are separated by tabs.
     """
     if context.invoked_subcommand is None:
         settings = command_settings(nats_settings)
@@ -85,21 +84,21 @@ def dead_letters(
 
 @dead_letters.command()
 @click.argument("sequences", nargs=-1, type=click.IntRange(min=1), metavar="[SEQUENCE]...")
-@click.option("--all", "is_all", is_flag=True, help="Remove all that the stream has now.")
+@click.option("--all", "is_all", is_flag=True, help="Remove all dead letters.")
 @_collection_option
-@_answer_option
+@_timeout_option
 @_json_option
 def discard(
     sequences: Sequence[int], is_all: bool, collection: str | None, timeout_s: float, as_json: bool
 ) -> None:
     """Remove dead letters by their sequence numbers, or all of them.
 
-    If a number belongs to another message, nothing is removed.
+    If any of the sequence numbers is not a dead letter, nothing is removed.
     """
     if bool(sequences) == is_all:
-        raise click.UsageError("name sequence numbers, or --all")
+        raise click.UsageError("specify either sequence numbers or --all")
     if collection is not None and not is_all:
-        raise click.UsageError("--collection goes with --all")
+        raise click.UsageError("--collection requires --all")
     settings = command_settings(nats_settings)
     removed = trio.run(_discard, settings, sequences, collection, timeout_s)
     text = f"removed {removed} dead letter{'s' * (removed != 1)}"
@@ -111,26 +110,26 @@ def discard(
 
 @dead_letters.command()
 @click.argument("sequences", nargs=-1, type=click.IntRange(min=1), metavar="[SEQUENCE]...")
-@click.option("--all", "is_all", is_flag=True, help="Retry all that the stream has now.")
+@click.option("--all", "is_all", is_flag=True, help="Retry all dead letters.")
 @_collection_option
-@_answer_option
+@_timeout_option
 @_json_option
 def retry(
     sequences: Sequence[int], is_all: bool, collection: str | None, timeout_s: float, as_json: bool
 ) -> int:
-    """Publish the documents of dead letters as they are now, and remove the dead letters.
+    """Republish the current version of dead-lettered documents, and remove the dead letters.
 
-    Do this after you have removed the cause. The documents come as events with the operation
-    `read`, in order with their changes.
+    Fix the cause first. The documents are published as events with the operation `read`, in order
+    with their other changes.
 
-    If a document no longer exists, there is nothing to publish. Its dead letter stays unless the
-    stream has a later event about the document, because consumers may still have it. The command
-    then says what to do.
+    If a document no longer exists, there is nothing to publish. Consumers may still have it, so its
+    dead letter is kept, unless the stream has a later event for the document. The command then
+    explains what to do.
 
-    The exit code is 1 if dead letters stay, or if there are new ones afterwards.
+    The exit code is 1 if any dead letter is kept, or if the retry creates new ones.
     """
     if bool(sequences) == is_all:
-        raise click.UsageError("name sequence numbers, or --all")
+        raise click.UsageError("specify either sequence numbers or --all")
     settings = command_settings()
     found, last = trio.run(_find, settings, collection, timeout_s)
     named = set(sequences)
@@ -147,7 +146,7 @@ def retry(
     for name in sorted(retried):
         retried[name].report(name, failed[name], as_json=as_json)
     if failed:
-        tell(f"{failed.total()} became dead letters again; `mnc dead-letters` says why")
+        tell(f"{failed.total()} became dead letters again; run `mnc dead-letters` to see why")
     return 1 if failed or any(it.kept for it in retried.values()) else 0
 
 
@@ -223,13 +222,13 @@ async def _discard(
 
 @dataclass(slots=True)
 class _Retried:
-    """What has become of the dead letters of a collection."""
+    """The outcome of retrying a collection's dead letters."""
 
     is_published: bool = False
     removed: int = 0
-    """Their documents were published again, or the stream has later events about them."""
+    """Dead letters removed because the document was republished, or has a later event."""
     kept: dict[str, list[StreamSeq]] = field(default_factory=lambda: defaultdict(list))
-    """The others, by the reason, which says what to do."""
+    """The sequences of the dead letters that were kept, by the reason and its remedy."""
 
     def report(self, name: str, failed: int, *, as_json: bool) -> None:
         state = "published again" if self.is_published else "removed" if self.removed else "kept"
@@ -247,7 +246,7 @@ class _Retried:
 
 
 class _Letter(NamedTuple):
-    """What is needed of a dead letter to retry it. Its payload may be large."""
+    """What a retry needs to know about a dead letter. It omits the payload, which may be large."""
 
     stream_seq: StreamSeq
     subject: str
@@ -272,7 +271,7 @@ class _Letter(NamedTuple):
 def _retry_all(
     settings: Settings, wanted: Sequence[_Letter], found: Sequence[_Letter], timeout_s: float
 ) -> Mapping[str, _Retried]:
-    """Retry the `wanted` ones of all dead letters; return the outcome for each collection."""
+    """Retry the `wanted` subset of `found`; return the outcome for each collection."""
     retried = defaultdict[str, _Retried](_Retried)
     for letter in wanted:
         if letter.problem:
@@ -281,7 +280,7 @@ def _retry_all(
     watched(settings, sorted({letter.collection for letter in letters}))
     present = {letter.stream_seq: letter.subject for letter in found}
     done = 0
-    while part := _first_of(letters[done : done + _AT_ONCE]):
+    while part := _first_batch(letters[done : done + _AT_ONCE]):
         if done:
             tell(f"retried {done:,} of {len(wanted):,} dead letters so far")
         try:
@@ -293,8 +292,8 @@ def _retry_all(
     return retried
 
 
-def _first_of(letters: Sequence[_Letter]) -> Sequence[_Letter]:
-    """Return those whose ids fit into one query, at least one."""
+def _first_batch(letters: Sequence[_Letter]) -> Sequence[_Letter]:
+    """Return the first dead letters whose ids fit into one query; at least one if there are any."""
     sizes = accumulate(len(to_extended_json({"": it.document_id})) for it in letters)
     return letters[: max(sum(size <= _IDS_BYTES for size in sizes), 1)]
 
@@ -306,7 +305,7 @@ async def _retry(
     present: dict[StreamSeq, str],
     timeout_s: float,
 ) -> None:
-    """Retry dead letters together, and add to `retried` what has become of them.
+    """Retry dead letters together, and add the outcomes to `retried`.
 
     `present` is as in `_remove`.
     """
@@ -351,7 +350,7 @@ async def _publish(settings: Settings, letters: Sequence[_Letter]) -> set[Stream
 async def _outdated(
     settings: Settings, api: StreamApi, letters: Sequence[_Letter]
 ) -> set[StreamSeq]:
-    """Return the numbers of the dead letters about whose documents the stream has later events."""
+    """Return the sequences of dead letters that a later event of their document supersedes."""
     subjects, outdated = settings.subjects_of(api.stream), set[StreamSeq]()
     for collection in {it.collection for it in letters}:
         own = [it for it in letters if it.collection == collection]
@@ -370,8 +369,9 @@ async def _remove(
 ) -> None:
     """Remove dead letters from the stream and from `present`.
 
-    `present` has the subjects of all dead letters, in order. The oldest ones of a subject take a
-    single purge, and only those after a dead letter that stays are deleted one by one.
+    `present` has the subjects of all dead letters, in order. A purge removes a subject's
+    messages up to a sequence, so it only works up to the first dead letter that stays. Later ones
+    are deleted one by one.
     """
     oldest, has_kept = defaultdict[str, list[StreamSeq]](list), set[str]()
     for stream_seq, subject in present.items():
@@ -392,9 +392,13 @@ async def _remove(
 
 def _why_kept(collection: str, settings: Settings) -> str:
     """Return why the dead letter of a document that is gone stays, and what to do."""
-    tells = settings.for_collection(collection).operations >= BRACKETS
+    has_brackets = settings.for_collection(collection).operations >= BRACKETS
     snapshot = f"`mnc snapshot {collection_argument(collection)}`"
-    remedy = f"run {snapshot}, and they remove it" if tells else "remove it there"
+    remedy = (
+        f"run {snapshot}, which makes them remove it"
+        if has_brackets
+        else "remove it from their data"
+    )
     return f"the document no longer exists, but consumers may still have it; {remedy}"
 
 
@@ -413,7 +417,9 @@ def document_of(message: StreamMessage, read_subject: ReadSubject) -> tuple[str,
     """
     operation = read_event(message, read_subject).operation
     if operation not in DOCUMENT_OPERATIONS:
-        raise ValueError(f"{operation} is no event of a document; tell the consumers about it")
+        raise ValueError(
+            f"{operation} is not an event of a document; notify the consumers yourself"
+        )
     collection, parts = parts_of(message, read_subject, {})
     if collection is not None:
         with suppress(ValueError):

@@ -38,26 +38,26 @@ _BEFORE_ALL: Final = ResumeToken.before(0)
     "--ago",
     metavar="DURATION",
     callback=as_duration,
-    help="Show the changes since then, such as 20m or 2h, in place of existing documents.",
+    help="Show the changes of this period, such as 20m or 2h, instead of existing documents.",
 )
 @click.option(
     "--count",
     type=click.IntRange(min=1),
     default=3,
     show_default=True,
-    help="The most messages to show of each collection.",
+    help="The maximum number of messages per collection.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print each message as a line of JSON.")
 def preview(
     collections: tuple[str, ...], ago: timedelta | None, count: int, *, as_json: bool
 ) -> None:
-    """Print the messages that the settings would publish, and publish nothing.
+    """Print the messages that the settings would produce, without publishing them.
 
-    They are made from the first documents of each collection, or from its changes. Name collections
-    as in MONGO_WATCH_COLLECTIONS; without a name, all that are watched are shown.
+    The messages are built from the first documents of each collection or, with --ago, from its
+    recent changes. Name collections as in MONGO_WATCH_COLLECTIONS; the default is all of them.
 
-    The command only asks MongoDB. It also names the hidden fields that no document has, because a
-    misspelt one hides nothing.
+    Only connects to MongoDB. Also warns about excluded or masked fields that no sampled document
+    has, because a misspelt field hides nothing.
     """
     settings = command_settings()
     keys = list(named_collections(settings, collections))
@@ -131,7 +131,7 @@ class _Preview:
             except PositionLostError as error:
                 raise PositionLostError(
                     "MongoDB no longer has the changes since then",
-                    remedy="begin later, or leave --ago out",
+                    remedy="use a shorter --ago, or omit it",
                 ) from error
             finally:
                 await stream.aclose()

@@ -45,7 +45,7 @@ def _start(_: click.Context, __: click.Parameter, value: str) -> StreamSeq | Non
         return StreamSeq(1)
     if value.isdecimal() and int(value) >= 1:
         return StreamSeq(int(value))
-    raise click.BadParameter("allowed are start, now, or a stream sequence of at least 1")
+    raise click.BadParameter("expected start, now, or a stream sequence of at least 1")
 
 
 @click.command()
@@ -56,7 +56,7 @@ def _start(_: click.Context, __: click.Parameter, value: str) -> StreamSeq | Non
     default="now",
     show_default=True,
     callback=_start,
-    help="Where to begin in the stream.",
+    help="Where to start in the stream.",
 )
 @collection_option("Only show this collection.")
 @click.option(
@@ -64,10 +64,10 @@ def _start(_: click.Context, __: click.Parameter, value: str) -> StreamSeq | Non
     "document_id",
     metavar="ID",
     help="Only show the document with this _id, such as 42, ann or 65f0c0ffee65f0c0ffee65f0. "
-    """ObjectId("...") and {"$oid": "..."} work, too. If it may have several types, all count.""",
+    """ObjectId("...") and {"$oid": "..."} work, too. 42 matches both the number and the string.""",
 )
-@click.option("--until-now", is_flag=True, help="End at what the stream has now.")
-@click.option("--count", type=click.IntRange(min=1), help="End after this many events.")
+@click.option("--until-now", is_flag=True, help="Exit at the current end of the stream.")
+@click.option("--count", type=click.IntRange(min=1), help="Exit after this many events.")
 @click.option("--json", "as_json", is_flag=True, help="Print each event as a line of JSON.")
 def tail(
     start: StreamSeq | None,
@@ -80,10 +80,9 @@ def tail(
 ) -> int:
     """Follow the events in the stream NATS_STREAM_NAME on NATS_SERVER_URL.
 
-    For each event the command prints when it was stored, its collection, operation and document id,
-    and its lag behind the write in MongoDB. On a terminal these are columns; elsewhere they are
-    separated by tabs, with the lag in milliseconds. If the server is down or the stream doesn't
-    exist yet, the command waits.
+    Prints the time at which each event was stored, its collection, operation and document id, and
+    its lag behind the write in MongoDB. Piped, the fields are separated by tabs, and the lag is in
+    milliseconds. If NATS is down or the stream doesn't exist yet, the command waits.
 
     For the history of a document, use --from start --until-now --id ID.
     """
@@ -93,7 +92,7 @@ def tail(
     stream = settings.nats_stream_name
     subjects = settings.subjects_of(stream)
     filters: Sequence[str] = all_events(stream) if collection is None else subjects.of(collection)
-    # New events have the current subjects.
+    # Only old events can have the subjects of an earlier NATS_SUBJECT.
     mixed = () if start is None else trio.run(_mixed, settings, subjects, collection, document_id)
     conditions = list[Callable[[StreamMessage], bool]]()
     if mixed and collection is not None:
@@ -111,7 +110,7 @@ def tail(
     source: MessageSource = follower
     for wants in conditions:
         source = SelectedMessages(source, wants)
-    if as_json:  # no other form shows the payload
+    if as_json:  # no other format shows the payload
         source = CompleteMessages(source, session)
     show = partial(_show, session, source, subjects, collection, count or sys.maxsize)
     return trio.run(run_until_signal, partial(show, until_now=until_now, as_json=as_json))
@@ -130,7 +129,7 @@ async def _show(
     """Print at most `count` events."""
     output = Output(sys.stdout.fileno(), encoding=sys.stdout.encoding)
     read = partial(next_events, source, subjects.read, _notice, lambda: session.last_error)
-    form, shown = _form(as_json=as_json), 0
+    format_events, shown = _formatter(as_json=as_json), 0
     async with trio.open_nursery() as nursery:
         await nursery.start(session.run)
         events = await read()
@@ -140,7 +139,7 @@ async def _show(
             output.check_reader()
             if events := events[: count - shown]:
                 shown += len(events)
-                await output.write(form(events))
+                await output.write(format_events(events))
             if shown == count or (until_now and source.is_at_end):
                 break
             events = await read()
@@ -156,7 +155,10 @@ async def _notice(sentence: str) -> None:
 async def _mixed(
     settings: Settings, subjects: StreamSubjects, collection: str | None, document_id: str | None
 ) -> Sequence[History]:
-    """Return the histories in which the current subjects would miss wanted events."""
+    """Return the histories that include events under an earlier NATS_SUBJECT.
+
+    A filter that is built from the current subjects would miss those events.
+    """
     found: Sequence[History] = ()
     if collection is None and document_id is None:
         return found
@@ -173,7 +175,7 @@ async def _mixed(
     return [history for history in found if history.is_mixed]
 
 
-def _form(*, as_json: bool) -> Callable[[Sequence[ShownEvent]], str]:
+def _formatter(*, as_json: bool) -> Callable[[Sequence[ShownEvent]], str]:
     """Return a function that formats events as JSON, as columns on a terminal, or as lines."""
     if as_json:
         return lambda events: "".join(f"{json_line(event)}\n" for event in events)
@@ -190,17 +192,17 @@ def _form(*, as_json: bool) -> Callable[[Sequence[ShownEvent]], str]:
 
 
 async def _why_quiet(session: NatsSession, subjects: StreamSubjects, collection: str | None) -> str:
-    """Say why there may never be events of a collection, or return an empty text."""
+    """Explain why a collection may never have events, or return an empty string."""
     if collection is None:
         return ""
-    with suppress(ConfigError):  # commands for NATS don't need the settings for MongoDB
+    with suppress(ConfigError):  # this command works without MongoDB's settings
         settings = load_settings(os.environ)
         try:
             watched(settings, [collection])
         except ConfigError as error:
             return str(error)
     api = StreamApi(session, stream=subjects.stream, timeout_s=_ANSWER_S)
-    with suppress(SinkError):  # `next_events` tells it
+    with suppress(SinkError):  # `next_events` reports the error
         history = await find_history(api, subjects, collection)
         filters = [*history.filters, dead_letter_subject(subjects.stream, collection)]
         if not any(await MessageLookup(api).last(filters)):
