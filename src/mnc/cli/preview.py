@@ -14,17 +14,17 @@ from mnc.cli.command_settings import SETTINGS_HELP, command_settings
 from mnc.cli.options import as_duration
 from mnc.cli.output import print_json, print_line, tell
 from mnc.config import Settings
+from mnc.config.change_streams import CaptureOptions
 from mnc.encode.snapshot import with_token
 from mnc.errors import PositionLostError
 from mnc.json_text import to_json
-from mnc.lane.settings import LaneSettings
+from mnc.lane.encoders import CollectionEncoders
 from mnc.model import ClusterTime, EncodedEvent, Namespace, ResumeToken, Snapshot
 from mnc.mongo.change_stream import MongoChangeSource, Reply, Start, StartAfter, StartAt
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.discovery import watched_collections
 from mnc.mongo.documents import MongoDocuments
 from mnc.mongo.requests import time_of
-from mnc.nats.session import NatsSession
 from mnc.nats.wire_format import event_headers
 from mnc.tail.parsing import parsed
 
@@ -69,8 +69,7 @@ class _Preview:
         self._settings = settings
         self._count = count
         self._mongo = MongoConnection.of(settings, app_name="mnc preview")
-        session = NatsSession(settings.nats_servers, name="mnc preview", security=settings)
-        self._lane_settings = LaneSettings(settings, session)
+        self._encoders = CollectionEncoders(settings)
 
     async def run(self, keys: Sequence[str], ago: timedelta | None, as_json: bool) -> None:
         """Show collections, or all that are watched if there are no `keys`. Raises SourceError."""
@@ -104,14 +103,16 @@ class _Preview:
         )
         now, snapshot = datetime.now(UTC).replace(tzinfo=None), Snapshot(_BEFORE_ALL)
         return [
-            self._lane_settings.encode(with_token(it.change, snapshot, read_at=now), name)
+            self._encoders.encode(with_token(it.change, snapshot, read_at=now), name)
             for it in chunk.documents
             if it.change is not None
         ]
 
     async def _of_changes(self, name: str, ago: timedelta) -> Sequence[EncodedEvent]:
         """Return the events of the first changes since an earlier time."""
-        source = MongoChangeSource(self._mongo, options=self._lane_settings.options(name))
+        settings = self._settings
+        options = CaptureOptions.of(name, settings.for_collection(name), settings.selections)
+        source = MongoChangeSource(self._mongo, options=options)
         now = (await source.current_token()).cluster_time
         # The token is one tick later than the last change, and an idle MongoDB gets there late.
         end = ClusterTime(now.seconds, now.increment - 1)
@@ -142,8 +143,8 @@ class _Preview:
             reply.events,
             frontiers={name: _BEFORE_ALL},
             home=self._settings.mongo_database,
-            operations=lambda key: self._lane_settings.of(key).operations,
-            encode=self._lane_settings.encode,
+            operations=lambda key: self._settings.for_collection(key).operations,
+            encode=self._encoders.encode,
         ).get(name, CollectionEvents())
         if found.error is not None:
             raise found.error
