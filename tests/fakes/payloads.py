@@ -5,7 +5,7 @@ import hashlib
 import trio
 from tests.fakes.faults import Script, one_millisecond
 
-from mnc.lane.settings import Remedies
+from mnc.lane.rejected_events import Remedies
 from mnc.resolve import PayloadReference
 
 

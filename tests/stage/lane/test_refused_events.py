@@ -15,7 +15,7 @@ from tests.publishers import publisher_of
 from mnc.encode.dead_letter import CAUSE_HEADER, ERROR_HEADER, SUBJECT_HEADER
 from mnc.encode.headers import decode_headers
 from mnc.errors import PayloadTooLargeError, SinkRefusedError, SinkUnavailableError
-from mnc.lane.settings import Remedies
+from mnc.lane.rejected_events import Remedies
 from mnc.resolve import PAYLOAD_HEADER, read_reference
 
 _DEAD_LETTERS = "cs_deadletter.users"
