@@ -23,7 +23,8 @@ from tests.fakes.observer import RecordingObserver
 
 from bench.documents import DOCUMENTS, Make
 from bench.figures import per_event_us, print_table
-from mnc.capture.route import ByteBudget, Route
+from mnc.capture.budget import ByteBudget
+from mnc.capture.route import Route
 from mnc.encode.event import Encoder
 from mnc.encode.headers import encode_headers
 from mnc.encode.payloads import payload_writer

@@ -107,8 +107,10 @@ class Reply:
     """The size of the reply's BSON, including the documents that were looked up."""
     invalidated: bool
     """Whether the server closed the cursor: continue with `StartAfter(token)`."""
-    fixed_cost_s: float = 0.0
-    """The time that such a reply takes however few events it has, mostly for round trips."""
+    round_trip_s: float = 0.0
+    """The network's round-trip time to the server."""
+    lookup_s: float = 0.0
+    """The fixed cost of the bulk lookup that added the documents; 0 if there was none."""
 
 
 class MongoChangeSource:
@@ -408,7 +410,8 @@ class MongoChangeStream:
             token=_position(found.token),
             size_bytes=found.size_bytes,
             invalidated=found.is_last,
-            fixed_cost_s=self._cursor.round_trip_s + found.lookup_s,
+            round_trip_s=self._cursor.round_trip_s,
+            lookup_s=found.lookup_s,
         )
 
     def _open_first(self, start: Mapping[str, object]) -> Timestamp | None:

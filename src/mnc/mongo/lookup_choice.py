@@ -7,7 +7,7 @@ opening the cursor again, which must not happen with every burst.
 `LookupChoice` therefore keeps a balance of the time that bulk lookups save, or would have saved. It
 chooses them once the balance would pay for reopening the cursor, and returns to MongoDB's lookup
 when the balance is used up or the stream is idle. For example, with a nearby replica set, 250
-updates in a backlog start bulk lookups, and about 80 lone updates or half a second of silence end
+updates in a backlog start bulk lookups, and about 100 lone updates or half a second of silence end
 them.
 
 The costs below were measured on MongoDB 8.0. Only their ratios matter, and no choice changes a
@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 _SAVED_PER_UPDATE_S: Final = 100e-6
 _SAVED_PER_SHARDED_UPDATE_S: Final = 500e-6
 _PER_COMMAND_S: Final = 300e-6
-_PER_COLLECTION_S: Final = 150e-6
+_PER_COLLECTION_S: Final = 200e-6
 
 _REOPEN_S: Final = 0.02
 _REOPEN_ROUND_TRIPS: Final = 2

@@ -9,10 +9,12 @@ chunks of a snapshot read page by page, because they continue from a token or a 
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import bson
 from pymongo.database import Database
 from pymongo.read_preferences import Primary, ReadPreference
 
 from mnc.mongo.cursor import RAW, RawDocument
+from mnc.mongo.decoding import decode_reply
 from mnc.mongo.read_member import ReadMember
 
 
@@ -47,3 +49,29 @@ def read_all(
                 raise ResultTooLargeError
             documents.append(document)
     return documents
+
+
+def read_all_bson(
+    database: Database[Any],
+    command: Mapping[str, object],
+    *,
+    member: ReadMember | Primary = ReadPreference.PRIMARY,
+    max_bytes: int | None = None,
+) -> Sequence[bytes]:
+    """Like `read_all`, but return bytes, for a command whose result usually fits into one page.
+
+    That takes a quarter of the CPU for each document, because pymongo creates no objects for them.
+    If the result has several pages, the command runs twice.
+    """
+    raw = database.command(dict(command), codec_options=RAW, read_preference=member).raw
+    cursor, documents = decode_reply(raw, batch=b"firstBatch")
+    if cursor["id"]:
+        collection = cursor["ns"].partition(".")[2]
+        kill = {"killCursors": collection, "cursors": [bson.Int64(cursor["id"])]}
+        database.command(kill, read_preference=member)
+    if max_bytes is not None and documents.span.end - documents.span.begin > max_bytes:
+        raise ResultTooLargeError
+    if not cursor["id"]:
+        return documents.raws()
+    del raw, documents
+    return [it.raw for it in read_all(database, command, member=member, max_bytes=max_bytes)]

@@ -13,11 +13,8 @@ from mnc.capture.demultiplex import (
     demultiplex,
     next_batch_size,
 )
-from mnc.capture.reader import Pace
 from mnc.encode.defects import Defect, find_defects, merge_fields, with_defects
 from mnc.encode.event import token_of
-from mnc.model import ResumeToken
-from mnc.mongo.change_stream import Reply
 
 _OPERATIONS = frozenset({"insert", "update", "rename", "dropDatabase", "invalidate"})
 
@@ -163,17 +160,6 @@ def test_drops_and_renames_that_are_left_out_are_counted():
         "movies": {},
     }
     assert len(found["users"].events) == 1
-
-
-@pytest.mark.parametrize(
-    ("events", "each_bytes", "reads_ahead"),
-    [(FIRST_BATCH_SIZE, 99, True), (20, 10_000, True), (20, 99, False), (1, 5_000_000, False)],
-    ids=["a backlog", "one of a mongos", "a few events", "a very large one"],
-)
-def test_only_a_backlog_is_read_ahead(events, each_bytes, reads_ahead):
-    pace, token, size_bytes = Pace(), ResumeToken("00"), events * each_bytes
-    pace.note(Reply(events=[{}] * events, token=token, size_bytes=size_bytes, invalidated=False))
-    assert pace.reads_ahead == reads_ahead
 
 
 @pytest.mark.parametrize(

@@ -132,16 +132,10 @@ class _Server:
     def explaining(self):
         return nullcontext()
 
-    def with_options(self, **_):
-        return self
-
-    def start_session(self, **_):
-        return nullcontext()
-
-    def cursor_command(self, command, *, codec_options, **_):
+    def command(self, command, *, codec_options, **_):
         wanted = bson.decode(bson.encode(command["filter"]), RAW)["_id"]["$in"]
         found = [{"_id": each, "text": self._text} for each in wanted if each in self._ids]
-        return nullcontext([bson.decode(bson.encode(each), codec_options) for each in found])
+        return bson.decode(bson.encode({"cursor": {"firstBatch": found, "id": 0}}), codec_options)
 
 
 def _event(number, operation, *, is_marked=True, **fields):
