@@ -1,4 +1,13 @@
-"""Reads and writes checkpoints, and the operators' requests in them, for a collection's owner."""
+"""Read and write the checkpoint collection on behalf of lanes and discovery.
+
+Each watched collection has one document per stream, with its checkpoint and the operators' pending
+requests. Each discovery has a document too, with its position and its release record.
+`mnc.mongo.own_documents` defines the fields.
+
+A stalled instance may write long after it has lost a collection, so writes are conditional: a
+checkpoint never moves back unless that is the purpose of the call. Concurrent reads and writes
+share one command each, because thousands of lanes may start or stop together.
+"""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from operator import itemgetter
@@ -73,19 +82,20 @@ class MongoCheckpointStore:
         stream_of: StreamOf,
         connector: str | None = None,
     ) -> None:
-        """`connector` is the name that tells this one from others with the same collection."""
+        """`connector` tells this connector from others that share the checkpoint collection."""
         self._connection = connection
         self._connector = connector
         self._stream_of = stream_of
         self._collection = collection
         self._streams: Sequence[str] = ()
-        """The streams that had documents at the first look-up."""
+        """The streams that had checkpoints when `_all_streams` was first called."""
         self._finding_streams = trio.Lock()
         self._loaded: dict[Namespace, ResumeToken] = {}
-        """The tokens that lanes have started with. They save them once more, which changes nothing,
-        but MongoDB would need two attempts to find that out."""
+        """The token with which each lane started. A lane saves that token again, and `save` skips
+        the write, which would change nothing and cost two attempts."""
         self._uncopied_id: str | None = None
-        """The id of the checkpoint collection if it lacks its copy, which the next `save` adds."""
+        """The checkpoint collection's id if the field ID_COPY is missing. The next `save` adds
+        it."""
         self._find = BatchedCalls(self._find_all)
         self._write = BatchedCalls(self._write_all)
         self._find_release = BatchedCalls(self._find_releases)
@@ -114,21 +124,22 @@ class MongoCheckpointStore:
         return checkpoint, requests
 
     async def inspect(self, namespace: Namespace) -> tuple[SavedCheckpoint | None, Requests]:
-        """Return a collection's checkpoint, and what operators ask. Raises CheckpointError."""
+        """Return a collection's checkpoint and pending requests. Raises CheckpointError."""
         document, store = await self._find_with_id(namespace)
         if document is None:
             return None, NO_REQUESTS
         return read_checkpoint(document, store), own_documents.read_requests(document)
 
     def forget(self, namespace: Namespace) -> None:
-        """Free what is remembered of a collection that has no lane here."""
+        """Free the cached state of a collection that has no lane in this process."""
         self._loaded.pop(namespace, None)
 
     async def identity(self) -> str | None:
-        """Return the random id that the first token document came with; None if there is none.
+        """Return the random id of the checkpoint collection, or None if it has none yet.
 
-        The markers have it, too. So if a marker has it and the document is missing, a person has
-        deleted that document. If the whole database was dropped, the id is another one.
+        The id is created with the first checkpoint, and markers contain it. If a collection's
+        checkpoint is missing and its marker has the current id, somebody deleted that checkpoint on
+        purpose. If the marker has another id, the whole checkpoint collection was dropped.
 
         Raises CheckpointError.
         """
@@ -137,7 +148,7 @@ class MongoCheckpointStore:
     async def _find_with_id(
         self, namespace: Namespace
     ) -> tuple[CheckpointDocument | None, str | None]:
-        """Return a collection's document, and the id of all documents."""
+        """Return a collection's document, and the id of the checkpoint collection."""
         found = await self._find([self._key(namespace), STORE_KEY])
         others = [document for document in found if document["_id"] != STORE_KEY]
         if any(it["_id"] == STORE_KEY and ID_COPY not in it for it in found):
@@ -153,22 +164,22 @@ class MongoCheckpointStore:
         home, requests = self._connection.database.name, dict[str, Requests]()
         for document in found:
             if it := own_documents.watched_namespace(document["_id"], self._stream_of):
-                with isolated():  # its start says if they are damaged
+                with isolated():  # damaged requests are reported when the lane starts
                     requests[it.key(home=home)] = own_documents.read_requests(document)
         return requests
 
     async def finish(self, namespace: Namespace, answered: Requests) -> None:
-        """Remove requests whose effect is stored, and no later ones. Raises CheckpointError.
+        """Remove the `answered` requests, but not newer ones. Raises CheckpointError.
 
-        A pause stays, and it is noted that the collection has stopped.
+        A pause isn't removed, but marked as being in effect.
 
-        Cancellation: it can be repeated.
+        Cancellation: the call can be repeated.
         """
         for query, update in own_documents.removals(answered):
             await self._apply(UpdateOne({"_id": self._key(namespace), **query}, update))
 
     async def note_lost_rewind(self, namespace: Namespace, error: MncError) -> None:
-        """Tell whoever asked for a rewind why it has ended early. Raises CheckpointError."""
+        """Store why a rewind ended early, for `mnc rewind` to report. Raises CheckpointError."""
         note = {"$set": {own_documents.REWIND_ERROR: str(error)}}
         await self._apply(UpdateOne({"_id": self._key(namespace)}, note))
 
@@ -184,7 +195,8 @@ class MongoCheckpointStore:
     ) -> Position | None:
         """Return the latest position of a collection in another stream, or None.
 
-        With `after`, only a later one of this connector counts. Raises CheckpointError.
+        With `after`, return it only if it is later than `after` and this connector saved it. Raises
+        CheckpointError.
         """
         latest = await self._latest_elsewhere(namespace)
         if latest is None or (
@@ -194,10 +206,10 @@ class MongoCheckpointStore:
         return read_checkpoint(latest).position
 
     async def searched_until(self, namespace: Namespace) -> Position | None:
-        """Return up to where a discovery has looked for a collection without finding it, or None.
+        """Return the position up to which discovery has searched for a collection, or None.
 
-        A collection continues there if the settings name it in place of a glob. Raises
-        CheckpointError.
+        If the settings replace a glob by the collection's name before discovery has found the
+        collection, it starts at this position. Raises CheckpointError.
         """
         streams, own = await self._all_streams(), self._stream_of(namespace)
         keys = [
@@ -214,9 +226,9 @@ class MongoCheckpointStore:
         return None if newest is None else Position(token=newest)
 
     async def _latest_elsewhere(self, namespace: Namespace) -> CheckpointDocument | None:
-        """Return a collection's latest document for another stream, of this connector if possible.
+        """Return a collection's latest checkpoint for another stream, preferably this connector's.
 
-        Others may publish the collection, too, and be further on.
+        Another connector may publish the same collection, and be further ahead.
         """
         own = self._stream_of(namespace)
         streams = await self._all_streams()
@@ -228,15 +240,15 @@ class MongoCheckpointStore:
     def _is_own(self, document: CheckpointDocument) -> bool:
         return self._connector is not None and document.get("connector") == self._connector
 
-    def _signed(self, fields: CheckpointDocument) -> CheckpointDocument:
+    def _with_connector(self, fields: CheckpointDocument) -> CheckpointDocument:
         return fields | {"connector": self._connector}
 
     async def load_all(
         self, namespaces: Iterable[Namespace]
     ) -> Mapping[Namespace, SavedCheckpoint | CheckpointError]:
-        """Return all checkpoints that exist, or an error for each that can't be read.
+        """Return the checkpoints that exist, with an error in place of each damaged one.
 
-        Raises CheckpointError if MongoDB can't be asked.
+        Raises CheckpointError if the query fails.
         """
         checkpoints: dict[Namespace, SavedCheckpoint | CheckpointError] = {}
         for document in await self._find([self._key(namespace) for namespace in namespaces]):
@@ -249,7 +261,7 @@ class MongoCheckpointStore:
         return checkpoints
 
     async def watched(self, database: str) -> Collection[str]:
-        """Return the collections that have one, by their names in `database`.
+        """Return the names, relative to `database`, of the collections that have a checkpoint.
 
         Raises CheckpointError.
         """
@@ -281,7 +293,7 @@ class MongoCheckpointStore:
         connector's checkpoint for another stream. Raises CheckpointError.
         """
         query: dict[str, Any] = {"_id": self._key(namespace)}
-        first = self._signed(fields_of(progress, is_first=True, found_after=found_after))
+        first = self._with_connector(fields_of(progress, is_first=True, found_after=found_after))
         update: dict[str, Any] = {"$setOnInsert": first}
         if is_paused:
             if outdated_resume is None:
@@ -309,7 +321,7 @@ class MongoCheckpointStore:
     async def save(
         self, namespace: Namespace, progress: LaneProgress, *, published: int | None = None
     ) -> None:
-        """Store a checkpoint on a majority of the replica set, unless there is a later one.
+        """Save a checkpoint with write concern majority, unless a later checkpoint exists.
 
         `published` is the number of documents of a snapshot that has just ended. Raises
         CheckpointError.
@@ -323,7 +335,7 @@ class MongoCheckpointStore:
         if self._loaded.pop(namespace, None) == progress.position.token:
             return
         query = {"_id": self._key(namespace), **_earlier_than(progress.position)}
-        update = {"$set": self._signed(fields_of(progress, published=published))}
+        update = {"$set": self._with_connector(fields_of(progress, published=published))}
         await self._apply(UpdateOne(query, update, upsert=True))
 
     async def reset(
@@ -336,22 +348,23 @@ class MongoCheckpointStore:
     ) -> None:
         """Move a checkpoint back to `progress`, but only if it is still at `instead_of`.
 
-        With `is_first`, the collection also begins there. Raises and is cancelled like `save`.
+        With `is_first`, `progress` also becomes the collection's first position. Errors and
+        cancellation are as for `save`.
         """
         self.forget(namespace)
         unchanged = {"token": instead_of.position.token.data, "streamSeq": instead_of.stream_seq}
-        update = {"$set": self._signed(fields_of(progress, is_first=is_first))}
+        update = {"$set": self._with_connector(fields_of(progress, is_first=is_first))}
         await self._apply(UpdateOne({"_id": self._key(namespace), **unchanged}, update))
 
     async def start_over(
         self, namespace: Namespace, progress: LaneProgress, *, request: int
     ) -> None:
-        """Replace a checkpoint by a first one, and remove the `request` to forget the collection.
+        """Replace a checkpoint as if the collection were new, and remove the `mnc forget` request.
 
-        Does nothing unless that request is waiting. Raises and is cancelled like `save`.
+        Does nothing unless `request` is still pending. Errors and cancellation are as for `save`.
         """
         self.forget(namespace)
-        fields = self._signed(fields_of(progress, is_first=True))
+        fields = self._with_connector(fields_of(progress, is_first=True))
         history = {own_documents.PUBLISHED, "copied", PARTIAL_SNAPSHOTS}
         obsolete = {own_documents.FORGET, *history} - fields.keys()
         query = {
@@ -378,11 +391,13 @@ class MongoCheckpointStore:
         self.forget(namespace)
         if after is not None and stored.found_after != after.token:
             query = {"_id": self._key(namespace), **_found_before(after)}
-            first = self._signed(fields_of(progress, is_first=True, found_after=found_after))
+            first = self._with_connector(
+                fields_of(progress, is_first=True, found_after=found_after)
+            )
             await self._apply(UpdateOne(query, {"$set": first}, upsert=True))
 
     async def note_search(self, discovery: Namespace, selection: Selection) -> None:
-        """Store which names a discovery looks for from its stored position on."""
+        """Store the globs that a discovery applies from its saved position on."""
         search = {"included": list(selection.included), "excluded": list(selection.excluded)}
         for document in await self._find([self._key(discovery)]):
             if (earlier := document.get(SEARCH)) != search:
@@ -392,7 +407,10 @@ class MongoCheckpointStore:
                 await self._apply(UpdateOne({"_id": document["_id"]}, {"$set": fields}))
 
     async def discovery_positions(self) -> Collection[ResumeToken]:
-        """Return the positions of all discoveries; of this connector's, if it has any."""
+        """Return the positions of this connector's discoveries.
+
+        If it has none, return those of other connectors' discoveries over all databases.
+        """
         found = await self._search({"_id.collection": DISCOVERY_NAME})
         own = [
             it
@@ -427,9 +445,10 @@ class MongoCheckpointStore:
     async def save_discovery(
         self, discovery: Namespace, reached: ResumeToken, *, last: ReleaseRecord | None
     ) -> bool:
-        """Advance the position of a discovery, unless `last` isn't its last release record.
+        """Advance the position of a discovery, provided that `last` is still its release record.
 
-        Returns whether it is. Without a record, a missing document is written again.
+        Returns False if another record is stored. If `last` is None and the document is missing, it
+        is created again.
         """
         query = {"_id": self._key(discovery), "token": {"$lt": reached.data}}
         update = {"$set": self._discovery_fields(reached, last)}
@@ -446,7 +465,7 @@ class MongoCheckpointStore:
         query = {"_id": self._key(discovery), "token": {"$lte": record.token.data}}
         fields = self._discovery_fields(record.token, record)
         update = {"$set": fields | {RELEASE: own_documents.release_fields(record)}}
-        # Not in a batch, whose result wouldn't say whether this very write has matched.
+        # Sent alone, because the result of a bulk write doesn't say which write matched.
         result = await self._connection.ask_store(
             self._documents.update_one, query | _has_record(last), update
         )
@@ -475,7 +494,7 @@ class MongoCheckpointStore:
         self, reached: ResumeToken, record: ReleaseRecord | None
     ) -> CheckpointDocument:
         progress = LaneProgress(position=Position(token=reached), stream_seq=NO_MESSAGE)
-        fields = self._signed(fields_of(progress))
+        fields = self._with_connector(fields_of(progress))
         if record is not None:
             fields["record"]["releasedAt"] = record.token.data
         return fields
@@ -492,7 +511,7 @@ class MongoCheckpointStore:
             return self._streams
 
     async def _apply(self, write: _Write) -> None:
-        """Carry out a write with others. Raises CheckpointError, but not for a duplicate key."""
+        """Execute a write in a shared command. Raises CheckpointError, except for a lost race."""
         error = await self._write(write)
         if error is not None:
             raise error
@@ -525,8 +544,8 @@ class MongoCheckpointStore:
                 failures = (error.details or {}).get("writeErrors", ())
                 if not any(map(_is_lost_race, failures)):
                     raise
-                # Another upsert may have stored an older document at the same moment. Of those that
-                # fail again, there is a newer document.
+                # A concurrent upsert may have inserted an older checkpoint, so try once more. A
+                # write that fails again has lost to a newer checkpoint.
                 self._documents.bulk_write(writes, ordered=False)
 
         try:
@@ -543,10 +562,10 @@ class MongoCheckpointStore:
 
 
 def _earlier_than(position: Position) -> Mapping[str, object]:
-    """Return a query for the token documents that a position replaces.
+    """Return a query that matches a checkpoint if `position` may replace it.
 
-    A previous owner may go on noting that there are no changes. That must not hide the new owner's
-    backfill, or its query would be lost and commands would take it for complete.
+    The previous owner may keep saving quiet intervals for a while. These must not overwrite the new
+    owner's backfill: its query would be lost, and commands would report it as complete.
     """
     earlier = {"token": {"$lt": position.token.data}}
     if position.epoch == SINGLE_INSTANCE:
@@ -577,7 +596,7 @@ def _errors(error: BulkWriteError, *, count: int) -> Sequence[PyMongoError | Non
     The code of `error` itself only means that there are several.
     """
     details: Mapping[str, Any] = error.details or {}
-    # A missing confirmation by the majority concerns all writes.
+    # A write concern error applies to all writes.
     unconfirmed = details.get("writeConcernErrors")
     failures = [unconfirmed[0] if unconfirmed else None] * count
     for failure in details.get("writeErrors", ()):

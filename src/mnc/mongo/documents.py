@@ -1,21 +1,23 @@
-"""Read the documents of collections in chunks, in the order of their `_id`.
+"""Read the documents of a collection for a snapshot: in chunks, in the order of their `_id`.
 
-Each chunk is a query for the documents after a certain `_id`. So no cursor has to stay open, and
-reading can continue after a crash. The comparison is an expression, because a plain `$gt` only
-finds values of the same type. `min` repeats it for the index, because MongoDB 6.0.5 can't search a
-clustered index by an expression. An `_id` is kept byte for byte, because some would sort elsewhere
-after decoding and encoding.
+Each chunk is a query for the documents after a given `_id`. So no cursor has to stay open, and
+reading can continue after a crash. The comparison uses `$expr`, because a plain `$gt` only matches
+values of the same BSON type. `min` repeats the bound for the index, because MongoDB 6.0.5 can't
+search a clustered index by an expression.
 
-Reading can end at the `_id` that was the greatest when it began, so that it doesn't follow a
-growing collection for ever. `max` keeps MongoDB from scanning the documents beyond that.
+A *key* is an `_id` as BSON, in base64. The bytes are kept as they are, because some values would
+sort elsewhere after decoding and encoding.
+
+Reading can end at the highest `_id` that existed when it began, so that it doesn't follow a growing
+collection forever. `max` keeps MongoDB from scanning the documents beyond that `_id`.
 
 With a pipeline, a chunk takes two queries: one for the `_id`s of the next documents, and one that
 sends these documents through the pipeline. So the end of the chunk is known even if the pipeline
-drops all of them. Documents that change in between are reported by the change stream, too.
+drops all of them. If a document changes between the queries, the change stream reports that.
 
-In a sharded cluster, documents on several shards may have the same `_id`, and a chunk must not end
-between them. So it also takes two queries there, of which the second one finds all documents with
-these `_id`s.
+In a sharded cluster, documents on different shards may have the same `_id`, and a chunk must not
+end between them. So a chunk takes two queries there too, and the second finds all documents with
+the `_id`s from the first.
 """
 
 from __future__ import annotations
@@ -68,21 +70,21 @@ _EMPTY_RANGE: Final = (51175, 51176, 6137401)
 """The codes with which MongoDB rejects a `min` that isn't less than `max`."""
 
 _READ_S = 60.0
-"""How long a chunk may take. It has about a megabyte, but the disk may be busy."""
+"""The timeout for reading a chunk. A chunk has a few megabytes, but the disk may be busy."""
 
 _SEARCH_S = 10.0
-"""How long to look for documents before trying with fewer."""
+"""The timeout of a search, after which it is retried on a smaller range of documents."""
 
 _FIRST_WINDOW: Final = 8192
-"""How many documents to look at when an unlimited search has taken too long."""
+"""How many documents to examine after a search of the whole collection has timed out."""
 
 _UNLIMITED: Final = 2**31 - 1
-"""A `batchSize` with which only the size of a reply leaves a cursor open."""
+"""A `batchSize` so large that only the limit of 16 MiB per reply leaves a cursor open."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Chunk:
-    """Some documents of a collection, in the order of their `_id`."""
+    """Consecutive documents of a collection, in the order of their `_id`."""
 
     documents: Sequence[Document]
     """Empty at the end of the collection."""
@@ -90,24 +92,24 @@ class Chunk:
     """The reply's size on the wire."""
 
     def rest_of(self, keys: Sequence[str]) -> Sequence[str]:
-        """Return which of the keys that were asked for are still to be read."""
+        """Return those of the requested `keys` that didn't fit into this chunk."""
         return keys[keys.index(self.documents[-1].key) + 1 :] if keys else ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Found:
-    """The next documents that match a query."""
+    """The keys of the next documents that match a query."""
 
     keys: Sequence[str]
-    """Each once, in the order of their `_id`; perhaps none."""
+    """Distinct, and in the order of their `_id`. May be empty."""
     after: str
-    """The key up to which all were found."""
+    """The key up to which the collection has been searched."""
     is_last: bool
-    """Whether no other documents match."""
+    """Whether the search has reached the end of the collection."""
 
 
 class MongoDocuments:
-    """The collections of the deployment that MONGO_URI names."""
+    """Reads documents from the deployment that MONGO_URI names."""
 
     def __init__(self, connection: MongoConnection) -> None:
         self._connection = connection
@@ -126,11 +128,14 @@ class MongoDocuments:
     ) -> Chunk:
         """Return at most `limit` documents after the key `after`, up to and including `until`.
 
-        An empty key means the first or the last document.
-        They include every change committed up to `since`, and `pipeline` is as in CaptureOptions.
-        With `keys`, return these documents instead, in the same order, as if the pipeline dropped
-        those that are gone. If they are too large together, return the first ones.
-        Documents with the same key come together, even if there are more than `limit`.
+        An empty `after` or `until` means no bound. The documents reflect every change committed up
+        to `since`. `pipeline` is as in CaptureOptions. Documents with the same key are never split
+        between chunks, even if that exceeds `limit`.
+
+        With `keys`, return the documents with these keys instead, in the same order. A document
+        that no longer exists is treated as if the pipeline had dropped it. If the documents are too
+        large for one reply, return only the first ones; see `Chunk.rest_of`.
+
         Raises SourceError.
 
         Cancellation: nothing has changed.
@@ -148,18 +153,19 @@ class MongoDocuments:
         return await self._run(_Collection(self._connection, namespace, since=since).last_key)
 
     def search(self, namespace: Namespace, where: str) -> MongoSearch:
-        """Look for documents by a query, which is as in `Snapshot`."""
+        """Return a search for the documents that match `where`, a query as in `Snapshot`."""
         return MongoSearch(self._connection, namespace, parse_query(where))
 
     async def estimate(self, namespace: Namespace) -> int:
-        """Return roughly how many documents the collection has.
+        """Return the approximate number of documents in a collection.
 
-        Raises SourceRefusedError if it has no change events, such as a view; and SourceError.
+        Raises SourceRefusedError if the namespace has no change events, as with a view, and
+        SourceError for other failures.
         """
 
         def estimate() -> int:
             client, name = self._connection.client, namespace.collection
-            # Somebody who writes `system.profile` means MongoDB's own collection, not a database.
+            # `system.profile` in the settings means MongoDB's own collection, not a database.
             absent = "system" if namespace.database == "system" else "collection"
             with suppress(OperationFailure):  # a user who may not list collections may read them
                 kind = collection_kinds(client, namespace.database, [name]).get(name, absent)
@@ -192,22 +198,23 @@ class MongoDocuments:
 
 @dataclass(slots=True, eq=False)
 class MongoSearch:
-    """A search by a query, for which MongoDB may have no index.
+    """Finds the documents of a partial snapshot, by a query for which there may be no index.
 
-    If it takes too long, only some of the documents are looked at in one go.
+    If a search times out, the next ones examine only a *window* of consecutive documents. The
+    window shrinks after each timeout, and doubles after each success.
     """
 
     _connection: MongoConnection
     _namespace: Namespace
     _where: Mapping[str, object]
     _window: int | None = None
-    """How many documents to look at; None for all."""
+    """How many documents to examine; None for all."""
     _limiter: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
 
     async def next(self, after: str, *, since: ClusterTime, limit: int, until: str = "") -> Found:
-        """Return at most `limit` documents after the key `after`; see `MongoDocuments.read`.
+        """Return the keys of at most `limit` matches; see `MongoDocuments.read` for the arguments.
 
-        Returns after some seconds even if it has found none. Raises SourceError.
+        A slow search returns after a window of documents, even without a match. Raises SourceError.
 
         Cancellation: nothing has changed.
         """
@@ -251,13 +258,13 @@ class _Collection:
         since: ClusterTime,
         until: str = "",
     ) -> None:
-        """Everything committed up to `since` is found, but no document beyond the key `until`."""
+        """Read everything committed up to `since`, but no document after the key `until`."""
         self._until = until or _MAX_KEY
         self._connection = connection
         self._client = connection.client
         self._member = connection.read_member()
         self._namespace = namespace
-        # Without this, the member might not have all changes that another one had reported.
+        # The member may lag behind the one from which the change stream was read.
         time = Timestamp(since.seconds, since.increment)
         self._read_concern = {"readConcern": {"level": "majority", "afterClusterTime": time}}
 
@@ -284,8 +291,8 @@ class _Collection:
         command: dict[str, object] = {"aggregate": name, **self._read_concern}
         source: Sequence[Stage] = [{"$match": among(keys)}, {"$sort": {"_id": 1}}]
         if self._has_collation():
-            # A change stream compares texts byte for byte, and so has its pipeline here. But then
-            # MongoDB wouldn't find the documents by their index.
+            # A change stream's pipeline compares strings without a collation, so this one must too.
+            # But the `_id` index needs the collation, so fetch the documents in a separate query.
             plain = self._find_all(keys)
             if documents := plain["cursor"]["firstBatch"]:
                 keys = self._complete(keys, plain, last=_key(documents[-1].raw))
@@ -306,7 +313,7 @@ class _Collection:
         return self._among_keys(keys, reply, passed)
 
     def _has_collation(self) -> bool:
-        """Return whether the collection compares texts by the rules of a language."""
+        """Return whether the collection has a default collation."""
         wanted = {"name": self._namespace.collection}
         try:
             found = self._client[self._namespace.database].list_collections(filter=wanted)
@@ -323,7 +330,7 @@ class _Collection:
             return _MAX_KEY
 
     def key_at(self, after: str, *, skip: int) -> str:
-        """Return the key of one document after a key, or an empty one if there are too few."""
+        """Return the key that is `skip` + 1 documents after `after`; empty if there are too few."""
         found = _keys(self._following(after, limit=1, skip=skip, projection={"_id": 1}))
         return found[0] if found else ""
 
@@ -351,7 +358,7 @@ class _Collection:
     def _among_keys(
         self, keys: Sequence[str], reply: RawDocument, documents: Sequence[Document]
     ) -> Chunk:
-        """Return the chunk for `keys`, of which the reply has some."""
+        """Return the chunk for the requested `keys`, from the documents that the reply contains."""
         # MongoDB also finds an `_id` that is equal, but has another type, such as 1.0 for 1. Such a
         # document gets the key of a neighbour.
         wanted, last = set(keys), keys[0]
@@ -369,11 +376,11 @@ class _Collection:
         )
 
     def _complete(self, keys: Sequence[str], reply: RawDocument, *, last: str) -> Sequence[str]:
-        """Return the keys whose documents are all in the reply, which ends with that of `last`."""
+        """Return the keys that the reply covers completely; `last` is its last key."""
         cursor = reply["cursor"]["id"]
         if not cursor:
             return keys
-        # They have more than 16 MiB together. The rest comes with the next chunk.
+        # The documents exceed 16 MiB together. The rest comes with the next chunk.
         name = self._namespace.collection
         self._run({"killCursors": name, "cursors": [bson.Int64(cursor)]})
         end = keys.index(last)
@@ -449,7 +456,7 @@ def collection_kinds(client: Client, database: str, names: Collection[str]) -> M
 
 
 def among(keys: Sequence[str]) -> Mapping[str, object]:
-    """Return the query for the documents with these keys, whose ids stay as they are."""
+    """Return a query for the documents with these keys, without decoding their `_id`s."""
     named = (_named(key, str(number).encode()).raw for number, key in enumerate(keys))
     # A BSON document begins with four bytes of length, and ends with a null byte.
     ids = as_document(b"".join(document[4:-1] for document in named))
@@ -457,7 +464,7 @@ def among(keys: Sequence[str]) -> Mapping[str, object]:
 
 
 def _named(key: str, name: bytes) -> RawBSONDocument:
-    """Return a document with the `_id` under another name."""
+    """Return a document whose only field, `name`, has the `_id` that `key` stands for."""
     return RawBSONDocument(first_element(base64.b64decode(key), name=name))
 
 
