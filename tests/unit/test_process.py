@@ -7,12 +7,8 @@ import time
 import weakref
 
 import pytest
-import trio
-from tests.fakes.virtual_time import virtual_time
 
 from mnc import process
-from mnc.concurrency.batched_calls import BatchedCalls
-from mnc.errors import CheckpointError
 from mnc.process import (
     collect_less_often,
     collector_paused,
@@ -188,93 +184,6 @@ def test_the_objects_of_a_reply_are_collected_once():
         gc.set_threshold(*thresholds)
     assert len(made) == 9_000
     assert collections <= 1
-
-
-class _Server:
-    """Doubles numbers, a second for each command."""
-
-    def __init__(self):
-        self.commands = []
-        self.failing = 0
-
-    async def ask(self, numbers):
-        self.commands.append(numbers)
-        await trio.sleep(1)
-        if self.failing:
-            self.failing -= 1
-            raise CheckpointError("away")
-        return [2 * number for number in numbers]
-
-
-@virtual_time
-async def test_calls_that_come_meanwhile_share_a_command():
-    """Each call gets its own answer, from few commands of a limited size."""
-    server, answers = _Server(), {}
-    double = BatchedCalls(server.ask)
-
-    async def call(number):
-        answers[number] = await double(number)
-
-    async with trio.open_nursery() as nursery:
-        for number in range(1201):
-            nursery.start_soon(call, number)
-    assert answers == {number: 2 * number for number in range(1201)}
-    assert len(server.commands) <= 4
-    assert max(map(len, server.commands)) == 500
-
-
-@virtual_time
-async def test_a_command_that_fails_fails_its_calls_alone():
-    """The next call sends another command."""
-    server = _Server()
-    server.failing = 1
-    double = BatchedCalls(server.ask)
-    with pytest.raises(CheckpointError, match="away"):
-        await double(1)
-    assert await double(2) == 4
-
-
-@virtual_time
-async def test_an_unexpected_error_fails_only_the_call_that_causes_it():
-    """The others get their answers, those that come later again with common commands."""
-    server, answers = _Server(), {}
-    double = BatchedCalls(server.ask)
-
-    async def call(number):
-        try:
-            answers[number] = await double(number)
-        except TypeError:
-            answers[number] = "failed"
-
-    async with trio.open_nursery() as nursery:
-        for number in (1, 2, None, 3):
-            nursery.start_soon(call, number)
-        await trio.sleep(1.5)
-        for number in range(4, 100):
-            nursery.start_soon(call, number)
-    assert answers == {None: "failed"} | {number: 2 * number for number in range(1, 100)}
-    assert len(server.commands) <= 6
-
-
-@virtual_time
-async def test_a_cancelled_call_cancels_no_other():
-    """The others repeat the command without it."""
-    server, answers = _Server(), []
-    double = BatchedCalls(server.ask)
-
-    async def call(number, deadline):
-        with trio.move_on_at(deadline):
-            answers.append(await double(number))
-
-    now = trio.current_time()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(call, 0, now + 1.5)
-        await trio.sleep(0.1)
-        nursery.start_soon(call, 1, now + 1.5)
-        await trio.sleep(0.1)
-        nursery.start_soon(call, 2, now + 9)
-    assert answers == [0, 4]
-    assert server.commands[-1] == [2]
 
 
 def test_there_is_no_collection_at_the_end():

@@ -1,14 +1,8 @@
 """Judge what NATS and the other instances answer, and report it."""
 
-from io import StringIO
-
 import pytest
-from rich.console import Console
 
 from mnc.check import nats_findings as findings
-from mnc.check.cluster import instance_finding
-from mnc.check.finding import Finding
-from mnc.check.report import terminal_report
 from mnc.errors import SinkRefusedError
 from mnc.nats.account import NewStream, Quota
 from mnc.nats.stream_config import new_config
@@ -160,50 +154,3 @@ def test_a_limit_of_the_account_is_a_problem_if_it_keeps_events_from_flowing():
     assert levels([events], [], max_streams=1) == [("stream count", "problem")]
     unlimited = levels([], [], existing=[_config()], max_bytes_required=True)
     assert unlimited == [("stream size", "warning")]
-
-
-@pytest.mark.parametrize(
-    ("size", "heard", "has_group", "level", "said"),
-    [
-        (3, 0, False, "warning", "1 of 3 instances"),  # the one that is being set up
-        (3, 1, False, "warning", "1 of 3 instances"),
-        (3, 2, False, "warning", "when 3 instances run"),
-        (3, 3, False, "ok", "3 of 3 instances"),
-        (3, 1, True, "warning", "when 2 instances run"),
-        (3, 2, True, "ok", "2 of 3 instances"),
-        (5, 3, True, "ok", "3 of 5 instances"),
-    ],
-)
-def test_bootstrap_needs_all_instances_and_a_group_needs_a_majority(
-    *, size, heard, has_group, level, said
-):
-    """Too few are only a warning, because more may start later."""
-    finding = instance_finding(heard, size=size, has_group=has_group)
-    assert finding.level == level
-    assert said in f"{finding.found}; {finding.remedy}"
-    assert ("RAFT_CLUSTER_SIZE=1" in finding.remedy) == (level == "warning")
-
-
-_FINDINGS = {
-    level: Finding(area="NATS", check="limits", level=level, found="[red]10", remedy="raise [it]")
-    for level in ("ok", "unknown", "warning", "problem")
-}
-
-
-@pytest.mark.parametrize(
-    ("levels", "conclusion"),
-    [
-        (["ok", "unknown"], "No problems and 0 warnings: `mnc serve` can run"),
-        (["ok", "warning"], "No problems and 1 warning:"),
-        (["problem", "problem", "warning"], "2 problems and 1 warning: fix the problems"),
-    ],
-)
-def test_a_terminal_shows_remedies_and_a_conclusion(levels, conclusion):
-    """Text that looks like markup stays unchanged."""
-    written = StringIO()
-    Console(file=written, width=100).print(terminal_report([_FINDINGS[it] for it in levels]))
-    area, found, remedy, *_, last = [line.rstrip() for line in written.getvalue().splitlines()]
-    assert area == "NATS"
-    assert found.endswith("[red]10")
-    assert remedy.endswith("-> raise [it]")
-    assert last.startswith(conclusion)

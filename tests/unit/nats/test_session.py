@@ -17,7 +17,6 @@ from tests.fakes.virtual_time import virtual_time
 from trio.testing import wait_all_tasks_blocked
 from trio_util import run_and_cancelling
 
-from mnc.cluster.status_exchange import in_parts
 from mnc.encode.headers import encode_headers
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import (
@@ -326,13 +325,6 @@ async def test_a_missing_answer_ends_the_wait():
         with pytest.raises(trio.TooSlowError):
             await pending.wait_all(inboxes, timeout_s=5)
     assert trio.current_time() - began_at == pytest.approx(19 * 0.1 + 5)
-
-
-def test_parts_are_as_large_as_they_may_be():
-    """No item is torn, and one that no message can hold doesn't end the connection."""
-    items = [b"11", b"2", b"3", b"4444444", b"5"]
-    assert list(in_parts(items, max_bytes=6)) == [b"11,2,3", b"5"]
-    assert list(in_parts([], max_bytes=4)) == []
 
 
 async def test_a_request_that_nobody_answers_ends(autojump_clock):

@@ -1,0 +1,27 @@
+"""`mnc check` warns if too few instances of a cluster are running."""
+
+import pytest
+
+from mnc.check.cluster import instance_finding
+
+
+@pytest.mark.parametrize(
+    ("size", "heard", "has_group", "level", "said"),
+    [
+        (3, 0, False, "warning", "1 of 3 instances"),  # the one that is being set up
+        (3, 1, False, "warning", "1 of 3 instances"),
+        (3, 2, False, "warning", "when 3 instances run"),
+        (3, 3, False, "ok", "3 of 3 instances"),
+        (3, 1, True, "warning", "when 2 instances run"),
+        (3, 2, True, "ok", "2 of 3 instances"),
+        (5, 3, True, "ok", "3 of 5 instances"),
+    ],
+)
+def test_bootstrap_needs_all_instances_and_a_group_needs_a_majority(
+    *, size, heard, has_group, level, said
+):
+    """Too few are only a warning, because more may start later."""
+    finding = instance_finding(heard, size=size, has_group=has_group)
+    assert finding.level == level
+    assert said in f"{finding.found}; {finding.remedy}"
+    assert ("RAFT_CLUSTER_SIZE=1" in finding.remedy) == (level == "warning")

@@ -1,0 +1,64 @@
+"""Following a stream outlasts an outage of NATS, and reports each reason once."""
+
+import trio
+from tests.unit.tail.messages import READ_SUBJECT, message
+
+from mnc.errors import SinkError, SinkUnavailableError, StreamMissingError
+from mnc.tail.follow import next_events
+
+_EVENT = message("cs.users.insert.1")
+_DOWN = [SinkUnavailableError("down")]
+
+
+class _Source:
+    """Raises errors and returns events, one at each call."""
+
+    def __init__(self, *answers):
+        self._answers = iter(answers)
+
+    async def next_batch(self):
+        await trio.lowlevel.checkpoint()
+        answer = next(self._answers)
+        if isinstance(answer, SinkError):
+            raise answer
+        return [answer]
+
+
+async def _notices(*answers, **options):
+    """Follow a stream with these answers, and return what the user is told."""
+    notices, source = [], _Source(*answers)
+
+    async def notice(sentence):
+        await trio.lowlevel.checkpoint()
+        notices.append(sentence)
+
+    for _ in range(answers.count(_EVENT)):
+        await next_events(source, READ_SUBJECT, notice, **options)
+    return notices
+
+
+async def test_a_short_outage_is_not_reported(autojump_clock):
+    """A broker that is back within two seconds is not worth a word."""
+    assert await _notices(*_DOWN * 10, _EVENT) == []
+
+
+async def test_a_long_outage_is_reported_once_for_each_reason(autojump_clock):
+    """A user who waits learns why, and not ten times a second."""
+    missing = [StreamMissingError("no stream")]
+    notices = await _notices(*_DOWN * 60, *missing * 60, _EVENT, *_DOWN * 60, _EVENT)
+    assert notices == [
+        "waiting: down",
+        "waiting until the stream exists (no stream)",
+        "waiting: down",
+    ]
+
+
+async def test_a_reason_that_is_found_later_is_reported_too(autojump_clock):
+    """A connection fails long before it is known why."""
+    known_at = autojump_clock.current_time() + 3
+
+    def last_error():
+        return "no greeting" if autojump_clock.current_time() > known_at else None
+
+    notices = await _notices(*_DOWN * 60, _EVENT, last_error=last_error)
+    assert notices == ["waiting: down", "waiting: down: no greeting"]

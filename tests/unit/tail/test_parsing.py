@@ -1,0 +1,114 @@
+"""Messages of any publisher are parsed into events that are safe to print."""
+
+import json
+
+import pytest
+from bson import ObjectId, Timestamp
+from tests.unit.tail.messages import READ_SUBJECT, message, payload
+
+from mnc.cli.event_format import format_lag, json_line, plain_line
+from mnc.encode.event import Encoder
+from mnc.tail.parsing import read_event
+
+
+def written(date):
+    """Make the payload of an event that MongoDB wrote at a time."""
+    return payload(wallTime={"$date": date})
+
+
+def shown(subject, *args, **headers):
+    """Return the cells of a plain line, without the time."""
+    return plain_line(read_event(message(subject, *args, **headers), READ_SUBJECT)).split("\t")[1:]
+
+
+def test_a_dead_letter_is_shown_as_its_event():
+    """Its cause follows the id. If another publisher has left out a header, there are dashes."""
+    headers = {"Mnc_Dead_Letter": "sink_refused", "Mnc_Subject": "cs.users.insert.s:a%20b"}
+    cells = ["users", "insert", "s:a b (dead letter: sink_refused)", "-"]
+    assert shown("cs_deadletter.users", b"{}", **headers) == cells
+    line = json_line(read_event(message("cs_deadletter.users", b"{}", **headers), READ_SUBJECT))
+    assert json.loads(line)["dead_letter"] == "sink_refused"
+    assert shown("cs_deadletter.users") == ["users", "-", "-", "-"]
+
+
+def test_the_headers_of_a_document_tell_what_happened():
+    """Its own fields may have any names."""
+    headers = {"ce-type": "mongodb.update", "ce-time": "2023-11-14T22:13:20.002Z"}
+    document = payload(operationType="surgery")
+    assert shown("cs.users.update.1", document, **headers) == ["users", "update", "1", "10"]
+
+
+@pytest.mark.parametrize(
+    ("content", "lag_ms"),
+    [
+        (written("2023-11-14T22:13:20.002Z"), "10"),
+        # Relaxed Extended JSON leaves trailing zeros out.
+        (written("2023-11-14T22:13:20Z"), "12"),
+        (written("2023-11-14T22:13:20.01Z"), "2"),
+        (written({"$numberLong": "1700000000002"}), "10"),
+        # MongoDB before 6.0 has no wall time.
+        (payload(clusterTime={"$timestamp": {"t": 1_699_999_998, "i": 3}}), "2012"),
+        # Other publishers may write anything.
+        (b"", "-"),
+        (b"\xff", "-"),
+        (b"[1]", "-"),
+        (written("soon"), "-"),
+        (written({"$numberLong": "soon"}), "-"),
+        (payload(wallTime=3), "-"),
+    ],
+)
+def test_lag_counts_from_the_write_in_mongodb(content, lag_ms):
+    """It is known to the millisecond if the event has its wall time."""
+    assert shown("cs.users.insert.1", content) == ["users", "insert", "1", lag_ms]
+
+
+@pytest.mark.parametrize(
+    ("token", "text"),
+    [("John%20Smith", "John Smith"), ("%FF", "%FF"), ("%zz", "%zz"), ("h:1", "h:1")],
+)
+def test_names_are_decoded(token, text):
+    """What can't be decoded comes from other publishers, and is shown unchanged."""
+    assert shown(f"cs.{token}.insert.{token}")[:3] == [text, "insert", text]
+
+
+@pytest.mark.parametrize("part", ["a%1B[2Jb", "a%0Ab", "a%E2%80%AEb", "a\x1bb"])
+def test_control_characters_are_escaped(part):
+    """A line remains one line."""
+    assert "".join(shown(f"cs.{part}.{part}.{part}")).isprintable()
+
+
+def test_a_json_line_has_the_whole_event():
+    """The `_id` is in Extended JSON."""
+    key = ObjectId("65f0000000000000000000aa")
+    change = {
+        "_id": {"_data": "8265"},
+        "clusterTime": Timestamp(1_699_999_998, 3),
+        "operationType": "insert",
+        "ns": {"db": "shop", "coll": "users"},
+        "documentKey": {"_id": key},
+        "fullDocument": {"_id": key, "name": "Zoë", "big": 2**53 + 1, "share": 0.1},
+    }
+    encoded = Encoder(stream="cs").encode(change, "users")
+    line = json_line(read_event(message(encoded.subject, encoded.payload), READ_SUBJECT))
+    assert "\n" not in line
+    found = json.loads(line)
+    assert found["payload"] == json.loads(encoded.payload)
+    assert found["id"] == {"$oid": str(key)}
+    assert found["seq"] == 7
+    assert found["subject"] == encoded.subject
+    assert (found["collection"], found["operation"]) == ("users", "insert")
+
+
+def test_the_operation_comes_from_the_payload():
+    """NATS_SUBJECT may leave it out of the subject."""
+    event = b'{"operationType": "delete"}'
+    assert shown("cs.users.any.all", event) == ["users", "delete", "all", "-"]
+
+
+@pytest.mark.parametrize(
+    ("lag_s", "text"),
+    [(None, "-"), (0.0042, "4 ms"), (9.99, "9,990 ms"), (75.2, "75 s"), (-0.003, "-3 ms")],
+)
+def test_a_lag_has_a_suitable_unit(lag_s, text):
+    """A lag is shown in the unit that a reader takes in at once."""
+    assert format_lag(lag_s) == text
