@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Make a local Kubernetes cluster with a registry beside it, for Tilt and for trying the manifests.
+# Create a local Kubernetes cluster and an image registry, for Tilt and for trying the manifests.
 #
 # Usage: .scripts/cluster_create.sh
 #
-# What is there already is left alone. Needs docker, kind 0.27 or newer, and kubectl.
+# Idempotent. Needs docker, kind 0.27 or newer, and kubectl.
 # The cluster is "mnc" (context kind-mnc), the registry localhost:5001.
 set -euo pipefail
 
@@ -26,13 +26,13 @@ if ! docker start "$registry" >/dev/null 2>&1; then
         --publish "127.0.0.1:$port:5000" registry:2 >/dev/null
 fi
 
-# No pipes into grep or docker: who ends without reading all would end the script.
+# No pipes into grep or docker: if the reader exits early, pipefail would abort the script.
 clusters="$(kind get clusters)"
 if ! grep -Fqx "$cluster" <<<"$clusters"; then
     kind create cluster --name "$cluster" --wait 120s
 fi
 
-# The registry's name on a node is another than on this machine, and it has no TLS.
+# Nodes reach the registry by its container's name instead of localhost, and without TLS.
 for node in $(kind get nodes --name "$cluster"); do
     folder="/etc/containerd/certs.d/localhost:$port"
     docker exec "$node" mkdir -p "$folder"

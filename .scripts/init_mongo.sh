@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Make a MongoDB server a replica set, and give its database two collections with a document each.
+# Initiate a single-member replica set, and create two sample collections with one document each.
 #
-# Usage: .scripts/init_mongo.sh [HOST:PORT]     127.0.0.1:27017 without one
+# Usage: .scripts/init_mongo.sh [HOST:PORT]     default: 127.0.0.1:27017
 #
-# The address is also what the replica set calls its only member, so clients have to reach it there.
-# What is there already is left alone. Needs mongosh; the server was started with --replSet rs0.
-# MONGO_REPLICA_SET and MONGO_DATABASE name others than rs0 and test.
+# The address becomes the member's name in the replica set, so clients must be able to reach it.
+# Idempotent. Needs mongosh, and a server that was started with --replSet rs0.
+# MONGO_REPLICA_SET and MONGO_DATABASE override the defaults, rs0 and test.
 set -euo pipefail
 
 export MONGO_ADDRESS="${1:-127.0.0.1:27017}"
@@ -40,8 +40,8 @@ for (const [collection, document] of Object.entries(samples)) {
 }
 JS
 )"
-# mongosh waits 30 s for a server that is still starting. Its input isn't this script, which `bash -s`
-# reads from there.
+# mongosh waits 30 s for a server that is still starting. Its standard input is redirected, because
+# `bash -s` reads this script from there.
 mongosh --quiet "mongodb://$MONGO_ADDRESS/$database?directConnection=true" --eval "$script" \
     </dev/null >/dev/null
 echo "mnc: $database at $MONGO_ADDRESS has the collections users and movies" >&2

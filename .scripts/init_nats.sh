@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Make the stream that the connector publishes to, where an operator wants to choose its settings.
+# Create the stream by hand, for operators who want to choose its configuration.
 #
 # Usage: .scripts/init_nats.sh [options of `nats stream add`, such as --replicas=3 or --max-age=7d]
 #
-# Without it `mnc serve` creates the stream, with the retention of its settings: docs/retention.md.
-# A stream that is there is left alone. Needs the nats command and nats-server 2.12 or newer.
-# NATS_SERVER_URL and NATS_STREAM_NAME are those of the connector.
+# This is optional: `mnc serve` creates a missing stream from its own settings: docs/retention.md.
+# An existing stream is left unchanged. Needs the nats command and nats-server 2.12 or newer.
+# NATS_SERVER_URL and NATS_STREAM_NAME have the same meaning as for the connector.
 set -euo pipefail
 
 server="${NATS_SERVER_URL:-nats://127.0.0.1:4222}"
@@ -16,14 +16,14 @@ if ! command -v nats >/dev/null; then
     exit 1
 fi
 
-# The list is asked for, and not the stream, so that a server that is away is no missing stream.
+# List the streams instead of asking for this one, so that an outage isn't taken for a missing stream.
 streams="$(nats --server "$server" stream list --names --all)"
 if grep -Fqx -- "$stream" <<<"$streams"; then
     echo "mnc: the stream $stream is there already" >&2
     exit
 fi
 
-# Discarding old messages to make room would lose events in silence, hence --discard=new.
+# Discarding old messages to make room would lose events silently, hence --discard=new.
 nats --server "$server" stream add "$stream" \
     --subjects="$stream.*.*.*,${stream}_position.*,${stream}_deadletter.*" \
     --storage=file --retention=limits --discard=new \
