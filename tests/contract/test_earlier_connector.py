@@ -70,5 +70,5 @@ async def test_last_event_of_a_stream_is_the_collections_own(jetstream, nats_ses
         await publish(operation, {"_id": {"_data": token(number).data}, "ns": namespace})
     assert await last("users") == token(3)
     await publish("insert", {"ns": {"db": "test", "coll": "users"}})
-    with pytest.raises(SinkRefusedError, match="no change event"):
+    with pytest.raises(SinkRefusedError, match="not a change event"):
         await last("users")

@@ -11,7 +11,7 @@ from tests.publishers import publisher_of
 from mnc.errors import FenceLostError, NotOwnerError, PositionLostError
 from mnc.lane.acquire import Acquisition
 from mnc.model import SINGLE_INSTANCE, Epoch, StreamSeq
-from mnc.nats.stream import newest_epoch
+from mnc.nats.position_markers import newest_epoch
 from mnc.nats.stream_api import StreamApi
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker

@@ -103,7 +103,7 @@ def test_events_that_cannot_be_stored_are_reported_without_their_values(deploy):
     subject = f"{deployment.stream}.{CANARY}.users"
     publish_message(deployment.nats_url, subject, CANARY.encode(), damaged)
     connector = deployment.start()
-    connector.wait_not_ready("is no change event")
+    connector.wait_not_ready("is not a change event")
     _ask_everything(connector)
     connector.kill()
 

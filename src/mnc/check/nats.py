@@ -28,9 +28,9 @@ from mnc.nats.lookup import MessageLookup
 from mnc.nats.oldest_event import broker_time_s, oldest_event_at_s
 from mnc.nats.position_markers import last_positions
 from mnc.nats.publishing_mode import BatchPlan, plan_for
+from mnc.nats.remote_stream import check_remote_stream
 from mnc.nats.republishing import check_republishing
 from mnc.nats.session import NatsSession
-from mnc.nats.stream import check_way
 from mnc.nats.stream_api import REFUSED, StreamApi
 from mnc.nats.stream_config import BATCH_FLAGS, common, covers, moves, overlap
 from mnc.nats.stream_usage import Reading, UsageHistory
@@ -149,7 +149,7 @@ class _StreamChecks:
         info, refused = None, None
         if not isinstance(found, SinkError):
             try:
-                await check_way(self._session, self._stream, stored)
+                await check_remote_stream(self._session, self._stream, stored)
                 info = found
             except SinkError as error:
                 refused = error

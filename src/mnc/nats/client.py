@@ -1,4 +1,7 @@
-"""nats-py's client with workarounds for its bugs."""
+"""nats-py's client, with workarounds for its bugs and with faster transports.
+
+This module overrides private methods of nats-py, which is why that is pinned to a minor version.
+"""
 
 import asyncio
 import os
@@ -42,7 +45,7 @@ from mnc.nats.wire_format import read_headers
 _CANCEL_AGAIN_S = 0.05
 
 _EXPIRED = "authentication expired"
-"""What a server says when it ends the connection of a login that is too old."""
+"""The server's error when it closes a connection whose credentials have expired."""
 
 _DENIED = "permissions violation"
 
@@ -53,7 +56,7 @@ _TCP_INFO: Final = struct.Struct("120xQ16xI")
 class PatchedClient(Client):
     """A nats-py client that reconnects quickly, and always closes.
 
-    The comments at the methods say what nats-py does wrong.
+    The docstring of each override says which behaviour of nats-py it works around.
     """
 
     def __init__(self) -> None:
@@ -67,7 +70,7 @@ class PatchedClient(Client):
         """Connect, unless cancelled.
 
         nats-py uses `asyncio.wait_for`, which before Python 3.12 may lose a cancellation. Then it
-        would try to connect for ever.
+        would try to connect forever.
         """
         self._loop = asyncio.get_running_loop()
         task = asyncio.ensure_future(super().connect(*args, **kwargs))
@@ -78,7 +81,7 @@ class PatchedClient(Client):
         task.result()
 
     def send(self, messages: Sequence[bytes]) -> None:
-        """Send encoded messages (`mnc.nats.wire_format`) now, after those that nats-py has queued.
+        """Send encoded messages (`mnc.nats.wire_format`) now, after any that nats-py has queued.
 
         asyncio buffers what the socket doesn't take; see `is_behind`. Raises SinkUnavailableError
         without a connection.
@@ -136,7 +139,7 @@ class PatchedClient(Client):
         await self._process_op_err(nats.errors.StaleConnectionError())
 
     async def _ping_interval(self) -> None:
-        """Leave pings to the session. nats-py takes a ping behind a large message for a failure."""
+        """Leave pings to the session. nats-py mistakes a ping behind much data for a failure."""
 
     @property
     def is_behind(self) -> bool:
@@ -155,7 +158,7 @@ class PatchedClient(Client):
     async def close(self) -> None:
         """Close the connection, and stop reconnecting."""
         await self._end_reconnections()
-        # If one of them was waiting for the transport to close, the transport is cancelled, too.
+        # If a reconnection was waiting for the transport to close, that wait is cancelled, too.
         with suppress(asyncio.CancelledError):
             await super().close()
         self._abort()  # nats-py does nothing if it was closing already, but was cancelled
@@ -214,11 +217,11 @@ class PatchedClient(Client):
 
     @staticmethod
     def _parse_header_lines(raw: bytes) -> dict[str, str]:
-        """Decode headers. nats-py looks at each character of their names."""
+        """Decode headers faster than nats-py, which validates each character of their names."""
         return read_headers(raw)
 
     async def _process_connect_init(self) -> None:
-        """Read the greeting and log in. An incomplete greeting would end `connect`."""
+        """Read the greeting and log in. After an incomplete greeting, nats-py would give up."""
         try:
             await super()._process_connect_init()
         except ssl.SSLError:  # some are ValueErrors, too
@@ -232,7 +235,7 @@ class PatchedClient(Client):
         self._max_payload = info.get("max_payload", self._max_payload)
 
     async def _connect_to_server(self, s: Srv) -> None:
-        """Drop a connection that failed before its login; nats-py would wait for its end."""
+        """Drop a connection that failed before its login; nats-py would wait for it to close."""
         self._abort()
         if s.uri.scheme in WEBSOCKET_PORTS:
             await self._connect_to_websocket(s)
@@ -262,7 +265,7 @@ class PatchedClient(Client):
 def _send_counters(writer: asyncio.StreamWriter | None) -> tuple[int, int]:
     """Return how many bytes the peer has acknowledged, and how many wait in the kernel.
 
-    The kernel counts below TLS and WebSockets. Returns zeros where it doesn't say.
+    The kernel counts below TLS and WebSockets. Returns zeros if it has no such counters.
     """
     connection = None if writer is None else writer.get_extra_info("socket")
     if sys.platform == "linux" and connection is not None:
@@ -282,25 +285,25 @@ async def _end(task: asyncio.Task[None]) -> None:
 _READ_BYTES: Final = 64 * 1024
 
 _IOV_MAX: Final = 1024
-"""How many pieces a system call takes."""
+"""The most buffers that one `writev` accepts."""
 
 _HEAD: Final = re.compile(rb"H?MSG (\S+) (\d+) ((?:\S+ )*)(\d+)\r\n")
 """The first line of a message: its subject, the number of the subscription, perhaps a subject for
 replies and the size of the headers, and the whole size."""
 
 _VERSION: Final = b"NATS/1.0\r\n"
-"""What headers begin with unless there is a status."""
+"""The first line of a header block without a status."""
 
 _END: Final = b"\r\n"
 
 
 class DirectTransport(TcpTransport):
-    """Takes over the connection of another transport.
+    """Takes over the connection of nats-py's transport, to read and write it with less overhead.
 
     Under trio-asyncio, asyncio needs six steps of tasks in four turns of trio's loop to read a
     message, which took longer than everything that follows an acknowledgement. So a trio task reads
-    the socket, and passes on the messages for a `Receiver`. nats-py gets large ones, and everything
-    else. An encrypted connection is read by asyncio, which has its TLS.
+    the socket, and passes on the messages for a `Receiver`. nats-py gets large messages, and
+    everything else. An encrypted connection is read by asyncio, which holds the TLS state.
     """
 
     def __init__(self, connected: TcpTransport, client: PatchedClient) -> None:
@@ -308,7 +311,7 @@ class DirectTransport(TcpTransport):
         self._client = client
         self._has_ended = False
         self.begun = b""
-        """The beginning of a message."""
+        """The beginning of a message whose rest hasn't arrived yet."""
 
     async def read(self, buffer_size: int) -> bytes:
         """Return data that nats-py has to parse, perhaps nothing; see `at_eof`. Runs in asyncio."""
@@ -404,7 +407,7 @@ def pass_on(client: Client, data: bytes) -> tuple[bytes, bytes]:
 
 
 def _is_begun(data: bytes) -> bool:
-    """Return whether data is the beginning of a message, which isn't large.
+    """Return whether `data` is the beginning of a small message.
 
     If nats-py got it, it would also parse all messages that arrive together with the rest.
     """
@@ -417,7 +420,7 @@ def _is_begun(data: bytes) -> bool:
 
 
 WEBSOCKET_PORTS: Final = {"ws": 80, "wss": 443}
-"""The schemes of URLs, with their ports."""
+"""The default port for each scheme of a WebSocket URL."""
 
 
 class WebSocketTransport(TcpTransport):
@@ -434,7 +437,7 @@ class WebSocketTransport(TcpTransport):
         self._frames = WSConnection(ConnectionType.CLIENT)
         self._received = bytearray()
         self.begun = b""
-        """The beginning of a message whose rest hasn't come yet."""
+        """The beginning of a message whose rest hasn't arrived yet."""
         self._is_open = False
         self._has_ended = False
 
@@ -489,7 +492,7 @@ class WebSocketTransport(TcpTransport):
 
     async def read(self, buffer_size: int) -> bytes:
         """Return data that nats-py has to parse, perhaps nothing; see `at_eof`."""
-        del buffer_size  # a frame has what it has
+        del buffer_size  # whole frames are returned
         if not self._received:
             await self._receive()
         data = bytes(self._received)

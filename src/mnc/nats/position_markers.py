@@ -1,19 +1,19 @@
-"""Read where a collection is in a stream, from its marker and its last event; encode markers.
+"""Read a collection's position in a stream, from its marker and its last event; encode markers.
 
-Events are stored in order, so the last one shows that all earlier ones are stored, too. It counts
-if there is no marker, or if it is further on.
+Events are stored in order, so the last event proves that all earlier ones are stored, too. It takes
+precedence if there is no marker, or if its position is later than the marker's.
 
 A position is read together with the fence for the next batch. That is the sequence number of the
 marker, or of the collection's last message if the stream is written without markers.
 
 Reading a position costs the same whatever the size of the events. A marker usually *covers* the
-events before it, which means that none of them is further on. Then it is enough to confirm that no
-event follows. Otherwise the last event is looked up, and of a large one only the headers are read.
+events before it, which means that none of them has a later position. Then it is enough to confirm
+that no event follows. Otherwise the last event is looked up; if it is large, only its headers.
 """
 
 import base64
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
@@ -35,7 +35,9 @@ from mnc.json_text import from_json, to_json
 from mnc.model import (
     NO_MESSAGE,
     OPERATIONS_OF_COPIES,
+    SINGLE_INSTANCE,
     Backfill,
+    Epoch,
     Namespace,
     ResumeToken,
     StreamSeq,
@@ -63,7 +65,7 @@ _AFTER_EVENTS: Final = ("Nats-Batch-Id", "Nats-Expected-Last-Msg-Id")
 
 
 class Coverage(NamedTuple):
-    """Up to `stream_seq`, no event of a collection is further on than `token`."""
+    """Up to `stream_seq`, no event of a collection has a position after `token`."""
 
     stream_seq: StreamSeq
     token: ResumeToken
@@ -91,7 +93,7 @@ class LastPositions:
     event: StreamPosition | None
     """None if there is no event, or if the marker covers it."""
     earlier: Collection[str] = ()
-    """Filters for the events from before its subjects changed."""
+    """Filters for the collection's events from before its subjects changed."""
     last_event_seq: int | None = None
     """What the next event links to; see `mnc.nats.links`."""
 
@@ -115,7 +117,7 @@ class LastPositions:
 
     @property
     def fenced_by_marker(self) -> StreamPosition | None:
-        """The position that is further on, with the marker's sequence number, or 0."""
+        """The later of the two positions, with the marker's sequence number, or 0."""
         return fence.fenced_by_marker(self.marker, self.event)
 
 
@@ -130,18 +132,22 @@ async def last_positions(
 ) -> LastPositions:
     """Read a collection's marker and its last event. Raises SinkError.
 
-    The marker keeps its name if MONGO_URI names another database than before, after which the
-    collection has another name. With another template of subjects, the last event has another form.
-    The marker before it says which, unless that is the common form. `earlier` has the filters for
-    such events that are known in case the stream has lost the marker. A caller that reads
-    positions repeatedly passes its `lookup`.
+    Two changes of settings make this harder:
+
+    - If MONGO_URI names another database than before, a collection's name changes, for example from
+      `users` to `shop.users`. Its marker stays on the old subject, so both subjects are read.
+    - If NATS_SUBJECT has changed, the last event doesn't match the present filter. The marker names
+      the filter for the events that follow it, unless that is the default. `earlier` has the
+      filters that the caller remembers, in case the stream has lost the marker.
+
+    A caller that reads positions repeatedly passes its `lookup`.
     """
     namespace = Namespace.of(collection, home=subjects.template_of(collection).home)
     # A name with a dot always has its database.
     has_two = namespace.database and "." not in namespace.collection
     names = (namespace.collection, str(namespace)) if has_two else (collection,)
     filters = subjects.of(collection)
-    # Where subjects have another form, the common one may also find events of others.
+    # With a custom NATS_SUBJECT, the default filter may also match other collections' events.
     common = common_events(api.stream, collection)
     searched = [*filters, *earlier, common]
     stored = await api.last_messages([marker_subject(api.stream, name) for name in names])
@@ -206,11 +212,11 @@ def placeholder_order(template: SubjectTemplate) -> str:
 
 
 def _covered_seq(marker: StreamMessage, fields: Mapping[str, object]) -> StreamSeq | None:
-    """Return up to which sequence number a marker covers the events, or None if it doesn't say."""
+    """Return up to which sequence number a marker covers the events, or None if unknown."""
     if any(name in marker.headers for name in _AFTER_EVENTS):
         return marker.stream_seq
     covers = fields.get("covers")
-    # After the stream lost messages, its writer may have known of a number that is used again.
+    # A stream that lost messages reuses sequence numbers, so `covers` may be too high.
     return StreamSeq(min(covers, marker.stream_seq)) if isinstance(covers, int) else None
 
 
@@ -232,7 +238,7 @@ async def _readable(lookup: MessageLookup, event: StreamMessage) -> StreamMessag
 
 
 def _is_own(marker: StreamPosition, namespace: Namespace, *, is_present: bool) -> bool:
-    """Return whether a marker is this collection's. `is_present` if it has its present name."""
+    """Return whether a marker is this collection's. `is_present` if found by the present name."""
     return marker.database in {namespace.database, None if is_present else ""}
 
 
@@ -241,7 +247,8 @@ def _last_marker(
 ) -> tuple[str, StreamPosition | None]:
     """Return the collection's last marker, and its name.
 
-    If there is only that of another database's collection, return it, because it has the name.
+    If the only marker belongs to a collection of the same name in another database, return that
+    marker, because it occupies the subject.
     """
     found = {
         name: StreamPosition.at(read_marker(it), it.stream_seq) for name, it in markers.items()
@@ -269,10 +276,10 @@ def encode_marker(
 
     That is JSON with the fields of `mnc.position.format`, and those of the arguments that are set.
 
-    `events` is the filter for the events after it, unless that is the common one, and `earlier` has
-    those for older events that differ. `previous` is the link to the collection's last event, and
-    `settings` is from `settings_for_consumers`. Up to the sequence number `covers`, no event is
-    further on than the position; a marker that ends a batch of events needn't say so.
+    `events` is the filter for the events after the marker, unless that is the default filter.
+    `earlier` has the filters for older events with other subjects. `previous` is the link to the
+    collection's last event, and `settings` is from `settings_for_consumers`. Up to the sequence
+    number `covers`, no event has a later position; a marker that ends a batch of events omits it.
     `order` is from `placeholder_order`.
     """
     fields = {
@@ -288,7 +295,7 @@ def encode_marker(
 
 
 def settings_for_consumers(settings: CollectionSettings) -> Mapping[str, object]:
-    """Return what tells a sink whether a collection's events suffice to keep a copy of it."""
+    """Return the settings from which a sink can tell whether it can replicate the collection."""
     return {
         "payload": settings.nats_payload,
         "fullDocument": settings.mongo_full_document,
@@ -303,17 +310,17 @@ def read_marker(message: StreamMessage) -> Marker:
     except (AttributeError, KeyError, TypeError, ValueError) as error:
         raise SinkRefusedError(
             f"the last message of {message.subject} isn't a position marker",
-            remedy="if a person published it, remove it: mnc continues from its token document",
+            remedy="if a person published it, remove it: mnc continues from its checkpoint",
         ) from error
 
 
 class StoredEvent(NamedTuple):
-    """What the CloudEvents headers of a message say, or else its payload."""
+    """The origin of a stored event, from its CloudEvents headers or else its payload."""
 
     token: ResumeToken
     database: str | None
     collections: Collection[str]
-    """The names that it has: two after a rename, and none if the database was dropped."""
+    """The collections that it names: two for a rename, and none if the database was dropped."""
 
 
 def is_foreign(message: StreamMessage) -> bool:
@@ -373,7 +380,7 @@ def read_event(message: StreamMessage) -> StoredEvent:
 
 
 def position_in(message: StreamMessage) -> Position:
-    """Return the position after an event. Raises SinkRefusedError if it is none."""
+    """Return the position after an event. Raises SinkRefusedError for any other message."""
     event = read_event(message)
     token, backfill = event.token, _progress(message, SNAPSHOT_HEADER)
     if (rewind := _progress(message, REWIND_HEADER)) is not None:
@@ -382,7 +389,7 @@ def position_in(message: StreamMessage) -> Position:
 
 
 def is_about(message: StreamMessage, namespace: Namespace) -> bool:
-    """Say whether a message can be an event about a collection, by the names that it has."""
+    """Return whether a message may be an event of this collection, judging by the names in it."""
     if is_foreign(message):
         return False
     try:
@@ -394,7 +401,7 @@ def is_about(message: StreamMessage, namespace: Namespace) -> bool:
     message_id = message.headers.get(_MESSAGE_ID, "").removeprefix("sha256:")
     names = event.collections
     if len(names) > 1 and message_id:
-        # Both collections of a rename have a message. The id of the target's ends with its name.
+        # A rename is published for both collections. The target's message id ends with its name.
         source, target = names
         names = (target,) if ":" in message_id else (source,)
     if names:
@@ -417,6 +424,31 @@ def _not_an_event(message: StreamMessage) -> SinkRefusedError:
     # Not its subject: with an earlier NATS_SUBJECT, any token may be a document's id.
     stream = message.subject.partition(".")[0]
     return SinkRefusedError(
-        f"message {message.stream_seq} of stream {stream} is no change event",
+        f"message {message.stream_seq} of stream {stream} is not a change event",
         remedy="if a person published it, remove it: mnc continues from the event before it",
     )
+
+
+_MARKERS_AT_ONCE: Final = 64
+
+
+async def read_markers(api: StreamApi) -> Sequence[Marker]:
+    """Return all markers of a stream, except for those that can't be read.
+
+    A stream that doesn't exist or may not be read counts as empty, because nobody can have
+    published to it. Raises SinkError if JetStream doesn't answer.
+    """
+    found = []
+    with suppress(SinkRefusedError):
+        subjects = sorted(await api.subjects(marker_subject(api.stream)))
+        for start in range(0, len(subjects), _MARKERS_AT_ONCE):
+            for message in await api.last_messages(subjects[start : start + _MARKERS_AT_ONCE]):
+                if message is not None:
+                    with suppress(SinkRefusedError):
+                        found.append(read_marker(message))
+    return found
+
+
+async def newest_epoch(api: StreamApi) -> Epoch:
+    """Return the highest epoch in a stream's markers. A new group's epochs begin above it."""
+    return max((it.position.epoch for it in await read_markers(api)), default=SINGLE_INSTANCE)

@@ -1,8 +1,9 @@
-"""Which way to publish to a stream is safe on the servers that can hold it.
+"""Decide which publishing mode is safe on all servers that can hold a stream.
 
-JetStream tells the version of the stream's leader. In a NATS cluster, the stream may be on another
-server tomorrow, so all are asked for theirs. Every account may do that, even behind a leaf node.
-Leaf nodes answer, too, but one with a JetStream of its own can never hold the stream.
+STREAM.INFO has the version of the stream's leader. But in a NATS cluster, the stream may move to
+another server at any time, so every server is asked for its version. Every account may send that
+request, even behind a leaf node. Leaf nodes answer, too, but are ignored: a leaf node with a
+JetStream of its own can never hold the stream.
 """
 
 import re
@@ -25,20 +26,20 @@ from mnc.nats.session import NatsSession
 from mnc.nats.stream_config import ATOMIC_BATCHES, BATCH_FLAGS, RECOMMENDED_NATS, Version
 
 _Versions = Sequence[Version | None]
-"""Those of the servers that can hold a stream. None stands for some that haven't told theirs."""
+"""The versions of the servers that can hold a stream. None stands for unknown versions."""
 
 _ASK_VERSIONS: Final = "$SYS.REQ.ACCOUNT.PING.STATZ"
-"""Every server answers a request to this subject, and says its name and version."""
+"""Every server answers a request to this subject with its name and version."""
 
-_GO_BACK: Final = timedelta(days=1)
-"""How long after an upgrade of NATS a stream stays as its old version needs it."""
+_DOWNGRADE_WINDOW: Final = timedelta(days=1)
+"""How long after an upgrade of NATS a stream stays readable for the old version."""
 
 _UPGRADE: Final = "an upgrade"
-"""What `BatchPlan.note` says while older servers can hold the stream."""
+"""The value of `BatchPlan.note` while older servers can hold the stream."""
 
 _POSITION = (
     "the last event of a collection is its position; if it is removed from the stream (purge, "
-    "max_age, max_msgs, work queue), a restart relies on the resume token in MongoDB, and events "
+    "max_age, max_msgs, work queue), a restart relies on the checkpoint in MongoDB, and events "
     "since that was written may be stored twice"
 )
 _REPLICAS = (
@@ -66,7 +67,7 @@ class PublishingMode(Enum):
 
 
 class Server(NamedTuple):
-    """What a server with JetStream says about itself."""
+    """How a server with JetStream describes itself."""
 
     name: str
     version: Version | None
@@ -82,9 +83,9 @@ class BatchPlan(NamedTuple):
 
     refusal: SinkRefusedError | None = None
     note: str | None = None
-    """What to note in the stream's metadata: after what or when it may have them."""
+    """For the stream's metadata: the time from which it may have them, or `_UPGRADE`."""
     needs_versions: bool = False
-    """Whether it depends on versions that aren't known yet."""
+    """Whether the decision depends on versions that aren't known yet."""
 
     @property
     def waits_for_upgrade(self) -> bool:
@@ -94,7 +95,7 @@ class BatchPlan(NamedTuple):
 
 _ANSWERS_S: Final = 2.0
 _QUIET_S: Final = 0.2
-"""How long no further answer has come when all are there."""
+"""After this long without another answer, all servers are assumed to have answered."""
 
 
 async def plan_for(
@@ -118,7 +119,7 @@ async def plan_for(
 
 
 async def all_have(session: NatsSession, info: Mapping[str, Any], version: Version) -> bool:
-    """Say whether all servers that can hold the stream of this STREAM.INFO answer are new enough.
+    """Return whether all servers that can hold the stream in `info` have at least `version`.
 
     Raises SinkUnavailableError without a connection.
     """
@@ -130,11 +131,11 @@ async def all_have(session: NatsSession, info: Mapping[str, Any], version: Versi
 
 
 def versions_in(info: Mapping[str, Any]) -> _Versions:
-    """Return what `info`, as for `plan_for`, tells about the versions. Pure."""
+    """Return the versions that are known from `info`, which is as for `plan_for`. Pure."""
     if "state" not in info:
         return [None]
     metadata = info["config"].get("metadata") or {}
-    leader = _version(metadata.get("_nats.ver", "")) or (2, 10)  # later versions say theirs
+    leader = _version(metadata.get("_nats.ver", "")) or (2, 10)  # later ones report it
     return [leader, None] if info.get("cluster", {}).get("name") else [leader]
 
 
@@ -159,8 +160,8 @@ def possible_holders(servers: Sequence[Server], holders: Collection[str]) -> Seq
     """Return the servers to which a stream may move from those with these names. Pure.
 
     These are the servers of the same NATS cluster, and of clusters in the same domain that gateways
-    connect to it. No answer says how a cluster is connected. But one without any leaf node
-    connection can only have been reached through a gateway.
+    connect to it. The answers don't show how a cluster is connected. But a cluster without any leaf
+    node connection can only have been reached through a gateway.
     """
     near = [server for server in servers if server.name in holders]
     if not near:
@@ -173,7 +174,7 @@ def possible_holders(servers: Sequence[Server], holders: Collection[str]) -> Seq
 async def check_servers(session: NatsSession, expected: Collection[str]) -> Sequence[Server]:
     """Return how the servers with JetStream describe themselves; none if this user may not ask.
 
-    Waits longer for those with the `expected` names.
+    Waits longer for the servers with the `expected` names.
     """
     found: list[Mapping[str, Any]] = []
 
@@ -220,10 +221,10 @@ def plan_batches(
     now: datetime,
     is_urgent: bool = False,
 ) -> BatchPlan:
-    """Decide whether a stream may have atomic batches, which has to store `subjects`.
+    """Decide whether to enable atomic batches on a stream that has to store `subjects`.
 
-    Older servers couldn't hold it from then on. So after an upgrade of NATS, there is a day to go
-    back, unless it `is_urgent`.
+    Older servers can't read the stream afterwards. So after an upgrade of NATS this waits for a
+    day, in which the operator can downgrade, unless it `is_urgent`.
     """
     note, command = stream_config.noted(config), stream_config.update_command(config, subjects)
     oldest = min(filter(None, versions), default=RECOMMENDED_NATS)
@@ -234,32 +235,32 @@ def plan_batches(
     if all(config.get(flag) for flag in BATCH_FLAGS):
         return BatchPlan()
     if note not in {None, _UPGRADE} and now < datetime.fromisoformat(note) and not is_urgent:
-        return BatchPlan(_upgraded_lately(note, command), note)
+        return BatchPlan(_recently_upgraded(note, command), note)
     if None in versions:
         since = format_version(ATOMIC_BATCHES)
         refusal = SinkRefusedError(
-            "a server of the NATS cluster hasn't told its version, and an older one than "
+            "a server of the NATS cluster hasn't reported its version, and a server before "
             f"{since} couldn't read a stream with atomic batches",
             remedy=f"permit mnc to publish to {_ASK_VERSIONS}, or once all are {since} or newer, "
             f"run: {command}",
         )
         return BatchPlan(refusal, note, needs_versions=True)
     if note == _UPGRADE and not is_urgent:
-        note = (now + _GO_BACK).isoformat(timespec="minutes")
-        return BatchPlan(_upgraded_lately(note, command), note)
+        note = (now + _DOWNGRADE_WINDOW).isoformat(timespec="minutes")
+        return BatchPlan(_recently_upgraded(note, command), note)
     return BatchPlan()
 
 
-def _upgraded_lately(until: str, command: str) -> SinkRefusedError:
+def _recently_upgraded(until: str, command: str) -> SinkRefusedError:
     return SinkRefusedError(
-        f"NATS was upgraded, and could no longer go back if the stream had atomic batches; it gets "
+        "NATS was upgraded recently, and atomic batches would prevent a downgrade; the stream gets "
         f"them after {until}",
         remedy=f"to have them now, run: {command}",
     )
 
 
 def keeps_markers(config: Mapping[str, Any]) -> bool:
-    """Say whether position markers are safe from consumers, which remove messages elsewhere."""
+    """Return whether position markers are safe from consumers. In a work queue, they aren't."""
     return config.get("retention") == "limits"
 
 
@@ -275,13 +276,15 @@ def has_lasting_markers(config: Mapping[str, Any], mode: PublishingMode | None) 
 
 
 def takes_chains(config: Mapping[str, Any], *, in_cluster: bool) -> bool:
-    """Say whether a stream gets fenced chains instead of atomic batches.
+    """Return whether a stream gets fenced chains instead of atomic batches.
 
-    Only with one replica on disk, the server writes each atomic batch to a file first. Otherwise
-    they cost little, and a chain that breaks may stop a stream with replicas, which any stream of a
-    NATS cluster can get. If consumers remove messages, the last event can't tell how much of a
-    broken chain was stored. Neither can it if events expire: a chain that breaks because the stream
-    is full leaves no room for a marker, and its events may be gone when there is room again.
+    Chains only pay off with one replica on disk, where the server first writes each atomic batch to
+    a file. They are unsafe in three cases:
+
+    - In a NATS cluster, any stream can get replicas, and a broken chain may stop those.
+    - If consumers remove messages, the last event doesn't show how much of a chain was stored.
+    - The same applies if events expire. A chain that breaks because the stream is full leaves no
+      room for a marker, and its events may have expired when there is room again.
     """
     keeps_events = keeps_markers(config) and not config.get("max_age")
     return not in_cluster and config.get("storage") == "file" and keeps_events

@@ -5,11 +5,11 @@ operations avoid asyncio, because each of its tasks and callbacks costs a turn o
 request through nats-py has a dozen of them. So trio tasks write to the socket directly, and answers
 wake them directly. Rare operations go through `NatsSession.call`.
 
-After an `-ERR` from the server, or a refused login, nats-py gives up. Then the session creates a
+After an `-ERR` from the server, or a rejected login, nats-py gives up. Then the session creates a
 new client, which reads the URLs, credentials and certificates from their files again. If the
 connection breaks, pending requests fail at once with OutcomeUnknownError.
 
-The session pings the server, and gives up a connection that `mnc.nats.liveness` finds dead. A
+The session pings the server, and drops a connection that `mnc.nats.liveness` finds dead. A
 request's timeout doesn't expire while the request or its answer waits behind data on a slow link.
 """
 
@@ -51,12 +51,12 @@ _T = TypeVar("_T")
 
 _CONNECT_TIMEOUT_S = 3
 _RECONNECT_WAIT_S = 0.25
-"""How soon a restarted server is found again."""
+"""The pause between attempts to reconnect, which bounds how soon a restarted server is found."""
 
 _CLOSE_S = 2.0
 
-_REFUSED_S = 2.0
-"""How long a client whose login was refused tries the other servers before it is replaced."""
+_OTHER_SERVERS_S = 2.0
+"""How long a client whose login was rejected tries the other servers before it is replaced."""
 
 _RETRY_S = 1.0
 """The pause after a client that couldn't connect."""
@@ -139,9 +139,9 @@ class NatsSession:
 
     @property
     def is_remote(self) -> bool:
-        """Whether JetStream is elsewhere than on the connected server, perhaps behind a leaf node.
+        """Whether JetStream runs on another server than the connected one, as behind a leaf node.
 
-        Without a connection, that is the answer of the last one.
+        While disconnected, this describes the last connection.
         """
         return self._is_remote
 
@@ -166,7 +166,7 @@ class NatsSession:
         await self._connected.wait_value(True)
 
     async def refresh_limits(self) -> None:
-        """Reconnect if `max_payload` has changed, which servers tell only new connections.
+        """Reconnect if `max_payload` has changed, which servers report only at the login.
 
         Raises SinkUnavailableError without a connection.
 
@@ -189,7 +189,7 @@ class NatsSession:
             yield
         finally:
             del self._subscriptions.wanted[subject]
-            with trio.move_on_after(_CLOSE_S, shield=True):  # the client may live on
+            with trio.move_on_after(_CLOSE_S, shield=True):  # the client outlives this block
                 await self._apply_subscriptions()
 
     async def call(
@@ -209,8 +209,8 @@ class NatsSession:
             raise
         except (OSError, nats.errors.Error) as error:
             raise translated(error) from error
-        except asyncio.CancelledError as error:  # by nats-py; trio's own is another one
-            raise OutcomeUnknownError("the client of NATS was closed meanwhile") from error
+        except asyncio.CancelledError as error:  # by nats-py; trio raises trio.Cancelled
+            raise OutcomeUnknownError("the NATS client was closed during the request") from error
         return result
 
     def encode(
@@ -221,7 +221,7 @@ class NatsSession:
         *,
         inbox: str = "",
     ) -> bytes:
-        """Return a message for `send`, which may be for the API of JetStream or a bucket's key."""
+        """Encode a message for `send`. This translates subjects of JetStream's API and buckets."""
         return encode_request(self.api.sent(subject), payload, headers, inbox=inbox)
 
     def send_now(self, messages: Sequence[bytes]) -> None:
@@ -233,7 +233,7 @@ class NatsSession:
         self._liveness.sent_bytes += sum(map(len, messages))
 
     def delay_check(self) -> IsDelayed:
-        """Return the check whether the link delays the answer to the message that was sent last."""
+        """Return a function that tests whether a slow link delays the last message's answer."""
         return partial(self._is_delayed, self._liveness.sent_bytes)
 
     def _is_delayed(self, offset: int, due_at_s: float) -> bool:
@@ -272,7 +272,7 @@ class NatsSession:
 
         The encoded messages `preceded_by` are sent directly before it. If the answer is late,
         `explain` is called, and may return an error to raise instead of waiting longer. `is_local`
-        is for the API of the JetStream that the connection has without a domain or a prefix.
+        addresses the connection's own JetStream, ignoring NATS_JS_DOMAIN and NATS_JS_API_PREFIX.
 
         With `ends_if_denied`, the request fails as soon as the server denies its subject, instead
         of at its timeout. This works for short subjects, such as those of markers, and is only
@@ -368,9 +368,9 @@ class NatsSession:
             self._optional.remove(sent)
 
     def is_denied(self, subject: str, *, within_s: float) -> bool:
-        """Say whether the server has denied a subject in the last `within_s` seconds.
+        """Return whether the server has denied a subject in the last `within_s` seconds.
 
-        Only the first three tokens of the subject count.
+        Only the first three tokens of the subject are compared.
         """
         denied_at_s = self._violations.last_at_s(subject)
         return denied_at_s is not None and trio.current_time() - denied_at_s <= within_s
@@ -401,7 +401,7 @@ class NatsSession:
         try:
             self._servers = self._security.servers_now(self._servers)
             options = connect_options(self._servers, self._security)
-        except ConfigError as error:  # a file was changed since the start, perhaps only half
+        except ConfigError as error:  # a file has changed since the start, or is half written
             self._note(error)
             await trio.sleep(_RETRY_S)
             return
@@ -496,7 +496,7 @@ class NatsSession:
             self._pending.fail_denied(denied)
             return
         if client.is_connecting or (not client.is_connected and self._has_new_servers()):
-            deadline = trio.current_time() + _REFUSED_S
+            deadline = trio.current_time() + _OTHER_SERVERS_S
             self._scope.deadline = min(self._scope.deadline, deadline)
         self._note(error, greeting=client.is_connecting)
 

@@ -1,6 +1,6 @@
-"""Subjects, headers and messages as they go over the connection. Pure.
+"""Encode messages in NATS's wire protocol, and translate the subjects of JetStream's API. Pure.
 
-Encoded messages are the same as nats-py's, which takes several times as long because it checks
+The bytes are the same as those of nats-py, which is several times slower because it validates
 every header of every message.
 """
 
@@ -31,7 +31,7 @@ def chain_headers(fence: str, common: str, events: Sequence[EncodedEvent]) -> It
 
 
 def read_headers(block: bytes) -> dict[str, str]:
-    """Return the headers in the lines of a block. Other lines are left out, such as the version."""
+    """Parse a header block. Lines without a colon, such as the version, are skipped."""
     headers = {}
     for line in block.decode(errors="replace").split("\r\n"):
         name, colon, value = line.partition(":")
@@ -97,7 +97,7 @@ class ApiSubjects:
 
     @property
     def is_local(self) -> bool:
-        """Whether JetStream has its own subjects here."""
+        """Whether JetStream's API has its default prefix, so that nothing needs translating."""
         return self.prefix == _API
 
     @property
@@ -106,7 +106,7 @@ class ApiSubjects:
         return "NATS_JS_DOMAIN" if self.prefix.startswith("$JS.") else "NATS_JS_API_PREFIX"
 
     def sent(self, subject: str) -> str:
-        """Return where to publish what is for this subject of JetStream."""
+        """Translate a subject of JetStream to the subject that the connection publishes to."""
         if self.is_local:
             return subject
         if subject.startswith(f"{_API}."):
@@ -114,7 +114,7 @@ class ApiSubjects:
         return f"{self.prefix}.{subject}" if subject.startswith(_KEYS) else subject
 
     def meant(self, subject: str) -> str:
-        """Return the subject of JetStream for one that a message was sent to."""
+        """Translate a subject that the connection published to back; the inverse of `sent`."""
         begin = f"{self.prefix}."
         if self.is_local or not subject.startswith(begin):
             return subject

@@ -179,7 +179,7 @@ def _plan(versions, *, note=None, now=_NOW, is_urgent=False, **config):
         ([_NEW, _OLD], {}, "2.11.11 has no atomic batches"),
         ([(2, 10), _NEW], {}, "2.10 has no atomic batches"),
         ([(2, 12, 0)], _FLAGS, "2.12.0 has no atomic batches with message ids"),
-        ([_NEW, None], {}, "hasn't told its version"),
+        ([_NEW, None], {}, "hasn't reported its version"),
         ([_NEW, None], _FLAGS, None),
         ([_OLD, None], {}, "2.11.11 has no atomic batches"),
     ],
