@@ -23,7 +23,7 @@ _COPIES_OF_A_REPLY = 4
 
 @dataclass(slots=True, eq=False)
 class _Request:
-    """A reservation that waits."""
+    """A waiting reservation."""
 
     size_bytes: int
     done: trio.Event = field(default_factory=trio.Event)
@@ -31,24 +31,24 @@ class _Request:
 
 
 class ByteBudget:
-    """What all accounts hold together, and who waits. Only the accounts change it.
+    """The bytes that all accounts hold together, and the waiting reservations.
 
-    Invariants: `used_bytes` is the sum of what the open accounts hold. It exceeds `limit_bytes`
-    only for a single reservation that is larger than the limit itself. A request waits only if it
-    doesn't fit, or if an earlier one waits for free space.
+    Invariants: `used_bytes` is the sum of what the open accounts hold, and only accounts change it.
+    It exceeds `limit_bytes` only for a single reservation that is larger than the limit itself. A
+    reservation waits only if it doesn't fit, or if an earlier one waits for free space.
     """
 
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
         self.used_bytes = 0
         self.waiting: dict[Account, _Request] = {}
-        """In order of arrival."""
+        """The waiting reservation of each account, in order of arrival."""
         self.busy_shares: set[ReplyShare] = set()
         """The shares of the change streams that are working off a backlog."""
 
     @property
     def free_bytes(self) -> int:
-        """What another reservation may take."""
+        """The bytes that no account holds; negative while an oversized reservation is held."""
         return self.limit_bytes - self.used_bytes
 
     def open_account(self) -> Account:
@@ -56,7 +56,7 @@ class ByteBudget:
         return Account(self)
 
     def admit(self) -> None:
-        """Serve the requests that fit now."""
+        """Grant the waiting reservations that fit now."""
         for account, request in list(self.waiting.items()):
             if account.exceeds_quota(request.size_bytes):
                 continue
@@ -82,7 +82,7 @@ class Account:
 
     @property
     def has_room(self) -> bool:
-        """Whether it uses less than half of its quota, so that it can take a burst."""
+        """Whether the account uses less than half of its quota, so that it can take a burst."""
         return 2 * self.held_bytes < self.budget.free_bytes
 
     @property
@@ -92,15 +92,15 @@ class Account:
         return request is not None and self.exceeds_quota(request.size_bytes)
 
     def exceeds_quota(self, size_bytes: int) -> bool:
-        """Return whether the account has to release something before it may hold these, too."""
-        # The quota shrinks with the reservation itself, so compare what would be true after it.
+        """Return whether `size_bytes` more would exceed the account's quota."""
+        # The reservation itself reduces the free space, so compare the state after it.
         held = self.held_bytes
         return held > 0 and held + size_bytes > self.budget.free_bytes - size_bytes
 
     def reserve_now(self, size_bytes: int) -> bool:
         """Hold `size_bytes` if they fit and no reservation waits; return whether it worked.
 
-        This is for a single event, which would be late if other tasks ran in between.
+        Unlike `reserve`, this lets no other task run, which lowers the latency of a lone event.
         """
         budget = self.budget
         if self.is_closed or budget.waiting or size_bytes > budget.free_bytes:

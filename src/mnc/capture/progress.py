@@ -1,14 +1,15 @@
 """Decide whether a reader has stalled, whatever the cause. Pure.
 
-MongoDB often holds back events without an error: when a shard is frozen, when a replica set has
-lost its majority, or when the member that is read stops replicating. A list of such causes is never
-complete, so this looks at their common effect. Every reply has a resume token, even if it has no
-events, and in a healthy cluster that token follows the cluster time. A reader has *stalled* if its
-position stays the same for too long, while the cluster time is ahead of it.
+MongoDB can hold back events without reporting an error: when a shard is frozen, when a replica set
+has lost its majority, or when the member being read stops replicating. No list of causes would be
+complete, so this module detects their common effect. Every reply has a resume token, even an empty
+reply, and in a healthy cluster that token follows the cluster time. A reader has *stalled* if its
+position stays the same for too long while the cluster time is ahead of it.
 
 Lag is not a stall: a reader that works off a backlog, or reads a lagging secondary, is far behind,
-but its position moves. In an idle replica set, the cluster time doesn't pass the position. A reader
-under backpressure doesn't ask MongoDB at all, so then the lane that it waits for has to move.
+but its position advances. Neither is idleness, because the cluster time then doesn't pass the
+position. A reader under backpressure doesn't ask MongoDB at all, so what has to advance then is the
+lane that it waits for.
 """
 
 from collections.abc import Callable, Iterable
@@ -20,12 +21,12 @@ from mnc.model import ClusterTime, ResumeToken
 
 STALL_S: Final = 30.0
 """How long a position may stay the same. An idle member writes a no-op every 10 seconds, but skips
-one after another write, so the position of a healthy reader can rest for 20 seconds, plus the time
-until MongoDB's next empty reply."""
+the one that follows another write. So a healthy reader's position can stay the same for 20 seconds,
+plus the time until MongoDB's next empty reply."""
 
 _CONFIRMED_STALL_S: Final = 10.0
-"""The limit if MongoDB itself reports that no majority gets its writes. It exceeds the 8 seconds
-between two empty replies."""
+"""The limit if MongoDB itself reports that its writes reach no majority. It must exceed the 8
+seconds between two empty replies."""
 
 BACKPRESSURE_STALL_S: Final = 300.0
 """The limit while a reader waits for a lane that stores nothing. On a slow link, one event of
@@ -49,27 +50,28 @@ class Progress(NamedTuple):
 
 
 Report = Callable[[MncError | None], None]
-"""Is told why something has stalled, and None when it advances again."""
+"""Called with the cause when a reader stalls, and with None when it advances again."""
 
 
 class Reading(NamedTuple):
-    """A reader of a change stream at one moment."""
+    """The state of a change stream's reader at one moment."""
 
     progress: Progress
     reports: Callable[[], Iterable[Report]]
-    """Returns who has to know if the reader stalls, such as the telemetry of its collections."""
+    """Returns the callbacks to notify of a stall, such as those of the reader's collections."""
 
 
 class Standstill(NamedTuple):
-    """For how long a reader has had the same progress although there was more to read."""
+    """How long a reader has made no progress although there was more to read."""
 
     progress: Progress
     lasted_s: float = 0.0
 
     def after(self, elapsed_s: float, progress: Progress, *, now: ClusterTime | None) -> Self:
-        """Return the standstill at the next look, when the cluster time is `now`.
+        """Return the standstill `elapsed_s` later, when the cluster time is `now`.
 
-        `now` is None if the primary doesn't answer. Then it may have writes that the reader lacks.
+        `now` is None if the primary doesn't answer. The reader then isn't considered caught up,
+        because the primary may have later writes.
         """
         has_caught_up = now is not None and now <= progress.position.cluster_time
         if progress != self.progress or (has_caught_up and progress.backpressure is None):

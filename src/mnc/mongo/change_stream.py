@@ -1,17 +1,18 @@
-"""Change streams of one database, or of all.
+"""Open and read change streams of one database, or of the whole deployment.
 
-A filter on the server selects the collections, because a stream for each would cost far more. The
-user's pipeline follows after it.
+Collections share a change stream, because MongoDB scans its oplog once per change stream. A
+server-side filter selects the collections, and the user's pipeline follows that filter.
 
 A single event can make a whole reply fail, including the good events before it: the event is too
-large, a required image is missing, or the user's pipeline fails on it. Then the stream is opened
-again after the last reply, and its events are read one by one. An event that is too large is read
-field by field (`read_large_event`). Any other error is raised after the good events are delivered.
-A mongos can't read events one by one, so `read_around_failure` does it in another way.
+large, a required pre- or post-image is missing, or the user's pipeline fails on it. The cursor is
+then reopened after the last reply, and events are read one at a time to isolate the failing one. An
+oversized event is read field by field (`read_large_event`). Any other error is raised once the good
+events have been delivered. A mongos can't read events one at a time, so `read_around_failure`
+isolates the event there.
 
-While updates are plentiful, their documents are looked up in bulk (`mnc.mongo.update_lookup`). The
-cursor is reopened after the last reply to change between that and MongoDB's own lookup. Recovery
-from a failing event always uses MongoDB's lookup.
+While updates are plentiful, their documents are looked up in bulk (`mnc.mongo.update_lookup`).
+Changing between the bulk lookup and MongoDB's own lookup also reopens the cursor after the last
+reply. Recovery from a failing event always uses MongoDB's lookup.
 """
 
 from __future__ import annotations
@@ -48,41 +49,41 @@ from mnc.resume_token import without_conditions
 _T = TypeVar("_T")
 
 _FUTURE_SLACK_S = 10
-"""How far a position may be ahead of the server's clock. A token of "now" is one tick ahead."""
+"""How far a position may be ahead of the cluster time. A token for "now" is one tick ahead."""
 
 _FIRST_AWAIT_MS = 500
 _LONGEST_AWAIT_MS = 8000
-"""How long MongoDB waits for an event before it sends an empty reply. The time doubles with each
-one, because replies wake up both sides. With mongos it never grows: a mongos waits for all shards,
-so the events of one would be delayed by the quiet ones."""
+"""How long MongoDB waits for an event before it sends an empty reply. The wait doubles with each
+empty reply, because every reply wakes up both sides. Behind a mongos it stays at the minimum: a
+mongos waits for all shards, so quiet shards would delay the events of a busy one."""
 
 _OPENING_AWAIT_MS = 10
-"""The same for the first reply, which only shows that the stream is open."""
+"""The wait for the first reply, which only has to prove that the change stream is open."""
 
 _SHARDS_AWAIT_MS = 500
-"""The same for the first reply of a mongos, whose shards report only then that their oplogs don't
-reach back to the start."""
+"""The wait for the first reply of a mongos. It is longer, because shards report lost history only
+during that `getMore`."""
 
 _BACKLOG_S = 2
 """A change stream that starts this far in the past probably has a backlog."""
 
 _LONG_TOKEN = 64 * 1024
-"""After a token with more digits, the cursor is opened at its cluster time, with a filter for later
-events. With a document key of some megabytes, MongoDB takes seconds to resume after a token, and
-the command may get too large."""
+"""The most digits of a token to resume after. For a longer token, the cursor is opened at the
+token's cluster time, with a filter for later events. With a document key of several megabytes,
+MongoDB takes seconds to resume after the token, and the command may exceed the size limit."""
 
 
 @dataclass(frozen=True, slots=True)
 class StartAt:
     """Open a change stream at a cluster time, including the events of that time.
 
-    This works with any filter, whereas MongoDB refuses a resume token (code 280) whose event
-    doesn't pass the current filter. The caller has to skip events up to its own token.
+    A cluster time works with any filter, whereas MongoDB rejects a resume token (code 280) whose
+    event doesn't pass the current filter. The caller has to skip events up to its own token.
     """
 
     cluster_time: ClusterTime
     reached: ResumeToken | None = field(default=None, compare=False)
-    """The caller needs no event up to this one."""
+    """The caller's own token. Events up to it may be skipped if MongoDB can't read them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +101,7 @@ class Reply:
     """A batch of events from the server."""
 
     events: Events | Sequence[ChangeEvent]
-    """In commit order. Iterating may decode them, a few at a time, so it can take long."""
+    """The events in commit order. Iterating may decode them, which can take a long time."""
     token: ResumeToken
     """The post-batch resume token: every event up to it has been read."""
     size_bytes: int
@@ -119,7 +120,7 @@ class MongoChangeSource:
     def __init__(
         self, connection: MongoConnection, *, options: CaptureOptions, tokens: str = ""
     ) -> None:
-        """`tokens` is the collection of token documents, which the server then skips quickly."""
+        """`tokens` names the checkpoint collection, whose writes the filter rules out first."""
         self._connection = connection
         self._options = options
         self._tokens = tokens if options.database in (None, ALL_DATABASES) else ""
@@ -131,7 +132,7 @@ class MongoChangeSource:
         return await self._now(None)
 
     async def _current_tokens(self, calls: Sequence[None]) -> Sequence[ResumeToken]:
-        # A secondary that is behind would call an earlier time "now".
+        # Ask the primary, because a lagging secondary would report an earlier time as "now".
         stream = MongoChangeStream(
             self._connection,
             _stages((), database=self._options.database),
@@ -142,11 +143,11 @@ class MongoChangeSource:
             return [await stream.open(None)] * len(calls)
 
     async def check_event(self, event: ResumeToken) -> None:
-        """Check that this MongoDB committed an event, of which the token may only have the time.
+        """Check that this MongoDB committed an event. The token may consist of only a time.
 
-        Raises PositionLostError if it didn't, which means that it has another history; SourceError
-        otherwise. Passes if the oplog no longer reaches back to that time, or if a shard was
-        removed since, which may have had the event.
+        Raises PositionLostError if it didn't, which means that MongoDB has a different history, and
+        SourceError for other failures. The check passes if it can't be made: if the oplog no longer
+        reaches back to the event, or if a shard that may have had the event was removed since.
         """
         time = event.cluster_time
         stage = {"$changeStream": {**_at(time), "showExpandedEvents": True}}
@@ -162,7 +163,7 @@ class MongoChangeSource:
                 found = _token(next((it["_id"] for it in reply.events), reply.token))
                 if reply.events and found.may_be(event):
                     return True
-                # Replies have no events until a secondary, or all shards, have read past the start.
+                # Replies are empty until a secondary, or every shard, has read past the start.
                 if found.cluster_time != time or not (reply.events or is_past):
                     return found.cluster_time <= time
 
@@ -170,23 +171,23 @@ class MongoChangeSource:
             has_event = await self._read_once(find)
         except PositionLostError:
             return
-        # The caller checks on its own that its position is after the removal.
+        # The caller checks separately that its position is later than the shard's removal.
         if not has_event and not await self._was_shard_removed(time):
             raise PositionLostError(
-                "this MongoDB doesn't have the last change that was stored: it was restored from a "
-                "backup, is another cluster, or the shard of the change was removed",
-                remedy="correct MONGO_URI; or, if it is right, set MONGO_ON_HISTORY_LOST to "
-                "snapshot, to publish what the collection holds now, or to now",
+                "this MongoDB doesn't have the last change that was published: it was restored "
+                "from a backup, it is another cluster, or the shard with that change was removed",
+                remedy="check MONGO_URI; if it is correct, set MONGO_ON_HISTORY_LOST to snapshot "
+                "to publish the collection's current documents, or to now to continue without them",
             )
 
     async def check_history(self, since: ClusterTime) -> None:
         """Check that the oplog still reaches back to `since`, in about half a second at most.
 
-        Raises PositionLostError if it doesn't, and SourceError otherwise.
+        Raises PositionLostError if it doesn't, and SourceError for other failures.
 
-        The server reports lost history only when a cursor is read. It checks its oldest entry
-        first, and would then search the oplog for a change of this database, maybe for hours. So
-        the read has a short time limit.
+        MongoDB reports lost history only when a cursor is read. It checks its oldest oplog entry
+        first, and then searches for a change of this database, which may take hours. The read
+        therefore has a short time limit.
         """
         # Documents don't matter here, and may be too large for the reply.
         pipeline: Sequence[Stage] = [{"$changeStream": _at(since)}, {"$project": {"_id": 1}}]
@@ -198,14 +199,15 @@ class MongoChangeSource:
         await self._check_shards(since)
 
     async def _check_shards(self, since: ClusterTime) -> None:
-        """Raise PositionLostError if a shard was removed since then, and other SourceErrors."""
+        """Raise PositionLostError if a shard was removed after `since`. Raises SourceError."""
         if await self._was_shard_removed(since):
             raise failures.shard_removed()
 
     async def _was_shard_removed(self, since: ClusterTime) -> bool:
-        """Return whether MongoDB's changelog has such a removal; False if the user may not read it.
+        """Return whether `config.changelog` records the removal of a shard after `since`.
 
-        From version 8.0 on, a change stream reports a removal itself. Raises SourceError.
+        Returns False if the user may not read the changelog. From MongoDB 8.0 on, the change stream
+        itself reports a removal. Raises SourceError.
         """
         later = datetime.fromtimestamp(since.seconds + 5, UTC)  # the servers' clocks may differ
         removal = {"what": "removeShard", "time": {"$gt": later}}
@@ -215,7 +217,7 @@ class MongoChangeSource:
             try:
                 return self._connection.is_sharded and changelog.find_one(removal) is not None
             except OperationFailure as error:
-                # The changelog has no index, and a slow search must not stop capture for good.
+                # The changelog has no index, and a slow search must not block capture forever.
                 if error.code in failures.DENIED or error.timeout:
                     return False
                 raise
@@ -223,9 +225,9 @@ class MongoChangeSource:
         return await self._connection.ask_source(find)
 
     async def _read_once(self, read: Callable[[ChangeCursor], Awaitable[_T]]) -> _T:
-        """Return what `read` does with a cursor, which is closed then. Raises SourceError.
+        """Call `read` with a temporary cursor, and return its result. Raises SourceError.
 
-        If a member lacks the position, it is read from another one.
+        If a member's oplog lacks the position, `read` is called again with another member.
         """
         member = self._connection.read_member()
         while True:
@@ -242,10 +244,11 @@ class MongoChangeSource:
                     await trio.to_thread.run_sync(cursor.close)
 
     async def open(self, collections: Collection[str], *, start: Start) -> MongoChangeStream:
-        """Open a change stream over `collections`, which are given by their keys.
+        """Open a change stream for `collections`, which are given by their keys.
 
-        Raises ForeignPositionError if `start` is in the future, and SourceError. If the oplog no
-        longer contains `start`, either this or the first reply raises PositionLostError.
+        Raises ForeignPositionError if `start` is in the future, and SourceError for other failures.
+        If the oplog no longer contains `start`, either this call or the first reply raises
+        PositionLostError.
         """
         home, database = self._connection.database.name, self._options.database
         within = home if database is None else database
@@ -265,9 +268,10 @@ class MongoChangeSource:
 class MongoChangeStream:
     """An open change stream.
 
-    It opens its cursor again if an event makes a reply fail, and if another member should be read.
+    It reopens its cursor when an event makes a reply fail, when another member should be read, and
+    when the lookup of documents changes. Callers notice none of this.
 
-    Invariants: `_after` is a resume token between the last returned event and the next one.
+    Invariant: `_after` is a resume token between the last returned event and the next event.
     """
 
     def __init__(
@@ -280,7 +284,7 @@ class MongoChangeStream:
     ) -> None:
         """`stages` select the collections. The user's pipeline from `options` follows them.
 
-        `member` is read instead of one that MONGO_URI allows.
+        `member` overrides the read preference in MONGO_URI.
         """
         self._connection = connection
         self._database = connection.database.name if options.database is None else options.database
@@ -303,19 +307,20 @@ class MongoChangeStream:
         self._user_stages = pipeline_stages(options.pipeline)
         self._after: Document = {}
         self._single_reads = 0
-        """How many events to read one by one, because one of them fails."""
+        """How many more events to read one at a time, because one of them fails."""
         self._await_ms = _OPENING_AWAIT_MS
         self._limiter = trio.CapacityLimiter(1)
         self._is_closed = False
         self._asked = SimpleQueue[int | None]()
         self._reached: ResumeToken | None = None
         self.opening_time = ClusterTime(0, 0)
-        """The cluster time when it was opened."""
+        """The cluster time at which the change stream was opened."""
 
     async def open(self, start: Start | None) -> ResumeToken:
-        """Open the cursor, without `start` at the current time; return its first token.
+        """Open the cursor at `start`, or at the current time if that is None; return its token.
 
-        Raises ForeignPositionError if `start` is in the server's future, and SourceError.
+        Raises ForeignPositionError if `start` is later than the cluster time, and SourceError for
+        other failures.
         """
         where: Mapping[str, object] = {}
         if isinstance(start, StartAt):
@@ -327,7 +332,7 @@ class MongoChangeStream:
             self.opening_time = ClusterTime(now.time, now.inc)
         latest_s = inf if now is None else now.time + _FUTURE_SLACK_S
         if isinstance(start, StartAt) and start.cluster_time.seconds > latest_s:
-            # MongoDB accepts it, and would deliver nothing until then.
+            # MongoDB accepts a future start, and would silently deliver nothing until then.
             raise ForeignPositionError(
                 "the position to resume from lies in the future of this MongoDB cluster",
                 remedy="check that MONGO_URI names the cluster that the stream was filled from; "
@@ -336,24 +341,25 @@ class MongoChangeStream:
         return _token(self._after)
 
     async def next_reply(self, *, batch_size: int) -> Reply:
-        """Wait for events and return at most `batch_size` of them, or none after a while.
+        """Wait for events and return at most `batch_size` of them, or an empty reply.
 
-        The first wait takes about half a second. Each further wait without events takes longer, up
-        to some seconds. Raises SourceError.
+        An empty reply comes after about half a second. Each further empty reply in a row takes
+        twice as long, up to eight seconds. Raises SourceError.
 
-        Cancellation: takes effect at once, and the thread runs until MongoDB answers. After it, the
-        stream can only be closed.
+        Cancellation: takes effect at once, but the thread runs until MongoDB answers. Afterwards,
+        the change stream can only be closed.
         """
         return await self._in_thread(partial(self._next_reply, batch_size), abandon=True)
 
     def ask(self, batch_size: int) -> None:
-        """Let `run` read the next reply, as `next_reply` does."""
+        """Request a reply of at most `batch_size` events, which `run` passes to its callback."""
         self._asked.put(batch_size)
 
     async def run(self, receive: Callable[[Reply | SourceError], None], /) -> None:
-        """Read the replies that are asked for, and pass them on, until cancelled.
+        """Read a reply for each call of `ask` and pass it to `receive`, until cancelled.
 
-        Takes fewer steps than `next_reply`, and the caller can do something else meanwhile.
+        Unlike `next_reply`, this keeps one thread for all replies, which lowers the latency, and
+        the caller can work on one reply while the next is read.
 
         Cancellation: as in `next_reply`.
         """
@@ -393,8 +399,9 @@ class MongoChangeStream:
         finally:
             if self._is_closed:
                 self._cursor.close()
-        # Near the end of the oplog, all members have what comes next.
-        self._member.go_on(has_caught_up=not self._single_reads and len(found.events) < batch_size)
+        # Near the end of the oplog, every member has the next events, so a detour can end.
+        has_caught_up = not self._single_reads and len(found.events) < batch_size
+        self._member.note_progress(has_caught_up=has_caught_up)
         may_grow = not found.events and not self._connection.is_sharded
         longer_ms = min(2 * self._await_ms, _LONGEST_AWAIT_MS) if may_grow else 0
         self._await_ms = max(longer_ms, _FIRST_AWAIT_MS)
@@ -434,7 +441,7 @@ class MongoChangeStream:
         try:
             opened_at, now = self._cursor.open(pipeline)
         except OperationFailure as error:
-            if self._may_be_elsewhere(error):
+            if self._try_other_member(error):
                 return self._open(start)
             raise
         self._after = cast(Document, start.get("startAfter", opened_at))
@@ -448,8 +455,8 @@ class MongoChangeStream:
             case {"startAfter": {"_data": token}} if len(token) > _LONG_TOKEN:
                 start = _at(ResumeToken(token).cluster_time)
             case {"startAfter": {"_data": token}}:
-                # MongoDB resumes after a token only if its event passes the pipeline once more. If
-                # `$match` tests the looked-up document, that may have changed since.
+                # MongoDB resumes after a token only if the token's event passes the pipeline again.
+                # A `$match` may test the looked-up document, which may have changed since.
                 user_stages = [passing({"_id._data": token}, stage) for stage in user_stages]
                 if empties_last and self._connection.is_sharded:
                     user_stages.append(unreadable_events.emptying(token))
@@ -470,7 +477,7 @@ class MongoChangeStream:
         return self._stages
 
     def _read(self, batch_size: int) -> CursorReply:
-        if self._member.is_outdone(self._connection.client.topology_description):
+        if self._member.has_better(self._connection.client.topology_description):
             self._member.choose_again()
             self._open({"startAfter": self._after})
         elif self._is_bulk != self._updates.choice.is_bulk:
@@ -484,7 +491,7 @@ class MongoChangeStream:
                 return complete
             del reply  # up to 16 MiB, which would stay in memory during the next attempt
         except OperationFailure as error:
-            if not self._may_be_elsewhere(error):
+            if not self._try_other_member(error):
                 if not (self._is_bulk and self._is_from_event(error)):
                     return self._read_past(error, size=size, batch_size=batch_size)
                 self._updates.choice.note_failure()
@@ -499,7 +506,7 @@ class MongoChangeStream:
         return reply
 
     def _read_past(self, error: OperationFailure, *, size: int, batch_size: int) -> CursorReply:
-        """Read on after an event has made a reply of `size` events fail. Raises other errors."""
+        """Recover from an event that made a reply of `size` events fail. Re-raises other errors."""
         if not self._is_from_event(error):
             raise error
         if self._connection.is_sharded:
@@ -509,7 +516,7 @@ class MongoChangeStream:
             self._single_reads = size
             self._open(resume)
             return self._read(batch_size)
-        if error.code in failures.UNREADABLE and self._has_passed_unreadable():
+        if error.code in failures.UNREADABLE and self._skip_unreadable():
             return CursorReply(events=(), token=self._after, size_bytes=0, is_last=False)
         if error.code not in failures.TOO_LARGE:
             raise error
@@ -519,7 +526,7 @@ class MongoChangeStream:
         return found
 
     def _read_from_shards(self, batch_size: int) -> CursorReply:
-        """Read on after an event has made a mongos's reply fail."""
+        """Recover from an event that made the reply of a mongos fail."""
         resume = {"startAfter": self._after}
         now = cast(Timestamp, self._open(resume))  # a mongos always has it
         found = unreadable_events.read_around_failure(
@@ -534,8 +541,11 @@ class MongoChangeStream:
         self._open({"startAfter": found.token})
         return found
 
-    def _has_passed_unreadable(self) -> bool:
-        """Open the cursor after an entry that MongoDB can't read, if nobody needs its events."""
+    def _skip_unreadable(self) -> bool:
+        """Reopen the cursor after an oplog entry that MongoDB can't read; return whether it did.
+
+        An entry is skipped only if no watched collection needs its events.
+        """
         after = max(_token(self._after), self._reached or ResumeToken(""))
         stages = self._stages
         if self._database != ALL_DATABASES:
@@ -546,8 +556,11 @@ class MongoChangeStream:
             self._single_reads = 0
         return time is not None
 
-    def _may_be_elsewhere(self, error: OperationFailure) -> bool:
-        """Return whether to look for a position or an image on another member."""
+    def _try_other_member(self, error: OperationFailure) -> bool:
+        """Change to another member if that may have the missing position or image.
+
+        Returns whether the member has changed.
+        """
         is_missing = isinstance(failures.source_error(error), PositionLostError | ImageMissingError)
         return is_missing and self._leave_member()
 
@@ -576,11 +589,12 @@ class MongoChangeStream:
 def _stages(names: Collection[str], *, database: str | None, tokens: str = "") -> Sequence[Stage]:
     """Return the server-side filter for the collections with `names` in `database`.
 
-    dropDatabase and invalidate have no collection. The one concerns all collections of its
-    database, and the other ends the stream.
+    The events `dropDatabase` and `invalidate` name no collection, and always pass: the first
+    concerns every collection of its database, and the second ends the change stream.
 
-    With many collections, `tokens` gets the most writes, so it is ruled out first. With few, that
-    would only cost MongoDB a twelfth more for each event. It is never among `names`.
+    `tokens` is the checkpoint collection, which is never among `names`. With many collections it
+    gets the most writes, so the filter rules it out first. With few collections, that test would
+    only cost MongoDB 8 % more CPU per event.
     """
     is_end = {"$in": ["$operationType", ["dropDatabase", "invalidate"]]}
     is_wanted = {"$or": [has_collection(is_among(names), database=database), is_end]}
@@ -598,10 +612,10 @@ def _token(document: Document) -> ResumeToken:
 
 
 def _position(document: Document) -> ResumeToken:
-    """Return a reply's token without the values in validators and the like.
+    """Return a reply's token, cut before any value from a validator or a partial index.
 
-    Every collection of the change stream may store the token as its position, so the value of
-    another collection's hidden field would end up in its marker and in the tokens of its snapshots.
+    Every collection of the change stream may store this token as its position. Uncut, it could put
+    the value of another collection's hidden field into a marker or into a snapshot's tokens.
     """
     data = without_conditions(document["_data"])
     return _token(document) if data == document["_data"] else ResumeToken(data)

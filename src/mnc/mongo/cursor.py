@@ -1,8 +1,8 @@
-"""A change stream's cursor, read reply by reply. Blocking, so use it in a thread.
+"""The cursor of a change stream, read one reply at a time. Blocking, so use it in a thread.
 
-It sends the commands `aggregate` and `getMore` itself, because pymongo's iterator hides the size of
-a reply and its post-batch resume token, and has one batch size for all. Replies are raw BSON, whose
-events are decoded later (`mnc.mongo.decoding`).
+This module sends the commands `aggregate` and `getMore` itself, because pymongo's iterator hides a
+reply's size and its post-batch resume token, and can't change the batch size between replies.
+Replies stay raw BSON, and their events are decoded later (`mnc.mongo.decoding`).
 """
 
 import time
@@ -31,11 +31,11 @@ _AWAIT_MS = 500
 """How long the server waits for an event by default, before it sends an empty reply."""
 
 _CLOSE_S = 1.0
-"""How long closing a cursor may take. A server that is down has no cursor to close."""
+"""The deadline for closing a cursor. It is short, because a server that is down has no cursors."""
 
 
 class RawDocument(RawBSONDocument):
-    """A document as BSON. pymongo itself gives a memoryview of it from 4 KB on."""
+    """A raw BSON document whose `raw` is always bytes; pymongo's is a memoryview from 4 KB on."""
 
     @property
     def raw(self) -> bytes:
@@ -48,8 +48,9 @@ RAW: CodecOptions[RawDocument] = CodecOptions(
     datetime_conversion=DatetimeConversion.DATETIME_AUTO,
     unicode_decode_error_handler="replace",
 )
-"""Keeps documents as BSON. Reading any field of one decodes all its fields, so this also has to
-accept dates outside the years 1 to 9999, and invalid UTF-8."""
+"""Codec options that keep documents as BSON. Reading any field of such a document decodes all of
+its top-level fields, so the options must accept dates outside the years 1 to 9999, and invalid
+UTF-8."""
 
 Stage = Mapping[str, object]
 
@@ -69,7 +70,7 @@ class CursorReply:
 
 
 class ChangeCursor:
-    """One cursor at a time, in one session. All methods but `close` raise PyMongoError."""
+    """A session with at most one open cursor. Reading and opening raise PyMongoError."""
 
     def __init__(
         self,
@@ -78,9 +79,9 @@ class ChangeCursor:
         database: str | None,
         member: ReadMember | None = None,
     ) -> None:
-        """`database` None is the one that MONGO_URI names, and it can be ALL_DATABASES.
+        """`database` is a name, ALL_DATABASES, or None for the database that MONGO_URI names.
 
-        Other cursors may share the `member`; None is the primary.
+        Several cursors may share a `member`. None reads from the primary.
         """
         self._connection = connection
         self._member = member or ReadMember(ReadPreference.PRIMARY)
@@ -92,8 +93,8 @@ class ChangeCursor:
         self._database = connection.database.name if database is None else database or "admin"
         self._session: ClientSession | None = None
         self._ending = Lock()
-        """Taken by the thread that ends the session. If two do that at once, pymongo fails, or it
-        gives the session to two later cursors."""
+        """Acquired, and never released, by the thread that ends the session. If two threads end a
+        session at once, pymongo fails, or later hands the same session to two cursors."""
         self._id = 0
         self._collection = ""
         self._quickest_s = inf
@@ -109,14 +110,14 @@ class ChangeCursor:
     def open(self, pipeline: Sequence[Stage]) -> tuple[Document, Timestamp | None]:
         """Open the cursor; return its first resume token, and the current cluster time."""
         reply = self._aggregate(pipeline, batch_size=0)
-        # The time of the last operation alone would be too early on a secondary that is behind.
+        # On a lagging secondary, `operationTime` alone would be too early.
         known = reply.get("$clusterTime", {}).get("clusterTime"), reply.get("operationTime")
         return reply["cursor"]["postBatchResumeToken"], max(filter(None, known), default=None)
 
     def probe(self, pipeline: Sequence[Stage]) -> None:
         """Open the cursor and let the server search for an event for half a second.
 
-        A mongos doesn't search before `getMore`, and gets half a second to hear from all shards.
+        A mongos starts searching only at `getMore`, and gets half a second to hear from its shards.
         """
         with suppress(ExecutionTimeout):
             self._aggregate(pipeline, batch_size=1, maxTimeMS=_AWAIT_MS)
@@ -149,7 +150,7 @@ class ChangeCursor:
             return
         # The server never times out a cursor while its session lives, and pymongo reuses sessions.
         with suppress(PyMongoError), pymongo.timeout(_CLOSE_S):
-            # Without the session, because another thread may be using it.
+            # Sent outside the cursor's session, which another thread may be using.
             self._session.client[self._database].command(
                 {"killCursors": self._collection, "cursors": [bson.Int64(self._id)]},
                 read_preference=self._host,
@@ -157,10 +158,10 @@ class ChangeCursor:
         self._id = 0
 
     def close(self) -> None:
-        """Close the cursor if the server can be reached; never raises.
+        """Close the cursor if the server can be reached, and end the session. Never raises.
 
-        Another thread may wait in `get_more` meanwhile. It fails at the next entry of the oplog, or
-        when its time is up, and then has to call `close` itself.
+        Another thread may still be waiting in `get_more`. That call fails at the next oplog entry
+        or when its wait ends, and the thread must then call `close` as well.
         """
         if self._session is not None:
             self.leave()

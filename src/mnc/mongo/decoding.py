@@ -1,13 +1,13 @@
-"""Decode MongoDB's replies: the documents around the events at once, the events later. Pure.
+"""Decode MongoDB's replies: the cursor's fields at once, and the events lazily. Pure.
 
 Decoding takes longer than reading. So the events of a reply are decoded only when they are iterated
-over, while the next reply is read, and a few at a time, because decoded they take ten times as much
-memory.
+over, which overlaps with reading the next reply. They are decoded in *runs* of a few events,
+because decoded events take ten times as much memory.
 
-MongoDB can store things that a dict or Extended JSON can't express; see `DecodingDefect`. Strings
-that aren't UTF-8 are noticed while decoding. The other defects need a second pass, which takes a
-third of the time of decoding. So only the beginning of each reply is checked, and the rest if that
-has a defect. While events come one by one, this covers all of them.
+MongoDB can store data that a dict or Extended JSON can't express; see `DecodingDefect`. Invalid
+UTF-8 is noticed during decoding. The other defects need a second pass, which adds a third to the
+decoding time. So only a sample at the beginning of each reply is checked, and the rest only if the
+sample has a defect. When events arrive one at a time, the sample covers all of them.
 """
 
 from __future__ import annotations
@@ -49,17 +49,18 @@ from mnc.process import collector_paused
 Document = dict[str, Any]
 
 _EVENT_RUN_BYTES: Final = 64 * 1024
-"""Decode events together until they have this size."""
+"""A run of events ends once it has this size."""
 
 _FEW_EVENTS, _LONG_RUN_BYTES = 80, 768 * 1024
-"""Fewer events continue up to this size, because each run makes threads take turns."""
+"""A run with fewer than _FEW_EVENTS events continues up to _LONG_RUN_BYTES, because every run costs
+a switch between threads."""
 
 _RAW_BYTES: Final = 4 * 1024 * 1024
-"""The most that compiled code writes at once, because that needs memory for three times as much."""
+"""The largest run for the compiled encoder, which needs three times as much memory."""
 
 _SAMPLE_BYTES: Final = 2048
-"""Check documents for defects until they have this size. That takes ten microseconds, of the
-hundred or more for a reply."""
+"""The size of the sample that is checked for defects. The check takes 10 µs, whereas a reply takes
+at least 100 µs."""
 
 _TYPE_NAME = re.compile(rb"\$(?:%b)\x00" % "|".join(name[1:] for name in TYPE_NAMES).encode())
 
@@ -77,15 +78,15 @@ _INT32 = Struct("<i")
 
 
 class Events:
-    """The events of a reply. They are decoded while they are iterated over, which works once.
+    """The events of a reply. They can be iterated over only once, and are decoded meanwhile.
 
-    Those that compiled code can write as Extended JSON are decoded only if their fields are used.
+    An event that the compiled encoder can handle is decoded only if one of its fields is accessed.
     """
 
     def __init__(self, raw: bytes, span: Span) -> None:
-        """`span` has the elements of an array of documents in `raw`.
+        """`span` locates the elements of an array of documents within `raw`.
 
-        Raises BSONError if their lengths don't add up.
+        Raises BSONError if the lengths of the documents don't add up.
         """
         self._raw = raw
         self.span = span
@@ -130,11 +131,11 @@ class Events:
             yield begin, end
 
     def contain(self, some: bytes) -> bool:
-        """Return whether the reply contains these bytes anywhere, before it is iterated over."""
+        """Return whether these bytes occur anywhere in the reply. Call it before iterating."""
         return some in self._raw
 
     def raws(self) -> Sequence[bytes]:
-        """Return the BSON of each event, before they are iterated over."""
+        """Return the BSON of each event. Call it before iterating."""
         return [self._raw[begin:end] for begin, end in self.spans()]
 
     def __len__(self) -> int:
@@ -146,7 +147,7 @@ class Events:
         return chain.from_iterable(self.runs())
 
     def runs(self) -> Iterator[Iterable[Mapping[str, Any]]]:
-        """Yield the same events in runs, which are RawEvents if compiled code can read any."""
+        """Yield the events in runs, as RawEvents if the compiled encoder can read any of them."""
         while self._runs:
             run, raw = self._runs.popleft(), self._raw
             if not self._runs:
@@ -185,7 +186,7 @@ class Reply(NamedTuple):
     cursor: Document
     """The fields about the cursor, without the documents."""
     events: Events
-    """The documents, which are events or those of a collection."""
+    """The batch: change events, or the documents of a collection."""
 
 
 def decode_reply(raw: bytes, *, batch: bytes = b"nextBatch") -> Reply:
@@ -206,7 +207,7 @@ def decode(raw: bytes) -> Document:
             return decode_at_once(raw)
         except BSONError:
             pass
-    with _hidden_if_large(len(raw)):
+    with _pausing_gc_if_large(len(raw)):
         return IncrementalDecoder(raw).document(0, len(raw))
 
 
@@ -288,7 +289,7 @@ def decode_documents(
 
 
 def _decode_together(raws: Sequence[bytes]) -> Sequence[Document] | None:
-    """Decode documents at once; return None if they are large, or anything is unusual."""
+    """Decode documents in one call; return None if they are large or have an error or defect."""
     array = b"".join([_ELEMENT + raw for raw in raws])
     before = replacements()
     if len(array) <= RUN_BYTES:
@@ -305,7 +306,7 @@ class _Sample:
         self._left_bytes: float = _SAMPLE_BYTES
 
     def wants(self, size_bytes: int) -> bool:
-        """Return whether to check the next document. Large ones would block other threads."""
+        """Return whether to check the next document. A large one would hold the GIL too long."""
         if self._left_bytes <= 0 or size_bytes > _EVENT_RUN_BYTES:
             return False
         self._left_bytes -= size_bytes
@@ -320,7 +321,11 @@ class _Sample:
 
 
 def _may_have_defects(document: object, raw: bytes, begin: int) -> bool:
-    """Return whether a decoded document differs from its BSON at `begin`, or may be misread."""
+    """Return whether decoding may have lost data of the document at `begin`, or JSON would.
+
+    Encoding the document again gives another size if a field was lost. A field that is named like a
+    type of Extended JSON would be misread by consumers.
+    """
     (size_bytes,) = _INT32.unpack_from(raw, begin)
     return (
         len(bson.encode({"": document})) != size_bytes + _WRAPPER_BYTES
@@ -329,7 +334,7 @@ def _may_have_defects(document: object, raw: bytes, begin: int) -> bool:
 
 
 def _decode_events(raw: bytes, run: Span) -> list[Document]:
-    """Decode events together, or one by one if there is anything unusual."""
+    """Decode events in one call, or one at a time if any has an error or invalid UTF-8."""
     if run.end - run.begin <= RUN_BYTES:
         before = replacements()
         try:
@@ -355,10 +360,10 @@ def _decode_with_defects(
 ) -> tuple[Document, AbstractSet[DecodingDefect]]:
     """Decode a document, and return the defects that were noticed."""
     decoder, before = IncrementalDecoder(raw, run_bytes), replacements()
-    with _hidden_if_large(span.end - span.begin):
+    with _pausing_gc_if_large(span.end - span.begin):
         document = decoder.document(*span)
     return document, decoder.defects if replacements() == before else decoder.defects | _NOT_UTF8
 
 
-def _hidden_if_large(size_bytes: int) -> AbstractContextManager[None]:
+def _pausing_gc_if_large(size_bytes: int) -> AbstractContextManager[None]:
     return collector_paused() if size_bytes > RUN_BYTES else nullcontext()

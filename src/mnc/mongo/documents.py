@@ -49,8 +49,9 @@ from mnc.mongo.decoding import (
     document_keys,
     documents_as_events,
 )
+from mnc.mongo.document_lookup import id_filter
 from mnc.mongo.failures import pipeline_error, source_error, unwatchable
-from mnc.mongo.incremental_decoder import Span, as_document, find_container, first_element
+from mnc.mongo.incremental_decoder import Span, find_container, first_element
 from mnc.mongo.paging import ResultTooLargeError, read_all
 
 _T = TypeVar("_T")
@@ -457,10 +458,7 @@ def collection_kinds(client: Client, database: str, names: Collection[str]) -> M
 
 def among(keys: Sequence[str]) -> Mapping[str, object]:
     """Return a query for the documents with these keys, without decoding their `_id`s."""
-    named = (_named(key, str(number).encode()).raw for number, key in enumerate(keys))
-    # A BSON document begins with four bytes of length, and ends with a null byte.
-    ids = as_document(b"".join(document[4:-1] for document in named))
-    return {"_id": RawBSONDocument(as_document(b"\x04$in\x00" + ids))}  # 4 is the type of arrays
+    return id_filter([base64.b64decode(key) for key in keys])
 
 
 def _named(key: str, name: bytes) -> RawBSONDocument:

@@ -1,16 +1,17 @@
-"""Decode large BSON documents without holding the interpreter's lock for long. Pure.
+"""Decode large BSON documents without holding the GIL for long. Pure.
 
-bson's C code holds the interpreter's lock while it decodes a document. That takes half a second for
-16 MB with a million fields, and longer on a busy machine, and Raft's heartbeats would be late. So
-this module splits large documents and gives bson only runs of elements, between which other threads
-get their turn.
+bson's C code holds the GIL while it decodes a document. For 16 MB with a million fields that takes
+half a second, and longer on a busy machine, which would delay Raft's heartbeats. So this module
+splits a large document into *runs* of elements and passes one run at a time to bson. Other threads
+can run in between.
 
-The end of a run is found in two ways. In an array it is guessed from the names of the elements,
-which takes no time. In a document all fields are visited, which takes half a second for a million.
-Most replies are smaller than a run and need neither. Only runs are copied, not the containers
-around them, because a document of 16 MB is inside of four.
+The end of a run is found in one of two ways. In an array, it is guessed by searching for an
+element's name, which is its index; that takes almost no time. In a document, every field is
+visited, which takes half a second for a million fields. Most replies are smaller than a run and
+need neither. Only the runs are copied, not the containers around them, because a document of 16 MB
+is nested four levels deep in its reply.
 
-Runs of a single element show which values bson refuses, or drops without an error.
+Runs of a single element also reveal which values bson rejects, or drops without an error.
 """
 
 import codecs
@@ -32,7 +33,7 @@ from bson.errors import BSONError, InvalidBSON
 from mnc.encode.defects import DecodingDefect
 
 RUN_BYTES: Final = 1024 * 1024
-"""How much bson decodes at once, plus one element: 35 ms of the half second above."""
+"""How much bson decodes in one call, plus one element. That holds the GIL for up to 35 ms."""
 
 TYPE_NAMES: Final = frozenset(
     {
@@ -113,7 +114,7 @@ _BESIDE_LENGTH: Final = {
     0x0E: 4,  # symbol
     0x0F: 0,  # code with scope
 }
-"""For types that begin with their length as an int32: the bytes that it doesn't count."""
+"""For types that begin with an int32 length: the bytes of a value that the length doesn't count."""
 
 _ARRAY_FIELD = b"\x04\x00"
 """The head of an element that is an array with an empty name."""
@@ -139,11 +140,11 @@ _ITEM_HEAD = re.compile(rb"[\x01-\x13\x7f\xff](0|[1-9][0-9]{0,7})\x00")
 _SEARCHED_BYTES = 64 * 1024
 """How far to search for the next element after a run."""
 _GUESSES = 3
-"""How many possible heads of elements to try."""
+"""How many candidates for the head of the next element to try."""
 
 
 class Span(NamedTuple):
-    """The place of successive elements in the bytes of a document."""
+    """The offsets at which successive elements begin and end within a BSON buffer."""
 
     begin: int
     end: int
@@ -157,22 +158,22 @@ class _Run(NamedTuple):
     number: int = 0
     """The number of elements, or 0 if they weren't counted."""
     value: int = 0
-    """For a single large element, the place of its value; otherwise 0."""
+    """For a single large element, the offset of its value; otherwise 0."""
 
 
 @dataclass(frozen=True, slots=True)
 class IncrementalDecoder:
-    """Decode `raw` like `bson`, run by run. All methods raise BSONError for other data."""
+    """Decodes `raw` like `bson`, one run at a time. Methods raise BSONError for invalid BSON."""
 
     raw: bytes
     run_bytes: int = RUN_BYTES
     """The size of a run, plus one element; 0 decodes each value on its own."""
     defects: set[DecodingDefect] = field(default_factory=set)
-    """The defects found so far, all of them only if `run_bytes` is 0. Invalid UTF-8 isn't among
-    them; see `replacements`."""
+    """The defects found so far, which are complete only if `run_bytes` is 0. Invalid UTF-8 is
+    counted separately; see `replacements`."""
 
     def document(self, begin: int, end: int) -> dict[str, Any]:
-        """Return the document between two places."""
+        """Return the document between two offsets."""
         return self.fields(_inside(self.raw, begin, end))
 
     def fields(self, span: Span) -> dict[str, Any]:
@@ -207,18 +208,18 @@ class IncrementalDecoder:
         return items
 
     def _first_items(self, span: Span) -> tuple[list[Any], int] | None:
-        """Return about a run of values from a long array, and the place of the next element.
+        """Return about one run of values from a long array, and the offset of the next element.
 
-        The place is guessed, because something that looks like an element's head may be inside of a
-        value. A wrong guess is harmless: bson refuses elements that don't end there. Returns None
-        if the array is short, if no guess was right, or if `run_bytes` is 0.
+        The offset is a guess, because bytes that look like an element's head may occur inside a
+        value. A wrong guess is harmless, because bson rejects a run that ends within an element.
+        Returns None if the array is short, if no guess was right, or if `run_bytes` is 0.
         """
         first = _ITEM_HEAD.match(self.raw, span.begin)
         if not self.run_bytes or span.end - span.begin <= self.run_bytes or first is None:
             return None
         begin = span.begin + self.run_bytes
         heads = _ITEM_HEAD.finditer(self.raw, begin, min(begin + _SEARCHED_BYTES, span.end))
-        # Inner arrays have heads, too, but usually with lower numbers.
+        # The elements of nested arrays match, too, but usually have lower indexes.
         later = (head for head in heads if int(head[1]) > int(first[1]))
         for head in islice(later, _GUESSES):
             with suppress(BSONError):
@@ -296,12 +297,12 @@ class IncrementalDecoder:
 
 
 def decode_at_once(document: bytes) -> dict[str, Any]:
-    """Decode a document at once. Raises BSONError, sometimes where IncrementalDecoder doesn't."""
+    """Decode a document in one call. Raises BSONError, also for some that MongoDB accepts."""
     return bson.decode(document, _OPTIONS)
 
 
 def decode_run(raw: bytes, span: Span) -> list[Any]:
-    """Decode the values of elements at once, whatever their names; see `decode_at_once`."""
+    """Decode the values of successive elements in one call; see `decode_at_once`."""
     # bson ignores the names in an array, so repeated names lose no value.
     array = _ARRAY_FIELD + as_document(memoryview(raw)[span.begin : span.end])
     items: list[Any] = decode_at_once(as_document(array))[""]
@@ -309,7 +310,7 @@ def decode_run(raw: bytes, span: Span) -> list[Any]:
 
 
 def elements(raw: bytes, span: Span) -> Iterator[tuple[int, int, int]]:
-    """Yield the place of each element, of its value, and of its end."""
+    """Yield three offsets for each element: its beginning, its value and its end."""
     end = span.begin
     while end < span.end:
         element = end
@@ -321,10 +322,10 @@ def elements(raw: bytes, span: Span) -> Iterator[tuple[int, int, int]]:
 
 
 def find_container(raw: bytes, name: bytes, among: Span | None = None) -> tuple[Span, Span]:
-    """Return the place of the element called `name`, and that of the elements in its value.
+    """Return the span of the element called `name`, and the span of the elements in its value.
 
-    Searches `among` some elements, or all of `raw`. Raises BSONError if the element is missing or
-    isn't a document or an array.
+    Searches the elements `among`, or by default the top level of `raw`. Raises BSONError if the
+    element is missing, or is neither a document nor an array.
     """
     for element, value, end in elements(raw, among or _inside(raw, 0, len(raw))):
         if raw[element + 1 : value - 1] == name:
@@ -365,7 +366,7 @@ def as_document(elements_: bytes | memoryview) -> bytes:
 
 
 def _inside(raw: bytes, begin: int, end: int) -> Span:
-    """Return the place of the elements in a container."""
+    """Return the span of the elements in a document or an array."""
     inside = Span(begin + _INT32.size, end - 1)
     if (
         inside.end < inside.begin
@@ -377,7 +378,7 @@ def _inside(raw: bytes, begin: int, end: int) -> Span:
 
 
 def _end_of_name(raw: bytes, begin: int) -> int:
-    """Return the place after a zero-terminated text."""
+    """Return the offset after a zero-terminated string."""
     end = raw.find(0, begin)
     if end < 0:
         raise InvalidBSON("a name has no end")

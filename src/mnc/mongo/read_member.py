@@ -1,18 +1,21 @@
-"""The member of a replica set that changes and documents are read from.
+"""Choose the replica set member from which changes and documents are read.
 
-The read preference in MONGO_URI says which members may be read. pymongo would choose one for every
-command, but a cursor exists only on the member that has opened it. So a `ReadMember` chooses one
-for several commands, and says when another one has become better. It knows that from what the
-members say of the set every second. pymongo asks them anyway, so listening costs next to nothing,
-and the user needs no privilege.
+The read preference in MONGO_URI says which members may be read. pymongo would choose a member for
+every command, but a cursor exists only on the member that opened it. So a `ReadMember` keeps its
+choice for several commands, and reports when another member has become better. It decides by the
+heartbeats that pymongo sends every second anyway, so it needs no extra command and no privilege.
 
-A secondary can be behind. That delays events but loses none, because positions are times of the
-oplog, which all members share. What has to be exact doesn't depend on the chosen member:
+A secondary may lag. That delays events but loses none, because positions are oplog times, which all
+members share. Correctness never depends on the chosen member:
 
-- Documents are read at a majority, and not before the member has reached a certain time.
-- A new position is the primary's, because a member that is behind would begin earlier.
-- Changes are lost only if no member has them. A new one has a short oplog and no images of earlier
-  changes, also after it has become the primary. So all others are tried, whatever the preference.
+- Documents are read with majority read concern, and only after the member has reached a given
+  cluster time.
+- A new position comes from the primary, because a lagging member would start too early.
+- Changes count as lost only if no member has them. A newly synced member has a short oplog and no
+  pre- or post-images of earlier changes, even after it has become the primary. So all other members
+  are tried, whatever the read preference.
+
+The second half of this module derives replication lag and majority delays from the same heartbeats.
 """
 
 from __future__ import annotations
@@ -45,26 +48,27 @@ if TYPE_CHECKING:
 Address = tuple[str, int | None]
 
 _Place = Address | int | None
-"""A member, or behind a mongos the mode of a read preference."""
+"""Where to read: a member's address, or behind a mongos the mode of a read preference."""
 
 LOAD_BALANCER: Final = "LoadBalancer"
-"""What pymongo calls a server that it reaches with loadBalanced=true, which is always a mongos."""
+"""pymongo's server type with loadBalanced=true. The server behind it is always a mongos."""
 
 ROUTERS: Final = ("Mongos", LOAD_BALANCER)
 
 _ROUTES: Final[Mapping[_Place, Preference]] = {
     it.mode: it for it in (ReadPreference.PRIMARY, ReadPreference.SECONDARY_PREFERRED)
 }
-"""What leads to other members behind a mongos. Some shards may have no secondary."""
+"""The read preferences that reach different members behind a mongos. SECONDARY isn't among them,
+because a shard may have no secondary."""
 
 _LATE_S: Final = 15.0
-"""How far a member may be behind others. An idle primary writes every ten seconds, so members that
-are up to date can seem to differ by that much."""
+"""How far a member may lag behind others before it is avoided. An idle primary writes a no-op every
+ten seconds, so members that are up to date can appear to differ by that much."""
 
 _NEAR_S: Final = 0.015
-"""How much longer the way to a member may be than to the nearest one, as for any client of MongoDB.
-Everything reads the same one of these members, so that a snapshot needn't wait until its member has
-what the change stream has reported from another one."""
+"""The latency window: how much slower than the nearest member a member may be, as in every MongoDB
+driver. Within the window, all readers choose the same member, so that a snapshot never waits for
+its member to catch up with the member that serves the change stream."""
 
 
 class ReadMember(Nearest):
@@ -78,12 +82,14 @@ class ReadMember(Nearest):
         super().__init__()
         self._preference = preference
         self._detour: Preference | None = None
-        """Replaces the preference while another member is read for what the preferred one lacks."""
+        """Overrides the preference while changes that the preferred member lacks are read
+        elsewhere."""
         self._address: Address | None = None
         self._tried: dict[_Place, float] = {}
-        """Where the next changes were looked for, and the part of them that was missing there."""
+        """The places where the next changes were sought, each with the fraction missing there."""
         self._best: tuple[Address, TopologyDescription] | None = None
-        """The last choice of `is_outdone`, which holds until pymongo replaces its description."""
+        """The last result of `has_better`, valid until pymongo replaces its topology
+        description."""
 
     @property
     def document(self) -> dict[str, Any]:
@@ -95,8 +101,8 @@ class ReadMember(Nearest):
         return repr(self._current)
 
     def __call__(self, selection: Selection) -> Selection:
-        """Return the member for the next command; none if there is none that matches."""
-        # Of all members: a retry leaves out the one that has the cursor.
+        """Select the member for the next command; the selection is empty if none matches."""
+        # Search all members, because pymongo's retry excludes the one that has the cursor.
         known = selection.topology_description.known_servers
         found = [it for it in known if it.address == self._address]
         if found:
@@ -105,8 +111,8 @@ class ReadMember(Nearest):
         self._address = chosen[0].address if chosen else None
         return chosen
 
-    def is_outdone(self, topology: TopologyDescription) -> bool:
-        """Return whether this member should be left, because it is late or doesn't match now."""
+    def has_better(self, topology: TopologyDescription) -> bool:
+        """Return whether to leave this member, because it lags or no longer matches."""
         if self._address is None or self._detour is not None:
             return False
         if self._best == (self._address, topology):
@@ -116,7 +122,8 @@ class ReadMember(Nearest):
         if best:
             self._best = best[0].address, topology
             return best[0].address != self._address
-        # Then events wait for a member that matches, and the next command says which is missing.
+        # No member matches. Leave anyway, so that the next command fails with an error that says
+        # so, and events wait for a matching member.
         return any(it.address == self._address for it in topology.known_servers)
 
     def round_trip_s(self, topology: TopologyDescription) -> float:
@@ -136,13 +143,15 @@ class ReadMember(Nearest):
         return pinned
 
     def choose_again(self) -> None:
-        """Let the next command choose."""
+        """Forget the member, so that the next command chooses one."""
         self._address = None
 
     def leave(self, topology: TopologyDescription, *, missing: float = inf) -> bool:
-        """Read elsewhere from the next command on, because the next changes are missing here.
+        """Read from another member from the next command on, because changes are missing here.
 
-        `missing` is the part of them that is. Returns False if no other member has more of them.
+        `missing` is the fraction of the next changes that this member lacks; infinity means that it
+        lacks the position itself. Returns False, and stays, if every other member has been tried
+        and none lacks fewer.
         """
         servers = topology.known_servers
         if any(it.server_type_name in ROUTERS for it in servers):
@@ -164,8 +173,8 @@ class ReadMember(Nearest):
             self._address, self._detour = best, ReadPreference.NEAREST
         return True
 
-    def go_on(self, *, has_caught_up: bool) -> None:
-        """Note that changes were read; follow the preference again if there are no more now."""
+    def note_progress(self, *, has_caught_up: bool) -> None:
+        """Note that changes were read. Once caught up, follow the read preference again."""
         self._tried.clear()
         if has_caught_up:
             self._detour = None
@@ -176,7 +185,7 @@ class ReadMember(Nearest):
 
 
 def why_late(topology: TopologyDescription, preference: Preference) -> Reason | None:
-    """Return a sentence if all members that match a read preference are behind the primary."""
+    """Return a warning if every member that matches a read preference lags behind the primary."""
     best = topology.apply_selector(partial(_choose, preference=preference))
     primary = topology.apply_selector(ReadPreference.PRIMARY)
     if not best or not primary:
@@ -187,7 +196,8 @@ def why_late(topology: TopologyDescription, preference: Preference) -> Reason | 
     host, port = best[0].address
     return Reason(
         f"MongoDB's member {host}:{port} is {late_s:.0f} s behind the primary, and so are events",
-        "rs.status() may say why, or let readPreference in MONGO_URI match other members, too",
+        "look for the cause in rs.status(), or choose a readPreference in MONGO_URI that also "
+        "matches other members",
     )
 
 
@@ -199,7 +209,7 @@ def _choose(
     primary = selection.primary
     if not found and primary is not None and len(primary.all_hosts) == 1:
         found = [primary]  # without other members, there is nothing to spare it for
-    # With secondaryPreferred, the primary is better than secondaries that are late.
+    # With secondaryPreferred, the primary is better than lagging secondaries.
     spare = [primary] if primary and isinstance(preference, SecondaryPreferred) else []
     newest_s = max(map(_written_at_s, [*found, *spare]), default=0.0)
     in_time = [
@@ -223,32 +233,32 @@ def _distance_s(member: ServerDescription) -> float:
 
 
 _STUCK_S: Final = 15.0
-"""How long a majority may get none of the later writes before that is reported. An idle primary
-writes every ten seconds, so a majority that is only slow advances meanwhile."""
+"""How long the majority commit point may stall behind newer writes before that is reported. An idle
+primary writes every ten seconds, so a majority that is merely slow advances within this time."""
 
 _SLOW_S: Final = 2.0
-"""How long a majority may need for writes before people are warned."""
+"""How long a write may take to reach a majority before /status shows a warning."""
 
 
 class MajorityWait(NamedTuple):
-    """How long a majority of the members needs to get a write of the primary.
+    """How long a write of the primary takes to reach a majority of the members.
 
-    It is too low by up to a second, the time between two replies.
+    The measurement is too low by up to a second, which is the heartbeat interval.
     """
 
     write: Timestamp
     """The write that is measured."""
     seen_at: float
     waited_s: float = 0.0
-    """For how long the majority has lacked it."""
+    """How long this write has been waiting for a majority."""
     previous_s: float = 0.0
-    """How long the majority lacked the one that was measured before."""
+    """How long the previously measured write waited."""
 
 
 def majority_wait(
     hello: Mapping[str, Any], before: MajorityWait | None, *, now: float
 ) -> MajorityWait | None:
-    """Return the wait after a primary's next reply to `hello`, or None if that doesn't say."""
+    """Update the wait from a primary's reply to `hello`; None if the reply has no such data."""
     written = hello.get("lastWrite", {})
     if "majorityOpTime" not in written:
         return None
@@ -259,19 +269,19 @@ def majority_wait(
 
 
 class CommitPoint(NamedTuple):
-    """The newest write that a majority of the members has. Change streams end there."""
+    """The newest majority-committed write. Change streams deliver nothing beyond it."""
 
     time: Timestamp
     overtaken_at: float | None = None
     """When the primary got a later write; None if it has none."""
     stuck_s: float = 0.0
-    """For how long a majority has got none of the later writes."""
+    """How long the commit point has stayed the same although there are later writes."""
 
 
 def commit_point(
     hello: Mapping[str, Any], before: CommitPoint | None, *, now: float
 ) -> CommitPoint | None:
-    """Return the commit point in a primary's next reply to `hello`, or None if it has none."""
+    """Update the commit point from a primary's reply to `hello`; None if the reply has none."""
     late_s = majority_lag_s(hello)
     if late_s is None:
         return None
@@ -287,9 +297,9 @@ def commit_point(
 
 
 def majority_lag_s(hello: Mapping[str, Any]) -> float | None:
-    """Return how old the newest write is that a majority has; 0 if there are no later ones.
+    """Return the age of the newest majority-committed write; 0 if there are no later writes.
 
-    Returns None if the server doesn't say, as outside of a replica set.
+    Returns None if the server doesn't report it, for example outside a replica set.
     """
     written = hello.get("lastWrite", {})
     if "majorityOpTime" not in written:
@@ -300,40 +310,40 @@ def majority_lag_s(hello: Mapping[str, Any]) -> float | None:
 
 
 class ReplicaSet(ServerHeartbeatListener):
-    """Listens to pymongo's heartbeats, in the threads of its monitors."""
+    """Tracks the state of a replica set from pymongo's heartbeats, in its monitor threads."""
 
     def __init__(self, *, restarted: Callable[[Address], None]) -> None:
-        """`restarted` is called in these threads, up to a second after a server's restart."""
+        """`restarted` is called in a monitor thread, within a second of a server's restart."""
         self._restarted = restarted
         self._processes: dict[Address, object] = {}
-        """The id of each server's process, also of those that don't answer now."""
+        """The process id of each server, including servers that don't answer at the moment."""
         self._hellos: dict[object, Mapping[str, Any]] = {}
         """The last reply of each server that answers, by its address."""
         self._majorities: dict[object, tuple[CommitPoint, MajorityWait]] = {}
-        """As the primary says; its address is the key."""
+        """What the primary reports about the majority, keyed by the primary's address."""
         self._missed: Timestamp | None = None
-        """The commit point that the log calls late."""
+        """The commit point at which `mongo.majority_missing` was logged, until it advances."""
 
     def why_no_primary(self, of: str | None = None) -> Reason | None:
-        """Return why none of the servers that answer is a member of the set `of`, or of any."""
+        """Return why no reachable server is a member of the replica set `of`, or of any set."""
         reasons = [not_a_member(hello, of) for hello in list(self._hellos.values())]
         return reasons[0] if reasons and all(reasons) else None
 
     def missing_majority(self) -> Reason | None:
-        """Return a sentence if changes wait for a majority, or None."""
+        """Return an explanation if changes are held back for lack of a majority, or None."""
         stuck_s = max((point.stuck_s for point, _ in list(self._majorities.values())), default=0.0)
         return _describe(stuck_s) if stuck_s >= _STUCK_S else None
 
     def warnings(self) -> Sequence[Reason]:
-        """Return a sentence if changes come late because a majority gets them late."""
+        """Return a warning if events are delayed because writes reach a majority slowly."""
         waits = [wait for _, wait in list(self._majorities.values())]
         late_s = max((max(wait.waited_s, wait.previous_s) for wait in waits), default=0.0)
         if late_s < _SLOW_S or self.missing_majority() is not None:
             return ()
         return [
             Reason(
-                f"events are at least {late_s:.0f} s late because a majority of MongoDB's members "
-                "gets changes that late, which writers with w:1 don't notice",
+                f"events are at least {late_s:.0f} s late because changes take that long to reach "
+                "a majority of MongoDB's members, which writers with w:1 don't notice",
                 "rs.printSecondaryReplicationInfo() shows the members that are behind",
             )
         ]

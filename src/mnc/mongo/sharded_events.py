@@ -1,22 +1,25 @@
-"""Correct what a sharded cluster reports wrongly. Blocking, so use it in a thread.
+"""Correct the misleading events of a sharded cluster. Blocking, so use it in a thread.
 
-**Moved documents.** An update that changes the shard key may move its document to another shard.
-MongoDB reports that as a `delete` and an `insert`, in any order. And `updateLookup` searches under
-the earlier shard key, so it may find nothing. Consumers would lose a document that exists. So these
-documents are looked up by `_id`. If one exists, its `delete` becomes a `replace`, and its `update`
-gets the document. Then the event goes through the user's pipeline once more, which hasn't seen the
-document yet.
+**Moved documents.** An update of the shard key may move a document to another shard. MongoDB
+reports that as a `delete` and an `insert`, in either order. Also, `updateLookup` searches under the
+shard key in the event, so it finds nothing for earlier updates of that document. In both cases,
+consumers would remove a document that exists. So these documents are looked up by `_id` alone
+(`mnc.mongo.document_lookup`). If the document exists, its `delete` becomes a `replace`, and its
+`update` gets the document. The event then goes through the user's pipeline again, because the
+pipeline hasn't seen the document yet.
 
-**Moved collections.** `movePrimary` copies the unsharded collections of a database without events,
-and then drops them on the old shard, which MongoDB reports. Nothing distinguishes that from a real
-drop after which the collection was created again, because the copy has a UUID of its own, too. So a
-`drop` says whether there is such a collection now, and a snapshot can follow.
+**Moved collections.** `movePrimary` copies the unsharded collections of a database without emitting
+events, and then drops them on the old shard, which does emit a `drop`. The copy has a new UUID, so
+this looks exactly like a collection that was dropped and recreated. Each `drop` is therefore
+annotated with whether the collection exists now, so that a snapshot can follow.
 
-**Repeated events.** Each shard reports an index, a changed option or, on MongoDB 6.0, a rename of a
-sharded collection, with a cluster time and a token of its own. The oplog shows whether an event is
-the first one. So every connector decides the same, also after a restart between the two.
+**Duplicate events.** Every shard reports a new index, a changed option and, on MongoDB 6.0, the
+rename of a sharded collection, each with its own cluster time and token. Only the first report is
+kept. The oplog decides which report is the first, so every connector decides alike, even if it
+restarts between two reports.
 
-A stage before the user's pipeline marks all these events, so the others cost nothing.
+A stage before the user's pipeline marks the events that need one of these checks, so all other
+events pass through without being decoded.
 """
 
 from collections import defaultdict
@@ -53,19 +56,19 @@ from mnc.mongo.read_member import ReadMember
 from mnc.mongo.unreadable_events import LARGE_FIELDS
 
 _Event = dict[str, Any]
-"""The fields of an event. Documents in it are RawDocuments, so they stay as they are."""
+"""The top-level fields of an event. Its documents are RawDocuments, so their bytes don't change."""
 
 _MARK: Final = "mustCheck"
-"""The field of marked events. It contains the operation."""
+"""The field that marks an event for checking. Its value is the event's operation."""
 
 _MARK_HEAD: Final = b"\x02" + _MARK.encode() + b"\x00"
 
 _COMMAND_BYTES: Final = 15 * 1024 * 1024
-"""The most bytes of events in one command. MongoDB accepts 16 MiB, with the pipeline. It also
-bounds the memory for the results about several events."""
+"""The most bytes of events in one command; MongoDB accepts 16 MiB including the pipeline. This is
+also the limit for the results of a command that concerns several events."""
 
 _LARGE: Final = ("fullDocumentBeforeChange", "updateDescription")
-"""What an event leaves out if it is too large for a command."""
+"""The fields that are dropped from an event that is too large for a command."""
 
 
 class ShardedEvents:
@@ -77,13 +80,13 @@ class ShardedEvents:
         self._user_stages = pipeline_stages(options.pipeline)
         self._is_sharded = False
         self._parts: list[CursorReply] = []
-        """The rest of a reply, with its next part at the end."""
+        """The parts of a split reply that haven't been returned yet, in reverse order."""
 
     def marking(self, user_stages: Sequence[Stage], *, is_looked_up: bool) -> Sequence[Stage]:
-        """Return the user's pipeline, after a stage that marks events for `correct`.
+        """Return the user's pipeline, preceded by a stage that marks events for `correct`.
 
-        Marked updates always pass it, because it can't judge them without their document.
-        `is_looked_up` says whether MongoDB itself looks up the documents of updates.
+        A marked update always passes the user's `$match` stages, which can't judge it without its
+        document. `is_looked_up` says whether MongoDB itself looks up the documents of updates.
         """
         with self._connection.explaining():
             self._is_sharded = self._connection.is_sharded
@@ -93,10 +96,10 @@ class ShardedEvents:
         return [marking_stage(is_looked_up=is_looked_up), *stages]
 
     def correct(self, read: Callable[[], CursorReply]) -> CursorReply:
-        """Return what `read` returns, with correct events. Raises PyMongoError.
+        """Call `read`, and return its reply with the events corrected. Raises PyMongoError.
 
-        If the documents are too large for one reply, it comes in parts, and `read` is called again
-        when all were returned.
+        If the looked-up documents are too large for one reply, the reply is split. Later calls
+        return the remaining parts before they call `read` again.
         """
         if not self._is_sharded:
             return read()
@@ -109,7 +112,7 @@ class ShardedEvents:
             except OperationFailure as error:
                 if len(raws) == 1 or not (pipeline_error(error) or error.code in TOO_LARGE):
                     raise
-                # The events before the one at which the pipeline fails can still be published.
+                # Split the reply, so that the events before the failing one are still published.
                 parts[-1:] = _halves(parts[-1], raws)
             else:
                 size_bytes = sum(map(len, found))
@@ -118,7 +121,7 @@ class ShardedEvents:
         return parts.pop()
 
     def _corrected(self, raws: Sequence[bytes]) -> Sequence[bytes]:
-        """Return the events, without those that the user's pipeline drops now."""
+        """Return the corrected events, without duplicates and those that the pipeline rejects."""
         is_single = len(raws) == 1
         events = [_fields_if_marked(raw) for raw in raws]
         marked = [
@@ -150,7 +153,7 @@ class ShardedEvents:
         return [raw for raw in corrected if raw is not None]
 
     def _exists(self, database: str, collection: str) -> bool:
-        """Return whether there is a collection; also True if the user may not list them."""
+        """Return whether a collection exists; also True if the user may not list collections."""
         find = {
             "listCollections": 1,
             "filter": {"name": collection},
@@ -165,10 +168,11 @@ class ShardedEvents:
             return True
 
     def _may_have_moved(self, database: str, collection: str, changes: Sequence[_Event]) -> bool:
-        """Return whether the `_id` isn't the shard key, which an event's key may lack."""
+        """Return whether the collection has a shard key other than `_id`."""
         if any(len(event["documentKey"]) > 1 for event in changes):
             return True
-        # A shard finds an `_id` among documents that it no longer owns, unless it is the shard key.
+        # A `documentKey` omits shard key fields that the document lacks, so ask the query planner:
+        # it filters out orphaned documents in a query by `_id`, unless `_id` is the shard key.
         find = {"find": collection, "filter": {"_id": 0}, "hint": {"_id": 1}}
         explain = {"explain": find, "verbosity": "queryPlanner"}
         try:
@@ -204,7 +208,7 @@ class ShardedEvents:
         return {_token(event): event.raw for event in passed}
 
     def _one_through_pipeline(self, event: _Event) -> dict[str, bytes]:
-        """Like `_through_pipeline`. A result over 16 MiB is read field by field.
+        """Like `_through_pipeline`, for one event. A result over 16 MiB is read field by field.
 
         As in `read_large_event`, a field that is too large on its own is listed in `truncated`.
         """
@@ -229,7 +233,7 @@ class ShardedEvents:
     def _apply_pipeline(
         self, events: Sequence[_Event], *more: Stage, max_bytes: int | None = None
     ) -> Sequence[RawDocument]:
-        """Return what the user's pipeline, followed by `more` stages, makes of these events."""
+        """Run the user's pipeline, followed by `more` stages, on these events."""
         pipeline = [{"$documents": {"$literal": events}}, *self._user_stages, *more]
         aggregate = {"aggregate": 1, "pipeline": pipeline, "cursor": {"batchSize": len(events) + 1}}
         return self._query(self._connection.database.name, aggregate, max_bytes=max_bytes)
@@ -242,17 +246,21 @@ class ShardedEvents:
 
     @contextmanager
     def _calling(self, database: str) -> Iterator[Database[Document]]:
-        # A look-up uses the index of `_id`, but the disk may be busy.
+        # These commands are cheap, but the server may be busy.
         with pymongo.timeout(seconds=60), self._connection.explaining():
             yield self._connection.client[database]
 
 
 def marking_stage(*, is_looked_up: bool) -> Stage:
-    """Return a stage that marks the events to check.
+    """Return a stage that marks the events that `ShardedEvents.correct` has to check.
 
-    Without a shard key beside the `_id`, documents never move. The key of a delete lacks the fields
-    that the document lacked, until an update added them. Such an update moves documents only in a
-    transaction. If updates aren't looked up, their document may be null for other reasons.
+    A document can move only if its shard key has fields other than `_id`, which normally shows in
+    the event's `documentKey`. The exception is a document that lacked those fields until an update
+    added them: the key of its `delete` has only the `_id`. Such an update always runs in a
+    transaction, so all deletes in transactions are marked, too.
+
+    An update without a document is marked only if `is_looked_up`. Otherwise, its null means a
+    missing post-image.
     """
     key = {"$objectToArray": {"$ifNull": ["$documentKey", {"$literal": {}}]}}
     has_shard_key = {"$gt": [{"$size": key}, 1]}
@@ -274,7 +282,7 @@ def marking_stage(*, is_looked_up: bool) -> Stage:
 
 
 def passing(events: Mapping[str, object], stage: Stage) -> Stage:
-    """Return a stage of the user's pipeline, changed so that `events`, a query, pass it."""
+    """Return a stage of the user's pipeline that also lets the query `events` pass."""
     match stage:
         case {"$match": condition}:
             return {"$match": {"$or": [events, condition]}}
@@ -283,9 +291,10 @@ def passing(events: Mapping[str, object], stage: Stage) -> Stage:
 
 
 def set_document(event: _Event, document: object | None) -> bool:
-    """Say in a marked event what is true of its document, which is None if it is gone.
+    """Put the looked-up `document` into a marked event; None means that the document is gone.
 
-    Returns whether the event says more than before. A `delete` of a document that is gone doesn't.
+    Returns False for the `delete` of a document that is gone, because that event is correct as it
+    is. Returns True for all other events, which have to pass the user's pipeline again.
     """
     is_delete = event["operationType"] == "delete"
     if document is None and is_delete:
@@ -297,7 +306,7 @@ def set_document(event: _Event, document: object | None) -> bool:
 
 
 def _raws_if_marked(reply: CursorReply) -> Sequence[bytes]:
-    """Return the BSON of all events if any of them is marked."""
+    """Return the BSON of all events if any event is marked, and nothing otherwise."""
     events = reply.events
     if isinstance(events, Events):
         return events.raws() if events.contain(_MARK_HEAD) else ()
@@ -334,12 +343,12 @@ def _id_of(event: _Event) -> RawId:
 
 
 def is_repeated(connection: MongoConnection, event: Mapping[str, Any]) -> bool:
-    """Return whether an event repeats the last one about the same collection. Blocking.
+    """Return whether an event duplicates the previous event about its collection. Blocking.
 
-    Returns False if the oplog doesn't say it. Raises PyMongoError.
+    Returns False if the oplog doesn't reach back far enough to tell. Raises PyMongoError.
     """
     time = _time(event)
-    # Look back a minute: shards that build an index take longer if they have more documents.
+    # Look back a minute, because a shard with more documents finishes an index build later.
     start = Timestamp(max(time.seconds - 60, 1), 0)
     name = event["ns"]["coll"]
     about = {"$or": [{"ns.coll": name}, {"to.coll": name}], "documentKey": {"$exists": False}}
@@ -363,7 +372,7 @@ def is_repeated(connection: MongoConnection, event: Mapping[str, Any]) -> bool:
 
 
 def repeats_last(events: Iterable[Mapping[str, Any]], time: ClusterTime) -> bool:
-    """Return whether the event at `time` says the same as the one before it."""
+    """Return whether the event at `time` reports the same operation as the event before it."""
     # The shards have the same UUID for a sharded collection.
     compared = ("operationType", "ns", "to", "operationDescription", "collectionUUID")
     last = None

@@ -1,22 +1,24 @@
-"""Read the change events that MongoDB can't return as usual. Blocking, so use it in a thread.
+"""Read change events that an ordinary `getMore` fails on. Blocking, so use it in a thread.
 
-**Too large for a reply.** MongoDB returns up to 16 MiB at once, and an event may contain its
-document three times. So this reads it first without the fields that can be large, and then each of
-them on its own. `$changeStreamSplitLargeEvent` would do that on the server, but MongoDB 6.0 can't
-resume it after every event, and no version can split an event if a single field is too large.
+**Oversized events.** A reply has at most 16 MiB, but an event may contain its document three times.
+Such an event is first read without the fields that can be large, and then once for each of those
+fields. `$changeStreamSplitLargeEvent` would split it on the server, but MongoDB 6.0 can't resume
+after every split event, and no version can split a single field that is too large.
 
-**Behind a mongos**, `batchSize` isn't passed on to the shards, so events can't be read one by one,
-and one that fails takes the good ones before it along. So this reads the events' tokens first, and
-then so few events that none fails. If even a token can't be read, it searches for a cluster time
-before that event, because shards don't look at events after a time at which the pipeline ends.
+**Failing events behind a mongos.** A mongos doesn't pass `batchSize` on to the shards, so events
+can't be read one at a time, and a failing event takes the good events before it along. Instead, the
+events' tokens are read first, and a binary search finds a prefix of them that doesn't fail. If even
+a token can't be read, the search is over cluster times. This works because shards don't process
+events beyond an upper bound on `clusterTime` in the pipeline.
 
-**Unreadable entries.** After a step back from MongoDB 8.0 or newer, change streams fail
-at each entry of an `insertMany` but its first one, also if nobody wants its events. The oplog
-itself can still be read, if the user may, and says whose events they are.
+**Unreadable oplog entries.** After a downgrade from MongoDB 8.0 or newer, a change stream fails at
+every oplog entry of an `insertMany` except the first, even if its collection isn't watched. If the
+user may read the oplog directly, the entry shows whether any watched collection needs it, and
+otherwise it is skipped.
 
-**Without an image.** MongoDB writes null for an image that it lacks. That is normal if the
-collection keeps none. But a member that was synced again also lacks those of earlier changes, which
-the others have.
+**Missing pre- and post-images.** MongoDB returns null for an image that it lacks, which is normal
+if the collection doesn't record images. But initial sync doesn't copy images, so a resynced member
+lacks images that the other members still have.
 """
 
 import time
@@ -40,7 +42,7 @@ from mnc.mongo.decoding import Document, Events
 from mnc.mongo.failures import TOO_LARGE
 
 _SECOND: Final = 2**32
-"""Cluster times are numbers here, and a second has so many of them."""
+"""This module treats a cluster time as one integer, in which a second has this many increments."""
 
 _AWAIT_MS: Final = 50
 
@@ -57,21 +59,24 @@ def read_around_failure(
     batch_size: int,
     is_from_event: Callable[[OperationFailure], bool],
 ) -> CursorReply:
-    """Return some events of `pipeline` before the first one that fails, or else that one.
+    """Return some events of `pipeline` before the first failing event, or else that event.
 
-    `pipeline` begins at the token `after`, and its first stages are `$changeStream` and `filters`.
-    The event that fails isn't later than `now`, and `is_from_event` says whether an event has
-    caused an error. If none fails any more, the reply may be empty. Raises PyMongoError, also that
-    of the next event unless it is only too large.
+    `pipeline` starts after the token `after`, and its first stages are `$changeStream` and
+    `filters`. The failing event is no later than `now`. `is_from_event` says whether an error was
+    caused by an event. If no event fails any more, the reply may be empty.
+
+    Raises PyMongoError. That includes the error of the next event, unless the event is merely too
+    large.
     """
-    # The server's tokens are replaced, because they may be after events that were left out here.
+    # Replies get the token of their last event, because the server's post-batch token may be past
+    # events that these pipelines have filtered out.
     first, *others = pipeline
     options = cast(Document, first["$changeStream"])
     no_images = {"fullDocument": "default", "fullDocumentBeforeChange": "off"}
     start = {"$changeStream": {**options, **no_images}}
 
     def read(stages: Sequence[Stage], until: int) -> CursorReply | OperationFailure:
-        """Return the first events of a pipeline that ends at `until`, or why one of them fails."""
+        """Return the first events of a pipeline that ends at `until`, or an event's error."""
         deadline = time.monotonic() + 30  # by default, a quiet shard writes every ten seconds
         with closing(make_cursor()) as cursor:
             try:
@@ -120,9 +125,10 @@ def read_around_failure(
 def _search(
     read: _Read, first: int, last: int, *, middle: Callable[[int, int], int]
 ) -> tuple[CursorReply | OperationFailure, int]:
-    """Read up to `last`, or up to a lower number if that fails.
+    """Bisect between `first` and `last` for an upper bound up to which `read` returns events.
 
-    Returns some events, or the first failure, and its number. Without either, the reply is empty.
+    Returns the reply and that bound. If the very next event fails, returns its error and the least
+    bound that includes it. If there are neither events nor errors, the reply is empty.
     """
     found = read(last)
     while first < last and isinstance(found, OperationFailure):
@@ -145,7 +151,7 @@ def _number(token: Document) -> int:
 
 
 def _middle_time(first: int, last: int) -> int:
-    """Return a time between two, so that few steps lead to one with a small increment."""
+    """Return the time at which to bisect. The geometric mean suits the usual small increments."""
     (first_s, first_inc), (last_s, last_inc) = divmod(first, _SECOND), divmod(last, _SECOND)
     if first_s < last_s:
         return ((first_s + last_s) // 2 + 1) * _SECOND - 1
@@ -161,10 +167,10 @@ _MAX_REPLIES: Final = 200
 def read_large_event(
     make_cursor: Callable[[], ChangeCursor], pipeline: Sequence[Stage], *, max_replies: int = 1
 ) -> CursorReply:
-    """Return a reply with the first event of `pipeline`, or none after `max_replies`.
+    """Return a reply with the first event of `pipeline`, or an empty one after `max_replies`.
 
-    Fields that are too large on their own are left out, and listed in `truncated`. Raises
-    PyMongoError, with a code of TOO_LARGE if the rest is still too large.
+    A field that is too large on its own is omitted, and listed in `truncated`. Raises PyMongoError,
+    with a code in TOO_LARGE if the event is too large even without those fields.
     """
     with closing(make_cursor()) as cursor:
         cursor.open([*pipeline, {"$project": dict.fromkeys(LARGE_FIELDS, 0)}])
@@ -196,11 +202,11 @@ def read_large_event(
 def _read_again(
     cursor: ChangeCursor, pipeline: Sequence[Stage], token: str, field: str
 ) -> tuple[ChangeEvent, int]:
-    """Return a field of the event with this token, and the size of the reply.
+    """Return one field of the event with this token, and the size of the reply.
 
-    Reads no event after it, which may fail.
+    Later events are filtered out, because they may fail, too.
     """
-    # MongoDB also has to find the event of the token at which the pipeline begins.
+    # Not an equality, because MongoDB must also see the event after which the pipeline resumes.
     until = {"$match": {"_id._data": {"$lte": token}}}
     cursor.open([*pipeline, until, {"$project": {field: 1}}])
     for _ in range(_MAX_REPLIES):
@@ -213,9 +219,10 @@ def _read_again(
 
 
 def emptying(token: str) -> Stage:
-    """Return a stage that leaves out the documents in the event of `token`.
+    """Return a stage that removes the large fields from the event of `token`.
 
-    Shards return this event once more to a mongos, which fails again if it is too large.
+    When a change stream resumes after an event, the shards send that event to the mongos once more.
+    An oversized event would then fail again.
     """
     is_other = {"$ne": ["$_id._data", token]}
     return {"$set": {name: {"$cond": [is_other, f"${name}", "$$REMOVE"]} for name in LARGE_FIELDS}}
@@ -227,15 +234,16 @@ _EVENT: Stage = {
     "ns.db": {"$substrBytes": ["$o.applyOps.ns", 0, _DOT]},
     "ns.coll": {"$substrBytes": ["$o.applyOps.ns", {"$add": [_DOT, 1]}, -1]},
 }
-"""What an event says of its collection."""
+"""Projects an operation of an oplog entry onto the fields that the collection filter tests."""
 
 
 def time_after_unreadable(
     connection: MongoConnection, stages: Sequence[Stage], *, after: ResumeToken
 ) -> Timestamp | None:
-    """Return the time after the next such entry if no event of it, after a token, passes `stages`.
+    """Return the time just after the next unreadable oplog entry, if the entry can be skipped.
 
-    Returns None also if the user may not read the oplog, and behind a mongos, which has none.
+    An entry can be skipped if none of its events after the token `after` passes `stages`. Returns
+    None otherwise, and also if the oplog can't be read: without the privilege, or behind a mongos.
     """
     begin = Timestamp(after.cluster_time.seconds, after.cluster_time.increment)
     oplog = connection.client.local.get_collection(
@@ -262,7 +270,7 @@ def time_after_unreadable(
 
 
 class MissingImages:
-    """Finds events without images that another member may have, for one change stream."""
+    """Detects events of one change stream that lack an image which another member may have."""
 
     def __init__(self, connection: MongoConnection, options: CaptureOptions) -> None:
         self._connection = connection
@@ -275,12 +283,12 @@ class MissingImages:
             for name, choice in wanted.items()
             if choice == "whenAvailable"
         }
-        """The fields with images, and how each begins in BSON if it is null."""
+        """The fields that hold images, each with the BSON of that field when it is null."""
         self._keeps: dict[tuple[str, str], tuple[bool, float]] = {}
-        """Whether a collection keeps images, and until when that is remembered."""
+        """Whether each collection records images, and the monotonic time at which that expires."""
 
     def share_of(self, reply: CursorReply) -> float:
-        """Return which part of a reply's events lacks an image that MongoDB should have.
+        """Return the fraction of a reply's events that lack an image which MongoDB should have.
 
         Raises PyMongoError.
         """

@@ -78,7 +78,7 @@ def test_a_cursor_stays_on_its_member():
     assert chosen(read, known(PRIMARY, member("b"), member("c", rtt_s=0.1))) == "b"
     nearer = known(PRIMARY, member("b", rtt_s=0.1), member("c"))
     assert chosen(read, nearer) == "b"
-    assert not read.is_outdone(nearer)
+    assert not read.has_better(nearer)
 
 
 @pytest.mark.parametrize(
@@ -95,10 +95,10 @@ def test_a_member_is_left_for_a_better_one(members):
     read = ReadMember(Secondary())
     assert chosen(read, known(PRIMARY, member("b"))) == "b"
     topology = known(*members)
-    assert read.is_outdone(topology)
+    assert read.has_better(topology)
     read.choose_again()
     assert chosen(read, topology) in {"a", "c"}
-    assert not read.is_outdone(topology)
+    assert not read.has_better(topology)
 
 
 @pytest.mark.parametrize(
@@ -113,7 +113,7 @@ def test_a_member_is_left_if_none_matches(preference, chosen_from, left):
     """Otherwise nobody would learn that the replica set has lost its majority."""
     read = ReadMember(preference)
     chosen(read, chosen_from)
-    assert read.is_outdone(left)
+    assert read.has_better(left)
 
 
 def test_a_late_member_is_read_if_no_other_matches():
@@ -121,7 +121,7 @@ def test_a_late_member_is_read_if_no_other_matches():
     read = ReadMember(Secondary())
     topology = known(PRIMARY, member("b", behind_s=40))
     assert chosen(read, topology) == "b"
-    assert not read.is_outdone(topology)
+    assert not read.has_better(topology)
     assert "member b:1 is 40 s behind the primary" in why_late(topology, Secondary())
 
 
@@ -151,10 +151,10 @@ def test_a_late_secondary_is_no_better_than_the_primary():
     tagged = partial(member, "b", tags={"use": "analytics"})
     assert chosen(read, known(PRIMARY, tagged(), member("c"))) == "b"
     late = known(PRIMARY, tagged(behind_s=40), member("c"))
-    assert read.is_outdone(late)
+    assert read.has_better(late)
     read.choose_again()
     assert chosen(read, late) == "a"
-    assert read.is_outdone(known(PRIMARY, tagged(), member("c")))
+    assert read.has_better(known(PRIMARY, tagged(), member("c")))
 
 
 @pytest.mark.parametrize(("preference", "names"), [(Primary(), "abc"), (Secondary(), "bca")])
@@ -168,9 +168,9 @@ def test_all_members_are_asked_for_what_one_lacks(preference, names):
         assert read.leave(topology)
         assert chosen(read, topology) == name
     assert not read.leave(topology)
-    assert not read.is_outdone(topology)
-    read.go_on(has_caught_up=True)
-    assert read.is_outdone(topology)
+    assert not read.has_better(topology)
+    read.note_progress(has_caught_up=True)
+    assert read.has_better(topology)
 
 
 def test_the_member_that_lacks_least_is_read():
