@@ -9,7 +9,7 @@ from tests.contract.batches import batch_of, mark_of, numbered, numbers_of, reac
 from tests.contract.streams import JetStreamHarness
 from tests.jetstream import publish_message, read_messages
 
-from mnc.encode.event import dead_letter
+from mnc.encode.dead_letter import dead_letter
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import FenceLostError, PayloadTooLargeError, SinkError, SinkRefusedError
 from mnc.nats.publishing_mode import PublishingMode

@@ -18,8 +18,8 @@ def _reply(events, each_bytes=1000, **costs):
     )
 
 
-def _in_backlog(*, each_bytes=1000, max_bytes=8 * _MIB, **costs):
-    pace = Pace()
+def _in_backlog(*, each_bytes=1000, max_bytes=8 * _MIB, least_bytes=0, **costs):
+    pace = Pace(least_bytes=least_bytes)
     for _ in range(10):
         pace.note(_reply(pace.batch_size, each_bytes, **costs), max_bytes=max_bytes)
     return pace
@@ -34,6 +34,11 @@ def test_only_a_backlog_is_read_ahead(events, each_bytes, reads_ahead):
     pace = Pace()
     pace.note(_reply(events, each_bytes))
     assert pace.reads_ahead == reads_ahead
+
+
+def test_a_rewind_may_ask_for_larger_replies_within_the_budget():
+    assert _in_backlog(least_bytes=900_000).batch_size == 900
+    assert _in_backlog(least_bytes=900_000, max_bytes=700_000).batch_size == 700
 
 
 def test_replies_from_a_nearby_server_stay_small():

@@ -2,6 +2,7 @@
 
 import pytest
 
+from mnc.capture.demultiplex import MAX_BATCH_SIZE
 from mnc.lane.chunk_size import ChunkSize
 
 _MAX_BYTES = 4 * 1024 * 1024
@@ -36,6 +37,11 @@ def test_changes_do_not_wait_long_for_slow_documents(mongo_s, longest_s):
 def test_distance_does_not_grow_a_chunk_beyond_its_share_of_memory(each_bytes):
     limits = _limits(ChunkSize(), mongo_s=1, each_bytes=each_bytes)
     assert max(limits[1:]) * (each_bytes + 1000) <= _MAX_BYTES
+
+
+def test_chunks_from_nearby_servers_fill_a_batch():
+    """Each chunk has a fixed cost in CPU."""
+    assert max(_limits(ChunkSize(), mongo_s=0, nats_s=0)) == MAX_BATCH_SIZE
 
 
 def test_a_larger_budget_allows_larger_chunks():

@@ -9,7 +9,7 @@ from tests.exposed import exposed, exposed_value
 from tests.fakes.values import NAMESPACE, event, events
 
 from mnc.cluster.status import ClusterTelemetry
-from mnc.encode.event import dead_letter
+from mnc.encode.dead_letter import dead_letter
 from mnc.errors import PayloadTooLargeError, SinkUnavailableError
 from mnc.lifecycle import Capturing, Lifecycle, Lifecycles, Starting
 from mnc.model import StreamSeq
