@@ -12,20 +12,20 @@ def test_the_page_shows_a_connector_and_changes_it(deploy):
     connector = deployment.start_ready(HTTP_ADMIN_TOKEN=_KEY)
     port = connector.wait_for_log("service.started")[0]["http_port"]
     own = {"Sec-Fetch-Site": "same-origin"}
-    with httpx.Client(base_url=f"http://127.0.0.1:{port}", headers=own, trust_env=False) as page:
+    with httpx.Client(base_url=f"http://127.0.0.1:{port}", headers=own, trust_env=False) as browser:
 
         def events():
-            return page.get("/page.json?after=0").json()["events"]["new"]
+            return browser.get("/page.json?after=0").json()["events"]["new"]
 
         events()  # which begins to read the stream
         deployment.db["users"].insert_one({"_id": "lovelace"})
         wait_until(events, what="the event")
         assert "insert" in str(events())
         assert "lovelace" not in str(events())
-        assert page.post("/sign-in", json={"token": _KEY}).is_success
+        assert browser.post("/sign-in", json={"token": _KEY}).is_success
         users = f"{deployment.database}.users"
         for action, state in (("pause", "paused"), ("resume", "capturing")):
-            assert page.post("/actions", json={"action": action, "collection": users}).is_success
+            assert browser.post("/actions", json={"action": action, "collection": users}).is_success
             wait_until(
                 lambda state=state: (
                     {users: state}.items()

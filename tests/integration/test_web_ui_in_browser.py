@@ -147,6 +147,7 @@ def test_trouble_comes_first(open_tab):
     probes = FakeProbes(
         lanes=[
             collection("shop.carts"),
+            collection("shop.stock"),
             collection(
                 "shop.customers", "copying", snapshot={"documents": 41_200, "estimated": 120_000}
             ),
@@ -154,8 +155,8 @@ def test_trouble_comes_first(open_tab):
         ]
     )
     with serving(probes, events=FakeEvents()) as url:
-        tab = open_tab(url, viewport={"width": 1000, "height": 560})
-        tab.sees("1 of 3 collections can't publish")
+        tab = open_tab(url, viewport={"width": 1000, "height": 600})
+        tab.sees("1 of 4 collections can't publish")
         tab.sees("set MONGO_ON_HISTORY_LOST to snapshot", within="#troubles li:first-child")
         tab.sees("41,200 of 120,000", within="tbody tr:nth-child(2)")
         if "MNC_SCREENSHOTS" in os.environ:

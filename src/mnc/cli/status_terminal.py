@@ -54,7 +54,8 @@ def terminal_status(status: Status, *, shows_raft: bool = False) -> RenderableTy
         Section("instance", ("", ""), list(_instance(status, shows_raft=shows_raft))),
     ]
     if shows_raft and (cluster := status.get("cluster")):
-        sections += cluster_sections(cluster)
+        # Mismatched instances are already listed among the problems.
+        sections += cluster_sections({**cluster, "strangers": {}})
     parts = [part for section in sections if section.rows for part in _titled_table(section)]
     return Group(*parts[:-1])  # without the blank line after the last table
 

@@ -369,7 +369,7 @@ async def test_an_action_needs_a_session_and_is_logged(client, actions):
 
 
 async def test_another_site_can_do_nothing(client, actions):
-    """Even with a session, a request must come from the page."""
+    """Even with a session, a request must come from the web UI."""
     await client.post("/sign-in", json={"token": KEY})
     for headers in ({"Sec-Fetch-Site": "cross-site"}, {"Sec-Fetch-Site": "same-site"}):
         answer = await client.post("/actions", json=PAUSE, headers=headers)
@@ -402,7 +402,7 @@ async def test_bad_requests_are_refused(client, body, status):
 
 
 async def test_without_a_token_there_is_nothing_to_sign_in_to(nursery):
-    """The paths don't exist, and the page offers nothing."""
+    """The paths don't exist, and the web UI offers nothing."""
     port = await start_server(nursery)
     async with httpx.AsyncClient(trust_env=False, base_url=f"http://127.0.0.1:{port}") as client:
         assert (await client.post("/actions", json=PAUSE, headers=OWN)).status_code == 404

@@ -1,4 +1,4 @@
-"""The page's latest events cost nothing while nobody looks, and little on a busy stream."""
+"""The web UI's latest events cost nothing while nobody looks, and little on a busy stream."""
 
 from contextlib import asynccontextmanager
 
@@ -57,7 +57,7 @@ async def following(stream, *, shows_documents=False):
 
 @virtual_time
 async def test_the_stream_is_read_only_while_somebody_looks():
-    """Nobody pays for a page that isn't open."""
+    """Nobody pays for a web UI that isn't open."""
     stream = Stream()
     async with following(stream) as events:
         await trio.sleep(100)
@@ -103,7 +103,7 @@ async def test_a_busy_stream_is_not_read_completely():
 
 @virtual_time
 async def test_an_outage_has_a_reason_and_an_end():
-    """The page says why no events come, until they come again."""
+    """The web UI says why no events come, until they come again."""
     stream = Stream()
     stream.is_down = True
     async with following(stream) as events:
