@@ -32,7 +32,7 @@ from mnc.model import ResumeToken
 from mnc.mongo.decoding import decode_reply
 from mnc.nats.wire_format import encode_events
 from mnc.position.model import Position
-from mnc.process import collect_less_often
+from mnc.runtime_tuning import collect_less_often
 
 _EVENTS = 1000
 _COLLECTION = "orders"

@@ -3,7 +3,7 @@
 import sys
 
 from mnc.cli import run
-from mnc.process import collect_less_often, skip_final_collection
+from mnc.runtime_tuning import collect_less_often, skip_final_collection
 
 
 def main() -> None:

@@ -39,8 +39,8 @@ from mnc.nats.position_markers import is_foreign, last_positions
 from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi
 from mnc.nats.tail import MessageSource, StreamFollower
-from mnc.process import configure_allocator
 from mnc.quoting import collection_argument, shell_word
+from mnc.runtime_tuning import configure_allocator
 from mnc.tail.filters import SelectedMessages
 from mnc.tail.parsing import id_in_subject, readable_id
 from mnc.verification.bucket import BucketMessages, BucketReader

@@ -40,7 +40,7 @@ from bson.datetime_ms import DatetimeMS
 from bson.json_util import JSONMode, JSONOptions
 
 from mnc.json_text import plain, to_json
-from mnc.process import MMAP_THRESHOLD_BYTES
+from mnc.runtime_tuning import MMAP_THRESHOLD_BYTES
 
 NS_PER_MS: Final = 1_000_000
 

@@ -44,7 +44,7 @@ from mnc.mongo.incremental_decoder import (
     first_element,
     replacements,
 )
-from mnc.process import collector_paused
+from mnc.runtime_tuning import collector_paused
 
 Document = dict[str, Any]
 

@@ -8,8 +8,8 @@ import weakref
 
 import pytest
 
-from mnc import process
-from mnc.process import (
+from mnc import runtime_tuning
+from mnc.runtime_tuning import (
     collect_less_often,
     collector_paused,
     skip_final_collection,
@@ -22,7 +22,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from threading import Barrier, Lock
-from mnc.process import configure_allocator
+from mnc.runtime_tuning import configure_allocator
 
 if sys.argv[1] == "bounded":
     configure_allocator()
@@ -88,7 +88,7 @@ def test_a_reply_reuses_the_memory_of_the_last_one():
 
 _TURNS = """
 import sys, threading, time
-from mnc.process import switch_threads_often
+from mnc.runtime_tuning import switch_threads_often
 
 if sys.argv[1] == "often":
     switch_threads_often()
@@ -160,7 +160,7 @@ def test_exempt_objects_are_collected_later(monkeypatch):
     del link
     gc.collect()
     assert gone() is not None
-    monkeypatch.setattr(process, "_next_full_collection_at", time.monotonic())
+    monkeypatch.setattr(runtime_tuning, "_next_full_collection_at", time.monotonic())
     with collector_paused():
         pass
     assert gone() is None
