@@ -8,7 +8,7 @@ import trio
 from tests.fakes.virtual_time import virtual_time
 
 from mnc.lifecycle import Starting
-from mnc.service.readiness import ServiceProbes
+from mnc.service.probes_and_status import ServiceProbes
 
 
 @pytest.mark.parametrize(
