@@ -64,6 +64,11 @@ _AFTER_EVENTS: Final = ("Nats-Batch-Id", "Nats-Expected-Last-Msg-Id")
 """The headers of a marker that follows events in an atomic batch or a chain, and covers them."""
 
 
+_DEFAULT_ORDER: Final = "oi"
+"""The `placeholder_order` that markers omit. A change away from it shows in the oldest event, and
+the change back in the marker that has the other order."""
+
+
 class Coverage(NamedTuple):
     """Up to `stream_seq`, no event of a collection has a position after `token`."""
 
@@ -286,7 +291,7 @@ def encode_marker(
         **stored_format.write_marker(marker),
         "events": events,
         "earlier": earlier or None,
-        "order": order,
+        "order": None if order == _DEFAULT_ORDER else order,
         "covers": covers,
         "previous": previous,
         "settings": settings,
