@@ -62,7 +62,7 @@ def test_a_silent_owner_is_named():
     """Its collections aren't left out, because their state matters most then."""
     (found,) = merged(known_to_a(users=B), {C: []}).values()
     assert (found["state"], found["owner"]) == ("unknown", "mnc-1")
-    assert "the owner, mnc-1, doesn't answer; if that lasts" in found["reason"]
+    assert "the owner, mnc-1, doesn't answer; if this persists" in found["reason"]
     assert [it["level"] for it in found["troubles"]] == ["warning"]  # the collection may be well
 
 
