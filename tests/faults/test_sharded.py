@@ -5,9 +5,16 @@ from datetime import UTC, datetime, timedelta
 from threading import Event
 
 import pytest
+import trio
+from tests import lookups
+from tests.contract.sources import opened
 from tests.injection.processes import freeze, thaw
 from tests.sharded_cluster import ShardedCluster
 from tests.waiting import wait_until
+
+from mnc.config.change_streams import CaptureOptions
+from mnc.mongo.change_stream import MongoChangeSource, StartAt
+from mnc.mongo.connection import MongoConnection
 
 
 @pytest.fixture(scope="module")
@@ -128,6 +135,30 @@ def test_a_quiet_collection_outlives_a_shard_that_its_reader_has_passed(own_clus
     deployment.start_ready()
     deployment.db.movies.insert_one({"_id": 8})
     _wait_stored(deployment, 7, 1, 2, 8)
+
+
+async def test_a_backlog_of_updates_is_read_to_its_end_from_a_removed_shard(own_cluster, deploy):
+    """Reopening the cursor for a bulk lookup would lose the shard's remaining events."""
+    deployment = deploy(mongod=own_cluster)
+    db = deployment.db
+    own_cluster.shard_collection(f"{db.name}.users", key="_id", split=0)
+    db.users.insert_many([{"_id": number} for number in range(600)])
+    connection = MongoConnection(own_cluster.database_uri(db.name), app_name="test")
+    source, found = MongoChangeSource(connection, options=CaptureOptions()), []
+    start = StartAt((await source.current_token()).cluster_time)
+    with lookups.nearby(), trio.fail_after(180):
+        async with opened(source, ["users"], start) as stream:
+            while (
+                await stream.next_reply(batch_size=100)
+            ).token.cluster_time < stream.opening_time:
+                pass  # until the stream is idle, so that MongoDB looks up the documents
+            await stream.next_reply(batch_size=100)
+            db.users.update_many({}, {"$set": {"seen": True}})
+            own_cluster.remove_shard()
+            while len(found) < 600:
+                found += (await stream.next_reply(batch_size=100)).events
+    await connection.close()
+    assert [change["documentKey"]["_id"] for change in found] == [*range(600)]
 
 
 def test_a_removal_that_mongodb_does_not_report_is_noticed(cluster, deploy):

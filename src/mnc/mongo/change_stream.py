@@ -34,7 +34,13 @@ from pymongo.read_preferences import ReadPreference
 from mnc.concurrency.batched_calls import BatchedCalls
 from mnc.config import pipeline_stages
 from mnc.config.change_streams import CaptureOptions
-from mnc.errors import ForeignPositionError, ImageMissingError, PositionLostError, SourceError
+from mnc.errors import (
+    ForeignPositionError,
+    ImageMissingError,
+    PositionLostError,
+    Reason,
+    SourceError,
+)
 from mnc.model import ALL_DATABASES, ChangeEvent, ClusterTime, Namespace, ResumeToken
 from mnc.mongo import failures, unreadable_events
 from mnc.mongo.connection import MongoConnection
@@ -42,6 +48,7 @@ from mnc.mongo.cursor import ChangeCursor, CursorReply, Stage
 from mnc.mongo.decoding import Document, Events
 from mnc.mongo.name_filter import FEW_NAMES, has_collection, is_among
 from mnc.mongo.read_member import ReadMember
+from mnc.mongo.shard_removals import ShardRemovals
 from mnc.mongo.sharded_events import ShardedEvents, passing
 from mnc.mongo.update_lookup import UpdateLookup
 from mnc.resume_token import without_conditions
@@ -66,6 +73,11 @@ during that `getMore`."""
 
 _BACKLOG_S = 2
 """A change stream that starts this far in the past probably has a backlog."""
+
+_SHARDS_CHANGED = Reason(
+    "a bulk lookup of documents failed while MongoDB's shards may have changed, so mnc opens the "
+    "change stream again"
+)
 
 _LONG_TOKEN = 64 * 1024
 """The most digits of a token to resume after. For a longer token, the cursor is opened at the
@@ -295,6 +307,7 @@ class MongoChangeStream:
         self._cursor = self._make_cursor()
         self._sharded = ShardedEvents(connection, options)
         self._updates = UpdateLookup(connection, options, self._member)
+        self._removals = ShardRemovals(connection, self._database, self._member)
         self._is_bulk = False
         """Whether the open cursor leaves the documents of updates to `_updates`."""
         self._images = unreadable_events.MissingImages(connection, options)
@@ -423,7 +436,8 @@ class MongoChangeStream:
 
     def _open_first(self, start: Mapping[str, object]) -> Timestamp | None:
         now = self._open(start)
-        if now is not None and self._updates.is_possible and self._connection.is_sharded:
+        if start and now and self._updates.is_possible and self._connection.is_sharded:
+            self._removals.begin()
             # At the first `getMore`, each shard reads up to 16 MiB of events ahead, whatever the
             # batch size. It would look up all their documents before a reply shows the backlog.
             behind_s = now.time - _token(self._after).cluster_time.seconds
@@ -481,7 +495,10 @@ class MongoChangeStream:
             self._member.choose_again()
             self._open({"startAfter": self._after})
         elif self._is_bulk != self._updates.choice.is_bulk:
-            self._open({"startAfter": self._after})
+            if self._may_reopen():
+                self._open({"startAfter": self._after})
+            else:
+                self._updates.choice.is_bulk = self._is_bulk
         size = 1 if self._single_reads else batch_size
         try:
             reply = self._cursor.get_more(size, await_ms=self._await_ms)
@@ -495,8 +512,14 @@ class MongoChangeStream:
                 if not (self._is_bulk and self._is_from_event(error)):
                     return self._read_past(error, size=size, batch_size=batch_size)
                 self._updates.choice.note_failure()
+        if self._is_bulk != self._updates.choice.is_bulk and not self._may_reopen():
+            # The reader starts over, and `MongoChangeSource.open` decides whether events are lost.
+            raise failures.ExplainedError(_SHARDS_CHANGED)
         self._open({"startAfter": self._after})
         return self._read(batch_size)
+
+    def _may_reopen(self) -> bool:
+        return self._removals.may_reopen_at(_token(self._after).cluster_time)
 
     def _with_documents(self, reply: CursorReply) -> CursorReply | None:
         """Return the reply with the documents of its updates; None if it must be read again."""

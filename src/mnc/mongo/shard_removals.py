@@ -1,0 +1,69 @@
+"""Notice that a shard was removed while a change stream is open. Blocking, so use it in a thread.
+
+An open cursor keeps reading a removed shard for as long as that shard's servers run. A new cursor
+doesn't: if it starts before the removal, MongoDB 8.0 reports lost history, and earlier versions
+silently omit the shard's events. So a change stream that is still working off changes from before a
+removal must keep its cursor, even if another lookup of documents would be quicker.
+
+The shards are listed by explaining a change stream, because `listShards` and the changelog need
+privileges that mnc's user usually lacks.
+"""
+
+from typing import Final
+
+import pymongo
+from pymongo.errors import NetworkTimeout, OperationFailure
+
+from mnc.model import ALL_DATABASES, ClusterTime
+from mnc.mongo.connection import MongoConnection
+from mnc.mongo.cursor import RAW
+from mnc.mongo.read_member import ReadMember
+
+_TIMEOUT_S: Final = 10
+
+
+class ShardRemovals:
+    """Watches the shards of one change stream. Methods raise PyMongoError without a connection."""
+
+    def __init__(self, connection: MongoConnection, database: str, member: ReadMember) -> None:
+        """`database` is the name of the watched database, or ALL_DATABASES."""
+        self._connection = connection
+        self._database = database
+        self._member = member
+        self._shards: frozenset[str] = frozenset()
+        """The shards at the last check; empty in a replica set, or if MongoDB didn't list them."""
+        self._removed_by = ClusterTime(0, 0)
+        """The cluster time at which the last removal was noticed."""
+
+    def begin(self) -> None:
+        """Remember the current shards. Call it when the change stream has been opened."""
+        if listed := self._list():
+            self._shards, _ = listed
+
+    def may_reopen_at(self, position: ClusterTime) -> bool:
+        """Return whether a new cursor at `position` would read all the shards that it needs."""
+        if self._shards and position >= self._removed_by:
+            listed = self._list()
+            if listed is None:
+                return False
+            shards, now = listed
+            if not shards >= self._shards:
+                self._removed_by = now
+            self._shards = shards
+        return position >= self._removed_by
+
+    def _list(self) -> tuple[frozenset[str], ClusterTime] | None:
+        """Return the names of the shards and the cluster time; None if MongoDB doesn't say."""
+        stage = {"allChangesForCluster": True} if self._database == ALL_DATABASES else {}
+        aggregate = {"aggregate": 1, "pipeline": [{"$changeStream": stage}], "cursor": {}}
+        try:
+            with pymongo.timeout(_TIMEOUT_S), self._connection.explaining():
+                reply = self._connection.client[self._database or "admin"].command(
+                    {"explain": aggregate, "verbosity": "queryPlanner"},
+                    codec_options=RAW,
+                    read_preference=self._member,
+                )
+        except (OperationFailure, NetworkTimeout):
+            return None
+        now = reply["$clusterTime"]["clusterTime"]
+        return frozenset(reply.get("shards", ())), ClusterTime(now.time, now.inc)
