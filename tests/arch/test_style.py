@@ -35,6 +35,7 @@ _EARLIER_RELEASE = re.compile(
 _ABOUT_OTHER_VERSIONS = {
     "cluster/storage.py",  # of a folder
     "embedded/folder.py",  # of MongoDB
+    "mongo/shard_removals.py",  # of MongoDB
     "nats/retention.py",  # of nats-server
     "nats/stream_config.py",  # of nats-server
 }
