@@ -24,6 +24,7 @@ from tests.fakes.observer import RecordingObserver
 from bench.documents import DOCUMENTS, Make
 from bench.figures import per_event_us, print_table
 from mnc.capture.budget import ByteBudget
+from mnc.capture.demultiplex import demultiplex
 from mnc.capture.route import Route
 from mnc.encode.event import Encoder
 from mnc.encode.headers import encode_headers
@@ -81,10 +82,17 @@ def _measure(reply: bytes, rounds: int) -> Sequence[Sequence[str]]:
         nonlocal payload
         budget = ByteBudget(2**30)
         for payload, encoder in rounds * [*_ENCODERS.items()]:  # noqa: B007 - for `measured`
-            with measured("decode BSON"):
-                changes = list(decode_reply(reply).events)
+            with measured("split the reply"):
+                changes = decode_reply(reply).events
             with measured("encode JSON, subject, message id"):
-                encoded = [encoder.encode(change, _COLLECTION) for change in changes]
+                encoded = demultiplex(
+                    changes,
+                    frontiers={_COLLECTION: ResumeToken("00")},
+                    home="bench",
+                    operations=lambda _: ("insert",),
+                    encode=encoder.encode,
+                    encode_run=encoder.encode_run,
+                )[_COLLECTION].events
             with measured("pass the byte budget"):
                 route = Route(
                     collection=_COLLECTION,

@@ -43,7 +43,7 @@ from mnc.encode.subject import SubjectTemplate
 from mnc.errors import MncError
 from mnc.model import Namespace, PayloadForm, ResumeToken, Snapshot
 from mnc.mongo import decoding
-from mnc.mongo.decoding import decode_reply, document_key, documents_as_events
+from mnc.mongo.decoding import decode_reply, document_keys, documents_as_events
 from mnc.mongo.incremental_decoder import TYPE_NAMES, Span
 
 pytest.importorskip("mnc.encode._transcoder", reason="mnc was installed without a compiler")
@@ -110,9 +110,15 @@ def _outcomes(reply, encoder):
     return found
 
 
+def _without_compiled_encoder():
+    """Decline everything, as the stand-ins for the compiled functions do."""
+    declining = dict.fromkeys(["find_documents", "read_events", "read_keys"], lambda *_: [])
+    return patch.multiple(decoding, **declining, wrap_documents=lambda *_: b"")
+
+
 def _assert_same(reply, encoder=_ENCODERS[0]):
     with patch("time.time_ns", lambda: 1_797_535_882_000_000_000):  # for Debezium
-        with patch.object(decoding, "read_events", lambda *_: []):
+        with _without_compiled_encoder():
             expected = _outcomes(reply, encoder)
         assert _outcomes(reply, encoder) == expected
 
@@ -356,7 +362,7 @@ def _deep(levels):
     ids=lambda value: repr(value)[:20],
 )
 def test_everyday_values_need_no_decoding(value):
-    """Otherwise, they would be as slow as without the compiled code, and nobody would notice."""
+    """Otherwise, they would be as slow as in Python, and nobody would notice."""
     _assert_written_like_python(_event({"_id": value, "a": value, "value": value}))
 
 
@@ -526,7 +532,7 @@ def test_documents_of_a_snapshot_are_those_of_python(found, document_id, encoder
             events.append(with_progress(encoder.encode(change, "b"), progress))
         return events
 
-    with patch.object(decoding, "read_events", lambda *_: []):
+    with _without_compiled_encoder():
         expected = one_by_one()
     assert one_by_one() == expected
     assert _encode_chunk(_as_events(raws), encoder, snapshot) == expected
@@ -550,7 +556,8 @@ def test_the_keys_of_documents_are_those_of_python(ids):
     """They are stored in positions, from which a snapshot continues."""
     raws = [bson.encode({"_id": document_id, "a": 1}) for document_id in ids]
     array, span = _array(raws)
-    assert read_keys(array, *span) == [document_key(raw) for raw in raws]
+    with _without_compiled_encoder():
+        assert read_keys(array, *span) == document_keys(array, span)
 
 
 def _encode_chunk(changes, encoder, snapshot):
@@ -574,13 +581,24 @@ def test_only_the_unusual_documents_of_a_snapshot_are_decoded():
     assert [call.args[0] for call in decode.call_args_list] == [[raws[7]]]
 
 
+def test_a_chunk_of_several_runs_is_that_of_python():
+    """A document that is too large for the compiled encoder takes its place among the others."""
+    sizes = [300_000] * 4 + [5_000_000] + [10] * 3
+    raws = [bson.encode({"_id": number, "a": "x" * size}) for number, size in enumerate(sizes)]
+    snapshot = Snapshot(ResumeToken("82"))
+    with _without_compiled_encoder():
+        expected = _encode_chunk(_as_events(raws), _ENCODERS[0], snapshot)
+    assert len(expected) == len(raws)
+    assert _encode_chunk(_as_events(raws), _ENCODERS[0], snapshot) == expected
+
+
 @pytest.mark.parametrize("added", [{}, {"tenant": 1}, {"fullDocument": None}])
 def test_documents_that_passed_a_pipeline_need_no_decoding(added):
     """MongoDB wraps them in events itself, which have no token yet."""
     reply = _reply(as_change_event(_NAMESPACE, {"_id": 1, "a": "x" * 5000}) | added)
     snapshot = Snapshot(ResumeToken("82"))
     for encoder in _ENCODERS:
-        with patch.object(decoding, "read_events", lambda *_: []):
+        with _without_compiled_encoder():
             expected = _encode_chunk(decode_reply(reply).events, encoder, snapshot)
         with patch.object(RawEvents, "decoded", side_effect=AssertionError):
             assert _encode_chunk(decode_reply(reply).events, encoder, snapshot) == expected
