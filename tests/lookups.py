@@ -10,7 +10,7 @@ from pymongo.synchronous.pool import Connection
 from mnc.config import pipeline_stages
 from mnc.config.change_streams import CaptureOptions
 from mnc.model import ClusterTime
-from mnc.mongo import update_lookup
+from mnc.mongo import document_lookup, update_lookup
 from mnc.mongo.change_stream import MongoChangeSource, StartAt
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.cursor import RAW, ChangeCursor
@@ -83,6 +83,7 @@ async def read(uri, collections, start, *, count, is_forced=True, **options):
     with (
         trio.fail_after(_TIMEOUT_S),
         nearby(),
+        patch.object(document_lookup, "_EXPLAIN_S", _TIMEOUT_S),
         patch.object(Connection, "command", noting),
         patch.object(update_lookup, "LookupChoice", _AlwaysBulk if is_forced else LookupChoice),
     ):

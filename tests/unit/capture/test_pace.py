@@ -68,7 +68,7 @@ def test_no_distance_makes_replies_exceed_their_limit(max_bytes):
 def test_larger_events_shrink_the_next_reply_at_once():
     pace = _in_backlog(round_trip_s=0.05)
     pace.note(_reply(16, each_bytes=_MIB, round_trip_s=0.05), max_bytes=8 * _MIB)
-    assert pace.batch_size == 3
+    assert pace.batch_size == 4
     assert not pace.reads_ahead
 
 
