@@ -15,7 +15,10 @@ from mnc.position.start import check_database
 from mnc.quoting import collection_argument
 
 _FUTURE_SLACK_S = 10
-"""How far a position may be ahead of the cluster time. A token for "now" is one tick ahead."""
+"""How many seconds a position may be ahead of the cluster time without being an error.
+
+The resume token for the present is always slightly ahead.
+"""
 
 _positions = Check("MongoDB", "positions")
 
@@ -26,7 +29,8 @@ def position_findings(
     """Compare the positions of the `watched` collections with the oplog.
 
     Each collection appears in exactly one finding. There are no findings if the checkpoints or the
-    cluster time couldn't be read.
+    cluster time couldn't be read. If the oplog's start is unknown, positions are assumed to be
+    within the oplog.
     """
     stored, now, oldest = in_mongo.stored, in_mongo.now, in_mongo.oldest
     if stored is None or now is None:
@@ -71,14 +75,14 @@ def position_findings(
         example = next((it for it in known if settings.for_collection(it).takes_snapshots), None)
         age_s = max(now.seconds - min(reached[name].seconds for name in known), 0)
         yield _positions.ok(
-            f"{format_names(known)}: the oldest is from {format_duration(age_s)} ago",
-            f"MONGO_SNAPSHOT only applies to new collections; for {example}, "
+            f"{format_names(known)}: the oldest position is from {format_duration(age_s)} ago",
+            f"MONGO_SNAPSHOT only applies to new collections; to snapshot {example}, "
             f"run mnc snapshot {collection_argument(example)}"
             if example
             else "",
         )
     if new := [name for name in watched if name not in found]:
-        yield _positions.ok(f"{format_names(new)}: none yet; the first start stores one")
+        yield _positions.ok(f"{format_names(new)}: none yet; mnc serve stores one at its start")
 
 
 def _unreadable(errors: Mapping[str, MncError]) -> Finding:

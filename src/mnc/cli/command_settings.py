@@ -24,7 +24,10 @@ _UNUSED = {"MONGO_URI": UNKNOWN_MONGO_URI, **PLACEHOLDER_COLLECTIONS}
 
 
 def command_settings(load: Callable[[Mapping[str, str]], Settings] = load_settings) -> Settings:
-    """Load a command's settings, and only log errors: commands report problems themselves."""
+    """Load the settings, warn about placeholders, and set the log level to `error`.
+
+    Commands print their own problems, so lower levels would only repeat them.
+    """
     settings = load(os.environ)
     for warning in find_placeholders(os.environ):
         tell(f"{warning.problem}; {warning.remedy}")
@@ -35,9 +38,8 @@ def command_settings(load: Callable[[Mapping[str, str]], Settings] = load_settin
 def settings_without_mongo(environ: Mapping[str, str], *prefixes: str) -> Settings:
     """Load the settings for a command that only needs those whose names start with `prefixes`.
 
-    The other settings are used if they are valid, because a TOML file may depend on them, and are
-    otherwise ignored. Raises
-    ConfigError.
+    All settings are tried first, because a TOML file may depend on them. If any is invalid, only
+    those with `prefixes` are loaded. Raises ConfigError.
     """
     for known in (environ, {**_UNUSED, **environ}):
         with suppress(ConfigError):
@@ -50,9 +52,10 @@ def nats_settings(environ: Mapping[str, str]) -> Settings:
 
     Subjects can depend on MongoDB's settings, so those are used if they are valid.
 
-    To read the stream of a section, users set NATS_STREAM_NAME to it. That would also move all
-    other collections to this stream, where their subjects may conflict. In that case, the settings
-    are validated without the variable, and the stream's name is applied afterwards.
+    A `[[collections]]` section can route collections to another stream, which users select with
+    NATS_STREAM_NAME. That variable also changes the default stream, which can make subjects
+    conflict. In that case, the settings are validated without the variable, and the stream's name
+    is applied afterwards.
     """
     with suppress(ConfigError):
         return load_settings(environ)
@@ -66,7 +69,7 @@ def nats_settings(environ: Mapping[str, str]) -> Settings:
 
 
 def watched(settings: Settings, collections: Sequence[str]) -> Mapping[str, Namespace]:
-    """Return collections by the keys that commands print. Raises ConfigError for unwatched ones."""
+    """Map each collection's display name to its namespace. Raises ConfigError if unwatched."""
     for name in collections:
         if not settings.selections.wants(name):
             if is_glob(name):

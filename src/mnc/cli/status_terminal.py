@@ -106,7 +106,7 @@ def _collection_errors(collections: Sequence[CollectionStatus], *, home: str) ->
         reason, name = collection.get("reason"), collection["collection"]
         if reason is None:
             continue
-        # The first trouble is the reason without details that vary, such as the next retry.
+        # Group by `troubles[0]`: unlike `reason`, it omits varying details like the next retry.
         if troubles := collection.get("troubles"):
             text = "; ".join(filter(None, (troubles[0]["problem"], troubles[0]["remedy"])))
         else:
@@ -141,7 +141,7 @@ def _cluster_summary(cluster: ClusterStatus) -> str:
     members, leader = cluster.get("members", ()), cluster.get("leader")
     names = {member["node"]: member["name"] for member in members}
     led = "no leader" if leader is None else f"leader {names.get(leader) or leader}"
-    return f"{len(members)} members, {led}"
+    return f"{len(members)} member{'' if len(members) == 1 else 's'}, {led}"
 
 
 def _titled_table(section: Section) -> Sequence[RenderableType]:

@@ -35,10 +35,10 @@ class BatchedCalls(Generic[_Argument, _Result]):
         """All calls without a result, the oldest first."""
 
     async def __call__(self, argument: _Argument) -> _Result:
-        """Return the result for `argument`. Raises the MncError of the command that it was part of.
+        """Return the result for `argument`.
 
-        If a shared command fails with an unexpected error, each of its calls is retried alone, so
-        that only the call with the bad argument fails.
+        If a shared command raises MncError, all of its calls raise that error. After any other
+        exception, each call is retried alone, so that only the call with the bad argument fails.
 
         Cancellation: the command may still take effect. If the sender is cancelled, the next sender
         repeats the command for the other calls.
@@ -47,7 +47,8 @@ class BatchedCalls(Generic[_Argument, _Result]):
         self._waiting[call] = None
         self._sender = self._sender or call
         try:
-            # Not a lock, which would wake one call in each turn of the event loop.
+            # An event per call: a lock would wake only one caller per turn of the event loop, which
+            # is slow for large batches.
             if self._sender is not call:
                 await call.woken.wait()
             if self._sender is call:
@@ -92,7 +93,7 @@ class BatchedCalls(Generic[_Argument, _Result]):
 class _Call(Generic[_Argument, _Result]):
     argument: _Argument
     results: Sequence[_Result] = ()
-    """The result, once there is one."""
+    """Empty until the call succeeds, and then its one result, which may be None."""
     error: MncError | None = None
     is_alone: bool = False
     """Whether the call is retried alone, because a shared command failed unexpectedly."""

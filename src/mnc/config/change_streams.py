@@ -11,8 +11,8 @@ from mnc.model import EXPANDED_OPERATIONS, BeforeChange, FullDocument, Namespace
 MAX_READERS: Final = 4
 """The maximum number of change streams with the same options that one instance opens.
 
-A slow lane gets a change stream of its own. This needs a limit, because MongoDB scans its oplog
-once per change stream, and all lanes are slow while NATS is down.
+A slow lane gets a change stream of its own. Without a limit, a NATS outage would make every lane
+slow and open a change stream for each, and every change stream scans the oplog.
 """
 
 
@@ -54,6 +54,7 @@ class ChangeStreamNeeds:
     at_rest: Mapping[CaptureOptions, int]
     """The count for each set of options, while no collection is slow or catching up."""
     at_most: int
+    """The total count in the worst case, when many collections are slow."""
 
     @property
     def total(self) -> int:
@@ -64,8 +65,10 @@ class ChangeStreamNeeds:
 def change_stream_needs(settings: Settings, watched: Sequence[str]) -> ChangeStreamNeeds:
     """Count the change streams for the collections `watched`, and any that globs may match.
 
-    Each instance opens one change stream per set of options, and another for each slow collection.
-    Discovery opens one for each database that has globs, and one for all database globs together.
+    An instance opens one change stream per set of options among the collections that it owns, and
+    more for slow collections, up to MAX_READERS. To discover new collections, `mnc` also opens one
+    change stream per database with collection globs, and one for the whole deployment if any
+    database name is a glob.
     """
     selections = settings.selections
 
@@ -73,18 +76,18 @@ def change_stream_needs(settings: Settings, watched: Sequence[str]) -> ChangeStr
         return CaptureOptions.of(key, settings.for_collection(key), selections)
 
     collections = Counter(map(options_of, watched))
-    # Count a pattern as one collection: the first that it will match.
+    # If no known collection has a pattern's options, assume that one collection will match it.
     globs = [
         Namespace.within(database, glob).key(home=selections.home)
         for database, selection in selections.databases.items()
         for glob in selection.globs
     ]
-    of_sections = (entry for section in settings.collections for entry in section.match)
-    for pattern in (*globs, *filter(selections.wants, of_sections)):
+    section_patterns = (entry for section in settings.collections for entry in section.match)
+    for pattern in (*globs, *filter(selections.wants, section_patterns)):
         collections.setdefault(options_of(pattern), 1)
     instances = 1 if settings.raft_assignment == "leader" else settings.raft_cluster_size
     at_rest = Counter({each: min(count, instances) for each, count in collections.items()})
-    slow = sum(min(count, MAX_READERS * instances) for count in collections.values())
-    searched = [name for name, each in selections.databases.items() if each.globs]
-    at_rest.update(CaptureOptions(database=name, full_document="off") for name in searched)
-    return ChangeStreamNeeds(at_rest=at_rest, at_most=slow + len(searched))
+    worst_case = sum(min(count, MAX_READERS * instances) for count in collections.values())
+    discovered = [name for name, each in selections.databases.items() if each.globs]
+    at_rest.update(CaptureOptions(database=name, full_document="off") for name in discovered)
+    return ChangeStreamNeeds(at_rest=at_rest, at_most=worst_case + len(discovered))

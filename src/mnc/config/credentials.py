@@ -17,9 +17,9 @@ UNKNOWN_MONGO_URI: Final = "(unknown)"
 """Placeholder for MONGO_URI in commands that only connect to NATS."""
 
 _WEBSOCKET_SCHEMES = ("ws", "wss")
-
 # From "://" to the last "@" before the next URI, white space or quote. Escaped characters, such as
-# quotes in JSON, belong to the URI. It is better to mask too much than too little. Every
+# quotes in JSON, belong to the URI. It is better to mask too much than too little. A match must
+# stop at the next "://", even an escaped one, or masking would take quadratic time.
 # attempt has to end at the next "://", even an escaped one, or masking would take quadratic time.
 _USER_INFO = re.compile(r'://(?:(?!\\?://)(?:\\.|[^\s"\\]))*@')
 
@@ -30,17 +30,20 @@ _NKEY_SEED = re.compile(r"S[A-Z][A-Z2-7]{56}")
 
 
 def mask_credentials(text: str) -> str:
-    """Replace the credentials in all URIs in `text`, and all nkey seeds, with `***`."""
+    """Replace each URI's `user:password`, and all nkey seeds, with `***`. Options stay."""
     return _NKEY_SEED.sub("***", _USER_INFO.sub("://***@", text))
 
 
 def mask_uri(uri: str) -> str:
-    """Mask everything but the hosts and the path of a URI, or of several.
+    """Mask everything but the hosts and the path of a validated URI, or of a list of them.
 
     Options may contain passwords. An unescaped password may contain a slash or a comma, so
-    everything up to the last `@` is masked.
+    everything up to the last `@` is masked, which includes the earlier hosts of a list.
     """
-    visible, question_mark, _ = uri.partition("?")
+    visible, question_mark, options = uri.partition("?")
+    scheme, _, rest = visible.partition("://")
+    if "@" in options and not {"@", "/"} & set(rest):  # the `?` may be part of a password
+        return f"{scheme}://***"
     hidden = re.sub("://.*@", "://***@", visible, flags=re.DOTALL)
     return f"{hidden}?***" if question_mark else hidden
 
@@ -48,7 +51,7 @@ def mask_uri(uri: str) -> str:
 def mongo_database(uri: str) -> str:
     """Return the database to watch in a MongoDB URI, or an empty string if it names none.
 
-    MongoDB's own databases can't be watched; a URI names them only as the database of its user.
+    An internal database such as `admin` is only used for authentication, so the result is empty.
     Raises ValueError if the URI is wrong. The error doesn't quote it.
 
     It splits the URI like pymongo: the options begin at the first `?`, the database at the first
@@ -155,7 +158,10 @@ def read_secret(setting: str, path: str) -> str:
 
 
 def shown_path(path: str) -> str:
-    """Describe a file. A path without a slash isn't shown, because it may be a misplaced secret."""
+    """Return "the file '<path>'" for an error message.
+
+    A path without a slash isn't shown, because it may be a secret that was pasted by mistake.
+    """
     if "/" not in path or not path.isprintable():
         return "the file that it names"
     return mask_credentials(f"the file {path!r}")

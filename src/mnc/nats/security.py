@@ -46,7 +46,7 @@ def demands_tls(servers: Sequence[str], security: NatsSecurity) -> bool:
 
 
 def login_in_use(servers: Sequence[str], security: NatsSecurity) -> str | None:
-    """Return the name of the setting with the credentials, or None if there are none."""
+    """Describe where the credentials come from, for error messages; None if there are none."""
     if security.nats_login:
         return security.nats_login
     if split_nats_login(servers)[1]:

@@ -120,7 +120,7 @@ class Metrics:
         )
         self.capture_waits = _counter(
             "mnc_capture_waits_seconds",
-            "Backpressure: time that capture waited for room in the byte budget.",
+            "Backpressure: time that capture waited because of PUBLISH_MAX_INFLIGHT_BYTES.",
         )
         self.detachments = _counter(
             "mnc_lane_detachments",

@@ -43,20 +43,20 @@ def _judge(stored=(), markers=(), oldest=_WEEK_AGO, **environ):
             {"users": 60, "movies": 90},
             {},
             _WEEK_AGO,
-            [("ok", "users, movies: the oldest is from 90 s")],
+            [("ok", "users, movies: the oldest position is from 90 s")],
         ),
         (
             {"users": 60},
             {},
             _WEEK_AGO,
-            [("ok", "users: the oldest is from 60 s"), ("ok", "movies: none yet")],
+            [("ok", "users: the oldest position is from 60 s"), ("ok", "movies: none yet")],
         ),
         # The marker is the truth; the document may lag for as long as it likes.
         (
             {"users": _MONTH_S, "movies": 60},
             {"users": 60},
             _WEEK_AGO,
-            [("ok", "users, movies: the oldest is from 60 s")],
+            [("ok", "users, movies: the oldest position is from 60 s")],
         ),
         (
             {"users": _MONTH_S, "movies": 60},
@@ -70,14 +70,14 @@ def _judge(stored=(), markers=(), oldest=_WEEK_AGO, **environ):
             _WEEK_AGO,
             [
                 ("problem", "the positions of users are in the future"),
-                ("ok", "movies: the oldest is from 0"),
+                ("ok", "movies: the oldest position is from 0"),
             ],
         ),
         (
             {"users": _MONTH_S, "movies": 60},
             {},
             None,
-            [("ok", "users, movies: the oldest is from 30 days")],
+            [("ok", "users, movies: the oldest position is from 30 days")],
         ),
     ],
 )

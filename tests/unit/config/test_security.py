@@ -165,6 +165,7 @@ for part in ("://", "://a", "\\", "\\://", "a", "@", '\\"', "://@", "SU"):
         ("mongodb://u:p@h/shop?tlsCertificateKeyFilePassword=p", "mongodb://***@h/shop?***"),
         ("mongodb://u:x://y@h/shop", "mongodb://***@h/shop"),
         ('mongodb://u:"p @h/shop', "mongodb://***@h/shop"),
+        ("mongodb://u:12?x@h/shop", "mongodb://***"),
         ("nats://a:1,tls://b", "nats://a:1,tls://b"),
         ("nats://u:p@a,nats://u:p@b", "nats://***@b"),
     ],
