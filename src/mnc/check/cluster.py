@@ -9,7 +9,11 @@ from mnc.nats.session import NatsSession
 from mnc.nats.subscriptions import Msg
 
 _LISTEN_S = 0.7
-"""An instance without a group sends a Hello every 0.6 s, the others ten messages a second."""
+"""How long to listen, which is long enough to hear every running instance.
+
+An instance without a Raft group sends a Hello at least every 0.6 s. Members of a group send ten
+messages a second.
+"""
 
 
 async def check_instances(session: NatsSession, *, cluster: str, stamp: Stamp) -> Finding:

@@ -32,16 +32,16 @@ _MAJORITY_LAG_MAX_S = 15.0
 """An idle primary writes every ten seconds, so a working majority is never further behind."""
 
 SHARDS_WAIT_MAX_S = 2.0
-"""Events wait for less than this if every shard writes once a second."""
+"""Warn from this latency on. It stays lower if every shard writes once a second."""
 
 _OPLOG_MIN_S = 24 * 3600.0
 """The recommended oplog window: enough for an outage at night that is fixed the next day."""
 
 _OPLOG_FULL = 0.9
-"""Until the oplog is this full, its window is still growing, so a short one is no warning."""
+"""Until the oplog is this full, its window is still growing, so a short window is acceptable."""
 
 _CLOCK_MAX_S = 1.0
-"""Beyond this, the measured lag depends more on the clocks than on the connector."""
+"""The tolerated clock skew. Beyond it, the measured lag mostly reflects the skew."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -267,7 +267,8 @@ def collections(
 ) -> Finding:
     """Check that the watched collections exist, and have change events.
 
-    `kinds` has the type of each one that exists: `collection`, `view` or `timeseries`.
+    `kinds` has the type of each collection that exists: `collection`, `view` or `timeseries`.
+    `suspicious` are entries of the settings that look like mistakes; they are reported first.
     """
     check = Check("MongoDB", "collections")
     if suspicious:
@@ -302,7 +303,11 @@ def collections(
 
 
 def images(wanting: Sequence[str], lacking: Sequence[str] | None) -> Finding:
-    """Warn about collections whose settings need pre- or post-images, which are disabled."""
+    """Warn if pre- and post-images are disabled for collections whose settings need them.
+
+    `wanting` are the collections that need them, and `lacking` is the subset that has them
+    disabled.
+    """
     check = Check("MongoDB", "images")
     if lacking is None:
         return check.unknown(

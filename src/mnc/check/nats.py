@@ -40,7 +40,10 @@ from mnc.position.model import BucketGeneration, StreamPosition
 _Answer = dict[str, Any]
 
 Markers = Mapping[str, StreamPosition | SinkError]
-"""Each collection's position in its stream, by collection key; missing if it has none."""
+"""By collection key, the position in the stream or the error from reading it.
+
+Collections without a position are omitted.
+"""
 
 _USER_INFO = "$SYS.REQ.USER.INFO"
 _STREAMS = "$JS.API.STREAM.LIST"
@@ -70,7 +73,8 @@ async def check_nats(
     streams = {name: _StreamChecks(session, settings, name, deadline) for name in settings.streams}
     for key in watched:
         streams[settings.for_collection(key).nats_stream_name].watched.append(key)
-    # Before the requests, because the session may reconnect if they aren't answered.
+    # Read these before sending requests, because unanswered requests may make the session
+    # reconnect.
     found, max_payload_bytes = await session.call(_server), session.max_payload_bytes
     async with trio.open_nursery() as nursery:
         for checks in streams.values():
@@ -123,7 +127,7 @@ class _StreamChecks:
         self.needed_streams: list[NewStream] = []
         """The streams and key-value buckets that `mnc serve` has to create."""
         self.optional_streams: list[NewStream] = []
-        """The missing streams for large payloads and notices, which publishing can do without."""
+        """The missing streams for large payloads and notices. Publishing starts without them."""
         self._wanted = settings.retention_of(stream)
         self._payload_stream = Bucket.of_stream(stream).stream
         self._user: _Answer = {}
@@ -207,8 +211,9 @@ class _StreamChecks:
     def _is_clustered(self, info: _Answer | None) -> bool | None:
         """Return whether JetStream is clustered, or None if that can't be determined."""
         server = self._user.get("server", {})
-        # A leaf node is a cluster of its own, with its own name. Without a cluster, a server names
-        # itself as the leader of a stream, but names no cluster.
+        # Two cases look like a cluster but aren't. A leaf node reports its own name as the name of
+        # its cluster. A standalone server reports `cluster` for a stream, with itself as the leader
+        # but without a name.
         names = (info or {}).get("cluster", {}).get("name"), server.get("cluster")
         if any(name not in {None, server.get("name")} for name in names):
             return True
@@ -240,7 +245,7 @@ class _StreamChecks:
         elif others is None:
             return
         optional = []
-        if self.keeps_payloads:  # an account that requires a size gets the stream's
+        if self.keeps_payloads:  # if the account requires max_bytes, the bucket uses the stream's
             size = max_bytes or (max(expected["max_bytes"], 0) if self._requires_size() else None)
             optional.append(NewStream(self._payload_stream, replicas, size))
         if self._settings.nats_notices and self._stream == self._settings.nats_stream_name:
@@ -295,7 +300,7 @@ class _StreamChecks:
             differences += retention.differences(bucket, wanted)
         found += findings.retention_differences(differences)
         api = StreamApi(self._session, stream=self._stream, timeout_s=self._left_s())
-        with suppress(SinkError):  # the findings about positions and permissions say why
+        with suppress(SinkError):  # the findings on positions and permissions report the cause
             oldest_at_s = await oldest_event_at_s(MessageLookup(api, is_optional=True), info)
             age_s = None if oldest_at_s is None else max(broker_time_s(info) - oldest_at_s, 0)
             reading = Reading(events=info, payloads=payloads, oldest_event_age_s=age_s, quota=quota)
@@ -352,12 +357,17 @@ class _StreamChecks:
         return await plan_for(self._session, found, subjects=self._subjects.stored)
 
     async def _read_markers(self) -> Markers:
-        """Return the positions that exist, or errors. An unanswered request ends the search."""
+        """Return each collection's position, or the error from reading it.
+
+        After the first request that times out, the remaining collections get an error without being
+        read.
+        """
         not_read = SinkUnavailableError("JetStream didn't answer in time")
         found: dict[str, StreamPosition | SinkError | None] = dict.fromkeys(self.watched, not_read)
         timeout_s = self._left_s()
         api = StreamApi(self._session, stream=self._stream, timeout_s=timeout_s)
-        # One read is unlikely to meet a new event, and needs no consumer for each collection.
+        # A running connector may publish to these subjects, but a single read is unlikely to race
+        # with a new event. `is_exclusive` avoids creating a consumer for each collection.
         lookup = MessageLookup(api, is_exclusive=True)
         limiter = trio.CapacityLimiter(100)  # JetStream drops requests beyond 10,000
 
@@ -380,7 +390,8 @@ class _StreamChecks:
     async def _has_full_disk(self) -> bool:
         """Return whether the server fails to stage an atomic batch on its disk.
 
-        The test batch is never stored, because it has an expectation that no stream meets.
+        The test batch is never stored, because its `REFUSED` headers state an expectation that no
+        stream meets.
         """
         subject = marker_subject(self._stream, next(iter(self.watched), ""))
         if self._denied([subject]):
@@ -437,7 +448,7 @@ class _StreamChecks:
         return denied_subjects(permissions.get("publish") or {}, sent)
 
     def _may_not_add(self, config: Mapping[str, Any] | None) -> SinkRefusedError | None:
-        """Return an error if the stream lacks something and the user may not add it, or None."""
+        """Return an error if atomic batches need a stream update that the user may not make."""
         if config is None or not self._lacks_for_batches(config):
             return None
         update = self._session.api.sent(f"$JS.API.STREAM.UPDATE.{self._stream}")
@@ -466,7 +477,7 @@ class _StreamChecks:
                     accepts=self._is_of_our_server if subject == _USER_INFO else None,
                 )
                 answers[number] = reply = parse_reply(answer.data)
-                if subject != _USER_INFO:  # its errors have facts about the server, too
+                if subject != _USER_INFO:  # even an error reply to it describes the server
                     raise_error(reply, stream=self._stream)
             except SinkError as error:
                 answers[number] = error
@@ -475,9 +486,10 @@ class _StreamChecks:
         return [answers[number] for number in range(len(questions))]
 
     def _is_of_our_server(self, answer: Msg) -> bool:
-        """Return whether an answer comes from the server that we are connected to.
+        """Return whether an answer to $SYS.REQ.USER.INFO comes from the connected server.
 
-        If that server is a leaf node, its hub answers too, but about the leaf node's own user.
+        If that server is a leaf node, its hub answers too, but describes the user of the leaf
+        node's connection instead of ours.
         """
         try:
             return bool(from_json(answer.data)["server"]["id"] == self._session.server_id)
@@ -491,7 +503,8 @@ class _StreamChecks:
 def copies_of(stream: str, configs: Iterable[Mapping[str, Any]]) -> Mapping[str, bool]:
     """Return the streams that mirror or source `stream`, and whether markers pile up there. Pure.
 
-    A copy that allows rollups keeps only one marker for each collection, like the stream itself.
+    Markers pile up in a stream that receives them, unless it allows rollups: it then keeps only one
+    marker for each collection, as `stream` does.
     """
     markers = marker_subject(stream)
     copies: dict[str, bool] = {}
@@ -510,7 +523,8 @@ def copies_of(stream: str, configs: Iterable[Mapping[str, Any]]) -> Mapping[str,
 def denied_subjects(publish: Mapping[str, Iterable[str]], needed: Iterable[str]) -> Collection[str]:
     """Return the subjects among the `needed` ones that a user may not publish to. Pure.
 
-    If only a part of a needed subject is allowed, the whole subject is reported as denied.
+    `publish` has the user's `allow` and `deny` lists. If `allow` covers only a part of a wildcard
+    subject, the whole subject is returned. If `deny` excludes a part, only that part is returned.
     """
     allow, deny = tuple(publish.get("allow") or ">"), tuple(publish.get("deny") or ())
     denied: list[str] = []
@@ -530,7 +544,7 @@ def _all_limits(info: _Answer) -> Sequence[_Answer]:
 async def _server(client: PatchedClient) -> list[Finding]:
     """Report the address and the version of the connected server."""
     url, version = client.connected_url, client.connected_server_version
-    # `netloc` contains the password.
+    # Not `netloc`, which contains the password.
     address = f"{url.hostname}:{url.port or WEBSOCKET_PORTS.get(url.scheme)}" if url else ""
     return [
         Check("NATS", "reachable").ok(f"connected to {address}"),

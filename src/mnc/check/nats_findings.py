@@ -24,7 +24,7 @@ _EVENT_MAX_BYTES = 16 * 1024 * 1024
 """The largest event that MongoDB can return. As JSON it may be larger or smaller."""
 
 _AGE_MIN_S = 24 * 3600.0
-"""Consumers that are down for a night should still find all events."""
+"""Warn about a shorter retention: a consumer that is down overnight should miss no events."""
 
 _NS = 1_000_000_000
 
@@ -109,9 +109,10 @@ def publishing(
 def stream(
     name: str, info: Config | None, stored: Sequence[str], *, flags: Sequence[str], may_add: bool
 ) -> Finding:
-    """Check that the stream is usable. It needs the `stored` subjects and the `flags`.
+    """Check that the stream is usable, and list the `stored` subjects and `flags` that it lacks.
 
-    `info` is the answer to STREAM.INFO, or None if the stream doesn't exist.
+    `info` is the answer to STREAM.INFO, or None if the stream doesn't exist. The list is omitted
+    unless `mnc serve` `may_add` them.
     """
     check = Check("NATS", "stream")
     if info is None:
@@ -161,7 +162,8 @@ def copies(name: str, copies: Mapping[str, bool]) -> Iterator[Finding]:
 def replicas(config: Config, *, exists: bool, is_clustered: bool | None) -> Finding:
     """Check the number of replicas that the stream has, or will have.
 
-    `is_clustered` is None if JetStream may be behind the connected server, as with a leaf node.
+    `is_clustered` is None if it is unknown, because JetStream may run on other servers than the
+    connected one, as with a leaf node.
     """
     check, count = Check("NATS", "replicas"), config["num_replicas"]
     if count > 1 and not exists and is_clustered is False:
@@ -291,7 +293,7 @@ def max_payload(limit: int, oversize: OversizePolicy) -> Finding:
 
 
 def _small_limit(check: Check, limit: int, oversize: OversizePolicy, *, fix: str) -> Finding:
-    """Report what happens to an event that exceeds a limit, which `fix` would raise."""
+    """Report what happens to an event that exceeds `limit`. `fix` says how to raise the limit."""
     larger = (
         f"{format_bytes(limit)}: a larger event (the maximum is {format_bytes(_EVENT_MAX_BYTES)})"
     )
@@ -312,7 +314,8 @@ def _small_limit(check: Check, limit: int, oversize: OversizePolicy, *, fix: str
 def payload_limits(events: Config, payloads: Config, *, has_keys: bool) -> Iterator[Finding]:
     """Check that the limits of the payload bucket fit those of its stream.
 
-    If the stream `has_keys` in key-value buckets, payloads must outlive their events.
+    `has_keys` means that key-value buckets source the stream. Their entries refer to payloads even
+    after the events have expired, so a payload bucket without limits is then expected.
     """
     check, name = Check("NATS", "payload bucket"), payloads["name"]
     stream, bucket = retention_in(events), retention_in(payloads)
@@ -331,7 +334,7 @@ def payload_limits(events: Config, payloads: Config, *, has_keys: bool) -> Itera
 
 
 def retention_differences(differences: Sequence[Difference]) -> Iterator[Finding]:
-    """Report the settings whose values a stream or a bucket doesn't have."""
+    """Warn about each retention setting that differs from the stream's or a bucket's value."""
     check = Check("NATS", "retention")
     for each in differences:
         if each.obstacle is not None:
@@ -356,9 +359,10 @@ def account(
     needed: Sequence[NewStream],
     optional: Sequence[NewStream],
 ) -> Iterator[Finding]:
-    """Yield the reasons for which the account will reject streams, or changes to `existing` ones.
+    """Report account limits that prevent creating streams, or updating the `existing` ones.
 
-    Nothing works without the `needed` streams. The `optional` ones are created when first used.
+    A limit that the `needed` streams exceed is a problem, because `mnc serve` can't work without
+    them. It is only a warning for the `optional` streams, which are created when first used.
     """
     for config in existing:
         quota = Quota.of(account, config["num_replicas"])

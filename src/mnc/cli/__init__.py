@@ -1,4 +1,4 @@
-"""The command line. `entry_point.py` lists the commands; most have a module of their name."""
+"""The command line. `entry_point.py` lists the commands; most are in a module of the same name."""
 
 from mnc.cli.entry_point import main, run
 

@@ -35,7 +35,10 @@ def named_collections(settings: Settings, names: Sequence[str]) -> Mapping[str, 
 
 
 async def _unknown(settings: Settings, named: Iterable[tuple[str, Namespace]]) -> Sequence[str]:
-    """Return the keys that have neither a collection nor a checkpoint (as a dropped one would)."""
+    """Return the keys that have neither a collection nor a checkpoint.
+
+    The checkpoint is checked too, because a dropped collection may still have one.
+    """
     mongo = MongoConnection.of(settings, app_name="mnc")
     checkpoints = MongoRequests(
         mongo, collection=settings.mongo_resume_tokens_collection, stream_of=settings.stream_of

@@ -47,16 +47,16 @@ from mnc.tail.parsing import (
 )
 
 _AT_ONCE: Final = 20_000
-"""How many dead letters to retry together. Each request waits for the owner for up to 3 seconds."""
+"""How many dead letters to retry in one request. A request waits up to 3 s for the owner."""
 
 _IDS_BYTES: Final = 1024 * 1024
-"""The maximum JSON size of the ids in one retry. They are stored in the checkpoint meanwhile."""
+"""The maximum JSON size of the ids in one request, which is stored in the checkpoint."""
 
 _QUERY_CHARS: Final = 8 * _IDS_BYTES
 """An upper bound for the query with these ids, even if each character has to be escaped."""
 
-_PURGED_FROM: Final = 100
-"""Purge instead of deleting one by one from this many dead letters. A purge scans the stream."""
+_PURGE_THRESHOLD: Final = 100
+"""Purge if a subject has this many dead letters to remove. A purge scans the whole stream."""
 
 _COLUMNS = ("seq", "time", "collection", "id", "cause", "explanation")
 _collection_option = collection_option("Only the dead letters of this collection.")
@@ -153,7 +153,7 @@ def retry(
 async def _batches(
     api: StreamApi, collection: str | None, *, headers_only: bool = False, after: int = 0
 ) -> AsyncIterator[Sequence[StreamMessage]]:
-    """Yield the dead letters that the stream has now."""
+    """Yield the dead letters from sequence number `after` (exclusive) to the current end."""
     follower = StreamFollower(
         api.session,
         stream=api.stream,
@@ -169,7 +169,7 @@ async def _batches(
 async def _find(
     settings: Settings, collection: str | None, timeout_s: float, after: int = 0
 ) -> tuple[Sequence["_Letter"], StreamSeq]:
-    """Return the dead letters `after` a message, and the number of the stream's last message."""
+    """Return the dead letters past sequence number `after`, and the stream's last sequence."""
     read = settings.subjects_of(settings.nats_stream_name).read
     async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
         last = await api.last_seq()
@@ -202,7 +202,7 @@ async def _list(
 async def _discard(
     settings: Settings, sequences: Sequence[int], collection: str | None, timeout_s: float
 ) -> int:
-    """Remove dead letters, or all of them without `sequences`; return how many."""
+    """Remove the dead letters with these `sequences`, or all if it is empty; return how many."""
     async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
         if not sequences:
             return await discard_all(api, collection)
@@ -226,7 +226,7 @@ class _Retried:
 
     is_published: bool = False
     removed: int = 0
-    """Dead letters removed because the document was republished, or has a later event."""
+    """How many were removed, because their document was republished or has a later event."""
     kept: dict[str, list[StreamSeq]] = field(default_factory=lambda: defaultdict(list))
     """The sequences of the dead letters that were kept, by the reason and its remedy."""
 
@@ -253,7 +253,7 @@ class _Letter(NamedTuple):
     collection: str
     document_id: object = None
     problem: str = ""
-    """Why it can't be retried, and what to do; empty if it can."""
+    """Why the dead letter can't be retried, and what to do; empty if it can be retried."""
 
     @classmethod
     def of(cls, message: StreamMessage, read: ReadSubject) -> Self:
@@ -305,9 +305,9 @@ async def _retry(
     present: dict[StreamSeq, str],
     timeout_s: float,
 ) -> None:
-    """Retry dead letters together, and add the outcomes to `retried`.
+    """Retry a batch of dead letters, and add the outcomes to `retried`.
 
-    `present` is as in `_remove`.
+    `present` maps the sequence numbers of all dead letters to their subjects; see `_remove`.
     """
     published = await _publish(settings, letters)
     gone = [it for it in letters if it.stream_seq not in published]
@@ -324,7 +324,7 @@ async def _retry(
 
 
 async def _publish(settings: Settings, letters: Sequence[_Letter]) -> set[StreamSeq]:
-    """Publish the documents that still exist, and return the numbers of their dead letters."""
+    """Publish the documents that still exist, and return the sequences of their dead letters."""
     ids = defaultdict[str, dict[str, object]](dict)
     for letter in letters:
         ids[letter.collection][letter.token] = letter.document_id
@@ -367,11 +367,11 @@ async def _outdated(
 async def _remove(
     api: StreamApi, stream_seqs: AbstractSet[StreamSeq], present: dict[StreamSeq, str]
 ) -> None:
-    """Remove dead letters from the stream and from `present`.
+    """Remove the dead letters `stream_seqs` from the stream and from `present`.
 
-    `present` has the subjects of all dead letters, in order. A purge removes a subject's
-    messages up to a sequence, so it only works up to the first dead letter that stays. Later ones
-    are deleted one by one.
+    `present` maps the sequence numbers of all dead letters to their subjects, in stream order. A
+    purge removes all of a subject's messages up to a sequence number, so it can only be used up to
+    the first dead letter that is kept. Later dead letters are deleted one by one.
     """
     oldest, has_kept = defaultdict[str, list[StreamSeq]](list), set[str]()
     for stream_seq, subject in present.items():
@@ -380,9 +380,9 @@ async def _remove(
         elif subject not in has_kept:
             oldest[subject].append(stream_seq)
     rest = set(stream_seqs)
-    with suppress(SinkRefusedError):  # this user may only delete single messages
+    with suppress(SinkRefusedError):  # the user may lack the permission to purge
         for subject, numbers in oldest.items():
-            if len(numbers) >= _PURGED_FROM:
+            if len(numbers) >= _PURGE_THRESHOLD:
                 await api.ask("STREAM.PURGE", {"filter": subject, "seq": numbers[-1] + 1})
                 rest.difference_update(numbers)
     await for_each(sorted(rest), api.delete)
@@ -391,7 +391,7 @@ async def _remove(
 
 
 def _why_kept(collection: str, settings: Settings) -> str:
-    """Return why the dead letter of a document that is gone stays, and what to do."""
+    """Return why the dead letter of a deleted document is kept, and what to do."""
     has_brackets = settings.for_collection(collection).operations >= BRACKETS
     snapshot = f"`mnc snapshot {collection_argument(collection)}`"
     remedy = (
@@ -413,7 +413,8 @@ def _as_json(message: StreamMessage, read_subject: ReadSubject) -> str:
 def document_of(message: StreamMessage, read_subject: ReadSubject) -> tuple[str, object]:
     """Return the collection and the `_id` of a dead letter's document.
 
-    Raises ValueError if there is no such document, or if its `_id` is unknown, and says what to do.
+    Raises ValueError, with a remedy in its text, if the event isn't about a document or if the
+    `_id` is unknown.
     """
     operation = read_event(message, read_subject).operation
     if operation not in DOCUMENT_OPERATIONS:
@@ -447,6 +448,6 @@ def _cells(message: StreamMessage, read_subject: ReadSubject) -> tuple[str, ...]
 
 
 def _id_of(message: StreamMessage, read_subject: ReadSubject) -> str | None:
-    """Return the document's id as in subjects; from the payload if that is there."""
+    """Return the document's id as a subject token, from the payload or the original subject."""
     parts = read_subject(message.headers.get(SUBJECT_HEADER, ""))
     return id_in_payload(parsed(message.payload)) or (parts and parts.document_id)

@@ -24,8 +24,9 @@ def plain_line(event: ShownEvent) -> str:
 def json_line(event: ShownEvent) -> str:
     """Return the event and its payload as one line of JSON.
 
-    `id` is the document's `_id` in Extended JSON, or the last token of the subject if the payload
-    has none. `lag_s` is null if it is unknown. Only dead letters have `dead_letter`, their cause.
+    `id` is the document's `_id` in Extended JSON or, if the payload has none, the text of the id in
+    the subject or a header. `lag_s` is null if it is unknown. Only dead letters have the field
+    `dead_letter`, which is their cause.
     """
     key = as_mapping(as_mapping(event.change).get("documentKey"))
     line = {

@@ -66,7 +66,7 @@ def forget(
 
 
 def _confirm() -> None:
-    """Ask on standard error. Raises a ClickException unless the answer is yes."""
+    """Ask for confirmation on standard error. Raises ClickException unless the answer is yes."""
     print_line("Forget? [y/N]", err=True)
     answer = sys.stdin.readline() if sys.stdin else ""
     if answer.strip().lower() not in {"y", "yes"}:
@@ -99,7 +99,7 @@ def _open(settings: Settings) -> tuple[MongoConnection, MongoRequests]:
 
 
 async def _states(settings: Settings, named: Mapping[str, Namespace]) -> Mapping[str, RequestState]:
-    """Return the state of each collection. Raises CheckpointError, also if one has none."""
+    """Return each collection's state. Raises CheckpointError, also for a missing checkpoint."""
     mongo, requests = _open(settings)
     states = {}
     for name, namespace in named.items():
@@ -112,7 +112,10 @@ async def _states(settings: Settings, named: Mapping[str, Namespace]) -> Mapping
 
 
 async def _request(settings: Settings, named: Mapping[str, Namespace], wait_s: float) -> set[str]:
-    """Store the requests, and return the collections whose owner hasn't completed it in time."""
+    """Store the requests, and return the collections whose request is still pending.
+
+    Waits up to `wait_s`, but only for watched collections, because the others have no owner.
+    """
     mongo, requests = _open(settings)
     for name, namespace in named.items():
         if not await requests.forget(namespace):

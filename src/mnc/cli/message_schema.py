@@ -90,7 +90,7 @@ def _changes(own: CollectionSettings, namespace: Schema) -> Sequence[Schema]:
     }
     if own.mongo_full_document_before_change != "off":
         common["fullDocumentBeforeChange_"] = _or_null(_DOCUMENT)
-    # A pipeline may remove the fields that get this suffix, so it makes them optional.
+    # MONGO_PIPELINE may remove fields, so with a pipeline, this suffix marks them as optional.
     suffix = "" if own.mongo_pipeline == NO_PIPELINE else "_"
     description = _object(
         **{

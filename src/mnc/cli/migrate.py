@@ -165,7 +165,7 @@ async def _migrate(
 async def _positions(
     settings: Settings, collection: str, *, api: StreamApi, store: MongoCheckpointStore
 ) -> tuple[ResumeToken | None, ResumeToken | None]:
-    """Return the last event in the stream, and where `mnc serve` would continue."""
+    """Return the tokens for `KnownPositions.event` and `KnownPositions.own`."""
     document = await store.load(Namespace.of(collection, home=settings.mongo_database))
     event, own = None, resume_from(None, document)
     with suppress(StreamMissingError):
@@ -198,8 +198,12 @@ class Decision(NamedTuple):
     """Where a collection continues, and why."""
 
     word: Literal["take over", "keep", "refuse"]
-    """`keep` keeps mnc's own position, which is equivalent. `refuse` changes nothing, because
-    events might be lost or duplicated, so an operator has to decide."""
+    """The outcome, as it is printed.
+
+    `take over` stores `token` as the position. `keep` leaves mnc's existing position, which is
+    equivalent. `refuse` changes nothing, because events might be lost or duplicated, so an operator
+    has to decide.
+    """
     found: str
     remedy: str = ""
     token: ResumeToken | None = None
@@ -259,8 +263,8 @@ def _start(known: KnownPositions, newest: ResumeToken, lost: _Lost) -> tuple[Res
 
 
 def _keep(own: ResumeToken, start: ResumeToken, event: ResumeToken | None, lost: _Lost) -> Decision:
-    """Keep mnc's own position if it is as good as the earlier connector's."""
-    if own in lost:  # it is in the future
+    """Keep mnc's position `own`, unless it is invalid or may have skipped events after `start`."""
+    if own in lost:  # it is later than `start`, so it is in the future rather than too old
         return Decision("refuse", lost[own].message, lost[own].remedy)
     if own > start and event is None:
         return Decision(
@@ -284,7 +288,10 @@ class StreamMovedError(MncError, kind="standing_moved"):
 
 
 async def lost_positions(source: MongoChangeSource, positions: Sequence[KnownPositions]) -> _Lost:
-    """Return the candidates that MongoDB can't resume from, and why. Raises other SourceErrors."""
+    """Return the candidate tokens that MongoDB can't resume from, each with its error.
+
+    Raises SourceError if MongoDB fails for any other reason.
+    """
     collections = [known.collection for known in positions]
     ascending = sorted(candidates(positions))
     lost = {}
@@ -304,7 +311,8 @@ async def take_over(
 ) -> None:
     """Store the token from which the next `mnc serve` continues. Safe to repeat.
 
-    Raises StreamMovedError if the stream has later events; CheckpointError, SinkError.
+    Raises StreamMovedError if the stream has later events, and CheckpointError or SinkError if a
+    server fails.
 
     Cancellation: the checkpoint may have been written.
     """

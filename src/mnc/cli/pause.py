@@ -23,7 +23,7 @@ def pause(collections: tuple[str, ...], *, no_wait: bool, as_json: bool) -> None
 
 
 def _is_paused(state: RequestState) -> bool:
-    """Return whether a collection has stopped. Raises CheckpointRefusedError if it won't."""
+    """Return whether the pause is in force. Raises CheckpointRefusedError if it was cancelled."""
     if state.is_running:
         raise CheckpointRefusedError(
             "the collection isn't paused: it was resumed, or its database was dropped, in the "

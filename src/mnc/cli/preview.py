@@ -72,7 +72,7 @@ class _Preview:
         self._encoders = CollectionEncoders(settings)
 
     async def run(self, keys: Sequence[str], ago: timedelta | None, as_json: bool) -> None:
-        """Show collections, or all that are watched if there are no `keys`. Raises SourceError."""
+        """Print messages of the collections `keys`, or of all watched ones. Raises SourceError."""
         await self._mongo.check()  # the calls below may wait much longer for a server
         keys = keys or await watched_collections(self._mongo, self._settings.selections)
         for name in keys:
@@ -114,7 +114,8 @@ class _Preview:
         options = CaptureOptions.of(name, settings.for_collection(name), settings.selections)
         source = MongoChangeSource(self._mongo, options=options)
         now = (await source.current_token()).cluster_time
-        # The token is one tick later than the last change, and an idle MongoDB gets there late.
+        # The current token is one tick after the last change. Stop at that change instead, because
+        # an idle MongoDB takes up to ten seconds to reach the next tick.
         end = ClusterTime(now.seconds, now.increment - 1)
         since = await time_of(ago, self._mongo)
         start: Start = StartAt(ClusterTime(int(since.timestamp()), 0))

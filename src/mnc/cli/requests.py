@@ -142,22 +142,26 @@ async def carry_out(
 async def _check_preconditions(
     requests: MongoRequests, names: Mapping[Namespace, str], request: Request, settings: Settings
 ) -> str | None:
-    """Return the checkpoint collection's id. Raises an ExceptionGroup of failed preconditions."""
-    refusals, store = [], None
+    """Check that each collection can take the request; return the checkpoint collection's id.
+
+    The id lets the caller notice if that collection is dropped, and the request with it. Raises an
+    ExceptionGroup with an error for each failed precondition.
+    """
+    rejections, store = [], None
     for namespace, name in names.items():
         state = await requests.state(namespace)
         if state is None:
-            refusals.append(_unwatched(name, settings.stream_of(namespace)))
+            rejections.append(_unwatched(name, settings.stream_of(namespace)))
             continue
         store = state.store
         if request.needs_idle and state.is_copying:
             problem = f"{name} has a snapshot or a rewind in progress"
             remedy = "wait until it has ended; `mnc status` shows its progress"
-            refusals.append(CheckpointRefusedError(problem, remedy=remedy))
-    if refusals:
+            rejections.append(CheckpointRefusedError(problem, remedy=remedy))
+    if rejections:
         if len(names) > 1:
             tell("nothing was requested")
-        raise ExceptionGroup("nothing was requested", refusals)
+        raise ExceptionGroup("nothing was requested", rejections)
     return store
 
 

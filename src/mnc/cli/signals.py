@@ -37,9 +37,10 @@ def _has_terminal() -> bool:
 
 
 async def run_until_signal(function: Callable[[], Awaitable[None]]) -> int:
-    """Run `function`, and cancel it at SIGINT or SIGTERM. Returns the exit code.
+    """Run `function`, and cancel it at SIGINT or SIGTERM.
 
-    Unlike a KeyboardInterrupt, this lets a NATS client close its connection.
+    Returns the exit code: 0, or 128 plus the number of the signal. Unlike a KeyboardInterrupt,
+    cancellation lets a NATS client close its connection.
     """
     exit_code, scope = 0, trio.CancelScope()
 

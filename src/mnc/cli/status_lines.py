@@ -1,7 +1,7 @@
 """Formats the answer of `/status` as the tab-separated lines that `mnc status` prints to a pipe.
 
 Scripts parse these lines, so their titles, order and columns must not change. The view for a
-terminal (`status_terminal.py`) reuses the cells, but arranges them for people.
+terminal (`status_terminal.py`) reuses the cells, but arranges them for readability.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -27,7 +27,7 @@ class Section(NamedTuple):
 
 
 def sections(status: Status, reasons: Sequence[str]) -> Iterator[Section]:
-    """Yield tables of the instance, its cluster if it has one, all collections and streams."""
+    """Yield the sections on the instance, its cluster (if any), the collections and the streams."""
     home, own = status.get("database", ""), status["collections"]
     others, cluster = status.get("other_collections", []), status.get("cluster")
     instance = list(_instance(status, [*own, *others], [without_home(it, home) for it in reasons]))

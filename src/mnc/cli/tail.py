@@ -169,7 +169,7 @@ async def _mixed(
             else:
                 found = [await find_history(api, subjects, collection)]
     except* StreamMissingError:
-        pass  # `next_events` waits for it
+        pass  # `next_events` waits until the stream exists
     except* SinkError:
         tell("the markers can't be read, so events under an earlier NATS_SUBJECT are omitted")
     return [history for history in found if history.is_mixed]
@@ -192,7 +192,10 @@ def _formatter(*, as_json: bool) -> Callable[[Sequence[ShownEvent]], str]:
 
 
 async def _why_quiet(session: NatsSession, subjects: StreamSubjects, collection: str | None) -> str:
-    """Explain why a collection may never have events, or return an empty string."""
+    """Return why a collection shows no events: it isn't watched, or has none in the stream yet.
+
+    Returns an empty string if neither is known to apply.
+    """
     if collection is None:
         return ""
     with suppress(ConfigError):  # this command works without MongoDB's settings

@@ -161,7 +161,7 @@ def _port(server: str, asked: int | None) -> int:
 async def _up(
     settings: Settings, servers: Sequence[ServerProcess], data_dir: Path, samples: Sequence[str]
 ) -> None:
-    """Run the connector, the view and the sample changes until a signal, and drain."""
+    """Run the connector, the view and the sample changes until a signal, then drain the lanes."""
     # Only the token that --demo generates is shown, never one that the user has set.
     is_generated = bool(samples) and "HTTP_ADMIN_TOKEN" not in os.environ
     secret = settings.http_admin_token if is_generated else None
@@ -205,7 +205,8 @@ async def _write_samples(
 ) -> None:
     """Change sample documents until `shutdown`. Starts when every collection is being captured."""
     async with move_on_when(shutdown.wait):
-        # Earlier changes would not become events.
+        # Changes made before capture starts wouldn't be published. `readiness` returns the reasons
+        # why the connector isn't ready yet.
         while running.readiness():  # noqa: ASYNC110 - this takes a second
             await trio.sleep(_READY_INTERVAL_S)
         rng = random.Random(872)  # noqa: S311 - with this seed, every operation soon occurs

@@ -33,7 +33,7 @@ _RESTORE_S = 1.0
 _FEWEST_ROWS = 3
 
 _OTHER_LINES = 6
-"""The dashboard's lines other than events, addresses and commands."""
+"""How many of the dashboard's lines are not events, addresses or commands."""
 
 
 class Addresses(NamedTuple):
@@ -70,7 +70,11 @@ _Read = Callable[[Notice], Awaitable[Sequence[ShownEvent]]]
 
 
 async def show_events(read: _Read, addresses: Addresses, shutdown: trio.Event) -> None:
-    """Show the events until cancelled. If that fails, the connector keeps running."""
+    """Show the events until cancelled.
+
+    If the reader closes the pipe, this sets `shutdown`. Any other error is logged and only ends the
+    view, so the connector keeps running.
+    """
     output = Output(sys.stdout.fileno(), encoding=sys.stdout.encoding)
     view = show_dashboard if sys.stdout.isatty() else show_lines
     try:

@@ -123,7 +123,7 @@ class Outcome:
     documents: int = 0
     differences: int = 0
     unknown: Mapping[str, int] = field(default_factory=dict)
-    """Why documents couldn't be compared, and how many."""
+    """The number of documents that couldn't be compared, by reason."""
     reason: str = ""
     """Why the whole collection can't be compared."""
     hints: tuple[str, ...] = ()
@@ -257,7 +257,7 @@ class _Comparison:
         wanted = WantedBucket.of(self._settings, collection)
         if wanted is None or not await horizon():
             return None
-        with suppress(SinkRefusedError):  # this user may only read the stream
+        with suppress(SinkRefusedError):  # the user may lack the permission to read the bucket
             if await StreamApi(self._session, stream=wanted.bucket_stream).info() is not None:
                 tell(f"{collection}: events have expired, so its bucket is compared")
                 return wanted
@@ -275,7 +275,7 @@ class _Comparison:
         unknown = Counter(state.unknown())
         for difference in state.differences():
             if difference.explanation == EXPIRED:
-                unknown[EXPIRED] += 1  # only counted, like those that had expired at the start
+                unknown[EXPIRED] += 1  # not listed, like documents that had expired at the start
                 continue
             counts[difference.result] += 1
             if difference.explanation.startswith(DEAD_LETTER):

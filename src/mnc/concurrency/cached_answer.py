@@ -36,5 +36,5 @@ class CachedAnswer(Generic[_Result]):
                 self._answered_at = trio.current_time()
             (answer,) = self._answers
             if not (self._reuse_s or self._lock.statistics().tasks_waiting):
-                self._answers.clear()  # it may be megabytes large
+                self._answers.clear()  # nobody will reuse the result, which may be megabytes
             return answer

@@ -8,7 +8,11 @@ import trio
 from mnc.errors import MncError
 
 _ITEMS_PER_TURN = 20
-"""Keeps a turn near 2 ms: starting a collection takes 0.1 ms, and there may be thousands."""
+"""How many items `in_turns` yields before it lets other tasks run.
+
+Starting a collection takes 0.1 ms, so this blocks the event loop for about 2 ms at a time, even if
+there are thousands.
+"""
 
 _AT_ONCE: Final = 64
 """The default concurrency: enough for `BatchedCalls` to coalesce requests, but low enough that

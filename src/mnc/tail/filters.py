@@ -36,7 +36,7 @@ class DocumentMessages:
         self._documents = Documents(ids)
 
     def filters(self, collection: str | None) -> Sequence[str]:
-        """Return filters that select the messages, and some others."""
+        """Return subject filters that match the documents' messages, and possibly others."""
         subjects = self._subjects
         templates = subjects.templates if collection is None else [subjects.template_of(collection)]
         found = [dead_letter_subject(subjects.stream, collection)]

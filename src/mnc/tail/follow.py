@@ -27,10 +27,11 @@ async def next_events(
     notice: Notice,
     last_error: Callable[[], str | None] = lambda: None,
 ) -> Sequence[ShownEvent]:
-    """Return the next events of `source`, or none after about a second.
+    """Return the next events of `source`, or an empty list if none arrive for about a second.
 
-    While the stream can't be read, this waits, and `notice` gets each reason once. `last_error` may
-    return why there is no connection.
+    While the stream can't be read, this keeps retrying. After `_NOTICE_AFTER_S`, it calls `notice`
+    once with each distinct reason. `last_error` returns the connection's last error, if any, which
+    is appended to the reason.
     """
     noticed, notice_at = set[str](), math.inf
     while True:

@@ -110,7 +110,7 @@ def parts_of(
         with suppress(ValueError):  # another publisher may use the header
             name = decode_name(message.subject.rpartition(".")[2])
     if not isinstance(name, str) or (parts is not None and parts.operation == "rename"):
-        return None, parts  # a rename may concern the new name
+        return None, parts  # a rename's subject may have the new name, and its payload the old one
     if parts is None or f".{parts.collection}".endswith(f".{name}"):
         return name, parts
     return name, parts if isinstance(parts.collection, Digest) else None
@@ -134,7 +134,7 @@ def _parts(
 def document_id_in(change: object) -> object:
     """Return the document's `_id`. Raises ValueError unless this is a change event with an id."""
     match change:
-        # A document could have a field `documentKey`, too.
+        # Also require `operationType`, because a plain document may have a field `documentKey`.
         case {"operationType": _, "documentKey": {"_id": document_id}}:
             with suppress(LookupError, TypeError):
                 return from_extended_json(document_id)
@@ -142,7 +142,7 @@ def document_id_in(change: object) -> object:
 
 
 def id_in_payload(change: object) -> str | None:
-    """Return the document's id as in subjects, or None unless this is a change event with an id."""
+    """Return the document's id as a subject token; None unless `change` is an event with an id."""
     try:
         return encode_document_id(document_id_in(change))
     except (TypeError, ValueError):
@@ -150,7 +150,7 @@ def id_in_payload(change: object) -> str | None:
 
 
 def readable_id(part: str) -> str:
-    """Return a document's id in a subject without its escapes, but safe to print."""
+    """Decode the escapes in an id's subject token, and make the result safe to print."""
     try:
         return printable(unescape(part))
     except ValueError:
@@ -158,7 +158,7 @@ def readable_id(part: str) -> str:
 
 
 def id_in_subject(part: str) -> object:
-    """Return a document's id in a subject as Extended JSON, or as it is if it can't be decoded."""
+    """Convert an id's subject token to Extended JSON; return the token if that is impossible."""
     try:
         document_id = decode_document_id(part)
         if isinstance(document_id, Digest):

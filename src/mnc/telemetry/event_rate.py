@@ -14,15 +14,15 @@ class Recent:
     per_s: float
     """The rate in the last ten to twenty seconds."""
     counts: Sequence[int]
-    """The events of each of the last 30 complete intervals, the oldest first."""
+    """The number of events in each of the last 30 complete intervals, oldest first."""
 
 
 class RecentEvents:
-    """Counts events in intervals of ten seconds, for five minutes. It needs no task."""
+    """Counts events in ten-second intervals for five minutes, without a background task."""
 
     def __init__(self) -> None:
         self._counts: dict[int, int] = {}
-        """The events of each interval that has any."""
+        """The number of events, by interval number. Intervals without events are omitted."""
 
     def add(self, events: int, now: float) -> None:
         """Count events at `now`, in seconds on a monotonic clock."""

@@ -1,7 +1,7 @@
 """The names, labels and buckets of the metrics. Users' dashboards and alerts rely on them.
 
 Metrics with a series per collection use `exposition.Family`; the others use prometheus-client.
-Those of Raft are in `mnc.cluster`, and those of the streams' sizes in `stream_metrics.py`.
+Raft's metrics are in `mnc.cluster`, and the metrics of stream sizes are in `stream_metrics.py`.
 """
 
 import time
@@ -34,7 +34,7 @@ _KEPT_S = 3600.0
 Prometheus still has to scrape their final values, and alerts evaluate them over a window.
 """
 
-_FORGOTTEN_AT_ONCE = 100
+_MAX_REMOVALS_PER_CALL = 100
 
 
 class Metrics:
@@ -191,7 +191,7 @@ class Metrics:
     def _remove_expired(self) -> None:
         """Remove the series of some collections that moved away more than `_KEPT_S` ago."""
         before = self._clock() - _KEPT_S
-        for name, left_at in list(islice(self._left_at.items(), _FORGOTTEN_AT_ONCE)):
+        for name, left_at in list(islice(self._left_at.items(), _MAX_REMOVALS_PER_CALL)):
             if left_at >= before:
                 break
             self.forget(*name)

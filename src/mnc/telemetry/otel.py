@@ -24,7 +24,7 @@ from mnc.model import EncodedEvent, Namespace
 from mnc.telemetry.tracing import Tracing
 
 _REPEATING = ("opentelemetry.exporter", "opentelemetry.sdk._shared_internal")
-"""These loggers repeat themselves every few seconds while the collector is down."""
+"""Loggers that are silenced, because they log every few seconds while the collector is down."""
 
 
 class OpenTelemetryTracing(Tracing):
@@ -43,7 +43,8 @@ class OpenTelemetryTracing(Tracing):
             logging.getLogger(name).setLevel(logging.CRITICAL)
         named = {"service.name": "mnc", "service.version": __version__}
         resource = Resource.create({**named, **OTELResourceDetector().detect().attributes})
-        # At exit, the interpreter would wait for a collector that is down.
+        # Without `shutdown_on_exit=False`, the process would wait at exit for a collector that is
+        # down.
         provider = TracerProvider(resource=resource, shutdown_on_exit=False)
         provider.add_span_processor(BatchSpanProcessor(ReportingExporter(OTLPSpanExporter())))
         return cls(provider)

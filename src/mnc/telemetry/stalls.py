@@ -1,11 +1,11 @@
 """Measure stalls of the event loop, during which heartbeats and HTTP responses are delayed.
 
-A stall has one of two causes. Either the tasks of one turn of the loop take long; if one step of a
-task took most of this time, the task is named. Or the loop continues too late after waiting,
-because a thread held the GIL, for example to decode a large document, or the machine
-was busy.
+A stall has one of two causes. The first is a slow turn, that is, one iteration of the loop, in
+which each runnable task runs one step. If a single step took most of the turn, the stall is
+attributed to its task. The second is that the loop wakes up late from waiting for I/O, because the
+machine was busy or a thread held the GIL, for example to decode a large document.
 
-Measuring uses only trio's instruments, so it never wakes an idle process. It implements as few
+Measuring uses only trio's instrumentation, so it never wakes an idle process. It implements as few
 hooks as possible, because calling them takes up to a third of a turn.
 """
 
@@ -19,7 +19,7 @@ from trio.lowlevel import Task
 from mnc.telemetry.status import LoopStatus
 
 _WINDOW_S = 0.05
-"""The metric gets the longest stall of each window, which is as long as Raft's default tick."""
+"""The metric records the longest stall in each window of this length, Raft's default tick."""
 
 NO_STEP: Final = "no task: a thread kept the interpreter's lock, or the machine was busy"
 

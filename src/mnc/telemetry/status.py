@@ -18,7 +18,7 @@ class Trouble(TypedDict):
     level: str
     """`error`, `warning` or `starting`."""
     state: str
-    """What it means for the collection, such as `failed, next try in 2.0 s`, or empty."""
+    """The effect on the collection, such as `failed, next try in 2.0 s`; may be empty."""
     problem: str
     remedy: str
 
@@ -62,7 +62,7 @@ class CollectionStatus(TypedDict):
     """The event rate and its history; see `event_rate.Recent`."""
     snapshot: NotRequired[Progress]
     rewind: NotRequired[dict[str, int]]
-    """How many events a rewind has read."""
+    """Has the field `events`: how many events the rewind in progress has read."""
     untold: NotRequired[dict[str, int | str]]
     """The number of unpublished drops and renames by operation, and the `remedy`."""
     checkpoint_error: NotRequired[str]

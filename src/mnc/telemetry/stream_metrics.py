@@ -38,7 +38,7 @@ class StreamMetrics(Collector):
 
     def __init__(self) -> None:
         self.read: Callable[[], Sequence[StreamStatus]] = tuple
-        """Called at each scrape."""
+        """Returns the usage of the streams. It is called at each scrape."""
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
         """Yield each gauge with a series for each stream."""

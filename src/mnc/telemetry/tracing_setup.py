@@ -16,8 +16,9 @@ _PROTOCOL = "http/protobuf"
 def open_tracing(environ: Mapping[str, str]) -> Tracing:
     """Return the tracing that the standard variables (`OTEL_*`) ask for.
 
-    If that isn't possible, it logs a warning and traces nothing, because the variables may be
-    meant for other programs, and events matter more than traces.
+    If their values are unsupported or OpenTelemetry isn't installed, this logs a warning and traces
+    nothing instead of failing, because the variables may be meant for other programs, and events
+    matter more than traces.
     """
     exporters = environ.get("OTEL_TRACES_EXPORTER")
     is_disabled = environ.get("OTEL_SDK_DISABLED", "").lower() == "true" or exporters == "none"
@@ -39,7 +40,7 @@ def open_tracing(environ: Mapping[str, str]) -> Tracing:
 
 
 def _unsupported(environ: Mapping[str, str]) -> str | None:
-    """Return which variable has an unsupported value, or None."""
+    """Return a message about the first variable with an unsupported value, or None."""
     exporters = environ.get("OTEL_TRACES_EXPORTER") or "otlp"
     if exporters != "otlp":
         return f"OTEL_TRACES_EXPORTER: found {exporters!r}; allowed: otlp or none"

@@ -71,7 +71,7 @@ class Version(NamedTuple):
 
     operation: str
     key: str | None
-    """The document's id as in subjects; None if the message concerns no single document."""
+    """The document's id as a subject token; None if the message isn't about one document."""
     content: Content = GONE
 
 
@@ -158,7 +158,7 @@ class MessageReader:
 
 
 def _key_of(event: _Event) -> str | None:
-    """Return the id of an event's document as in subjects; None if it concerns no document."""
+    """Return the document's id as a subject token; None if the event isn't about a document."""
     if event.operation not in DOCUMENT_OPERATIONS:
         return None
     return encode_document_id(from_extended_json(from_json(bytes(event.key))["_id"]))

@@ -23,7 +23,7 @@ from mnc.model import NO_MESSAGE, StreamSeq
 from mnc.verification.message_reader import GONE, Content, Version
 
 EXPIRED: Final = "its events may have expired"
-"""The content recorded for a document without a message, if retention may explain that."""
+"""The content recorded for a document that has no message, if its events may have expired."""
 
 DEAD_LETTER: Final = "its last change is the dead letter"
 """The prefix of a difference's explanation if the last change became a dead letter."""
@@ -37,12 +37,12 @@ class Progress(NamedTuple):
     """The progress of a verification, from which it can resume."""
 
     next_seq: StreamSeq = StreamSeq(1)
-    """The first message that wasn't read yet."""
+    """The sequence number of the first message that hasn't been read yet."""
     emptied_at: StreamSeq = NO_MESSAGE
     """The last message that invalidates all earlier ones: a drop, a rename, or the beginning of a
     snapshot that has completed."""
     snapshot_at: StreamSeq = NO_MESSAGE
-    """The last message that began a snapshot."""
+    """The sequence number of the last `snapshotBegin` event."""
     after: str = ""
     """The last document that was read, as `mongo.documents.Document.key`."""
     until: str = ""
@@ -64,9 +64,9 @@ class Suspect(NamedTuple):
     """A document that appears to differ, with both versions from the latest check."""
 
     key: str
-    """Its id, as in subjects."""
+    """The document's id as a subject token."""
     document_id: str
-    """Its id in Extended JSON; empty if it is only known from the stream."""
+    """The document's id in Extended JSON; empty if only `key` is known."""
     stored: Stored = Stored()
     """The version in the stream."""
     content: Content = GONE
@@ -156,7 +156,7 @@ class VerificationState:
         self._database.close()
         for suffix in ("", "-wal", "-shm"):
             self._path.with_name(self._path.name + suffix).unlink(missing_ok=True)
-        with suppress(OSError):  # another verification uses it
+        with suppress(OSError):  # the folder has other files, such as another verification's
             self._path.parent.rmdir()
 
     def store(self, versions: Iterable[tuple[StreamSeq, Version]], progress: Progress) -> None:
@@ -195,7 +195,8 @@ class VerificationState:
     ) -> None:
         """Record which documents are equal, and which are suspects that need another check.
 
-        `expired` documents have no message in the stream. They count as unknown unless one arrives.
+        `expired` documents have no message in the stream. They are reported as unknown, unless a
+        message arrives later.
         """
         with self._transaction(progress):
             rows = [(key, EXPIRED) for key in expired]
@@ -247,7 +248,7 @@ class VerificationState:
             self._database.executemany("INSERT INTO difference VALUES (?, ?, ?, ?)", differences)
 
     def suspect_expired(self, keys: Collection[str]) -> None:
-        """Turn those of `keys` that were recorded as expired into suspects."""
+        """Mark each of `keys` as a suspect if its document was recorded as expired."""
         with self._transaction(self.progress):
             suspect = (
                 "INSERT OR IGNORE INTO suspect SELECT key, '', 0, x'', x'' FROM document "
@@ -257,7 +258,7 @@ class VerificationState:
                 self._execute_with_rows(statement, "?", [(key,) for key in keys])
 
     def record_dead_letter(self, key: str, stream_seq: StreamSeq) -> None:
-        """Attribute a difference to a dead letter that is newer than its last message."""
+        """Attribute a difference to a dead letter, if that is newer than the last message."""
         with self._transaction(self.progress):
             self._database.execute(
                 "UPDATE difference SET explanation = ? WHERE key = ? AND seq < ?",

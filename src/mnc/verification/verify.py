@@ -95,9 +95,9 @@ class Verification:
     messages: MessageSource
     """The collection's messages from `state.progress.next_seq` on. Doesn't wait for new ones."""
     bucket: BucketMessages | None = None
-    """The same as `messages`, if those come from a key-value bucket."""
+    """If a key-value bucket is compared, the same object as `messages`; otherwise None."""
     dead_letters: Callable[[], MessageSource]
-    """Returns a source of the collection's dead letters. Doesn't wait for new ones either."""
+    """Returns a source of the collection's dead letters, which doesn't wait for new ones."""
     last_seq: Callable[[], Awaitable[StreamSeq]]
     horizon: Callable[[], Awaitable[float]]
     """Returns the sequence number below which `messages` may have expired by now, or 0."""
@@ -140,7 +140,7 @@ class Verification:
                 self.report(f"read the stream up to message {messages[-1].stream_seq}")
 
     async def _new_messages(self) -> AsyncGenerator[Sequence[StreamMessage]]:
-        """Yield the messages that the stream has now and that aren't stored yet."""
+        """Yield the messages from `state.progress.next_seq` to the current end of the stream."""
         end = await self._with_retries(self.last_seq)
         next_seq = self.state.progress.next_seq
         while next_seq <= end:
@@ -178,7 +178,11 @@ class Verification:
                     yield parts.document_id, message.stream_seq
 
     async def _check_expired(self) -> None:
-        """Turn documents that were assumed expired into suspects if expiry doesn't explain them."""
+        """Turn documents that were assumed expired into suspects if expiry doesn't explain them.
+
+        That is the case if such a document has a message by now, if it has a dead letter, or if the
+        stream contains a drop or a complete snapshot.
+        """
         await self._catch_up()  # the documents may have been inserted after the stream was read
         self.state.suspect_unmatched()
         self.state.suspect_expired([key async for key, _ in self._dead_letters()])
@@ -257,7 +261,7 @@ class Verification:
         return equal, others
 
     def _content(self, change: ChangeEvent) -> tuple[str, Content]:
-        """Return a document's id as in subjects, and its content as a message would have it."""
+        """Return a document's id as a subject token, and the content its message would have."""
         change = with_token(change, _DUMMY_POSITION, read_at=datetime.now(UTC).replace(tzinfo=None))
         try:
             event = self.encode(change, self.collection)
@@ -320,7 +324,7 @@ class Verification:
             self.state.record_recheck(equal, differences=differences)
 
     def _suspects(self) -> Iterator[Sequence[Suspect]]:
-        """Yield all suspects, some at a time."""
+        """Yield the undecided suspects in batches."""
         after = ""
         while suspects := self.state.suspects(after=after, limit=_SUSPECTS_PER_QUERY):
             yield suspects
@@ -364,7 +368,7 @@ class Verification:
     # --- waiting for the stream ------------------------------------------------------------------
 
     async def _catch_up(self) -> None:
-        """Read the messages of all changes up to now."""
+        """Wait until the stream or the bucket has every change up to now, and read them."""
         now = (await self._with_retries(self.changes.current_token)).cluster_time
         # The current token is one tick after the last change. Wait for that change instead, because
         # an idle MongoDB reaches the next tick only after ten seconds.
@@ -429,7 +433,11 @@ class Verification:
         return reached.position
 
     async def _has_all(self, position: Position, time: ClusterTime) -> bool:
-        """Return whether there is no change after `position` and up to `time`."""
+        """Return whether a stream at `position` has every change up to `time`.
+
+        This is the case if MongoDB has no change to publish between the two. It is never the case
+        during a snapshot or a rewind.
+        """
         if position.backfill is not None:
             return False
         if position.token.cluster_time > time:
@@ -440,7 +448,8 @@ class Verification:
                 reply = await stream.next_reply(batch_size=FIRST_BATCH_SIZE)
                 if any(self._is_missing(change, position) for change in reply.events):
                     return False
-                # After an event, more may follow that have the same time.
+                # Several events can share a cluster time, so reaching `time` is only conclusive if
+                # the reply was empty.
                 reached = reply.token.cluster_time
                 if reply.invalidated or reached > time or (reached == time and not reply.events):
                     return True
@@ -473,7 +482,7 @@ _DUMMY_POSITION: Final = Snapshot(since=ResumeToken.before(0))
 def judge(stored: Content, content: Content) -> Result | None:
     """Compare the stream's version of a document with the collection's. None means equal.
 
-    If the stream's content is unknown, the document counts as equal as long as both sides have it.
+    If the stream's content is unknown, the document is treated as equal if both sides have it.
     If the collection's content is unknown, the result is "unknown".
     """
     if stored == GONE:
@@ -500,7 +509,7 @@ def _id(change: ChangeEvent) -> object:
 
 
 def _id_in_subject(key: str) -> str:
-    """Return the id in a subject as Extended JSON, or an empty string if it isn't known."""
+    """Convert an id's subject token to Extended JSON; empty if it is a digest or invalid."""
     try:
         document_id = decode_document_id(key)
     except ValueError:
@@ -514,13 +523,13 @@ def _as_extended_json(document_id: object) -> str:
 
 def _changes(chunk: Chunk) -> Sequence[ChangeEvent]:
     """Return the documents that the pipeline doesn't drop."""
-    # Without `is not None`, each document would be decoded to see whether it has fields.
+    # Compare with None, because a truth test would decode the document to see if it has fields.
     return [it.change for it in chunk.documents if it.change is not None]
 
 
 @asynccontextmanager
 async def _reading_ahead(items: AsyncGenerator[_T]) -> AsyncGenerator[trio.abc.ReceiveChannel[_T]]:
-    """Read the next item while the last one is used."""
+    """Yield a channel of `items`, and fetch the next item while the caller processes one."""
     send, receive = trio.open_memory_channel[_T](0)
 
     async def read() -> None:
