@@ -23,13 +23,13 @@ def rewound(events: Sequence[EncodedEvent], rewind: Rewind) -> list[EncodedEvent
     Changes after the end of the rewind are left out. If the last event begins a snapshot, as a
     rename to the collection may, that snapshot takes the place of the rewind.
     """
-    since, request = rewind.since, rewind.request
+    since, _, _, request = rewind  # fails if Rewind gets a field that the loop below lacks
     if events and events[-1].token > since:
         events = [event for event in events if event.token <= since]
     before, between, after = progress_template(REWIND_HEADER, rewind)
     messages = []
     for count, event in enumerate(events, rewind.events + 1):
-        # Unpacking and building the tuple takes a third of the time of `_replace`.
+        # Unpacking and `tuple.__new__` take a fifth of the time of `_replace`.
         replayed, operation, subject, old_id, payload, at_s, short, headers, error, snapshot = event
         if snapshot is not None:
             messages.append(_beginning_snapshot(event, Snapshot(rewind.end)))
@@ -37,12 +37,9 @@ def rewound(events: Sequence[EncodedEvent], rewind: Rewind) -> list[EncodedEvent
         token = ResumeToken(backfill_token_data(since, count, replayed.data))
         new_id = rewound_message_id(old_id, token)
         headers = f"{headers}{before}{count}{between}{replayed.data}{after}"
-        progress = Rewind(since, replayed, count, request)
-        messages.append(
-            EncodedEvent(
-                token, operation, subject, new_id, payload, at_s, short, headers, error, progress
-            )
-        )
+        progress = tuple.__new__(Rewind, (since, replayed, count, request))
+        fields = token, operation, subject, new_id, payload, at_s, short, headers, error, progress
+        messages.append(tuple.__new__(EncodedEvent, fields))
     return messages
 
 

@@ -157,7 +157,7 @@ async def test_a_rewind_of_inserts_needs_no_snapshot(interrupt):
         _write(world, [0])
         await trio.sleep(10)
         since = world.source.now
-        _write(world, range(1, 5000))
+        _write(world, range(1, 10_000))
         await trio.sleep(10)
         await process.rewind("users", since)
         await trio.sleep(0.15)
@@ -165,7 +165,7 @@ async def test_a_rewind_of_inserts_needs_no_snapshot(interrupt):
         await trio.sleep(60)
         assert process.lanes["users"].state == Capturing()
     times = Counter(event.subject for event in world.stream.events)
-    assert [times[f"cs.users.insert.{number}"] for number in (1, 4999)] == [2, 1]
+    assert [times[f"cs.users.insert.{number}"] for number in (1, 9999)] == [2, 1]
     assert [times[f"cs.users.{operation}.0"] for operation in ("insert", "read")] == [1, 0]
 
 
