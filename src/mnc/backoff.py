@@ -23,12 +23,12 @@ class Backoff:
     max_s: float
 
     def delay_s(self, attempt: int, rng: random.Random) -> float:
-        """Return the delay before an attempt, counted from 1."""
+        """Return a randomized delay before restart number `attempt`, which starts at 1."""
         return self.longest_s(attempt) * rng.uniform(0.5, 1.0)
 
     def longest_s(self, attempt: int) -> float:
         """Return the longest possible delay before an attempt."""
-        # Without the bound, the float would overflow at about the thousandth attempt.
+        # Without the cap on the exponent, the float would overflow at about the thousandth attempt.
         return min(self.max_s, self.first_s * 2.0 ** min(attempt - 1, 64))
 
 
@@ -38,11 +38,11 @@ RESTART: Final = Backoff(first_s=0.1, max_s=30.0)
 def count_failures(error: MncError, *, previous: int, ran_s: float) -> int:
     """Return the number of consecutive failures including this one, which determines the backoff.
 
-    `previous` is the count for the last error with the same recovery, and `ran_s` is how long the
-    lane ran before it failed again. The count resets after a run of a minute, or of ten times the
-    last delay if that is shorter. For example, a lane that waited 0.4 s and then ran for 4 s starts
-    again at 1. So occasional, unrelated faults cost a lane at most a tenth of its time. Unexpected
-    errors tend to recur, so only a full minute resets their count.
+    `previous` is the count so far, and `ran_s` is how long the lane or task ran before it failed
+    again. The count resets after a run of a minute, or of ten times the previous backoff if that is
+    shorter. For example, if a lane waited up to 0.4 s and then ran for 4 s, its next failure is
+    number 1 again. This keeps occasional, unrelated faults from adding up to a long backoff.
+    Unexpected errors tend to recur, so only a full minute resets their count.
     """
     healthy_after_s = 60.0
     if error.recovery is not Recovery.UNKNOWN:
@@ -81,8 +81,11 @@ def _backoff_of(error: MncError) -> Backoff:
 
 
 async def keep_running(run: Callable[[], Awaitable[None]]) -> None:
-    """Run a task until it returns. Restart it with backoff if it fails, and log new errors."""
-    rng = random.Random()  # noqa: S311 - jitter, no secret
+    """Run a task until it returns, and restart it with backoff whenever it fails.
+
+    An error is logged unless its text is the same as the previous error's.
+    """
+    rng = random.Random()  # noqa: S311 - only for jitter
     attempt, logged = 0, ""
     while True:
         began_at = trio.current_time()

@@ -15,7 +15,7 @@ _MAX_NAMES = 10
 
 
 def format_bytes(size: int) -> str:
-    """Format a size in the largest unit that gives at least 1."""
+    """Format a size in bytes with a binary unit, such as `1.5 MiB`."""
     value = float(size)
     for unit in _UNITS[:-1]:
         if value < _UNIT_FACTOR:
@@ -43,7 +43,7 @@ def format_version(version: tuple[int, ...]) -> str:
 
 
 def format_names(names: Sequence[str]) -> str:
-    """Format a list of names; a long one ends with the number of the others."""
+    """Join names with commas. After `_MAX_NAMES` names, the list ends with "and N more"."""
     if len(names) <= _MAX_NAMES:
         return ", ".join(names)
     return f"{', '.join(names[:_MAX_NAMES])} and {len(names) - _MAX_NAMES:,} more"

@@ -1,4 +1,4 @@
-"""JSON encoding and decoding. This is the only module that imports the JSON library."""
+"""JSON encoding and decoding. This is the only module that imports msgspec."""
 
 import math
 from collections.abc import Callable
@@ -42,7 +42,7 @@ def to_json(value: object) -> bytes:
 
 
 def to_indented_json(value: object) -> str:
-    """Serialize a value as indented JSON, for output that people read."""
+    """Serialize a value as indented, human-readable JSON."""
     return msgspec.json.format(to_json(value), indent=2).decode()
 
 

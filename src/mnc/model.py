@@ -196,8 +196,8 @@ class Snapshot(NamedTuple):
     """The rate limit. 0 means unlimited, and None means MONGO_SNAPSHOT_DOCUMENTS_PER_S."""
     request: int | None = None
     """The number of the operator's request that this snapshot serves. Only a request with a higher
-    number replaces the snapshot. A snapshot started by the settings has the number of an earlier
-    request, or None."""
+    number replaces the snapshot. A snapshot that mnc starts by itself has None, or the number of an
+    earlier request that must not cancel it."""
     skipped: int = 0
     """How many of `documents` weren't published, because the pipeline drops them."""
     until: str = ""
@@ -229,7 +229,7 @@ class Rewind(NamedTuple):
     since: ResumeToken
     """The position from which the change stream continues after the rewind."""
     replayed: ResumeToken
-    """The token of the last republished change, or the rewind's start time before the first."""
+    """The token of the last republished change. Initially, the point to rewind to."""
     events: int = 0
     """How many changes have been republished."""
     request: int | None = None
@@ -252,8 +252,8 @@ Backfill = Snapshot | Rewind
 def backfill_token_data(since: ResumeToken, count: int, last: str) -> str:
     """Return the text of the synthetic token for the position after `count` messages of a backfill.
 
-    The token includes a digest of `last`, which identifies the last message, because after a
-    restart a different document may get the same count.
+    `last` identifies the last message. The token includes its digest, because after a restart a
+    different document may get the same count.
     """
     digest = sha256(last.encode()).hexdigest()[:16].upper()
     return f"{since.data}S{count:012X}{digest}{CUT}"
@@ -282,7 +282,7 @@ class EncodedEvent(NamedTuple):
     dead_letter: MncError | None = None
     """Why the event is a dead letter; None if it isn't."""
     backfill: Backfill | None = None
-    """The backfill's progress including this event; None if there is none."""
+    """The backfill's progress including this event; None outside of a backfill."""
 
     @property
     def size_bytes(self) -> int:
@@ -309,5 +309,6 @@ class GroupRecord:
     generation: int
     """1 for the first group, and incremented each time a new group replaces the previous one."""
     voters: frozenset[NodeId]
+    """The founding voters. Empty, like `state`, if a running group has restored its lost record."""
     state: bytes
     """The encoded initial state of the replicated state machine."""

@@ -32,7 +32,7 @@ class PayloadReference:
     object: str
     bytes: int
     sha256: str
-    """As lower-case hexadecimal digits."""
+    """The object's SHA-256, in lower-case hexadecimal digits."""
 
 
 def with_reference(event: EncodedEvent, reference: PayloadReference) -> EncodedEvent:
@@ -69,10 +69,10 @@ class PayloadMismatchError(Exception):
 
 
 async def resolve(jetstream: JetStreamContext, message: Msg, *, timeout_s: float = 30.0) -> bytes:
-    """Return the payload of a message: the change event as Extended JSON.
+    """Return the full payload of a message, in the format that NATS_PAYLOAD selects.
 
     If the message refers to an object, this reads the object and checks its size and SHA-256. Call
-    it in the asyncio loop of the NATS client.
+    this function in the asyncio loop of the NATS client.
 
     Raises TimeoutError after `timeout_s` seconds, PayloadMismatchError, ValueError if the reference
     is invalid, and nats-py's errors, such as `nats.js.errors.NotFoundError` if the object has been

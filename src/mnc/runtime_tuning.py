@@ -28,7 +28,8 @@ _TRIM_THRESHOLD_BYTES = 16 * 1024 * 1024
 """How much free memory glibc keeps at the top of the heap: enough for the next few replies."""
 
 _FREEZE_THRESHOLD = 50_000
-"""The number of new objects that takes the garbage collector a few milliseconds to examine."""
+"""`collector_paused` freezes all objects if at least this many are new. Examining that many takes
+the garbage collector a few milliseconds."""
 
 _next_full_collection_at = 0.0
 
@@ -53,7 +54,7 @@ def configure_allocator() -> None:
 
 
 def collect_less_often() -> None:
-    """Raise the garbage collector's threshold to about the objects in one MongoDB reply."""
+    """Collect garbage after about as many allocations as one MongoDB reply needs."""
     # Examining 10,000 objects takes 0.3 ms. With Python's default threshold of 700, draining a
     # backlog took 15 % more CPU.
     gc.set_threshold(10_000, 10, 10)

@@ -28,11 +28,12 @@ from mnc.nats.subscriptions import Msg
 from mnc.raft import NodeId
 
 NOT_STORED: Final = {"Nats-Expected-Stream": "."}
-"""No stream has this name, so JetStream stores no message with this header. Otherwise a stream
-called mnc, whose subjects overlap the cluster's, would deliver heartbeats to its consumers."""
+"""A header that keeps JetStream from storing a message, because no stream can be named ".". Without
+it, a stream called mnc, whose subjects overlap the cluster's, would deliver heartbeats to its
+consumers."""
 
 HEADER_BYTES: Final = 40
-"""An upper bound for the size of these headers, which counts towards max_payload."""
+"""An upper bound for the encoded size of NOT_STORED. The server's max_payload includes headers."""
 
 _MAX_QUEUED = 256
 """The size of the receive queue: more than a second of traffic in a group of nine. Further messages
@@ -48,14 +49,15 @@ _SUBSCRIBE_AGAIN_S = 2.0
 """How often a denied subscription is retried, in case the permission has been granted."""
 
 _DENIAL_VALID_S = 2 * _SUBSCRIBE_AGAIN_S + 1
-"""How long a denial is reported. If it persists, the next retry renews it within this time."""
+"""How long a denied subscription is reported. While the permission is missing, a retry is denied
+again within this time, so the report stays."""
 
 _FOREIGN_SHOWN_S = 30.0
-"""How long a foreign instance is shown after its last message. An instance without a group sends
-two messages per second. A member of another group sends them only while it has no leader."""
+"""How long a mismatched instance is reported after its last message. An instance without a group
+sends two Hellos per second. A member of another group sends them only while it has no leader."""
 
 _MAX_FOREIGN_INSTANCES = 64
-"""How many foreign instances are remembered, which bounds memory."""
+"""How many mismatched instances are remembered, which bounds memory."""
 
 
 class ForeignInstances:
@@ -115,7 +117,7 @@ class NatsTransport:
         return foreign
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Receive messages until cancelled. Reports started once it has subscribed.
+        """Receive messages until cancelled. Calls `task_status.started()` once subscribed.
 
         Cancellation: ends the subscriptions, so the others learn that this node is unreachable.
         """

@@ -149,7 +149,7 @@ class NatsSecurity(BaseModel):
     @classmethod
     def _has_its_partner(cls, value: object, info: ValidationInfo) -> object:
         partner = _PARTNERS[str(info.field_name)]
-        if partner not in info.data:  # it has an error of its own
+        if partner not in info.data:  # the partner is invalid, and is reported separately
             return value
         if value is None and info.data[partner] is not None:
             raise ValueError(f"{partner.upper()} needs it")

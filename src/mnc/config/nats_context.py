@@ -56,10 +56,11 @@ ignored."""
 def read_context(
     name: str, environ: Mapping[str, str], own: Mapping[str, object]
 ) -> tuple[str, Mapping[str, object]]:
-    """Return a context's path, and those of its values that the user's `own` don't override.
+    """Return a context's path, and its values that the user's `own` settings don't displace.
 
-    The keys are the field names of the settings. The value of `nats_nkey_seed` is the path of a
-    file with the seed. Raises ConfigError.
+    Values are left out if `own` has a setting of the same group in `_ALTERNATIVES`. For all other
+    settings, the caller gives `own` precedence. The keys are the field names of the settings. The
+    value of `nats_nkey_seed` is the path of a file with the seed. Raises ConfigError.
     """
     path = _find_context(name, environ)
     replaced = {name for names in _ALTERNATIVES if names & own.keys() for name in names}
@@ -123,4 +124,4 @@ def _scheme(reference: object) -> str:
 def _expanded(path: str) -> str:
     """Expand `file://`, `~` and variables in a path, as the `nats` command does."""
     bare = re.sub("^file://", "", path, flags=re.IGNORECASE)
-    return os.path.expanduser(os.path.expandvars(bare))  # noqa: PTH111 - a text
+    return os.path.expanduser(os.path.expandvars(bare))  # noqa: PTH111 - the result is a str

@@ -17,7 +17,7 @@ _JWT_PARTS = 3
 
 
 def check_user_seed(text: str) -> str:
-    """Check the nkey seed of a user. Raises ValueError."""
+    """Return `text` if it is a valid nkey seed of a user. Raises ValueError otherwise."""
     if not re.fullmatch(r"SU[A-Z2-7]{56}", text):
         raise ValueError("a user's seed is SU and 56 more characters from A to Z and 2 to 7")
     raw = base64.b32decode(text + "=" * (-len(text) % 8))

@@ -32,5 +32,9 @@ def stream_conflicts(
 
 
 def _shape(subject: str) -> tuple[str, int]:
-    """Return a subject's first token and its depth; a stream's other tokens are wildcards."""
+    """Return a subject's first token and its number of dots.
+
+    That is enough to detect an overlap, because the other tokens of a stream's subjects are
+    wildcards.
+    """
     return subject.partition(".")[0], subject.count(".")

@@ -83,7 +83,7 @@ _GENRES = ("comedy", "crime", "drama", "family", "mystery", "romance", "thriller
 
 
 class _Sample(NamedTuple):
-    """Creates a collection's documents, and updates for them."""
+    """The functions that generate a collection's documents and update operators."""
 
     document: Callable[[random.Random], dict[str, Any]]
     operators: Callable[[random.Random], dict[str, Any]]

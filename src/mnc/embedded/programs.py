@@ -23,7 +23,7 @@ class ServerNotFoundError(MncError, kind="server_not_found"):
 
 
 def find_nats_server() -> Path:
-    """Return `nats-server` from PATH, or else the `embedded` extra. Raises ServerNotFoundError."""
+    """Return `nats-server` from PATH or from the `embedded` extra. Raises ServerNotFoundError."""
     if program := find("nats-server"):
         return program
     raise missing("nats-server")
@@ -59,7 +59,7 @@ _INSTALL_WITH_RATTLER = Path(__file__).with_name("_install_with_rattler.py")
 
 
 def find_mongod() -> Path:
-    """Return `mongod` from PATH, or else install it. Raises ServerNotFoundError."""
+    """Return `mongod` from PATH or this environment, or install it. Raises ServerNotFoundError."""
     return find("mongod") or install() / "bin" / "mongod"
 
 

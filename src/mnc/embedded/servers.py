@@ -28,8 +28,8 @@ from mnc.embedded.programs import find_mongod, find_nats_server
 from mnc.errors import MncError
 
 PORTS = range(20_000, 30_000)
-"""Below the ephemeral ports of Linux and macOS and the node ports of Kubernetes, so that nothing
-takes a server's port while it restarts."""
+"""The ports that servers get. They are below the ephemeral ports of Linux and macOS and the node
+ports of Kubernetes, so that nothing takes a server's port while it restarts."""
 
 next_ports = itertools.cycle(random.sample(PORTS, len(PORTS)))
 """The ports that `free_port` tries next. A port isn't reused until all others have been, because
@@ -41,7 +41,7 @@ _START_TIMEOUT_S = 60.0
 _PORT_ATTEMPTS = 20
 _POLL_INTERVAL_S = 0.01
 _LOG_TAIL_BYTES = 64 * 1024
-"""mongod may log 25 KiB after an error, while it shuts down."""
+"""How much of the log to search for errors. mongod may log 25 KiB more while it shuts down."""
 
 _LOG_EXCERPT_LINES = 5
 _LOG_ERROR_MARKS = ('"s":"E"', '"s":"F"', "[ERR]", "[FTL]")
@@ -100,7 +100,8 @@ class ServerProcess:
     def has_logged(self, text: str) -> bool:
         """Return whether the log since this start contains `text`.
 
-        This reads the whole log, because waiting clients make a server log a lot once it is ready.
+        Unlike `log_text`, this isn't limited to the tail. Once a server is ready, waiting clients
+        connect, and their log lines could push the text out of the tail.
         """
         with self.log_path.open("rb") as log:
             log.seek(self._log_start)
@@ -116,8 +117,8 @@ class ServerProcess:
     def wait_until(self, ready: Callable[[], bool], *, timeout_s: float = _START_TIMEOUT_S) -> None:
         """Block until `ready()` is true.
 
-        Raises ServerFailedError if the process ends, or after `timeout_s` seconds, when it kills
-        the process.
+        Raises ServerFailedError if the process exits first. After `timeout_s` seconds, kills the
+        process and raises ServerFailedError.
         """
         deadline = time.monotonic() + timeout_s
         while not ready():
@@ -144,7 +145,10 @@ class ServerProcess:
 
     @contextmanager
     def killed_after_error(self, problem: str = "") -> Iterator[None]:
-        """Kill the server if the block raises. A pymongo error is reported as `problem`."""
+        """Kill the server if the block raises.
+
+        A pymongo error becomes a ServerFailedError whose message starts with `problem`.
+        """
         try:
             yield
         except BaseException as error:
@@ -223,8 +227,8 @@ def start_mongod(
 ) -> MongodProcess:
     """Start a mongod on `data_dir`, and return when it accepts writes.
 
-    With `port` 0 it gets a free one. With `repl_set` None it is a standalone server.
-    `oplog_size_mb` only affects an empty folder. `program` defaults to that of `find_mongod`.
+    `port=0` picks a free port, and `repl_set=None` starts a standalone server. `oplog_size_mb` only
+    affects an empty folder. `program` defaults to `find_mongod()`.
 
     Raises ServerNotFoundError and ServerFailedError.
     """
@@ -268,8 +272,8 @@ def start_nats_server(
 ) -> NatsServerProcess:
     """Start a nats-server on `data_dir`, and return when clients can connect.
 
-    With `port` 0 it gets a free one. `extra_config` is the content of its configuration file.
-    `program` defaults to that of `find_nats_server`.
+    `port=0` picks a free port. `extra_config` is the content of the server's configuration file.
+    `program` defaults to `find_nats_server()`.
 
     Raises ServerNotFoundError and ServerFailedError.
     """
@@ -294,9 +298,9 @@ def start_nats_server(
 def configure(client: MongoClient[dict[str, Any]], name: str, address: str) -> bool:
     """Configure the server at `address` as the only member of the replica set `name`.
 
-    Returns True if it already has that configuration. Call this repeatedly until it does: a server
-    that has just started may not have loaded its configuration yet, and closes its connections when
-    it gets a new one.
+    Returns True if the server already has that configuration. Call this until it returns True: a
+    server that has just started may not have loaded its configuration yet, and closes its
+    connections when it is reconfigured.
     """
     members = [{"_id": 0, "host": address}]
     try:
