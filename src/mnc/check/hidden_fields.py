@@ -1,8 +1,8 @@
 """Warns about excluded or masked fields that no document has, which suggests a typo."""
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from itertools import islice
 
 from pymongo.errors import OperationFailure
 
@@ -11,22 +11,25 @@ from mnc.config import Settings
 from mnc.model import Namespace
 from mnc.mongo.connection import MongoConnection
 
+_MAX_COLLECTIONS = 20
+
 
 async def find_absent_fields(
     connection: MongoConnection, fields: Mapping[Namespace, Collection[str]]
 ) -> Sequence[Finding]:
     """Warn about each excluded or masked field that occurs in none of its collections.
 
-    Samples 1,000 documents from each of the first twenty collections, and skips empty collections.
-    Raises SourceError.
+    For each field, samples 1,000 documents from each of the first twenty collections that hide it.
+    Empty collections are no evidence. Raises SourceError.
     """
-    found = dict[str, bool | None]()
-    for namespace, paths in islice(fields.items(), 20):
+    found, searched = dict[str, bool | None](), Counter[str]()
+    for namespace, paths in fields.items():
+        wanted = [it for it in paths if not found.get(it) and searched[it] < _MAX_COLLECTIONS]
+        searched.update(wanted)
         has = partial(_has, connection, namespace)
-        if paths and await connection.ask_source(has, "_id") is True:
-            for path in paths:
-                if not found.get(path):
-                    found[path] = await connection.ask_source(has, path)
+        if wanted and await connection.ask_source(has, "_id") is True:
+            for path in wanted:
+                found[path] = await connection.ask_source(has, path)
     return [
         Check("MongoDB", "hidden fields").warning(
             f"MongoDB can't search for the field {path}, so hiding it may have no effect"

@@ -80,6 +80,10 @@ def dead_letters(
     if context.invoked_subcommand is None:
         settings = command_settings(nats_settings)
         trio.run(_list, settings, collection, timeout_s, as_json)
+    else:
+        # The options also apply before the subcommand. Ignoring `--collection` there would make
+        # `discard --all` remove the dead letters of every collection.
+        context.default_map = {context.invoked_subcommand: context.params}
 
 
 @dead_letters.command()

@@ -230,7 +230,7 @@ def _shown_progress(name: str) -> Iterator[Callable[[RequestState], None]]:
     def show(state: RequestState) -> None:
         nonlocal next_line_at
         if state.copied and time.monotonic() >= next_line_at:
-            next_line_at += _LINE_S
+            next_line_at = time.monotonic() + _LINE_S
             tell(f"{name}: {format_progress(state)}")
 
     yield show

@@ -196,7 +196,7 @@ async def _watch_servers(servers: Sequence[ServerProcess]) -> None:
     while True:
         for server in servers:
             if not server.is_alive:
-                raise server.failure(f"{server.name} ended, and `mnc up` with it")
+                raise server.failure(f"{server.name} exited, so `mnc up` stops")
         await trio.sleep(_CHECK_INTERVAL_S)
 
 

@@ -49,7 +49,7 @@ class Remedies:
             advice = (
                 "set NATS_OVERSIZE=objectstore"
                 if is_too_large
-                else "set PUBLISH_ON_POISON=deadletter to go on"
+                else "set PUBLISH_ON_POISON=deadletter to continue"
             )
             remedy = f"{error.remedy}, or {advice}" if error.remedy else advice
             raise type(error)(error.message, remedy=remedy, code=error.code) from error

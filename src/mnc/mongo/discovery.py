@@ -182,7 +182,7 @@ def _in_other_capitals(client: Client, selections: Selections) -> Iterator[Suspi
         if other != name:
             yield SuspiciousEntry(
                 f"the database is called {other}, not {name}, and MongoDB allows no other that "
-                "differs only in capitals",
+                "differs only in letter case",
                 f"write {other}",
                 is_sure=True,
                 setting="MONGO_URI" if name == selections.home else "MONGO_WATCH_COLLECTIONS",

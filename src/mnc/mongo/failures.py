@@ -287,8 +287,8 @@ _NOT_WRITABLE: Mapping[int | None, Reason] = {
         "set MONGO_RESUME_TOKENS_COLLECTION to a collection",
     ),
     13297: Reason(  # DatabaseDifferCase
-        "MongoDB has a database whose name differs only in capitals (code 13297)",
-        "use the same capitals in MONGO_DATABASE, or in the database of MONGO_URI",
+        "MongoDB has a database whose name differs only in letter case (code 13297)",
+        "use the same letter case in MONGO_DATABASE, or in the database of MONGO_URI",
     ),
 }
 """Errors that are caused by the checkpoint collection itself, not by the user's privileges."""

@@ -253,7 +253,7 @@ class MongoRequests:
             await self._connection.run(database.command, explain, codec_options=RAW)
         except OperationFailure as error:
             raise CheckpointRefusedError(
-                f"MongoDB refuses the query: {(error.details or {}).get('errmsg')}",
+                f"MongoDB rejects the query: {(error.details or {}).get('errmsg')}",
                 remedy="write it as for `find`, in Extended JSON",
             ) from error
         except PyMongoError as error:

@@ -315,7 +315,7 @@ def read_marker(message: StreamMessage) -> Marker:
     except (AttributeError, KeyError, TypeError, ValueError) as error:
         raise SinkRefusedError(
             f"the last message of {message.subject} isn't a position marker",
-            remedy="if a person published it, remove it: mnc continues from its checkpoint",
+            remedy="if mnc didn't publish it, remove it: mnc continues from its checkpoint",
         ) from error
 
 
@@ -430,7 +430,7 @@ def _not_an_event(message: StreamMessage) -> SinkRefusedError:
     stream = message.subject.partition(".")[0]
     return SinkRefusedError(
         f"message {message.stream_seq} of stream {stream} is not a change event",
-        remedy="if a person published it, remove it: mnc continues from the event before it",
+        remedy="if mnc didn't publish it, remove it: mnc continues from the event before it",
     )
 
 

@@ -4,7 +4,9 @@ from datetime import datetime
 
 import pytest
 from bson import ObjectId
+from click.testing import CliRunner
 
+from mnc.cli import dead_letters as commands
 from mnc.cli.dead_letters import document_of
 from mnc.encode.dead_letter import dead_letter
 from mnc.encode.event import Encoder
@@ -105,3 +107,20 @@ def test_an_event_of_a_collection_has_no_document(operation):
     event = Encoder(stream="cs").encode(change, "users")
     with pytest.raises(ValueError, match=f"{operation} is not an event of a document"):
         document_of(_refused(event), _READ)
+
+
+@pytest.mark.parametrize(
+    "arguments", ["--collection users discard --all", "discard --all --collection users"]
+)
+def test_a_collection_limits_what_is_discarded_wherever_it_is_named(arguments, monkeypatch):
+    """Otherwise the command would remove the dead letters of every collection."""
+    discarded = []
+
+    async def discard(settings, sequences, collection, timeout_s):
+        discarded.append(collection)
+        return 1
+
+    monkeypatch.setattr(commands, "_discard", discard)
+    monkeypatch.setattr(commands, "command_settings", lambda load: None)
+    result = CliRunner().invoke(commands.dead_letters, arguments.split())
+    assert (result.exit_code, discarded) == (0, ["users"])
