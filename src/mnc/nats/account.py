@@ -19,12 +19,12 @@ from mnc.formatting import format_bytes, format_names
 Account = Mapping[str, Any]
 
 DEFAULT_REPLICAS: Final = 3
-"""What a new stream gets if NATS_STREAM_REPLICAS is unset and there is room for that many."""
+"""The replicas of a new stream if NATS_STREAM_REPLICAS is unset and there is room for them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Quota:
-    """The limits that apply to streams with a certain number of replicas, and their use."""
+    """The limits that apply to streams with a given number of replicas, and the current usage."""
 
     name: str
     """The name for error messages, such as "tier R3 of the account"."""
@@ -127,7 +127,7 @@ def _exceeded(quota: Quota, new: Sequence[NewStream], needed_bytes: int) -> Iter
 
 
 def choose_replicas(account: Account, names: Sequence[str], max_bytes: int | None) -> int:
-    """Return DEFAULT_REPLICAS for new streams with these `names`, or 1 if that fits better."""
+    """Return the replicas for new streams: DEFAULT_REPLICAS, unless one exceeds fewer limits."""
 
     def shortage_count(replicas: int) -> float:
         if Quota.of(account, replicas) is None:

@@ -6,8 +6,8 @@ metadata records its collection, its generation, and the sequence number at whic
 was set, so that any instance can check whether the bucket is still right.
 
 nats-server remembers how far it has sourced by the source's name and transforms. That position is
-wrong if the event stream was recreated or replaced in the meantime. To make the server start
-afresh, each new source gets an extra transform with a unique number, for a subject that never has
+wrong if the event stream was recreated or replaced in the meantime. To make the server discard that
+position, each new source gets an extra transform with a unique number, for a subject that never has
 messages.
 """
 
@@ -59,8 +59,8 @@ _NEEDED: Final[Mapping[str, Any]] = {
 }
 """The stream settings that a bucket can't do without.
 
-Otherwise it would lose documents, stall for ever on a document that is too large, or reject the
-purge of a key.
+Without them, a bucket would lose documents, stall forever on a document that is too large, or
+reject the purge of a key.
 """
 
 _SHORTEST_WINDOW_NS: Final = 100_000_000
@@ -89,7 +89,7 @@ class StreamInfo:
 
     config: Mapping[str, Any]
     created: str = ""
-    """The creation time, which distinguishes it from an earlier stream with the same name."""
+    """The creation time, which distinguishes the stream from an earlier one of the same name."""
     messages: int = 0
     last_seq: StreamSeq = NO_MESSAGE
     bytes: int = 0
@@ -183,7 +183,7 @@ class WantedBucket:
 
 
 class BucketPlan(NamedTuple):
-    """What to do about a bucket."""
+    """The result of `plan_bucket`: a configuration to store, an error to raise, both or neither."""
 
     config: Mapping[str, Any] | None = None
     """The configuration to store; None if the bucket already has it."""
@@ -207,8 +207,8 @@ def plan_bucket(
     """Decide how to create or correct a bucket so that it is filled from the stream `events`.
 
     `found` is the bucket's stream, or None if it doesn't exist. The bucket needs a new source if it
-    holds another `generation`, or if `is_sound` is false. A new source starts at the generation's
-    first event.
+    was filled in another generation, or if `is_sound` is false, which means that it has missed
+    events. A new source starts at the generation's first event.
 
     - `has_ttls`: the servers support a TTL per message.
     - `was_right`: this connection has seen the bucket with the right source, so a different source

@@ -1,6 +1,6 @@
 """nats-py's client, with workarounds for its bugs and with faster transports.
 
-This module overrides private methods of nats-py, which is why that is pinned to a minor version.
+This module overrides private methods of nats-py, which is why nats-py is pinned to a minor version.
 """
 
 import asyncio
@@ -64,13 +64,13 @@ class PatchedClient(Client):
         self._reconnections: set[asyncio.Task[None]] = set()
         self._loop: asyncio.AbstractEventLoop | None = None
         self.received_bytes = 0
-        """How much has arrived on all connections; the transports add to it."""
+        """The bytes received on all connections so far. The transports increment this counter."""
 
     async def connect(self, *args: Any, **kwargs: Any) -> None:
-        """Connect, unless cancelled.
+        """Connect, and make sure that a cancellation ends the attempt.
 
-        nats-py uses `asyncio.wait_for`, which before Python 3.12 may lose a cancellation. Then it
-        would try to connect forever.
+        nats-py uses `asyncio.wait_for`, which before Python 3.12 may lose a cancellation. nats-py
+        would then try to connect forever.
         """
         self._loop = asyncio.get_running_loop()
         task = asyncio.ensure_future(super().connect(*args, **kwargs))
@@ -139,7 +139,7 @@ class PatchedClient(Client):
         await self._process_op_err(nats.errors.StaleConnectionError())
 
     async def _ping_interval(self) -> None:
-        """Leave pings to the session. nats-py mistakes a ping behind much data for a failure."""
+        """Leave pings to the session: nats-py treats a ping delayed by a backlog as a failure."""
 
     @property
     def is_behind(self) -> bool:
@@ -171,7 +171,8 @@ class PatchedClient(Client):
     async def _attempt_reconnect(self) -> None:
         """Reconnect, after earlier attempts have ended.
 
-        nats-py cancels them without waiting, so that two could use the same transport and future.
+        nats-py cancels earlier attempts without waiting for them, so two attempts could use the
+        same transport and future.
         """
         await self._end_reconnections()
         await super()._attempt_reconnect()
@@ -181,7 +182,7 @@ class PatchedClient(Client):
             await _end(task)
 
     async def _process_err(self, err_msg: str) -> None:
-        """Give up if the login has expired. nats-py would repeat it with the same credentials.
+        """Stop reconnecting if the login has expired. nats-py would reuse the same credentials.
 
         Report a missing permission as the server wrote it. nats-py would turn the subject to lower
         case.
@@ -230,7 +231,7 @@ class PatchedClient(Client):
             raise nats.errors.UnexpectedEOF from error
 
     async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
-        """Note the payload limit of the user, which comes after the login. nats-py ignores it."""
+        """Apply the user's max_payload, which arrives after the login and nats-py ignores."""
         await super()._process_info(info, initial_connection)
         self._max_payload = info.get("max_payload", self._max_payload)
 
@@ -276,7 +277,7 @@ def _send_counters(writer: asyncio.StreamWriter | None) -> tuple[int, int]:
 
 
 async def _end(task: asyncio.Task[None]) -> None:
-    """Cancel a task until it ends."""
+    """Cancel a task repeatedly until it ends, because nats-py may swallow a cancellation."""
     while not task.done():
         task.cancel()
         await asyncio.wait({task}, timeout=_CANCEL_AGAIN_S)
@@ -288,8 +289,11 @@ _IOV_MAX: Final = 1024
 """The most buffers that one `writev` accepts."""
 
 _HEAD: Final = re.compile(rb"H?MSG (\S+) (\d+) ((?:\S+ )*)(\d+)\r\n")
-"""The first line of a message: its subject, the number of the subscription, perhaps a subject for
-replies and the size of the headers, and the whole size."""
+"""Matches the control line of a message.
+
+The groups are the subject, the subscription id, the optional reply subject and header size, and the
+total size.
+"""
 
 _VERSION: Final = b"NATS/1.0\r\n"
 """The first line of a header block without a status."""
@@ -300,10 +304,10 @@ _END: Final = b"\r\n"
 class DirectTransport(TcpTransport):
     """Takes over the connection of nats-py's transport, to read and write it with less overhead.
 
-    Under trio-asyncio, asyncio needs six steps of tasks in four turns of trio's loop to read a
-    message, which took longer than everything that follows an acknowledgement. So a trio task reads
-    the socket, and passes on the messages for a `Receiver`. nats-py gets large messages, and
-    everything else. An encrypted connection is read by asyncio, which holds the TLS state.
+    Under trio-asyncio, asyncio needs six task steps in four turns of trio's loop to read a message,
+    which is slower than all the processing of an acknowledgement. So a trio task reads the socket,
+    and passes on the messages for a `Receiver`. nats-py gets large messages, and everything else.
+    An encrypted connection is read by asyncio, which holds the TLS state.
     """
 
     def __init__(self, connected: TcpTransport, client: PatchedClient) -> None:
@@ -314,7 +318,7 @@ class DirectTransport(TcpTransport):
         """The beginning of a message whose rest hasn't arrived yet."""
 
     async def read(self, buffer_size: int) -> bytes:
-        """Return data that nats-py has to parse, perhaps nothing; see `at_eof`. Runs in asyncio."""
+        """Return data for nats-py to parse. Empty data isn't EOF; see `at_eof`. Runs in asyncio."""
         connection, reader = self._connection, self._io_reader
         if connection.get_extra_info("sslcontext") is None:
             connection.pause_reading()
@@ -352,8 +356,8 @@ class DirectTransport(TcpTransport):
         return connection
 
     async def _receive(self) -> bytes:
-        """Return the next data that nats-py has to parse, or nothing at the end."""
-        # With a duplicate, trio doesn't mind when asyncio closes the socket.
+        """Return the next data that nats-py has to parse, or empty bytes at EOF."""
+        # Wait on a duplicate of the socket, so that asyncio can safely close the original.
         with self._connection.get_extra_info("socket").dup() as connection:
             while True:
                 await trio.lowlevel.wait_readable(connection)
@@ -371,8 +375,8 @@ class DirectTransport(TcpTransport):
 def pass_on(client: Client, data: bytes) -> tuple[bytes, bytes]:
     """Give the first messages in `data` to their receivers.
 
-    Returns what nats-py has to parse, and the beginning of a message whose rest isn't there yet, to
-    be put before the next data.
+    Returns the data that nats-py has to parse, and the start of an incomplete message, which the
+    caller must prepend to the next data.
     """
     parser = client._ps  # noqa: SLF001 - no public way
     if parser.buf or parser.state != AWAITING_CONTROL_LINE:
@@ -409,7 +413,8 @@ def pass_on(client: Client, data: bytes) -> tuple[bytes, bytes]:
 def _is_begun(data: bytes) -> bool:
     """Return whether `data` is the beginning of a small message.
 
-    If nats-py got it, it would also parse all messages that arrive together with the rest.
+    Such a fragment is withheld from nats-py, whose slower parser would then also have to handle all
+    messages that arrive together with the remainder.
     """
     if not any(kind.startswith(data[: len(kind)]) for kind in (b"MSG ", b"HMSG ")):
         return False
@@ -426,9 +431,9 @@ WEBSOCKET_PORTS: Final = {"ws": 80, "wss": 443}
 class WebSocketTransport(TcpTransport):
     """Sends and receives NATS's protocol in the frames of a WebSocket.
 
-    That is for servers behind a proxy that passes only HTTP. nats-py would need aiohttp, whose
-    messages can only be sent by a task. Here, frames are put around what goes through a TCP
-    connection, so the rest of the driver treats both alike.
+    This transport is for servers behind a proxy that passes only HTTP. nats-py would need aiohttp,
+    whose messages can only be sent by a task. This class adds the framing on top of a TCP
+    connection, so the rest of the driver treats both transports alike.
     """
 
     def __init__(self, client: PatchedClient) -> None:
@@ -483,7 +488,7 @@ class WebSocketTransport(TcpTransport):
         self.write(b"".join(payload))
 
     async def readline(self) -> bytes:
-        """Return the next line, or nothing at the end."""
+        """Return the next line, or empty bytes at EOF."""
         while (end := self._received.find(b"\n") + 1) == 0 and not self._has_ended:
             await self._receive()
         line = bytes(self._received[:end])
@@ -491,7 +496,7 @@ class WebSocketTransport(TcpTransport):
         return line
 
     async def read(self, buffer_size: int) -> bytes:
-        """Return data that nats-py has to parse, perhaps nothing; see `at_eof`."""
+        """Return data for nats-py to parse. Empty data isn't EOF; see `at_eof`."""
         del buffer_size  # whole frames are returned
         if not self._received:
             await self._receive()

@@ -1,6 +1,6 @@
 """Check an event's size against the limits of the server, the stream and a leaf node's hub.
 
-This happens before sending. Otherwise the server would close the connection, or report an
+The check runs before sending. Otherwise the server would close the connection, or report an
 incomplete batch without the cause.
 """
 
@@ -19,7 +19,7 @@ from mnc.quoting import shell_word
 
 
 class _Limit(NamedTuple):
-    """A limit on the size of an event, including its subject and headers."""
+    """A size limit, which `check` compares with an event's payload, subject and headers."""
 
     size_bytes: int
     name: str
@@ -27,13 +27,19 @@ class _Limit(NamedTuple):
 
 
 _RECORD_BYTES: Final = 31 * 1024 * 1024
-"""JetStream's records on disk have at most 32 MiB, and may contain up to 256 KiB of other
-messages if there are replicas."""
+"""The largest event that a stream with file storage accepts.
+
+JetStream's records on disk have at most 32 MiB, and in a replicated stream may also contain up to
+256 KiB of other messages.
+"""
 
 _HEADER_NAMES_BYTES: Final = 384
-"""An upper bound for header names, batch id and numbers, which take 316 bytes with the fence and
-the link. The filter in a link is no longer than the subject, which is counted although no limit
-includes it."""
+"""An upper bound for the header names, the batch id and the numbers in an event's headers.
+
+They take 316 bytes, including the fence and the link (`mnc.nats.links`). A link's subject filter
+needs no allowance of its own: it is at most as long as the event's subject, which `check` counts
+although the server's limits don't.
+"""
 
 
 class EventLimits:
@@ -50,7 +56,9 @@ class EventLimits:
         self._of_stream = _limits_of(config)
 
     def check(self, batch: Batch, payload_bytes: int) -> int:
-        """Return an upper bound for the batch's largest message, whose payload has `payload_bytes`.
+        """Return an upper bound for the size of the batch's largest message, in bytes.
+
+        `payload_bytes` is the size of the batch's largest payload.
 
         Raises PayloadTooLargeError for an event that a server or the stream would reject.
         """
@@ -60,7 +68,7 @@ class EventLimits:
         if (hub_bytes := self._hub.max_bytes) is not None:
             remedy = "raise max_payload of the hub and its account; mnc tries again within an hour"
             limits.append(_Limit(hub_bytes, "the max_payload of the leaf node's hub", remedy))
-        # Twice, because a message of a chain also has the id of its predecessor.
+        # The id counts twice, because a chained message also carries its predecessor's id.
         longest_id = longest(batch.events, "message_id")
         overhead = _HEADER_NAMES_BYTES + 2 * longest_id + len(encode_headers(batch.headers.items()))
         overhead += len(marker_subject(self._stream, batch.collection))

@@ -177,10 +177,10 @@ events are masked first.
 
 
 class PermissionViolations:
-    """The permissions that the server has found missing.
+    """Records the permission violations that the server has reported.
 
-    If a user may not publish a message, JetStream never sees it. It then sends no answer, or
-    reports an incomplete batch. The server reports the violation separately, without naming the
+    If a user may not publish a message, JetStream never sees the message, and so sends no answer,
+    or reports an incomplete batch. The server reports the violation separately, without naming the
     request. So the violations are kept here, to explain the error when the request fails.
     """
 
@@ -209,7 +209,7 @@ class PermissionViolations:
         return self._answers if is_answer else self._permission_for(subject)
 
     def last_at_s(self, subject: str) -> float | None:
-        """Return when `subject` was last denied, or None."""
+        """Return when publishing to `subject` was last denied, or None."""
         return self._denied_at_s.get(self._permission_for(self._api.sent(subject)))
 
     def add(self, denied: str, *, now_s: float) -> bool:
@@ -323,7 +323,10 @@ _MEANINGS: Mapping[int, type[SinkError]] = {
     10039: SinkRefusedError,  # the account has no JetStream
     10076: SinkRefusedError,  # the server has no JetStream
 }
-"""Other codes are temporary if their status says so, and otherwise need an operator."""
+"""The error class for each JetStream error code.
+
+Any other code is transient if its status is 429 or 503, and otherwise permanent.
+"""
 
 _STORE_FAILURES: Mapping[str, type[SinkError]] = {
     "message too large": PayloadTooLargeError,

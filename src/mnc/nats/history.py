@@ -2,7 +2,7 @@
 
 NATS_SUBJECT and the database in MONGO_URI shape the subjects, and both may change while the stream
 keeps older events. A collection's marker lists the filters for those events. `find_history` is the
-one function through which commands learn them.
+one function through which commands obtain these filters.
 
 A filter doesn't say where the document's id is in its subjects. So if a history is *mixed*, the
 server can't select a document's events, and the reader has to look at the messages themselves.
@@ -54,7 +54,7 @@ class History:
 
     @property
     def is_mixed(self) -> bool:
-        """Whether some events have subjects of another form than `template`."""
+        """Whether some events were published with a template other than `template`."""
         return bool(self.earlier)
 
     @property
@@ -137,7 +137,7 @@ class Documents:
     """Recognises the events of certain documents, regardless of their subjects' template."""
 
     def __init__(self, ids: Mapping[str, object]) -> None:
-        """`ids` has each `_id`, or its Digest, by its encoded form."""
+        """`ids` maps each encoded id to the document's `_id`, or to its Digest."""
         self._ids = ids
         self._by_header = dict[str, set[str]]()
         for encoded, document_id in ids.items():
@@ -145,7 +145,7 @@ class Documents:
                 self._by_header.setdefault(subject_of(document_id), set()).add(encoded)
 
     def concerned(self, event: StreamMessage) -> Collection[str]:
-        """Return the encoded ids of those documents that an event may be about."""
+        """Return the keys of `ids` for the documents that an event may be about."""
         if (stated := _stated_id(event)) is not None:
             return {stated} & self._ids.keys()
         subject = event.headers.get(SUBJECT_HEADER, event.subject)
@@ -153,7 +153,7 @@ class Documents:
         header = event.headers.get(ID_OF_DOCUMENT_HEADER)
         if header is None:  # the id is too long for a header, or the payload was shortened
             return in_subject
-        # The header is the same for 42 and "42". The subject tells them apart, if it has the id.
+        # The header is the same for 42 and "42". A subject with the id distinguishes them.
         alike = self._by_header.get(header, set())
         return in_subject & alike or alike
 
@@ -161,7 +161,7 @@ class Documents:
 async def last_event_seqs(
     api: StreamApi, history: History, ids: Mapping[str, object], *, after: StreamSeq
 ) -> Mapping[str, StreamSeq]:
-    """Return the sequence number of each document's last event, if that comes `after` a message.
+    """Return the sequence number of each document's last event, omitting those up to `after`.
 
     `ids` is as for `Documents`. Raises SinkError.
     """

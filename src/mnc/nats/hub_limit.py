@@ -1,9 +1,9 @@
 """Find out whether the hub behind a leaf node allows smaller messages than the leaf node does.
 
-NATS tells a client only the `max_payload` of the server that it is connected to. If the hub, or the
-account there, allows less, the hub answers a larger message by dropping the leaf node's connection.
-The client learns nothing but that the acknowledgement is missing, and every retry disconnects the
-leaf node again.
+A NATS client only learns the `max_payload` of the server that it is connected to. If the hub, or
+the account there, allows less, the hub answers a larger message by dropping the leaf node's
+connection. The client only sees a missing acknowledgement, and every retry disconnects the leaf
+node again.
 
 So when the largest message so far goes unanswered, `HubLimit` sends harmless requests of growing
 size, each followed by a small one. If the small request is answered and the large one isn't, the
@@ -31,7 +31,7 @@ _ESTIMATE_ERROR_BYTES: Final = 4096
 """By how much a caller may overestimate the size of a message."""
 
 _VALID_S: Final = 3600.0
-"""How long a limit applies before a larger message is tried again. It may have been raised."""
+"""How long a measured limit applies. Then larger messages are tried, in case it was raised."""
 
 _RECONNECT_S: Final = 30.0
 """How long to wait for the leaf node to reach its hub again."""
@@ -42,7 +42,8 @@ _ANSWER_S: Final = 2.0
 def probe_sizes(passed_bytes: int, failed_bytes: int) -> Iterator[int]:
     """Yield growing sizes above `passed_bytes`, the last of which is `failed_bytes`.
 
-    They are at most a quarter apart, and include the usual limits: powers of two, such as 512 KiB.
+    Each size is at most 25% above the previous one. The sizes include the powers of two, such as
+    512 KiB, because these are the usual limits.
     """
     size = _ALWAYS_ALLOWED_BYTES
     while size < failed_bytes:

@@ -65,7 +65,7 @@ class Boundaries:
     end: StreamSeq = NO_MESSAGE
     """The latest `snapshotBegin` and the latest `snapshotEnd`."""
     copied: StreamSeq = NO_MESSAGE
-    """The sequence number of the latest boundary in the event stream."""
+    """The event stream's sequence number of the latest boundary that has reached the bucket."""
     is_complete: bool = False
     """Whether the bucket has received every document since its current source was set."""
 
@@ -78,7 +78,7 @@ class Boundaries:
         *,
         since: StreamSeq,
     ) -> Self:
-        """Build it from the last messages of the three keys. `since` is `StreamInfo.since`."""
+        """Read the last messages of the three boundary keys. `since` is `StreamInfo.since`."""
         new = [it for it in (gone, begin, end) if it is not None and it.stream_seq > since]
         copied = max((copied_seq(it.headers) for it in new), default=NO_MESSAGE)
         # A foreign message on one of these keys must not cause documents to be removed.
@@ -333,7 +333,10 @@ class KvBucket:
         return Boundaries.of(*found, since=self._since)
 
     async def last_boundary(self) -> StreamSeq:
-        """Return the event stream's sequence number of the last boundary to be sourced, or 0."""
+        """Return the sequence number of the last boundary in the event stream.
+
+        Returns 0 if there is none, or if it precedes the start of the bucket's source.
+        """
         last = await self._last_event(BOUNDARY_KEYS)
         is_copied = self._found is not None and last >= self._found.copied_from
         return last if is_copied else NO_MESSAGE
@@ -385,8 +388,9 @@ class KvBucket:
             while NO_MESSAGE < await self.last_copied() < last:  # noqa: ASYNC110 - it is on a server
                 await trio.sleep(_LOOK_AGAIN_S)
         if behind.cancelled_caught:
-            # The bucket may be full. Its newest message must remain a sourced one, or nobody could
-            # detect after a restart that events expired before the bucket had room for them.
+            # The bucket may be full. Its newest message must remain a sourced one, or `_is_sound`
+            # couldn't detect after a restart that events expired before the bucket had room for
+            # them.
             return 0
         follower = self._follower(StreamSeq(state.read + 1))
         replaced = 0
@@ -479,9 +483,9 @@ def is_sound(newest: StreamMessage, event: StreamMessage | None, *, last_event: 
     """Return whether a bucket's `newest` message still agrees with the event stream.
 
     `event` is the message that the event stream has under the same sequence number, and
-    `last_event` is the stream's last sequence number. If they disagree, the stream has lost
-    acknowledged messages or was recreated. It then reuses sequence numbers, and nats-server would
-    skip those events when sourcing.
+    `last_event` is the stream's last sequence number. If `newest` and the stream disagree, the
+    stream has lost acknowledged messages or was recreated. The stream then reuses sequence numbers,
+    and nats-server would skip those events when sourcing.
     """
     headers = newest.headers
     if copied_seq(headers) > last_event or is_delete_marker(headers):

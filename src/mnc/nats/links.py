@@ -2,8 +2,8 @@
 
 Gaps in a stream's sequence numbers are normal: every marker replaces its predecessor, and
 collections are interleaved. So a consumer can't tell from the numbers whether a purge or a limit
-has removed an event that it hasn't read. With links it can: each event says where the previous
-event is, and the marker says where the last event is.
+has removed an event that it hasn't read. Links make that detectable: each event says where the
+previous event is, and the marker says where the last event is.
 
 A link is a number. A positive link is a sequence number. A negative link is relative to the message
 that carries it, because the sequence numbers of a batch are only known once the batch is stored,

@@ -1,11 +1,11 @@
-"""Tell a slow connection to NATS from a dead one. Pure.
+"""Distinguish a slow connection to NATS from a dead one. No I/O and no clock.
 
 A ping shares the connection with the data. At 1 Mbit/s, a ping behind a document of 800 KB is
 answered after seven seconds, so a late pong alone proves nothing. A connection is dead only if the
 pong is late *and* the data in front of it has stopped moving. Three things count as movement:
 
-- The peer's TCP acknowledges bytes of a backlog. Without a backlog that means nothing, because the
-  kernel of a frozen server acknowledges small messages for minutes.
+- The peer's TCP acknowledges bytes of a backlog. Without a backlog, acknowledgements mean nothing,
+  because the kernel of a frozen server acknowledges small messages for minutes.
 - A large message or a stream of messages arrives. Occasional small messages mean nothing, because
   they also arrive if only the other direction is broken.
 - The server answers a request that was sent before the ping.
@@ -13,7 +13,7 @@ pong is late *and* the data in front of it has stopped moving. Three things coun
 A proxy hides movement: it acknowledges bytes at once, and forwards them slowly. So data that the
 server hasn't confirmed gets extra time, but only on a link that has shown itself to be slow, either
 by a slow backlog or by a connection that was given up in the middle of a transfer. On a fast link
-there is neither, and a silent connection is given up after two to four seconds.
+neither happens, and a silent connection is given up after two to four seconds.
 
 Times are seconds on one monotonic clock. An *offset* is the number of bytes that had been sent on
 the session's connections at the end of a message.
@@ -80,12 +80,12 @@ class Liveness:
 
     def __init__(self) -> None:
         self.sent_bytes = 0
-        """The offset of the last message; the session adds to it."""
+        """The offset of the last message sent. The session increments this counter."""
         self._suspicion: _Suspicion | None = None
         self.reset(now_s=-math.inf)
 
     def reset(self, *, now_s: float) -> None:
-        """Forget the last connection. A suspicion about the link outlasts connections."""
+        """Reset the state for a new connection. A `_Suspicion` about the link is kept."""
         self._confirmed_bytes = self._sampled_confirmed_bytes = self.sent_bytes
         self._traffic = Traffic()
         self._ping: _Ping | None = None
@@ -151,7 +151,11 @@ class Liveness:
         return silent_s >= _SILENCE_S + self._hidden_s(self._ping.offset)
 
     def note_given_up(self, now_s: float) -> None:
-        """Note that the connection was dead. If it was only slow, the next one needs more time."""
+        """Note that the connection was dropped as dead.
+
+        If bulk data was in flight, the link may only have been slow, so the next connection gets
+        more time.
+        """
         if self._ping is None:
             return
         stuck_bytes = self._ping.offset - self._confirmed_bytes
@@ -164,7 +168,7 @@ class Liveness:
     def delays_answer(self, offset: int, *, due_at_s: float, now_s: float) -> bool:
         """Return whether an overdue request, or its answer, may still wait behind other data.
 
-        That ends at the latest with the pong of the first ping after `due_at_s`, so a lost request
+        The result is False once a ping sent after `due_at_s` has been answered, so a lost request
         also times out on a link that is always congested.
         """
         if self._answered_ping_at_s >= due_at_s:

@@ -1,7 +1,7 @@
 """Find single messages in a stream without fetching large payloads.
 
-`STREAM.MSG.GET` is the cheapest way to find a message, and the only one that every user of `mnc` is
-permitted. But it always answers with the whole message, in base64:
+`STREAM.MSG.GET` is the cheapest way to find a message, and the only one for which every NATS user
+of `mnc` has the permission. But it always answers with the whole message, in base64:
 
 - The answer for a message of 790 KB exceeds a `max_payload` of 1 MiB. A leaf node then drops its
   connection to the hub, for all of its clients.
@@ -10,9 +10,10 @@ permitted. But it always answers with the whole message, in base64:
 A temporary consumer can deliver only the headers, but it takes several requests and a permission,
 and a stream may allow none. So `MessageLookup` uses a consumer where a large message would do harm
 or is likely: if JetStream may be behind a leaf node, and after a large message was seen. Otherwise,
-and if no consumer can be had, it uses `STREAM.MSG.GET` for a limited number of messages at a time.
+and if no consumer can be created, `MessageLookup` uses `STREAM.MSG.GET` for a limited number of
+messages at a time.
 
-`StreamApi` reads directly what is always small, such as markers.
+Messages that are always small, such as markers, are read directly with `StreamApi`.
 """
 
 import math
@@ -41,10 +42,10 @@ LARGE_BYTES: Final = 64 * 1024
 """From this size on, a payload costs more than the requests for a consumer."""
 
 _SIZE_HEADER: Final = "Nats-Msg-Size"
-"""What a consumer delivers in place of the payload."""
+"""The header with the payload's size, which a headers-only consumer delivers instead of it."""
 
 _SMALL_IN_A_ROW: Final = 32
-"""After a large message, consumers are used until so many lookups have found no other."""
+"""After a large message, use consumers until this many lookups in a row find no large one."""
 
 _REMEMBERED_S: Final = 600.0
 """How long to remember a message that endangers a leaf node, or that consumers were rejected."""
@@ -52,7 +53,7 @@ _REMEMBERED_S: Final = 600.0
 _MAX_AT_ONCE: Final = 512
 _CONSUMERS_AT_ONCE: Final = 8
 _SEARCHED_AT_ONCE: Final = 8
-"""In how many parts of a stream `_last_between` searches at the same time."""
+"""How many ranges of sequence numbers `_last_between` searches concurrently."""
 
 _CONSUMER_LIFE_S: Final = 3.0
 """How long the server keeps an unused consumer. Deleting it would need another permission."""
@@ -96,8 +97,8 @@ _IsSkipped = Callable[[StreamMessage], Awaitable[bool]]
 class MessageLookup:
     """Finds messages in one stream. Their payloads may be left out; see `whole`.
 
-    Keep one for repeated lookups, because it learns how large the messages are. All methods raise
-    SinkError, and can be cancelled at any time.
+    Reuse one object for repeated lookups, because it learns how large the messages are. All methods
+    raise SinkError, and can be cancelled at any time.
     """
 
     def __init__(
@@ -105,11 +106,11 @@ class MessageLookup:
     ) -> None:
         """`is_exclusive` means that nobody else is expected to publish to the searched subjects.
 
-        Such a caller always gets the current state of the stream's leader. Others may get that of
-        an up-to-date replica, which can be milliseconds behind.
+        Such a caller always gets the current state of the stream's leader. Other callers may get
+        the state of an up-to-date replica, which can be milliseconds behind.
 
-        `is_optional` is for a caller that can do without an answer. It gets SinkRefusedError
-        instead of a lookup that might disconnect a leaf node.
+        `is_optional` is for a caller that can do without an answer. Such a caller gets
+        SinkRefusedError instead of a lookup that might disconnect a leaf node.
         """
         self._is_optional = is_optional
         self.api = api
@@ -121,7 +122,10 @@ class MessageLookup:
         self._large_payload = trio.Lock()
 
     def endangers_leaf_node(self, size_bytes: int) -> bool:
-        """Return whether `STREAM.MSG.GET` must not find a message of this size, and remember it."""
+        """Return whether `STREAM.MSG.GET` of a message this large could disconnect a leaf node.
+
+        If so, lookups prefer consumers for the next `_REMEMBERED_S`.
+        """
         session = self.api.session
         is_dangerous = session.is_remote and size_bytes > session.max_payload_bytes // 2
         if is_dangerous:
@@ -138,10 +142,11 @@ class MessageLookup:
     ) -> Sequence[StreamMessage | None]:
         """Return the last message of each subject, except for delete markers.
 
-        The subjects may have wildcards. With `after`, the messages up to that number are ignored,
-        and no others are expected, which is cheap to confirm. `is_frequent` is for a publisher's
-        hot path, which can't afford a consumer unless it knows of large messages. Messages
-        that `skips` selects are passed over, which takes a request for each.
+        The subjects may have wildcards. With `after`, the messages up to that sequence number are
+        ignored, and the search is optimised for the case that no later message exists.
+        `is_frequent` is for a publisher's hot path, which can't afford a consumer unless it knows
+        of large messages. Messages that `skips` selects are passed over, which takes a request for
+        each.
         """
 
         async def is_skipped(message: StreamMessage) -> bool:
@@ -223,7 +228,7 @@ class MessageLookup:
     async def _bisect(
         self, subject: str, begin: int, end: int, is_skipped: _IsSkipped
     ) -> StreamMessage | None:
-        """Do the work of `_last_between`. The later half comes first, so few messages are read."""
+        """Search one range for `_last_between`, the later half first, to read few messages."""
         if begin >= end:
             return None
         first = await self.first(subject, begin)
@@ -252,7 +257,11 @@ class MessageLookup:
     async def _find_each(
         self, calls: Sequence[Sequence[_Query]]
     ) -> Sequence[Sequence[StreamMessage | None]]:
-        """Answer the queries of all calls in groups, each of which decides how the next is read."""
+        """Answer the queries of all calls, a group at a time.
+
+        The message sizes in one group determine the size of the next group, and whether it uses
+        consumers.
+        """
         found: dict[_Query, StreamMessage | None] = {}
         waiting = list(dict.fromkeys(chain.from_iterable(calls)))
         while waiting:
@@ -284,7 +293,7 @@ class MessageLookup:
         try:
             answers = await self.api.messages([query.request for query in queries])
         except SinkUnavailableError as error:
-            # The answers may have been too large, so the next attempt must not be the same.
+            # The answers may have been too large together, so the next attempt asks for fewer.
             self._at_once, self._max_at_once = 1, max(len(queries) // 2, 1)
             if not is_remote:
                 raise
@@ -303,7 +312,7 @@ class MessageLookup:
     async def _consume_or_get(
         self, queries: Sequence[_Query]
     ) -> Mapping[_Query, StreamMessage | None]:
-        """Answer queries through consumers. Those that are left over must be read directly."""
+        """Answer queries through consumers. The caller must read unanswered queries directly."""
         found: dict[_Query, StreamMessage | None] = {}
         info = await self._info()
 
@@ -339,7 +348,7 @@ class MessageLookup:
             found = await self._pull_one(consumer["name"])
         if self._is_current(consumer, info) or (found is not None and query.start is not None):
             return found
-        # The consumer runs on a replica, which may lack the last messages. The leader knows.
+        # The consumer runs on a replica, which may lack the last messages. So ask the leader.
         start = (query.start or 1) if found is None else found.stream_seq + 1
         (later,) = await self.api.messages([query._replace(start=start).request])
         if later is None or query.start is not None:

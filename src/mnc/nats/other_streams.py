@@ -1,8 +1,8 @@
 """Find a collection's markers in the other streams of the NATS account.
 
 If a collection moves to another stream and its checkpoints are gone too, the marker in its previous
-stream is the only record of it. This search is optional: a stream that the user may not read, or
-that doesn't answer, is treated as if it had no markers.
+stream is the only record of the collection's position. This search is optional: a stream that the
+user may not read, or that doesn't answer, is treated as if it had no markers.
 """
 
 from collections.abc import Collection, Mapping
@@ -27,7 +27,7 @@ _TIMEOUT_S = 3.0
 
 
 class OtherStreams:
-    """The streams with markers, apart from one. They are listed once, at the first search."""
+    """The streams that hold markers, except for `own`. They are listed at the first search."""
 
     def __init__(self, session: NatsSession, *, own: str) -> None:
         self._session = session
@@ -65,7 +65,8 @@ class OtherStreams:
             if subjects := info.get("state", {}).get("subjects"):
                 found[StreamApi(self._session, stream=stream)] = frozenset(subjects)
 
-        # Most users may ask this, and a denied request would be an error in the server's log.
+        # First check that other streams exist. Most users are permitted INFO, whereas a denied
+        # STREAM.NAMES would appear as an error in the server's log.
         if (await self._ask("INFO", None)).get("streams", 0) <= 1:
             return found
         # The subjects of markers have two tokens, which rules out most other streams.

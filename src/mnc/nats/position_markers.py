@@ -1,14 +1,15 @@
 """Read a collection's position in a stream, from its marker and its last event; encode markers.
 
-Events are stored in order, so the last event proves that all earlier ones are stored, too. It takes
-precedence if there is no marker, or if its position is later than the marker's.
+Events are stored in order, so the last event proves that all earlier ones are stored, too. The last
+event takes precedence if there is no marker, or if its position is later than the marker's.
 
-A position is read together with the fence for the next batch. That is the sequence number of the
-marker, or of the collection's last message if the stream is written without markers.
+A position is read together with the fence for the next batch. The fence is the sequence number of
+the marker, or of the collection's last message if the stream is written without markers.
 
 Reading a position costs the same whatever the size of the events. A marker usually *covers* the
 events before it, which means that none of them has a later position. Then it is enough to confirm
-that no event follows. Otherwise the last event is looked up; if it is large, only its headers.
+that no event follows. Otherwise the last event is looked up, and only its headers are read if it is
+large.
 """
 
 import base64
@@ -51,11 +52,14 @@ from mnc.position.format import read_backfill
 from mnc.position.model import Marker, Position, StreamPosition
 
 NAMESPACE_HEADER: Final = "Mnc-Source"
-"""The database and the collection, as in `ce-source`. Without markers, large events have it, so
-that their position can be read from their headers."""
+"""The header with an event's database and collection, formatted like `ce-source`.
+
+In the modes without markers, large events carry this header, so that their position can be read
+without fetching the payload.
+"""
 
 _MESSAGE_ID: Final = "Nats-Msg-Id"
-"""Begins with the event's resume token, or with `sha256:` if that is too long."""
+"""The message id begins with the event's resume token, or `sha256:` if the token is too long."""
 
 _TOKEN: Final = re.compile("82[0-9A-F]{16,}")
 """A resume token begins with a cluster time, whose type is 0x82."""
@@ -65,8 +69,11 @@ _AFTER_EVENTS: Final = ("Nats-Batch-Id", "Nats-Expected-Last-Msg-Id")
 
 
 _DEFAULT_ORDER: Final = "oi"
-"""The `placeholder_order` that markers omit. A change away from it shows in the oldest event, and
-the change back in the marker that has the other order."""
+"""The default `placeholder_order`, which markers don't store.
+
+A change from the default order is detected from the oldest event's subject. A change back to the
+default is detected from the marker, which has stored the other order.
+"""
 
 
 class Coverage(NamedTuple):
@@ -83,7 +90,7 @@ class Search(Enum):
     MARKED = auto()
     """The stream is written with markers, so a collection without one probably has no events."""
     FREQUENT = auto()
-    """It is the hot path of a publisher without markers."""
+    """The caller is on the hot path of a publisher without markers."""
     EVENT = auto()
     """The last event is needed even if the marker covers it."""
 
@@ -117,12 +124,12 @@ class LastPositions:
 
     @property
     def fenced_by_last_message(self) -> StreamPosition | None:
-        """The position that comes later in the stream."""
+        """The position in the marker or the last event, whichever the stream stored later."""
         return fence.fenced_by_last_message(self.marker, self.event)
 
     @property
     def fenced_by_marker(self) -> StreamPosition | None:
-        """The later of the two positions, with the marker's sequence number, or 0."""
+        """The later of the two positions; its fence is the marker's sequence number, or 0."""
         return fence.fenced_by_marker(self.marker, self.event)
 
 
@@ -180,7 +187,8 @@ async def last_positions(
     )
     found = [last and await _readable(lookup, last) for last in lasts]
     event_seqs = [it.stream_seq for it in found[:1] if it is not None and is_about(it, namespace)]
-    # Settings may have changed, so an event of another collection may look like one of this.
+    # Settings may have changed, so an event of another collection may match this collection's
+    # filters.
     about = [event for event in found if event is not None and is_about(event, namespace)]
     last = max(about, key=lambda message: message.stream_seq, default=None)
     return LastPositions(
@@ -198,7 +206,8 @@ def _earlier_filters(
     """Return the filters for events whose subjects differ from those of the present template.
 
     `marked` is the filter for the events of the marker with these `fields`. The result includes the
-    `present` filter once that has matched subjects with two orders of placeholders.
+    `present` filter itself if the order of the placeholders has changed, because that filter then
+    matches subjects of both forms.
     """
     earlier = set(fields.get("earlier", ()))
     if marked != present:
@@ -243,7 +252,10 @@ async def _readable(lookup: MessageLookup, event: StreamMessage) -> StreamMessag
 
 
 def _is_own(marker: StreamPosition, namespace: Namespace, *, is_present: bool) -> bool:
-    """Return whether a marker is this collection's. `is_present` if found by the present name."""
+    """Return whether a marker belongs to this collection.
+
+    `is_present` means that the marker was found under the collection's current name.
+    """
     return marker.database in {namespace.database, None if is_present else ""}
 
 
@@ -279,7 +291,7 @@ def encode_marker(
 ) -> bytes:
     """Return a marker's payload.
 
-    That is JSON with the fields of `mnc.position.format`, and those of the arguments that are set.
+    The payload is JSON with the fields of `mnc.position.format`, plus each argument that is set.
 
     `events` is the filter for the events after the marker, unless that is the default filter.
     `earlier` has the filters for older events with other subjects. `previous` is the link to the
@@ -300,7 +312,7 @@ def encode_marker(
 
 
 def settings_for_consumers(settings: CollectionSettings) -> Mapping[str, object]:
-    """Return the settings from which a sink can tell whether it can replicate the collection."""
+    """Return the settings that let a sink check whether it can replicate the collection."""
     return {
         "payload": settings.nats_payload,
         "fullDocument": settings.mongo_full_document,
@@ -325,7 +337,7 @@ class StoredEvent(NamedTuple):
     token: ResumeToken
     database: str | None
     collections: Collection[str]
-    """The collections that it names: two for a rename, and none if the database was dropped."""
+    """The event's collections: two for a rename, and none if the database was dropped."""
 
 
 def is_foreign(message: StreamMessage) -> bool:
@@ -426,7 +438,7 @@ def _progress(message: StreamMessage, name: str) -> Backfill | None:
 
 
 def _not_an_event(message: StreamMessage) -> SinkRefusedError:
-    # Not its subject: with an earlier NATS_SUBJECT, any token may be a document's id.
+    # The error omits the subject: with an earlier NATS_SUBJECT, any token may be a document's id.
     stream = message.subject.partition(".")[0]
     return SinkRefusedError(
         f"message {message.stream_seq} of stream {stream} is not a change event",
@@ -440,8 +452,8 @@ _MARKERS_AT_ONCE: Final = 64
 async def read_markers(api: StreamApi) -> Sequence[Marker]:
     """Return all markers of a stream, except for those that can't be read.
 
-    A stream that doesn't exist or may not be read counts as empty, because nobody can have
-    published to it. Raises SinkError if JetStream doesn't answer.
+    A stream that doesn't exist, or that this user may not read, is treated as empty, because mnc
+    can't have published to it. Raises SinkError if JetStream doesn't answer.
     """
     found = []
     with suppress(SinkRefusedError):
@@ -455,5 +467,5 @@ async def read_markers(api: StreamApi) -> Sequence[Marker]:
 
 
 async def newest_epoch(api: StreamApi) -> Epoch:
-    """Return the highest epoch in a stream's markers. A new group's epochs begin above it."""
+    """Return the highest epoch in a stream's markers. A new Raft group starts above it."""
     return max((it.position.epoch for it in await read_markers(api)), default=SINGLE_INSTANCE)

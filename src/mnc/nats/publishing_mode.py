@@ -72,7 +72,7 @@ class Server(NamedTuple):
     name: str
     version: Version | None
     cluster: str
-    """The name of its NATS cluster; its own name if it has none."""
+    """The name of the server's NATS cluster; the server's own name if it isn't in a cluster."""
     domain: str | None
     has_leaf_connection: bool
     """Whether it is a leaf node, or the hub of one, in this account."""
@@ -83,7 +83,7 @@ class BatchPlan(NamedTuple):
 
     refusal: SinkRefusedError | None = None
     note: str | None = None
-    """For the stream's metadata: the time from which it may have them, or `_UPGRADE`."""
+    """For the stream's metadata: the time from which it may have atomic batches, or `_UPGRADE`."""
     needs_versions: bool = False
     """Whether the decision depends on versions that aren't known yet."""
 
@@ -131,7 +131,7 @@ async def all_have(session: NatsSession, info: Mapping[str, Any], version: Versi
 
 
 def versions_in(info: Mapping[str, Any]) -> _Versions:
-    """Return the versions that are known from `info`, which is as for `plan_for`. Pure."""
+    """Return the server versions known from `info` alone. See `plan_for` for `info`."""
     if "state" not in info:
         return [None]
     metadata = info["config"].get("metadata") or {}
@@ -157,7 +157,7 @@ async def _ask_versions(session: NatsSession, info: Mapping[str, Any]) -> _Versi
 
 
 def possible_holders(servers: Sequence[Server], holders: Collection[str]) -> Sequence[Server]:
-    """Return the servers to which a stream may move from those with these names. Pure.
+    """Return the servers to which a stream may move from the servers named in `holders`.
 
     These are the servers of the same NATS cluster, and of clusters in the same domain that gateways
     connect to it. The answers don't show how a cluster is connected. But a cluster without any leaf
@@ -179,7 +179,7 @@ async def check_servers(session: NatsSession, expected: Collection[str]) -> Sequ
     found: list[Mapping[str, Any]] = []
 
     def receive(message: Msg) -> None:
-        with suppress(OutcomeUnknownError):  # nobody receives the request
+        with suppress(OutcomeUnknownError):  # an empty "no responders" answer
             found.append(parse_reply(message.data))
 
     inbox = f"{session.inbox_prefix}.{NUID().next().decode()}"
@@ -223,8 +223,9 @@ def plan_batches(
 ) -> BatchPlan:
     """Decide whether to enable atomic batches on a stream that has to store `subjects`.
 
-    Older servers can't read the stream afterwards. So after an upgrade of NATS this waits for a
-    day, in which the operator can downgrade, unless it `is_urgent`.
+    Older servers can't read the stream afterwards. So after an upgrade of NATS, atomic batches are
+    postponed for a day, during which the operator can still downgrade. `is_urgent` skips that
+    delay.
     """
     note, command = stream_config.noted(config), stream_config.update_command(config, subjects)
     oldest = min(filter(None, versions), default=RECOMMENDED_NATS)
@@ -281,7 +282,7 @@ def takes_chains(config: Mapping[str, Any], *, in_cluster: bool) -> bool:
     Chains only pay off with one replica on disk, where the server first writes each atomic batch to
     a file. They are unsafe in three cases:
 
-    - In a NATS cluster, any stream can get replicas, and a broken chain may stop those.
+    - In a NATS cluster, any stream can get replicas, and a broken chain may stall a replica.
     - If consumers remove messages, the last event doesn't show how much of a chain was stored.
     - The same applies if events expire. A chain that breaks because the stream is full leaves no
       room for a marker, and its events may have expired when there is room again.

@@ -32,7 +32,7 @@ async def wait_until_reachable(session: NatsSession, created: Mapping[str, Any])
 
     In a cluster, that answer and the consumer's subscription travel on different routes, so the
     answer can arrive first. NATS drops a pull request that is sent in between, and behind a leaf
-    node it doesn't even answer "no responders". Repeating a real request could deliver messages
+    node NATS doesn't even answer "no responders". Repeating a real request could deliver messages
     that nobody waits for, so this function repeats a probe instead.
 
     Raises SinkError if the consumer stays unreachable.
@@ -115,7 +115,7 @@ def _new_inbox(session: NatsSession) -> str:
 
 
 def _incomplete(session: NatsSession, stream: str, answers: Sequence[Msg]) -> SinkError:
-    """Return the error for a request whose answer didn't end."""
+    """Return the error for a pull request whose answer is missing or incomplete."""
     if answers and not session.api.is_local:
         return SinkRefusedError(
             f"only the first message of stream {stream} arrived",

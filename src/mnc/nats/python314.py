@@ -1,7 +1,7 @@
 """Import trio-asyncio, with the patches that it needs on Python 3.14.
 
-Up to Python 3.13 it is left unchanged. Always import trio-asyncio from here, and remove this
-module once trio-asyncio has a release for Python 3.14.
+Up to Python 3.13, trio-asyncio is left unchanged. Always import trio-asyncio from here, and remove
+this module once trio-asyncio has a release for Python 3.14.
 """
 
 import asyncio

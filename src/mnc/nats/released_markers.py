@@ -52,7 +52,7 @@ class ReleasedMarkers:
         """Return whether markers can expire safely in this stream.
 
         In a work queue, a publisher assumes that a consumer has removed a missing marker, and
-        continues without a fence. So the markers have to stay there.
+        continues without a fence. So the markers of a work queue must not expire.
         """
         info = await self._api.info()
         if info is None:
@@ -63,7 +63,7 @@ class ReleasedMarkers:
         )
 
     async def note_release(self, marker: Marker) -> None:
-        """Advance the release marker of the marker's database. Call this before `expire`."""
+        """Store `marker` as its database's release marker if it is newer. Call before `expire`."""
         subject = marker_subject(self._api.stream, f"{_RELEASE_MARKER}.{marker.database}")
         while True:
             (last,) = await self._api.last_messages([subject])

@@ -1,7 +1,8 @@
 """Check that events reach a stream in another JetStream domain or account.
 
 NATS_JS_DOMAIN and NATS_JS_API_PREFIX only redirect requests to JetStream's API. Events are
-published to their plain subjects, so they may reach no stream, or a local one as well.
+published to their plain subjects, so they may reach no stream at all, or a local stream in addition
+to the remote one.
 """
 
 from collections.abc import Mapping, Sequence
@@ -19,7 +20,7 @@ _TIMEOUT_S: Final = 2.0
 async def check_remote_stream(session: NatsSession, stream: str, subjects: Sequence[str]) -> None:
     """Raise SinkError unless what is published to `subjects` reaches this stream and no other.
 
-    The stream must exist. Without a domain or a prefix of the API, there is nothing to check.
+    The stream must exist. Without NATS_JS_DOMAIN or NATS_JS_API_PREFIX, there is nothing to check.
     """
     if session.api.is_local:
         return

@@ -9,9 +9,9 @@ Three rules protect what is already stored:
   delete the oldest messages to meet a new limit, even with `discard: new`, and newer ones would
   reject every further event.
 
-The buckets of a stream *follow* it: where a setting is set, they get the value that the stream
-really has. A large payload must not expire before its event just because the stream was declared
-with a longer age than the setting's.
+The buckets of a stream *follow* the stream: where the maximum age or the replicas are set, a bucket
+gets the stream's actual value, not the setting's. A large payload must not expire before its event
+just because the stream was declared with a longer age than the setting's.
 """
 
 from collections.abc import Iterator, Mapping
@@ -38,14 +38,14 @@ stored.
 _FULLEST: Final = 0.9
 """A new size limit is applied only if the stream uses at most this share of it.
 
-The rest is for the events that other instances store between reading the stream's size and changing
-its limit.
+The remainder is headroom for the events that other instances store between reading the stream's
+size and changing its limit.
 """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Difference:
-    """A setting whose value a stream doesn't have."""
+    """A retention setting that differs from the stream's configuration."""
 
     stream: str
     setting: str
@@ -86,7 +86,7 @@ def as_config(retention: Retention) -> dict[str, int]:
 def of_bucket(wanted: Retention, events: Mapping[str, Any], *, expires: bool) -> Retention:
     """Return the retention of a bucket that follows the stream with the configuration `events`.
 
-    A key-value bucket never `expires`, and neither do the large payloads that it refers to.
+    `expires` is False for a key-value bucket, and for the large payloads that it refers to.
     """
     actual = retention_in(events)
     return Retention(
@@ -100,7 +100,7 @@ def differences(info: Mapping[str, Any], wanted: Retention) -> Iterator[Differen
     """Yield the differences of the stream with this STREAM.INFO answer, in the order to apply them.
 
     The age comes first, because it may make room for the size limit, and the replicas last, because
-    each of them reserves the size limit in the account.
+    each replica reserves the size limit in the account.
     """
     config, stored_bytes = info["config"], info["state"]["bytes"]
     name, actual, fields = config["name"], retention_in(config), as_config(wanted)

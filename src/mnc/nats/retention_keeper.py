@@ -23,8 +23,8 @@ class RetentionKeeper:
     """Applies the wanted retention to one stream, and reports what can't be applied.
 
     Once the stream has had the wanted retention, a later change is reported but not undone. Two
-    instances with different settings would otherwise take turns during a rolling restart, and an
-    operator who raises a limit in an emergency would see it lowered again.
+    instances with different settings would otherwise keep reverting each other's changes during a
+    rolling restart, and an operator who raises a limit in an emergency would see it lowered again.
     """
 
     def __init__(self, api: StreamApi) -> None:
@@ -32,7 +32,7 @@ class RetentionKeeper:
         self.warnings: Sequence[Reason] = ()
         """The differences that remained after the last call of `apply`."""
         self._reached: Retention | None = None
-        """The last wanted retention that the stream had completely."""
+        """The last wanted retention that was fully applied to the stream."""
         self._rejections: dict[str, SinkError] = {}
         """Why NATS rejected a change, by the setting's name."""
         self._retry_at = -math.inf
@@ -108,5 +108,5 @@ class RetentionKeeper:
 
 
 def _is_denial(error: SinkError) -> bool:
-    """Say whether a permission is missing, in which case JetStream never saw the request."""
+    """Return whether a permission is missing, in which case JetStream never saw the request."""
     return isinstance(error, SinkRefusedError) and error.code is None

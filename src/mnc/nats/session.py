@@ -2,7 +2,7 @@
 
 A nats-py client runs in a trio-asyncio loop, receives messages, and reconnects by itself. Frequent
 operations avoid asyncio, because each of its tasks and callbacks costs a turn of trio's loop, and a
-request through nats-py has a dozen of them. So trio tasks write to the socket directly, and answers
+request through nats-py needs a dozen turns. So trio tasks write to the socket directly, and answers
 wake them directly. Rare operations go through `NatsSession.call`.
 
 After an `-ERR` from the server, or a rejected login, nats-py gives up. Then the session creates a
@@ -98,7 +98,7 @@ class NatsSession:
         self._logged: set[str] = set()
         """The errors that were logged in this outage."""
         self.event_subjects: dict[str, StreamSubjects] = {}
-        """By stream, the subjects of the events that are published. Errors mask the ids in them."""
+        """The event subjects of each stream, which are needed to mask document ids in errors."""
         self._optional = list[str]()
         """The subjects of the requests within `expecting_denial`."""
         self._violations = PermissionViolations(self.inbox_prefix, self.api, self.event_subjects)
@@ -118,7 +118,7 @@ class NatsSession:
     def max_payload_bytes(self) -> int:
         """The lowest `max_payload` of the server, the account and the user, as of the login.
 
-        It limits headers and payload together. `refresh_limits` notices later changes.
+        The limit applies to headers and payload together. `refresh_limits` notices later changes.
         """
         return self._require_client().max_payload
 
@@ -245,8 +245,8 @@ class NatsSession:
     async def send(self, messages: Sequence[bytes]) -> None:
         """Send encoded messages; if the connection is slow, wait until its buffer has room.
 
-        So a large batch isn't in memory twice. Raises SinkError without a connection, or if it
-        breaks.
+        This backpressure keeps a large batch from being in memory twice. Raises SinkError without a
+        connection, or if it breaks.
 
         Cancellation: either all messages are sent or none.
         """
@@ -270,9 +270,10 @@ class NatsSession:
     ) -> Msg:
         """Send a request and return the first answer that `accepts` allows.
 
-        The encoded messages `preceded_by` are sent directly before it. If the answer is late,
-        `explain` is called, and may return an error to raise instead of waiting longer. `is_local`
-        addresses the connection's own JetStream, ignoring NATS_JS_DOMAIN and NATS_JS_API_PREFIX.
+        The encoded messages in `preceded_by` are sent directly before the request. If the answer is
+        late, `explain` is called, and may return an error to raise instead of waiting longer.
+        `is_local` addresses the connection's own JetStream, ignoring NATS_JS_DOMAIN and
+        NATS_JS_API_PREFIX.
 
         With `ends_if_denied`, the request fails as soon as the server denies its subject, instead
         of at its timeout. This works for short subjects, such as those of markers, and is only
@@ -360,7 +361,7 @@ class NatsSession:
 
     @contextmanager
     def expecting_denial(self, subject: str) -> Iterator[None]:
-        """Don't log a missing permission for an optional request to JetStream's API meanwhile."""
+        """Within this block, don't log a permission violation for an optional API request."""
         self._optional.append(sent := self.api.sent(subject))
         try:
             yield
@@ -370,7 +371,7 @@ class NatsSession:
     def is_denied(self, subject: str, *, within_s: float) -> bool:
         """Return whether the server has denied a subject in the last `within_s` seconds.
 
-        Only the first three tokens of the subject are compared.
+        Only the leading tokens of the subject are compared; see `failures._SHOWN_TOKENS`.
         """
         denied_at_s = self._violations.last_at_s(subject)
         return denied_at_s is not None and trio.current_time() - denied_at_s <= within_s
@@ -465,7 +466,10 @@ class NatsSession:
             return False
 
     async def _has_old_limits(self, client: Client) -> bool:
-        """Compare the limits with those of a second connection, so that no request is disturbed."""
+        """Return whether `max_payload` has changed since `client` logged in.
+
+        The check uses a second connection, so that no request is disturbed.
+        """
         probe = PatchedClient()
         try:
             await probe.connect(
@@ -550,7 +554,7 @@ class NatsSession:
         self._note_waiting({"error": text})
 
     def _note_waiting(self, fields: Mapping[str, str]) -> None:
-        """Remember a connection error, and log it once in an outage."""
+        """Remember a connection error, and log it once per outage."""
         self._last_error = fields["error"]
         if self._last_error not in self._logged and not self._connected.value:
             self._logged.add(self._last_error)

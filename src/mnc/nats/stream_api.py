@@ -30,8 +30,8 @@ ANSWER_TIMEOUT_S = 5.0
 REFUSED = {"Nats-Expected-Stream": "-"}
 """Headers that make any stream reject a message, for probing without storing anything.
 
-The stream's leader rejects such a message by itself. A wrong fence wouldn't do: up to nats-server
-2.11, each replica checks the fence again, and newer replicas then store the message.
+The stream's leader rejects such a message by itself. A wrong fence can't be used instead: up to
+nats-server 2.11, each replica checks the fence again, and newer replicas then store the message.
 """
 
 _Explain = Callable[[], Awaitable[SinkError | None]]
@@ -170,7 +170,7 @@ class StreamApi:
     async def messages(
         self, queries: Sequence[Mapping[str, object]]
     ) -> Sequence[StreamMessage | None]:
-        """Return the whole message for each body of `STREAM.MSG.GET`, or None; all at once."""
+        """Send the `STREAM.MSG.GET` queries together; return each whole message, or None."""
         try:
             return await self._find_all(queries)
         except OutcomeUnknownError as error:
@@ -188,9 +188,9 @@ class StreamApi:
         """Publish a message and return JetStream's acknowledgement.
 
         The encoded messages in `preceded_by` are sent directly before it. Raises
-        OutcomeUnknownError if there is no answer, and StreamFullError if answers keep missing
-        because the server can't write to its disk. An error has a `code` only if JetStream
-        answered.
+        OutcomeUnknownError if there is no answer, and StreamFullError if messages keep going
+        unanswered because the server can't write to its disk. An error has a `code` only if
+        JetStream answered.
 
         `ends_if_denied` is as for `NatsSession.request`.
         """
@@ -216,9 +216,9 @@ class StreamApi:
     async def _why_unanswered(self, subject: str, sent_at: float) -> SinkError | None:
         """Return an error if the stream has dropped a message, or None if it may still answer.
 
-        A stream with one replica handles messages in order. So if it has already rejected a later
-        probe, it has dropped the unanswered message. A single drop happens while the stream moves
-        to another server. After a failed write to its disk, however, nats-server drops every
+        A stream with one replica handles messages in order. So if the stream has already rejected a
+        later probe, it has dropped the unanswered message. A single drop happens while the stream
+        moves to another server. After a failed write to its disk, however, nats-server drops every
         message. The disk is blamed if the same server has also dropped an earlier message, and has
         stored nothing since.
         """
@@ -259,9 +259,10 @@ async def read_account(
 
 
 def is_delete_marker(headers: Mapping[str, str]) -> bool:
-    """Say whether a message is the server's note that all messages of its subject were removed.
+    """Return whether a message is the server's delete marker for a subject without messages.
 
-    It is empty, and the server removes it after the stream's `subject_delete_marker_ttl`.
+    The server leaves a delete marker when it removes a subject's last message. The delete marker
+    has no payload, and expires after the stream's `subject_delete_marker_ttl`.
     """
     return "Nats-Marker-Reason" in headers
 

@@ -34,7 +34,7 @@ version 2.11 takes a stream with the flag offline, and 2.10 crashes at the first
 SAFE_COPIES: Final = (2, 14, 0)
 """The first version that can mirror or source markers into a stream without rollups.
 
-Earlier servers stall at the first marker, unless the copy allows rollups too.
+Earlier servers stall at the first marker, unless the destination stream allows rollups too.
 """
 
 RECOMMENDED_NATS: Final = (2, 14, 4)
@@ -78,7 +78,7 @@ def notice_stream(stream: str) -> str:
 
 
 def is_created_by_mnc(config: Mapping[str, Any]) -> bool:
-    """Say whether `mnc` created a stream or a bucket, which its description shows."""
+    """Return whether `mnc` created a stream or a bucket, which its description shows."""
     description: str = config.get("description", "")
     return description.endswith(", kept by mnc") or description == NOTICES_DESCRIPTION
 
@@ -86,7 +86,7 @@ def is_created_by_mnc(config: Mapping[str, Any]) -> bool:
 def amended_config(
     config: Mapping[str, Any], subjects: Sequence[str], *, flags: Sequence[str] = BATCH_FLAGS
 ) -> dict[str, Any] | None:
-    """Return `config` with the missing subjects and flags, or None if there are none."""
+    """Return `config` with the missing subjects and flags added, or None if nothing is missing."""
     amended = dict(config)
     missing = [subject for subject in subjects if not takes(config, [subject])]
     if missing:
@@ -199,18 +199,18 @@ def obstacle(config: Mapping[str, Any]) -> tuple[str, str] | None:
 
 
 def takes(config: Mapping[str, Any], subjects: Iterable[str]) -> bool:
-    """Say whether a stream stores everything that `subjects` match. They may have wildcards."""
+    """Return whether a stream stores everything that `subjects` match. They may have wildcards."""
     held = _subjects_of(config)
     return all(any(covers(each, subject) for each in held) for subject in subjects)
 
 
 def covers(pattern: str, subject: str) -> bool:
-    """Say whether `pattern` matches everything that `subject` matches. Both may have wildcards."""
+    """Return whether `pattern` matches all that `subject` matches. Both may have wildcards."""
     return common(pattern, subject) == subject
 
 
 def overlap(one: str, other: str) -> bool:
-    """Say whether some subject matches both patterns."""
+    """Return whether some subject matches both patterns."""
     return common(one, other) is not None
 
 
@@ -251,7 +251,7 @@ def _union(one: str, other: str) -> str:
 
 
 def moves(config: Mapping[str, Any], subjects: Iterable[str]) -> bool:
-    """Say whether the stream's subject_transform changes any of `subjects`."""
+    """Return whether the stream's subject_transform changes any of `subjects`."""
     transform = config.get("subject_transform") or {}
     source, destination = transform.get("src") or ">", transform.get("dest")
     if not destination or destination == source:
@@ -266,7 +266,8 @@ def _subjects_of(config: Mapping[str, Any]) -> list[str]:
 def keep_all_events(stream: str) -> str:
     """Return the command that removes a stream's limit of messages per subject.
 
-    It also unsets `discard_new_per_subject`, because nats-server requires a limit with that flag.
+    The command also unsets `discard_new_per_subject`, because nats-server requires a limit with
+    that flag.
     """
     return (
         f"nats stream edit {shell_word(stream)} --no-discard-per-subject --max-msgs-per-subject=-1"

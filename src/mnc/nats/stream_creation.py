@@ -1,8 +1,8 @@
 """Create the stream of events with its retention, and with three replicas where that is possible.
 
-No request tells a client whether JetStream can place three replicas: that depends on the servers
-that are online, their free space and the account's tiers, and the connected server may be a leaf
-node far from them. So without NATS_STREAM_REPLICAS, `mnc` asks for three and falls back to one.
+A client can't ask whether JetStream can place three replicas: that depends on the servers that are
+online, their free space and the account's tiers, and the connected server may be a leaf node far
+from them. So without NATS_STREAM_REPLICAS, `mnc` asks for three and falls back to one.
 """
 
 from collections.abc import Mapping
@@ -56,10 +56,10 @@ async def create_stream(
 
 
 async def _only_fits_once(api: StreamApi, max_bytes: int) -> bool:
-    """Say whether the account can hold the stream and its payload bucket with one replica only.
+    """Return whether the stream and its payload bucket only fit the account with one replica.
 
     The bucket is created at the first large event, perhaps months later. If three replicas of the
-    stream took its room, that event would stall its collection.
+    stream had used up the bucket's storage, that event would stall its collection.
     """
     names = [api.stream, Bucket.of_stream(api.stream).stream]
     with suppress(SinkError):  # the user may lack the permission for $JS.API.INFO

@@ -40,7 +40,7 @@ class ModeChoice(NamedTuple):
 
 
 class StreamSetup:
-    """Brings one stream's configuration up to what publishing needs."""
+    """Creates one stream, or adds the subjects and flags that publishing needs."""
 
     def __init__(
         self,
@@ -159,9 +159,9 @@ class StreamSetup:
     ) -> Mapping[str, Any]:
         """Add missing subjects and flags to the stream, and the note; return its configuration.
 
-        All subjects that batches need are added at once: a single nats-server may subscribe twice
-        to those that several instances add at the same moment. If the update is rejected, that
-        is only an error if a `needed` subject or a flag is missing.
+        All subjects are added in one update, because a single nats-server may subscribe twice to
+        subjects that several instances add at the same moment. If the update is rejected, that is
+        only an error if a `needed` subject or a flag is missing.
         """
         amended = amended_config(found, self._subjects.stored, flags=flags) or found
         wanted = stream_config.with_note(amended, note)
@@ -197,7 +197,7 @@ class StreamSetup:
 
 
 def _remedy(error: SinkRefusedError, verb: str, command: str) -> str:
-    """Return the remedy for a refused change: that of the error, or a command for an operator."""
+    """Return the remedy for a rejected change: the error's own, or a command for an operator."""
     if error.code == SIZE_DEMANDED and verb == "UPDATE":
         return f"the account demands max_bytes; run: {command} --max-bytes=10GiB"
     if error.remedy and error.code is not None:

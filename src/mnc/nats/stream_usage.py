@@ -1,4 +1,4 @@
-"""How much a stream holds, and when it will be full. Pure.
+"""Calculate how much a stream holds, and forecast when it will be full. No I/O.
 
 Three limits can stop publishing: the stream's, its payload bucket's, and the account's storage.
 The forecast extrapolates the net growth of the last hour to each of them, and takes the earliest.
@@ -21,24 +21,27 @@ from mnc.nats.retention import BATCHES_IN_LIMIT, retention_in
 from mnc.telemetry.status import StreamStatus
 
 WARN_BEFORE_S: Final = 3 * 86400
-"""Long enough for a weekend."""
+"""How long before a stream is full the warning begins. Three days cover a weekend."""
 
 _WINDOW_S: Final = 3600.0
 _SHORTEST_SPAN_S: Final = 30.0
-"""A burst isn't taken for a rate: growth is spread over at least this time."""
+"""Growth is averaged over at least this time, so that a burst isn't mistaken for the rate."""
 
 _EXPIRING_FROM: Final = 0.95
-"""From this share of the maximum age on, the net growth already includes what expires."""
+"""Once the oldest event reaches this share of the maximum age, net growth includes expiry."""
 
 _FULL_WITHIN_BYTES: Final = 16 * 2**20
-"""A stream rejects a batch or a payload that doesn't fit, so it is full short of its limit."""
+"""The most free space with which a stream is still considered full.
+
+A stream rejects a whole batch or payload that doesn't fit, so it stalls before its limit.
+"""
 
 _Info = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reading:
-    """What JetStream said about a stream at one moment."""
+    """What JetStream reported about a stream at one moment."""
 
     events: _Info
     """The stream's STREAM.INFO."""
@@ -86,8 +89,8 @@ class UsageHistory:
 def _presumed_past(first: _Sample, oldest_age_s: float, max_age_s: float) -> _Sample:
     """Return an estimated sample from up to an hour before `first`, assuming even growth.
 
-    With it, a single reading gives a forecast, and the backlog after a restart isn't mistaken for
-    the usual rate.
+    With this estimate, a single reading gives a forecast, and the backlog after a restart isn't
+    mistaken for the usual rate.
     """
     span_s = min(oldest_age_s, _WINDOW_S)
     is_steady = not span_s or 0 < max_age_s * _EXPIRING_FROM <= oldest_age_s

@@ -1,7 +1,7 @@
 """The subscriptions of a session, which outlive its clients, and requests that wait for an answer.
 
 nats-py would pass each answer through a queue, a task and several futures. Under trio-asyncio, that
-takes longer than the rest of the request, so here the answer wakes the waiting task directly.
+path takes longer than the rest of the request, so here the answer wakes the waiting task directly.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ IsDelayed = Callable[[float], bool]
 async def wait_for_answer(
     done: trio.Event, *, due_at_s: float, is_delayed: IsDelayed | None
 ) -> None:
-    """Wait for `done` until `due_at_s` on trio's clock, and then for as long as `is_delayed`."""
+    """Wait for `done` until `due_at_s` on trio's clock, and longer while `is_delayed` is true."""
     deadline = due_at_s
     while True:
         with trio.move_on_at(deadline):
@@ -99,12 +99,12 @@ class _Request:
 
 
 class PendingRequests:
-    """The requests of a session. Each has its own inbox, so a late answer reaches no other one."""
+    """The requests of a session. Each has its own inbox, so late answers can't be mixed up."""
 
     def __init__(self, inbox_prefix: str) -> None:
         self._prefix = f"{inbox_prefix}.{NUID().next().decode()}"
         self.subject = f"{self._prefix}.*"
-        """Receives all answers."""
+        """The wildcard subject that matches the inboxes of all requests."""
         self._numbers = count(1)
         self._requests: dict[str, _Request] = {}
         self.late_acks = 0
@@ -126,13 +126,15 @@ class PendingRequests:
     ) -> Msg | None:
         """Return the first answer at `inbox` that `accepts` allows, or None after `fail`.
 
-        Raises trio.TooSlowError if there is none after `timeout_s`, unless it `is_delayed`. Before
-        that, if the answer is late, raises the error that `explain` returns.
+        Raises trio.TooSlowError if there is no answer after `timeout_s`, which is extended while
+        `is_delayed` returns True. After 40% of `timeout_s`, calls `explain`, and raises any error
+        that it returns.
 
         With a subject as `deniable`, also returns None after `fail_denied` for that subject.
         """
         request = self._requests[inbox] = _Request(accepts, deniable)
-        # Each scope and each wait takes a hundredth of the CPU for an event.
+        # The usual case has one cancel scope and one wait, because each costs about 1% of the CPU
+        # time for an event.
         first_s = timeout_s if explain is None else 0.4 * timeout_s  # then the answer is late
         try:
             with trio.move_on_after(first_s):
@@ -157,9 +159,9 @@ class PendingRequests:
     ) -> Sequence[Msg | None]:
         """Return the first answer at each inbox, or None where there was none before `fail`.
 
-        Raises trio.TooSlowError if the next one is missing for `timeout_s`, unless it `is_delayed`.
-        With a limit for all, large answers on a slow link would fail together, however often they
-        are asked for.
+        Raises trio.TooSlowError if the next answer is missing for `timeout_s`, which is extended
+        while `is_delayed` returns True. The timeout applies to each answer: with one timeout for
+        all, large answers on a slow link would fail on every retry.
         """
         requests = {inbox: _Request() for inbox in inboxes}
         self._requests |= requests
@@ -176,7 +178,7 @@ class PendingRequests:
         return [request.answer for request in requests.values()]
 
     def receive(self, message: Msg) -> None:
-        """Pass an answer to its request, if that still waits."""
+        """Pass an answer to its request, if the request is still waiting."""
         request = self._requests.get(message.subject)
         if request is None:
             self.late_acks += message.data.startswith(b'{"stream"')

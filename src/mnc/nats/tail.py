@@ -24,7 +24,7 @@ from mnc.nats.stream_api import StreamApi, StreamMessage, is_delete_marker
 from mnc.nats.subject_transform import SubjectTransform
 
 _BATCH_MESSAGES = 1000
-"""The server may allow less (`max_request_batch`)."""
+"""The most messages in a pull request. The server may allow fewer (`max_request_batch`)."""
 
 _MIN_BATCH_BYTES, _MAX_BATCH_BYTES = 256 * 1024, 8 * 1024 * 1024
 """The range for a pull request's `max_bytes`. A larger message is returned alone."""
@@ -101,8 +101,8 @@ class _Consumer:
 class StreamFollower:
     """Reads a stream from a position on, and waits for new messages.
 
-    It returns every message once and in order, except for delete markers. If the stream is deleted
-    and created again, it continues with the first message of the new one.
+    The follower returns every message once and in order, except for delete markers. If the stream
+    is deleted and recreated, the follower continues with the new stream's first message.
     """
 
     session: NatsSession
@@ -135,7 +135,7 @@ class StreamFollower:
     async def open(self) -> None:
         """Fix the start position now, so that no later message is missed.
 
-        Without this call, the first `next_batch` does it. Raises the same errors.
+        Without this call, the first `next_batch` fixes the position. Raises like `next_batch`.
         """
         try:
             info = await self._api.query("STREAM.INFO")
@@ -237,11 +237,11 @@ class StreamFollower:
         if self._transform is None:
             return message
         original = {SUBJECT_HEADER: self._transform.sent_to(message.subject)}
-        # A dead letter keeps its own.
+        # A dead letter already has this header, which takes precedence.
         return message._replace(headers={**original, **message.headers})
 
 
 def _next_batch_bytes(batch_bytes: int, took_s: float) -> int:
-    """Return the limit for the next request, after one that reached its limit in `took_s`."""
+    """Return the next `max_bytes`, after a request that reached `batch_bytes` in `took_s`."""
     factor = 4 if 4 * took_s <= _BATCH_S else _BATCH_S / took_s
     return min(max(int(batch_bytes * factor), _MIN_BATCH_BYTES), _MAX_BATCH_BYTES)

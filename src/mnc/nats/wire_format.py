@@ -12,10 +12,13 @@ from mnc.encode.headers import decode_headers, encode_headers
 from mnc.model import EncodedEvent
 
 MAX_SLICE_PIECES: Final = 3 * 512
-"""It takes half a millisecond to encode 512 messages, and ten times as long on a busy machine."""
+"""The most pieces in a slice (see `encode_events`), at three pieces for each message.
+
+Encoding 512 messages blocks other tasks for 0.5 ms, and ten times as long on a busy machine.
+"""
 
 MAX_SLICE_BYTES: Final = 512 * 1024
-"""While a slice is sent, it may be in memory twice."""
+"""The size limit of a slice, which may be in memory twice while it is sent."""
 
 
 def event_headers(event: EncodedEvent, extra: Mapping[str, str]) -> dict[str, str]:
@@ -87,10 +90,10 @@ _KEYS: Final = "$KV."
 class ApiSubjects:
     """Translates between the subjects of JetStream and those of the connection.
 
-    They differ if JetStream is in another domain or account. There, its API has another prefix than
-    `$JS.API`, and so have the keys of buckets: nats-server maps `$JS.hub.API.$KV.>` to `$KV.>`, and
-    every client expects an account's imports to do the same. All other code names subjects as
-    JetStream does, and `NatsSession` translates them.
+    The subjects differ if JetStream is in another domain or account. The API then has a prefix
+    other than `$JS.API`, and the keys of buckets get that prefix too: nats-server maps
+    `$JS.hub.API.$KV.>` to `$KV.>`, and every client expects an account's imports to do the same.
+    All other code names subjects as JetStream does, and `NatsSession` translates them.
     """
 
     prefix: str = _API
@@ -114,7 +117,7 @@ class ApiSubjects:
         return f"{self.prefix}.{subject}" if subject.startswith(_KEYS) else subject
 
     def meant(self, subject: str) -> str:
-        """Translate a subject that the connection published to back; the inverse of `sent`."""
+        """Translate a connection's subject to JetStream's subject; the inverse of `sent`."""
         begin = f"{self.prefix}."
         if self.is_local or not subject.startswith(begin):
             return subject

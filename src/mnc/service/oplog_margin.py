@@ -13,9 +13,9 @@ from mnc.mongo.change_stream import MongoChangeSource
 from mnc.position.model import SavedCheckpoint
 
 _LEAST_MARGIN_S: Final = 3600
-"""The minimum for how far the oplog must reach back beyond a position.
+"""How far the oplog must reach back beyond a position for the position to be safe.
 
-For an older position, the required margin is half of the position's age.
+For a position older than two hours, the required margin is half of its age instead.
 """
 
 
@@ -24,8 +24,8 @@ async def endangered(
 ) -> Sequence[tuple[Namespace, ResumeToken, int]]:
     """Return the collections whose position will soon leave the oplog, the oldest first.
 
-    Each comes with its position and the position's age in seconds. At most 20 are returned. If
-    MongoDB doesn't answer, the result may be incomplete; the lanes report that outage.
+    Each collection comes with its position and the position's age in seconds. At most 20 are
+    returned. If MongoDB doesn't answer, the result may be incomplete; the lanes report that outage.
     """
     found = []
     positions = sorted(

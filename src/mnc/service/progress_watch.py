@@ -1,7 +1,7 @@
 """Poll the readers' progress, and report the collections of stalled readers as not ready.
 
-`mnc.capture.progress` defines what a stall is. This module only reports it: a stalled reader keeps
-its change stream open, and continues by itself when MongoDB delivers events again.
+`mnc.capture.progress` defines what a stall is. This module only reports stalls: a stalled reader
+keeps its change stream open, and continues by itself when MongoDB delivers events again.
 """
 
 from collections.abc import Callable, Mapping
@@ -21,8 +21,8 @@ _INTERVAL_S: Final = 2.0
 _MAX_STEP_S: Final = 7.0
 """The most time that one poll can add to a stall.
 
-It is the interval plus the timeout for reading the cluster time. If more time has passed, the whole
-process was suspended, which says nothing about MongoDB.
+The value is the interval plus the timeout for reading the cluster time. If more time has passed,
+the whole process was suspended, which says nothing about MongoDB.
 """
 
 _BACKPRESSURE: Final = SinkUnavailableError(
@@ -37,7 +37,7 @@ class ProgressWatch:
 
     mongo: MongoConnection
     readings: Callable[[], Mapping[object, Reading]]
-    """Returns the readings of all readers that run, each with its reader as the key."""
+    """Returns the progress of all running readers, keyed by reader."""
     _standstills: dict[object, Standstill] = field(default_factory=dict, init=False)
     _reported: dict[Report, MncError] = field(default_factory=dict, init=False)
 
@@ -78,7 +78,7 @@ class ProgressWatch:
         return stalled
 
     async def _report(self, stalled: dict[Report, MncError]) -> None:
-        """Report new and ended stalls. Yields often, since each of thousands may log a line."""
+        """Report new and ended stalls. Yields often, as thousands of lanes may each log a line."""
         async for report in in_turns(self._reported.keys() - stalled.keys()):
             report(None)
         async for report, error in in_turns(stalled.items()):

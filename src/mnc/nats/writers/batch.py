@@ -12,10 +12,10 @@ MAX_BATCH_MESSAGES: Final = 1000
 """The most messages in an atomic batch, unless the server's operator has set another limit."""
 
 MAX_BATCH_EVENTS: Final = MAX_BATCH_MESSAGES - 1
-"""The last message of an atomic batch is a marker."""
+"""One less than `MAX_BATCH_MESSAGES`, because an atomic batch ends with a marker."""
 
 MAX_BATCH_BYTES: Final = 4 * 1024 * 1024
-"""The size limit for a nearby server, which keeps a batch in memory until it is committed."""
+"""A batch's size limit for a nearby server. The server buffers a batch until its commit."""
 
 UNREACHABLE_SEQ: Final = StreamSeq(2**62)
 """A sequence number that no message will ever have."""

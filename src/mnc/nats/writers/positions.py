@@ -51,14 +51,19 @@ class MarkedPositions:
         self._written: dict[str, StreamPosition] = {}
         """The last marker that was written, by collection, if consumers may remove it."""
         self._newest: dict[str, StreamSeq] = {}
-        """The sequence numbers of the markers that `has_lost_markers` checks next: those found or
-        written since its last call, and the newest one from before."""
+        """The sequence numbers of the markers that `has_lost_markers` checks next.
+
+        These are the markers found or written since its last call, and the newest one from before.
+        """
         self._has_gone_back = False
-        """Whether a read has missed one of those markers. It may have been replaced since."""
+        """Whether `read` has found a marker in `_newest` missing or older than noted.
+
+        The flag preserves the evidence, because the lane may since have written a new marker.
+        """
         self._marked: dict[str, tuple[str, str | None, Collection[str]]] = {}
         """By collection, the marker's subject and its fields `events` and `earlier`."""
         self._last_events: dict[str, tuple[StreamSeq, int | None]] = {}
-        """By collection, a fence and what the first event of a batch with that fence links to."""
+        """By collection, a fence and the link for the first event of a batch with that fence."""
 
     async def read(self, collection: str) -> StreamPosition | None:
         """See `JetStream.read_position`."""
@@ -232,7 +237,7 @@ class UnmarkedPositions:
     """The positions in a stream that is written without markers.
 
     A new marker means that another writer has switched to atomic batches. Only the marker fences
-    those, so this process has to stop writing without markers.
+    atomic batches, so this process has to stop writing without markers.
     """
 
     def __init__(

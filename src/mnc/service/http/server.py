@@ -1,13 +1,13 @@
 """Serve HTTP with hypercorn, but isolate the connections from each other.
 
 In `hypercorn.trio.serve`, an error in one connection ends the whole server, and some malformed
-requests cause one, such as a broken upgrade to HTTP/2 (hypercorn issue 225). It also can't
-cancel a connection whose client doesn't read.
+requests cause one, such as a broken upgrade to HTTP/2 (hypercorn issue 225). That function also
+can't cancel a connection whose client doesn't read.
 
-Here, trio accepts the connections, and each runs hypercorn's `TCPServer` in its own nursery.
-Errors stay within that nursery, and a cancellation closes the socket. If there are too many
-connections, the oldest is closed, because it is probably stuck. So probes are answered even if a
-client holds many connections open.
+Here, trio accepts the connections, and each connection runs hypercorn's `TCPServer` in its own
+nursery. Errors stay within that nursery, and a cancellation closes the socket. If there are too
+many connections, the oldest is closed, because it is probably stuck. So probes are answered even if
+a client holds many connections open.
 """
 
 import errno
@@ -27,7 +27,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from mnc.errors import ConfigError, leaves_of
 
 MAX_CONNECTIONS = 100
-"""More than Kubernetes, Prometheus and a few people need, but few enough to limit the memory."""
+"""Enough for Kubernetes, Prometheus and a few browsers, while keeping memory bounded."""
 
 _KEEP_ALIVE_S = 2.0
 """How long a connection may be idle, or take to send a request's headers."""
@@ -127,7 +127,7 @@ class _Connections:
                     self._open.pop(nursery.cancel_scope, None)
                 nursery.cancel_scope.cancel()
         except* Exception as failure:  # noqa: BLE001 - hypercorn may raise any error
-            # The message may contain data of the client.
+            # Log only the error's type, because its message may contain the client's data.
             name = type(next(leaves_of(failure))).__name__
             structlog.get_logger().debug("http.connection_failed", error=name)
 
@@ -138,7 +138,9 @@ class _Connections:
 
 
 async def _answer_websockets_late(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
-    """Call `app`, but let hypercorn reject a WebSocket upgrade with a body first.
+    """Call `app`, but delay WebSocket upgrades so that hypercorn can first reject invalid ones.
+
+    Hypercorn answers an upgrade request that has a body with 400.
 
     If hypercorn's 400 and the app's 403 are sent at the same time, the client gets neither.
     """
