@@ -26,7 +26,7 @@ def format_bytes(size: int) -> str:
 
 def format_duration(seconds: float) -> str:
     """Format a duration in one unit, from milliseconds to days."""
-    if seconds < 1:
+    if round(seconds, 3) < 1:
         return f"{seconds * 1000:.3g} ms"
     if seconds < 2 * _MINUTE_S:
         return f"{seconds:.3g} s"

@@ -513,3 +513,18 @@ def test_any_error_about_data_is_one_of_encoding(error):
 
     with pytest.raises(EventUnencodableError):
         Encoder(stream="cs", write=PayloadWriter(fail, frames=None)).encode(change_event(), "users")
+
+
+def test_a_document_with_the_fields_of_a_dbref_is_published():
+    """An empty payload would delete the document from key-value buckets and sinks."""
+    document = {"_id": 1, "$ref": "users", "$id": 2}
+    change = {
+        "_id": {"_data": "8265E1CA480000000B"},
+        "operationType": "insert",
+        "wallTime": datetime(2024, 3, 1),  # noqa: DTZ001 - as bson decodes it
+        "ns": {"db": "shop", "coll": "links"},
+        "documentKey": {"_id": 1},
+        "fullDocument": bson.decode(bson.encode({"it": document}))["it"],
+    }
+    encoder = Encoder(stream="cs", write=payload_writer("document", stream="cs"))
+    assert json.loads(encoder.encode(change, "links").payload) == document
