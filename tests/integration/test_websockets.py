@@ -42,4 +42,4 @@ def test_another_port_is_explained(server, deploy, nats_server):
     connector.wait_ready()
     address = f"ws://127.0.0.1:{connector.log('service.started')[0]['http_port']}/nats"
     deployment.settings["NATS_SERVER_URL"] = address
-    assert "HTTP status 403 and no WebSocket" in deployment.run("check").stdout
+    assert "no WebSocket at this address (HTTP status 403)" in deployment.run("check").stdout

@@ -49,8 +49,8 @@ class NoWebSocketError(nats.errors.Error):
     """The server at the address doesn't speak WebSocket. The message includes any HTTP status."""
 
     def __init__(self, status: int | None = None) -> None:
-        answer = "no WebSocket" if status is None else f"HTTP status {status} and no WebSocket"
-        super().__init__(f"there is {answer} at this address: check NATS_SERVER_URL")
+        answer = "" if status is None else f" (HTTP status {status})"
+        super().__init__(f"there is no WebSocket at this address{answer}: check NATS_SERVER_URL")
 
 
 def describe(

@@ -125,7 +125,7 @@ def intrusion(config: Mapping[str, Any], amended: Mapping[str, Any]) -> tuple[st
         return None
     return (
         f"wasn't created by mnc, which needs {', '.join(added)} in it",
-        "if it is for something else, set NATS_STREAM_NAME to a new name, and remove them again",
+        "if another application owns the stream, change NATS_STREAM_NAME and remove those subjects",
     )
 
 
@@ -191,7 +191,7 @@ def obstacle(config: Mapping[str, Any]) -> tuple[str, str] | None:
         ),
         (
             config.get("no_ack"),
-            "acknowledges nothing",
+            "has no_ack, so it acknowledges nothing",
             f"run: nats stream edit {shell_word(name)} --ack",
         ),
     ]
