@@ -18,7 +18,8 @@ from dataclasses import dataclass, field
 import trio
 
 _COPIES_OF_A_REPLY = 4
-"""A reader holds one reply as BSON and as messages, and the next one twice while it is read."""
+"""A reader's peak memory, in replies: the current reply as BSON and as messages, and two copies of
+the next reply while it is being read."""
 
 
 @dataclass(slots=True, eq=False)
@@ -61,7 +62,7 @@ class ByteBudget:
             if account.exceeds_quota(request.size_bytes):
                 continue
             if request.size_bytes > self.free_bytes and self.used_bytes > 0:
-                return  # it waits for free space, so all later requests wait behind it
+                return  # this request waits for free space, so all later requests wait behind it
             del self.waiting[account]
             account.held_bytes += request.size_bytes
             self.used_bytes += request.size_bytes
@@ -69,7 +70,7 @@ class ByteBudget:
 
 
 class Account:
-    """The bytes that one lane holds of the budget. Only one task may wait on it at a time.
+    """One lane's part of the budget. Only one task may wait on it at a time.
 
     Invariants: a closed account holds nothing and waits for nothing.
     """
@@ -87,7 +88,7 @@ class Account:
 
     @property
     def waits_for_quota(self) -> bool:
-        """Whether a reservation waits until this account itself releases something."""
+        """Whether this account has a reservation that waits because it exceeds the quota."""
         request = self.budget.waiting.get(self)
         return request is not None and self.exceeds_quota(request.size_bytes)
 
@@ -115,9 +116,9 @@ class Account:
         """Wait until `size_bytes` fit, then hold them.
 
         A reservation larger than the whole budget waits until nothing else is held.
-        Raises trio.ClosedResourceError if the account is closed, also while this waits.
+        Raises trio.ClosedResourceError if the account is closed before or during the wait.
 
-        Cancellation: nothing is held.
+        Cancellation: nothing is reserved.
         """
         if self.is_closed:
             raise trio.ClosedResourceError("the account is closed")
@@ -165,7 +166,7 @@ class ReplyShare:
         self._budget = budget
 
     def max_reply_bytes(self, *, is_busy: bool) -> int:
-        """Return how large the next reply may be. `is_busy` says whether there is a backlog."""
+        """Return how large the next reply may be, and record whether the stream has a backlog."""
         busy = self._budget.busy_shares
         busy.discard(self)
         streams = len(busy) + 1

@@ -34,12 +34,12 @@ BACKPRESSURE_STALL_S: Final = 300.0
 
 
 class Progress(NamedTuple):
-    """How far a reader is. Any change means that it has advanced."""
+    """A reader's progress. A change of either field means that the reader has advanced."""
 
     position: ResumeToken
     """The token up to which MongoDB has replied."""
     backpressure: tuple[ResumeToken, int] | None = None
-    """The frontier and the bytes of the route that the reader waits for; None if there is none."""
+    """The frontier and the held bytes of the route that the reader waits for; otherwise None."""
 
     @classmethod
     def of(cls, position: ResumeToken, *, waits_for: Route | None) -> Self:

@@ -132,7 +132,7 @@ class MongoChangeSource:
     def __init__(
         self, connection: MongoConnection, *, options: CaptureOptions, tokens: str = ""
     ) -> None:
-        """`tokens` names the checkpoint collection, whose writes the filter rules out first."""
+        """`tokens` is the name of the checkpoint collection; see `_stages`."""
         self._connection = connection
         self._options = options
         self._tokens = tokens if options.database in (None, ALL_DATABASES) else ""
@@ -157,7 +157,7 @@ class MongoChangeSource:
     async def check_event(self, event: ResumeToken) -> None:
         """Check that this MongoDB committed an event. The token may consist of only a time.
 
-        Raises PositionLostError if it didn't, which means that MongoDB has a different history, and
+        Raises PositionLostError if MongoDB lacks the event, and so has a different history. Raises
         SourceError for other failures. The check passes if it can't be made: if the oplog no longer
         reaches back to the event, or if a shard that may have had the event was removed since.
         """
@@ -281,7 +281,7 @@ class MongoChangeStream:
     """An open change stream.
 
     It reopens its cursor when an event makes a reply fail, when another member should be read, and
-    when the lookup of documents changes. Callers notice none of this.
+    when it switches between bulk lookups and MongoDB's own. Callers notice none of this.
 
     Invariant: `_after` is a resume token between the last returned event and the next event.
     """
@@ -365,7 +365,7 @@ class MongoChangeStream:
         return await self._in_thread(partial(self._next_reply, batch_size), abandon=True)
 
     def ask(self, batch_size: int) -> None:
-        """Request a reply of at most `batch_size` events, which `run` passes to its callback."""
+        """Request a reply of at most `batch_size` events. `run` passes it to its callback."""
         self._asked.put(batch_size)
 
     async def run(self, receive: Callable[[Reply | SourceError], None], /) -> None:
@@ -580,7 +580,7 @@ class MongoChangeStream:
         return time is not None
 
     def _try_other_member(self, error: OperationFailure) -> bool:
-        """Change to another member if that may have the missing position or image.
+        """Switch to another member if the error is about a missing position, pre- or post-image.
 
         Returns whether the member has changed.
         """
@@ -616,8 +616,8 @@ def _stages(names: Collection[str], *, database: str | None, tokens: str = "") -
     concerns every collection of its database, and the second ends the change stream.
 
     `tokens` is the checkpoint collection, which is never among `names`. With many collections it
-    gets the most writes, so the filter rules it out first. With few collections, that test would
-    only cost MongoDB 8 % more CPU per event.
+    gets the most writes, so the filter rules it out first. With few collections that test is
+    omitted, because it would gain nothing and cost MongoDB 8 % more CPU per event.
     """
     is_end = {"$in": ["$operationType", ["dropDatabase", "invalidate"]]}
     is_wanted = {"$or": [has_collection(is_among(names), database=database), is_end]}

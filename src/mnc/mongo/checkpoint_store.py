@@ -82,20 +82,20 @@ class MongoCheckpointStore:
         stream_of: StreamOf,
         connector: str | None = None,
     ) -> None:
-        """`connector` tells this connector from others that share the checkpoint collection."""
+        """`connector` is a name that distinguishes connectors which share the collection."""
         self._connection = connection
         self._connector = connector
         self._stream_of = stream_of
         self._collection = collection
         self._streams: Sequence[str] = ()
-        """The streams that had checkpoints when `_all_streams` was first called."""
+        """The cached result of `_all_streams`."""
         self._finding_streams = trio.Lock()
         self._loaded: dict[Namespace, ResumeToken] = {}
-        """The token with which each lane started. A lane saves that token again, and `save` skips
-        the write, which would change nothing and cost two attempts."""
+        """The token with which each lane started. If the lane's first `save` has the same token,
+        the write is skipped: it would change nothing, and `_write_all` would send it twice."""
         self._uncopied_id: str | None = None
-        """The checkpoint collection's id if the field ID_COPY is missing. The next `save` adds
-        it."""
+        """The checkpoint collection's id, if the document that holds it lacks the field ID_COPY.
+        The next `save` adds that field."""
         self._find = BatchedCalls(self._find_all)
         self._write = BatchedCalls(self._write_all)
         self._find_release = BatchedCalls(self._find_releases)
@@ -156,7 +156,7 @@ class MongoCheckpointStore:
         return next(iter(others), None), checkpoints_id_in(found)
 
     async def all_requests(self) -> Mapping[str, Requests]:
-        """Return the requests for all collections of this connector, by their keys.
+        """Return the pending requests of this connector's collections, by collection key.
 
         Raises CheckpointError.
         """
@@ -195,8 +195,8 @@ class MongoCheckpointStore:
     ) -> Position | None:
         """Return the latest position of a collection in another stream, or None.
 
-        With `after`, return it only if it is later than `after` and this connector saved it. Raises
-        CheckpointError.
+        With `after`, return the position only if it is later than `after` and this connector saved
+        it. Raises CheckpointError.
         """
         latest = await self._latest_elsewhere(namespace)
         if latest is None or (
@@ -209,7 +209,7 @@ class MongoCheckpointStore:
         """Return the position up to which discovery has searched for a collection, or None.
 
         If the settings replace a glob by the collection's name before discovery has found the
-        collection, it starts at this position. Raises CheckpointError.
+        collection, the lane starts at this position. Raises CheckpointError.
         """
         streams, own = await self._all_streams(), self._stream_of(namespace)
         keys = [
@@ -285,11 +285,14 @@ class MongoCheckpointStore:
         outdated_resume: int | None = None,
         found_after: ResumeToken | None = None,
     ) -> tuple[SavedCheckpoint, Requests]:
-        """Store the first checkpoint of a collection, or return the existing one, with requests.
+        """Store a collection's first checkpoint unless it has one; return what is stored then.
 
-        So if several instances start at the same time, all begin at the same position. With
-        `is_paused`, the collection waits for `mnc resume`, unless that was already requested at
-        another time than `outdated_resume`. A new checkpoint also inherits the pause from this
+        If several instances start at the same time, all of them therefore begin at the same
+        position.
+
+        With `is_paused`, a pause is stored too, unless the document already has a pause or a
+        request to resume. `outdated_resume` is the time of a request to resume that the pause
+        replaces nevertheless. Without `is_paused`, a new checkpoint inherits any pause from this
         connector's checkpoint for another stream. Raises CheckpointError.
         """
         query: dict[str, Any] = {"_id": self._key(namespace)}
@@ -383,8 +386,8 @@ class MongoCheckpointStore:
     ) -> None:
         """Store the first checkpoint of a collection that discovery has found, unless it has one.
 
-        `after` is the release record if that covers the collection. An obsolete checkpoint is
-        replaced then, and its requests are kept.
+        `after` is the release record that covers the collection, or None. A checkpoint that this
+        record makes obsolete (see `mnc.position.release`) is replaced, but its requests are kept.
         """
         found_after = None if after is None else after.token
         stored, _ = await self.create(namespace, progress, found_after=found_after)
@@ -437,7 +440,7 @@ class MongoCheckpointStore:
         record = own_documents.read_release(document)
         if record is None or legacy.has_current_record(document):
             return record
-        # The position has advanced without `record`, so nobody has maintained the release record.
+        # The release record is stale, because `token` has advanced without the field `record`.
         unchanged = {"_id": document["_id"], "token": document["token"]}
         await self._apply(UpdateOne(unchanged, {"$unset": {"record": ""}}))
         return None
@@ -458,7 +461,7 @@ class MongoCheckpointStore:
     async def save_release(
         self, discovery: Namespace, record: ReleaseRecord, *, last: ReleaseRecord | None
     ) -> bool:
-        """Store a record in place of `last`, with its token as the position of discovery.
+        """Replace the release record `last` by `record`, and move discovery to `record.token`.
 
         Returns False if another instance has stored another record or a later position.
         """
@@ -502,7 +505,7 @@ class MongoCheckpointStore:
     # --- commands --------------------------------------------------------------------------------
 
     async def _all_streams(self) -> Sequence[str]:
-        """Return the streams that have documents."""
+        """Return the streams that have checkpoints. The first non-empty result is cached."""
         async with self._finding_streams:
             if not self._streams:
                 # This reads all documents, which would take too long for each collection.
@@ -511,7 +514,10 @@ class MongoCheckpointStore:
             return self._streams
 
     async def _apply(self, write: _Write) -> None:
-        """Execute a write in a shared command. Raises CheckpointError, except for a lost race."""
+        """Execute a write, batched with concurrent ones. Raises CheckpointError.
+
+        An upsert whose document exists but doesn't match the query does nothing, without an error.
+        """
         error = await self._write(write)
         if error is not None:
             raise error
@@ -564,8 +570,9 @@ class MongoCheckpointStore:
 def _earlier_than(position: Position) -> Mapping[str, object]:
     """Return a query that matches a checkpoint if `position` may replace it.
 
-    The previous owner may keep saving quiet intervals for a while. These must not overwrite the new
-    owner's backfill: its query would be lost, and commands would report it as complete.
+    While a collection is idle, its previous owner may keep advancing the checkpoint for a while.
+    Those writes must not overwrite a backfill (a snapshot or a rewind) of the new owner: the
+    backfill's query would be lost, and commands would report the backfill as complete.
     """
     earlier = {"token": {"$lt": position.token.data}}
     if position.epoch == SINGLE_INSTANCE:
@@ -581,7 +588,7 @@ def _found_before(record: ReleaseRecord) -> Mapping[str, object]:
 
 
 def _has_record(record: ReleaseRecord | None) -> dict[str, object]:
-    """Return a query for discovery's document if it has this release record, or none."""
+    """Return a query that requires this release record, or for None, that there is no record."""
     return {RELEASED_AT: {"$exists": False} if record is None else record.token.data}
 
 
@@ -593,7 +600,7 @@ def _is_lost_race(failure: Mapping[str, Any]) -> bool:
 def _errors(error: BulkWriteError, *, count: int) -> Sequence[PyMongoError | None]:
     """Return an error for each of `count` writes, or None if it succeeded.
 
-    The code of `error` itself only means that there are several.
+    The code of `error` itself is the same for every failed bulk write, and doesn't name a cause.
     """
     details: Mapping[str, Any] = error.details or {}
     # A write concern error applies to all writes.

@@ -102,10 +102,11 @@ _OF_CURSOR: Mapping[str, Any] = {
     # mongos answers within half a second, even while its shards still search their oplogs.
     "socketTimeoutMS": 15_000,
 }
-"""Options of a client with a single connection; see `MongoConnection.start_session`."""
+"""Options of a cursor's own client behind a load balancer; see `MongoConnection.start_session`."""
 
 _MIN_STALENESS_S, _IDLE_WRITE_S = 90, 10
-"""The bounds of maxStalenessSeconds in MongoDB's specification for drivers."""
+"""By MongoDB's driver specification, maxStalenessSeconds must be at least _MIN_STALENESS_S, and at
+least the heartbeat interval plus _IDLE_WRITE_S."""
 
 _SHORT_CALL_S = 5.0
 """The deadline of short calls, including the acknowledgement by a majority."""
@@ -130,7 +131,7 @@ class MongoConnection:
         `database` takes precedence over the database in `uri`. `read_uri` returns the current URI
         after a login has failed, and raises ConfigError if it can't.
 
-        Raises ConfigError if pymongo rejects the URI. The error doesn't contain it.
+        Raises ConfigError if pymongo rejects the URI. The error doesn't contain the URI.
         """
         self._app_name = app_name
         self._read_uri = read_uri or (lambda: uri)
@@ -153,9 +154,9 @@ class MongoConnection:
         )
 
     def _use(self, text: str) -> None:
-        """Create the client for a URI. Raises ConfigError without changing anything."""
+        """Create the client for a URI. After a ConfigError, the previous client stays in use."""
         uri = parse_uri(text)
-        # Before pymongo reads the files, so that a change in between is noticed later.
+        # Hash the TLS files before pymongo reads them, so that a change in between isn't missed.
         fingerprint = _fingerprint(text, uri.tls_files)
         defaults = {**_DEFAULTS, "appName": self._app_name}
         options = {name: it for name, it in defaults.items() if name.lower() not in uri.options}
@@ -253,7 +254,7 @@ class MongoConnection:
 
     @property
     def is_majority_missing(self) -> bool:
-        """Whether the primary's writes have long lacked a majority. Never blocks."""
+        """Whether the majority commit point is stuck behind the primary's writes. Never blocks."""
         return self.replica_set.missing_majority() is not None
 
     def known_delay(self) -> Reason | None:
@@ -319,7 +320,7 @@ class MongoConnection:
 
     def _explain(self, error: Exception) -> PyMongoError | None:
         match error:
-            # The command is too large; pymongo raises no PyMongoError for that.
+            # The command is too large. pymongo's exception for that is not a PyMongoError.
             case DocumentTooLarge():
                 return OperationFailure(str(error), failures.BSON_OBJECT_TOO_LARGE)
             case NotPrimaryError() | ServerSelectionTimeoutError():
@@ -382,7 +383,7 @@ class MongoConnection:
         await self.cluster_time()
 
     async def close(self) -> None:
-        """Close the client. All calls must have ended."""
+        """Close the client. Call it only after all other calls have ended."""
         await trio.to_thread.run_sync(self.client.close)
 
 
@@ -390,7 +391,7 @@ def _fingerprint(uri: str, tls_files: Sequence[str]) -> bytes:
     """Return a digest of a URI and of its TLS files."""
     digest = sha256(uri.encode(errors="surrogatepass"))
     for path in tls_files:
-        with suppress(OSError):  # pymongo reports it
+        with suppress(OSError):  # pymongo reports an unreadable file
             digest.update(Path(path).read_bytes())
     return digest.digest()
 

@@ -35,7 +35,7 @@ _CLOSE_S = 1.0
 
 
 class RawDocument(RawBSONDocument):
-    """A raw BSON document whose `raw` is always bytes; pymongo's is a memoryview from 4 KB on."""
+    """A raw BSON document whose `raw` is always bytes. pymongo uses a memoryview from 4 KB on."""
 
     @property
     def raw(self) -> bytes:
@@ -103,8 +103,8 @@ class ChangeCursor:
     @property
     def round_trip_s(self) -> float:
         """The network's round-trip time to the server of an open cursor. Never blocks."""
-        # A command's duration includes the server's work, so it is only an upper bound. It is all
-        # there is behind a load balancer, where pymongo sends no heartbeats.
+        # A command's duration includes the server's work, so it is only an upper bound. But it is
+        # the only measurement behind a load balancer, where pymongo sends no heartbeats.
         return min(self._quickest_s, self._host.round_trip_s(self._client.topology_description))
 
     def open(self, pipeline: Sequence[Stage]) -> tuple[Document, Timestamp | None]:
@@ -190,7 +190,7 @@ class ChangeCursor:
         return reply
 
     def _command(self, command: Document) -> RawDocument:
-        # pymongo would end an implicit session after `aggregate`, and the server would then refuse
+        # pymongo would end an implicit session after `aggregate`, and the server would then reject
         # `getMore`.
         try:
             if self._session is None:
@@ -204,6 +204,6 @@ class ChangeCursor:
                 )
                 self._quickest_s = min(self._quickest_s, time.monotonic() - began_at)
                 return reply
-        except ConfigurationError:  # without sessions; the next attempt has them
+        except ConfigurationError:  # the connection lacks sessions; see `renew_connections`
             self._connection.renew_connections()
             raise

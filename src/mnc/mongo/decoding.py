@@ -1,4 +1,4 @@
-"""Decode MongoDB's replies: the cursor's fields at once, and the events lazily. Pure.
+"""Decode MongoDB's replies: the cursor's fields at once, and the events lazily. No I/O.
 
 Decoding takes longer than reading. So the events of a reply are decoded only when they are iterated
 over, which overlaps with reading the next reply. They are decoded in *runs* of a few events,
@@ -212,7 +212,7 @@ def decode(raw: bytes) -> Document:
 
 
 def document_key(raw: bytes) -> str:
-    """Return the key of a document: in base64, a document with only its `_id`."""
+    """Return a document's key: the BSON of `{_id: ...}`, in base64."""
     return b64encode(first_element(raw)).decode()  # MongoDB always stores `_id` first
 
 
@@ -321,7 +321,7 @@ class _Sample:
 
 
 def _may_have_defects(document: object, raw: bytes, begin: int) -> bool:
-    """Return whether decoding may have lost data of the document at `begin`, or JSON would.
+    """Return whether the document at `begin` may lose data when decoded or written as JSON.
 
     Encoding the document again gives another size if a field was lost. A field that is named like a
     type of Extended JSON would be misread by consumers.

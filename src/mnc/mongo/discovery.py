@@ -1,7 +1,7 @@
 """Query MongoDB for the collections that the settings match or name.
 
-`MongoDiscoverySource` lists the existing collections and watches for new ones. The functions after
-it find entries of the settings that name nothing, or nothing that can be watched.
+`MongoDiscoverySource` lists the existing collections and watches for new ones. The functions at
+the end find mistakes in the settings: names that don't exist, or that can't be watched.
 """
 
 import re
@@ -51,7 +51,7 @@ async def watched_collections(connection: MongoConnection, selections: Selection
 
 
 class MongoDiscoverySource:
-    """The collections of a database, or of all, that match the globs of a selection."""
+    """Finds the collections that match a selection's globs, in one database or in all of them."""
 
     def __init__(self, connection: MongoConnection, selection: Selection, *, database: str) -> None:
         self._connection = connection
@@ -66,9 +66,10 @@ class MongoDiscoverySource:
         return await MongoChangeSource(self._connection, options=self._options).current_token()
 
     async def existing(self, *, among: AbstractSet[str] | None = None) -> Collection[str]:
-        """Return the existing collections that match, or with `among`, those of these names.
+        """Return the names of the existing collections that match the globs.
 
-        Raises SourceError.
+        With `among`, ignore the globs and return the names in `among` that exist. Raises
+        SourceError.
         """
         found: list[Namespace] = []
 
@@ -145,7 +146,8 @@ def _filter(selection: Selection, known: Collection[str], *, database: str) -> M
 
 # --- entries of the settings that can't be watched ------------------------------------------------
 #
-# These functions return an empty result if the user in MONGO_URI lacks the privilege to list.
+# These functions return an empty result if the user in MONGO_URI lacks the privilege to list
+# databases or collections.
 
 
 def missing_databases(client: Client, databases: Collection[str]) -> Sequence[str]:
@@ -192,7 +194,7 @@ def _in_other_capitals(client: Client, selections: Selections) -> Iterator[Suspi
 async def find_unwatchable(
     connection: MongoConnection, database: str, names: Collection[str]
 ) -> Sequence[SourceRefusedError]:
-    """Return an error for each of these collections without change events. Raises SourceError."""
+    """Return an error for each name that is a view or a time series. Raises SourceError."""
     try:
         kinds = await connection.run(collection_kinds, connection.client, database, names)
     except OperationFailure:

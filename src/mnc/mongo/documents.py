@@ -61,8 +61,8 @@ _KEY_LIMIT_BYTES: Final = 46 * 1024
 message, which JetStream limits to 64 KiB."""
 
 _KEYS_BYTES: Final = 8 * 1024 * 1024
-"""The most bytes of `_id`s that one search returns. The query for their documents contains them,
-and a command may have 16 MiB."""
+"""The most bytes of `_id`s that one search returns. The query for the documents has to contain all
+these `_id`s, and a command is limited to 16 MiB."""
 
 _MAX_KEY: Final = base64.b64encode(bson.encode({"_id": bson.MaxKey()})).decode()
 _MIN_KEY: Final = base64.b64encode(bson.encode({"_id": bson.MinKey()})).decode()
@@ -147,7 +147,7 @@ class MongoDocuments:
         return await self._run(read, has_pipeline=bool(stages))
 
     async def last_key(self, namespace: Namespace, *, since: ClusterTime) -> str:
-        """Return a key that no present document exceeds; `since` is as in `read`.
+        """Return an upper bound for the keys of the current documents; `since` is as in `read`.
 
         Raises SourceError.
         """
@@ -177,7 +177,7 @@ class MongoDocuments:
         return await self._run(estimate)
 
     async def ids(self, namespace: Namespace, *, where: str) -> Sequence[object]:
-        """Return the `_id`s of the few documents that match a query. Raises SourceError."""
+        """Return the `_id`s of all matches of a selective query, at once. Raises SourceError."""
         find = {
             "find": namespace.collection,
             "filter": parse_query(where),
@@ -340,7 +340,7 @@ class _Collection:
     ) -> Sequence[str]:
         """Return the key of each matching document between two keys, up to `limit`.
 
-        Raises ResultTooLargeError if they exceed _KEYS_BYTES together.
+        Raises ResultTooLargeError if the `_id`s exceed _KEYS_BYTES together, unless `limit` is 1.
         """
         # Without `min` and `hint`, so that MongoDB can use an index for the query.
         query = [where]
@@ -412,7 +412,8 @@ class _Collection:
             else:
                 if not _is_empty(reply):
                     return reply
-        # The range excludes its upper bound, even if that is MaxKey, which may be an `_id`, too.
+        # `max` is exclusive, so the document at the upper bound needs its own query. That holds
+        # without `max`, too: the range then ends before MaxKey, which is a valid `_id`.
         return self._find({**later, **among([self._until])}, limit=limit, **options)
 
     def _find_all(self, keys: Sequence[str]) -> RawDocument:
@@ -422,8 +423,8 @@ class _Collection:
     def _find(self, query: Mapping[str, object], *, limit: int, **options: object) -> RawDocument:
         """Return the first page of a query, which ends at 16 MiB and bounds a chunk's memory.
 
-        So fewer than `limit` documents don't mean that there are no more. The next chunk continues
-        after the last key. A query whose whole result matters goes through `read_all`.
+        A page with fewer than `limit` documents therefore isn't necessarily the last. The next
+        chunk continues after the page's last key. Use `read_all` if the whole result is needed.
         """
         return self._run(self._find_command(query, limit=limit, **options))
 

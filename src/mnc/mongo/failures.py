@@ -2,10 +2,10 @@
 
 MongoDB's error code decides the recovery: wait and retry, wait for an operator, or give up a lost
 position. Mistaking a transient error for a permanent one costs half a minute of waiting. Mistaking
-a lost position for a transient error would retry for ever.
+a lost position for a transient error would retry forever.
 
 One code is easily misread: 136 (CappedPositionLost) means that a cursor has fallen behind, not that
-the position is lost. Reopening the change stream shows whether it is (286).
+the position is lost. If the position is lost, too, reopening the change stream fails with code 286.
 """
 
 import re
@@ -121,7 +121,7 @@ DENIED = {
     115,  # CommandNotSupported
     _ATLAS,
 }
-"""The codes with which MongoDB rejects a command that the user may not run."""
+"""The codes with which MongoDB rejects a command that isn't permitted or isn't supported."""
 
 _ATLAS_TIERS = ("atlas tier", "is not allowed or the syntax is incorrect")
 """Phrases with which the free and Flex tiers reject an option or a command."""
@@ -134,7 +134,7 @@ _DEPLOYMENT_DENIED = Reason(
 )
 
 _AUTHENTICATION_FAILED = 18
-_USER_NOT_FOUND = 11  # only logins with a certificate return it
+_USER_NOT_FOUND = 11  # MongoDB returns this code only for logins with a certificate
 
 _NOT_INITIATED = Reason(
     "MongoDB's replica set is not initiated",
@@ -411,7 +411,7 @@ def pipeline_error(error: PyMongoError, *, opening: bool = False) -> PipelineRef
     if not isinstance(error, OperationFailure):
         return None
     name = _code_name(error)
-    # Errors without a name come from single stages and expressions.
+    # Individual stages and expressions have unnamed codes, which MongoDB calls `Location<code>`.
     if error.code in _REFUSED or not (error.code in _PIPELINE or name.startswith("Location")):
         return None
     if opening:
@@ -491,13 +491,13 @@ def checkpoint_error(error: PyMongoError) -> CheckpointError:
 
 
 def _backoff_s(error: PyMongoError) -> float:
-    """Return how long an overloaded server asks to wait; 0 for any other error."""
+    """Return the backoff that an overloaded server asks for; 0 for any other error."""
     # Rejected connections have the label too, but the server has requested no backoff then.
     is_overloaded = error.has_error_label("SystemOverloadedError")
     if not (is_overloaded and isinstance(error, OperationFailure)):
         return 0.0
     first_ms: float = (error.details or {}).get("baseBackoffMS", 100)  # as in MongoDB's drivers
-    return 2**3 * first_ms / 1000  # continue after pymongo's own two retries
+    return 2**3 * first_ms / 1000  # continue the doubling after pymongo's own two retries
 
 
 def _refused_login(error: PyMongoError) -> Reason | None:

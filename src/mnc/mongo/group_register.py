@@ -1,4 +1,4 @@
-"""Stores the record of a cluster's Raft group in the checkpoint collection.
+"""Store the record of a cluster's Raft group in the checkpoint collection.
 
 The document is `{_id: {cluster, stream}, group, generation, voters, state, updatedAt}`.
 """
@@ -23,7 +23,7 @@ from mnc.raft import NodeId
 
 
 class MongoGroupRegister:
-    """The record of one cluster for one stream, in `MONGO_RESUME_TOKENS_COLLECTION`."""
+    """The Raft group record of one cluster and stream, in `MONGO_RESUME_TOKENS_COLLECTION`."""
 
     def __init__(
         self, connection: MongoConnection, *, collection: str, cluster: str, stream: str
@@ -90,7 +90,7 @@ class MongoGroupRegister:
 
 
 def _read_group(document: dict[str, Any]) -> GroupRecord:
-    """Read the record of a group. Raises CheckpointRefusedError if somebody has damaged it."""
+    """Read the record of a group. Raises CheckpointRefusedError if it is damaged."""
     match document:
         case {
             "group": str(group),

@@ -1,4 +1,4 @@
-"""Decode large BSON documents without holding the GIL for long. Pure.
+"""Decode large BSON documents without holding the GIL for long. No I/O.
 
 bson's C code holds the GIL while it decodes a document. For 16 MB with a million fields that takes
 half a second, and longer on a busy machine, which would delay Raft's heartbeats. So this module
@@ -177,7 +177,7 @@ class IncrementalDecoder:
         return self.fields(_inside(self.raw, begin, end))
 
     def fields(self, span: Span) -> dict[str, Any]:
-        """Return the fields of a document, or some of them."""
+        """Return the fields in `span`, which covers all or some elements of a document."""
         fields: dict[str, Any] = {}
         count = 0
         for run in self._runs(span):
@@ -194,7 +194,7 @@ class IncrementalDecoder:
         return fields
 
     def items(self, span: Span) -> list[Any]:
-        """Return the values of an array, or some of them."""
+        """Return the values in `span`, which covers all or some elements of an array."""
         items: list[Any] = []
         while found := self._first_items(span):
             more, begin = found
@@ -297,7 +297,7 @@ class IncrementalDecoder:
 
 
 def decode_at_once(document: bytes) -> dict[str, Any]:
-    """Decode a document in one call. Raises BSONError, also for some that MongoDB accepts."""
+    """Decode a document in one call. Raises BSONError, even for a few that MongoDB can store."""
     return bson.decode(document, _OPTIONS)
 
 
@@ -340,7 +340,7 @@ def first_element(raw: bytes, *, name: bytes | None = None) -> bytes:
     """
     begin = _INT32.size
     if name is None and raw.startswith(_OBJECT_ID, begin) and len(raw) > _OBJECT_ID_END:
-        return _OBJECT_ID_LENGTH + raw[begin:_OBJECT_ID_END] + b"\x00"  # as most documents have
+        return _OBJECT_ID_LENGTH + raw[begin:_OBJECT_ID_END] + b"\x00"  # the usual case
     name_end = _end_of_name(raw, begin + 1)
     end = _end_of_value(raw, raw[begin], name_end)
     if name is None:

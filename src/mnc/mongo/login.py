@@ -1,7 +1,7 @@
 """Explain the failures of passwordless logins to MongoDB: AWS IAM, OIDC and Kerberos.
 
-With these mechanisms, pymongo asks the platform for credentials at each new connection. What fails
-there isn't always a PyMongoError, and pymongo's messages rarely name the remedy.
+With these mechanisms, pymongo asks the platform for credentials at each new connection. A failure
+in that step isn't always a PyMongoError, and pymongo's messages rarely name the remedy.
 """
 
 from importlib.util import find_spec
@@ -61,7 +61,7 @@ def check_package(mechanism: str) -> None:
 
 
 def explain_login(mechanism: str, error: Exception) -> PyMongoError | None:
-    """Return why a login without a password has failed, or None for other errors."""
+    """Return an error that explains a failed passwordless login; None for other failures."""
     if mechanism == _AWS and "credentials could not be obtained" in str(error):
         return ExplainedError(_NO_AWS_CREDENTIALS)
     if isinstance(error, PyMongoError):

@@ -1,4 +1,4 @@
-"""Choose who looks up the documents of updates: MongoDB one by one, or mnc in bulk. Pure.
+"""Choose who looks up the documents of updates: MongoDB one by one, or mnc in bulk. No I/O.
 
 A bulk lookup saves MongoDB a query for each update, but costs at least one more round trip for each
 reply. So it is quicker for a backlog, and slower for a lone event. Changing between the two means
@@ -55,7 +55,7 @@ class Workload(NamedTuple):
 
     @property
     def reopen_s(self) -> float:
-        """How long it takes to change who looks up."""
+        """How long it takes to reopen the cursor with the other kind of lookup."""
         return _REOPEN_S + _REOPEN_ROUND_TRIPS * self.round_trip_s
 
     @property
@@ -65,7 +65,7 @@ class Workload(NamedTuple):
 
 
 class LookupChoice:
-    """The choice for one change stream, which begins with MongoDB's lookup."""
+    """Chooses the kind of lookup for one change stream, starting with MongoDB's own."""
 
     def __init__(self) -> None:
         self.is_bulk = False
@@ -74,7 +74,7 @@ class LookupChoice:
         self._penalty_s = 0.0
 
     def note(self, workload: Workload) -> None:
-        """Take a reply with events into account, whoever looked up its documents."""
+        """Update the balance and the choice after a non-empty reply, with either kind of lookup."""
         if not workload.updates and workload.events >= _BACKLOG_EVENTS:
             return
         if self.is_bulk and workload.updates:

@@ -1,4 +1,4 @@
-"""Reads the resume tokens that an earlier connector stored, for `mnc migrate`."""
+"""Read the resume tokens that an earlier connector stored, for `mnc migrate`."""
 
 from dataclasses import dataclass
 from typing import Any, Final
@@ -36,7 +36,7 @@ _SUMMARY: list[dict[str, Any]] = [
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EarlierTokens:
-    """The contents of an earlier connector's token collection."""
+    """A summary of the collection in which an earlier connector stored its resume tokens."""
 
     place: str
     """The collection's full name, `database.collection`."""

@@ -1,4 +1,4 @@
-"""The documents of mnc in MongoDB, which are all in `MONGO_RESUME_TOKENS_COLLECTION`.
+"""The schema of mnc's own documents, which are all in `MONGO_RESUME_TOKENS_COLLECTION`.
 
 A checkpoint, one for each collection and stream, has the `_id` `{stream, database, collection}`,
 the fields of `mnc.position.format`, `updatedAt`, and what operators have requested. `connector` is
@@ -13,9 +13,10 @@ streams may share the MongoDB collection.
 | forget | `forgetRequestedAt` |
 | pause, resume | `paused: {since, isDone, isResumed, inheritedFrom}`, `pauseChangedAt` |
 
-A request's time, in milliseconds, is its number. `inheritedFrom` is the stream from whose
-checkpoint the pause was copied. `published` is the number of documents in the last snapshot; it is
-missing if that snapshot was cancelled or another one was requested.
+A request is identified by its *number*: the time in its field, in milliseconds since 1970.
+`inheritedFrom` is the stream from whose checkpoint the pause was copied. `published` is the number
+of documents in the last snapshot; it is missing if that snapshot was cancelled or another one was
+requested.
 
 Discovery's own document has the last `ReleaseRecord` in `release`, which is `{included, excluded,
 kept}`, with its token in `record.releasedAt`. `foundAfter` in a collection's document is the token
@@ -114,13 +115,14 @@ STORE_KEY: Final = {"kind": "store"}
 """The `_id` of the document that holds the id of the checkpoint collection."""
 
 ID_COPY: Final = "checkpointsId"
+"""The field of that document which repeats `id`; see `checkpoints_id_in`."""
 
 
 def watched_namespace(key: object, stream_of: StreamOf) -> Namespace | None:
     """Return the collection whose checkpoint has this `_id`.
 
-    Returns None for other documents, and for the checkpoint of another stream. That one belongs to
-    another connector, or dates from before the collection moved to its present stream.
+    Returns None for other documents, and for the checkpoint of another stream. Such a checkpoint
+    belongs to another connector, or dates from before the collection moved to its current stream.
     """
     match key:
         case {"stream": str(stream), "database": str(database), "collection": str(collection)}:
@@ -147,7 +149,7 @@ def fields_of(
 def read_checkpoint(
     document: CheckpointDocument, checkpoints_id: str | None = None
 ) -> SavedCheckpoint:
-    """Read a checkpoint from the collection with the id `checkpoints_id`.
+    """Parse a checkpoint's document. `checkpoints_id` is the id of the checkpoint collection.
 
     Raises CheckpointRefusedError if the checkpoint is damaged.
     """
@@ -210,7 +212,10 @@ def _explaining(document: CheckpointDocument) -> Iterator[None]:
 
 
 def removals(answered: Requests) -> list[tuple[Mapping[str, object], Mapping[str, object]]]:
-    """Return the queries and updates that remove answered requests, but not newer ones."""
+    """Return the queries and updates that remove answered requests, but not newer ones.
+
+    A request to pause isn't removed, but marked as being in effect.
+    """
     found: list[tuple[Mapping[str, object], Mapping[str, object]]] = []
     if answered.snapshot is not None:
         query = {SNAPSHOT: request_time(answered.snapshot.number)}
@@ -234,17 +239,17 @@ def pause_in(document: CheckpointDocument) -> Mapping[str, Any] | None:
 
 
 def checkpoints_id_in(documents: Iterable[CheckpointDocument]) -> str | None:
-    """Return the id in the document with STORE_KEY, if that is among `documents`.
+    """Return the checkpoint collection's id if the document with STORE_KEY is among `documents`.
 
-    The document has it twice, because a migration may overwrite a field with a name as common as
-    `id`. If neither is left, the next lane that starts stores a new id.
+    The id is stored in two fields, because an application's migration may overwrite a field with a
+    name as common as `id`. If neither field is left, the next lane that starts stores a new id.
     """
     found = (it.get(name) for it in documents if it["_id"] == STORE_KEY for name in (ID_COPY, "id"))
     return next((it for it in found if isinstance(it, str)), None)
 
 
 def searched_until(discovery: CheckpointDocument, name: str) -> ResumeToken | None:
-    """Return up to where a discovery has looked for a collection; None if it never has."""
+    """Return the token up to which a discovery has searched for `name`; None if it never has."""
     present = discovery.get(SEARCH)
     present = {**present, "token": discovery.get("token")} if isinstance(present, dict) else None
     for search in (present, discovery.get(EARLIER_SEARCH)):
@@ -271,7 +276,7 @@ def _pause_state(pause: Mapping[str, object]) -> Literal["pause", "paused", "res
 
 
 def _number(time: datetime) -> int:
-    """Return the milliseconds since 1970, which is what MongoDB stores of a time."""
+    """Return a request's number: milliseconds since 1970, the precision of a BSON date."""
     return (time - _EPOCH) // timedelta(milliseconds=1)
 
 

@@ -1,9 +1,9 @@
 """Run a query and read all pages of its result. Blocking, so use it in a thread.
 
 MongoDB ends a reply at 16 MiB, whatever `batchSize` or `limit` says, and leaves the rest in a
-cursor. Code that reads only `firstBatch` works until documents grow, and then takes the rest for
-missing. So raw commands that return a cursor go through `read_all`. Only change streams and the
-chunks of a snapshot read page by page, because they continue from a token or a key.
+cursor. Code that reads only `firstBatch` works until documents grow, and then silently treats the
+rest as missing. So raw commands that return a cursor go through `read_all`. Only change streams and
+the chunks of a snapshot read page by page, because they continue from a token or a key.
 """
 
 from collections.abc import Mapping, Sequence
@@ -19,7 +19,7 @@ from mnc.mongo.read_member import ReadMember
 
 
 class ResultTooLargeError(Exception):
-    """A result needs more memory than its caller allows, who should ask for less at once."""
+    """A result exceeds the caller's memory limit. The caller should request less at a time."""
 
 
 def read_all(

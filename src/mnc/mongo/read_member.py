@@ -11,9 +11,9 @@ members share. Correctness never depends on the chosen member:
 - Documents are read with majority read concern, and only after the member has reached a given
   cluster time.
 - A new position comes from the primary, because a lagging member would start too early.
-- Changes count as lost only if no member has them. A newly synced member has a short oplog and no
-  pre- or post-images of earlier changes, even after it has become the primary. So all other members
-  are tried, whatever the read preference.
+- Changes are reported as lost only if no member has them. A newly synced member has a short oplog
+  and no pre- or post-images of earlier changes, even after it has become the primary. So all other
+  members are tried, whatever the read preference. Reading from such a member is called a *detour*.
 
 The second half of this module derives replication lag and majority delays from the same heartbeats.
 """
@@ -74,8 +74,8 @@ its member to catch up with the member that serves the change stream."""
 class ReadMember(Nearest):
     """A read preference that sends several commands to the same member.
 
-    The first command chooses it. Behind a mongos there is nothing to choose: the preference is
-    passed on to the shards.
+    The first command chooses the member. Behind a mongos there is nothing to choose: the preference
+    is passed on to the shards.
     """
 
     def __init__(self, preference: Preference) -> None:
@@ -86,10 +86,10 @@ class ReadMember(Nearest):
         elsewhere."""
         self._address: Address | None = None
         self._tried: dict[_Place, float] = {}
-        """The places where the next changes were sought, each with the fraction missing there."""
+        """The places that were tried for the next changes, and the fraction that each lacks."""
         self._best: tuple[Address, TopologyDescription] | None = None
-        """The last result of `has_better`, valid until pymongo replaces its topology
-        description."""
+        """The member that `has_better` last found best, and the topology description for which that
+        result is valid."""
 
     @property
     def document(self) -> dict[str, Any]:
@@ -137,7 +137,7 @@ class ReadMember(Nearest):
         return min(filter(None, times), default=inf)
 
     def pinned(self) -> ReadMember:
-        """Return a read preference for the current member, which doesn't follow later changes."""
+        """Return a read preference that stays on the current member even if this one moves on."""
         pinned = ReadMember(ReadPreference.NEAREST)
         pinned._address = self._address
         return pinned
@@ -150,8 +150,8 @@ class ReadMember(Nearest):
         """Read from another member from the next command on, because changes are missing here.
 
         `missing` is the fraction of the next changes that this member lacks; infinity means that it
-        lacks the position itself. Returns False, and stays, if every other member has been tried
-        and none lacks fewer.
+        lacks the position itself. Returns False, and keeps the member, if every other member has
+        been tried and none lacks fewer changes.
         """
         servers = topology.known_servers
         if any(it.server_type_name in ROUTERS for it in servers):
@@ -208,7 +208,7 @@ def _choose(
     found = preference(selection).server_descriptions
     primary = selection.primary
     if not found and primary is not None and len(primary.all_hosts) == 1:
-        found = [primary]  # without other members, there is nothing to spare it for
+        found = [primary]  # the only member is read whatever the preference
     # With secondaryPreferred, the primary is better than lagging secondaries.
     spare = [primary] if primary and isinstance(preference, SecondaryPreferred) else []
     newest_s = max(map(_written_at_s, [*found, *spare]), default=0.0)
@@ -289,7 +289,7 @@ def commit_point(
     if late_s == 0:
         return found
     if before is None:
-        # A majority may be about to get the writes, so only the next reply shows if it is stuck.
+        # The writes may be about to reach a majority, so only the next reply can show a stall.
         return found._replace(overtaken_at=now - late_s)
     if before.time != found.time or before.overtaken_at is None:
         return found._replace(overtaken_at=now)

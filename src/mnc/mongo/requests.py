@@ -66,7 +66,7 @@ class RequestState:
     is_running: bool
     """Whether no pause is requested or in force, and no request to resume is waiting."""
     is_copying: bool
-    """Whether a snapshot or a rewind was requested, or is in progress."""
+    """Whether a snapshot or a rewind is in progress, or a request to start or cancel one waits."""
     is_rewinding: bool
     """Whether a rewind is in progress."""
     rewind_error: str
@@ -80,15 +80,15 @@ class RequestState:
     is_forgetting: bool = False
     """Whether a request to forget the collection waits for its owner."""
     reached: ClusterTime | None = None
-    """The time of the checkpoint's position; None if that is damaged."""
+    """The cluster time of the checkpoint's position; None if the token is damaged."""
 
 
 async def time_of(ago: timedelta, connection: MongoConnection) -> datetime:
     """Return the time `ago` before now, on MongoDB's clock. Raises CheckpointError.
 
-    A change has the time of the member that was the primary when it was written. That clock may
-    differ from the present server's, so "now" is the earlier of the server's time and the time of
-    its last change. This errs towards including more changes.
+    A change is timestamped by the member that was the primary when it was written. That member's
+    clock may differ from the current primary's, so "now" is the earlier of the server's time and
+    the time of its last change. This errs towards including more changes.
     """
     return min(await _clock(connection)) - ago
 
@@ -110,8 +110,8 @@ def _reached(checkpoint: CheckpointDocument) -> ClusterTime | None:
 class MongoRequests:
     """The requests in `MONGO_RESUME_TOKENS_COLLECTION`.
 
-    All methods raise CheckpointError. Those that return a bool return False if the collection isn't
-    watched yet, and nothing was requested.
+    All methods raise CheckpointError. A result of False means that nothing was requested, because
+    the collection has no checkpoint yet.
 
     Cancellation: the request may have been stored or removed.
     """
@@ -160,8 +160,8 @@ class MongoRequests:
         """Request that all changes since `to`, a time or an age, are published again.
 
         Raises CheckpointRefusedError while another rewind or a snapshot is in progress, if the time
-        is in MongoDB's future, and if the oplog no longer reaches back to it; SourceError if the
-        oplog can't be checked.
+        is in the future on MongoDB's clock, or if the oplog no longer reaches back to it. Raises
+        SourceError if the oplog can't be checked.
         """
         if isinstance(to, timedelta):
             to = await time_of(to, self._connection)
@@ -175,7 +175,7 @@ class MongoRequests:
         return await self._request_if_idle(namespace, update)
 
     async def cancel(self, namespace: Namespace) -> bool:
-        """Request that a collection's snapshot or rewind ends early, and remove waiting ones."""
+        """Request that a running snapshot or rewind ends, and remove any requests to start one."""
         requested = dict.fromkeys((*OF_SNAPSHOTS, REWIND), "")
         return await self._update(namespace, {"$currentDate": {CANCEL: True}, "$unset": requested})
 
@@ -192,8 +192,8 @@ class MongoRequests:
     async def pause(self, namespace: Namespace) -> bool:
         """Request that a collection stops until `resume`.
 
-        If the collection is already paused, the pause only gets the present time, and is no longer
-        regarded as inherited.
+        If the collection is already paused, only `pauseChangedAt` is updated, and the pause is no
+        longer marked as inherited.
         """
         running = {f"{PAUSED}.isResumed": {"$ne": False}}
         now = {"$currentDate": {PAUSE_CHANGED_AT: True}}
@@ -210,7 +210,7 @@ class MongoRequests:
     async def forget(self, namespace: Namespace) -> bool:
         """Request that a collection gives up its position, and remove its other requests."""
         replaced = dict.fromkeys((*OF_SNAPSHOTS, REWIND, CANCEL, PAUSED), "")
-        ended = {REWIND_ERROR: "the collection was forgotten"}  # for a command that waits for one
+        ended = {REWIND_ERROR: "the collection was forgotten"}  # for a waiting `mnc rewind`
         request = {"$currentDate": {FORGET: True}, "$set": ended, "$unset": replaced}
         return await self._update(namespace, request)
 

@@ -3,7 +3,7 @@
 An open cursor keeps reading a removed shard for as long as that shard's servers run. A new cursor
 doesn't: if it starts before the removal, MongoDB 8.0 reports lost history, and earlier versions
 silently omit the shard's events. So a change stream that is still working off changes from before a
-removal must keep its cursor, even if another lookup of documents would be quicker.
+removal must keep its cursor, even if switching to or from bulk lookups would be faster.
 
 The shards are listed by explaining a change stream, because `listShards` and the changelog need
 privileges that mnc's user usually lacks.
@@ -23,7 +23,7 @@ _TIMEOUT_S: Final = 10
 
 
 class ShardRemovals:
-    """Watches the shards of one change stream. Methods raise PyMongoError without a connection."""
+    """Watches one change stream's shards. Methods raise PyMongoError if MongoDB is unreachable."""
 
     def __init__(self, connection: MongoConnection, database: str, member: ReadMember) -> None:
         """`database` is the name of the watched database, or ALL_DATABASES."""

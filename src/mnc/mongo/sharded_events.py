@@ -72,7 +72,7 @@ _LARGE: Final = ("fullDocumentBeforeChange", "updateDescription")
 
 
 class ShardedEvents:
-    """Corrects the replies of a change stream. It leaves those of a replica set alone."""
+    """Corrects the replies of a sharded cluster. Replies of a replica set pass unchanged."""
 
     def __init__(self, connection: MongoConnection, options: CaptureOptions) -> None:
         self._connection = connection
@@ -121,7 +121,7 @@ class ShardedEvents:
         return parts.pop()
 
     def _corrected(self, raws: Sequence[bytes]) -> Sequence[bytes]:
-        """Return the corrected events, without duplicates and those that the pipeline rejects."""
+        """Return the corrected events, omitting duplicates and events that the pipeline drops."""
         is_single = len(raws) == 1
         events = [_fields_if_marked(raw) for raw in raws]
         marked = [
@@ -282,7 +282,7 @@ def marking_stage(*, is_looked_up: bool) -> Stage:
 
 
 def passing(events: Mapping[str, object], stage: Stage) -> Stage:
-    """Return a stage of the user's pipeline that also lets the query `events` pass."""
+    """Widen a `$match` stage to also pass whatever matches `events`. Other stages are unchanged."""
     match stage:
         case {"$match": condition}:
             return {"$match": {"$or": [events, condition]}}
@@ -328,7 +328,7 @@ def _shortened(event: _Event) -> _Event:
 
 
 def _fields_if_marked(raw: bytes) -> _Event | None:
-    """Return the fields of an event without its mark, or None if it has none."""
+    """Return the fields of a marked event, without the mark; None if the event isn't marked."""
     event = dict(bson.decode(raw, RAW)) if _MARK_HEAD in raw else {}
     return event if event.pop(_MARK, None) else None
 

@@ -7,14 +7,15 @@ reach each other, so they find out through heartbeats in MongoDB. There are thre
 | --- | --- |
 | has this stream name on other NATS servers | checkpoints, requests and Raft group are shared |
 | has this stream, and other globs in one database | the checkpoint of discovery is shared |
-| has the stream from which a pause was inherited | it was taken for this connector before a move |
+| has the stream from which a pause was inherited | this connector took over a foreign checkpoint |
 
 Each stream has one document, `{_id: {kind: "stream", name, created}, usedAt, usageByDigest}`. The
-stream's creation time tells NATS systems apart. `usageByDigest` has one heartbeat for all instances
-with the same `Usage`: `{usedAt, watched, cluster, streams, awaits, conflict: {message, remedy}}`.
+creation time distinguishes streams of the same name on different NATS systems. `usageByDigest` has
+one heartbeat for all instances with the same `Usage`:
+`{usedAt, watched, cluster, streams, awaits, conflict: {message, remedy}}`.
 
-A restored stream or changed settings also leave a second heartbeat, but that one stops. So only a
-heartbeat that keeps advancing proves that there is another connector.
+A restored stream or changed settings also leave a second heartbeat, but nothing updates it. So only
+a heartbeat that keeps advancing proves that there is another connector.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
@@ -53,7 +54,8 @@ _ALIVE: Final = timedelta(seconds=45)
 """How long a heartbeat is valid."""
 
 _BEATS: Final = 2
-"""How often another heartbeat must advance. A single write may have been delayed."""
+"""How many times another heartbeat must advance to prove a conflict. A single advance may be a
+delayed write of a process that has exited."""
 
 _ROLLING_RESTART: Final = timedelta(seconds=30)
 """How long a heartbeat must advance if it may come from this connector with its previous settings.
@@ -65,7 +67,7 @@ _RENAME_COLLECTION: Final = "set MONGO_RESUME_TOKENS_COLLECTION to another name 
 
 
 class Usage(NamedTuple):
-    """What a connector keeps in the checkpoint collection."""
+    """The settings that determine which documents of the checkpoint collection a connector uses."""
 
     watched: Sequence[str]
     """The entries of MONGO_WATCH_COLLECTIONS."""
@@ -86,7 +88,7 @@ class Usage(NamedTuple):
         )
 
     def shares_discovery_with(self, other: "Usage", *, home: str) -> bool:
-        """Return whether two connectors on one stream look for other names with one checkpoint.
+        """Return whether two connectors on one stream use different globs in the same discovery.
 
         The instances of a cluster are one connector, even while their settings differ.
         """
@@ -99,7 +101,7 @@ class Usage(NamedTuple):
         return self.cluster is not None and self.cluster == other.cluster
 
     def searched(self, home: str) -> Mapping[str, set[str]]:
-        """Return the globs and exclusions of each discovery, by its database; `*` for several."""
+        """Return each discovery's globs and exclusions by database; `*` is for database globs."""
         exclusions = {it for it in self.watched if it.startswith("!")}
         searched = dict[str, set[str]]()
         for glob in filter(is_glob, {*self.watched} - exclusions):
@@ -119,9 +121,10 @@ class _Heartbeat(NamedTuple):
     streams: Collection[str] = ()
     """All streams of its connector."""
     awaits: Collection[str] = ()
-    """The streams from which its connector has inherited a pause. Their connectors beat faster."""
+    """The streams from which its connector has inherited a pause. A connector that finds its stream
+    here writes heartbeats more often, so that the conflict is proven sooner."""
     conflict: Reason | None = None
-    """What its connector has detected."""
+    """The conflict that its connector has detected, if any."""
 
     @property
     def key(self) -> tuple[str, str, str]:
@@ -208,16 +211,16 @@ class SharedCheckpointsWatch:
     def __post_init__(self) -> None:
         self._sightings: dict[tuple[str, str, str], _Sighting] = {}
         self._conflicts: dict[str, Reason] = {}
-        """By the stream."""
+        """The current conflict of each stream that has one."""
         self._due_at: dict[tuple[str, str, str], float] = {}
-        """When to write each own heartbeat again, on trio's clock."""
+        """When each of this connector's heartbeats is due next, on trio's clock."""
         self._awaits: dict[str, Collection[str]] = {}
-        """By the stream, what its next heartbeat `awaits`."""
+        """For each stream, the value of `awaits` in its next heartbeat."""
         self._expired: dict[str, Collection[str]] = {}
-        """By the stream, the digests that its next heartbeat removes from the document."""
+        """For each stream, the digests that its next heartbeat removes from the document."""
 
     def not_ready_because(self) -> Reason | None:
-        """Return a sentence while there is a conflict with another connector, or None."""
+        """Return the current conflict with another connector, or None."""
         return min(self._conflicts.values(), default=None)
 
     async def run(self) -> None:
@@ -241,7 +244,7 @@ class SharedCheckpointsWatch:
         heartbeats = await self.connection.run(_heartbeats, self._documents)
         own = next((it for it in heartbeats if it.key == key), None)
         if own is None:
-            return  # a majority doesn't have it yet, or the database was just dropped
+            return  # the write isn't majority-committed yet, or the database was just dropped
         others = [it for it in heartbeats if it is not own and own.used_at - it.used_at < _ALIVE]
         self._note_sightings(others)
         in_document = (it for it in heartbeats if it.key[:2] == key[:2] and it.digest)
@@ -288,7 +291,7 @@ class SharedCheckpointsWatch:
         return not is_peer and can_overlap([str(pause.namespace)], other.usage.watched, home=home)
 
     def _note_sightings(self, others: Sequence[_Heartbeat]) -> None:
-        """Note how the valid heartbeats have advanced, and forget the expired ones."""
+        """Note how the valid heartbeats have advanced, and drop the expired ones."""
         previous, self._sightings = self._sightings, {}
         for other in others:
             seen = previous.get(other.key, _Sighting(other.used_at, other.used_at))

@@ -6,15 +6,15 @@ fields. `$changeStreamSplitLargeEvent` would split it on the server, but MongoDB
 after every split event, and no version can split a single field that is too large.
 
 **Failing events behind a mongos.** A mongos doesn't pass `batchSize` on to the shards, so events
-can't be read one at a time, and a failing event takes the good events before it along. Instead, the
-events' tokens are read first, and a binary search finds a prefix of them that doesn't fail. If even
-a token can't be read, the search is over cluster times. This works because shards don't process
-events beyond an upper bound on `clusterTime` in the pipeline.
+can't be read one at a time, and the good events before a failing event fail with it.
+Instead, the events' tokens are read first, and a binary search finds a prefix of them that doesn't
+fail. If even a token can't be read, the search is over cluster times. This works because shards
+don't process events beyond an upper bound on `clusterTime` in the pipeline.
 
 **Unreadable oplog entries.** After a downgrade from MongoDB 8.0 or newer, a change stream fails at
 every oplog entry of an `insertMany` except the first, even if its collection isn't watched. If the
-user may read the oplog directly, the entry shows whether any watched collection needs it, and
-otherwise it is skipped.
+user may read the oplog directly, the entry is inspected there, and skipped if no watched collection
+needs its events.
 
 **Missing pre- and post-images.** MongoDB returns null for an image that it lacks, which is normal
 if the collection doesn't record images. But initial sync doesn't copy images, so a resynced member
@@ -59,7 +59,7 @@ def read_around_failure(
     batch_size: int,
     is_from_event: Callable[[OperationFailure], bool],
 ) -> CursorReply:
-    """Return some events of `pipeline` before the first failing event, or else that event.
+    """Return some of the events before the first failing event, or that event if it is the next.
 
     `pipeline` starts after the token `after`, and its first stages are `$changeStream` and
     `filters`. The failing event is no later than `now`. `is_from_event` says whether an error was
@@ -161,7 +161,7 @@ def _middle_time(first: int, last: int) -> int:
 LARGE_FIELDS: Final = ("fullDocument", "fullDocumentBeforeChange", "updateDescription")
 
 _MAX_REPLIES: Final = 200
-"""How many replies to wait for an event that has been read before."""
+"""How many replies to wait for when reading an event again that is known to exist."""
 
 
 def read_large_event(
