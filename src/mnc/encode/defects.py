@@ -1,4 +1,4 @@
-"""Defects: the ways in which a message can fall short of what MongoDB stores or stored.
+"""Defects: the ways in which a message can be incomplete, or differ from the data in MongoDB.
 
 An event with a defect is published all the same. The defect is counted in metrics and logged, so
 that an operator learns of it.
@@ -63,7 +63,7 @@ def merge_fields(one: ChangeEvent, other: ChangeEvent) -> dict[str, object]:
 
 
 def missing_documents(null_documents: int) -> Sequence[Defect]:
-    """Return the defects for the flags in an `Identity`.
+    """Return a `missing` defect for each null document in the flags of an `Identity`.
 
     These are the only defects that an event can have if the compiled encoder accepts it.
     """

@@ -249,7 +249,7 @@ def _decode_scoped_code(body: str) -> object:
 
 
 def _items(bracketed: str) -> Iterator[str]:
-    """Yield the items of a bracketed list, without splitting those in inner brackets."""
+    """Yield the comma-separated items of a list in parentheses, keeping nested lists whole."""
     item = ""
     depth = 0
     for character in bracketed[1:-1]:
@@ -308,7 +308,7 @@ def from_key(token: str) -> str:
     return _KEY_ESCAPE.sub(lambda it: chr(int(it[1], 16)) if it[1] else "%", token)
 
 
-# --- ids that people type, as in `mnc tail --id` -------------------------------------------------
+# --- ids that users type, as in `mnc tail --id` --------------------------------------------------
 
 _JSON_OPTIONS: Final = json_util.JSONOptions(
     datetime_conversion=DatetimeConversion.DATETIME_AUTO,
@@ -354,7 +354,7 @@ def from_extended_json(value: object) -> object:
 
 
 def ids_written_as(text: str) -> Mapping[str, object]:
-    """Return every id that `text` may mean, by subject token. A digest stands for itself.
+    """Return every id that `text` may mean, by subject token. An `h:` token maps to its Digest.
 
     For example, `42` means both the number and the string. `text` may be a string, a number, an
     ObjectId, a UUID or a date; a value in the syntax of MongoDB's shell or of Extended JSON; or a

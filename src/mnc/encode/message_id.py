@@ -40,7 +40,7 @@ def message_id(token_data: str, operation: StoredOperation, collection: str, ns:
 
 
 def rewound_message_id(original: str, rewind_token: ResumeToken) -> str:
-    """Return the id for publishing a change again; JetStream might drop the `original` id."""
+    """Return a new id for a rewound change, so that JetStream doesn't drop it as a duplicate."""
     return f"{original}:{rewind_token.data}"
 
 

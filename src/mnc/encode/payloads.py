@@ -132,7 +132,7 @@ _DOCUMENT: Final = PayloadWriter(
 
 SHORTENED_FROM_BYTES: Final = 4096
 """From this size on, an event also gets a short payload. If the stream rejects a smaller event as
-too large, there is no substitute, and its collection waits."""
+too large, there is no substitute, and the collection stops at that event."""
 
 _SHORT_FIELDS: Final = ("operationType", "clusterTime", "wallTime", "ns", "to", "documentKey")
 
@@ -219,7 +219,7 @@ def envelope_frames(name: str) -> bytes:
 
 
 def _frame(operation: str, name: str) -> Frame:
-    """Write an envelope with a numbered placeholder for each value, and split the JSON at those."""
+    """Write an envelope with a numbered placeholder for each value, and split the JSON there."""
     pieces: list[Value | None] = []
 
     def piece(value: Value | None) -> object:

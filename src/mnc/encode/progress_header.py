@@ -3,7 +3,7 @@
 In a stream without markers, a collection's position is read from its last message, and any message
 may turn out to be the last one before a crash. So every message that is stored during a backfill
 carries the backfill's progress, including the changes between a snapshot's documents. Consumers
-also use these headers to recognise a backfill.
+also recognise a rewind by `Mnc-Rewind`; `Mnc-Snapshot` is internal.
 """
 
 from typing import Final
@@ -25,8 +25,8 @@ def progress_template(name: str, backfill: Backfill) -> tuple[str, str, str]:
     """Split `progress_line` at the two values that differ between the messages of a backfill.
 
     The line for a message is `f"{before}{count}{between}{last}{after}"`, which takes a tenth of the
-    time. `count` is `Snapshot.documents` or `Rewind.events`. `last` is `Snapshot.after` or the text
-    of `Rewind.replayed`, neither of which needs escaping in JSON.
+    time of `progress_line`. `count` is `Snapshot.documents` or `Rewind.events`. `last` is
+    `Snapshot.after` or the text of `Rewind.replayed`, neither of which needs escaping in JSON.
     """
     fields = write_backfill(backfill, with_query=False)
     fields["documents"] = Raw(b"\0")  # JSON never contains this character
@@ -40,6 +40,6 @@ def _line(name: str, fields: object) -> str:
 
 
 def with_progress(event: EncodedEvent, snapshot: Snapshot) -> EncodedEvent:
-    """Return `event` with the progress that `snapshot` has once the event is stored."""
+    """Return `event` carrying `snapshot`, which is the progress once the event is stored."""
     headers = event.headers + progress_line(SNAPSHOT_HEADER, snapshot)
     return event._replace(headers=headers, backfill=snapshot)

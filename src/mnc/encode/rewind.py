@@ -18,7 +18,7 @@ from mnc.model import EncodedEvent, ResumeToken, Rewind, Snapshot, backfill_toke
 
 
 def rewound(events: Sequence[EncodedEvent], rewind: Rewind) -> list[EncodedEvent]:
-    """Return the messages with which `rewind` continues, given the changes that follow it.
+    """Return the next messages of `rewind`, given the changes after `rewind.replayed`.
 
     Changes after the end of the rewind are left out. If the last event begins a snapshot, as a
     rename to the collection may, that snapshot takes the place of the rewind.
@@ -44,7 +44,7 @@ def rewound(events: Sequence[EncodedEvent], rewind: Rewind) -> list[EncodedEvent
 
 
 def _beginning_snapshot(event: EncodedEvent, snapshot: Snapshot) -> EncodedEvent:
-    """Replace the snapshot that `event` originally began by one that begins after the rewind."""
+    """Return `event` so that it begins `snapshot`, instead of the snapshot it originally began."""
     headers = decode_headers(event.headers)
     headers.pop(SNAPSHOT_HEADER, None)
     return event._replace(

@@ -1,1 +1,4 @@
-"""A lane: one collection's way from its route into the stream, with its checkpoint."""
+"""Lanes: each lane publishes the events of one collection, and saves its checkpoint.
+
+Start with `lane.py`. `build.py` assembles a lane, after `acquire.py` has found its position.
+"""

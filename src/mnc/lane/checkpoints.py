@@ -38,10 +38,11 @@ _RETRY = Backoff(first_s=0.2, max_s=10.0)
 
 
 class WriteBudget:
-    """Gives the deferred checkpoints of a process their turns, in order of arrival.
+    """Schedules the deferred checkpoint writes of a process, in order of arrival.
 
-    Together, all collections may write as often as a single busy one, and at least twice a second.
-    So a CHECKPOINT_INTERVAL_S of 0.1 allows ten writes a second, and 0 turns the budget off.
+    Together, all collections may write as often as a single busy collection, and at least twice a
+    second. So a CHECKPOINT_INTERVAL_S of 0.1 allows ten writes a second, and 0 turns the budget
+    off.
     """
 
     def __init__(self, *, interval_s: float) -> None:
@@ -49,9 +50,10 @@ class WriteBudget:
         self._next_turn_at = -math.inf
 
     def reserve(self, now: float) -> float:
-        """Return when the caller may write, on the clock of `now`. That may be in the past."""
+        """Reserve a write; return its time on the clock of `now`, which may be in the past."""
         turn_at = max(self._next_turn_at, now - (_BURST - 1) * self._spacing_s)
-        # In whole seconds, so that the writes beyond the budget share a command.
+        # Round to whole seconds, so that writes beyond the budget coincide and are sent to MongoDB
+        # in one command.
         latest_at = math.floor(now + _MAX_WAIT_S)
         if turn_at > latest_at:
             return latest_at
@@ -148,9 +150,9 @@ class CheckpointKeeper:
         self._waiting = None
 
     async def flush(self) -> None:
-        """Save the newest progress at once, unless it is saved. Don't call this during `run`.
+        """Save the newest progress at once, unless it is already saved.
 
-        Raises CheckpointError.
+        Don't call this from another task while `run` is running. Raises CheckpointError.
 
         Cancellation: the write may still happen.
         """

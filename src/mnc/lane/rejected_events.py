@@ -1,4 +1,4 @@
-"""Replaces an event that the stream rejects with a dead letter or an object store reference."""
+"""Substitute a dead letter or an object store reference for an event that the stream rejects."""
 
 from __future__ import annotations
 
@@ -15,33 +15,34 @@ from mnc.resolve import with_reference
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Remedies:
-    """Finds substitutes for the events of a collection that the stream refuses.
+    """Finds substitutes for the events of a collection that the stream rejects.
 
     A substitute has the event's token and message id, and takes its place in the fenced batch. So
     it is stored once and in order, like the event itself.
 
-    It may be refused, too: a large payload becomes a reference, and that may become a dead letter.
-    A refused dead letter stops the collection, so a stream that refuses everything loses nothing.
+    A substitute may be rejected too: a large payload becomes a reference, and a rejected reference
+    may become a dead letter. A rejected dead letter stops the collection, so no event is lost if
+    the stream rejects everything.
     """
 
     oversize: OversizePolicy
-    """For events that are too large."""
+    """What to do with an event that is too large (NATS_OVERSIZE)."""
     poison: PoisonPolicy
-    """For events that JetStream refuses for another reason."""
+    """What to do with an event that JetStream rejects for another reason (PUBLISH_ON_POISON)."""
     dead_letters: str
     """The subject of the collection's dead letters."""
     payloads: JetStreamPayloadStore
     key_of: Callable[[str], str] = lambda _: ""
-    """Returns the key for an event's subject, because a key-value bucket may need the payload for
-    longer than the event lasts."""
+    """Maps an event's subject to the subject of its entry in the key-value bucket; "" without a
+    bucket. The bucket may need a large payload after the event has expired from the stream."""
 
     async def substitute(self, event: EncodedEvent, error: SinkError) -> EncodedEvent:
-        """Return the substitute for `event`, which was refused alone with `error`.
+        """Return the substitute for `event`, which was sent alone and rejected with `error`.
 
-        Raises an error like `error` if there is none; SinkUnavailableError if there may be one
-        later; other SinkErrors if a person has to help.
+        Raises an error of the same type as `error` if there is no substitute; SinkUnavailableError
+        if the object store is unreachable; other SinkErrors if an operator has to fix the cause.
 
-        Cancellation: it can be repeated.
+        Cancellation: the call can be repeated.
         """
         is_too_large = isinstance(error, PayloadTooLargeError)
         policy = self.oversize if is_too_large else self.poison

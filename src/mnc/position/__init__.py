@@ -8,9 +8,11 @@ resume token up to which every event is stored. Tokens sort in commit order, and
 same events in the same order each time. So the whole problem is to know the true position, and to
 let only one writer advance it.
 
-Three more terms: a collection's *owner* is the instance that runs its lane. *Discovery* finds the
-collections that match a glob. A *key-value bucket* is an optional NATS bucket that mirrors a
-collection, and is filled from the stream.
+More terms: a *start* decides where a new lane continues, and stores that decision. A collection's
+*owner* is the instance that runs its lane. *Discovery* finds the collections that match a glob. A
+*key-value bucket* is an optional NATS bucket that mirrors a collection, and is filled from the
+stream. A dropped collection is *released* when its marker and checkpoint are given up (see
+`release`).
 
 What is stored where
 --------------------
@@ -34,8 +36,8 @@ Invariants
 ----------
 
 1. **The stream knows its position.** A collection's events are stored in order, and its marker is
-   stored with them or after them. So the later of the marker and the last event is exactly how far
-   the stream is (`fence.fenced_by_marker`).
+   stored with them or after them. So the later of the marker and the last event is exactly the
+   collection's position (`fence.fenced_by_marker`).
 2. **One writer at a time.** Each stored marker invalidates all earlier fences. Of two writers with
    the same fence, one succeeds, and the other has to read the position again. Raft only decides
    who *should* write, by an *epoch* that grows with each new owner; safety doesn't depend on it.
@@ -43,8 +45,9 @@ Invariants
    publisher replaces the marker, even if the start has left it unchanged, and then reads the
    position. A batch that is still on its way can't be stored after that (see `fence`).
 4. **The checkpoint follows the stream.** A position is saved only after the stream acknowledged
-   every event up to it. The checkpoint may lag by any amount, and is ahead only by a quiet
-   interval. If it is ahead by more, the stream lost acknowledged messages (`resume.reconcile`).
+   every event up to it. The checkpoint may lag by any amount, but may be ahead of the stream only
+   by a quiet interval. If it is ahead by more, the stream lost acknowledged messages
+   (`resume.reconcile`).
 5. **The first position is durable before the first read**, so no restart begins later.
 6. **A request is removed only after its effect is stored**, and the effect contains the request's
    number. So a request is neither lost nor carried out twice (`requests`).
@@ -52,8 +55,8 @@ Invariants
    that the record has made obsolete (`release`).
 
 Only records that mnc recognises as its own take part. Messages of other applications on a
-collection's subjects, and their fields in a checkpoint, are ignored. A damaged record of mnc stops
-the collection, and is reported by name.
+collection's subjects, and their fields in a checkpoint, are ignored. If one of mnc's own records is
+damaged, the collection stops with an error that names the record.
 
 The only gaps are those that an operator causes: a position that the oplog has lost is replaced if
 MONGO_ON_HISTORY_LOST or MONGO_SNAPSHOT says so, a forgotten collection starts over, and the events
@@ -82,19 +85,20 @@ When a server loses data
 
 | What happened | How it shows | The collection continues |
 | --- | --- | --- |
-| the stream was restored, or lost power | it is behind the quiet interval | at the marker |
+| the stream was restored, or lost power | the marker precedes the quiet interval | at the marker |
 | ... to before the collection began | no marker, but older messages | at its first position |
 | the stream was purged or replaced | no marker, and no older messages | at the checkpoint |
 | the checkpoints were dropped | the marker names another checkpoint collection | at the marker |
 | one checkpoint was deleted | the marker names this checkpoint collection | as a new collection |
-| the checkpoints are gone, and the stream is another one | see below | as a new collection |
+| the checkpoints are gone, and the stream was changed | see below | as a new collection |
 
 "Older" means stored before the checkpoint's last change. So a restore from the backup of an empty
-stream can't be told from a purge, and the lost events aren't published again.
+stream is indistinguishable from a purge, and the lost events aren't published again.
 
-A collection that has neither a checkpoint nor a marker in its stream looks like one of a new
-connector. If another stream has a marker for it, that is reported. Only a pause that a connector
-with the same names stored there is adopted, together with its position.
+A collection with neither a checkpoint nor a marker in its stream starts as a new collection. If
+another stream has a marker for the collection, mnc logs that marker but doesn't continue from it.
+The exception is a paused marker that was written under the same `Policy.connector`: mnc adopts both
+the pause and its position.
 
 After a restore from a backup with messages, the checkpoint is moved back, and the lost events are
 read from the oplog and published again, so the restored stream has each of them once. If the oplog
@@ -111,7 +115,7 @@ window takes its place. `mnc.nats.writers` describes their weaker guarantees.
 An example
 ----------
 
-A process has published the changes up to second 30, and died when its checkpoint said second 20.
+A process published the changes up to second 30, and died while its checkpoint was at second 20.
 
 >>> from mnc.model import Namespace, ResumeToken
 >>> from mnc.position.model import Marker, Position, SavedCheckpoint, StreamPosition

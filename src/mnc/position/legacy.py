@@ -1,13 +1,14 @@
 """Convert what earlier releases stored. No other module knows about earlier releases.
 
 Everything that any release stored is still read. Running side by side with a release, and rolling
-back to it, is supported only for the last one (`a24e598`), which stores none of the following.
+back to it, is supported only for the latest release (`a24e598`), which stores none of the forms
+below.
 
 | An earlier release stored | It is read as |
 | --- | --- |
 | a checkpoint without a current `record` | a `CheckpointWithoutRecord` |
 | checkpoints without an id of their collection | `checkpoints_id` None; `plan_start` adds the id |
-| a checkpoint without `first`, `copied` or `lastEvent` | None, which disables the field's rule |
+| a checkpoint without `first`, `copied` or `lastEvent` | None; rules that need it are skipped |
 | a marker without `database` | a marker that belongs to any database |
 | a marker without `store` | a marker whose bucket is adopted; see `adopted_generation_id` |
 | a rewind without `request` | a rewind that answers no request |
@@ -16,7 +17,7 @@ back to it, is supported only for the last one (`a24e598`), which stores none of
 Two details of the current format exist for earlier releases. A rewind has the fields of a snapshot,
 `documents` and `after`, so a release without rewinds takes a snapshot instead. And the token of a
 release record is inside `record`, so a release that doesn't maintain release records invalidates
-one when it overwrites that field.
+the release record when it overwrites that field.
 """
 
 from collections.abc import Mapping, Sequence
@@ -66,9 +67,10 @@ def adopted_generation_id(
 ) -> str | None:
     """Return the id for a collection's first generation if its bucket needs no rebuild, or None.
 
-    `checkpoints_id` is the id that applies to the stream's position. A position without one was
-    written by a release without generations, or without a marker, and the bucket has kept up with
-    it. The generation then gets its digest as the id, by which `adopts_bucket` recognises it.
+    `checkpoints_id` is the id of the checkpoint collection to which the stream's position belongs.
+    It is None if the position was written by a release without generations, or without a marker.
+    The existing bucket already matches the events then, so the generation gets its digest as its
+    id, which is how `adopts_bucket` recognises the case.
     """
     return digest if in_stream is not None and checkpoints_id is None else None
 
@@ -87,7 +89,7 @@ def id_for_pause(source: object, checkpoints_id: str | None) -> str | None:
 
 
 def adopts_bucket(generation: BucketGeneration, bucket_generation_id: str | None) -> bool:
-    """Return whether a bucket that has stored no generation already has the events of this one."""
+    """Return whether a bucket without a stored generation needs no rebuild for `generation`."""
     return bucket_generation_id is None and generation.id == generation.digest
 
 

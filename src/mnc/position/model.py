@@ -2,7 +2,7 @@
 
 | Type | Meaning |
 | --- | --- |
-| `Position` | how far a collection is |
+| `Position` | up to where a collection's events are stored |
 | `LaneProgress` | what a lane has reached, and saves as its checkpoint |
 | `Marker` | the content of the marker message in the stream |
 | `StreamPosition` | what the stream has of a collection: its marker, and events after the marker |
@@ -17,7 +17,7 @@ from mnc.model import SINGLE_INSTANCE, Backfill, ClusterTime, Epoch, ResumeToken
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Position:
-    """How far a collection is: every event up to and including `token` is stored.
+    """A collection's offset: every event up to and including `token` is stored.
 
     Invariants: `quiet_since` and `last_event` are None if `token` implies their values, so
     positions with the same meaning are equal.
@@ -50,7 +50,8 @@ class Position:
     def known_event(self) -> ClusterTime | None:
         """The time of an event that this MongoDB must have committed, if one is known.
 
-        If MongoDB has no event at that time, it is another cluster, or was restored from a backup.
+        If MongoDB has no event at that time, then MongoDB is a different cluster, or was restored
+        from a backup.
         """
         if self.last_event is not None or self.quiet_since is not None:
             return self.last_event  # `token` may belong to another collection's change
@@ -58,7 +59,7 @@ class Position:
 
     @property
     def last_change(self) -> ResumeToken | None:
-        """The token of the event at `known_event`, or a token that only has its time."""
+        """The token of the event at `known_event`, or else a token with only that time."""
         event = self.known_event
         if event is None:
             return None
@@ -85,7 +86,7 @@ class Position:
 class BucketGeneration(NamedTuple):
     """Identifies the events from which a collection's key-value bucket is built.
 
-    The bucket stores the `id`, and is rebuilt when the collection's generation has another one.
+    The bucket stores the `id`, and is rebuilt when the collection's generation has a different id.
     """
 
     digest: str
@@ -124,7 +125,8 @@ class Marker:
     """The collection's database, which the marker's subject may leave out; None if unknown."""
     checkpoints_id: str | None = None
     """Identifies the checkpoint collection; None if unknown. The id changes when that collection is
-    dropped and recreated, which tells a lost checkpoint from one that was deleted on purpose."""
+    dropped and recreated, which distinguishes a lost checkpoint from a checkpoint that was deleted
+    on purpose."""
     generation: BucketGeneration | None = None
     is_paused: bool = False
     """Whether the collection waits for `mnc resume`. The checkpoint has the pause as well, but is
@@ -134,21 +136,22 @@ class Marker:
     paused_by: str | None = None
     """The `Policy.connector` that stored the pause; None if unknown."""
     inherited_rewind: InheritedRewind | None = None
-    """Keeps that request from being carried out again if the connector changes back."""
+    """Prevents the rewind from being carried out a second time if the connector returns to the
+    checkpoint collection that has its request."""
     is_released: bool = False
     """Whether the collection was dropped and released; see `mnc.position.release`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamPosition:
-    """How far the stream has a collection; `mnc.position.fence` derives it from the messages."""
+    """A collection's position in the stream; `mnc.position.fence` derives it from the messages."""
 
     position: Position
     """The marker's position, or the position of the last event if that is further on."""
     stream_seq: StreamSeq
     """The fence for the next batch."""
     marker: Marker | None = None
-    """None if the position rests on an event alone."""
+    """None if there is no marker, so that the position comes from the last event."""
     former_name: str | None = None
     """The name under which the collection's events were published, if the stream has none under its
     present name. The name changes when MONGO_URI names another database."""
@@ -210,11 +213,12 @@ class SavedCheckpoint:
 
     position: Position
     stream_seq: StreamSeq
-    """The fence at that time; 0 if the collection has never had a marker in this stream."""
+    """The fence when the checkpoint was saved; 0 if the collection has never had a marker in this
+    stream."""
     generation: BucketGeneration | None = None
     checkpoints_id: str | None = None
-    """The id of the collection that contains the checkpoint; None if there is none yet, or if the
-    reader didn't ask for it."""
+    """The id of the checkpoint collection; None if that collection has no id yet, or if the id
+    wasn't read along with the checkpoint."""
     first: LaneProgress | None = None
     """Where the collection began in this stream."""
     copied: ResumeToken | None = None
@@ -222,7 +226,8 @@ class SavedCheckpoint:
     partial_snapshots: tuple[PartialSnapshot, ...] = ()
     """The latest snapshots with a query, oldest first; see `mnc.position.lost_snapshots`."""
     found_after: ResumeToken | None = None
-    """The token of the `ReleaseRecord` that covered the name when discovery found it again."""
+    """If discovery found the collection while a `ReleaseRecord` covered its name, that record's
+    token. It shows that this checkpoint is newer than the release, and therefore not obsolete."""
 
     @property
     def progress(self) -> LaneProgress:
@@ -232,8 +237,9 @@ class SavedCheckpoint:
         )
 
     def is_quiet_since(self, in_stream: StreamPosition) -> bool:
-        """Return whether nothing is left to publish between an earlier position and this one."""
+        """Return whether nothing is left to publish between `in_stream` and this checkpoint."""
         if in_stream.position.backfill is not None:
-            # Otherwise the quiet interval may span the remainder of the backfill.
+            # Require equality: a quiet interval that starts earlier may span the remainder of the
+            # backfill, which the stream lacks.
             return self.position.quiet_from == in_stream.position.token
         return self.position.quiet_from <= in_stream.position.token

@@ -18,25 +18,28 @@ from mnc.position.requests import Requests
 class CreateCheckpoint:
     """Store the first checkpoint unless one exists, and give the checkpoint collection an id.
 
-    Of several instances, the first write wins, and all of them plan again with what was stored.
-    Nothing is read from the change stream before this write, so a crash skips no event.
+    If several instances start at once, only the first write applies, and all of them plan again
+    with the stored checkpoint. Nothing is read from the change stream before this write, so a crash
+    skips no event.
     """
 
     first: LaneProgress
     is_paused: bool = False
-    """Whether to store a pause as well, unless the checkpoint has a request about one."""
+    """Whether to store a pause as well, unless the checkpoint has a request to pause or resume."""
     outdated_resume: int | None = None
-    """The `pause_changed_at` of a request to resume that the pause replaces all the same."""
+    """The `pause_changed_at` of a request to resume that is older than the pause. As an exception,
+    the pause replaces that request."""
 
 
 @dataclass(frozen=True)
 class ResetCheckpoint:
-    """Move the checkpoint back to what the stream has, unless it has changed meanwhile.
+    """Move the checkpoint back to `to`, but only if it still equals `instead_of`.
 
-    Only this write and `StartOver` move a checkpoint back. Without it, no later progress could be
-    saved until the lane had caught up, and the stream may reuse the checkpoint's sequence number
-    for another marker. After a crash before this write, the next start finds the same loss.
-    After a crash behind it, `to.generation` still tells the next start to rebuild the bucket.
+    Only this write and `StartOver` move a checkpoint back. Without this write, no later progress
+    could be saved until the lane had caught up, and the stream may reuse the checkpoint's sequence
+    number for another marker. After a crash before this write, the next start finds the same loss.
+    After a crash that follows the write, the new `to.generation` still causes the bucket to be
+    rebuilt.
     """
 
     to: LaneProgress
@@ -48,7 +51,7 @@ class ResetCheckpoint:
 
 @dataclass(frozen=True)
 class WriteMarker:
-    """Replace the marker, behind the fence. If another writer was faster, the start begins again.
+    """Replace the marker, expecting `fence`. If the fence doesn't match, the start begins again.
 
     This write makes the decision durable, and invalidates the previous owner's fence. Its sequence
     number is the fence for the following steps and for the lane.
@@ -86,10 +89,10 @@ class RememberSnapshots:
 
 @dataclass(frozen=True)
 class StartOver:
-    """Let the checkpoint begin at this marker, and remove the request to forget, in one write.
+    """Reset the checkpoint to this marker and remove the request to forget, in one write.
 
-    After a crash before it, the next start forgets the collection once more. No event is published
-    in between, and the operator hasn't been told yet.
+    After a crash before this write, the next start forgets the collection again. That is harmless:
+    no event is published in between, and `mnc forget` hasn't reported success yet.
     """
 
     marker: Marker
@@ -100,8 +103,8 @@ class StartOver:
 class FinishRequests:
     """Remove the requests that were carried out, or confirm a pause. This is always the last step.
 
-    After a crash before it, the next start finds the request's number in the position, and only
-    removes the request.
+    After a crash before this step, the next start finds the request's number in the position, and
+    only removes the request.
     """
 
     answered: Requests
@@ -112,7 +115,7 @@ class FinishRequests:
 
 @dataclass(frozen=True)
 class ConfirmNoInterruption:
-    """NATS was reachable ever since the stream's position was read.
+    """Confirm that NATS has been reachable ever since the stream's position was read.
 
     Otherwise the stream may have lost messages, and a new marker would claim that it has them.
     """
@@ -120,10 +123,11 @@ class ConfirmNoInterruption:
 
 @dataclass(frozen=True)
 class ConfirmNotReleased:
-    """The checkpoint still exists with this `found_after`, and isn't obsolete.
+    """Confirm that the checkpoint still exists with this `found_after`, and isn't obsolete.
 
     The fence of a first marker only demands that there is no marker. While this instance stalled,
-    another one may have published the collection and released it, which removes the marker again.
+    another instance may have published the collection and released it, which removes the marker
+    again.
     """
 
     found_after: ResumeToken | None
@@ -131,16 +135,16 @@ class ConfirmNotReleased:
 
 @dataclass(frozen=True)
 class ConfirmNoLaterEvent:
-    """The stream has no event after this token.
+    """Confirm that the stream has no event of the collection after this token.
 
     Until it lost its fence, the previous owner may have stored events without their marker. A
-    backfill or a renewed position must begin after them.
+    backfill, or the replacement of a lost position, must begin after those events.
     """
 
     token: ResumeToken
 
 
-# --- reports, which precede their cause: after a crash, twice is better than never ---------------
+# --- reports: they precede the writes, so a crash may repeat a report but never loses one --------
 
 
 @dataclass(frozen=True)
@@ -150,7 +154,7 @@ class SuspectDataLoss:
 
 @dataclass(frozen=True)
 class ReportRenewal:
-    """A position that the oplog has lost is replaced, which skips the changes in between."""
+    """Report that a position outside the oplog is replaced, which skips the changes in between."""
 
     lost: Position
     found: Position
@@ -158,7 +162,7 @@ class ReportRenewal:
 
 @dataclass(frozen=True)
 class ReportGap:
-    """The oplog has lost the collection's position in its previous stream."""
+    """Report a gap: the collection's position in its previous stream is no longer in the oplog."""
 
     lost: ResumeToken
     found: ResumeToken
@@ -181,10 +185,10 @@ class ReportLostSnapshot:
 
 @dataclass(frozen=True)
 class ReportMarkerElsewhere:
-    """The collection begins as a new one, although another stream has a marker for it.
+    """The collection starts as a new collection, although another stream has a marker for it.
 
-    Either another connector publishes the collection there, or this connector did so with other
-    checkpoints. Only an operator knows which.
+    Either another connector publishes the collection there, or this connector did so with another
+    checkpoint collection. Only an operator knows which.
     """
 
     stream: str
