@@ -148,7 +148,7 @@ def _encode(value: object) -> str:
         return encode(value)
     if isinstance(value, Mapping):
         return _encode_document(value)
-    raise TypeError(f"no _id is of type {type(value).__name__}")
+    raise TypeError(f"a value of type {type(value).__name__} can't be part of a subject")
 
 
 def _encode_double(value: float) -> str:

@@ -527,7 +527,7 @@ def _describe(error: PyMongoError) -> Reason:
         case OperationFailure(code=code) if code is not None:
             return Reason(f"MongoDB answers {_code_name(error) or 'an error'} (code {code})")
         case pymongo.errors.NotPrimaryError():
-            return Reason("the MongoDB server has another role in its replica set now")
+            return Reason("the MongoDB server's role has changed, as in a failover")
         case pymongo.errors.ConnectionFailure():
             lost = Reason("the connection to MongoDB was lost")
             return error.reason if isinstance(error, ExplainedError) else lost

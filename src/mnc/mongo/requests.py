@@ -150,7 +150,7 @@ class MongoRequests:
         query = json.dumps(json.loads(where), separators=(",", ":"))  # in ASCII, as headers are
         if len(query) > max_query_chars:
             raise CheckpointRefusedError(
-                f"the query has {len(query)} characters, and at most {max_query_chars} may be",
+                f"the query has {len(query)} characters; the limit is {max_query_chars}",
                 remedy="select fewer documents at a time",
             )
         options[SNAPSHOT_WHERE] = query

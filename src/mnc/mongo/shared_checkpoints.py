@@ -340,7 +340,7 @@ class SharedCheckpointsWatch:
 
 def _same_stream_name(collection: str, stream: str) -> Reason:
     return Reason(
-        f"two connectors use {collection}, because two NATS servers have a stream that is named "
+        f"two connectors use {collection}, and their streams on two NATS servers are both named "
         f"{stream}; while another connector uses the checkpoint collection, the two take each "
         "other's requests and depose each other's leaders",
         _RENAME_COLLECTION,
