@@ -23,7 +23,7 @@ from tests.fakes.observer import RecordingObserver
 
 from bench.documents import DOCUMENTS, Make
 from bench.figures import per_event_us, print_table
-from mnc.capture.budget import ByteBudget
+from mnc.capture.byte_budget import ByteBudget
 from mnc.capture.demultiplex import demultiplex
 from mnc.capture.route import Route
 from mnc.encode.event import Encoder

@@ -31,7 +31,7 @@ Publisher._read_again = read_again
 )
 NO_BUDGET = (
     """
-from mnc.capture.budget import ByteBudget
+from mnc.capture.byte_budget import ByteBudget
 ByteBudget.free_bytes = 2**40
 """,
     "test_memory.py::test_memory_stays_bounded_while_the_broker_is_slow",

@@ -14,7 +14,7 @@ from tests.fakes.source import DATABASE, FakeSource
 from tests.fakes.stream import FakeStream
 from tests.fakes.values import saved
 
-from mnc.capture.budget import ByteBudget
+from mnc.capture.byte_budget import ByteBudget
 from mnc.lane.build import LaneBuilder
 from mnc.lifecycle import Lifecycles
 from mnc.model import Epoch, Namespace

@@ -40,7 +40,7 @@ from mnc.model import NO_MESSAGE, Namespace, Operation, ResumeToken
 from mnc.mongo.change_stream import MongoChangeSource, StartAt
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.connection import MongoConnection
-from mnc.mongo.migration import EarlierTokens, earlier_tokens
+from mnc.mongo.other_connector_tokens import EarlierTokens, earlier_tokens
 from mnc.nats.lookup import MessageLookup
 from mnc.nats.position_markers import Search, last_positions, read_event
 from mnc.nats.session import NatsSession

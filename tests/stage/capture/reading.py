@@ -9,7 +9,7 @@ from tests.fakes.observer import RecordingObserver
 from tests.fakes.source import DATABASE, FakeSource
 from tests.fakes.tokens import high_water_mark
 
-from mnc.capture.budget import ByteBudget
+from mnc.capture.byte_budget import ByteBudget
 from mnc.capture.reader import Reader
 from mnc.capture.route import Route
 from mnc.encode.event import Encoder

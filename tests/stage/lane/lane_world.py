@@ -12,7 +12,7 @@ from tests.fakes.stream import FakeStream
 from tests.fakes.stream_view import StreamView
 from tests.fakes.values import NAMESPACE, checkpoint, events, marked
 
-from mnc.capture.budget import ByteBudget
+from mnc.capture.byte_budget import ByteBudget
 from mnc.config import NO_PIPELINE
 from mnc.config.change_streams import CaptureOptions
 from mnc.encode.subject import StreamSubjects, SubjectTemplate

@@ -24,7 +24,7 @@ from mnc.errors import (
     SourceUnavailableError,
     StreamFullError,
 )
-from mnc.lane.checkpoints import CheckpointKeeper, WriteBudget
+from mnc.lane.checkpoint_writer import CheckpointKeeper, WriteBudget
 
 _IDLE_PROGRESS_S = 30.0
 _CATCH_UP_S = 10.0

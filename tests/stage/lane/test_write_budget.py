@@ -9,7 +9,7 @@ from tests.fakes.lane_settings import FakeLaneSettings
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import Process, World
 
-from mnc.lane.checkpoints import WriteBudget
+from mnc.lane.checkpoint_writer import WriteBudget
 
 _SOON_S = 2.5
 """More than twice the interval."""

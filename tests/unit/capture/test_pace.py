@@ -2,7 +2,7 @@
 
 import pytest
 
-from mnc.capture.budget import ByteBudget, ReplyShare
+from mnc.capture.byte_budget import ByteBudget, ReplyShare
 from mnc.capture.demultiplex import FIRST_BATCH_SIZE, REPLY_TARGET_BYTES
 from mnc.capture.pace import Pace
 from mnc.model import ResumeToken

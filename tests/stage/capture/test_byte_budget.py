@@ -11,7 +11,7 @@ from tests.fakes.values import event, events, token
 from tests.fakes.virtual_time import run_in_virtual_time, virtual_time
 from trio.testing import wait_all_tasks_blocked
 
-from mnc.capture.budget import ByteBudget
+from mnc.capture.byte_budget import ByteBudget
 from mnc.capture.route import Route
 from mnc.position.model import Position
 
