@@ -3,12 +3,17 @@
 import sys
 
 from mnc.cli import run
-from mnc.runtime_tuning import collect_less_often, skip_final_collection
+from mnc.runtime_tuning import (
+    collect_less_often,
+    import_structlog_without_rich,
+    skip_final_collection,
+)
 
 
 def main() -> None:
     """Run the command line and exit with its code."""
     collect_less_often()  # before the imports of the command, which create many objects
+    import_structlog_without_rich()
     code = run()
     skip_final_collection()
     sys.exit(code)

@@ -1,15 +1,16 @@
-"""Process-wide tuning of the memory allocator, the garbage collector and thread switching.
+"""Process-wide tuning of imports, the allocator, the garbage collector and thread switching.
 
 Python's garbage collector stops all threads while it runs, so most of these functions make it run
 less often.
 """
 
 import gc
+import importlib
 import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final
+from typing import Any, Final
 
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
@@ -51,6 +52,22 @@ def configure_allocator() -> None:
         mallopt(_M_ARENA_MAX, 1)
         mallopt(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
         mallopt(_M_TRIM_THRESHOLD, _TRIM_THRESHOLD_BYTES)
+
+
+def import_structlog_without_rich() -> None:
+    """Import structlog as if rich weren't installed, which saves 3 MB and some start-up time.
+
+    structlog imports rich and Pygments for coloured tracebacks, which mnc doesn't use. Commands
+    that draw tables can still import rich afterwards.
+    """
+    if "rich" in sys.modules:
+        return
+    modules: dict[str, Any] = sys.modules
+    modules["rich"] = None  # makes `import rich` raise ImportError
+    try:
+        importlib.import_module("structlog")
+    finally:
+        del modules["rich"]
 
 
 def collect_less_often() -> None:

@@ -253,3 +253,13 @@ def test_migrate_takes_one_stream_at_a_time(monkeypatch, capsys, tmp_path):
     said = capsys.readouterr().err
     assert said.startswith("mnc: MNC_CONFIG: sections name more streams: own; ")
     assert "for each stream without MNC_CONFIG" in said
+
+
+def test_the_service_does_not_load_rich():
+    """It would take 3 MB of each instance, only because structlog imports it if it can."""
+    script = (
+        "import sys; from mnc.__main__ import main; sys.argv = ['mnc', 'serve', '--help']\n"
+        "try: main()\n"
+        "finally: assert 'mnc.service' in sys.modules and 'rich' not in sys.modules"
+    )
+    subprocess.run([sys.executable, "-c", script], check=True, capture_output=True)
