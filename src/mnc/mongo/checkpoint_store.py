@@ -368,7 +368,7 @@ class MongoCheckpointStore:
         """
         self.forget(namespace)
         fields = self._with_connector(fields_of(progress, is_first=True))
-        history = {own_documents.PUBLISHED, "copied", PARTIAL_SNAPSHOTS}
+        history = {own_documents.PUBLISHED, "copied", "rewound", PARTIAL_SNAPSHOTS}
         obsolete = {own_documents.FORGET, *history} - fields.keys()
         query = {
             "_id": self._key(namespace),

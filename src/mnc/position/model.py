@@ -223,6 +223,8 @@ class SavedCheckpoint:
     """Where the collection began in this stream."""
     copied: ResumeToken | None = None
     """The last saved position within a snapshot of all documents."""
+    rewound: ResumeToken | None = None
+    """The last saved position within a rewind. It reveals that the stream has lost that rewind."""
     partial_snapshots: tuple[PartialSnapshot, ...] = ()
     """The latest snapshots with a query, oldest first; see `mnc.position.lost_snapshots`."""
     found_after: ResumeToken | None = None

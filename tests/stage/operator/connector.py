@@ -43,7 +43,10 @@ from mnc.service.request_polling import watch_requests
 
 _STREAMS = ("cs", OWN_STREAM, "reports")
 
-_NEW_FIELDS = {"quietSince", "store", "form", "earlier", "record", "first", "copied", "connector"}
+_NEW_FIELDS = {
+    *("quietSince", "store", "form", "earlier", "record"),
+    *("first", "copied", "rewound", "connector"),
+}
 """Those of markers and token documents that commit 522cdc0 doesn't write."""
 
 _SHUTDOWN_S = 10

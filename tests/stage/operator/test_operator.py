@@ -98,6 +98,10 @@ _SEQUENCES = {
         *(Write("users", 0, 41), Start(), Sleep(1), Write("test", 0), Sleep(12)),
         *(LosePower(50, is_noticed=False), Write("users", 0)),
     ),
+    "nats-server loses a completed rewind while a snapshot keeps its command waiting": (
+        *(Start(), Sleep(5), Write("users", 0), Slow(0.5), Rewind("users", 60), Calls(7)),
+        *(Rewind("users", 1), Snapshot("users"), Calls(15), Sleep(4), LosePower(5)),
+    ),
     "a collection moves, and the oplog has lost its position": (
         *(*_BEGIN, Write("users", 0), Stop(), Start(section="users", snapshots=False), Expire(0)),
     ),

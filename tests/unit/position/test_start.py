@@ -380,6 +380,8 @@ _RELEASES = {
     ),
 }
 
+_REWOUND = replace(_saved(_at(8)), rewound=_REWINDING.token)
+
 _DATA_LOSS = {
     "a restored stream moves the checkpoint back": _Row(
         Stored(_stream(_at(3)), _saved(_QUIET)), _resets(_saved(_QUIET), _at(3))
@@ -404,6 +406,13 @@ _DATA_LOSS = {
     "a lost rewind is reported": _Row(
         Stored(_stream(_at(3)), _saved(_REWINDING)),
         _resets(_saved(_REWINDING), _at(3), ReportLostRewind(RewindLostError)),
+    ),
+    "a lost rewind is also reported after it has completed": _Row(
+        Stored(_stream(_at(3)), _REWOUND),
+        _resets(_REWOUND, _at(3), ReportLostRewind(RewindLostError)),
+    ),
+    "unless another rewind is requested, which would seem to have failed": _Row(
+        Stored(_stream(_at(3)), _REWOUND, _REWIND), _resets(_REWOUND, _at(3))
     ),
     "a checkpoint that was created too late begins at the marker": _Row(
         Stored(_stream(_at(3), checkpoints_id="dropped"), _saved(_at(8), first=8)),
