@@ -75,7 +75,7 @@ async def test_another_collections_event_of_a_dropped_database_is_no_position(je
 async def test_without_markers_other_forms_are_refused(unready, connect):
     """The last event is the position then, and has to be found after each change."""
     port = await connect(unready.port_url, unready.name, template=_BY_TENANT)
-    with pytest.raises(SinkRefusedError, match=r"without atomic batches, NATS_SUBJECT has"):
+    with pytest.raises(SinkRefusedError, match=r"without atomic batches, NATS_SUBJECT must"):
         await port.ensure()
 
 

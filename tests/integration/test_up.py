@@ -176,7 +176,7 @@ def test_a_second_run_is_refused_and_the_first_ends_with_its_servers(tmp_path):
         servers = run.servers()
         os.kill(servers[0], signal.SIGKILL)
         assert run.process.wait(_TIMEOUT_S) == 1
-        assert "mongod ended" in run.errors
+        assert "mongod exited" in run.errors
         assert "Traceback" not in run.errors
         assert all(map(has_ended, servers))
 
