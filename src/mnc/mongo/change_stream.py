@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from functools import partial
+from functools import cached_property, partial
 from math import inf
 from queue import SimpleQueue
 from typing import TypeVar, cast
@@ -308,6 +308,8 @@ class MongoChangeStream:
         self._sharded = ShardedEvents(connection, options)
         self._updates = UpdateLookup(connection, options, self._member)
         self._removals = ShardRemovals(connection, self._database, self._member)
+        self._had_events = False
+        """Whether the last reply had events. An idle change stream needn't list the shards."""
         self._is_bulk = False
         """Whether the open cursor leaves the documents of updates to `_updates`."""
         self._images = unreadable_events.MissingImages(connection, options)
@@ -420,7 +422,7 @@ class MongoChangeStream:
         self._await_ms = max(longer_ms, _FIRST_AWAIT_MS)
         if not found.events and _token(found.token) < _token(self._after):
             found = replace(found, token=self._after)  # see _LONG_TOKEN
-        self._after = found.token
+        self._after, self._had_events = found.token, bool(found.events)
         # The first replies of a mongos are empty even in a backlog, while its shards still search.
         if not found.events and _token(found.token).cluster_time >= self.opening_time:
             self._updates.choice.note_idle()
@@ -436,8 +438,8 @@ class MongoChangeStream:
 
     def _open_first(self, start: Mapping[str, object]) -> Timestamp | None:
         now = self._open(start)
-        if start and now and self._updates.is_possible and self._connection.is_sharded:
-            self._removals.begin()
+        # `_may_reopen` also takes the first listing of the shards.
+        if self._watches_shards and self._may_reopen() and start and now:
             # At the first `getMore`, each shard reads up to 16 MiB of events ahead, whatever the
             # batch size. It would look up all their documents before a reply shows the backlog.
             behind_s = now.time - _token(self._after).cluster_time.seconds
@@ -499,6 +501,8 @@ class MongoChangeStream:
                 self._open({"startAfter": self._after})
             else:
                 self._updates.choice.is_bulk = self._is_bulk
+        if self._watches_shards and self._had_events:
+            self._removals.poll()
         size = 1 if self._single_reads else batch_size
         try:
             reply = self._cursor.get_more(size, await_ms=self._await_ms)
@@ -513,10 +517,16 @@ class MongoChangeStream:
                     return self._read_past(error, size=size, batch_size=batch_size)
                 self._updates.choice.note_failure()
         if self._is_bulk != self._updates.choice.is_bulk and not self._may_reopen():
+            if self._removals.has_removal_after(_token(self._after).cluster_time):
+                raise failures.RemovedShardError
             # The reader starts over, and `MongoChangeSource.open` decides whether events are lost.
             raise failures.ExplainedError(_SHARDS_CHANGED)
         self._open({"startAfter": self._after})
         return self._read(batch_size)
+
+    @cached_property
+    def _watches_shards(self) -> bool:
+        return self._updates.is_possible and self._connection.is_sharded
 
     def _may_reopen(self) -> bool:
         return self._removals.may_reopen_at(_token(self._after).cluster_time)

@@ -28,6 +28,10 @@ class ExplainedError(pymongo.errors.AutoReconnect):
         self.reason = reason
 
 
+class RemovedShardError(PyMongoError):
+    """A cursor has to be reopened, but a new one wouldn't read the events of a removed shard."""
+
+
 class LoginRefusedError(OperationFailure):
     """MongoDB has rejected a passwordless login, such as AWS IAM or OIDC."""
 
@@ -308,6 +312,7 @@ def source_error(error: PyMongoError) -> SourceError:
         )
     # MongoDB 8.0 reports a removed shard as lost history, and 9.0 has an error for it.
     is_shard_lost = code == _HISTORY_LOST and "removed shard" in text
+    is_shard_lost |= isinstance(error, RemovedShardError)
     if is_shard_lost or _code_name(error) == "ShardRemovedError":
         return shard_removed(code)
     if code in _UNUSABLE:

@@ -9,6 +9,8 @@ The shards are listed by explaining a change stream, because `listShards` and th
 privileges that mnc's user usually lacks.
 """
 
+import math
+import time
 from typing import Final
 
 import pymongo
@@ -20,6 +22,7 @@ from mnc.mongo.cursor import RAW
 from mnc.mongo.read_member import ReadMember
 
 _TIMEOUT_S: Final = 10
+_POLL_S: Final = 10
 
 
 class ShardRemovals:
@@ -31,26 +34,39 @@ class ShardRemovals:
         self._database = database
         self._member = member
         self._shards: frozenset[str] = frozenset()
-        """The shards at the last check; empty in a replica set, or if MongoDB didn't list them."""
+        """The shards at the last successful listing."""
         self._removed_by = ClusterTime(0, 0)
         """The cluster time at which the last removal was noticed."""
+        self._poll_at = -math.inf
 
-    def begin(self) -> None:
-        """Remember the current shards. Call it when the change stream has been opened."""
-        if listed := self._list():
-            self._shards, _ = listed
+    def poll(self) -> None:
+        """List the shards if that is due, so that one which is added and removed is noticed too."""
+        if time.monotonic() >= self._poll_at:
+            self._refresh()
 
     def may_reopen_at(self, position: ClusterTime) -> bool:
-        """Return whether a new cursor at `position` would read all the shards that it needs."""
-        if self._shards and position >= self._removed_by:
-            listed = self._list()
-            if listed is None:
-                return False
-            shards, now = listed
-            if not shards >= self._shards:
-                self._removed_by = now
-            self._shards = shards
-        return position >= self._removed_by
+        """Return whether a new cursor at `position` is known to read all the shards it needs."""
+        if not self._connection.is_sharded:
+            return True
+        if self.has_removal_after(position) or not self._refresh():
+            return False
+        return not self.has_removal_after(position)
+
+    def has_removal_after(self, position: ClusterTime) -> bool:
+        """Return whether the removal of a shard was noticed after `position`. Never blocks."""
+        return position < self._removed_by
+
+    def _refresh(self) -> bool:
+        """Compare the shards with the last listing; return False if MongoDB doesn't list them."""
+        listed = self._list()
+        self._poll_at = time.monotonic() + _POLL_S
+        if listed is None:
+            return False
+        shards, now = listed
+        if not shards >= self._shards:
+            self._removed_by = now
+        self._shards = shards
+        return True
 
     def _list(self) -> tuple[frozenset[str], ClusterTime] | None:
         """Return the names of the shards and the cluster time; None if MongoDB doesn't say."""
