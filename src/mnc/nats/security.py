@@ -39,7 +39,7 @@ def connect_options(servers: Sequence[str], security: NatsSecurity) -> dict[str,
 
 
 def demands_tls(servers: Sequence[str], security: NatsSecurity) -> bool:
-    """Say whether the settings require TLS."""
+    """Return whether the settings require TLS."""
     by_url = any(server.startswith(("tls://", "wss://")) for server in servers)
     named = security.nats_tls_ca_file or security.nats_tls_cert_file or security.nats_tls_hostname
     return by_url or bool(named) or security.nats_tls_handshake_first
