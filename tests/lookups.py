@@ -1,6 +1,6 @@
 """Compare mnc's bulk lookup of documents with MongoDB's own `updateLookup`, byte for byte."""
 
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from dataclasses import dataclass, field
 from unittest.mock import patch
 
@@ -64,6 +64,11 @@ def nearby():
     return patch.object(ChangeCursor, "round_trip_s", 0.0)
 
 
+def always_bulk():
+    """Let change streams look up documents in bulk from their first reply on."""
+    return patch.object(update_lookup, "LookupChoice", _AlwaysBulk)
+
+
 def now(database):
     """Return a cluster time after all writes so far."""
     time = database.command("ping")["operationTime"]
@@ -85,7 +90,7 @@ async def read(uri, collections, start, *, count, is_forced=True, **options):
         nearby(),
         patch.object(document_lookup, "_EXPLAIN_S", _TIMEOUT_S),
         patch.object(Connection, "command", noting),
-        patch.object(update_lookup, "LookupChoice", _AlwaysBulk if is_forced else LookupChoice),
+        always_bulk() if is_forced else nullcontext(),
     ):
         at = StartAt(ClusterTime(start.time, start.inc))
         try:

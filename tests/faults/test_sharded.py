@@ -3,6 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from threading import Event
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -13,8 +14,14 @@ from tests.sharded_cluster import ShardedCluster
 from tests.waiting import wait_until
 
 from mnc.config.change_streams import CaptureOptions
+from mnc.errors import PositionLostError
+from mnc.model import ClusterTime
+from mnc.mongo import shard_removals
 from mnc.mongo.change_stream import MongoChangeSource, StartAt
 from mnc.mongo.connection import MongoConnection
+from mnc.mongo.document_lookup import CannotLookUpError
+from mnc.mongo.shard_removals import ShardRemovals
+from mnc.mongo.update_lookup import UpdateLookup
 
 
 @pytest.fixture(scope="module")
@@ -159,6 +166,37 @@ async def test_a_backlog_of_updates_is_read_to_its_end_from_a_removed_shard(own_
                 found += (await stream.next_reply(batch_size=100)).events
     await connection.close()
     assert [change["documentKey"]["_id"] for change in found] == [*range(600)]
+
+
+async def test_a_failed_bulk_lookup_behind_a_removal_is_a_lost_position(
+    cluster, deploy, monkeypatch
+):
+    """A new cursor would omit the shard's events. The shard is made up, and exists only briefly."""
+    db = deploy(mongod=cluster).db
+    db.users.insert_many([{"_id": number} for number in range(600)])
+    connection = MongoConnection(cluster.database_uri(db.name), app_name="test")
+    source = MongoChangeSource(connection, options=CaptureOptions())
+    start = lookups.now(db)
+    db.users.update_many({}, {"$set": {"seen": True}})
+    made_up, list_shards = set(), ShardRemovals._list
+
+    def list_more_shards(removals):
+        shards, now = list_shards(removals)
+        return shards | made_up, now
+
+    monkeypatch.setattr(ShardRemovals, "_list", list_more_shards)
+    monkeypatch.setattr(shard_removals, "_POLL_S", 0)
+    with lookups.nearby(), lookups.always_bulk(), trio.fail_after(60):
+        async with opened(source, ["users"], StartAt(ClusterTime(start.time, start.inc))) as stream:
+            while not (await stream.next_reply(batch_size=100)).events:
+                pass
+            made_up.add("third")
+            await stream.next_reply(batch_size=100)
+            made_up.clear()
+            monkeypatch.setattr(UpdateLookup, "_fetch", Mock(side_effect=CannotLookUpError))
+            with pytest.raises(PositionLostError, match="removed"):
+                await stream.next_reply(batch_size=100)
+    await connection.close()
 
 
 def test_a_removal_that_mongodb_does_not_report_is_noticed(cluster, deploy):
