@@ -18,6 +18,7 @@ from mnc.mongo.change_stream import MongoChangeSource
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.requests import MongoRequests
 from mnc.position.model import LaneProgress, PartialSnapshot
+from mnc.position.pauses import Adoption
 from mnc.position.requests import NO_REQUESTS, Requests
 
 
@@ -54,6 +55,13 @@ async def test_a_request_stays_until_it_is_answered(store, requests, users):
     assert await store.all_requests() == {"users": second}
     await store.finish(users, second)
     assert await store.load_with_requests(users) == (found, NO_REQUESTS)
+
+
+async def test_commands_work_with_a_damaged_checkpoint(requests, users, mongo_client, database):
+    """The lane names the damage, and a command must not end with a traceback."""
+    documents = mongo_client[database][TOKENS_COLLECTION]
+    await trio.to_thread.run_sync(documents.update_many, {}, {"$set": {"snapshot": False}})
+    assert not (await requests.state(users)).is_copying
 
 
 async def test_a_damaged_request_is_an_error_of_its_collection(
@@ -139,7 +147,7 @@ async def test_a_pause_lasts_until_it_is_lifted(store, requests, users):
 async def test_a_pause_outlives_its_checkpoint_document(store, users):
     """Which is made again after the database was dropped, perhaps by somebody else."""
     for _ in range(2):
-        await store.create(users, checkpoint(1, stream_seq=0), is_paused=True)
+        await store.create(users, checkpoint(1, stream_seq=0), pause=Adoption())
     found, waiting = await store.load_with_requests(users)
     assert (found.progress, waiting) == (
         checkpoint(1, stream_seq=0),
@@ -147,15 +155,49 @@ async def test_a_pause_outlives_its_checkpoint_document(store, users):
     )
 
 
-async def test_only_an_outdated_resume_is_replaced_by_a_pause(store, requests, users):
-    """An operator may request it again between the read and the write."""
-    await requests.pause(users)
-    await requests.resume(users)
+@pytest.mark.parametrize("was_paused", [False, True])
+async def test_a_pause_is_not_adopted_over_a_later_resume(store, requests, users, was_paused):
+    """An operator may resume the collection between the read and the write."""
+    if was_paused:
+        await requests.pause(users)
+    assert await requests.resume(users)
     resumed_at = (await store.inspect(users))[1].pause_changed_at
-    for outdated, expected in ((resumed_at - 1, "resume"), (resumed_at, "pause")):
+    for instead_of in (None, resumed_at - 1, resumed_at):
         first = checkpoint(1, stream_seq=0)
-        _, waiting = await store.create(users, first, is_paused=True, outdated_resume=outdated)
-        assert waiting.pause == expected
+        _, waiting = await store.create(users, first, pause=Adoption(instead_of))
+        assert waiting.must_pause == (instead_of == resumed_at)
+
+
+async def test_resuming_a_running_collection_leaves_no_request(store, requests, users):
+    """A request would keep the command waiting, and a dropped collection from being released."""
+    assert await requests.resume(users)
+    assert (await requests.state(users)).is_running
+    assert (await store.inspect(users))[1].is_empty
+
+
+@pytest.mark.parametrize("end", [MongoRequests.resume, MongoRequests.forget])
+async def test_a_pause_in_another_stream_is_found_until_a_later_command(
+    mongo_connection, database, end
+):
+    """The collection has been in three streams, and another connector's pause never applies."""
+    users = Namespace(database=database, collection="users")
+
+    async def connect(stream, connector="ours"):
+        place = {"collection": TOKENS_COLLECTION, "stream_of": lambda _: stream}
+        store = MongoCheckpointStore(mongo_connection, **place, connector=connector)
+        await store.save(users, checkpoint(1, stream_seq=0))
+        return store, MongoRequests(mongo_connection, **place)
+
+    (_, first), (_, second) = await connect("first"), await connect("second")
+    _, foreign = await connect("reports", connector="theirs")
+    store, _ = await connect("cs")
+    await foreign.pause(users)
+    assert await store.pause_elsewhere(users) is None
+    await first.pause(users)
+    assert (await store.pause_elsewhere(users)).stream == "first"
+    await trio.sleep(0.002)  # commands are ordered by their time in milliseconds
+    await end(second, users)
+    assert await store.pause_elsewhere(users) is None
 
 
 async def test_partial_snapshots_outlast_later_checkpoints(store, users):

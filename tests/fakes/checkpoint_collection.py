@@ -285,7 +285,7 @@ _COMPARISONS = {
     "$lt": lambda value, wanted: value is not _MISSING and value < wanted,
     "$lte": lambda value, wanted: value is not _MISSING and value <= wanted,
     "$ne": ne,
-    "$type": lambda value, wanted: isinstance(value, {"string": str}[wanted]),
+    "$type": lambda value, wanted: isinstance(value, {"string": str, "date": datetime}[wanted]),
 }
 
 

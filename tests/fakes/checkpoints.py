@@ -105,6 +105,9 @@ class FakeCheckpointStore:
                 asked = replace(asked, **{name: "paused" if answer == "pause" else None})
         self._requests[namespace.collection] = asked
 
+    async def pause_elsewhere(self, _):
+        return None
+
     async def elsewhere(self, namespace, *, after=None):
         """Return where a collection stands in another stream."""
         await trio.sleep(self._latency())
@@ -147,11 +150,11 @@ class FakeCheckpointStore:
         await self.save(discovery, LaneProgress(position=position, stream_seq=NO_MESSAGE))
         return True
 
-    async def create(self, namespace, checkpoint, *, is_paused=False, outdated_resume=None):
+    async def create(self, namespace, checkpoint, *, pause=None):
         """Store the first checkpoint unless there is one."""
         stored = await self._write(namespace, checkpoint, only_first=True, is_first=True)
         assert stored is not None
-        if is_paused:
+        if pause is not None:
             self.ask(namespace.collection, pause="pause")
         return self._saved(namespace, stored), self._requests.get(namespace.collection, NO_REQUESTS)
 

@@ -8,16 +8,21 @@ from tests.jetstream import read_messages
 from tests.waiting import wait_until
 
 
-@pytest.fixture
-def paused(deploy, start_own_nats):
-    """Return a stopped deployment whose paused collection has one change that is waiting."""
+def _stopped(deploy, start_own_nats, *, is_paused):
+    """Return a stopped deployment with another stream, and one change that is waiting."""
     deployment = deploy(collections=["users"], nats_server=start_own_nats(), make_stream=False)
     connector = deployment.start_ready()
-    assert deployment.run("pause", "users").returncode == 0
+    if is_paused:
+        assert deployment.run("pause", "users").returncode == 0
     assert connector.terminate() == 0
     deployment.db.users.insert_one({"_id": "waiting"})
     deployment.settings["NATS_STREAM_NAME"] = "moved"
     return deployment
+
+
+@pytest.fixture
+def paused(deploy, start_own_nats):
+    return _stopped(deploy, start_own_nats, is_paused=True)
 
 
 def _wait_for_the_change(deployment):
@@ -37,9 +42,26 @@ def test_a_pause_and_its_changes_survive_dropped_checkpoints(paused):
 
 
 @pytest.mark.slow
-def test_other_checkpoints_are_reported_with_the_command_that_closes_the_gap(paused):
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_the_stream_and_the_checkpoint_collection_can_change_together(
+    deploy, start_own_nats, is_paused
+):
+    """The collection finds its marker in the previous stream by the connector's name."""
+    deployment = _stopped(deploy, start_own_nats, is_paused=is_paused)
+    deployment.settings["MONGO_RESUME_TOKENS_COLLECTION"] = "other_tokens"
+    connector = deployment.start_ready()
+    (adopted,) = connector.log("position.adopted")
+    assert (adopted["stream"], "mnc resume" in adopted["remedy"]) == (deployment.stream, is_paused)
+    if is_paused:
+        connector.wait_for_log("lane.paused")
+        assert deployment.run("resume", "users").returncode == 0
+    _wait_for_the_change(deployment)
+
+
+@pytest.mark.slow
+def test_another_name_is_reported_with_the_command_that_closes_the_gap(paused):
     """This looks like a second connector, so only an operator can decide."""
-    paused.settings["MONGO_RESUME_TOKENS_COLLECTION"] = "other_tokens"
+    paused.settings |= {"MONGO_RESUME_TOKENS_COLLECTION": "other_tokens", "RAFT_CLUSTER_NAME": "b"}
     (warning,) = paused.start_ready().log("position.found_elsewhere")
     assert warning["stream"] == paused.stream
     assert "`mnc pause users`" in warning["remedy"].replace(f"{paused.database}.", "")

@@ -53,6 +53,30 @@ def test_a_pause_outlives_the_connector(deploy, tmp_path):
     wait_until(lambda: len(_stored(deployment)) == 1, what="the change")
 
 
+@pytest.mark.slow
+def test_a_pause_returns_with_its_collection_to_an_earlier_stream(deploy, start_own_nats):
+    """That stream already has a checkpoint, which was saved before the pause."""
+    deployment = deploy(collections=["users"], nats_server=start_own_nats(), make_stream=False)
+    assert deployment.start_ready().terminate() == 0
+    deployment.settings["NATS_STREAM_NAME"] = "moved"
+    connector = deployment.start_ready()
+    assert deployment.run("pause", "users").returncode == 0
+    assert connector.terminate() == 0
+    deployment.db["users"].insert_one({"_id": 1})
+    deployment.settings["NATS_STREAM_NAME"] = deployment.stream
+    connector = deployment.start()
+    connector.wait_for_log("lane.paused")
+    assert connector.terminate() == 0
+    assert not _stored(deployment)
+    connector = deployment.start_ready()
+    assert deployment.run("resume", "users").returncode == 0
+    wait_until(lambda: _names(deployment) == ["insert.1"], what="the change")
+    assert connector.terminate() == 0
+    deployment.db["users"].insert_one({"_id": 2})
+    deployment.start_ready()  # the other stream's pause is older than the resume
+    wait_until(lambda: _names(deployment) == ["insert.1", "insert.2"], what="the next change")
+
+
 def test_a_snapshot_can_be_watched_and_made_faster(deploy):
     """Changes go on meanwhile, and the command can wait for the end, and then has a number."""
     deployment = deploy(MONGO_PIPELINE='[{"$match": {"fullDocument.draft": {"$ne": true}}}]')

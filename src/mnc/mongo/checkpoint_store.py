@@ -56,9 +56,11 @@ from mnc.position.format import (
     FOUND_AFTER,
     PARTIAL_SNAPSHOTS,
     read_found_after,
+    token_in,
     write_partial_snapshots,
 )
 from mnc.position.model import LaneProgress, PartialSnapshot, Position, SavedCheckpoint
+from mnc.position.pauses import Adoption, PauseElsewhere
 from mnc.position.release import ReleaseRecord
 from mnc.position.requests import NO_REQUESTS, Requests
 
@@ -105,9 +107,9 @@ class MongoCheckpointStore:
         return own_documents.checkpoint_collection(self._connection, self._collection)
 
     @property
-    def connector(self) -> str:
-        """The connector's name and the name of its checkpoint collection, for `Policy`."""
-        return f"{self._connector}@{self._connection.database.name}.{self._collection}"
+    def connector(self) -> str | None:
+        """The connector's name, for `Policy`."""
+        return self._connector
 
     async def load(self, namespace: Namespace) -> SavedCheckpoint | None:
         """Return the checkpoint of a collection, or None. Raises CheckpointError."""
@@ -205,6 +207,21 @@ class MongoCheckpointStore:
             return None
         return read_checkpoint(latest).position
 
+    async def pause_elsewhere(self, namespace: Namespace) -> PauseElsewhere | None:
+        """Return a collection's pause in another stream, if that was the last command there.
+
+        Only this connector's checkpoints are considered. Raises CheckpointError.
+        """
+
+        def changed_at(document: CheckpointDocument) -> int:
+            return own_documents.pause_changed_at(document) or 0
+
+        own = filter(self._is_own, await self._all_elsewhere(namespace))
+        latest = max(own, key=lambda it: (changed_at(it), it["token"]), default=None)
+        if latest is None or (pause := pause_in(latest)) is None or pause["isResumed"]:
+            return None
+        return PauseElsewhere(latest["_id"]["stream"], changed_at(latest))
+
     async def searched_until(self, namespace: Namespace) -> Position | None:
         """Return the position up to which discovery has searched for a collection, or None.
 
@@ -230,12 +247,16 @@ class MongoCheckpointStore:
 
         Another connector may publish the same collection, and be further ahead.
         """
-        own = self._stream_of(namespace)
-        streams = await self._all_streams()
-        keys = [own_documents.document_key(name, namespace) for name in streams if name != own]
-        found = await self._find(keys) if keys else ()
+        found = await self._all_elsewhere(namespace)
         preferred = list(filter(self._is_own, found))
         return max(preferred or found, key=itemgetter("token"), default=None)
+
+    async def _all_elsewhere(self, namespace: Namespace) -> Sequence[CheckpointDocument]:
+        """Return a collection's checkpoints for all other streams, except those without a token."""
+        own, streams = self._stream_of(namespace), await self._all_streams()
+        keys = [own_documents.document_key(name, namespace) for name in streams if name != own]
+        found = await self._find(keys) if keys else ()
+        return [it for it in found if token_in(it, "token") is not None]
 
     def _is_own(self, document: CheckpointDocument) -> bool:
         return self._connector is not None and document.get("connector") == self._connector
@@ -281,8 +302,7 @@ class MongoCheckpointStore:
         namespace: Namespace,
         progress: LaneProgress,
         *,
-        is_paused: bool = False,
-        outdated_resume: int | None = None,
+        pause: Adoption | None = None,
         found_after: ResumeToken | None = None,
     ) -> tuple[SavedCheckpoint, Requests]:
         """Store a collection's first checkpoint unless it has one; return what is stored then.
@@ -290,24 +310,17 @@ class MongoCheckpointStore:
         If several instances start at the same time, all of them therefore begin at the same
         position.
 
-        With `is_paused`, a pause is stored too, unless the document already has a pause or a
-        request to resume. `outdated_resume` is the time of a request to resume that the pause
-        replaces nevertheless. Without `is_paused`, a new checkpoint inherits any pause from this
-        connector's checkpoint for another stream. Raises CheckpointError.
+        A `pause` is stored even if the checkpoint exists, unless the collection was paused or
+        resumed since `pause.instead_of`. Raises CheckpointError.
         """
         query: dict[str, Any] = {"_id": self._key(namespace)}
         first = self._with_connector(fields_of(progress, is_first=True, found_after=found_after))
         update: dict[str, Any] = {"$setOnInsert": first}
-        if is_paused:
-            if outdated_resume is None:
-                query[HAS_PAUSE] = {"$exists": False}
-            else:
-                query[PAUSE_CHANGED_AT] = own_documents.request_time(outdated_resume)
-            update["$set"] = {PAUSED: own_documents.new_pause()}
+        if pause is not None:
+            query |= _no_command_since(pause.instead_of)
+            source = {} if pause.stream is None else {INHERITED_FROM: pause.stream}
+            update["$set"] = {PAUSED: {**own_documents.new_pause(), **source}}
             update["$currentDate"] = {PAUSE_CHANGED_AT: True}
-        elif (other := await self._latest_elsewhere(namespace)) and self._is_own(other):
-            pause, source = pause_in(other), {INHERITED_FROM: other["_id"]["stream"]}
-            first |= {} if pause is None else {PAUSED: {**pause, **source}}
         while True:
             await self._apply(UpdateOne(query, update, upsert=True))
             # If another instance was faster, a majority may not have its document yet.
@@ -580,6 +593,13 @@ def _earlier_than(position: Position) -> Mapping[str, object]:
     if position.backfill is not None:
         return {"$or": [earlier, {"epoch": {"$lt": position.epoch}}]}
     return {**earlier, "$or": [{"snapshot": None}, {"epoch": {"$lte": position.epoch}}]}
+
+
+def _no_command_since(changed_at: int | None) -> Mapping[str, object]:
+    """Return a query that matches a checkpoint while this is its `Requests.pause_changed_at`."""
+    if changed_at is not None:
+        return {PAUSE_CHANGED_AT: own_documents.request_time(changed_at)}
+    return {"$nor": [{PAUSE_CHANGED_AT: {"$type": "date"}}, {HAS_PAUSE: {"$exists": True}}]}
 
 
 def _found_before(record: ReleaseRecord) -> Mapping[str, object]:

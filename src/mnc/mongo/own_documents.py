@@ -14,9 +14,9 @@ streams may share the MongoDB collection.
 | pause, resume | `paused: {since, isDone, isResumed, inheritedFrom}`, `pauseChangedAt` |
 
 A request is identified by its *number*: the time in its field, in milliseconds since 1970.
-`inheritedFrom` is the stream from whose checkpoint the pause was copied. `published` is the number
-of documents in the last snapshot; it is missing if that snapshot was cancelled or another one was
-requested.
+`inheritedFrom` is the stream from whose checkpoint the pause was copied, and `pauseChangedAt` stays
+after the pause has ended. `published` is the number of documents in the last snapshot; it is
+missing if that snapshot was cancelled or another one was requested.
 
 Discovery's own document has the last `ReleaseRecord` in `release`, which is `{included, excluded,
 kept}`, with its token in `record.releasedAt`. `foundAfter` in a collection's document is the token
@@ -180,7 +180,7 @@ def read_release(document: CheckpointDocument) -> ReleaseRecord | None:
 def read_requests(document: CheckpointDocument) -> Requests:
     """Return what operators have requested. Raises like `read_checkpoint`."""
     snapshot, rewind, cancel, forget = map(document.get, (SNAPSHOT, REWIND, CANCEL, FORGET))
-    pause, changed_at = pause_in(document), document.get(PAUSE_CHANGED_AT)
+    pause = pause_in(document)
     with _explaining(document):
         return Requests(
             snapshot=snapshot
@@ -193,7 +193,7 @@ def read_requests(document: CheckpointDocument) -> Requests:
             and RewindRequest(number=_number(rewind), to=ClusterTime(int(rewind.timestamp()), 0)),
             cancel=cancel and _number(cancel),
             pause=None if pause is None else _pause_state(pause),
-            pause_changed_at=_number(changed_at) if pause and changed_at else None,
+            pause_changed_at=pause_changed_at(document),
             forget=forget and _number(forget),
         )
 
@@ -206,8 +206,8 @@ def _explaining(document: CheckpointDocument) -> Iterator[None]:
     except (AttributeError, KeyError, TypeError, ValueError) as error:
         raise CheckpointRefusedError(
             f"the checkpoint of {document['_id']} in MONGO_RESUME_TOKENS_COLLECTION can't be read",
-            remedy="restore it, or remove it: the collection then continues from its position "
-            "marker in the stream, or from now if there is none",
+            remedy="restore it; or remove it, which makes the collection start over from now and "
+            "without its pause, and then publish the skipped changes with `mnc rewind`",
         ) from error
 
 
@@ -236,6 +236,12 @@ def pause_in(document: CheckpointDocument) -> Mapping[str, Any] | None:
     """Return the field PAUSED of a checkpoint, unless that is missing or foreign."""
     pause = document.get(PAUSED)
     return pause if isinstance(pause, Mapping) and "isResumed" in pause else None
+
+
+def pause_changed_at(document: CheckpointDocument) -> int | None:
+    """Return the `Requests.pause_changed_at` of a checkpoint."""
+    changed_at = document.get(PAUSE_CHANGED_AT)
+    return _number(changed_at) if isinstance(changed_at, datetime) else None
 
 
 def checkpoints_id_in(documents: Iterable[CheckpointDocument]) -> str | None:

@@ -202,16 +202,24 @@ class MongoRequests:
         return await self._update(namespace, {"$unset": {f"{PAUSED}.{INHERITED_FROM}": ""}, **now})
 
     async def resume(self, namespace: Namespace) -> bool:
-        """Let a paused collection continue."""
-        resumed = {"$set": {f"{PAUSED}.isResumed": True}, "$currentDate": {PAUSE_CHANGED_AT: True}}
-        changed = await self._update(namespace, resumed, only_if={HAS_PAUSE: {"$exists": True}})
-        return changed or await self.state(namespace) is not None
+        """Let a paused collection continue.
+
+        If it isn't paused, only the time is stored, so that no earlier pause is adopted afterwards.
+        """
+        now = {"$currentDate": {PAUSE_CHANGED_AT: True}}
+        resumed = {"$set": {f"{PAUSED}.isResumed": True}, **now}
+        # The time comes first. Otherwise a pause could be adopted between the two writes.
+        if not await self._update(namespace, now):
+            return False
+        await self._update(namespace, resumed, only_if={HAS_PAUSE: {"$exists": True}})
+        return True
 
     async def forget(self, namespace: Namespace) -> bool:
         """Request that a collection gives up its position, and remove its other requests."""
         replaced = dict.fromkeys((*OF_SNAPSHOTS, REWIND, CANCEL, PAUSED), "")
         ended = {REWIND_ERROR: "the collection was forgotten"}  # for a waiting `mnc rewind`
-        request = {"$currentDate": {FORGET: True}, "$set": ended, "$unset": replaced}
+        now = dict.fromkeys((FORGET, PAUSE_CHANGED_AT), True)
+        request = {"$currentDate": now, "$set": ended, "$unset": replaced}
         return await self._update(namespace, request)
 
     async def state(self, namespace: Namespace) -> RequestState | None:
@@ -223,6 +231,8 @@ class MongoRequests:
         if found is None:
             return None
         snapshot, pause = found.get("snapshot"), pause_in(found)
+        if not isinstance(snapshot, Mapping):
+            snapshot = None  # damaged, which the collection's lane reports
         is_whole = snapshot is not None and not snapshot.keys() & {"where", "replayed"}
         published = found.get(PUBLISHED)  # an application may have a field of this name
         estimate = partial(self._connection.estimated_count, namespace)
@@ -233,7 +243,7 @@ class MongoRequests:
             is_copying=bool(snapshot or found.keys() & OF_BACKFILLS),
             is_rewinding=snapshot is not None and "replayed" in snapshot,
             rewind_error=found.get(REWIND_ERROR, ""),
-            copied=snapshot["documents"] if snapshot else 0,
+            copied=snapshot.get("documents", 0) if snapshot else 0,
             estimated=await self._connection.ask_store(estimate) if is_whole else None,
             published=None
             if isinstance(published, bool) or not isinstance(published, int)

@@ -358,7 +358,7 @@ def _shared_discovery(collection: str, stream: str) -> Reason:
 
 def _inherited_pause(pause: _InheritedPause, stream: str) -> Reason:
     return Reason(
-        f"{pause.namespace} has inherited its position and its pause in stream {stream} from "
+        f"{pause.namespace} has inherited its pause in stream {stream} from "
         f"another connector, which has the same RAFT_CLUSTER_NAME and still uses stream "
         f"{pause.stream}",
         f"with this connector's settings, run `mnc resume {collection_argument(pause.namespace)}`, "

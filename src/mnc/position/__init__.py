@@ -89,16 +89,15 @@ When a server loses data
 | ... to before the collection began | no marker, but older messages | at its first position |
 | the stream was purged or replaced | no marker, and no older messages | at the checkpoint |
 | the checkpoints were dropped | the marker names another checkpoint collection | at the marker |
+| ... and the stream was changed | a marker in another stream | see below |
 | one checkpoint was deleted | the marker names this checkpoint collection | as a new collection |
-| the checkpoints are gone, and the stream was changed | see below | as a new collection |
 
 "Older" means stored before the checkpoint's last change. So a restore from the backup of an empty
 stream is indistinguishable from a purge, and the lost events aren't published again.
 
-A collection with neither a checkpoint nor a marker in its stream starts as a new collection. If
-another stream has a marker for the collection, mnc logs that marker but doesn't continue from it.
-The exception is a paused marker that was written under the same `Policy.connector`: mnc adopts both
-the pause and its position.
+A collection with neither a checkpoint nor a marker in its stream continues at its marker in another
+stream, if that marker has the connector's name. Otherwise the collection starts as a new one, and
+any other marker is only logged.
 
 After a restore from a backup with messages, the checkpoint is moved back, and the lost events are
 read from the oplog and published again, so the restored stream has each of them once. If the oplog
@@ -152,6 +151,7 @@ The modules, in reading order
 | `resume` | whether the marker or the checkpoint takes precedence |
 | `lost_snapshots` | how snapshots are repeated after the stream lost them |
 | `requests` | snapshots, rewinds and pauses |
+| `pauses` | how a pause survives a change of the stream or the checkpoints |
 | `release` | dropped collections |
 | `start` | `plan_start`, which combines all of these, with its `questions` and its `plan` |
 | `format` | the stored fields |

@@ -1,8 +1,8 @@
 """Convert what earlier releases stored. No other module knows about earlier releases.
 
 Everything that any release stored is still read. Running side by side with a release, and rolling
-back to it, is supported only for the latest release (`a24e598`), which stores none of the forms
-below.
+back to it, is supported only for the latest release (`a24e598`), whose markers lack `connector`
+and whose pauses lack a time. That release stores none of the other forms below.
 
 | An earlier release stored | It is read as |
 | --- | --- |
@@ -11,6 +11,8 @@ below.
 | a checkpoint without `first`, `copied` or `lastEvent` | None; rules that need it are skipped |
 | a marker without `database` | a marker that belongs to any database |
 | a marker without `store` | a marker whose bucket is adopted; see `adopted_generation_id` |
+| a marker without `connector` | see `connector_of_pause` |
+| a pause without `pauseChangedAt` | a pause that is older than any command |
 | a rewind without `request` | a rewind that answers no request |
 | a bucket without metadata or without a generation | the functions at the end of this module |
 
@@ -60,6 +62,11 @@ def upgrade_checkpoint(
 
 
 # --- markers -------------------------------------------------------------------------------------
+
+
+def connector_of_pause(fields: Mapping[str, Any]) -> str | None:
+    """Return the connector's name from `pausedBy`, which is `<name>@<checkpoint collection>`."""
+    return str(fields.get("pausedBy", "")).partition("@")[0] or None
 
 
 def adopted_generation_id(

@@ -123,6 +123,8 @@ class Marker:
     position: Position
     database: str | None = None
     """The collection's database, which the marker's subject may leave out; None if unknown."""
+    connector: str | None = None
+    """The name of the connector that wrote the marker; None if unknown."""
     checkpoints_id: str | None = None
     """Identifies the checkpoint collection; None if unknown. The id changes when that collection is
     dropped and recreated, which distinguishes a lost checkpoint from a checkpoint that was deleted
@@ -133,8 +135,6 @@ class Marker:
     lost when its database is dropped."""
     paused_at: int | None = None
     """The `Requests.pause_changed_at` of the pause; None if unknown."""
-    paused_by: str | None = None
-    """The `Policy.connector` that stored the pause; None if unknown."""
     inherited_rewind: InheritedRewind | None = None
     """Prevents the rewind from being carried out a second time if the connector returns to the
     checkpoint collection that has its request."""

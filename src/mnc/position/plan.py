@@ -9,6 +9,7 @@ from typing import NamedTuple
 from mnc.errors import MncError
 from mnc.model import ResumeToken, StreamSeq
 from mnc.position.model import LaneProgress, Marker, PartialSnapshot, Position, SavedCheckpoint
+from mnc.position.pauses import Adoption
 from mnc.position.requests import Requests
 
 # --- writes --------------------------------------------------------------------------------------
@@ -24,11 +25,8 @@ class CreateCheckpoint:
     """
 
     first: LaneProgress
-    is_paused: bool = False
-    """Whether to store a pause as well, unless the checkpoint has a request to pause or resume."""
-    outdated_resume: int | None = None
-    """The `pause_changed_at` of a request to resume that is older than the pause. As an exception,
-    the pause replaces that request."""
+    pause: Adoption | None = None
+    """A pause to store in the same write, even if the checkpoint exists."""
 
 
 @dataclass(frozen=True)
@@ -184,11 +182,19 @@ class ReportLostSnapshot:
 
 
 @dataclass(frozen=True)
+class ReportAdoption:
+    """The collection takes its position or its pause from this marker in another stream."""
+
+    stream: str
+    marker: Marker
+
+
+@dataclass(frozen=True)
 class ReportMarkerElsewhere:
     """The collection starts as a new collection, although another stream has a marker for it.
 
-    Either another connector publishes the collection there, or this connector did so with another
-    checkpoint collection. Only an operator knows which.
+    The marker doesn't have this connector's name, or MongoDB can't continue from it. Only an
+    operator knows whether the collection has moved, or another connector publishes it there.
     """
 
     stream: str
@@ -211,6 +217,7 @@ Step = (
     | ReportGap
     | ReportLostRewind
     | ReportLostSnapshot
+    | ReportAdoption
     | ReportMarkerElsewhere
 )
 

@@ -211,6 +211,7 @@ class _Player:
                 self._back_at["purged events"] = trio.current_time() + _DUPLICATE_WINDOW_S
                 for stream in streams.values():
                     stream.purge()
+                self._forget_beginnings()
         if not isinstance(step, do.BackUp):
             self.promises.shrink()
 
@@ -269,10 +270,8 @@ class _Player:
         self._homes.add(start.home)
         if not is_at_home:
             self.promises.drop()
-        begun = self._forget_beginnings()
+        self._forget_beginnings()
         moved = {name for name in WATCHED if earlier[name] != self._stream_of(name)}
-        for name in begun & moved:
-            self.promises.forget_pause(name)  # it is back, and wasn't paused there
         for command in self.promises.open:
             # Its request stays with the old stream, and in the old database.
             is_in_place = command.stream == self._stream_of(command.step.collection)
@@ -291,13 +290,12 @@ class _Player:
         return Connector(self._servers, start, epoch=epoch, has_decided=self._has_decided)
 
     def _forget_beginnings(self):
-        """Let collections begin that nobody can know; return those with a checkpoint."""
+        """Let collections begin that nobody can know."""
         begun = self._tokens.collections(self._stream_of)
         for name in {*WATCHED} - begun:
             stream = self._servers.streams[self._stream_of(name)]
             if stream.position(name) is None:  # it begins there like in a new one
                 stream.first_markers.pop(name, None)
-        return begun
 
     async def _end(self):
         """End the connector, and wait for that."""
@@ -373,8 +371,6 @@ class _Player:
             await self._end()
         await self._run(self._start)
         assert self._connector is not None
-        if len(self._homes) > 1:  # commands know another database's pause once it was taken over
-            await trio.sleep(_NOTICED_S)
         with trio.move_on_after(_HEALING_S):
             while self.promises.open_pauses:  # noqa: ASYNC110 - virtual time
                 await trio.sleep(1)

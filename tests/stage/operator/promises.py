@@ -12,6 +12,7 @@ from tests.stage.operator.consumer import copy_of, messages_of
 from tests.stage.operator.steps import WATCHED, Cancel, Pause, Rewind, Snapshot
 from tests.stage.process import OWN_STREAM
 
+from mnc import model
 from mnc.model import ClusterTime, ResumeToken
 
 _OWN = ("cs", OWN_STREAM)
@@ -31,7 +32,7 @@ class Command:
     asked_at: ClusterTime
     """When the command was run, and when it was accepted."""
     documents: dict
-    """The collection's documents at that time."""
+    """The collection's documents at that time, if the command has to publish them."""
     done: int | None = None
     """The last message when the command said that it was done; None if it hasn't yet."""
     is_open: bool = True
@@ -152,10 +153,24 @@ class Promises:
             asked=self._last_before(step, stream),
             began_at=began_at,
             asked_at=self._source.now,
-            documents=dict(self._source.documents[step.collection]),
+            documents=self._owed_documents(step, stream),
         )
         self._commands.append(command)
         return command
+
+    def _owed_documents(self, step, stream):
+        """Return a command's `documents`.
+
+        Changing the speed of a snapshot doesn't extend it: what was written since it began follows
+        as changes.
+        """
+        documents = dict(self._source.documents[step.collection])
+        found = self._streams[stream].position(step.collection)
+        running = found and found.position.backfill
+        is_whole = isinstance(running, model.Snapshot) and not running.where
+        if is_whole and isinstance(step, Snapshot) and step.documents_per_s is not None:
+            return {key: it for key, it in documents.items() if it["written"] <= running.since.data}
+        return documents
 
     def _last_before(self, step, stream):
         """Return the last message before those that a command publishes."""

@@ -163,7 +163,15 @@ FOREIGN_MESSAGES = {
 }
 """The headers and the payload of each kind of foreign message."""
 
-FOREIGN_FIELDS = {"id": {"of": 7}, "tenant": "a", "form": "short", "quietSince": 3, "store": 5}
+FOREIGN_FIELDS = {
+    "id": {"of": 7},
+    "tenant": "a",
+    "form": "short",
+    "quietSince": 3,
+    "store": 5,
+    "copied": "yes",
+    "rewound": True,
+}
 """What a migration may set. Most of the names also occur in the records of mnc."""
 
 

@@ -15,6 +15,7 @@ from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.requests import MongoRequests
 from mnc.mongo.shared_checkpoints import SharedCheckpointsWatch, Usage, conflicts
 from mnc.position.model import LaneProgress, Position
+from mnc.position.pauses import Adoption
 
 _USERS = Usage(["users"], None)
 
@@ -111,7 +112,8 @@ async def _inherit(documents, *, is_paused):
     for stream in ("cs", "reports"):
         place = {"collection": "tokens", "stream_of": lambda _, stream=stream: stream}
         store = MongoCheckpointStore(documents, **place, connector="connector")
-        await store.create(NAMESPACE, first, is_paused=is_paused and stream == "cs")
+        pause = Adoption(stream=None if stream == "cs" else "cs") if is_paused else None
+        await store.create(NAMESPACE, first, pause=pause)
     return MongoRequests(documents, **place)
 
 

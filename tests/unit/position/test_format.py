@@ -41,6 +41,7 @@ _SNAPSHOT = Snapshot(_AT_9, 3, "k", UNKNOWN_QUERY, 50, 100, 1, "z")
             Marker(
                 position=_QUIET,
                 database="shop",
+                connector="eu",
                 checkpoints_id="a1",
                 generation=_GENERATION,
                 is_paused=True,
@@ -50,7 +51,7 @@ _SNAPSHOT = Snapshot(_AT_9, 3, "k", UNKNOWN_QUERY, 50, 100, 1, "z")
                 b'{"token":"820000000900000000","epoch":4,"lastEvent":{"t":7,"i":0},'
                 b'"quietSince":"820000000700000000","store":"a1",'
                 b'"form":{"digest":"d","since":5,"id":"g"},"clusterTime":{"t":9,"i":0},'
-                b'"database":"shop","paused":true,"released":true}'
+                b'"database":"shop","connector":"eu","paused":true,"released":true}'
             ),
         ),
         (
@@ -106,6 +107,20 @@ def test_a_record_that_an_earlier_release_left_behind_is_ignored():
     assert read_checkpoint(document, None) == CheckpointWithoutRecord(
         position=Position(token=_EVENT, epoch=4), stream_seq=8
     )
+
+
+def test_the_connector_of_an_earlier_pause_is_read():
+    """The pause would be lost in a move to another stream."""
+    stored = write_marker(Marker(position=_QUIET)) | {"pausedBy": "eu@shop.tokens"}
+    assert read_marker(stored).connector == "eu"
+
+
+@pytest.mark.parametrize("name", ["first", "copied", "rewound", "foundAfter"])
+@pytest.mark.parametrize("value", ["yes", True, 7, {"by": "ann"}])
+def test_a_foreign_value_in_an_optional_field_is_ignored(name, value):
+    """As a token, "yes" sorts last, so it would look like a snapshot that the stream has lost."""
+    document = write_checkpoint(_PROGRESS, Timestamp)
+    assert read_checkpoint(document | {name: value}, "a1") == read_checkpoint(document, "a1")
 
 
 @pytest.mark.parametrize("kind", [Position, LaneProgress, Marker, StreamPosition, SavedCheckpoint])

@@ -33,6 +33,7 @@ from mnc.position.model import (
     SavedCheckpoint,
     StreamPosition,
 )
+from mnc.position.pauses import Adoption, PauseElsewhere
 from mnc.position.plan import (
     ConfirmNoInterruption,
     ConfirmNoLaterEvent,
@@ -42,6 +43,7 @@ from mnc.position.plan import (
     PlanAgain,
     ReadAgain,
     RememberSnapshots,
+    ReportAdoption,
     ReportGap,
     ReportLostRewind,
     ReportLostSnapshot,
@@ -119,7 +121,7 @@ def _partial(number, request, where):
 
 def _creates(position, *reports, is_paused=False, generation=None):
     first = _progress(position, generation=generation)
-    return [*reports, CreateCheckpoint(first, is_paused=is_paused)], PlanAgain()
+    return [*reports, CreateCheckpoint(first, Adoption() if is_paused else None)], PlanAgain()
 
 
 def _continues(position, *steps, **fields):
@@ -179,6 +181,8 @@ _AFTER_INHERITED_REWIND = _stream(
     _at(5), checkpoints_id="another", inherited_rewind=InheritedRewind(_ID, 100)
 )
 _BOTH_AT_5 = Stored(_stream(_at(5)), _saved(_at(5)))
+_AT_5_MS = token(5).cluster_time.seconds * 1000
+_RETURNING = _BOTH_AT_5._replace(pause_elsewhere=PauseElsewhere("payments", _AT_5_MS))
 
 _FIRST_CHECKPOINT = {
     "a new collection begins now": _Row(
@@ -260,7 +264,24 @@ _FIRST_CHECKPOINT = {
     ),
     "a resume from before another checkpoint collection's pause is replaced": _Row(
         Stored(_PAUSED_BY_OTHERS, _saved(_at(4)), Requests(pause="resume", pause_changed_at=100)),
-        ([CreateCheckpoint(_progress(_at(4)), is_paused=True, outdated_resume=100)], PlanAgain()),
+        ([CreateCheckpoint(_progress(_at(4)), Adoption(100))], PlanAgain()),
+    ),
+    "a pause replaces an earlier resume that has been carried out": _Row(
+        Stored(_PAUSED_BY_OTHERS, _saved(_at(4)), Requests(pause_changed_at=100)),
+        ([CreateCheckpoint(_progress(_at(4)), Adoption(100))], PlanAgain()),
+    ),
+    "a collection that returns to its stream keeps its pause": _Row(
+        _RETURNING._replace(requests=Requests(pause_changed_at=100)),
+        ([CreateCheckpoint(_progress(_at(5)), Adoption(100, "payments"))], PlanAgain()),
+    ),
+    "a moved collection gets its pause with its first checkpoint": _Row(
+        Stored(pause_elsewhere=PauseElsewhere("old", 0)),
+        ([CreateCheckpoint(_progress(_at(5)), Adoption(None, "old"))], PlanAgain()),
+        {PositionElsewhere(None): _at(5), HistoryLoss(token(5).cluster_time): None},
+    ),
+    "a checkpoint that discovery has created gets that pause at the first start": _Row(
+        Stored(None, _saved(_at(8), first=8), pause_elsewhere=PauseElsewhere("old", 0)),
+        ([CreateCheckpoint(_progress(_at(8)), Adoption(None, "old"))], PlanAgain()),
     ),
     "a checkpoint collection without an id gets one": _Row(
         Stored(None, _saved(_at(5), checkpoints_id=None)), _creates(_at(5))
@@ -352,8 +373,7 @@ _RELEASES = {
     "a first marker is followed by another look at the release record": _Row(
         Stored(None, _saved(_at(8), first=8, stream_seq=0, found_after=token(7)), release=_RELEASE),
         _marks(_at(8), ConfirmNotReleased(token(7)), fence=0, is_first=True),
-        {MarkersElsewhere(): {}},
-        _GLOB,
+        policy=_GLOB,
     ),
     "a recreated collection ignores the released marker": _Row(
         Stored(_stream(_at(3), is_released=True, checkpoints_id="old"), _saved(_at(8), first=8)),
@@ -381,6 +401,8 @@ _RELEASES = {
 }
 
 _REWOUND = replace(_saved(_at(8)), rewound=_REWINDING.token)
+_COPIED_LATER = _saved(_at(9), copied=_with_snapshot(_at(8)).token)
+_SAVED_IN_LATER_REWIND = _saved(_at(8).begin(Rewind(token(8), token(3), events=2)))
 
 _DATA_LOSS = {
     "a restored stream moves the checkpoint back": _Row(
@@ -413,6 +435,33 @@ _DATA_LOSS = {
     ),
     "unless another rewind is requested, which would seem to have failed": _Row(
         Stored(_stream(_at(3)), _REWOUND, _REWIND), _resets(_REWOUND, _at(3))
+    ),
+    "a lost rewind is reported if the stream is back within a snapshot": _Row(
+        Stored(_stream(_COPYING), _SAVED_IN_LATER_REWIND),
+        _resets(_SAVED_IN_LATER_REWIND, _COPYING, ReportLostRewind(RewindLostError)),
+    ),
+    "a lost rewind is reported if the stream is back within an earlier rewind": _Row(
+        Stored(_stream(_REWINDING), _SAVED_IN_LATER_REWIND),
+        _resets(_SAVED_IN_LATER_REWIND, _REWINDING, ReportLostRewind(RewindLostError)),
+    ),
+    "a rewind whose end was lost continues without a report": _Row(
+        Stored(_stream(_REWINDING), _REWOUND), _resets(_REWOUND, _REWINDING)
+    ),
+    "a rewind is reported if a lost snapshot takes its place": _Row(
+        Stored(_stream(_REWINDING), _COPIED_LATER, Requests(pause="pause")),
+        (
+            [
+                *_resets(_COPIED_LATER, _with_snapshot(_REWINDING.end_backfill()))[0],
+                ReportLostRewind(RewindLostError),
+                *_pauses(_with_snapshot(_REWINDING.end_backfill()))[0],
+            ],
+            PausedError,
+        ),
+    ),
+    "a previous owner resets the checkpoint, but doesn't take over": _Row(
+        Stored(_stream(_at(3, epoch=4)), _saved(_at(5))),
+        (_resets(_saved(_at(5)), _at(3, epoch=4))[0], NotOwnerError),
+        policy={"epoch": 3},
     ),
     "a checkpoint that was created too late begins at the marker": _Row(
         Stored(_stream(_at(3), checkpoints_id="dropped"), _saved(_at(8), first=8)),
@@ -473,57 +522,118 @@ _PARTIAL_SNAPSHOTS = {
 }
 
 _NEW = Stored(None, _saved(_at(8), first=8, stream_seq=0))
-_LEFT = _marker(_at(5), checkpoints_id="dropped")
-_LEFT_PAUSED = replace(_LEFT, is_paused=True, paused_by="connector@test.tokens")
-_SAME_NAMES = {"connector": "connector@test.tokens"}
+_SAME_NAME = {"connector": "connector"}
+_LEFT = _marker(_at(5), checkpoints_id="dropped", **_SAME_NAME)
+_LEFT_PAUSED = replace(_LEFT, is_paused=True, paused_at=200)
+_GO_BACK = ResetCheckpoint(_progress(_at(5)), _NEW.checkpoint, True)
+_ADOPTS = ReportAdoption("old", _LEFT_PAUSED)
 
 
-def _begins_anew(*reports):
-    steps, run = _marks(_at(8), fence=0, is_first=True)
+def _begins_anew(*reports, connector="connector"):
+    steps, run = _marks(_at(8), fence=0, is_first=True, connector=connector)
     return [*reports, *steps], run
 
 
 _OTHER_STREAMS = {
+    "a collection that has moved without its checkpoints continues at its marker": _Row(
+        _NEW,
+        ([ReportAdoption("old", _LEFT), _GO_BACK], ReadAgain()),
+        {MarkersElsewhere(): {"old": _LEFT}, **_history(5)},
+        _SAME_NAME,
+    ),
+    "a later marker of another connector doesn't hide that marker": _Row(
+        _NEW,
+        ([ReportAdoption("old", _LEFT), _GO_BACK], ReadAgain()),
+        {MarkersElsewhere(): {"old": _LEFT, "reports": _marker(_at(7))}, **_history(5)},
+        _SAME_NAME,
+    ),
+    "a marker that has left the oplog is only reported": _Row(
+        _NEW,
+        _begins_anew(ReportMarkerElsewhere("old", _LEFT)),
+        {MarkersElsewhere(): {"old": _LEFT}, **_history(5, loss=_LOST)},
+        _SAME_NAME,
+    ),
+    "a collection that was released since doesn't go back to that marker": _Row(
+        Stored(None, replace(_NEW.checkpoint, found_after=token(7))), _begins_anew(), {}, _SAME_NAME
+    ),
     "a pause and its changes survive a move whose checkpoints are dropped": _Row(
         _NEW,
-        _creates(_at(5), ResetCheckpoint(_progress(_at(5)), _NEW.checkpoint, True), is_paused=True),
+        _creates(_at(5), _ADOPTS, _GO_BACK, is_paused=True),
         {MarkersElsewhere(): {"old": _LEFT_PAUSED}, **_history(5)},
-        _SAME_NAMES,
+        _SAME_NAME,
     ),
-    "that pause also survives its position in the oplog": _Row(
+    "the changes also survive a resume that precedes the pause's adoption": _Row(
+        _NEW._replace(requests=Requests(pause_changed_at=300)),
+        ([_ADOPTS, _GO_BACK], ReadAgain()),
+        {MarkersElsewhere(): {"old": _LEFT_PAUSED}, **_history(5)},
+        _SAME_NAME,
+    ),
+    "the changes also survive a second pause that precedes the adoption": _Row(
+        _NEW._replace(requests=Requests(pause="pause", pause_changed_at=300)),
+        ([_ADOPTS, _GO_BACK], ReadAgain()),
+        {MarkersElsewhere(): {"old": _LEFT_PAUSED}, **_history(5)},
+        _SAME_NAME,
+    ),
+    "after that resume, nothing is left to adopt or to report": _Row(
+        Stored(None, _saved(_at(5), first=5, stream_seq=0), Requests(pause_changed_at=300)),
+        _marks(_at(5), fence=0, is_first=True, **_SAME_NAME),
+        {MarkersElsewhere(): {"old": _LEFT_PAUSED}},
+        _SAME_NAME,
+    ),
+    "a resume takes precedence over an earlier pause in another stream": _Row(
+        _RETURNING._replace(requests=Requests(pause_changed_at=_AT_5_MS + 1)), _continues(_at(5))
+    ),
+    "a pause in another stream is ignored if this stream has advanced since": _Row(
+        _RETURNING._replace(pause_elsewhere=PauseElsewhere("payments", _AT_5_MS - 1)),
+        _continues(_at(5)),
+    ),
+    "a pause survives the loss of its position in the oplog": _Row(
         _NEW,
-        _creates(_at(8), ReportGap(token(5), token(8)), is_paused=True),
+        _creates(_at(8), _ADOPTS, is_paused=True),
         {MarkersElsewhere(): {"old": _LEFT_PAUSED}, **_history(5, loss=_LOST)},
-        _SAME_NAMES,
+        _SAME_NAME,
+    ),
+    "a gap since the other stream is reported with the first marker, even a paused one": _Row(
+        _NEW._replace(requests=Requests(pause="pause")),
+        (
+            [
+                ReportMarkerElsewhere("old", _LEFT_PAUSED),
+                WriteMarker(_marker(_at(8), is_paused=True, **_SAME_NAME), 0, is_first=True),
+                _CONFIRM_PAUSE,
+            ],
+            PausedError,
+        ),
+        {MarkersElsewhere(): {"old": _LEFT_PAUSED}, **_history(5, loss=_LOST)},
+        _SAME_NAME,
     ),
     "the pause of another MongoDB isn't adopted": _Row(
         _NEW,
         _begins_anew(ReportMarkerElsewhere("old", _LEFT_PAUSED)),
         {MarkersElsewhere(): {"old": _LEFT_PAUSED}, **_history(5, event_loss=_LOST)},
-        _SAME_NAMES,
+        _SAME_NAME,
     ),
-    "the pause of a connector with other names is only reported": _Row(
+    "the marker of a connector with another name is only reported": _Row(
         _NEW,
-        _begins_anew(ReportMarkerElsewhere("old", _LEFT_PAUSED)),
+        _begins_anew(ReportMarkerElsewhere("old", _LEFT_PAUSED), connector="other"),
         {MarkersElsewhere(): {"old": _LEFT_PAUSED}},
-        {"connector": "connector@test.other_tokens"},
+        {"connector": "other"},
     ),
     "only the latest marker elsewhere applies": _Row(
         _NEW,
-        _begins_anew(ReportMarkerElsewhere("later", replace(_LEFT, position=_at(6)))),
-        {MarkersElsewhere(): {"old": _LEFT_PAUSED, "later": replace(_LEFT, position=_at(6))}},
-        _SAME_NAMES,
+        _begins_anew(),
+        {MarkersElsewhere(): {"old": _LEFT_PAUSED, "later": replace(_LEFT, position=_at(9))}},
+        _SAME_NAME,
     ),
     "a marker of the same checkpoints isn't reported": _Row(
-        _NEW, _begins_anew(), {MarkersElsewhere(): {"old": _marker(_at(5))}}
+        _NEW, _begins_anew(connector=None), {MarkersElsewhere(): {"old": _marker(_at(5))}}
     ),
 }
 
 _REQUESTS = {
     "the marker says when and by which connector it was paused": _Row(
         _BOTH_AT_5._replace(requests=Requests(pause="pause", pause_changed_at=300)),
-        _pauses(_at(5), paused_at=300, paused_by=_SAME_NAMES["connector"]),
-        policy=_SAME_NAMES,
+        _pauses(_at(5), paused_at=300, **_SAME_NAME),
+        policy=_SAME_NAME,
     ),
     "a repeated pause renews the marker's time": _Row(
         Stored(
@@ -541,6 +651,11 @@ _REQUESTS = {
     "a resume after another checkpoint collection's pause applies": _Row(
         Stored(_PAUSED_BY_OTHERS, _saved(_at(5)), Requests(pause="resume", pause_changed_at=300)),
         _marks(_at(5), SaveCheckpoint(_marker(_at(5))), FinishRequests(Requests(pause="resume"))),
+        _history(5),
+    ),
+    "a resume also applies if the pause wasn't adopted yet": _Row(
+        Stored(_PAUSED_BY_OTHERS, _saved(_at(5)), Requests(pause_changed_at=300)),
+        _marks(_at(5)),
         _history(5),
     ),
     "a pause is stored in the marker, and then confirmed": _Row(
@@ -625,6 +740,26 @@ _LOST_HISTORY = {
         {**_history(5, event_loss=_LOST), CurrentToken(): _NOW},
         {"after": _LOST, "lost_history": "snapshot"},
     ),
+    **{
+        name: _Row(
+            Stored(_stream(lost), _saved(lost)),
+            _moves(found, ReportRenewal(lost, found)),
+            {HistoryLoss(token(5).cluster_time): _LOST, CurrentToken(): _NOW},
+            {"after": _LOST, "lost_history": "now"},
+        )
+        for name, lost, found in (
+            (
+                "a snapshot in progress reads its remaining documents",
+                _COPYING,
+                _with_snapshot(_RENEWED, documents=3, after="key", request=100),
+            ),
+            (
+                "a snapshot repairs a rewind in progress",
+                _REWINDING,
+                _with_snapshot(_RENEWED),
+            ),
+        )
+    },
     "a position that is still in the oplog is kept": _Row(
         _BOTH_AT_5, _continues(_at(5)), _history(5), {"after": _LOST, "lost_history": "now"}
     ),
@@ -755,6 +890,13 @@ _FORGETTING = {
     "without markers, a forgotten collection skips from its last event": _Row(
         Stored(StreamPosition(position=_at(5), stream_seq=_FENCE), _saved(_at(5)), _FORGET),
         _forgets(Position(token=_NOW, quiet_since=token(5))),
+        {CurrentToken(): _NOW},
+    ),
+    "a forgotten collection doesn't repeat a rewind of another checkpoint collection": _Row(
+        Stored(
+            _stream(_at(5), inherited_rewind=InheritedRewind("old", 7)), _saved(_at(5)), _FORGET
+        ),
+        _forgets(Position(token=_NOW), inherited_rewind=InheritedRewind("old", 7)),
         {CurrentToken(): _NOW},
     ),
     "a previous owner forgets nothing": _Row(
