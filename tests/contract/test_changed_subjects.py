@@ -30,7 +30,7 @@ def _events_of(harness, *numbers, tenant, collection="users"):
 async def _store_without_marker(port, batch):
     """Store events as a chain does that broke off."""
     for event in batch.events:
-        answer = await port._api.store(event.subject, event.payload, {"Nats-Msg-Id": "x"})
+        answer = await port._api.store(event.subject, event.payload, {"Nats-Msg-Id": event.subject})
         assert "error" not in answer
 
 
@@ -54,6 +54,29 @@ async def test_an_event_of_another_collection_is_no_position(jetstream, connect)
     await port.ensure()
     await port.publish(_events_of(jetstream, 5, tenant="users", collection="orders"))
     assert (await port.read_position("users")).progress == reached_at(1, fence)
+
+
+@pytest.mark.parametrize(("before", "after"), [(0, 1), (0, 300), (300, 20)])
+async def test_events_of_another_collection_do_not_hide_an_interrupted_batch(
+    jetstream, connect, before, after
+):
+    """They match this collection's previous filter, and the batch would be stored again."""
+    old = jetstream.port
+    await old.ensure()
+    fence = await old.publish(batch_of(jetstream, 1))
+    new = await connect(jetstream.url, jetstream.name, template=_BY_TENANT)
+    await new.ensure()
+
+    async def store_others(first, count):
+        for number in range(first, first + count):
+            other = _events_of(jetstream, number, tenant="users", collection="orders")
+            await _store_without_marker(new, other)
+
+    await old._api.store(f"{jetstream.name}.users.of.others", b"hello", {})
+    await store_others(10, before)  # in a rolling restart, the old instance still publishes
+    await _store_without_marker(old, batch_of(jetstream, 2, 3, 4, 5))
+    await store_others(500, after)
+    assert (await new.read_position("users")).progress == reached_at(5, fence)
 
 
 async def test_another_collections_event_of_a_dropped_database_is_no_position(jetstream, connect):

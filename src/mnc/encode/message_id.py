@@ -44,6 +44,12 @@ def rewound_message_id(original: str, rewind_token: ResumeToken) -> str:
     return f"{original}:{rewind_token.data}"
 
 
+def collection_suffix(stored_id: str, *, is_rewound: bool) -> str:
+    """Return the `<collection>` in the id of a change, or "" if the id has none."""
+    original = stored_id.rpartition(":")[0] if is_rewound else stored_id
+    return original.removeprefix("sha256:").partition(":")[2]
+
+
 def names_collection(ns: object, collection: str) -> bool:
     """Return whether an event's `ns` names the collection with the key `collection`."""
     if not isinstance(ns, dict):

@@ -13,7 +13,6 @@ large.
 """
 
 import base64
-import re
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -23,6 +22,7 @@ from typing import Any, Final, NamedTuple
 
 from mnc.config import CollectionSettings
 from mnc.encode.headers import ID_HEADER, TYPE_HEADER, names_in, names_of
+from mnc.encode.message_id import collection_suffix
 from mnc.encode.progress_header import REWIND_HEADER, SNAPSHOT_HEADER
 from mnc.encode.subject import (
     StreamSubjects,
@@ -48,7 +48,7 @@ from mnc.nats.lookup import LARGE_BYTES, MessageLookup, omitted_bytes
 from mnc.nats.stream_api import StreamApi, StreamMessage
 from mnc.position import fence
 from mnc.position import format as stored_format
-from mnc.position.format import read_backfill
+from mnc.position.format import TOKEN, read_backfill
 from mnc.position.model import Marker, Position, StreamPosition
 
 NAMESPACE_HEADER: Final = "Mnc-Source"
@@ -61,12 +61,11 @@ without fetching the payload.
 _MESSAGE_ID: Final = "Nats-Msg-Id"
 """The message id begins with the event's resume token, or `sha256:` if the token is too long."""
 
-_TOKEN: Final = re.compile("82[0-9A-F]{16,}")
-"""A resume token begins with a cluster time, whose type is 0x82."""
-
 _AFTER_EVENTS: Final = ("Nats-Batch-Id", "Nats-Expected-Last-Msg-Id")
 """The headers of a marker that follows events in an atomic batch or a chain, and covers them."""
 
+_RECENT_MESSAGES: Final = 256
+"""How far `_hidden_event` searches back for a batch that was stored recently."""
 
 _DEFAULT_ORDER: Final = "oi"
 """The default `placeholder_order`, which markers don't store.
@@ -165,6 +164,7 @@ async def last_positions(
     stored = await api.last_messages([marker_subject(api.stream, name) for name in names])
     markers = {name: it for name, it in zip(names, stored, strict=True) if it is not None}
     name, marker = _last_marker(markers, namespace, present=collection)
+    written_with = set[str]()
     linked, covered_seq = None, NO_MESSAGE if search is Search.MARKED and marker is None else None
     if marker is not None:
         fields = from_json(markers[name].payload)
@@ -176,21 +176,31 @@ async def last_positions(
         if name != collection and after != filters[0]:
             marker = replace(marker, former_name=name)
         searched.append(after)
+        written_with = {after, *earlier}
         if search is not Search.EVENT and _is_own(marker, namespace, is_present=name == collection):
             covered_seq = _covered_seq(markers[name], fields)
     lookup = lookup or MessageLookup(api)
+    searched = list(dict.fromkeys(searched))
     lasts = await lookup.last(
-        list(dict.fromkeys(searched)),
+        searched,
         after=covered_seq,
         is_frequent=search is Search.FREQUENT,
         skips=partial(_is_foreign_when_read, lookup),
     )
-    found = [last and await _readable(lookup, last) for last in lasts]
-    event_seqs = [it.stream_seq for it in found[:1] if it is not None and is_about(it, namespace)]
     # Settings may have changed, so an event of another collection may match this collection's
     # filters.
-    about = [event for event in found if event is not None and is_about(event, namespace)]
-    last = max(about, key=lambda message: message.stream_seq, default=None)
+    found = list[StreamMessage | None]()
+    for subject, last in zip(searched, lasts, strict=True):
+        event = last and await _readable(lookup, last)
+        if event is None or is_about(event, namespace):
+            found.append(event)
+        elif marker is not None and subject in written_with:
+            after_seq = marker.stream_seq if covered_seq is None else covered_seq
+            found.append(await _hidden_event(lookup, subject, namespace, after_seq, event))
+        else:
+            found.append(None)
+    event_seqs = [it.stream_seq for it in found[:1] if it is not None]
+    last = max(filter(None, found), key=lambda message: message.stream_seq, default=None)
     return LastPositions(
         name=name,
         marker=marker,
@@ -198,6 +208,44 @@ async def last_positions(
         earlier=sorted(earlier),
         last_event_seq=max([*event_seqs, linked or 0]) or linked,
     )
+
+
+async def _hidden_event(
+    lookup: MessageLookup,
+    subject: str,
+    namespace: Namespace,
+    after_seq: StreamSeq,
+    other: StreamMessage,
+) -> StreamMessage | None:
+    """Return a collection's last event between `after_seq` and `other`, or None.
+
+    `other` is another collection's event that matches `subject`. For example, `cs.shop.*.*.*` was
+    the filter of the collection `shop`, and now matches the whole database `shop`.
+
+    The hidden event is the end of an interrupted batch. Skipping another collection's event takes a
+    request, and there may be millions, so only two places are searched. In a rolling restart, the
+    previous owner has stored the batch recently. If NATS_SUBJECT was changed with all instances
+    stopped, the batch precedes all events of other collections, so a bisection finds its end.
+    """
+
+    async def is_other(message: StreamMessage) -> bool:
+        return not is_about(await _readable(lookup, message), namespace)
+
+    recent = StreamSeq(max(after_seq, other.stream_seq - _RECENT_MESSAGES))
+    (last,) = await lookup.last([subject], after=recent, skips=is_other)
+    if last is not None:
+        return await _readable(lookup, last)
+    begin, end = after_seq + 1, recent + 1
+    while begin < end:
+        middle = (begin + end) // 2
+        found = await lookup.first(subject, middle)
+        while found is not None and await _is_foreign_when_read(lookup, found):
+            found = await lookup.first(subject, found.stream_seq + 1)
+        if found is None or await is_other(found):
+            end = middle
+        else:
+            last, begin = found, found.stream_seq + 1
+    return last and await _readable(lookup, last)
 
 
 def _earlier_filters(
@@ -323,12 +371,22 @@ def settings_for_consumers(settings: CollectionSettings) -> Mapping[str, object]
 def read_marker(message: StreamMessage) -> Marker:
     """Return the content of a marker. Raises SinkRefusedError if the message isn't one."""
     try:
-        return stored_format.read_marker(from_json(message.payload))
+        fields = from_json(message.payload)
+        _check_filters(fields)
+        return stored_format.read_marker(fields)
     except (AttributeError, KeyError, TypeError, ValueError) as error:
         raise SinkRefusedError(
             f"the last message of {message.subject} isn't a position marker",
             remedy="if mnc didn't publish it, remove it: mnc continues from its checkpoint",
         ) from error
+
+
+def _check_filters(fields: Mapping[str, Any]) -> None:
+    """Raise TypeError unless the fields `events` and `earlier` of a marker consist of strings."""
+    if not all(
+        isinstance(it, str) for it in [fields.get("events", ""), *fields.get("earlier", ())]
+    ):
+        raise TypeError("a filter is a string")
 
 
 class StoredEvent(NamedTuple):
@@ -351,7 +409,7 @@ def is_foreign(message: StreamMessage) -> bool:
     if ID_HEADER in message.headers:
         return True
     with suppress(LookupError, TypeError, ValueError):
-        return not _TOKEN.match(from_json(message.payload)["_id"]["_data"])
+        return not TOKEN.match(from_json(message.payload)["_id"]["_data"])
     return not omitted_bytes(message)
 
 
@@ -360,7 +418,7 @@ def _has_own_headers(message: StreamMessage) -> bool:
     if ID_HEADER in headers:
         return headers.get(TYPE_HEADER, "").startswith("mongodb.")
     return (
-        bool(_TOKEN.fullmatch(headers.get(_MESSAGE_ID, "")))
+        bool(TOKEN.fullmatch(headers.get(_MESSAGE_ID, "")))
         or SNAPSHOT_HEADER in headers
         or REWIND_HEADER in headers
         or NAMESPACE_HEADER in headers
@@ -387,7 +445,7 @@ def read_event(message: StreamMessage) -> StoredEvent:
             operation = event.get("operationType", "")
     except (AttributeError, KeyError, TypeError, ValueError) as error:
         raise _not_an_event(message) from error
-    if not _TOKEN.match(token.data):
+    if not TOKEN.match(token.data):
         raise _not_an_event(message)
     if name is None or not operation.endswith("rename"):
         return StoredEvent(token, database, () if name is None else (name,))
@@ -415,17 +473,17 @@ def is_about(message: StreamMessage, namespace: Namespace) -> bool:
         return True
     if event.database not in {None, namespace.database or event.database}:
         return False
-    message_id = message.headers.get(_MESSAGE_ID, "").removeprefix("sha256:")
+    message_id = message.headers.get(_MESSAGE_ID, "")
+    suffix = collection_suffix(message_id, is_rewound=REWIND_HEADER in message.headers)
     names = event.collections
     if len(names) > 1 and message_id:
         # A rename is published for both collections. The target's message id ends with its name.
         source, target = names
-        names = (target,) if ":" in message_id else (source,)
+        names = (target,) if suffix else (source,)
     if names:
         return namespace.collection in names
     # Each collection of a dropped database has such a message, with its name in the id.
-    _, _, name = message_id.partition(":")
-    return name in {"", encode_name(namespace.collection), encode_name(str(namespace))}
+    return suffix in {"", encode_name(namespace.collection), encode_name(str(namespace))}
 
 
 def _progress(message: StreamMessage, name: str) -> Backfill | None:

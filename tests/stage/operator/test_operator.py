@@ -58,6 +58,9 @@ _SEQUENCES = {
     "a mirror without position markers is promoted": (
         *(*_BEGIN, Write("users", 5, 3), Sleep(4), Promote(5)),
     ),
+    "a mirror without markers ends with a rename that a rewind has published again": (
+        *(*_BEGIN, Rename("users", "staging"), Rewind("users", 60), Sleep(4), Promote(1)),
+    ),
     "the stream is purged": (*_BEGIN, Purge(), Write("users", 5, 3), Sleep(4), Stop(), _PLAIN),
     "another connector publishes the same MongoDB to another NATS": (
         *(*_BEGIN, Share("nats"), Sleep(4), *(*_RESTART, Write("users", 9), Sleep(4)) * 4),
@@ -194,6 +197,25 @@ _SEQUENCES = {
         )
         for calls in range(6, 14)
     },
+    "a paused collection returns to its first stream": (
+        *(*_BEGIN, Stop(), Start("payments", snapshots=False), Sleep(4), Pause("users"), Sleep(9)),
+        *_RESTART,
+    ),
+    **{
+        f"a collection is resumed {calls} calls after it moved without its checkpoints": (
+            *(*_BEGIN, Pause("users"), Sleep(9), Write("users", 5), Stop(), Sleep(1)),
+            *(DropDatabase(), Start("payments", snapshots=False), Calls(calls)),
+        )
+        for calls in range(10, 24)
+    },
+    "a paused collection gets another stream and other checkpoints at once": (
+        *(*_BEGIN, Pause("users"), Sleep(9), Stop(), Write("users", 5)),
+        *(Start("payments", snapshots=False, home="office"), Sleep(9)),
+    ),
+    "a collection is resumed before it has adopted the pause from another database": (
+        *(*_BEGIN, Stop(), Start(snapshots=False, home="office"), Sleep(4), Pause("users")),
+        *(Sleep(9), Stop(), Sleep(1), _PLAIN),
+    ),
     "a collection is forgotten": (
         *(*_BEGIN, Forget("users"), Write("users", 0, 30), _PLAIN, Sleep(9)),
     ),
