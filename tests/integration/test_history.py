@@ -4,6 +4,7 @@ import json
 from functools import partial
 
 import pytest
+from tests.jetstream import ask_jetstream
 from tests.waiting import wait_until
 
 _DEFAULT = "{stream}.{collection}.{operation}.{id}"
@@ -62,3 +63,93 @@ def test_a_dead_letter_is_outdated_by_a_delete_with_an_earlier_subject(deploy):
     _publish(deployment, partitioned, lambda: users.insert_one({"_id": 2}))
     done = deployment.run("dead-letters", "retry", "--all", "--json")
     assert (done.returncode, json.loads(done.stdout)["state"]) == (0, "removed")
+
+
+def _make_default(deployment, database, *watched):
+    """Name another database in MONGO_URI."""
+    host, _, options = deployment.mongo_uri.partition("/?")
+    deployment.settings["MONGO_URI"] = f"{host}/{database}?{options}"
+    deployment.settings["MONGO_WATCH_COLLECTIONS"] = ",".join(watched)
+
+
+def _dead_letter(deployment, database, document_id):
+    """Let a connector store a dead letter for `users` in a database, and stop it."""
+    connector = deployment.start_ready()
+    deployment.client[database].users.insert_one({"_id": document_id, "text": "x" * 2**21})
+    connector.wait_for_log("publish.dead_lettered")
+    wait_until(lambda: connector.counted("events_published"), what="the dead letter")
+    assert connector.terminate() == 0
+
+
+def _remove_marker(deployment):
+    """Remove the marker of `users`, which keeps another database from using that key."""
+    body = {"filter": f"{deployment.stream}_position.users"}
+    ask_jetstream(deployment.nats_url, f"STREAM.PURGE.{deployment.stream}", body)
+
+
+def _listed(deployment, *options):
+    lines = deployment.run("dead-letters", "--json", *options).stdout.splitlines()
+    return [(it["collection"], it["id"]) for it in map(json.loads, lines)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_key_reused", [False, True])
+def test_a_dead_letter_is_retried_in_its_own_database(deploy, tmp_path, is_key_reused):
+    """After MONGO_URI has changed, `users` in its subject is another database's collection."""
+    deployment = deploy(collections=["users"], make_stream=False, NATS_OVERSIZE="deadletter")
+    shop, crm = deployment.database, f"{deployment.database}_crm"
+    _dead_letter(deployment, shop, 1)
+    _make_default(deployment, crm, f"{shop}.users")
+    if is_key_reused:
+        _remove_marker(deployment)
+        _make_default(deployment, crm, f"{shop}.users", "users")
+        deployment.client[crm].users.insert_one({"_id": 1})
+    connector = deployment.start_ready(NATS_OVERSIZE="objectstore")
+    done = deployment.run("dead-letters", "retry", "--all", "--collection", "users")
+    assert (done.stdout, done.stderr) == ("", "mnc: there are no dead letters\n")
+    done = deployment.run("verify", f"{shop}.users", "--state-dir", str(tmp_path / "verify"))
+    assert "its last change is the dead letter" in done.stdout
+    done = deployment.run("dead-letters", "retry", "--all")
+    assert (done.returncode, done.stdout) == (0, f"{shop}.users: published again\n")
+    assert [it["collection"] for it in connector.log("snapshot.completed")] == [f"{shop}.users"]
+    assert _listed(deployment) == []
+    deployment.client.drop_database(crm)
+
+
+@pytest.mark.slow
+def test_a_dead_letter_is_retried_after_its_database_became_the_default(deploy):
+    """Its subject has `shop.users`, and the collection is now called `users`."""
+    deployment = deploy(
+        collections=["users"],
+        make_stream=False,
+        NATS_OVERSIZE="deadletter",
+        NATS_PAYLOAD="document",
+    )
+    shop, crm = deployment.database, f"{deployment.database}_crm"
+    _make_default(deployment, crm, f"{shop}.users")
+    _dead_letter(deployment, shop, 1)
+    _make_default(deployment, shop, "users")
+    connector = deployment.start_ready(NATS_OVERSIZE="objectstore")
+    assert _listed(deployment, "--collection", "users") == [("users", 1)]
+    assert connector.counted("dead_letters") == 1
+    done = deployment.run("dead-letters", "retry", "--all", "--collection", "users")
+    assert (done.returncode, done.stdout) == (0, "users: published again\n")
+    assert _listed(deployment) == []
+    deployment.client.drop_database(crm)
+
+
+@pytest.mark.slow
+def test_the_marker_names_the_database_of_dead_letters_without_mongo_uri(deploy):
+    """Two databases have dead letters on the subject of `users`."""
+    deployment = deploy(collections=["users"], make_stream=False, NATS_OVERSIZE="deadletter")
+    shop, crm = deployment.database, f"{deployment.database}_crm"
+    _dead_letter(deployment, shop, 1)
+    _remove_marker(deployment)
+    _make_default(deployment, crm, "users")
+    _dead_letter(deployment, crm, 2)
+    del deployment.settings["MONGO_URI"]
+    assert _listed(deployment, "--collection", "users") == [("users", 2)]
+    done = deployment.run("dead-letters", "--collection", "users", "discard", "--all")
+    assert done.stdout == "removed 1 dead letter\n"
+    assert _listed(deployment) == [("users", 1)]
+    deployment.client.drop_database(crm)

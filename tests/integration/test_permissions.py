@@ -182,3 +182,16 @@ def test_instances_work_together(server, deploy, tmp_path):
     silent = [it for it in wait_seen("capturing", "unknown").values() if it["state"] == "unknown"]
     assert all(f"mnc-{last}, doesn't answer" in it["reason"] for it in silent)
     _assert_nothing_was_denied(server)
+
+
+def test_the_dead_letters_of_a_collection_are_discarded_without_a_consumer(server, deployment):
+    """The command checks the database of each dead letter, even if it may not create a consumer."""
+    _permit(server, deployment, "mnc serve", "mnc dead-letters discard")
+    connector = deployment.start_ready(NATS_OVERSIZE="deadletter")
+    for name in ("users", "movies", "users"):
+        deployment.db[name].insert_one({"large": "x" * 200_000})
+    wait_until(lambda: connector.counted("dead_letters") == 3, what="the dead letters")
+    done = deployment.run("dead-letters", "discard", "--all", "--collection", "users")
+    assert (done.returncode, done.stdout) == (0, "removed 2 dead letters\n"), done.stderr
+    assert deployment.run("dead-letters", "discard", "--all").stdout == "removed 1 dead letter\n"
+    _assert_nothing_was_denied(server, but="CONSUMER.CREATE")

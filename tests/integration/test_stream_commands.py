@@ -9,7 +9,7 @@ import nats
 import pytest
 from tests.asyncio_loop import run_asyncio
 from tests.forked import run_mnc
-from tests.jetstream import ask_jetstream
+from tests.jetstream import ask_jetstream, publish_message
 
 from mnc.encode.dead_letter import dead_letter
 from mnc.encode.event import Encoder
@@ -98,3 +98,76 @@ def test_dead_letters_are_listed_and_removed(run):
     assert "message 5" in refused.stderr
     assert json.loads(run("dead-letters", "discard", "4", "--json").stdout) == {"removed": 1}
     assert run("dead-letters", "discard", "--all").stdout == "removed 1 dead letter\n"
+
+
+@pytest.fixture
+def add_dead_letter(run, nats_server, stream_name):
+    """Store a dead letter of a database's collection, under the key that the collection had."""
+
+    def add(database, key, document_id):
+        change = {
+            "_id": {"_data": "8265E1CA480000000B"},
+            "operationType": "delete",
+            "ns": {"db": database, "coll": key.rpartition(".")[2]},
+            "documentKey": {"_id": document_id},
+        }
+        event = Encoder(stream=stream_name).encode(change | {"wallTime": _TIME}, key)
+        subject = dead_letter_subject(stream_name, key)
+        event = dead_letter(event, PayloadTooLargeError("too large"), subject=subject)
+        publish_message(nats_server.url, subject, event.payload, decode_headers(event.headers))
+
+    return add
+
+
+@pytest.fixture
+def three_defaults(add_dead_letter):
+    """Add dead letters from when MONGO_URI named shop, then crm, and then shop again."""
+    add_dead_letter("shop", "users", 1)
+    add_dead_letter("crm", "crm.users", 2)
+    add_dead_letter("crm", "users", 3)
+    add_dead_letter("shop", "shop.users", 4)
+    add_dead_letter("shop", "users", 5)
+    add_dead_letter("shop", "movies", 6)
+
+
+def _listed(run, *options):
+    lines = run("dead-letters", "--json", *options).stdout.splitlines()
+    return [(it["collection"], it["id"]) for it in map(json.loads, lines)]
+
+
+@pytest.mark.usefixtures("three_defaults")
+@pytest.mark.parametrize(
+    ("collection", "ids"), [("users", [42, 43, 1, 4, 5]), ("crm.users", [2, 3])]
+)
+def test_a_collection_keeps_its_dead_letters_if_its_key_changes(run, collection, ids):
+    """42 and 43 don't name their database, so they belong to the collection that has their key."""
+    assert _listed(run, "--collection", collection) == [(collection, it) for it in ids]
+
+    def tailed(*options):
+        done = run("tail", "--from", "start", "--until-now", "--json", *options)
+        return [it["id"] for it in map(json.loads, done.stdout.splitlines()) if "dead_letter" in it]
+
+    assert tailed("--collection", collection) == ids
+    for document_id in (3, 4):
+        found = tailed("--collection", collection, "--id", str(document_id))
+        assert found == [it for it in ids if it == document_id]
+
+
+@pytest.mark.usefixtures("three_defaults")
+def test_discarding_a_collection_keeps_the_dead_letters_of_others(run):
+    """Among them are those of another database's collection, on the same subject."""
+    done = run("dead-letters", "--collection", "users", "discard", "--all")
+    assert done.stdout == "removed 5 dead letters\n"
+    assert _listed(run) == [("crm.users", 2), ("crm.users", 3), ("movies", 6)]
+
+
+@pytest.mark.usefixtures("three_defaults")
+def test_an_ambiguous_name_discards_nothing(run, tmp_path):
+    """Without MONGO_URI and without a marker, `users` may be in either database."""
+    (tmp_path / "mnc.toml").write_text("")
+    done = run("dead-letters", "--collection", "users", "discard", "--all")
+    assert done.returncode == 1
+    assert "crm.users, shop.users" in done.stderr
+    done = run("dead-letters", "--collection", "crm.users", "discard", "--all")
+    assert done.stdout == "removed 2 dead letters\n"
+    assert [document_id for _, document_id in _listed(run)] == [42, 43, 1, 4, 5, 6]

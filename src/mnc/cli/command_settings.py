@@ -41,7 +41,8 @@ def settings_without_mongo(environ: Mapping[str, str], *prefixes: str) -> Settin
     All settings are tried first, because a TOML file may depend on them. If any is invalid, only
     those with `prefixes` are loaded. Raises ConfigError.
     """
-    for known in (environ, {**_UNUSED, **environ}):
+    # The placeholder for MONGO_URI comes last, because it would hide the value in a TOML file.
+    for known in (environ, {**PLACEHOLDER_COLLECTIONS, **environ}, {**_UNUSED, **environ}):
         with suppress(ConfigError):
             return load_settings(known)
     return load_settings({**_UNUSED, **only_settings(environ, *prefixes)})

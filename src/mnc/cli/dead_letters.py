@@ -30,9 +30,9 @@ from mnc.json_text import to_json
 from mnc.model import BRACKETS, DOCUMENT_OPERATIONS, Namespace, StreamSeq
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.documents import MongoDocuments
-from mnc.nats.history import find_history, last_event_seqs
-from mnc.nats.lookup import MessageLookup
-from mnc.nats.stream_api import StreamApi, StreamMessage, discard_all
+from mnc.nats.history import History, database_of, find_history, last_event_seqs, present_key
+from mnc.nats.lookup import MessageLookup, omitted_bytes
+from mnc.nats.stream_api import StreamApi, StreamMessage, discard_all, is_delete_marker
 from mnc.nats.tail import StreamFollower
 from mnc.quoting import collection_argument, printable, shell_word
 from mnc.tail.parsing import (
@@ -135,7 +135,7 @@ def retry(
     if bool(sequences) == is_all:
         raise click.UsageError("specify either sequence numbers or --all")
     settings = command_settings()
-    found, last = trio.run(_find, settings, collection, timeout_s)
+    found, present, last = trio.run(_find, settings, collection, timeout_s)
     named = set(sequences)
     wanted = [it for it in found if is_all or it.stream_seq in named]
     if missing := named - {it.stream_seq for it in wanted}:
@@ -144,8 +144,8 @@ def retry(
         )
     if not wanted:
         tell("there are no dead letters")
-    retried = _retry_all(settings, wanted, found, timeout_s)
-    again, _ = trio.run(_find, settings, collection, timeout_s, last)
+    retried = _retry_all(settings, wanted, present, timeout_s)
+    again, _, _ = trio.run(_find, settings, collection, timeout_s, last)
     failed = Counter(letter.collection for letter in again)
     for name in sorted(retried):
         retried[name].report(name, failed[name], as_json=as_json)
@@ -154,16 +154,33 @@ def retry(
     return 1 if failed or any(it.kept for it in retried.values()) else 0
 
 
+async def _history(settings: Settings, api: StreamApi, collection: str) -> History:
+    """Return a history that locates a collection's dead letters.
+
+    Only the collection's database matters here, so the marker is read only without MONGO_URI.
+    """
+    subjects = settings.subjects_of(api.stream)
+    history = History.assumed(subjects, collection)
+    if not history.namespace.database:
+        with suppress(SinkRefusedError):  # a damaged marker must not hide the dead letters
+            return await find_history(api, subjects, collection)
+    return history
+
+
 async def _batches(
-    api: StreamApi, collection: str | None, *, headers_only: bool = False, after: int = 0
+    api: StreamApi, history: History | None, *, after: int = 0
 ) -> AsyncIterator[Sequence[StreamMessage]]:
-    """Yield the dead letters from sequence number `after` (exclusive) to the current end."""
+    """Yield the dead letters from sequence number `after` (exclusive) to the current end.
+
+    A `history` limits the subjects. The caller still has to check `History.has_dead_letter`.
+    """
     follower = StreamFollower(
         api.session,
         stream=api.stream,
-        subject_filters=[dead_letter_subject(api.stream, collection)],
+        subject_filters=history.dead_letter_filters
+        if history
+        else [dead_letter_subject(api.stream)],
         start=StreamSeq(after + 1),
-        headers_only=headers_only,
         until_now=True,
     )
     while not follower.is_at_end:
@@ -172,33 +189,42 @@ async def _batches(
 
 async def _find(
     settings: Settings, collection: str | None, timeout_s: float, after: int = 0
-) -> tuple[Sequence["_Letter"], StreamSeq]:
-    """Return the dead letters past sequence number `after`, and the stream's last sequence."""
+) -> tuple[Sequence["_Letter"], dict[StreamSeq, str], StreamSeq]:
+    """Return the dead letters past `after`, `present` for `_remove`, and the last sequence."""
+    letters, present, home = list[_Letter](), dict[StreamSeq, str](), settings.mongo_database
     read = settings.subjects_of(settings.nats_stream_name).read
     async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
         last = await api.last_seq()
-        batches = _batches(api, collection, after=after)
-        return [_Letter.of(it, read) async for messages in batches for it in messages], last
+        history = None if collection is None else await _history(settings, api, collection)
+        async for messages in _batches(api, history, after=after):
+            present |= {it.stream_seq: it.subject for it in messages}
+            letters += [_Letter.of(it, read, home) for it in _own(messages, history)]
+    return letters, present, last
+
+
+def _own(messages: Sequence[StreamMessage], history: History | None) -> Sequence[StreamMessage]:
+    return messages if history is None else [*filter(history.has_dead_letter, messages)]
 
 
 async def _list(
     settings: Settings, collection: str | None, timeout_s: float, as_json: bool
 ) -> None:
-    subjects = settings.subjects_of(settings.nats_stream_name)
-    headers_only = all(template.has_id for template in subjects.templates)
+    read, home = settings.subjects_of(settings.nats_stream_name).read, settings.mongo_database
     count = 0
     async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
-        async for messages in _batches(api, collection, headers_only=headers_only):
+        history = None if collection is None else await _history(settings, api, collection)
+        async for batch in _batches(api, history):
+            messages = _own(batch, history)
             count += len(messages)
             if messages and sys.stdout.isatty() and not as_json:
-                rows = (_cells(message, subjects.read) for message in messages)
+                rows = (_cells(message, read, home) for message in messages)
                 EscapingConsole().print(text_table(_COLUMNS, rows))
                 continue
             for message in messages:
                 if as_json:
-                    print_json(_as_json(message, subjects.read))
+                    print_json(_as_json(message, read, home))
                 else:
-                    print_row(_cells(message, subjects.read))
+                    print_row(_cells(message, read, home))
     if not count:
         tell("there are no dead letters")
 
@@ -208,8 +234,10 @@ async def _discard(
 ) -> int:
     """Remove the dead letters with these `sequences`, or all if it is empty; return how many."""
     async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
+        if collection is not None:
+            return await _discard_collection(api, await _history(settings, api, collection))
         if not sequences:
-            return await discard_all(api, collection)
+            return await discard_all(api)
         wanted = list(dict.fromkeys(map(StreamSeq, sequences)))
         lookup, beginning = MessageLookup(api), dead_letter_subject(api.stream).removesuffix("*")
         for stream_seq in wanted:
@@ -222,6 +250,41 @@ async def _discard(
         for stream_seq in wanted:
             await api.delete(stream_seq)
         return len(wanted)
+
+
+async def _discard_collection(api: StreamApi, history: History) -> int:
+    """Remove a collection's dead letters, but no others on the same subjects; return how many."""
+    present, databases = dict[StreamSeq, str](), dict[StreamSeq, str | None]()
+
+    def note(message: StreamMessage) -> None:
+        present[message.stream_seq] = message.subject
+        if history.has_dead_letter(message):
+            databases[message.stream_seq] = database_of(message)
+
+    try:
+        async for messages in _batches(api, history):
+            for message in messages:
+                note(message)
+    except SinkRefusedError:  # the user may lack the permission to create a consumer
+        lookup, last = MessageLookup(api), await api.last_seq()
+        for subject in history.dead_letter_filters:
+            start = 1
+            while (found := await lookup.first(subject, start)) and found.stream_seq <= last:
+                start = found.stream_seq + 1
+                if is_delete_marker(found.headers):
+                    continue
+                # Unlike `lookup.whole`, this needs no consumer for a large payload.
+                whole = await api.message(found.stream_seq) if omitted_bytes(found) else found
+                if whole is not None:
+                    note(whole)
+    names = sorted(f"{it}.{history.collection}" for it in set(databases.values()) if it)
+    if not history.namespace.database and len(names) > 1:
+        raise SinkRefusedError(
+            f"nothing was removed: there are dead letters of {printable(', '.join(names))}",
+            remedy="set MONGO_URI, or write --collection DATABASE.NAME",
+        )
+    await _remove(api, databases.keys(), present, purge_threshold=1)
+    return len(databases)
 
 
 @dataclass(slots=True)
@@ -253,19 +316,19 @@ class _Letter(NamedTuple):
     """What a retry needs to know about a dead letter. It omits the payload, which may be large."""
 
     stream_seq: StreamSeq
-    subject: str
     collection: str
+    """The collection's present key, which may differ from the key in the dead letter's subject."""
     document_id: object = None
     problem: str = ""
     """Why the dead letter can't be retried, and what to do; empty if it can be retried."""
 
     @classmethod
-    def of(cls, message: StreamMessage, read: ReadSubject) -> Self:
+    def of(cls, message: StreamMessage, read: ReadSubject, home: str) -> Self:
         try:
-            return cls(message.stream_seq, message.subject, *document_of(message, read))
+            name, document_id = document_of(message, read)
         except ValueError as error:
-            name = read_event(message, read).collection
-            return cls(message.stream_seq, message.subject, name, problem=str(error))
+            return cls(message.stream_seq, _shown_key(message, read, home), problem=str(error))
+        return cls(message.stream_seq, present_key(message, home=home) or name, document_id)
 
     @property
     def token(self) -> str:
@@ -273,16 +336,15 @@ class _Letter(NamedTuple):
 
 
 def _retry_all(
-    settings: Settings, wanted: Sequence[_Letter], found: Sequence[_Letter], timeout_s: float
+    settings: Settings, wanted: Sequence[_Letter], present: dict[StreamSeq, str], timeout_s: float
 ) -> Mapping[str, _Retried]:
-    """Retry the `wanted` subset of `found`; return the outcome for each collection."""
+    """Retry the `wanted` subset of `present`; return the outcome for each collection."""
     retried = defaultdict[str, _Retried](_Retried)
     for letter in wanted:
         if letter.problem:
             retried[letter.collection].kept[letter.problem].append(letter.stream_seq)
     letters = [letter for letter in wanted if not letter.problem]
     watched(settings, sorted({letter.collection for letter in letters}))
-    present = {letter.stream_seq: letter.subject for letter in found}
     done = 0
     while part := _first_batch(letters[done : done + _AT_ONCE]):
         if done:
@@ -369,13 +431,18 @@ async def _outdated(
 
 
 async def _remove(
-    api: StreamApi, stream_seqs: AbstractSet[StreamSeq], present: dict[StreamSeq, str]
+    api: StreamApi,
+    stream_seqs: AbstractSet[StreamSeq],
+    present: dict[StreamSeq, str],
+    *,
+    purge_threshold: int = _PURGE_THRESHOLD,
 ) -> None:
     """Remove the dead letters `stream_seqs` from the stream and from `present`.
 
-    `present` maps the sequence numbers of all dead letters to their subjects, in stream order. A
-    purge removes all of a subject's messages up to a sequence number, so it can only be used up to
-    the first dead letter that is kept. Later dead letters are deleted one by one.
+    `present` maps sequence numbers to subjects, in stream order. It must have all dead letters on
+    these subjects, including those of other databases. A purge removes all of a subject's messages
+    up to a sequence number, so it can only be used up to the first dead letter that is kept. Later
+    dead letters are deleted one by one.
     """
     oldest, has_kept = defaultdict[str, list[StreamSeq]](list), set[str]()
     for stream_seq, subject in present.items():
@@ -386,7 +453,7 @@ async def _remove(
     rest = set(stream_seqs)
     with suppress(SinkRefusedError):  # the user may lack the permission to purge
         for subject, numbers in oldest.items():
-            if len(numbers) >= _PURGE_THRESHOLD:
+            if len(numbers) >= purge_threshold:
                 await api.ask("STREAM.PURGE", {"filter": subject, "seq": numbers[-1] + 1})
                 rest.difference_update(numbers)
     await for_each(sorted(rest), api.delete)
@@ -406,16 +473,16 @@ def _why_kept(collection: str, settings: Settings) -> str:
     return f"the document no longer exists, but consumers may still have it; {remedy}"
 
 
-def _as_json(message: StreamMessage, read_subject: ReadSubject) -> str:
+def _as_json(message: StreamMessage, read_subject: ReadSubject, home: str) -> str:
     """Return a line of JSON. Its id is Extended JSON, or null if subject and payload lack it."""
-    cells = dict(zip(_COLUMNS, _cells(message, read_subject), strict=True))
+    cells = dict(zip(_COLUMNS, _cells(message, read_subject, home), strict=True))
     token = _id_of(message, read_subject)
     document_id = None if token is None else id_in_subject(token)
     return to_json({**cells, "seq": message.stream_seq, "id": document_id}).decode()
 
 
 def document_of(message: StreamMessage, read_subject: ReadSubject) -> tuple[str, object]:
-    """Return the collection and the `_id` of a dead letter's document.
+    """Return the key in a dead letter's subject, and the `_id` of its document.
 
     Raises ValueError, with a remedy in its text, if the event isn't about a document or if the
     `_id` is unknown.
@@ -437,14 +504,20 @@ def document_of(message: StreamMessage, read_subject: ReadSubject) -> tuple[str,
     raise ValueError("its _id is unknown; write to the document, which publishes it")
 
 
-def _cells(message: StreamMessage, read_subject: ReadSubject) -> tuple[str, ...]:
+def _shown_key(message: StreamMessage, read_subject: ReadSubject, home: str) -> str:
+    """Return the present key of a dead letter's collection, safe to print."""
+    key = present_key(message, home=home)
+    return read_event(message, read_subject).collection if key is None else printable(key)
+
+
+def _cells(message: StreamMessage, read_subject: ReadSubject, home: str) -> tuple[str, ...]:
     event = read_event(message, read_subject)
     stored_at = datetime.fromtimestamp(message.stored_at_s, UTC)
     token = _id_of(message, read_subject)
     return (
         str(message.stream_seq),
         f"{stored_at:%Y-%m-%dT%H:%M:%SZ}",
-        event.collection,
+        _shown_key(message, read_subject, home),
         "-" if token is None else readable_id(token),
         event.dead_letter or "",
         printable(message.headers.get(ERROR_HEADER, "")),

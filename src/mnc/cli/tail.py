@@ -21,7 +21,7 @@ from mnc.cli.signals import run_until_signal
 from mnc.config import Settings, load_settings
 from mnc.encode.dead_letter import CAUSE_HEADER
 from mnc.encode.document_id import ids_written_as
-from mnc.encode.subject import StreamSubjects, all_events, dead_letter_subject
+from mnc.encode.subject import StreamSubjects, all_events
 from mnc.errors import ConfigError, SinkError, StreamMissingError
 from mnc.model import StreamSeq
 from mnc.nats.complete_messages import CompleteMessages
@@ -29,6 +29,7 @@ from mnc.nats.history import History, find_history, find_mixed_histories
 from mnc.nats.lookup import MessageLookup
 from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi, StreamMessage
+from mnc.nats.stream_config import disjoint
 from mnc.nats.tail import MessageSource, StreamFollower
 from mnc.tail.filters import DocumentMessages, SelectedMessages
 from mnc.tail.follow import next_events
@@ -91,17 +92,20 @@ def tail(
     settings = command_settings(nats_settings)
     stream = settings.nats_stream_name
     subjects = settings.subjects_of(stream)
-    filters: Sequence[str] = all_events(stream) if collection is None else subjects.of(collection)
+    filters: Sequence[str] = all_events(stream)
     # Only old events can have the subjects of an earlier NATS_SUBJECT.
-    mixed = () if start is None else trio.run(_mixed, settings, subjects, collection, document_id)
+    found = () if start is None else trio.run(_find, settings, subjects, collection, document_id)
+    mixed = [history for history in found if history.is_mixed]
+    dead_letters: Sequence[str] = ()
     conditions = list[Callable[[StreamMessage], bool]]()
-    if mixed and collection is not None:
-        (history,) = mixed
-        filters = [*history.filters, dead_letter_subject(stream, collection)]
-        conditions.append(lambda it: CAUSE_HEADER in it.headers or history.has(it))
+    if collection is not None:
+        history = found[0] if found else History.assumed(subjects, collection)
+        dead_letters = history.dead_letter_filters
+        filters = [*history.filters, *dead_letters]
+        conditions.append(partial(_belongs_to, history))
     if document_id is not None:
         messages = DocumentMessages(ids_written_as(document_id), subjects, mixed)
-        filters = messages.filters(collection)
+        filters = disjoint([*messages.filters(collection), *dead_letters])
         conditions.append(messages.has)
     session = NatsSession(settings.nats_servers, name="mnc tail", security=settings)
     follower = StreamFollower(
@@ -114,6 +118,13 @@ def tail(
         source = CompleteMessages(source, session)
     show = partial(_show, session, source, subjects, collection, count or sys.maxsize)
     return trio.run(run_until_signal, partial(show, until_now=until_now, as_json=as_json))
+
+
+def _belongs_to(history: History, message: StreamMessage) -> bool:
+    """Return whether a message that a collection's filters select is from that collection."""
+    if CAUSE_HEADER in message.headers:
+        return history.has_dead_letter(message)
+    return not history.is_mixed or history.has(message)
 
 
 async def _show(
@@ -152,12 +163,12 @@ async def _notice(sentence: str) -> None:
     tell(sentence)
 
 
-async def _mixed(
+async def _find(
     settings: Settings, subjects: StreamSubjects, collection: str | None, document_id: str | None
 ) -> Sequence[History]:
-    """Return the histories that include events under an earlier NATS_SUBJECT.
+    """Return the history of `collection`, or else all mixed histories; none if NATS can't tell.
 
-    A filter that is built from the current subjects would miss those events.
+    A filter that is built from the current subjects would miss events under earlier settings.
     """
     found: Sequence[History] = ()
     if collection is None and document_id is None:
@@ -172,7 +183,7 @@ async def _mixed(
         pass  # `next_events` waits until the stream exists
     except* SinkError:
         tell("the markers can't be read, so events under an earlier NATS_SUBJECT are omitted")
-    return [history for history in found if history.is_mixed]
+    return found
 
 
 def _formatter(*, as_json: bool) -> Callable[[Sequence[ShownEvent]], str]:
@@ -207,7 +218,7 @@ async def _why_quiet(session: NatsSession, subjects: StreamSubjects, collection:
     api = StreamApi(session, stream=subjects.stream, timeout_s=_ANSWER_S)
     with suppress(SinkError):  # `next_events` reports the error
         history = await find_history(api, subjects, collection)
-        filters = [*history.filters, dead_letter_subject(subjects.stream, collection)]
+        filters = [*history.filters, *history.dead_letter_filters]
         if not any(await MessageLookup(api).last(filters)):
             return f"stream {subjects.stream} has no events of {collection} yet"
     return ""

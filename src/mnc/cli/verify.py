@@ -22,7 +22,7 @@ from mnc.cli.output import print_json, print_row, tell
 from mnc.cli.signals import run_until_signal
 from mnc.config import NO_PIPELINE, CollectionSettings, Settings
 from mnc.encode.payloads import VALUE
-from mnc.encode.subject import SubjectTemplate, dead_letter_subject
+from mnc.encode.subject import SubjectTemplate
 from mnc.errors import PausedError, SinkRefusedError
 from mnc.json_text import to_json
 from mnc.lane.settings import LaneSettings
@@ -178,7 +178,6 @@ class _Comparison:
         subjects = settings.subjects_of(own.nats_stream_name)
         history = await find_history(api, subjects, collection)
         template, filters = history.template, history.filters
-        dead_letters = dead_letter_subject(api.stream, collection)
         # nats-server finds messages several times as fast if a consumer has a single filter.
         follower = partial(StreamFollower, self._session, stream=api.stream, waits=False)
 
@@ -187,6 +186,10 @@ class _Comparison:
             return await find_horizon(
                 api, filters, has_id=template.has_id, last_link=link, is_mixed=history.is_mixed
             )
+
+        def dead_letters() -> MessageSource:
+            found = follower(subject_filters=history.dead_letter_filters, start=StreamSeq(1))
+            return SelectedMessages(found, history.has_dead_letter)
 
         wanted = await self._bucket_of(collection, horizon)
         name = hashlib.sha256(f"{own.nats_stream_name} {namespace}".encode()).hexdigest()[:16]
@@ -222,9 +225,7 @@ class _Comparison:
                 reader=reader,
                 messages=messages,
                 bucket=bucket,
-                dead_letters=partial(
-                    follower, subject_filters=[dead_letters], start=StreamSeq(1), headers_only=True
-                ),
+                dead_letters=dead_letters,
                 last_seq=compared.last_seq,
                 horizon=horizon if bucket is None else _nothing_expires,
                 in_stream=partial(last_positions, api, subjects, collection),

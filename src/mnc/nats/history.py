@@ -6,6 +6,10 @@ one function through which commands obtain these filters.
 
 A filter doesn't say where the document's id is in its subjects. So if a history is *mixed*, the
 server can't select a document's events, and the reader has to look at the messages themselves.
+
+A dead letter's subject has the key that its collection had at the time: `users` while MONGO_URI
+named `shop`, and otherwise `shop.users`. The subject for `users` can therefore hold dead letters of
+several databases, which only their headers or payloads tell apart.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -17,12 +21,19 @@ from mnc.concurrency.fan_out import for_each
 from mnc.encode.dead_letter import SUBJECT_HEADER
 from mnc.encode.document_id import Digest, encode_document_id, from_extended_json, from_key
 from mnc.encode.headers import ID_OF_DOCUMENT_HEADER, KEY_HEADER, subject_of
-from mnc.encode.subject import StreamSubjects, SubjectTemplate, decode_name, marker_subject
+from mnc.encode.subject import (
+    StreamSubjects,
+    SubjectTemplate,
+    dead_letter_subject,
+    decode_name,
+    encode_name,
+    marker_subject,
+)
 from mnc.errors import SinkRefusedError
 from mnc.json_text import from_json
 from mnc.model import Namespace, Operation, StreamSeq
 from mnc.nats.lookup import MessageLookup
-from mnc.nats.position_markers import is_about, is_foreign, last_positions
+from mnc.nats.position_markers import is_about, is_foreign, last_positions, read_event
 from mnc.nats.stream_api import StreamApi, StreamMessage
 from mnc.nats.stream_config import disjoint
 from mnc.nats.tail import StreamFollower
@@ -32,7 +43,7 @@ _OPERATIONS: Final = frozenset({*get_args(Operation), "read"})
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class History:
-    """Where the events of one collection are in a stream."""
+    """Where the events and dead letters of one collection are in a stream."""
 
     stream: str
     collection: str
@@ -65,6 +76,48 @@ class History:
     def has(self, message: StreamMessage) -> bool:
         """Return whether a message that `filters` select is an event of this collection."""
         return is_about(message, self.namespace)
+
+    @property
+    def dead_letter_filters(self) -> Sequence[str]:
+        """Filters for all dead letters. Check each message with `has_dead_letter`."""
+        keys = {self.collection}
+        if database := self.namespace.database:
+            keys |= {self.namespace.key(home=database), str(self.namespace)}
+        return sorted(dead_letter_subject(self.stream, key) for key in keys)
+
+    def has_dead_letter(self, message: StreamMessage) -> bool:
+        """Return whether a message that `dead_letter_filters` select is from this collection.
+
+        The message needs its payload. If either database is unknown, the present key decides.
+        """
+        token = message.subject.rpartition(".")[2]
+        if token != encode_name(self.namespace.collection):
+            return True  # the subject has the database
+        if self.namespace.database and (database := database_of(message)):
+            return database == self.namespace.database
+        return token == encode_name(self.collection)
+
+
+def database_of(message: StreamMessage) -> str | None:
+    """Return the database that a message's headers or payload name, or None."""
+    with suppress(SinkRefusedError):
+        return read_event(message).database
+    return None
+
+
+def present_key(dead_letter: StreamMessage, *, home: str) -> str | None:
+    """Return the key that a dead letter's collection has if the default database is `home`.
+
+    The dead letter needs its payload. Returns None if `home` is unknown (empty), or if the subject
+    has no readable key.
+    """
+    try:
+        key = decode_name(dead_letter.subject.rpartition(".")[2])
+    except ValueError:
+        return None
+    if not home or isinstance(key, Digest):
+        return None
+    return Namespace.of(key, home=database_of(dead_letter) or home).key(home=home)
 
 
 def filters_of_documents(
@@ -169,7 +222,7 @@ async def last_event_seqs(
     if template.has_id and not history.is_mixed:
         subjects = [template.matching(api.stream, history.collection, document_id=it) for it in ids]
         for encoded, event in zip(ids, await MessageLookup(api).last(subjects), strict=True):
-            if event is not None and event.stream_seq > after and not is_foreign(event):
+            if event is not None and event.stream_seq > after and history.has(event):
                 found[encoded] = event.stream_seq
         return found
     documents = Documents(ids)

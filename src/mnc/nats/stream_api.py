@@ -273,9 +273,9 @@ async def count_dead_letters(api: StreamApi) -> Mapping[str, int]:
     return {subject.rpartition(".")[2]: count for subject, count in found.items()}
 
 
-async def discard_all(api: StreamApi, collection: str | None) -> int:
-    """Purge the dead letters of one or all collections; return their count. Raises SinkError."""
-    dead_letters = dead_letter_subject(api.stream, collection)
+async def discard_all(api: StreamApi) -> int:
+    """Purge the dead letters of all collections; return their count. Raises SinkError."""
+    dead_letters = dead_letter_subject(api.stream)
     after = await api.last_seq() + 1
     answer = await api.ask("STREAM.PURGE", {"filter": dead_letters, "seq": after})
     return int(answer["purged"])

@@ -113,6 +113,8 @@ def parts_of(
         return None, parts  # a rename's subject may have the new name, and its payload the old one
     if parts is None or f".{parts.collection}".endswith(f".{name}"):
         return name, parts
+    if CAUSE_HEADER in message.headers and parts.collection == name.partition(".")[2]:
+        return name, parts  # the dead letter's database has since become the default
     return name, parts if isinstance(parts.collection, Digest) else None
 
 
