@@ -48,6 +48,14 @@ _SEQUENCES = {
         *(Start(section="test", snapshots=False), Sleep(4), Write("users", 0, 3), Sleep(4)),
         *(BackUp(), Stop(), _PLAIN, Sleep(4), Write("test", 0, 5), Sleep(4), Restore()),
     ),
+    **{
+        f"the backup is older than a collection and its snapshot of {what}": (
+            *(Write("test", 0, 5), Start(section="test", snapshots=False), Sleep(4)),
+            *(Write("users", 0, 3), Sleep(4), BackUp(), Stop(), _PLAIN, Sleep(4)),
+            *(Snapshot("test", document), Sleep(40), Restore()),
+        )
+        for what, document in (("all documents", None), ("one document", 2))
+    },
     "the backup is older than a snapshot": (
         *(Write("users", 0, 5), *_BEGIN, BackUp(), Snapshot("users"), Sleep(40), Restore()),
     ),
