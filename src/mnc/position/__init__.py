@@ -59,8 +59,9 @@ collection's subjects, and their fields in a checkpoint, are ignored. If one of 
 damaged, the collection stops with an error that names the record.
 
 The only gaps are those that an operator causes: a position that the oplog has lost is replaced if
-MONGO_ON_HISTORY_LOST or MONGO_SNAPSHOT says so, a forgotten collection starts over, and the events
-of a purged or replaced stream aren't published again.
+MONGO_ON_HISTORY_LOST or MONGO_SNAPSHOT says so, or if the collection moves to a new stream; a
+forgotten collection starts over; and the events of a purged or replaced stream aren't published
+again.
 
 A crash at each step
 --------------------
@@ -92,20 +93,20 @@ When a server loses data
 | ... and the stream was changed | a marker in another stream | see below |
 | one checkpoint was deleted | the marker names this checkpoint collection | as a new collection |
 
-"Older" means stored before the checkpoint's last change. So a restore from the backup of an empty
-stream is indistinguishable from a purge, and the lost events aren't published again.
+"Older" means stored before the checkpoint's quiet interval began. So a restore from the backup of
+an empty stream is indistinguishable from a purge, and the lost events aren't published again.
 
-A collection with neither a checkpoint nor a marker in its stream continues at its marker in another
-stream, if that marker has the connector's name. Otherwise the collection starts as a new one, and
-any other marker is only logged.
+If the stream and the checkpoint collection both change, the collection continues at this
+connector's marker in the previous stream, unless it begins with a snapshot or MongoDB can't
+continue from that marker. A marker with another connector's name is only logged.
 
 After a restore from a backup with messages, the checkpoint is moved back, and the lost events are
 read from the oplog and published again, so the restored stream has each of them once. If the oplog
 no longer reaches back that far, the lane stops with an error, unless the settings permit a gap. A
-lost snapshot is taken again (`lost_snapshots`), the loss of a rewind in progress is reported, and a
-key-value bucket is rebuilt. A consumer that had read the lost messages sees them a second time. A
-running lane notices the loss because its fence no longer matches, or when it checks its marker
-after an interruption, and then starts again.
+lost snapshot is taken again (`lost_snapshots`), and a key-value bucket is rebuilt. A rewind
+continues if the stream still has its beginning; otherwise its loss is reported. A consumer that had
+read the lost messages sees them a second time. A running lane notices the loss because its fence no
+longer matches, or when it checks its marker after an interruption, and then starts again.
 
 Two kinds of streams can't keep a marker. Without atomic batches, the collection's last event is the
 position and the fence. In a work queue, consumers may remove the marker, and JetStream's duplicate

@@ -14,8 +14,8 @@ A pause isn't adopted if the checkpoint has a later command. Both commands store
 `mnc resume` does so even if the checkpoint has no pause, because one may be about to be adopted.
 
 In doubt, the collection is paused: an operator can resume it, whereas published events can't be
-withdrawn. So a marker's pause without a time is adopted unless a request is pending, and a resume
-is never adopted. A collection that returns to a checkpoint with an old pause is paused again.
+withdrawn. So a marker's pause without a time is adopted unless a request to resume or to forget is
+pending. A resume is never adopted, so a collection that returns to an old pause is paused again.
 """
 
 from typing import NamedTuple
