@@ -193,7 +193,7 @@ class ReportAdoption:
 class ReportMarkerElsewhere:
     """The collection starts as a new collection, although another stream has a marker for it.
 
-    The marker doesn't have this connector's name, or MongoDB can't continue from it. Only an
+    The marker doesn't have this connector's name, or comes from another MongoDB. Only an
     operator knows whether the collection has moved, or another connector publishes it there.
     """
 

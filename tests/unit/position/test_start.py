@@ -534,23 +534,40 @@ def _begins_anew(*reports, connector="connector"):
     return [*reports, *steps], run
 
 
+def _found(old, **others):
+    """Return the answers for a marker in the stream "old", which no checkpoint supersedes."""
+    return {MarkersElsewhere(): {"old": old, **others}, PositionElsewhere(old.position.token): None}
+
+
 _OTHER_STREAMS = {
     "a collection that has moved without its checkpoints continues at its marker": _Row(
         _NEW,
         ([ReportAdoption("old", _LEFT), _GO_BACK], ReadAgain()),
-        {MarkersElsewhere(): {"old": _LEFT}, **_history(5)},
+        {**_found(_LEFT), **_history(5)},
         _SAME_NAME,
     ),
     "a later marker of another connector doesn't hide that marker": _Row(
         _NEW,
         ([ReportAdoption("old", _LEFT), _GO_BACK], ReadAgain()),
-        {MarkersElsewhere(): {"old": _LEFT, "reports": _marker(_at(7))}, **_history(5)},
+        {**_found(_LEFT, reports=_marker(_at(7))), **_history(5)},
         _SAME_NAME,
     ),
-    "a marker that has left the oplog is only reported": _Row(
+    "a marker that has left the oplog is a gap": _Row(
         _NEW,
-        _begins_anew(ReportMarkerElsewhere("old", _LEFT)),
-        {MarkersElsewhere(): {"old": _LEFT}, **_history(5, loss=_LOST)},
+        _begins_anew(ReportGap(token(5), token(8))),
+        {**_found(_LEFT), **_history(5, loss=_LOST)},
+        _SAME_NAME,
+    ),
+    "a later checkpoint for a third stream supersedes that marker": _Row(
+        _NEW,
+        _begins_anew(),
+        {MarkersElsewhere(): {"old": _LEFT_PAUSED}, PositionElsewhere(token(5)): _at(8)},
+        _SAME_NAME,
+    ),
+    "a collection that was forgotten since doesn't go back to that marker": _Row(
+        Stored(None, _saved(_QUIET, first=9, stream_seq=0)),
+        _marks(_QUIET, fence=0, is_first=True, **_SAME_NAME),
+        _found(_LEFT),
         _SAME_NAME,
     ),
     "a collection that was released since doesn't go back to that marker": _Row(
@@ -559,25 +576,25 @@ _OTHER_STREAMS = {
     "a pause and its changes survive a move whose checkpoints are dropped": _Row(
         _NEW,
         _creates(_at(5), _ADOPTS, _GO_BACK, is_paused=True),
-        {MarkersElsewhere(): {"old": _LEFT_PAUSED}, **_history(5)},
+        {**_found(_LEFT_PAUSED), **_history(5)},
         _SAME_NAME,
     ),
     "the changes also survive a resume that precedes the pause's adoption": _Row(
         _NEW._replace(requests=Requests(pause_changed_at=300)),
         ([_ADOPTS, _GO_BACK], ReadAgain()),
-        {MarkersElsewhere(): {"old": _LEFT_PAUSED}, **_history(5)},
+        {**_found(_LEFT_PAUSED), **_history(5)},
         _SAME_NAME,
     ),
     "the changes also survive a second pause that precedes the adoption": _Row(
         _NEW._replace(requests=Requests(pause="pause", pause_changed_at=300)),
         ([_ADOPTS, _GO_BACK], ReadAgain()),
-        {MarkersElsewhere(): {"old": _LEFT_PAUSED}, **_history(5)},
+        {**_found(_LEFT_PAUSED), **_history(5)},
         _SAME_NAME,
     ),
     "after that resume, nothing is left to adopt or to report": _Row(
         Stored(None, _saved(_at(5), first=5, stream_seq=0), Requests(pause_changed_at=300)),
         _marks(_at(5), fence=0, is_first=True, **_SAME_NAME),
-        {MarkersElsewhere(): {"old": _LEFT_PAUSED}},
+        _found(_LEFT_PAUSED),
         _SAME_NAME,
     ),
     "a resume takes precedence over an earlier pause in another stream": _Row(
@@ -590,38 +607,41 @@ _OTHER_STREAMS = {
     "a pause survives the loss of its position in the oplog": _Row(
         _NEW,
         _creates(_at(8), _ADOPTS, is_paused=True),
-        {MarkersElsewhere(): {"old": _LEFT_PAUSED}, **_history(5, loss=_LOST)},
+        {**_found(_LEFT_PAUSED), **_history(5, loss=_LOST)},
         _SAME_NAME,
     ),
     "a gap since the other stream is reported with the first marker, even a paused one": _Row(
         _NEW._replace(requests=Requests(pause="pause")),
         (
             [
-                ReportMarkerElsewhere("old", _LEFT_PAUSED),
+                ReportGap(token(5), token(8)),
                 WriteMarker(_marker(_at(8), is_paused=True, **_SAME_NAME), 0, is_first=True),
                 _CONFIRM_PAUSE,
             ],
             PausedError,
         ),
-        {MarkersElsewhere(): {"old": _LEFT_PAUSED}, **_history(5, loss=_LOST)},
+        {**_found(_LEFT_PAUSED), **_history(5, loss=_LOST)},
         _SAME_NAME,
     ),
     "the pause of another MongoDB isn't adopted": _Row(
         _NEW,
         _begins_anew(ReportMarkerElsewhere("old", _LEFT_PAUSED)),
-        {MarkersElsewhere(): {"old": _LEFT_PAUSED}, **_history(5, event_loss=_LOST)},
+        {**_found(_LEFT_PAUSED), **_history(5, event_loss=_LOST)},
         _SAME_NAME,
     ),
     "the marker of a connector with another name is only reported": _Row(
         _NEW,
         _begins_anew(ReportMarkerElsewhere("old", _LEFT_PAUSED), connector="other"),
-        {MarkersElsewhere(): {"old": _LEFT_PAUSED}},
+        _found(_LEFT_PAUSED),
         {"connector": "other"},
     ),
     "only the latest marker elsewhere applies": _Row(
         _NEW,
         _begins_anew(),
-        {MarkersElsewhere(): {"old": _LEFT_PAUSED, "later": replace(_LEFT, position=_at(9))}},
+        {
+            MarkersElsewhere(): {"old": _LEFT_PAUSED, "later": replace(_LEFT, position=_at(9))},
+            PositionElsewhere(token(9)): None,
+        },
         _SAME_NAME,
     ),
     "a marker of the same checkpoints isn't reported": _Row(
@@ -864,9 +884,9 @@ _EARLIER_RELEASES = {
 }
 
 
-def _forgets(position, **fields):
+def _forgets(position, *, fence=_FENCE, **fields):
     marker = _marker(position, **fields)
-    write = WriteMarker(marker, _FENCE, supersedes_events=True)
+    write = WriteMarker(marker, fence, is_first=not fence, supersedes_events=True)
     return [ConfirmNoInterruption(), write, StartOver(marker, 100)], ReadAgain()
 
 
@@ -897,6 +917,11 @@ _FORGETTING = {
             _stream(_at(5), inherited_rewind=InheritedRewind("old", 7)), _saved(_at(5)), _FORGET
         ),
         _forgets(Position(token=_NOW), inherited_rewind=InheritedRewind("old", 7)),
+        {CurrentToken(): _NOW},
+    ),
+    "without any message, a forgotten collection skips from its first position": _Row(
+        Stored(None, _saved(_at(5), stream_seq=0), _FORGET),
+        _forgets(Position(token=_NOW, quiet_since=token(5)), fence=0),
         {CurrentToken(): _NOW},
     ),
     "a previous owner forgets nothing": _Row(
