@@ -139,7 +139,7 @@ def test_a_dead_letter_is_retried_after_its_database_became_the_default(deploy):
 
 
 @pytest.mark.slow
-def test_the_marker_names_the_database_of_dead_letters_without_mongo_uri(deploy):
+def test_an_ambiguous_name_discards_nothing_without_mongo_uri(deploy):
     """Two databases have dead letters on the subject of `users`."""
     deployment = deploy(collections=["users"], make_stream=False, NATS_OVERSIZE="deadletter")
     shop, crm = deployment.database, f"{deployment.database}_crm"
@@ -148,8 +148,10 @@ def test_the_marker_names_the_database_of_dead_letters_without_mongo_uri(deploy)
     _make_default(deployment, crm, "users")
     _dead_letter(deployment, crm, 2)
     del deployment.settings["MONGO_URI"]
-    assert _listed(deployment, "--collection", "users") == [("users", 2)]
     done = deployment.run("dead-letters", "--collection", "users", "discard", "--all")
+    assert (done.returncode, "set MONGO_URI" in done.stderr) == (1, True)
+    assert _listed(deployment, "--collection", f"{crm}.users") == [("users", 2)]
+    done = deployment.run("dead-letters", "--collection", f"{crm}.users", "discard", "--all")
     assert done.stdout == "removed 1 dead letter\n"
     assert _listed(deployment) == [("users", 1)]
     deployment.client.drop_database(crm)

@@ -154,17 +154,13 @@ def retry(
     return 1 if failed or any(it.kept for it in retried.values()) else 0
 
 
-async def _history(settings: Settings, api: StreamApi, collection: str) -> History:
+def _history(settings: Settings, collection: str) -> History:
     """Return a history that locates a collection's dead letters.
 
-    Only the collection's database matters here, so the marker is read only without MONGO_URI.
+    Without MONGO_URI, a name without a database selects only its own subject. The marker of that
+    name can't supply the database, because it may date from another default database.
     """
-    subjects = settings.subjects_of(api.stream)
-    history = History.assumed(subjects, collection)
-    if not history.namespace.database:
-        with suppress(SinkRefusedError):  # a damaged marker must not hide the dead letters
-            return await find_history(api, subjects, collection)
-    return history
+    return History.assumed(settings.subjects_of(settings.nats_stream_name), collection)
 
 
 async def _batches(
@@ -195,7 +191,7 @@ async def _find(
     read = settings.subjects_of(settings.nats_stream_name).read
     async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
         last = await api.last_seq()
-        history = None if collection is None else await _history(settings, api, collection)
+        history = None if collection is None else _history(settings, collection)
         async for messages in _batches(api, history, after=after):
             present |= {it.stream_seq: it.subject for it in messages}
             letters += [_Letter.of(it, read, home) for it in _own(messages, history)]
@@ -212,7 +208,7 @@ async def _list(
     read, home = settings.subjects_of(settings.nats_stream_name).read, settings.mongo_database
     count = 0
     async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
-        history = None if collection is None else await _history(settings, api, collection)
+        history = None if collection is None else _history(settings, collection)
         async for batch in _batches(api, history):
             messages = _own(batch, history)
             count += len(messages)
@@ -235,7 +231,7 @@ async def _discard(
     """Remove the dead letters with these `sequences`, or all if it is empty; return how many."""
     async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
         if collection is not None:
-            return await _discard_collection(api, await _history(settings, api, collection))
+            return await _discard_collection(api, _history(settings, collection))
         if not sequences:
             return await discard_all(api)
         wanted = list(dict.fromkeys(map(StreamSeq, sequences)))
