@@ -236,7 +236,7 @@ class Operator:
             return False
         if before is None:
             return False
-        self._store = before.store
+        self._store, self.was_paused = before.store, before.is_paused
         match step:
             case Pause():
                 asked = requests.pause(users)

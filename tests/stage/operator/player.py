@@ -63,6 +63,9 @@ class _Player:
         """Whether the oplog may have lost what a collection needs."""
         self._homes = set()
         """The databases that MONGO_URI has named. Each knows only its own checkpoints."""
+        self._repeated_pauses = set()
+        """The collections whose last `mnc pause` was done at once, because the checkpoint had a
+        pause. After a return to earlier checkpoints, the marker may not have that pause yet."""
         self._saved = {}
         """The last backup of the streams."""
         self._beside = None
@@ -149,7 +152,7 @@ class _Player:
             case do.DropDatabase():
                 self._must_decide |= self._has_expired
                 self._has_decided = True
-                self.promises.drop()
+                self._leave_checkpoints()
                 source.drop_database()
                 self._servers.tokens[DATABASE].drop()
                 self._forget_beginnings()
@@ -266,10 +269,11 @@ class _Player:
             return
         await self._ended.wait()
         earlier = {name: self._stream_of(name) for name in WATCHED}
-        is_at_home, self._start = start.home == self._start.home, start
-        self._homes.add(start.home)
+        is_at_home = start.home == self._start.home
         if not is_at_home:
-            self.promises.drop()
+            self._leave_checkpoints()
+        self._start = start
+        self._homes.add(start.home)
         self._forget_beginnings()
         moved = {name for name in WATCHED if earlier[name] != self._stream_of(name)}
         for command in self.promises.open:
@@ -288,6 +292,14 @@ class _Player:
     def _build(self, start):
         epoch = next(self._epochs)
         return Connector(self._servers, start, epoch=epoch, has_decided=self._has_decided)
+
+    def _leave_checkpoints(self):
+        """Note that only the markers remain."""
+        self.promises.drop()
+        for name in self._repeated_pauses:
+            found = self._servers.streams[self._stream_of(name)].marker(name)
+            if found is None or not found.is_paused:
+                self.promises.forget_pause(name)
 
     def _forget_beginnings(self):
         """Let collections begin that nobody can know."""
@@ -335,6 +347,9 @@ class _Player:
         if not await operator.ask(step):
             self._note("  it is refused")
             return False
+        if isinstance(step, do.Pause):
+            self._repeated_pauses -= {step.collection}
+            self._repeated_pauses |= {step.collection} if operator.was_paused else set()
         if isinstance(step, do.Resume):
             self.promises.forget_pause(step.collection)  # it may have been confirmed meanwhile
         for command in self.promises.open:
