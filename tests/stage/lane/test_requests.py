@@ -10,7 +10,7 @@ from tests.stage.process import OWN_STREAM, Process, World
 from trio_util import run_and_cancelling
 
 from mnc.errors import PausedError, SinkRefusedError, SourceRefusedError
-from mnc.lifecycle import Capturing, Copying
+from mnc.lifecycle import Capturing, Copying, Paused, Starting
 from mnc.model import StreamSeq
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker, Position
@@ -76,6 +76,24 @@ async def test_a_pause_right_after_a_resume_is_answered():
             await process.ask("users", pause="pause")
             await trio.sleep(1)
             assert (await world.store.all_requests())["users"] == Requests(pause="paused")
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+@virtual_time
+async def test_a_paused_collection_stays_ready_while_it_confirms_another_pause(is_resumed):
+    """A resume may arrive before the lane has read that request."""
+    world = World()
+    async with Process(world, "users") as process:
+        await trio.sleep(1)
+        await process.ask("users", pause="pause")
+        await trio.sleep(1)
+        lifecycle, entered = process.lanes["users"], []
+        lifecycle.listener.entered = lambda state: entered.append(type(state))
+        await process.ask("users", pause="pause")
+        if is_resumed:
+            world.store.ask("users", pause="resume")
+        await trio.sleep(1)
+        assert entered == ([Starting, Capturing] if is_resumed else [Paused])
 
 
 @virtual_time
