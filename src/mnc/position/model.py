@@ -133,8 +133,9 @@ class Marker:
     is_paused: bool = False
     """Whether the collection waits for `mnc resume`. The checkpoint has the pause as well, but is
     lost when its database is dropped."""
-    paused_at: int | None = None
-    """The `Requests.pause_changed_at` of the pause; None if unknown."""
+    pause_changed_at: int | None = None
+    """When the collection was last paused or resumed, as in `Requests`; None if unknown. It shows
+    whether a pause in another stream is older."""
     inherited_rewind: InheritedRewind | None = None
     """Prevents the rewind from being carried out a second time if the connector returns to the
     checkpoint collection that has its request."""

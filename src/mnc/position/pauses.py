@@ -20,7 +20,7 @@ pending. A resume is never adopted, so a collection that returns to an old pause
 
 from typing import NamedTuple
 
-from mnc.position.model import Marker, SavedCheckpoint
+from mnc.position.model import Marker, SavedCheckpoint, StreamPosition
 from mnc.position.requests import Requests
 
 
@@ -43,7 +43,7 @@ class Adoption(NamedTuple):
 
 def from_marker(marker: Marker | None, requests: Requests) -> Adoption | None:
     """Return how to adopt a marker's pause; None if it has none, or `requests` take precedence."""
-    if marker is None or not marker.is_paused or not _is_latest(marker.paused_at, requests):
+    if marker is None or not marker.is_paused or not _is_latest(marker.pause_changed_at, requests):
         return None
     return Adoption(requests.pause_changed_at)
 
@@ -57,6 +57,13 @@ def from_checkpoint(
     if checkpoint is not None and _has_run_since(checkpoint, pause.paused_at):
         return None  # both streams were in use, so another connector has the same name
     return Adoption(requests.pause_changed_at, pause.stream)
+
+
+def last_command(in_stream: StreamPosition | None, requests: Requests) -> int | None:
+    """Return the `pause_changed_at` for the next marker of a collection that isn't paused."""
+    marker = None if in_stream is None else in_stream.marker
+    times = requests.pause_changed_at, None if marker is None else marker.pause_changed_at
+    return max((it for it in times if it is not None), default=None)
 
 
 def _has_run_since(checkpoint: SavedCheckpoint, time_ms: int) -> bool:

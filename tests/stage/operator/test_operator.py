@@ -220,6 +220,11 @@ _SEQUENCES = {
         *(*_BEGIN, Pause("users"), Sleep(9), Stop(), Write("users", 5)),
         *(Start("payments", snapshots=False, home="office"), Sleep(9)),
     ),
+    "a collection is paused as it returns to a stream, and leaves without its checkpoints": (
+        *(_PLAIN, Sleep(1), Stop(), Start("payments", snapshots=False), Sleep(4), Stop(), _PLAIN),
+        *(Pause("users"), Sleep(10), DropDatabase(), Stop(), Start("payments", snapshots=False)),
+        Sleep(4),
+    ),
     "a collection is resumed before it has adopted the pause from another database": (
         *(*_BEGIN, Stop(), Start(snapshots=False, home="office"), Sleep(4), Pause("users")),
         *(Sleep(9), Stop(), Sleep(1), _PLAIN),

@@ -175,7 +175,7 @@ _COPYING = _with_snapshot(_at(5), documents=3, after="key", request=100)
 _PARTIAL = _with_snapshot(_at(5), where=UNKNOWN_QUERY, request=100)
 _WITH_QUERY = _with_snapshot(_at(5), where="{}", request=100)
 _RENEWED = replace(_at(5).advance(_NOW), last_event=None)
-_PAUSED_BY_OTHERS = _stream(_at(5), is_paused=True, paused_at=200, checkpoints_id="another")
+_PAUSED_BY_OTHERS = _stream(_at(5), is_paused=True, pause_changed_at=200, checkpoints_id="another")
 _REQUESTED_REWIND = _at(5).begin(Rewind(token(5), token(3), events=2, request=100))
 _AFTER_INHERITED_REWIND = _stream(
     _at(5), checkpoints_id="another", inherited_rewind=InheritedRewind(_ID, 100)
@@ -524,7 +524,8 @@ _PARTIAL_SNAPSHOTS = {
 _NEW = Stored(None, _saved(_at(8), first=8, stream_seq=0))
 _SAME_NAME = {"connector": "connector"}
 _LEFT = _marker(_at(5), checkpoints_id="dropped", **_SAME_NAME)
-_LEFT_PAUSED = replace(_LEFT, is_paused=True, paused_at=200)
+_LEFT_PAUSED = replace(_LEFT, is_paused=True, pause_changed_at=200)
+_PAUSED_LATER = replace(_LEFT_PAUSED, pause_changed_at=_AT_5_MS + 1)
 _GO_BACK = ResetCheckpoint(_progress(_at(5)), _NEW.checkpoint, True)
 _ADOPTS = ReportAdoption("old", _LEFT_PAUSED)
 
@@ -570,6 +571,21 @@ _OTHER_STREAMS = {
         _found(_LEFT),
         _SAME_NAME,
     ),
+    "a pause before the collection has caught up in another stream is adopted": _Row(
+        Stored(_stream(_at(7), checkpoints_id="dropped"), _saved(_at(7), first=7, stream_seq=0)),
+        _creates(_at(7), ReportAdoption("old", _PAUSED_LATER), is_paused=True),
+        {**_history(7), **_found(_PAUSED_LATER), **_history(5)},
+        _SAME_NAME,
+    ),
+    "a pause in another stream isn't adopted after a resume in this stream": _Row(
+        Stored(
+            _stream(_at(5), checkpoints_id="dropped", pause_changed_at=_AT_5_MS + 2),
+            _saved(_at(5), first=5, stream_seq=0),
+        ),
+        _marks(_at(5), pause_changed_at=_AT_5_MS + 2, **_SAME_NAME),
+        {**_history(5), MarkersElsewhere(): {"old": _PAUSED_LATER}},
+        _SAME_NAME,
+    ),
     "a collection that was released since doesn't go back to that marker": _Row(
         Stored(None, replace(_NEW.checkpoint, found_after=token(7))), _begins_anew(), {}, _SAME_NAME
     ),
@@ -593,12 +609,13 @@ _OTHER_STREAMS = {
     ),
     "after that resume, nothing is left to adopt or to report": _Row(
         Stored(None, _saved(_at(5), first=5, stream_seq=0), Requests(pause_changed_at=300)),
-        _marks(_at(5), fence=0, is_first=True, **_SAME_NAME),
+        _marks(_at(5), fence=0, is_first=True, pause_changed_at=300, **_SAME_NAME),
         _found(_LEFT_PAUSED),
         _SAME_NAME,
     ),
     "a resume takes precedence over an earlier pause in another stream": _Row(
-        _RETURNING._replace(requests=Requests(pause_changed_at=_AT_5_MS + 1)), _continues(_at(5))
+        _RETURNING._replace(requests=Requests(pause_changed_at=_AT_5_MS + 1)),
+        _marks(_at(5), pause_changed_at=_AT_5_MS + 1),
     ),
     "a pause in another stream is ignored if this stream has advanced since": _Row(
         _RETURNING._replace(pause_elsewhere=PauseElsewhere("payments", _AT_5_MS - 1)),
@@ -652,30 +669,35 @@ _OTHER_STREAMS = {
 _REQUESTS = {
     "the marker says when and by which connector it was paused": _Row(
         _BOTH_AT_5._replace(requests=Requests(pause="pause", pause_changed_at=300)),
-        _pauses(_at(5), paused_at=300, **_SAME_NAME),
+        _pauses(_at(5), pause_changed_at=300, **_SAME_NAME),
         policy=_SAME_NAME,
     ),
     "a repeated pause renews the marker's time": _Row(
         Stored(
-            _stream(_at(5), is_paused=True, paused_at=200),
+            _stream(_at(5), is_paused=True, pause_changed_at=200),
             _saved(_at(5)),
             Requests(pause="paused", pause_changed_at=300),
         ),
-        _pauses(_at(5), paused_at=300),
+        _pauses(_at(5), pause_changed_at=300),
     ),
     "an adopted pause gets a marker of its own": _Row(
         Stored(_PAUSED_BY_OTHERS, _saved(_at(5)), Requests(pause="pause", pause_changed_at=300)),
-        _pauses(_at(5), paused_at=300),
+        _pauses(_at(5), pause_changed_at=300),
         _history(5),
     ),
     "a resume after another checkpoint collection's pause applies": _Row(
         Stored(_PAUSED_BY_OTHERS, _saved(_at(5)), Requests(pause="resume", pause_changed_at=300)),
-        _marks(_at(5), SaveCheckpoint(_marker(_at(5))), FinishRequests(Requests(pause="resume"))),
+        _marks(
+            _at(5),
+            SaveCheckpoint(_marker(_at(5), pause_changed_at=300)),
+            FinishRequests(Requests(pause="resume")),
+            pause_changed_at=300,
+        ),
         _history(5),
     ),
     "a resume also applies if the pause wasn't adopted yet": _Row(
         Stored(_PAUSED_BY_OTHERS, _saved(_at(5)), Requests(pause_changed_at=300)),
-        _marks(_at(5)),
+        _marks(_at(5), pause_changed_at=300),
         _history(5),
     ),
     "a pause is stored in the marker, and then confirmed": _Row(
