@@ -4,6 +4,7 @@ import json
 import re
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -34,11 +35,13 @@ def _retention(deployment, stream=None):
 
 def _wait_for(deployment, expected):
     """Wait until the streams have these retentions, by their names."""
-    wait_until(
-        lambda: {name: _retention(deployment, name) for name in expected} == expected,
-        timeout_s=60,
-        what=f"the retentions {expected}",
-    )
+
+    def has_them():
+        # A cluster drops the request if it has assigned a stream that no server has created yet.
+        with suppress(TimeoutError):
+            return {name: _retention(deployment, name) for name in expected} == expected
+
+    wait_until(has_them, timeout_s=60, what=f"the retentions {expected}")
 
 
 def _payloads(deployment):
