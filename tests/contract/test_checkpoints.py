@@ -125,6 +125,18 @@ async def test_a_collection_is_found_in_other_streams(mongo_store):
     assert found == checkpoint(5, stream_seq=1).position
 
 
+async def test_a_damaged_checkpoint_of_another_stream_is_skipped(
+    mongo_store, mongo_client, database
+):
+    """Every start reads these checkpoints, and this one isn't the collection's position."""
+    for stream, number in (("damaged", 5), ("old", 3)):
+        await mongo_store.store(stream).save(NAMESPACE, checkpoint(number, stream_seq=1))
+    tokens = mongo_client[database][TOKENS_COLLECTION]
+    tokens.update_one({"_id.stream": "damaged"}, {"$unset": {"token": ""}})
+    found = await mongo_store.store("cs").elsewhere(NAMESPACE)
+    assert found == checkpoint(3, stream_seq=1).position
+
+
 @pytest.mark.parametrize("number", [1, 5])
 async def test_a_checkpoint_never_goes_back(stores, number):
     """Saving an earlier or equal one changes nothing, and is no error."""

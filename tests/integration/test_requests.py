@@ -77,6 +77,25 @@ def test_a_pause_returns_with_its_collection_to_an_earlier_stream(deploy, start_
     wait_until(lambda: _names(deployment) == ["insert.1", "insert.2"], what="the next change")
 
 
+@pytest.mark.slow
+def test_a_rewind_publishes_what_the_removal_of_a_damaged_checkpoint_skips(deploy):
+    """This is the remedy that the error gives."""
+    deployment = deploy(collections=["users"])
+    assert deployment.start_ready().terminate() == 0
+    tokens, own = deployment.db[TOKENS], {"_id.collection": "users"}
+    tokens.update_one(own, {"$set": {"epoch": "damaged"}})
+    since = deployment.db.command("ping")["operationTime"].as_datetime()
+    deployment.db["users"].insert_one({"_id": "skipped"})
+    connector = deployment.start()
+    connector.wait_not_ready("publish the skipped changes with `mnc rewind`")
+    tokens.delete_one(own)
+    connector.wait_ready(timeout_s=60)
+    deployment.db["users"].insert_one({"_id": "later"})
+    wait_until(lambda: _names(deployment) == ["insert.later"], what="only the later change")
+    assert deployment.run("rewind", "users", "--to", since.isoformat()).returncode == 0
+    wait_until(lambda: "insert.skipped" in _names(deployment), what="the skipped change")
+
+
 def test_a_snapshot_can_be_watched_and_made_faster(deploy):
     """Changes go on meanwhile, and the command can wait for the end, and then has a number."""
     deployment = deploy(MONGO_PIPELINE='[{"$match": {"fullDocument.draft": {"$ne": true}}}]')

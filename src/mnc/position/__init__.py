@@ -58,10 +58,13 @@ Only records that mnc recognises as its own take part. Messages of other applica
 collection's subjects, and their fields in a checkpoint, are ignored. If one of mnc's own records is
 damaged, the collection stops with an error that names the record.
 
-The only gaps are those that an operator causes: a position that the oplog has lost is replaced if
-MONGO_ON_HISTORY_LOST or MONGO_SNAPSHOT says so, or if the collection moves to a new stream; a
-forgotten collection starts over; and the events of a purged or replaced stream aren't published
-again.
+The only gaps are those that an operator causes:
+
+- A position that has left the oplog is replaced if MONGO_ON_HISTORY_LOST or MONGO_SNAPSHOT says so.
+- A collection that moves to a new stream begins now if its position has left the oplog, or if no
+  record of its position can be found.
+- A forgotten collection starts over.
+- The events of a purged or replaced stream aren't published again.
 
 A crash at each step
 --------------------

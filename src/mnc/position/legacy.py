@@ -12,7 +12,8 @@ and whose pauses lack a time. That release stores none of the other forms below.
 | a marker without `database` | a marker that belongs to any database |
 | a marker without `store` | a marker whose bucket is adopted; see `adopted_generation_id` |
 | a marker without `connector` | see `connector_of_pause` |
-| a pause without `pauseChangedAt` | a pause that is older than any command |
+| a checkpoint's pause without `pauseChangedAt` | a pause that is older than any command |
+| a paused marker without `pausedAt` | a pause of unknown age; see `pauses` |
 | a rewind without `request` | a rewind that answers no request |
 | a bucket without metadata or without a generation | the functions at the end of this module |
 
