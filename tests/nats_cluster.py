@@ -29,14 +29,14 @@ cluster: {{
 class NatsCluster:
     """Three nodes that keep their names, ports and data. Those that run are asked."""
 
-    def __init__(self, start, *, versions=(None, None, None)):
-        """`versions` are those of the nodes, each as for `start`."""
+    def __init__(self, start, *, versions=(None, None, None), extra_config=""):
+        """`versions` are those of the nodes, each as for `start`. All get `extra_config`."""
         self._start = start
         self._versions = dict(zip(NODES, versions, strict=True))
         ports = {name: free_port() for name in NODES}
         routes = ", ".join(f'"nats://127.0.0.1:{port}"' for port in ports.values())
         self._configs = {
-            name: _CONFIG.format(name=name, port=port, routes=routes)
+            name: _CONFIG.format(name=name, port=port, routes=routes) + extra_config
             for name, port in ports.items()
         }
         self._servers = {

@@ -226,11 +226,12 @@ async def test_moved_events_need_batches(old_nats, connect, stream_name):
     await harness.delete()
 
 
-async def test_markers_last_unless_a_full_stream_evicts_them(jetstream):
+async def test_markers_last_unless_retention_may_remove_them(jetstream):
     """Only lasting markers allow a checkpoint to lag."""
     await jetstream.port.ensure()
     for settings, is_lasting in (
-        ({"discard": "old", "max_age": 3600 * 10**9}, True),
+        ({"max_age": 3600 * 10**9}, False),  # an outage of an hour would remove them
+        ({"discard": "old", "max_age": 86400 * 10**9}, True),
         ({"max_msgs": 1000}, False),
         ({"max_msgs": -1, "max_bytes": 10**7}, False),
         ({"discard": "new"}, True),

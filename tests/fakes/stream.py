@@ -119,6 +119,8 @@ class FakeStream:
         self._last_seq = 0
         self._synced_seq = 0
         """The last message before a purge or a restore, neither of which is ever lost."""
+        self._removed_seq = 0
+        """Up to where a purge or retention has removed the events."""
         self._stored_at = {}
         self._flights = []
         self._numbers = count()
@@ -156,6 +158,12 @@ class FakeStream:
 
     recheck_position = read_position
 
+    def keep_marker(self, collection):
+        """Renew nothing: lanes don't notice renewals."""
+
+    def last_event_seq(self, collection, fence):
+        """Know no links."""
+
     def forget_collection(self, collection):
         """Remember nothing that would have to be freed."""
 
@@ -178,6 +186,12 @@ class FakeStream:
         """See `JetStream.reaches_back`."""
         await self._answer()
         return any(it.stored_at_s < to_s + 1 for it in self.messages)
+
+    async def has_removed(self, stream_seq, *, not_before_s):
+        """See `JetStream.has_removed`."""
+        del not_before_s
+        await self._answer()
+        return stream_seq <= self._removed_seq
 
     async def publish(self, batch, *, marker=None):
         """See `JetStream.publish`. `marker` has its subject and its payload, if they matter."""
@@ -256,7 +270,7 @@ class FakeStream:
         self._exists = False
         self._keep([])
         self._stored_at.clear()
-        self._last_seq = self._synced_seq = 0
+        self._last_seq = self._synced_seq = self._removed_seq = 0
 
     def forget(self, after):
         """Lose what came after a sequence number, like a server that loses power."""
@@ -265,6 +279,7 @@ class FakeStream:
         after = max(after, self._synced_seq)
         self._keep(self.until(after))
         self._last_seq = after
+        self._removed_seq = min(self._removed_seq, after)
         self._stored_at.clear()
 
     def until(self, seq):
@@ -275,7 +290,7 @@ class FakeStream:
     def purge(self):
         """Remove all messages. Sequence numbers and known message ids stay."""
         self._land()
-        self._synced_seq = self._last_seq
+        self._synced_seq = self._removed_seq = self._last_seq
         self._keep([])
 
     def expire(self):
@@ -288,7 +303,13 @@ class FakeStream:
                 and (not it.content.marker.is_released or it.collection == RELEASE_MARKER)
             ]
         )
+        self._removed_seq = self._last_seq
         self._stored_at.clear()
+
+    def evict(self):
+        """Remove all messages, as a full stream does for a younger one of another collection."""
+        self.purge()
+        self.publish_foreign("other", {}, b"")
 
     def back_up(self):
         """Return the present messages for `restore`."""
@@ -299,6 +320,9 @@ class FakeStream:
         self._land()
         self._flights.clear()
         messages, self._last_seq = saved
+        self._removed_seq = min(
+            self._removed_seq, self._last_seq, *(it.stream_seq for it in messages)
+        )
         self._synced_seq = self._last_seq
         self._exists = True
         self._keep(messages)

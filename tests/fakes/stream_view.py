@@ -87,6 +87,12 @@ class _Api:
         self.session = SimpleNamespace(is_remote=False)
         self._stream = stream
 
+    async def ask(self, verb, body):
+        """Describe a stream that is so small that every marker is near its end."""
+        assert (verb, body) == ("STREAM.INFO", None)
+        state = {"last_seq": 0, "messages": 0, "bytes": 0}
+        return {"config": {}, "state": state, "ts": "2024-01-01T00:00:00Z"}
+
     async def messages(self, queries):
         """Return the message for each body of STREAM.MSG.GET."""
         return [self._find(**query) for query in queries]

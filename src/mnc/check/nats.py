@@ -25,7 +25,7 @@ from mnc.nats.client import WEBSOCKET_PORTS, PatchedClient
 from mnc.nats.failures import BATCH_INCOMPLETE, error_code, parse_reply, raise_error
 from mnc.nats.large_payloads import Bucket
 from mnc.nats.lookup import MessageLookup
-from mnc.nats.oldest_event import broker_time_s, oldest_event_at_s
+from mnc.nats.oldest_event import oldest_event_at_s
 from mnc.nats.position_markers import last_positions
 from mnc.nats.publishing_mode import BatchPlan, plan_for
 from mnc.nats.remote_stream import check_remote_stream
@@ -33,6 +33,7 @@ from mnc.nats.republishing import check_republishing
 from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import REFUSED, StreamApi
 from mnc.nats.stream_config import BATCH_FLAGS, common, covers, moves, overlap
+from mnc.nats.stream_gauge import broker_time_s
 from mnc.nats.stream_usage import Reading, UsageHistory
 from mnc.nats.subscriptions import Msg
 from mnc.position.model import BucketGeneration, StreamPosition

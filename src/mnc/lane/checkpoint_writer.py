@@ -7,8 +7,9 @@ collections would get a checkpoint for nearly each of its own writes.
 Most of these checkpoints only repeat what the marker says, so the lane *defers* them: they wait for
 a turn in the `WriteBudget`. A restart or a failover continues at the marker, however far the
 checkpoint lags. The lag matters only if the process is killed and the marker is also lost, because
-somebody purges or deletes the stream. The events since the checkpoint are then published again, so
-the wait is limited to a minute. `Lane` decides which checkpoints may be deferred.
+somebody purges or deletes the stream, or NATS is down for about the stream's maximum age. The
+events since the checkpoint are then published again, so the wait is limited to a minute. `Lane`
+decides which checkpoints may be deferred.
 """
 
 import math
@@ -149,6 +150,11 @@ class CheckpointKeeper:
             await trio.sleep_forever()
         self._waiting = None
 
+    @property
+    def unsaved(self) -> LaneProgress | None:
+        """The newest progress, unless it is saved."""
+        return None if self._newest == self._saved else self._newest
+
     async def flush(self) -> None:
         """Save the newest progress at once, unless it is already saved.
 
@@ -156,8 +162,7 @@ class CheckpointKeeper:
 
         Cancellation: the write may still happen.
         """
-        newest = self._newest
-        if newest is None or newest == self._saved:
+        if (newest := self.unsaved) is None:
             return
         with self.observer.tracer.checkpoint():
             await self.store.save(self.namespace, newest, published=self.published)

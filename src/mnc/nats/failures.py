@@ -277,6 +277,9 @@ NO_ROOM_FOR_REPLICAS = frozenset(
 )
 """Rejections of a new stream that may not apply to one with a single replica."""
 
+STORAGE_FULL = frozenset({10002, 10023})
+"""The account or the server has reached its storage limit."""
+
 _WRONG_LAST_ID = 10070
 _STORING_FAILED = 10077
 _MEANINGS: Mapping[int, type[SinkError]] = {

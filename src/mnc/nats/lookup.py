@@ -37,6 +37,7 @@ from mnc.model import NO_MESSAGE, StreamSeq
 from mnc.nats.failures import CONSUMERS_FULL
 from mnc.nats.pull import delivered_message, pull, wait_until_reachable
 from mnc.nats.stream_api import StreamApi, StreamMessage, is_delete_marker
+from mnc.nats.stream_gauge import Place, StreamGauge
 
 LARGE_BYTES: Final = 64 * 1024
 """From this size on, a payload costs more than the requests for a consumer."""
@@ -102,7 +103,12 @@ class MessageLookup:
     """
 
     def __init__(
-        self, api: StreamApi, *, is_exclusive: bool = False, is_optional: bool = False
+        self,
+        api: StreamApi,
+        *,
+        is_exclusive: bool = False,
+        is_optional: bool = False,
+        gauge: StreamGauge | None = None,
     ) -> None:
         """`is_exclusive` means that nobody else is expected to publish to the searched subjects.
 
@@ -114,6 +120,7 @@ class MessageLookup:
         """
         self._is_optional = is_optional
         self.api = api
+        self.gauge = gauge or StreamGauge(api)
         self._is_exclusive = is_exclusive
         self._find_all = BatchedCalls(self._find_each)
         self._small_in_a_row = _SMALL_IN_A_ROW
@@ -153,7 +160,7 @@ class MessageLookup:
             return is_delete_marker(message.headers) or (skips is not None and await skips(message))
 
         searched = subjects
-        if after is not None and not self._needs_consumer(_Risk.NO_MESSAGE):
+        if after is not None and await self._should_search_forward(after):
             firsts = await self._find_all(
                 [_Query(it, after + 1, _Risk.NO_MESSAGE) for it in subjects]
             )
@@ -174,6 +181,17 @@ class MessageLookup:
                 end = last.stream_seq
                 found[subject] = await self._last_between(subject, begin, end, is_skipped)
         return [found.get(subject) for subject in subjects]
+
+    async def _should_search_forward(self, after: StreamSeq) -> bool:
+        """Return whether to ask for the next message after `after` instead of the last message.
+
+        The next message normally doesn't exist, so no payload is transferred. But the server reads
+        the rest of the stream to find that out, unless the search starts at the first message.
+        """
+        if self._needs_consumer(_Risk.NO_MESSAGE):
+            return False
+        await self.gauge.read()
+        return after == NO_MESSAGE or not self.gauge.is_far(Place(after))
 
     async def last_seqs(self, subjects: Sequence[str]) -> dict[str, StreamSeq]:
         """Return the sequence number of each subject's last message, or 0, for a publisher."""

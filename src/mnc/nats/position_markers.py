@@ -4,7 +4,7 @@ Events are stored in order, so the last event proves that all earlier ones are s
 event takes precedence if there is no marker, or if its position is later than the marker's.
 
 A position is read together with the fence for the next batch. The fence is the sequence number of
-the marker, or of the collection's last message if the stream is written without markers.
+the marker (see `fence_of`), or of the collection's last message in a stream without markers.
 
 Reading a position costs the same whatever the size of the events. A marker usually *covers* the
 events before it, which means that none of them has a later position. Then it is enough to confirm
@@ -58,6 +58,9 @@ In the modes without markers, large events carry this header, so that their posi
 without fetching the payload.
 """
 
+RENEWS: Final = "renews"
+"""The field of a renewed marker with the original's sequence number; see `marker_placement`."""
+
 _MESSAGE_ID: Final = "Nats-Msg-Id"
 """The message id begins with the event's resume token, or `sha256:` if the token is too long."""
 
@@ -107,10 +110,12 @@ class LastPositions:
     """Filters for the collection's events from before its subjects changed."""
     last_event_seq: int | None = None
     """What the next event links to; see `mnc.nats.links`."""
+    message: StreamMessage | None = None
+    """The marker as it is stored."""
 
     @property
     def marker_seq(self) -> StreamSeq:
-        """The marker's sequence number, or 0."""
+        """The marker's fence, or 0."""
         return NO_MESSAGE if self.marker is None else self.marker.stream_seq
 
     @property
@@ -119,7 +124,8 @@ class LastPositions:
         found = [it for it in (self.marker, self.event) if it is not None]
         if not found:
             return None
-        return Coverage(max(it.stream_seq for it in found), max(it.position.token for it in found))
+        seqs = [it.stream_seq for it in (self.message, *found) if it is not None]
+        return Coverage(max(seqs), max(it.position.token for it in found))
 
     @property
     def fenced_by_last_message(self) -> StreamPosition | None:
@@ -165,7 +171,7 @@ async def last_positions(
     markers = {name: it for name, it in zip(names, stored, strict=True) if it is not None}
     name, marker = _last_marker(markers, namespace, present=collection)
     written_with = set[str]()
-    linked, covered_seq = None, NO_MESSAGE if search is Search.MARKED and marker is None else None
+    linked, covered = None, NO_MESSAGE if search is Search.MARKED and marker is None else None
     if marker is not None:
         fields = from_json(markers[name].payload)
         after = fields.get("events", common_events(api.stream, name))
@@ -178,12 +184,12 @@ async def last_positions(
         searched.append(after)
         written_with = {after, *earlier}
         if search is not Search.EVENT and _is_own(marker, namespace, is_present=name == collection):
-            covered_seq = _covered_seq(markers[name], fields)
+            covered = covered_seq(markers[name])
     lookup = lookup or MessageLookup(api)
     searched = list(dict.fromkeys(searched))
     lasts = await lookup.last(
         searched,
-        after=covered_seq,
+        after=covered,
         is_frequent=search is Search.FREQUENT,
         skips=partial(_is_foreign_when_read, lookup),
     )
@@ -195,7 +201,7 @@ async def last_positions(
         if event is None or is_about(event, namespace):
             found.append(event)
         elif marker is not None and subject in written_with:
-            after_seq = marker.stream_seq if covered_seq is None else covered_seq
+            after_seq = marker.stream_seq if covered is None else covered
             found.append(await _hidden_event(lookup, subject, namespace, after_seq, event))
         else:
             found.append(None)
@@ -207,6 +213,7 @@ async def last_positions(
         event=last and StreamPosition(position=position_in(last), stream_seq=last.stream_seq),
         earlier=sorted(earlier),
         last_event_seq=max([*event_seqs, linked or 0]) or linked,
+        message=markers.get(name),
     )
 
 
@@ -273,11 +280,20 @@ def placeholder_order(template: SubjectTemplate) -> str:
     return "".join({"{o}": "o", "{i}": "i", "*": "-"}.get(token, "") for token in tokens)
 
 
-def _covered_seq(marker: StreamMessage, fields: Mapping[str, object]) -> StreamSeq | None:
+def fence_of(marker: StreamMessage) -> StreamSeq:
+    """Return the sequence number of a readable marker, or of the original that it renews."""
+    fields = from_json(marker.payload)
+    original = fields.get(RENEWS)
+    # A release copies all fields of a marker, and has to invalidate its fence.
+    is_renewed = isinstance(original, int) and not fields.get("released")
+    return StreamSeq(min(original, marker.stream_seq)) if is_renewed else marker.stream_seq
+
+
+def covered_seq(marker: StreamMessage) -> StreamSeq | None:
     """Return up to which sequence number a marker covers the events, or None if unknown."""
     if any(name in marker.headers for name in _AFTER_EVENTS):
         return marker.stream_seq
-    covers = fields.get("covers")
+    covers = from_json(marker.payload).get("covers")
     # A stream that lost messages reuses sequence numbers, so `covers` may be too high.
     return StreamSeq(min(covers, marker.stream_seq)) if isinstance(covers, int) else None
 
@@ -315,9 +331,7 @@ def _last_marker(
     If the only marker belongs to a collection of the same name in another database, return that
     marker, because it occupies the subject.
     """
-    found = {
-        name: StreamPosition.at(read_marker(it), it.stream_seq) for name, it in markers.items()
-    }
+    found = {name: StreamPosition.at(read_marker(it), fence_of(it)) for name, it in markers.items()}
     own = {
         name: marker
         for name, marker in found.items()

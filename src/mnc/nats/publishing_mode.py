@@ -34,6 +34,8 @@ _ASK_VERSIONS: Final = "$SYS.REQ.ACCOUNT.PING.STATZ"
 _DOWNGRADE_WINDOW: Final = timedelta(days=1)
 """How long after an upgrade of NATS a stream stays readable for the old version."""
 
+_LONGER_THAN_AN_OUTAGE: Final = timedelta(days=1)
+
 _UPGRADE: Final = "an upgrade"
 """The value of `BatchPlan.note` while older servers can hold the stream."""
 
@@ -268,12 +270,14 @@ def keeps_markers(config: Mapping[str, Any]) -> bool:
 def has_lasting_markers(config: Mapping[str, Any], mode: PublishingMode | None) -> bool:
     """Return whether a stream has markers that only an operator can remove, as with a purge.
 
-    A full stream with `discard: old` evicts markers like any other message. `max_age` doesn't apply
-    to markers.
+    A full stream with `discard: old` evicts markers like any other message. And a server that
+    starts removes the markers that are older than `max_age`. Markers are renewed in time, so that
+    takes an outage of most of `max_age`, which is only expected if `max_age` is short.
     """
     has_limit = config.get("max_msgs", 0) > 0 or config.get("max_bytes", 0) > 0
     evicts = has_limit and config.get("discard") == "old"
-    return mode is PublishingMode.ATOMIC and keeps_markers(config) and not evicts
+    expires = 0 < config.get("max_age", 0) / 1e9 < _LONGER_THAN_AN_OUTAGE.total_seconds()
+    return mode is PublishingMode.ATOMIC and keeps_markers(config) and not (evicts or expires)
 
 
 def takes_chains(config: Mapping[str, Any], *, in_cluster: bool) -> bool:

@@ -6,25 +6,47 @@ it can't remove a marker that an owner has written since, and it needs no furthe
 Without its marker, only the release record in MongoDB prevents a collection from being published
 again, and that record is lost if somebody drops the database in MONGO_URI. So the stream also keeps
 the position of the last release, in one *release marker* for each discovery.
+
+Both kinds of marker follow the rules of `mnc.nats.marker_placement`. If a collection's marker is
+appended, the released marker doesn't expire, because an earlier marker would apply again.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
+import trio
+
 from mnc.encode.subject import StreamSubjects, marker_subject
-from mnc.errors import FenceLostError
-from mnc.json_text import from_json, to_json
+from mnc.errors import FenceLostError, SinkError
 from mnc.model import NO_MESSAGE, ResumeToken, StreamSeq
-from mnc.nats import links
 from mnc.nats.lookup import MessageLookup
-from mnc.nats.position_markers import LastPositions, encode_marker, last_positions, read_marker
+from mnc.nats.marker_placement import (
+    ROLLUP,
+    TTL,
+    PlacedMarker,
+    copy_of,
+    fence_headers,
+    headers_after,
+    is_due,
+)
+from mnc.nats.position_markers import (
+    RENEWS,
+    LastPositions,
+    covered_seq,
+    encode_marker,
+    last_positions,
+    read_marker,
+)
 from mnc.nats.publishing_mode import keeps_markers
-from mnc.nats.stream_api import StreamApi
+from mnc.nats.stream_api import StreamApi, StreamMessage
+from mnc.nats.stream_gauge import StreamGauge
 from mnc.position.model import Marker, StreamPosition
 
 _RELEASED_TTL: Final = "10s"
+
+_RENEW_EVERY_S: Final = 5.0
 
 _RELEASE_MARKER: Final = "$released"
 """A release marker is named `$released.<database>`. No collection name contains a `$`."""
@@ -36,10 +58,13 @@ class ReleasedMarkers:
     Cancellation: a marker may have been replaced. Every method can safely be repeated.
     """
 
-    def __init__(self, api: StreamApi, subjects: StreamSubjects) -> None:
+    def __init__(
+        self, api: StreamApi, subjects: StreamSubjects, *, gauge: StreamGauge | None = None
+    ) -> None:
         self._api = api
         self._subjects = subjects
-        self._lookup = MessageLookup(api, is_exclusive=True)
+        self._lookup = MessageLookup(api, is_exclusive=True, gauge=gauge)
+        self._gauge = self._lookup.gauge
 
     async def position(self, collection: str) -> StreamPosition | None:
         """Return a collection's position in the stream; None if it has no message there."""
@@ -64,7 +89,7 @@ class ReleasedMarkers:
 
     async def note_release(self, marker: Marker) -> None:
         """Store `marker` as its database's release marker if it is newer. Call before `expire`."""
-        subject = marker_subject(self._api.stream, f"{_RELEASE_MARKER}.{marker.database}")
+        subject = self._release_subject(marker.database or "")
         while True:
             (last,) = await self._api.last_messages([subject])
             if last is not None and read_marker(last).position.token >= marker.position.token:
@@ -72,8 +97,38 @@ class ReleasedMarkers:
             fence = await self._api.delete_marker_seq(subject) if last is None else last.stream_seq
             payload = encode_marker(replace(marker, is_released=True))
             with suppress(FenceLostError):
-                await self._replace(subject, payload, fence=fence or NO_MESSAGE, ttl="never")
+                await self._store(subject, payload, fence or NO_MESSAGE, await self._after(last))
                 return
+
+    async def renew_release_markers(self, databases: Callable[[], Iterable[str]]) -> None:
+        """Renew the release markers of the discoveries for `databases`, until cancelled."""
+        known: dict[str, PlacedMarker | None] = {}
+        while True:
+            await trio.sleep(_RENEW_EVERY_S)
+            with suppress(SinkError):  # the next release reports the cause
+                subjects = map(self._release_subject, databases())
+                known = {it: await self._renew_if_due(it, known.get(it)) for it in subjects}
+
+    async def _renew_if_due(self, subject: str, known: PlacedMarker | None) -> PlacedMarker | None:
+        """Return the marker as it was found, or None if the next call has to read it again."""
+        if known is not None and not is_due(known, self._gauge):
+            return known
+        (last,) = await self._api.last_messages([subject])
+        if last is None:
+            return None
+        read_marker(last)  # raises if it isn't one
+        await self._gauge.read()
+        if known is None or known.place.stream_seq != last.stream_seq:
+            known = PlacedMarker.of(last, self._gauge)
+        if not is_due(known, self._gauge):
+            return known
+        headers = headers_after(known, self._gauge)
+        with suppress(FenceLostError):
+            await self._store(subject, copy_of(last), last.stream_seq, headers)
+        return None
+
+    def _release_subject(self, database: str) -> str:
+        return marker_subject(self._api.stream, f"{_RELEASE_MARKER}.{database}")
 
     async def expire(self, collection: str, *, before: ResumeToken) -> bool:
         """Let a collection's marker expire if its position is `before` the release.
@@ -86,26 +141,25 @@ class ReleasedMarkers:
             return True
         if reached.position.token >= before:
             return False
-        message = await self._api.message(last.marker_seq)
-        if message is None:
-            return False
-        fields = {**from_json(message.payload), "released": True}
-        if last.event is None:
-            fields["covers"] = message.stream_seq
-        if "previous" in fields:
-            fields["previous"] = links.resolve(fields["previous"], message.stream_seq)
-        payload = to_json(fields)
+        message = last.message
+        assert message is not None  # noqa: S101 - there is a marker
+        covers = message.stream_seq if last.event is None else covered_seq(message)
+        payload = copy_of(message, released=True, covers=covers, **{RENEWS: None})
+        headers = await self._after(message)
+        ttl = _RELEASED_TTL if ROLLUP in headers else "never"
         try:
-            await self._replace(message.subject, payload, fence=last.marker_seq, ttl=_RELEASED_TTL)
+            await self._store(message.subject, payload, message.stream_seq, {**headers, TTL: ttl})
         except FenceLostError:
             return False
         return True
 
-    async def _replace(self, subject: str, payload: bytes, *, fence: StreamSeq, ttl: str) -> None:
-        headers: Mapping[str, str] = {
-            "Nats-Expected-Stream": self._api.stream,
-            "Nats-Expected-Last-Subject-Sequence": str(fence),
-            "Nats-Rollup": "sub",
-            "Nats-TTL": ttl,
-        }
-        await self._api.store(subject, payload, headers)
+    async def _after(self, marker: StreamMessage | None) -> Mapping[str, str]:
+        """Return the headers for the successor of a marker that was just read."""
+        await self._gauge.read()
+        return headers_after(marker and PlacedMarker.of(marker, self._gauge), self._gauge)
+
+    async def _store(
+        self, subject: str, payload: bytes, after: StreamSeq, headers: Mapping[str, str]
+    ) -> None:
+        fence = fence_headers(self._api.stream, after)
+        await self._api.store(subject, payload, {**fence, **headers})

@@ -251,7 +251,7 @@ async def read_account(
     session: NatsSession, *, timeout_s: float = ANSWER_TIMEOUT_S
 ) -> Mapping[str, Any]:
     """Return the account's limits and usage. Raises SinkError."""
-    answer = await session.request("$JS.API.INFO", b"", timeout_s=timeout_s)
+    answer = await session.request("$JS.API.INFO", b"", timeout_s=timeout_s, ends_if_denied=True)
     reply = parse_reply(answer.data)
     if (code := error_code(reply)) is not None:
         raise SinkUnavailableError(f"JetStream doesn't describe the account (code {code})")

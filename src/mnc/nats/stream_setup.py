@@ -35,6 +35,8 @@ class ModeChoice(NamedTuple):
     """Whether the mode ATOMIC should use fenced chains where it can."""
     keeps_markers: bool = True
     """False if consumers may remove markers."""
+    hides_events: bool = False
+    """Whether a subject_transform moves events to where their position isn't looked for."""
     because: SinkRefusedError | None = None
     """Why the mode isn't ATOMIC."""
 
@@ -95,10 +97,11 @@ class StreamSetup:
             mode = PublishingMode.SEQUENTIAL if in_cluster else PublishingMode.CHAINED
             return config, ModeChoice(mode, because=refusal)
         # After a broken chain, the last event is the position, and a transform would hide it.
-        chains = publishing_mode.takes_chains(config, in_cluster=in_cluster)
+        hides_events = moves(config, self._subjects.stored)
         return config, ModeChoice(
             PublishingMode.ATOMIC,
-            chains=chains and not moves(config, self._subjects.stored),
+            chains=publishing_mode.takes_chains(config, in_cluster=in_cluster) and not hides_events,
+            hides_events=hides_events,
             keeps_markers=publishing_mode.keeps_markers(config),
         )
 

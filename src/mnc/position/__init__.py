@@ -25,12 +25,15 @@ What is stored where
 | release record | MongoDB, one for each discovery | after a drop | replaces marker and checkpoint |
 
 A batch consists of events followed by the next marker. It carries a *fence*: the sequence number
-that the collection's present marker must have, or JetStream rejects the batch.
+that the collection's present marker must have, or JetStream rejects the batch. The driver *renews*
+the marker of a quiet collection by copying it. A copy keeps the fence of its original, so nothing
+in this package sees renewals (`mnc.nats.marker_placement`).
 
 The checkpoint is never needed to avoid duplicates after a crash. It has three other jobs. It holds
 the position while the stream has nothing of the collection: before the first marker, and after a
-purge. It records a *quiet interval*, in which the collection had no changes, so that the position
-of an idle collection doesn't fall out of the oplog. And it reveals that the stream lost messages.
+purge or retention has removed the marker. It records a *quiet interval*, in which the collection
+had no changes, so that the position of an idle collection doesn't fall out of the oplog. And it
+reveals that the stream lost messages.
 
 Invariants
 ----------
@@ -46,8 +49,9 @@ Invariants
    position. A batch that is still on its way can't be stored after that (see `fence`).
 4. **The checkpoint follows the stream.** A position is saved only after the stream acknowledged
    every event up to it. The checkpoint may lag by any amount, but may be ahead of the stream only
-   by a quiet interval. If it is ahead by more, the stream lost acknowledged messages
-   (`resume.reconcile`).
+   by a quiet interval. If it is ahead by more, either retention has removed the messages in
+   between, or the stream lost them (`resume`). A process saves what it knows to be acknowledged
+   before it falls back on the checkpoint, so retention never moves a running lane back.
 5. **The first position is durable before the first read**, so no restart begins later.
 6. **A request is removed only after its effect is stored**, and the effect contains the request's
    number. So a request is neither lost nor carried out twice (`requests`).
@@ -91,6 +95,7 @@ When a server loses data
 | --- | --- | --- |
 | the stream was restored, or lost power | the marker precedes the quiet interval | at the marker |
 | ... to before the collection began | no marker, but older messages | at its first position |
+| retention removed the last messages | no event up to the checkpoint's | at the checkpoint |
 | the stream was purged or replaced | no marker, and no older messages | at the checkpoint |
 | the checkpoints were dropped | the marker names another checkpoint collection | at the marker |
 | ... and the stream was changed | a marker in another stream | see below |
@@ -125,11 +130,11 @@ A process published the changes up to second 30, and died while its checkpoint w
 >>> from mnc.position.start import Policy, Stored, plan_start
 >>> def at(second):
 ...     return Position(token=ResumeToken.before(second))
->>> def start(*, marker, checkpoint):
+>>> def start(*, marker, checkpoint, answers={}):
 ...     marked = Marker(position=marker, database="shop", checkpoints_id="a1")
 ...     saved = SavedCheckpoint(position=checkpoint, stream_seq=5, checkpoints_id="a1")
 ...     policy = Policy(namespace=Namespace(database="shop", collection="orders"))
-...     return plan_start(Stored(StreamPosition.at(marked, 9), saved), policy, answers={})
+...     return plan_start(Stored(StreamPosition.at(marked, 9), saved), policy, answers)
 >>> start(marker=at(30), checkpoint=at(20)).outcome.marker.position == at(30)
 True
 
@@ -139,9 +144,13 @@ If the collection has been quiet since, the checkpoint takes precedence:
 >>> start(marker=at(30), checkpoint=quiet).outcome.marker.position == quiet
 True
 
-But not if the stream is restored from a backup that ends at second 10:
+But not if the stream is restored from a backup that ends at second 10, which retention doesn't
+explain:
 
->>> suspect, reset = start(marker=at(10), checkpoint=quiet).steps
+>>> question = start(marker=at(10), checkpoint=quiet)
+>>> question
+StreamHasRemoved(stream_seq=5, not_before_s=30)
+>>> suspect, reset = start(marker=at(10), checkpoint=quiet, answers={question: False}).steps
 >>> suspect, reset.to.position == at(10)
 (SuspectDataLoss(), True)
 

@@ -9,7 +9,7 @@
 | `SavedCheckpoint` | the collection's document in MongoDB |
 """
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from typing import NamedTuple, Self
 
 from mnc.model import SINGLE_INSTANCE, Backfill, ClusterTime, Epoch, ResumeToken, StreamSeq
@@ -106,6 +106,8 @@ class LaneProgress:
     """The fence: the sequence number of the collection's marker, or 0 if it has none."""
     generation: BucketGeneration | None = None
     """None if the collection has no key-value bucket."""
+    last_event_seq: int | None = None
+    """The sequence number of the collection's last event; 0 if it has had none, None if unknown."""
 
 
 class InheritedRewind(NamedTuple):
@@ -191,11 +193,17 @@ class StreamPosition:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LeftoverEvent(StreamPosition):
-    """The last event in a work queue whose consumers have removed the marker.
+class LowerBound(StreamPosition):
+    """What is left in a stream that may have removed later messages of the collection.
 
-    The consumers may have removed later events as well, so the position is only a lower bound.
+    This is the last event in a work queue whose consumers have removed the marker, or a marker that
+    has outlived the events or markers after it.
     """
+
+    @classmethod
+    def of(cls, found: StreamPosition) -> Self:
+        """Return `found` as a lower bound."""
+        return cls(**{it.name: getattr(found, it.name) for it in fields(found)})
 
 
 class PartialSnapshot(NamedTuple):
@@ -217,6 +225,8 @@ class SavedCheckpoint:
     """The fence when the checkpoint was saved; 0 if the collection has never had a marker in this
     stream."""
     generation: BucketGeneration | None = None
+    last_event_seq: int | None = None
+    """As in `LaneProgress`. It links the next event to its predecessor if the marker is gone."""
     checkpoints_id: str | None = None
     """The id of the checkpoint collection; None if that collection has no id yet, or if the id
     wasn't read along with the checkpoint."""

@@ -61,6 +61,8 @@ class WriteMarker:
     """Whether the collection has never had a message in the stream, not even a removed one."""
     supersedes_events: bool = False
     """Whether the marker applies even if an earlier message of the collection is further on."""
+    removed_event_seq: int | None = None
+    """The sequence number of the collection's last event, if only the checkpoint still knows it."""
 
 
 @dataclass(frozen=True)

@@ -14,8 +14,8 @@ from typing import Any
 
 from mnc.model import StreamSeq
 from mnc.nats import links
-from mnc.nats.oldest_event import broker_time_s
 from mnc.nats.stream_api import StreamApi
+from mnc.nats.stream_gauge import broker_time_s
 from mnc.nats.tail import StreamFollower
 
 

@@ -36,6 +36,7 @@ from mnc.nats.wire_format import (
     event_headers,
 )
 from mnc.nats.writers import Batch
+from mnc.nats.writers.headroom import Headroom
 from mnc.nats.writers.marked import MarkedWriter
 from mnc.nats.writers.positions import MarkedPositions, UnmarkedPositions
 from mnc.nats.writers.sizing import BatchSizer
@@ -172,11 +173,12 @@ _BATCH = Batch(
 
 def _writer(api):
     sizer = BatchSizer(max_inflight_bytes=2**25)
-    return MarkedWriter(api, MarkedPositions(api, StreamSubjects("cs")), sizer, chains=True)
+    positions = MarkedPositions(api, StreamSubjects("cs"))
+    return MarkedWriter(api, positions, sizer, Headroom(api.session), chains=True)
 
 
 async def _send_atomic(api):
-    await _writer(api).publish_atomic([_BATCH])
+    await _writer(api).publish_shared([_BATCH])
 
 
 async def _send_chain(api, *, count):

@@ -9,7 +9,7 @@ from tests.fakes.values import checkpoint, idle, marked, saved, token
 
 from mnc.model import Rewind, Snapshot
 from mnc.position.legacy import CheckpointWithoutRecord
-from mnc.position.model import LeftoverEvent, Position
+from mnc.position.model import LowerBound, Position
 from mnc.position.resume import resume_from
 from mnc.position.start import renewed
 
@@ -55,7 +55,7 @@ def test_a_copy_of_an_earlier_version_counts_for_the_marker_that_it_names(stream
 
 def test_an_event_that_consumers_have_left_over_may_not_be_the_last():
     """They have removed later ones, which must not come again."""
-    left_over = LeftoverEvent(position=Position(token=token(3)), stream_seq=0)
+    left_over = LowerBound(position=Position(token=token(3)), stream_seq=0)
     assert resume_from(left_over, saved(checkpoint(5, stream_seq=9))) == checkpoint(5, stream_seq=0)
 
 

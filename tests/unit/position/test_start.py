@@ -26,7 +26,7 @@ from mnc.position.model import (
     BucketGeneration,
     InheritedRewind,
     LaneProgress,
-    LeftoverEvent,
+    LowerBound,
     Marker,
     PartialSnapshot,
     Position,
@@ -68,6 +68,7 @@ from mnc.position.questions import (
     Question,
     RandomId,
     SearchedUntil,
+    StreamHasRemoved,
     StreamReachesBack,
 )
 from mnc.position.release import ReleaseRecord
@@ -158,11 +159,12 @@ class _Row(NamedTuple):
     plan: tuple
     """The steps and the outcome. An error is given by its type."""
     answers: dict = {}  # noqa: RUF012 - never changed
-    """Exactly the questions that are asked, in order."""
+    """Exactly the questions that are asked, in order. By default, `_HAS_REMOVED` is False."""
     policy: dict = {}  # noqa: RUF012 - never changed
 
 
 _CONFIRM_PAUSE = FinishRequests(Requests(pause="pause"))
+_HAS_REMOVED = StreamHasRemoved(30, 1_700_000_000)
 _QUIET = _at(5).advance(token(9))
 _RELEASE = ReleaseRecord(token=token(7), included=(".*",), excluded=(), kept=frozenset())
 _GLOB = {"searched_in": NAMESPACE.database}
@@ -320,7 +322,7 @@ _RESTARTS = {
         {StreamReachesBack(1_700_000_000): False},
     ),
     "a work queue continues at the checkpoint, not at a leftover event": _Row(
-        Stored(LeftoverEvent(position=_at(3), stream_seq=0), _saved(_at(5))),
+        Stored(LowerBound(position=_at(3), stream_seq=0), _saved(_at(5))),
         _marks(_at(5), fence=0),
     ),
     "a forgotten collection ignores its old marker": _Row(
@@ -403,6 +405,40 @@ _RELEASES = {
 _REWOUND = replace(_saved(_at(8)), rewound=_REWINDING.token)
 _COPIED_LATER = _saved(_at(9), copied=_with_snapshot(_at(8)).token)
 _SAVED_IN_LATER_REWIND = _saved(_at(8).begin(Rewind(token(8), token(3), events=2)))
+
+
+def _relinks(position, fence, event_seq):
+    write = WriteMarker(_marker(position), fence, removed_event_seq=event_seq)
+    return _continues(position, write)
+
+
+_RETENTION = {
+    "an evicted marker is written again, with the link that the checkpoint has": _Row(
+        Stored(None, _saved(_at(5), last_event_seq=29)),
+        _relinks(_at(5), fence=0, event_seq=29),
+        {_HAS_REMOVED: True},
+    ),
+    "a replaced stream gets no link to the numbers of its predecessor": _Row(
+        Stored(None, _saved(_at(5), last_event_seq=29)),
+        _marks(_at(5), fence=0),
+        {_HAS_REMOVED: False, StreamReachesBack(1_700_000_000): False},
+    ),
+    "a marker that has outlived later markers moves nothing back": _Row(
+        Stored(replace(_stream(_at(3)), stream_seq=7), _saved(_at(5), last_event_seq=29)),
+        _relinks(_at(5), fence=7, event_seq=29),
+        {_HAS_REMOVED: True},
+    ),
+    "events that have expired before they got a marker aren't published again": _Row(
+        Stored(replace(_stream(_at(3)), stream_seq=30), _saved(_at(5), last_event_seq=33)),
+        _relinks(_at(5), fence=30, event_seq=33),
+        {StreamHasRemoved(33, 1_700_000_000): True},
+    ),
+    "their expiry doesn't have to wait for that of a marker that lacks them": _Row(
+        Stored(replace(_stream(_at(3)), stream_seq=30), _saved(_at(5), last_event_seq=22)),
+        _relinks(_at(5), fence=30, event_seq=22),
+        {StreamHasRemoved(22, 1_700_000_000): True},
+    ),
+}
 
 _DATA_LOSS = {
     "a restored stream moves the checkpoint back": _Row(
@@ -959,6 +995,7 @@ _ROWS = {
     **_RESTARTS,
     **_OWNERS,
     **_RELEASES,
+    **_RETENTION,
     **_DATA_LOSS,
     **_PARTIAL_SNAPSHOTS,
     **_OTHER_STREAMS,
@@ -972,7 +1009,8 @@ _ROWS = {
 def _plan(planner, row):
     """Return the steps and the outcome as in a row, and the questions that were asked."""
     policy, answers = Policy(namespace=NAMESPACE, **row.policy), {}
-    while isinstance(planned := planner(row.stored, policy, answers), Question):
+    usual = {} if _HAS_REMOVED in row.answers else {_HAS_REMOVED: False}
+    while isinstance(planned := planner(row.stored, policy, usual | answers), Question):
         answers[planned] = row.answers[planned]
     steps = [
         ReportLostRewind(type(it.error)) if isinstance(it, ReportLostRewind) else it

@@ -7,7 +7,9 @@
 | --- | --- |
 | `batch` | a lane's events, next marker and fence |
 | `group_commit` | the limit on batches in flight, and how waiting lanes share one |
-| `marked` | the usual writer: atomic batches and fenced chains, which end with a marker |
+| `marked` | the usual writer: atomic batches, chains or single messages, which end with a marker |
+| `headroom` | whether a storage limit is so close that an atomic batch could break |
+| `renewal` | where each marker is, and the copies that keep it near the end of the stream |
 | `sizing` | how large a batch should be, from the round-trip time and the throughput |
 | `work_queue` | the writer for streams whose consumers may remove markers |
 | `unmarked` | the writers for servers and streams without atomic batches |

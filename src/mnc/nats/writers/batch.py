@@ -17,6 +17,9 @@ MAX_BATCH_EVENTS: Final = MAX_BATCH_MESSAGES - 1
 MAX_BATCH_BYTES: Final = 4 * 1024 * 1024
 """A batch's size limit for a nearby server. The server buffers a batch until its commit."""
 
+_MESSAGE_OVERHEAD_BYTES: Final = 600
+"""About what a message's subject and headers take in the stream, or a whole marker."""
+
 UNREACHABLE_SEQ: Final = StreamSeq(2**62)
 """A sequence number that no message will ever have."""
 
@@ -39,6 +42,8 @@ class Batch:
     """False if a broken chain could leave an event after the marker that is unsafe to look up."""
     is_first: bool = False
     """Whether the collection has never had a message in the stream, not even a removed one."""
+    removed_event_seq: int | None = None
+    """The sequence number of the collection's last event, if only the checkpoint still knows it."""
     supersedes_events: bool = False
     """Whether the marker takes precedence even over a stored event with a later position."""
 
@@ -46,6 +51,11 @@ class Batch:
     def size_bytes(self) -> int:
         """The size of the payloads, without headers and the marker."""
         return sum(map(len, map(attrgetter("payload"), self.events)))
+
+    @property
+    def stored_bytes(self) -> int:
+        """An estimate of how much the batch adds to the stream."""
+        return self.size_bytes + self.messages * _MESSAGE_OVERHEAD_BYTES
 
     @property
     def messages(self) -> int:

@@ -19,7 +19,8 @@ from mnc.nats.position_markers import (
 )
 from mnc.nats.stream_api import StreamApi
 from mnc.nats.writers.batch import UNREACHABLE_SEQ, Batch
-from mnc.position.model import LeftoverEvent, Marker, Position, StreamPosition
+from mnc.nats.writers.renewal import MarkerRenewal
+from mnc.position.model import LowerBound, Marker, Position, StreamPosition
 
 _CHECKED_AT_ONCE: Final = 100
 """How many of the newest markers are read to find out whether the stream has lost messages."""
@@ -33,7 +34,7 @@ class MarkedPositions:
         api: StreamApi,
         subjects: StreamSubjects,
         *,
-        lookup: MessageLookup | None = None,
+        renewal: MarkerRenewal | None = None,
         keeps_messages: bool = True,
         settings_of: Callable[[str], Mapping[str, object]] | None = None,
     ) -> None:
@@ -44,7 +45,7 @@ class MarkedPositions:
         self._settings_of = settings_of
         self._api = api
         self._subjects = subjects
-        self._lookup = lookup or MessageLookup(api, is_exclusive=True)
+        self.renewal = renewal or MarkerRenewal(MessageLookup(api, is_exclusive=True), subjects)
         self._keeps_messages = keeps_messages
         self._coverage: dict[str, Coverage] = {}
         """By collection, what the last read or batch has proved about its events."""
@@ -79,7 +80,7 @@ class MarkedPositions:
         found = last.fenced_by_marker
         if found is None or found.marker is not None or self._keeps_messages:
             return found
-        return LeftoverEvent(position=found.position, stream_seq=found.stream_seq)
+        return LowerBound(position=found.position, stream_seq=found.stream_seq)
 
     async def recheck(self, collection: str) -> StreamPosition | None:
         """See `JetStream.recheck_position`."""
@@ -91,14 +92,17 @@ class MarkedPositions:
     async def _last_positions(
         self, collection: str, earlier: Collection[str] = ()
     ) -> LastPositions:
+        lookup, before = self.renewal.lookup, self.renewal.marker_of(collection)
+        await lookup.gauge.read()
         last = await last_positions(
             self._api,
             self._subjects,
             collection,
             earlier=earlier,
-            lookup=self._lookup,
+            lookup=lookup,
             search=Search.MARKED,
         )
+        self.renewal.note_found(collection, last.message, before=before)
         if (coverage := last.coverage) is not None:
             self._note_coverage(collection, coverage)
         return last
@@ -129,15 +133,39 @@ class MarkedPositions:
             self._last_events.pop(batch.collection, None)
         if fence != batch.expected_seq:
             return None
+        if batch.removed_event_seq is not None:
+            return max(batch.removed_event_seq, link or 0)
         return 0 if link is None and batch.is_first else link
 
-    def note_stored(self, batch: Batch, marker_link: int | None, marker_seq: StreamSeq) -> None:
-        """Note a batch that was acknowledged, and the link in its marker."""
+    def last_event_seq(self, collection: str, fence: StreamSeq) -> int | None:
+        """See `JetStream.last_event_seq`."""
+        known_for, link = self._last_events.get(collection, (None, None))
+        return link if known_for == fence else None
+
+    def note_unmarked(self, batch: Batch, link: int | None, last_seq: StreamSeq) -> None:
+        """Note that a batch's events are stored up to `last_seq`, and that its marker will follow.
+
+        `link` is the marker's link.
+        """
+        self._last_events[batch.collection] = batch.expected_seq, link
+        self._note_coverage(batch.collection, Coverage(last_seq, batch.marker.position.token))
+
+    def note_stored(
+        self,
+        batch: Batch,
+        marker_link: int | None,
+        marker_seq: StreamSeq,
+        marker_headers: Mapping[str, str],
+    ) -> None:
+        """Note a batch that was acknowledged, and the link and the headers of its marker."""
         collection = batch.collection
         if collection not in self._marked:  # the lane has left while a shared batch was in flight
             return
         self._last_events[collection] = marker_seq, links.resolve(marker_link, marker_seq)
         self.note_newest(collection, marker_seq)
+        self.renewal.note_stored(
+            collection, self.subject_of(collection), marker_seq, marker_headers
+        )
         if batch.events:
             self._note_coverage(collection, Coverage(marker_seq, batch.marker.position.token))
 
@@ -190,10 +218,8 @@ class MarkedPositions:
         return found[0] if found else marker_subject(self._api.stream, collection)
 
     async def marker_seq(self, collection: str) -> StreamSeq:
-        """Return the sequence number of a collection's marker, or 0. Raises SinkError."""
-        subject = self.subject_of(collection)
-        (marker,) = await self._api.last_messages([subject])
-        return NO_MESSAGE if marker is None else marker.stream_seq
+        """Return the fence of a collection's marker, or 0. Raises SinkError."""
+        return (await self._last_positions(collection)).marker_seq
 
     def note_newest(self, collection: str, seq: StreamSeq) -> None:
         """Note a stored marker for `has_lost_markers`."""

@@ -1,0 +1,94 @@
+"""Keep the cost of replacing a marker independent of the stream's size.
+
+A new marker normally removes its predecessor with a rollup. For that, nats-server visits everything
+that was stored between the two (see `mnc.nats.stream_gauge`). And whenever nats-server starts, it
+removes all messages that are older than the stream's `max_age`, regardless of their TTL. Two rules
+deal with both:
+
+1. **A marker is renewed** before it gets far from the end of the stream, or old. Its owner replaces
+   it with a copy. The copy's field `renews` has the sequence number of the original, which remains
+   the fence as far as lanes and checkpoints are concerned, so they never notice a renewal.
+2. **A marker that is far behind anyway is superseded without a rollup.** Nobody renewed that
+   marker, for example because its collection wasn't watched. The new marker is *appended*: the last
+   marker of a subject applies, and so the fence works as before. A later rollup would still begin
+   at the subject's oldest marker, so all further markers are appended too. They expire like events,
+   which bounds their number. If they have all expired, the old marker is the last one again; see
+   `mnc.position.resume`.
+"""
+
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple, Self
+
+from mnc.json_text import from_json, to_json
+from mnc.model import StreamSeq
+from mnc.nats import links
+from mnc.nats.position_markers import RENEWS, fence_of
+from mnc.nats.publishing_mode import keeps_markers
+from mnc.nats.retention import retention_in
+from mnc.nats.stream_api import StreamMessage
+from mnc.nats.stream_gauge import Place, StreamGauge
+
+ROLLUP: Final = "Nats-Rollup"
+TTL: Final = "Nats-TTL"
+
+_REPLACING: Final = {ROLLUP: "sub", TTL: "never"}
+"""Keep one marker for each collection, and keep it longer than the stream's `max_age`."""
+
+_RENEWALS_PER_MAX_AGE: Final = 4
+"""So a marker survives an outage of NATS that lasts three quarters of the maximum age."""
+
+
+class PlacedMarker(NamedTuple):
+    """The last marker of a subject, without its content."""
+
+    subject: str
+    fence: StreamSeq
+    """The sequence number of the marker, or of the original that it renews."""
+    place: Place
+    is_appended: bool
+
+    @classmethod
+    def of(cls, message: StreamMessage, gauge: StreamGauge) -> Self:
+        """Describe a marker that was read from the stream."""
+        is_appended = ROLLUP not in message.headers
+        return cls(message.subject, fence_of(message), gauge.place_of(message), is_appended)
+
+
+def headers_after(marker: PlacedMarker | None, gauge: StreamGauge) -> Mapping[str, str]:
+    """Return the headers for the successor of `marker`, or for a subject's first marker."""
+    return {} if marker is not None and _must_append(marker, gauge) else _REPLACING
+
+
+def is_due(marker: PlacedMarker, gauge: StreamGauge) -> bool:
+    """Return whether a marker should be renewed now."""
+    max_age_s = retention_in(gauge.config).max_age_s
+    if max_age_s and gauge.age_s(marker.place) * _RENEWALS_PER_MAX_AGE > max_age_s:
+        return True
+    return not gauge.is_near(marker.place) and not _must_append(marker, gauge)
+
+
+def _must_append(marker: PlacedMarker, gauge: StreamGauge) -> bool:
+    is_costly = gauge.is_large if marker.is_appended else gauge.is_far(marker.place)
+    return is_costly and _allows_appending(gauge.config)
+
+
+def _allows_appending(config: Mapping[str, Any]) -> bool:
+    """Return False if superseded markers would pile up, be rejected, or take up memory."""
+    has_subject_limit = config.get("max_msgs_per_subject", 0) > 0
+    return keeps_markers(config) and not has_subject_limit and config.get("storage") == "file"
+
+
+def copy_of(marker: StreamMessage, **changes: object) -> bytes:
+    """Return the payload that renews a marker, with `changes` to its fields; None removes one.
+
+    Unknown fields are preserved.
+    """
+    fields = from_json(marker.payload)
+    fields["previous"] = links.resolve(fields.get("previous"), marker.stream_seq)
+    fields |= {RENEWS: fence_of(marker), **changes}
+    return to_json({name: value for name, value in fields.items() if value is not None})
+
+
+def fence_headers(stream: str, stream_seq: StreamSeq) -> Mapping[str, str]:
+    """Return the headers of a marker that may only follow the marker at `stream_seq`."""
+    return {"Nats-Expected-Stream": stream, "Nats-Expected-Last-Subject-Sequence": str(stream_seq)}
