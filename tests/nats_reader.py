@@ -70,7 +70,7 @@ class Connection:
 
     def receive(self):
         while True:
-            kind, *fields = self._input.readline().split()
+            kind, *fields = self._input.readline().split() or [b""]
             match kind:
                 case b"PING":
                     self._send(b"PONG\r\n")
@@ -84,6 +84,8 @@ class Connection:
             *reply, headers_size = reply
             block = self._input.read(int(headers_size))
         payload = self._input.read(int(size) - len(block) + 2)[:-2]
+        if len(block) + len(payload) < int(size):
+            raise ConnectionError("the server has ended within a message")
         return _Received(subject.decode(), b"".join(reply).decode(), _headers(block), payload)
 
     def _send(self, data):

@@ -311,6 +311,11 @@ class FakeStream:
         self.purge()
         self.publish_foreign("other", {}, b"")
 
+    def fill_up_after(self, events):
+        """Store only so many events of the next batch, and no marker until `mark_faults` ends."""
+        self.publish_faults = Script(broken_after(events))
+        self.mark_faults = Script(*[errors.StreamFullError("insufficient resources")] * 1000)
+
     def back_up(self):
         """Return the present messages for `restore`."""
         return self.messages, self._last_seq

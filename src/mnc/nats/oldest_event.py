@@ -1,5 +1,6 @@
 """Find a stream's oldest event, which shows how far retention has got."""
 
+import math
 from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, Final
@@ -28,7 +29,9 @@ async def oldest_event_at_s(lookup: MessageLookup, info: Mapping[str, Any]) -> f
     return None if oldest is None else oldest.stored_at_s
 
 
-async def has_removed(lookup: MessageLookup, stream_seq: StreamSeq, *, not_before_s: int) -> bool:
+async def has_removed(
+    lookup: MessageLookup, stream_seq: StreamSeq, *, not_before_s: int | None
+) -> bool:
     """See `JetStream.has_removed`.
 
     A stream that has lost messages ends before `stream_seq`, or still has older events. If it has
@@ -39,10 +42,9 @@ async def has_removed(lookup: MessageLookup, stream_seq: StreamSeq, *, not_befor
         return False
     if info["state"]["first_seq"] > stream_seq:
         return True
-    max_age_s = retention_in(info["config"]).max_age_s
-    if not max_age_s:
-        return False
-    if broker_time_s(info) - not_before_s < max(max_age_s - _CLOCK_SKEW_S, max_age_s / 2):
+    max_age_s = retention_in(info["config"]).max_age_s or math.inf
+    age_s = math.inf if not_before_s is None else broker_time_s(info) - not_before_s
+    if age_s < max(max_age_s - _CLOCK_SKEW_S, max_age_s / 2):
         return False
     oldest = await _oldest_event(lookup, info)
     return oldest is None or oldest.stream_seq > stream_seq

@@ -431,12 +431,12 @@ _RETENTION = {
     "events that have expired before they got a marker aren't published again": _Row(
         Stored(replace(_stream(_at(3)), stream_seq=30), _saved(_at(5), last_event_seq=33)),
         _relinks(_at(5), fence=30, event_seq=33),
-        {StreamHasRemoved(33, 1_700_000_000): True},
+        {StreamHasRemoved(33, None): True},
     ),
     "their expiry doesn't have to wait for that of a marker that lacks them": _Row(
         Stored(replace(_stream(_at(3)), stream_seq=30), _saved(_at(5), last_event_seq=22)),
         _relinks(_at(5), fence=30, event_seq=22),
-        {StreamHasRemoved(22, 1_700_000_000): True},
+        {StreamHasRemoved(22, None): True},
     ),
 }
 

@@ -1,0 +1,97 @@
+"""Close to an account's storage limit, a stream with one replica gets no atomic batches."""
+
+import pytest
+import trio
+from tests.contract.batches import batch_of, mark_of, numbered, numbers_of, reached_at
+from tests.contract.streams import JetStreamHarness
+from tests.jetstream import read_messages
+from tests.servers import login
+
+from mnc.encode.subject import StreamSubjects
+from mnc.errors import BatchRefusedError, FenceLostError, PartialWriteError
+
+pytestmark = pytest.mark.usefixtures("deadline")
+
+_ACCOUNT = """
+accounts: {{A: {{jetstream: {{max_file: {limit}}}, users: [
+  {{user: operator, password: operator}}
+  {{user: mnc, password: mnc, permissions: {{publish: {{deny: ["$JS.API.INFO"]}}}}}}
+]}}}}
+no_auth_user: operator
+"""
+
+
+@pytest.fixture
+def limited(start_own_nats, connect):
+    """Give a driver whose stream has a maximum age, and so would get atomic batches."""
+
+    async def make(limit="1MB", user="operator", **config):
+        server = start_own_nats(extra_config=_ACCOUNT.format(limit=limit))
+        port = await connect(login(server.url, user), "cs")
+        harness = JetStreamHarness(port, url=server.url, name="cs")
+        config = {"subjects": StreamSubjects("cs").stored, "max_age": 3600 * 10**9, **config}
+        assert "error" not in await harness.ask("STREAM.CREATE", {"name": "cs", **config})
+        await port.ensure()
+        await port.read_position("users")
+        return harness
+
+    return make
+
+
+async def _headers(harness):
+    return [it.headers for it in await trio.to_thread.run_sync(read_messages, harness.url, "cs")]
+
+
+@pytest.mark.parametrize(
+    ("limit", "user", "is_atomic"),
+    [("1MB", "operator", False), ("100MB", "operator", True), ("1MB", "mnc", True)],
+    ids=["little room", "enough room", "the limit can't be read"],
+)
+async def test_a_batch_is_atomic_unless_room_is_known_to_be_scarce(limited, limit, user, is_atomic):
+    harness = await limited(limit, user)
+    fence = await harness.port.publish(batch_of(harness, 1, 2, 3))
+    assert ["Nats-Batch-Id" in it for it in await _headers(harness)] == [is_atomic] * 4
+    assert numbered(await harness.port.read_position("users")) == (3, fence)
+
+
+async def test_single_messages_are_fenced_and_linked(limited):
+    harness = await limited()
+    first = await harness.port.publish(batch_of(harness, 1, 2))
+    await harness.port.publish(batch_of(harness, 3, 4, fence=first))
+    with pytest.raises(FenceLostError):
+        await harness.port.publish(batch_of(harness, 5, 6, fence=first))
+    assert await numbers_of(harness) == [1, 2, 3, 4]
+    assert [it.get("Mnc-Previous") for it in await _headers(harness)] == [None, "1", "2", "4", None]
+
+
+async def test_nothing_follows_an_event_that_does_not_fit(limited):
+    harness = await limited("100KB")
+    fence = await harness.port.publish(mark_of(reached_at(0, 0)))
+    batch = batch_of(harness, 1, 2, 3, fence=fence)
+    batch.events[1] = batch.events[1]._replace(payload=b"x" * 200_000)
+    with pytest.raises(PartialWriteError):
+        await harness.port.publish(batch)
+    assert numbered(await harness.port.recheck_position("users")) == (1, fence)
+
+
+async def test_a_work_queue_skips_the_events_that_it_has_had(limited):
+    """Consumers may have removed them, so the position doesn't show them."""
+    harness = await limited(retention="workqueue")
+    fence = await harness.port.publish(batch_of(harness, 1, 2))
+    await harness.port.publish(batch_of(harness, 2, 3, fence=fence))
+    info = await harness.ask("STREAM.INFO", {"subjects_filter": "cs.>"})
+    assert info["state"]["subjects"] == {f"cs.users.insert.{it}": 1 for it in (1, 2, 3)}
+
+
+async def test_a_transformed_event_is_never_sent_without_its_marker(limited):
+    """Its position couldn't be found."""
+    transform = {
+        "src": "cs.*.*.*",
+        "dest": "events.{{wildcard(1)}}.{{wildcard(2)}}.{{wildcard(3)}}",
+    }
+    harness = await limited(subject_transform=transform)
+    with pytest.raises(BatchRefusedError):
+        await harness.port.publish(batch_of(harness, 1, 2))
+    assert harness.port.max_batch_events == 1
+    await harness.port.publish(batch_of(harness, 1))
+    assert all("Nats-Batch-Id" in it for it in await _headers(harness))

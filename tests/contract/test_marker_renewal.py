@@ -1,0 +1,198 @@
+"""Markers stay near the end of a real stream, or are superseded without a rollup."""
+
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import trio
+from tests.contract.batches import batch_of, mark_of, marker_of, numbered, reached_at
+from tests.fakes.values import token
+from tests.jetstream import publish_message, read_messages
+
+from mnc.encode.subject import StreamSubjects
+from mnc.errors import FenceLostError
+from mnc.json_text import from_json
+from mnc.nats import stream_gauge
+from mnc.nats.released_markers import ReleasedMarkers
+from mnc.nats.stream_api import StreamApi
+from mnc.position.model import Marker, Position
+
+pytestmark = pytest.mark.usefixtures("deadline")
+
+_NEAR_BYTES = 50_000
+_S = 10**9
+
+
+@pytest.fixture(autouse=True)
+def small_distances(monkeypatch):
+    """Let kilobytes count as megabytes do, and let no message be too young to be far."""
+    monkeypatch.setattr(stream_gauge, "_FILE_BYTES", _NEAR_BYTES)
+    monkeypatch.setattr(stream_gauge, "_YOUNG_S", 0)
+
+
+async def _grow(harness, size_bytes):
+    """Let another publisher add to the stream."""
+    for number in range(size_bytes // 10_000):
+        subject = f"{harness.name}.orders.insert.{number}"
+        await trio.to_thread.run_sync(publish_message, harness.url, subject, b"x" * 10_000)
+
+
+async def _markers(harness, collection="users"):
+    return [it for it in await harness.stored() if it.subject == marker_of(harness, collection)]
+
+
+async def _wait_for_marker_after(harness, seq, collection="users"):
+    while (marker := (await _markers(harness, collection))[-1]).stream_seq <= seq:  # noqa: ASYNC110
+        await trio.sleep(0.1)
+    return marker
+
+
+async def _own(harness, port, nursery):
+    """Store the events 1 and 2 as the collection's owner, and return the fence."""
+    await port.ensure()
+    await port.read_position("users")
+    port.keep_marker("users")
+    nursery.start_soon(port.renew_markers)
+    return await port.publish(batch_of(harness, 1, 2))
+
+
+async def test_a_renewal_changes_neither_the_fence_nor_the_link(jetstream, connect, nursery):
+    """The lane's next batch is stored at the first attempt, and other instances agree."""
+    port = jetstream.port
+    fence = await _own(jetstream, port, nursery)
+    await _grow(jetstream, 3 * _NEAR_BYTES)
+    await port.gauge.read(max_age_s=0)
+    renewed = await _wait_for_marker_after(jetstream, fence)
+    assert await _markers(jetstream) == [renewed]
+    assert from_json(renewed.payload)["previous"] == fence - 1
+    assert from_json(renewed.payload)["covers"] == renewed.stream_seq - 1
+    other = await connect(jetstream.url, jetstream.name)
+    assert numbered(await other.read_position("users")) == (2, fence)
+    await port.publish(batch_of(jetstream, 3, fence=fence))
+    *_, event, _ = await trio.to_thread.run_sync(read_messages, jetstream.url, jetstream.name)
+    assert event.headers["Mnc-Previous"] == str(fence - 1)
+    with pytest.raises(FenceLostError):
+        await other.publish(batch_of(jetstream, 4, fence=fence))
+
+
+async def test_a_marker_is_renewed_before_a_starting_server_would_remove_it(jetstream, nursery):
+    await jetstream.port.ensure()
+    await jetstream.amend({"max_age": 4 * _S, "duplicate_window": _S})
+    fence = await _own(jetstream, jetstream.port, nursery)
+    first = await _wait_for_marker_after(jetstream, fence)
+    second = await _wait_for_marker_after(jetstream, first.stream_seq)
+    assert from_json(second.payload)["renews"] == fence
+
+
+async def test_a_former_owner_leaves_its_successors_marker_alone(jetstream, connect, nursery):
+    """`movies` is renewed in the same turn, which shows that the turn has happened."""
+    port = jetstream.port
+    fence = await _own(jetstream, port, nursery)
+    port.keep_marker("movies")
+    movies = await port.publish(batch_of(jetstream, 1, collection="movies"))
+    successor = await connect(jetstream.url, jetstream.name)
+    fence = await successor.publish(batch_of(jetstream, 3, fence=fence, epoch=2))
+    await _grow(jetstream, 3 * _NEAR_BYTES)
+    await port.gauge.read(max_age_s=0)
+    await _wait_for_marker_after(jetstream, movies, "movies")
+    assert [it.stream_seq for it in await _markers(jetstream)] == [fence]
+
+
+async def test_a_renewal_does_not_hide_an_event_without_a_marker(jetstream, connect, nursery):
+    """A broken chain leaves such an event, which would otherwise be published again."""
+    fence = await _own(jetstream, jetstream.port, nursery)
+    (event,) = batch_of(jetstream, 3).events
+    await trio.to_thread.run_sync(publish_message, jetstream.url, event.subject, event.payload)
+    await _grow(jetstream, 3 * _NEAR_BYTES)
+    await jetstream.port.gauge.read(max_age_s=0)
+    await _wait_for_marker_after(jetstream, fence)
+    other = await connect(jetstream.url, jetstream.name)
+    assert numbered(await other.read_position("users")) == (3, fence)
+
+
+async def _leave_behind(harness, connect, **config):
+    """Return a new process's driver and the fence, for a marker that nobody has renewed."""
+    await harness.port.ensure()
+    await harness.amend(config)
+    fence = await harness.port.publish(batch_of(harness, 1, 2))
+    await _grow(harness, 8 * _NEAR_BYTES)
+    port = await connect(harness.url, harness.name)
+    await port.ensure()
+    assert numbered(await port.read_position("users")) == (2, fence)
+    return port, fence
+
+
+async def test_a_far_marker_is_superseded_but_still_fences(jetstream, connect):
+    """Later markers aren't rolled up either, even by another process."""
+    port, old = await _leave_behind(jetstream, connect)
+    second = await port.publish(batch_of(jetstream, 3, fence=old))
+    other = await connect(jetstream.url, jetstream.name)
+    assert numbered(await other.read_position("users")) == (3, second)
+    third = await other.publish(mark_of(reached_at(3, second)))
+    assert [it.stream_seq for it in await _markers(jetstream)] == [old, second, third]
+    with pytest.raises(FenceLostError):
+        await jetstream.port.publish(batch_of(jetstream, 4, fence=old))
+
+
+async def test_superseded_markers_go_once_the_stream_is_small(jetstream, connect):
+    port, fence = await _leave_behind(jetstream, connect)
+    fence = await port.publish(batch_of(jetstream, 3, fence=fence))
+    await jetstream.ask("STREAM.PURGE", {"filter": f"{jetstream.name}.orders.>"})
+    await port.gauge.read(max_age_s=0)
+    fence = await port.publish(batch_of(jetstream, 4, fence=fence))
+    assert [it.stream_seq for it in await _markers(jetstream)] == [fence]
+
+
+async def test_a_limit_per_subject_gets_no_second_marker(jetstream, connect):
+    """The stream would reject it."""
+    limit = {"max_msgs_per_subject": 1, "discard_new_per_subject": True}
+    port, fence = await _leave_behind(jetstream, connect, **limit)
+    fence = await port.publish(batch_of(jetstream, 3, fence=fence))
+    assert [it.stream_seq for it in await _markers(jetstream)] == [fence]
+
+
+async def test_appended_markers_expire_and_are_not_taken_for_lost(jetstream, connect):
+    """The far marker then applies again, and only the checkpoint knows of the later events."""
+    port, old = await _leave_behind(jetstream, connect)
+    fence = await port.publish(batch_of(jetstream, 3, fence=old))
+    has_removed = partial(port.has_removed, not_before_s=token(3).cluster_time.seconds)
+    assert not await has_removed(fence)
+    await jetstream.amend({"max_age": _S, "duplicate_window": _S})
+    while len(await jetstream.stored()) > 1:  # noqa: ASYNC110
+        await trio.sleep(0.1)
+    assert numbered(await port.read_position("users")) == (2, old)
+    assert await has_removed(fence)
+    assert not await has_removed(fence + 1)  # as in a restored stream
+    assert not await port.has_removed(fence, not_before_s=2**32)  # too young to have expired
+
+
+async def test_an_older_event_shows_that_retention_has_not_removed_a_message(jetstream):
+    await jetstream.port.ensure()
+    await jetstream.amend({"max_age": 3600 * _S})
+    await jetstream.port.publish(replace(mark_of(reached_at(0, 0)), collection="movies"))
+    fence = await jetstream.port.publish(batch_of(jetstream, 1, 2))
+    assert not await jetstream.port.has_removed(fence, not_before_s=0)
+    await jetstream.purge()
+    assert await jetstream.port.has_removed(fence, not_before_s=2**32)
+
+
+async def test_releasing_a_far_marker_never_uncovers_it(jetstream, connect, nats_session):
+    """If the released marker expired, a stalled owner's fence would be valid again."""
+    await _leave_behind(jetstream, connect)
+    api = StreamApi(nats_session, stream=jetstream.name)
+    assert await ReleasedMarkers(api, StreamSubjects(api.stream)).expire("users", before=token(9))
+    (released,) = await api.last_messages([marker_of(jetstream)])
+    assert (released.headers["Nats-TTL"], released.headers.get("Nats-Rollup")) == ("never", None)
+
+
+@pytest.mark.slow
+async def test_the_release_marker_is_renewed(jetstream, nats_session, nursery):
+    await jetstream.port.ensure()
+    await jetstream.amend({"max_age": 4 * _S, "duplicate_window": _S})
+    api = StreamApi(nats_session, stream=jetstream.name)
+    markers = ReleasedMarkers(api, StreamSubjects(api.stream))
+    await markers.note_release(Marker(position=Position(token=token(5)), database="shop"))
+    nursery.start_soon(markers.renew_release_markers, lambda: ["shop"])
+    await _wait_for_marker_after(jetstream, 1, "%24released%2Eshop")
+    (found,) = await jetstream.port.markers()
+    assert (found.position.token, found.is_released) == (token(5), True)

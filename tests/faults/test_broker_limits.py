@@ -1,0 +1,180 @@
+"""A stream stays exact while it reaches a storage limit, its events expire, and NATS is killed."""
+
+import pytest
+from tests.jetstream import ask_jetstream, last_of_subject
+from tests.live_consumer import LiveConsumer
+from tests.nats_cluster import NODES, NatsCluster
+from tests.servers import reload
+from tests.waiting import wait_until
+
+_LIMIT_BYTES = 2**20
+_COLLECTIONS = ["users", "movies", "orders"]
+
+
+def _account(max_bytes):
+    account = f"{{jetstream: {{max_file: {max_bytes}}}, users: [{{user: app, password: app}}]}}"
+    return f"accounts: {{APP: {account}}}\nno_auth_user: app\n"
+
+
+def _limit(kind, replicas):
+    """Return the servers' configuration and the settings that allow `_LIMIT_BYTES` of events."""
+    return {
+        "stream": ("", {"NATS_STREAM_MAX_BYTES": str(_LIMIT_BYTES)}),
+        "account": (_account(replicas * _LIMIT_BYTES), {}),
+        "server": (f"jetstream: {{max_file_store: {_LIMIT_BYTES}}}\n", {}),
+    }[kind]
+
+
+def _fill(deployment, connector, consumer, servers):
+    """Write until the stream reaches its limit; return as soon as anybody notices that.
+
+    Each round is one transaction of mixed sizes: a small event can still fit after a large one.
+    """
+
+    def is_full():
+        is_logged = any(server.has_logged("limits exceeded") for server in servers)
+        return is_logged or '"stream_full"' in connector.said()
+
+    sizes, written = [100, 100, 50_000, 100] * 4, 0
+    while not is_full():
+        with deployment.client.start_session() as session, session.start_transaction():
+            for name in deployment.collections:
+                documents = [{"text": "x" * size} for size in sizes]
+                written += len(
+                    deployment.db[name].insert_many(documents, session=session).inserted_ids
+                )
+        wait_until(
+            lambda: is_full() or len(consumer.events) == written,  # noqa: B023 - called now
+            timeout_s=60,
+            what="the events, or a full stream",
+        )
+
+
+def _restarted(server, start_own_nats, config=""):
+    server.kill()
+    return start_own_nats(server.data_dir, port=server.port, extra_config=config)
+
+
+def _state(deployment):
+    answer = ask_jetstream(deployment.nats_url, f"STREAM.INFO.{deployment.stream}")
+    return answer["state"]
+
+
+@pytest.mark.parametrize("kind", ["stream", "account", "server"])
+def test_a_single_server_stays_exact_at_its_limit(deploy, start_own_nats, kind):
+    """The server is killed as soon as it is full, which makes it complete a broken batch."""
+    config, settings = _limit(kind, replicas=1)
+    server = start_own_nats(extra_config=config)
+    deployment = deploy(
+        nats_server=server,
+        collections=_COLLECTIONS,
+        make_stream=False,
+        NATS_STREAM_MAX_AGE="15s",
+        **settings,
+    )
+    connector = deployment.start_ready()
+    with LiveConsumer(server.url, deployment.stream) as consumer:
+        _fill(deployment, connector, consumer, [server])
+        _restarted(server, start_own_nats, config)
+        report = consumer.report(deployment.oracle.committed(), timeout_s=150)
+    assert report.is_exact, report
+    assert consumer.bytes > _LIMIT_BYTES
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+@pytest.mark.parametrize("kind", ["stream", "account", "server"])
+def test_a_cluster_stays_exact_at_its_limit(deploy, start_own_nats, kind, replicas):
+    """A stream with one replica has the faults of a single server, even in a cluster."""
+    config, settings = _limit(kind, replicas)
+    servers = NatsCluster(start_own_nats, extra_config=config)
+    deployment = deploy(
+        nats_server=servers,
+        collections=_COLLECTIONS,
+        make_stream=False,
+        NATS_STREAM_MAX_AGE="40s",  # longer than an election, during which nobody can read
+        NATS_STREAM_REPLICAS=str(replicas),
+        **settings,
+    )
+    connector = deployment.start_ready()
+    if replicas == len(NODES):
+        servers.wait_replicated(deployment.stream)
+    leader = servers.leader(deployment.stream)
+    with LiveConsumer(servers.url, deployment.stream) as consumer:
+        _fill(deployment, connector, consumer, [servers.server(name) for name in NODES])
+        servers.kill(leader)
+        servers.come_back(leader)
+        report = consumer.report(deployment.oracle.committed(), timeout_s=200)
+    assert report.is_exact, report
+    assert consumer.bytes > _LIMIT_BYTES
+
+
+@pytest.mark.sample
+def test_a_restart_at_the_accounts_limit_skips_no_event(deploy, start_own_nats):
+    """The server would complete an atomic batch with the small events and the marker only."""
+    server = start_own_nats(extra_config=_account(_LIMIT_BYTES))
+    deployment = deploy(
+        nats_server=server, collections=["users"], make_stream=False, NATS_STREAM_MAX_AGE="7d"
+    )
+    connector = deployment.start_ready()
+    assert connector.terminate() == 0
+    deployment.db.users.insert_many({"text": "x" * size} for size in [300_000, 10] * 5)
+    connector = deployment.start()
+    wait_until(lambda: server.has_logged("limits exceeded"), what="a full account")
+    connector.kill()
+    server.stop()
+    server = _restarted(server, start_own_nats, _account(_LIMIT_BYTES))
+    reload(server, _account(100 * _LIMIT_BYTES))
+    deployment.start()
+    deployment.finish(10)
+
+
+def test_broken_batches_do_not_block_the_stream(deploy, start_own_nats):
+    """The only slot for atomic batches is lost at the server's limit, until the server restarts."""
+    limits = "limits: {batch: {max_inflight_per_stream: 1}}"
+    server = start_own_nats(extra_config=f"jetstream: {{max_file_store: {_LIMIT_BYTES}, {limits}}}")
+    deployment = deploy(
+        nats_server=server, collections=["users"], make_stream=False, NATS_STREAM_MAX_AGE="7d"
+    )
+    assert deployment.start_ready().terminate() == 0
+    deployment.db.users.insert_many({"text": "x" * 10_000} for _ in range(150))
+    with LiveConsumer(server.url, deployment.stream) as consumer:
+        connector = deployment.start()
+        connector.wait_not_ready("insufficient resources")
+        stored = _state(deployment)["messages"] - 1
+        wait_until(lambda: len(consumer.events) == stored, what="the prefix to be read")
+        assert connector.terminate() == 0  # the next process doesn't know of the limit
+        purge = {"filter": f"{deployment.stream}.>"}
+        ask_jetstream(server.url, f"STREAM.PURGE.{deployment.stream}", purge)
+        deployment.start()
+        report = consumer.report(deployment.oracle.committed(), timeout_s=60)
+    assert report.is_exact, report
+
+
+def test_an_outage_longer_than_the_maximum_age_repeats_nothing(deploy, start_own_nats):
+    """The markers are gone then, but each next event is still linked to the previous one."""
+    server, names = start_own_nats(), [f"c{number}" for number in range(30)]
+    deployment = deploy(
+        nats_server=server, collections=names, make_stream=False, NATS_STREAM_MAX_AGE="8s"
+    )
+    connector = deployment.start_ready()
+    with LiveConsumer(server.url, deployment.stream) as consumer:
+        for round_number in range(1, 4):
+            for name in names:
+                deployment.db[name].insert_one({})
+            wait_until(
+                lambda: len(consumer.events) == round_number * len(names),  # noqa: B023 - used now
+                what="the events",
+            )
+        last_event = last_of_subject(server.url, deployment.stream, f"{deployment.stream}.c0.>")
+        connector.run_for(2)  # several times CHECKPOINT_INTERVAL_S
+        server.kill()
+        connector.run_for(9)
+        connector.kill()
+        _restarted(server, start_own_nats)
+        assert _state(deployment)["messages"] == 0
+        deployment.db.c0.insert_one({})
+        deployment.start_ready()
+        report = consumer.report(deployment.oracle.committed(), timeout_s=30)
+        (event,) = deployment.oracle.messages()
+    assert report.is_exact, report
+    assert event.headers["Mnc-Previous"] == str(last_event.stream_seq)
