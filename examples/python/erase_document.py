@@ -10,6 +10,7 @@ import base64
 import json
 import os
 import sys
+from collections import defaultdict
 
 import nats
 from nats.js.errors import NotFoundError
@@ -17,32 +18,51 @@ from nats.js.errors import NotFoundError
 STREAM = os.environ.get("NATS_STREAM_NAME") or "cs"
 
 
-async def erase_payload(jetstream, bucket, name):
-    """Erase an object's chunks, and only then its metadata, which is needed to find them."""
-    stream = f"OBJ_{bucket}"
-    description = f"$O.{bucket}.M.{base64.urlsafe_b64encode(name.encode()).decode()}"
-    try:
-        meta = await jetstream.get_last_msg(stream, description)
-    except NotFoundError:
-        return  # it has expired, or an earlier run has erased it
-    chunks = f"$O.{bucket}.C.{json.loads(meta.data)['nuid']}"
-    while (await jetstream.stream_info(stream, subjects_filter=chunks)).state.subjects:
-        chunk = await jetstream.get_last_msg(stream, chunks)
-        await jetstream.delete_msg(stream, chunk.seq)
-    await jetstream.delete_msg(stream, meta.seq)
+async def subjects_by_message_id(client, stream):
+    """Return the subjects of the chunks and the metadata in a payload bucket, by message id.
+
+    An event can have several objects, because each instance that tried to publish it stores one.
+    """
+    found, offset = defaultdict(list), 0
+    while True:
+        query = json.dumps({"subjects_filter": ">", "offset": offset}).encode()
+        reply = await client.request(f"$JS.API.STREAM.INFO.{stream}", query, timeout=30)
+        info = json.loads(reply.data)
+        if "error" in info and info["error"]["code"] != 404:  # 404: the bucket was deleted
+            sys.exit(info["error"]["description"])
+        subjects = info.get("state", {}).get("subjects")
+        if not subjects:
+            return found
+        offset += len(subjects)
+        for subject in subjects:
+            _, _, kind, token = subject.split(".", 3)
+            is_chunk = kind == "C"
+            name = token.partition("-")[0] if is_chunk else base64.urlsafe_b64decode(token).decode()
+            # An object's name is a message id, with or without `:` and the id of its writer.
+            found[name].append(subject)
+            found[name.rpartition(":")[0]].append(subject)
+
+
+async def erase_subject(jetstream, stream, subject):
+    while (await jetstream.stream_info(stream, subjects_filter=subject)).state.subjects:
+        message = await jetstream.get_last_msg(stream, subject)
+        await jetstream.delete_msg(stream, message.seq)
 
 
 async def main(url, sequences):
     client = await nats.connect(url)
     jetstream = client.jetstream()
+    payloads = None
     for sequence in sequences:
         try:
             message = await jetstream.get_msg(STREAM, sequence)
         except NotFoundError:
             continue  # it has just expired
         if "Mnc-Payload" in (message.headers or {}):
-            reference = json.loads(message.data)["payload"]
-            await erase_payload(jetstream, reference["bucket"], reference["object"])
+            stream = f"OBJ_{json.loads(message.data)['payload']['bucket']}"
+            payloads = payloads or await subjects_by_message_id(client, stream)
+            for subject in payloads[message.headers["Nats-Msg-Id"]]:
+                await erase_subject(jetstream, stream, subject)
         await jetstream.delete_msg(STREAM, sequence)
     await client.close()
     print(f"erased {len(sequences)} messages")

@@ -12,7 +12,7 @@ from tests.fakes.payloads import FakePayloadStore
 from tests.fakes.values import event
 from tests.jetstream import ask_jetstream, publish_message
 
-from mnc.errors import StreamFullError
+from mnc.errors import OutcomeUnknownError, SinkUnavailableError, StreamFullError
 from mnc.model import StreamSeq
 from mnc.nats.large_payloads import Bucket, JetStreamPayloadStore
 from mnc.nats.stream_api import StreamApi
@@ -65,6 +65,19 @@ class _Payloads:
 
         return await trio.to_thread.run_sync(asyncio.run, run())
 
+    async def read(self, reference):
+        """Return an object as nats-py's object store does, which also checks its digest."""
+
+        async def get(jetstream):
+            store = await jetstream.object_store(reference.bucket)
+            return (await store.get(reference.object)).data or b""
+
+        return await self.consume(get)
+
+    def other_store(self):
+        """Return the store of another instance."""
+        return JetStreamPayloadStore(self.session, stream=self.harness.name)
+
     async def ask(self, verb, body=None):
         return await trio.to_thread.run_sync(
             ask_jetstream, self.harness.url, f"{verb}.{self.bucket.stream}", body
@@ -92,31 +105,110 @@ store = either(FakePayloadStore, "real_store")
 
 async def test_a_reference_describes_the_payload(store):
     reference = await store.put("82AB", _PAYLOAD)
-    assert reference.object == "82AB"
+    assert reference.object.startswith("82AB")
     assert reference.bytes == len(_PAYLOAD)
     assert reference.sha256 == hashlib.sha256(_PAYLOAD).hexdigest()
     assert await store.put("82AB", _PAYLOAD) == reference
 
 
-async def test_every_client_reads_what_was_put(payloads):
+@pytest.mark.parametrize("key", ["", "$KV.users.a"])
+async def test_every_client_reads_what_was_put(payloads, key):
     """nats-py's object store returns the payload, and accepts its digest."""
-    reference = await payloads.store.put("sha256:00ff", _PAYLOAD)
+    reference = await payloads.store.put("sha256:00ff", _PAYLOAD, key=key)
+    assert await payloads.read(reference) == _PAYLOAD
 
-    async def get(jetstream):
-        store = await jetstream.object_store(reference.bucket)
-        return (await store.get(reference.object)).data or b""
 
-    assert await payloads.consume(get) == _PAYLOAD
+def _before_request(monkeypatch, session, number, meanwhile):
+    """Await `meanwhile` before the session's request with this number; return the requests."""
+    subjects = []
+
+    def hooked(send):
+        async def request(subject, *args, **options):
+            subjects.append(subject)
+            if len(subjects) == number:
+                await meanwhile()
+            return await send(subject, *args, **options)
+
+        return request
+
+    for method in ("request", "request_all"):
+        monkeypatch.setattr(session, method, hooked(getattr(session, method)))
+    return subjects
+
+
+@pytest.mark.parametrize("frozen_before", [1, 2, 4, 5], ids=["check", "chunk", "meta", "purge"])
+async def test_a_former_owner_leaves_its_successors_payload_alone(
+    payloads, monkeypatch, frozen_before
+):
+    """It has looked up another version of the document, and may freeze before any request."""
+    await payloads.store.put("82AB", b"of an earlier attempt")
+    stored = []
+
+    async def take_over():
+        stored.append(await payloads.other_store().put("82AB", b"of the successor"))
+
+    _before_request(monkeypatch, payloads.session, frozen_before, take_over)
+    await payloads.store.put("82AB", _PAYLOAD)
+    assert await payloads.read(stored[0]) == b"of the successor"
+
+
+async def test_a_frozen_sweep_leaves_an_object_that_was_stored_again(payloads, monkeypatch):
+    """The sweep has found an orphan, and its event is then published after all."""
+    await payloads.store.put("82AB", b"orphan")
+    send, stored = StreamApi.query, []
+
+    async def query(api, verb, *args, **options):
+        if verb == "STREAM.PURGE" and not stored:
+            stored.append(None)
+            stored.append(await payloads.store.put("82AB", b"again"))
+        return await send(api, verb, *args, **options)
+
+    monkeypatch.setattr(StreamApi, "query", query)
+    await payloads.sweep(0)
+    assert await payloads.read(stored[1]) == b"again"
+
+
+async def test_an_object_whose_acknowledgement_was_lost_stays_whole(payloads, monkeypatch):
+    """The next attempt finds the object and refers to it."""
+    store = StreamApi.store
+
+    async def unanswered(api, subject, *args):
+        answer = await store(api, subject, *args)
+        if ".M." in subject:
+            raise OutcomeUnknownError("no answer")
+        return answer
+
+    with monkeypatch.context() as patch:
+        patch.setattr(StreamApi, "store", unanswered)
+        with pytest.raises(SinkUnavailableError):
+            await payloads.store.put("82AB", _PAYLOAD)
+    reference = await payloads.store.put("82AB", _PAYLOAD)
+    assert await payloads.chunks() == 1
+    assert await payloads.read(reference) == _PAYLOAD
+
+
+async def test_a_delayed_attempt_does_not_replace_the_retry(payloads, monkeypatch):
+    """A meta that timed out may still be on its way through another server."""
+    await payloads.store.put("82AA", b"creates the bucket")
+    stored = []
+
+    async def retry():
+        stored.append(await payloads.store.put("82AB", b"of the retry"))
+
+    _before_request(monkeypatch, payloads.session, 3, retry)
+    with pytest.raises(SinkUnavailableError):
+        await payloads.store.put("82AB", b"delayed")
+    assert await payloads.read(stored[0]) == b"of the retry"
 
 
 async def test_a_payload_is_stored_once(payloads):
-    """Storing it again, as after a crash, changes nothing."""
+    """A retry changes nothing, unless it has another version of the document."""
     await payloads.store.put("82AB", _PAYLOAD)
     before = await payloads.ask("STREAM.INFO")
     await payloads.store.put("82AB", _PAYLOAD)
     after = await payloads.ask("STREAM.INFO")
     assert before["state"] == after["state"]
-    await payloads.store.put("82AB", b"other")
+    assert await payloads.read(await payloads.store.put("82AB", b"other")) == b"other"
     assert await payloads.chunks() == await payloads.objects() == 1
 
 

@@ -10,7 +10,13 @@ from pathlib import Path
 import pytest
 from tests.credentials import Operator
 from tests.integration.checking import create_stream, run_check
-from tests.jetstream import ask_jetstream, bucket_keys, change_stream, read_messages
+from tests.jetstream import (
+    ask_jetstream,
+    bucket_keys,
+    change_stream,
+    publish_message,
+    read_messages,
+)
 from tests.nats_cluster import NatsCluster
 from tests.servers import DENYING, OLD_SERVERS, login
 from tests.waiting import wait_until
@@ -293,6 +299,9 @@ def test_the_manuals_recipe_erases_one_document(deploy, start_own_nats):
     _publish(deployment, connector, [{"_id": 8, "text": _LARGE}])
     users.delete_one({"_id": 42})
     wait_until(lambda: connector.counted("events_published") == 3, what="the deletion")
+    large = next(it for it in deployment.oracle.messages() if "Mnc-Payload" in it.headers)
+    of_former_owner = f"$O.{deployment.stream}_payloads.C.{large.headers['Nats-Msg-Id']}:other-1"
+    publish_message(server.url, of_former_owner, secret.encode())
 
     root = Path(__file__).parents[2]
     section = (root / "docs" / "retention.md").read_text().partition("## Erase a document")[2]
