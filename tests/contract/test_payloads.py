@@ -353,6 +353,57 @@ async def test_a_sweep_keeps_the_documents_of_key_value_buckets(payloads):
     assert await payloads.sweep(0) == 1
 
 
+@pytest.fixture
+async def entries(payloads, monkeypatch):
+    """Create a key-value bucket whose entries keep 20 objects, of which a sweep checks 4."""
+    monkeypatch.setattr("mnc.nats.large_payloads._KEPT_PER_SWEEP", 4)
+    name = payloads.harness.name
+    values = StreamApi(payloads.session, stream=f"KV_{name}")
+    await values.query("STREAM.CREATE", {"name": values.stream, "subjects": [f"$KV.{name}.>"]})
+    keys = [f"$KV.{name}.{number}" for number in range(20)]
+    for number, key in enumerate(keys):
+        await payloads.store.put(f"82{number}", b"document", key=key)
+        await values.store(key, b"", {"Nats-Msg-Id": f"82{number}"})
+    yield values, keys
+    await values.query("STREAM.DELETE")
+
+
+async def test_sweeps_go_round_the_objects_of_key_value_buckets(payloads, entries, monkeypatch):
+    """An idle sweep neither reads nor lists all objects, and yet each orphan is found."""
+    values, keys = entries
+    await payloads.store.sweep(0)
+    with monkeypatch.context() as patch:
+        requests = _before_request(patch, payloads.session, 0, None)
+        assert await payloads.store.sweep(0) == 0
+    assert sum(it.endswith(values.stream) for it in requests) == 4
+    assert sum(".INFO.OBJ_" in it for it in requests) == 1
+    for key in (keys[0], keys[9], keys[19]):
+        await values.store(key, b"small")
+    assert sum([await payloads.store.sweep(0) for _ in range(5)]) == 3
+    assert await payloads.objects() == await payloads.chunks() == 17
+
+
+async def test_sweeps_keep_pace_with_new_payloads(payloads, entries):
+    """Otherwise the orphans of a busy key-value bucket would fill the payload bucket."""
+    values, keys = entries
+    await payloads.store.sweep(0)
+    for number, key in enumerate(keys[::2]):
+        await payloads.store.put(f"83{number}", b"new version", key=key)
+        await values.store(key, b"", {"Nats-Msg-Id": f"83{number}"})
+    await _put_in_part(payloads, "84")
+    assert await payloads.store.sweep(0) == 11
+    assert await payloads.objects() == await payloads.chunks() == 20
+
+
+async def test_a_sweep_returns_to_chunks_that_were_too_young(payloads):
+    """Although the bucket's subjects aren't listed again."""
+    await _publish_reference(payloads)
+    await _put_in_part(payloads, "82AB")
+    assert await payloads.store.sweep() == 0
+    await payloads.harness.purge()
+    assert await payloads.store.sweep(0) == 2
+
+
 async def test_a_sweep_without_a_bucket_does_nothing(payloads):
     """Most streams have no large events."""
     assert await payloads.sweep(0) == 0
