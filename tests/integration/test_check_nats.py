@@ -148,9 +148,37 @@ def test_a_demanded_size_is_asked_for_until_it_is_set(settings, start_own_nats):
     checked = run_check(settings, "--json")
     assert checked.code == 1
     assert "set NATS_STREAM_MAX_BYTES" in checked.text("NATS", "stream size")
-    too_much = run_check(settings | {"NATS_STREAM_MAX_BYTES": "10GiB"}, "--json")
+    too_much = run_check(settings | {"NATS_STREAM_MAX_BYTES": "16GiB"}, "--json")
     assert "has 15 GiB left" in too_much.text("NATS", "stream size")
-    assert run_check(settings | {"NATS_STREAM_MAX_BYTES": "5GiB"}, "--json").code == 0
+    fitting = run_check(settings | {"NATS_STREAM_MAX_BYTES": "10GiB"}, "--json")
+    assert fitting.code == 0
+    assert "stream size" not in fitting.stdout
+    assert fitting.level("NATS", "server storage") == "unknown"
+
+
+def test_changes_that_nats_would_reject_are_problems(settings, start_own_nats):
+    """The stream and its payload bucket exist, and each reserve 4 of the account's 10 MiB."""
+    server = start_own_nats(
+        extra_config="""accounts: {A: {jetstream: {max_file: 10MB, max_bytes_required: true}
+            users: [{user: operator, password: operator}, {user: mnc, password: mnc,
+                permissions: {publish: {deny: "$JS.API.STREAM.UPDATE.>"}}}]}}
+            no_auth_user: operator"""
+    )
+    settings |= {"NATS_SERVER_URL": server.url}
+    stream, own = settings["NATS_STREAM_NAME"], {"description": ", kept by mnc", "max_bytes": 2**22}
+    create_stream(server.url, stream, subjects=[f"{stream}.>"], **own)
+    create_stream(server.url, f"OBJ_{stream}_payloads", subjects=["payloads"], **own)
+
+    def problems(**changes):
+        findings = json.loads(run_check(settings | changes, "--json").stdout)["findings"]
+        return {it["check"] for it in findings if it["level"] == "problem"}
+
+    assert problems(NATS_STREAM_MAX_BYTES="10MiB") == set()
+    assert problems(NATS_STREAM_MAX_BYTES="11MiB") == {"stream size"}
+    assert problems(NATS_STREAM_MAX_BYTES="0") == {"stream size"}
+    assert problems(NATS_STREAM_MAX_BYTES="1MiB", NATS_STREAM_REPLICAS="3") == {"replicas"}
+    denied = login(server.url, "mnc")
+    assert problems(NATS_STREAM_MAX_AGE="7d", NATS_SERVER_URL=denied) == {"retention"}
 
 
 def test_leaf_nodes_are_no_problem(settings, start_own_nats):

@@ -94,6 +94,21 @@ def test_limits_apply_to_new_and_to_existing_streams(deploy, start_own_nats):
 
 
 @pytest.mark.slow
+def test_large_payloads_and_events_take_turns_on_one_volume(deploy, start_own_nats):
+    """The size limit is the whole volume. The stream lends room, and takes it back."""
+    server = start_own_nats(extra_config="jetstream: {max_file_store: 16MB}")
+    deployment = deploy(nats_server=server, collections=["users"], make_stream=False)
+    connector = deployment.start_ready(NATS_STREAM_MAX_BYTES="16MiB")
+    _publish(deployment, connector, [{"text": _LARGE} for _ in range(10)])
+    assert _retention(deployment)[1] < 6
+    ask_jetstream(server.url, f"STREAM.PURGE.{_payloads(deployment)}")
+    _publish(deployment, connector, [{"text": "x" * 100_000} for _ in range(44)])
+    wait_until(lambda: _retention(deployment)[1] == 15, timeout_s=40, what="the returned room")
+    assert not connector.log("stream.retention_differs")
+    assert not connector.log("lane.failed")
+
+
+@pytest.mark.slow
 @pytest.mark.setting("NATS_STREAM_REPLICAS")
 def test_replicas_apply_to_each_stream_of_a_cluster(deploy, start_own_nats, tmp_path):
     """A section's stream has its own retention, and three replicas if nothing says otherwise."""
@@ -111,6 +126,8 @@ def test_replicas_apply_to_each_stream_of_a_cluster(deploy, start_own_nats, tmp_
     _wait_for(deployment, before | {"movies": (3600, 50, 1), notices: (0, 16, 1)})
     checked = run_check(deployment.settings | {"MONGO_WATCH_COLLECTIONS": "users"}, "--json")
     assert "set NATS_STREAM_REPLICAS=3" in checked.stdout
+    too_many = {"MONGO_WATCH_COLLECTIONS": "users", "NATS_STREAM_REPLICAS": "5"}
+    assert "JetStream servers is 3" in run_check(deployment.settings | too_many, "--json").stdout
     assert connector.terminate() == 0
 
     ask_jetstream(cluster.url, "STREAM.DELETE.movies")

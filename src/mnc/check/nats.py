@@ -14,7 +14,7 @@ import trio
 from mnc.check import nats_findings as findings
 from mnc.check.finding import Check, Finding
 from mnc.concurrency.fan_out import for_each
-from mnc.config import OversizePolicy, Settings
+from mnc.config import OversizePolicy, Retention, Settings
 from mnc.encode.subject import marker_subject
 from mnc.errors import SinkError, SinkRefusedError, SinkUnavailableError, StreamMissingError
 from mnc.json_text import from_json, to_json
@@ -27,7 +27,7 @@ from mnc.nats.large_payloads import Bucket
 from mnc.nats.lookup import MessageLookup
 from mnc.nats.oldest_event import oldest_event_at_s
 from mnc.nats.position_markers import last_positions
-from mnc.nats.publishing_mode import BatchPlan, plan_for
+from mnc.nats.publishing_mode import BatchPlan, check_servers, plan_for, possible_holders
 from mnc.nats.remote_stream import check_remote_stream
 from mnc.nats.republishing import check_republishing
 from mnc.nats.session import NatsSession
@@ -87,13 +87,18 @@ async def check_nats(
     found.append(findings.max_payload(max_payload_bytes, riskiest))
     answered = {name: checks for name, checks in streams.items() if checks.markers is not None}
     accounts = [checks.account for checks in answered.values() if checks.account is not None]
+    needed = [new for it in answered.values() for new in it.needed_streams]
+    optional = [new for it in answered.values() for new in it.optional_streams]
+    known = list({n: c for it in answered.values() for n, c in it.known_configs.items()}.values())
     if accounts:
         found += findings.account(
             accounts[0],
             existing=[it.config for it in answered.values() if it.config is not None],
-            needed=[new for it in answered.values() for new in it.needed_streams],
-            optional=[new for it in answered.values() for new in it.optional_streams],
+            needed=needed,
+            optional=optional,
+            others=known,
         )
+    found += findings.server_storage(needed, known)
     if len(answered) < len(streams):
         return found, None
     markers: dict[str, StreamPosition | SinkError] = {}
@@ -126,7 +131,9 @@ class _StreamChecks:
         self.account: _Answer | None = None
         """The answer to $JS.API.INFO; None if the user lacks the permission."""
         self.needed_streams: list[NewStream] = []
-        """The streams and key-value buckets that `mnc serve` has to create."""
+        """The streams and buckets that `mnc serve` has to create, or whose retention it changes."""
+        self.known_configs: dict[str, Mapping[str, Any]] = {}
+        """By name, the configurations of the streams that this user may read."""
         self.optional_streams: list[NewStream] = []
         """The missing streams for large payloads and notices. Publishing starts without them."""
         self._wanted = settings.retention_of(stream)
@@ -172,6 +179,7 @@ class _StreamChecks:
         without_batches = plan.refusal or self._may_not_add(config)
         flags = () if plan.refusal else BATCH_FLAGS
         configs = [other["config"] for other in others]
+        self.known_configs = {it["name"]: it for it in (*configs, config) if it is not None}
         is_clustered = self._is_clustered(info)
         expected = (
             self._new_config(is_clustered)
@@ -190,7 +198,7 @@ class _StreamChecks:
             findings.stream(self._stream, info, stored, flags=flags, may_add=not without_batches),
             findings.subjects(stored, self._overlapping(names), moved_to=moved_to),
             *findings.copies(self._stream, copies_of(self._stream, configs)),
-            findings.replicas(expected, exists=info is not None, is_clustered=is_clustered),
+            await self._replicas(expected, info, is_clustered=is_clustered),
         ]
         if info is None:
             self.findings.append(findings.limits(expected))
@@ -221,14 +229,38 @@ class _StreamChecks:
         is_here = server.get("jetstream") and self._session.api.is_local
         return False if info is not None or is_here else None
 
+    async def _replicas(
+        self, expected: Mapping[str, Any], info: _Answer | None, *, is_clustered: bool | None
+    ) -> Finding:
+        """Check the replicas of the `expected` configuration against the servers."""
+        has_them = info is not None and info["config"]["num_replicas"] >= expected["num_replicas"]
+        servers = None
+        # Without the setting, a new stream falls back to one replica.
+        if is_clustered and not has_them and (self._wanted.replicas or 1) > 1:
+            here = self._session.server_name if self._session.api.is_local else ""
+            holder = here if info is None else info.get("cluster", {}).get("leader", "")
+            with suppress(SinkError):
+                answered = await check_servers(self._session, [holder])
+                if any(server.name == holder for server in answered):
+                    servers = len(possible_holders(answered, [holder]))
+        return findings.replicas(
+            expected,
+            exists=info is not None,
+            is_clustered=is_clustered,
+            has_them=has_them,
+            servers=servers,
+        )
+
     def _new_config(self, is_clustered: bool | None) -> Mapping[str, Any]:
         """Return the configuration that `mnc serve` would create the stream with."""
         replicas = self._wanted.replicas
         if replicas is None and is_clustered is False:
             replicas = 1
         elif replicas is None and self.account is not None:
-            names = [self._stream, *([self._payload_stream] if self.keeps_payloads else [])]
-            replicas = choose_replicas(self.account, names, self._wanted.max_bytes)
+            new = [NewStream(self._stream, DEFAULT_REPLICAS, self._wanted.max_bytes)]
+            if self.keeps_payloads:
+                new.append(new[0]._replace(name=self._payload_stream, shares=True))
+            replicas = choose_replicas(self.account, new, list(self.known_configs.values()))
         return {
             **stream_config.new_config(self._stream, self._subjects.stored),
             **retention.as_config(replace(self._wanted, replicas=replicas or DEFAULT_REPLICAS)),
@@ -248,7 +280,11 @@ class _StreamChecks:
         optional = []
         if self.keeps_payloads:  # if the account requires max_bytes, the bucket uses the stream's
             size = max_bytes or (max(expected["max_bytes"], 0) if self._requires_size() else None)
-            optional.append(NewStream(self._payload_stream, replicas, size))
+            if stream_config.is_created_by_mnc(expected):
+                optional.append(NewStream(self._payload_stream, replicas, size, shares=True))
+            else:  # a declared stream gives up no room, so the bucket needs its first share
+                share = size and retention.comfortable_bytes(0, size)
+                optional.append(NewStream(self._payload_stream, replicas, share))
         if self._settings.nats_notices and self._stream == self._settings.nats_stream_name:
             name = stream_config.notice_stream(self._stream)
             optional.append(NewStream(name, replicas, stream_config.NOTICES_BYTES))
@@ -288,18 +324,26 @@ class _StreamChecks:
         """
         infos = {other["config"]["name"]: other for other in others}
         has_keys = self._stream in self._settings.streams_with_buckets
-        differences = list(retention.differences(info, self._wanted))
+        kept: list[tuple[Mapping[str, Any], Retention]] = [(info, self._wanted)]
         found: list[Finding] = []
         if (payloads := infos.get(self._payload_stream)) is not None:
             wanted = retention.of_bucket(self._wanted, expected, expires=not has_keys)
-            differences += retention.differences(payloads, wanted)
+            kept.append((payloads, wanted))
             found += findings.payload_limits(
                 expected, retention.applied(payloads, wanted), has_keys=has_keys
             )
         wanted = retention.of_bucket(self._wanted, expected, expires=False)
-        for bucket in filter(None, (infos.get(it.bucket_stream) for it in self._kv_buckets())):
-            differences += retention.differences(bucket, wanted)
-        found += findings.retention_differences(differences)
+        buckets = dict.fromkeys(it.bucket_stream for it in self._kv_buckets())
+        kept += ((infos[name], wanted) for name in buckets if name in infos)
+        notices = infos.get(stream_config.notice_stream(self._stream))
+        if notices is not None and self._settings.nats_notices:
+            kept.append((notices, Retention(replicas=wanted.replicas)))
+        self._note_changed_streams(kept)
+        differences = [it for each in kept for it in retention.differences(*each)]
+        denied = {
+            it.stream: self._denied([f"$JS.API.STREAM.UPDATE.{it.stream}"]) for it in differences
+        }
+        found += findings.retention_differences(differences, denied)
         api = StreamApi(self._session, stream=self._stream, timeout_s=self._left_s())
         with suppress(SinkError):  # the findings on positions and permissions report the cause
             oldest_at_s = await oldest_event_at_s(MessageLookup(api, is_optional=True), info)
@@ -307,6 +351,21 @@ class _StreamChecks:
             reading = Reading(events=info, payloads=payloads, oldest_event_age_s=age_s, quota=quota)
             found.insert(0, findings.usage(UsageHistory().add(reading, now_s=0)))
         return found
+
+    def _note_changed_streams(self, kept: Sequence[tuple[Mapping[str, Any], Retention]]) -> None:
+        """Note the streams that `mnc serve` changes, among these STREAM.INFOs with their settings.
+
+        The payload bucket gives up its reservation if the stream needs it.
+        """
+        after = [(info["config"], retention.applied(info, wanted)) for info, wanted in kept]
+        stream_changes = after[0][0] != after[0][1]
+        for before, config in after:
+            is_bucket = config["name"] == self._payload_stream and self.keeps_payloads
+            shares = is_bucket and stream_config.is_created_by_mnc(config)
+            if config != before or (shares and stream_changes):
+                max_bytes = retention.full_limit_bytes(config) or None
+                new = NewStream(config["name"], config["num_replicas"], max_bytes, shares=shares)
+                self.needed_streams.append(new)
 
     def _lacks_for_batches(self, config: Mapping[str, Any]) -> bool:
         """Return whether the stream lacks a flag or a subject that atomic batches need.
@@ -316,7 +375,13 @@ class _StreamChecks:
         return stream_config.amended_config(config, self._subjects.stored[:-1]) is not None
 
     async def _streams(self, page: _Answer | SinkError) -> Sequence[Mapping[str, Any]]:
-        """Return the info of all streams. `page` is the first page of the STREAM.LIST response."""
+        """Return the info of all streams. `page` is the first page of the STREAM.LIST response.
+
+        If this user may not list streams, only the payload bucket is found.
+        """
+        if isinstance(page, SinkError) and self.keeps_payloads:
+            (bucket,) = await self._ask_all([(f"$JS.API.STREAM.INFO.{self._payload_stream}", b"")])
+            return [] if isinstance(bucket, SinkError) else [bucket]
         found: list[Mapping[str, Any]] = []
         while not isinstance(page, SinkError) and (streams := page.get("streams")):
             found += streams

@@ -13,7 +13,7 @@ from mnc.errors import SinkError
 from mnc.formatting import format_bytes, format_duration, format_names, format_version
 from mnc.nats import stream_config, stream_usage
 from mnc.nats.account import Account, NewStream, Quota, shortages
-from mnc.nats.retention import Difference, retention_in
+from mnc.nats.retention import Difference, full_limit_bytes, retention_in
 from mnc.nats.stream_config import RECOMMENDED_NATS, SAFE_COPIES, keep_all_events, more_consumers
 from mnc.quoting import shell_word
 from mnc.telemetry.status import StreamStatus
@@ -159,23 +159,36 @@ def copies(name: str, copies: Mapping[str, bool]) -> Iterator[Finding]:
         yield check.ok(", ".join(copies))
 
 
-def replicas(config: Config, *, exists: bool, is_clustered: bool | None) -> Finding:
+def replicas(
+    config: Config,
+    *,
+    exists: bool,
+    is_clustered: bool | None,
+    has_them: bool = True,
+    servers: int | None = None,
+) -> Finding:
     """Check the number of replicas that the stream has, or will have.
 
     `is_clustered` is None if it is unknown, because JetStream may run on other servers than the
-    connected one, as with a leaf node.
+    connected one, as with a leaf node. `has_them` is False if an existing stream has yet to get
+    more replicas. `servers` is the number of servers that are online and can hold the stream.
     """
     check, count = Check("NATS", "replicas"), config["num_replicas"]
-    if count > 1 and not exists and is_clustered is False:
+    needs_servers = count > 1 and not (exists and has_them)
+    if needs_servers and is_clustered is False:
         return check.problem(
             f"NATS_STREAM_REPLICAS is {count}, but this NATS server is not part of a cluster",
             "set NATS_STREAM_REPLICAS to 1, or connect to a NATS cluster",
         )
-    if count > 1 or not is_clustered:
-        has_servers = exists or count == 1
-        return check.ok(
-            str(count) if has_servers else f"{count}, if the cluster has enough servers"
+    if needs_servers and servers is not None and servers < count:
+        return check.problem(
+            f"NATS_STREAM_REPLICAS is {count}, but the number of JetStream servers is {servers}",
+            "lower NATS_STREAM_REPLICAS, or start the missing NATS servers",
         )
+    if needs_servers and servers is None:
+        return check.ok(f"{count}, if the cluster has enough servers")
+    if count > 1 or not is_clustered:
+        return check.ok(str(count))
     return check.warning(
         f"the stream {'is' if exists else 'will be'} on one server of the cluster; while that "
         "server is down, nothing can be published",
@@ -220,7 +233,7 @@ def limits(config: Config, *, consumers: int = 0) -> Finding:
             f"the stream only keeps the last {of_subject} events for each document and operation",
             f"if consumers need all of them, run: {keep_all_events(name)}",
         )
-    messages, size = _limit(config["max_msgs"]), _limit(config["max_bytes"])
+    messages, size = _limit(config["max_msgs"]), full_limit_bytes(config)
     sizes = [f"{messages} messages"] if messages else []
     sizes += [format_bytes(size)] if size else []
     if sizes and config["discard"] == "old":
@@ -333,15 +346,27 @@ def payload_limits(events: Config, payloads: Config, *, has_keys: bool) -> Itera
         )
 
 
-def retention_differences(differences: Sequence[Difference]) -> Iterator[Finding]:
-    """Warn about each retention setting that differs from the stream's or a bucket's value."""
+def retention_differences(
+    differences: Sequence[Difference], denied: Mapping[str, Collection[str] | None]
+) -> Iterator[Finding]:
+    """Report each retention setting that differs from the stream's or a bucket's value.
+
+    `denied` has, by stream, the subjects for updating it that this user may not publish to.
+    """
     check = Check("NATS", "retention")
     for each in differences:
         if each.obstacle is not None:
             reason = each.because(each.obstacle.message, each.obstacle.remedy)
             yield check.warning(reason.message, reason.remedy)
+        elif subjects := denied.get(each.stream):
+            yield check.problem(
+                f"{each}, and this user may not update the stream",
+                f"permit this user to publish to {format_names(tuple(subjects))}",
+            )
         else:
-            yield check.warning(str(each), "mnc serve applies the setting when it starts")
+            yield check.warning(
+                str(each), "mnc serve applies the setting when it starts, unless NATS rejects it"
+            )
 
 
 def usage(usage: StreamStatus) -> Finding:
@@ -358,23 +383,47 @@ def account(
     existing: Sequence[Config],
     needed: Sequence[NewStream],
     optional: Sequence[NewStream],
+    others: Sequence[Config] = (),
 ) -> Iterator[Finding]:
     """Report account limits that prevent creating streams, or updating the `existing` ones.
 
-    A limit that the `needed` streams exceed is a problem, because `mnc serve` can't work without
-    them. It is only a warning for the `optional` streams, which are created when first used.
+    A limit that the `needed` streams exceed is a problem, because `mnc serve` can't create them or
+    apply their settings. It is only a warning for the `optional` streams, which are created when
+    first used. `existing` are the streams of events, and `others` all streams that are known.
     """
+    changed = {stream.name for stream in needed}
     for config in existing:
         quota = Quota.of(account, config["num_replicas"])
-        if quota and quota.limits.get("max_bytes_required") and not _limit(config["max_bytes"]):
+        lacks_size = not _limit(config["max_bytes"]) and config["name"] not in changed
+        if quota and quota.limits.get("max_bytes_required") and lacks_size:
             yield Check("NATS", "stream size").warning(
                 f"the account requires max_bytes, but {config['name']} has none",
                 _set_or_run(config, "NATS_STREAM_MAX_BYTES=10GiB", "--max-bytes=10GiB"),
             )
-    at_start = {each.check for each in shortages(account, needed)}
-    for name, reason in shortages(account, [*needed, *optional]):
+    at_start = {each.check for each in shortages(account, needed, others)}
+    for name, reason in shortages(account, [*needed, *optional], others):
         level: Level = "problem" if name in at_start else "warning"
         yield Check("NATS", name).at(level, reason.message, reason.remedy)
+
+
+def server_storage(planned: Sequence[NewStream], existing: Sequence[Config]) -> Iterator[Finding]:
+    """Say which new reservations can't be checked, because NATS doesn't report a server's storage.
+
+    Only the system account may ask for it.
+    """
+    before = {it["name"]: (_limit(it["max_bytes"]), it["num_replicas"]) for it in existing}
+
+    def grows(stream: NewStream) -> bool:
+        max_bytes, replicas = before.get(stream.name, (0, 0))
+        return (stream.max_bytes or 0) > max_bytes or stream.replicas > replicas
+
+    if growing := [it for it in planned if it.max_bytes and not it.shares and grows(it)]:
+        size = format_bytes(sum(it.max_bytes or 0 for it in growing))
+        yield Check("NATS", "server storage").unknown(
+            f"can't tell whether {size} for {format_names([it.name for it in growing])} fit the "
+            "server, because NATS doesn't report its storage to clients; max_file_store must cover "
+            "the size limits of all streams on a server"
+        )
 
 
 def _set_or_run(config: Config, setting: str, option: str) -> str:

@@ -4,19 +4,21 @@ An account has either one set of limits, or *tiers*: separate limits for streams
 (`R1`), with three (`R3`), and so on, as hosted accounts do. The top-level limits of an account with
 tiers are all 0 and mean nothing.
 
-A stream with a size limit reserves that size when it is created. Without tiers, each replica counts
-against the account's storage; within a tier, a stream counts once.
+A stream with a size limit reserves that size. Without tiers, each replica counts against the
+account's storage; within a tier, a stream counts once. The reported usage ignores that difference:
+`storage` always counts every replica, and `reserved_storage` always counts a stream once.
 """
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, Self
 
 from mnc.errors import Reason
 from mnc.formatting import format_bytes, format_names
 
 Account = Mapping[str, Any]
+Config = Mapping[str, Any]
 
 DEFAULT_REPLICAS: Final = 3
 """The replicas of a new stream if NATS_STREAM_REPLICAS is unset and there is room for them."""
@@ -30,7 +32,9 @@ class Quota:
     """The name for error messages, such as "tier R3 of the account"."""
     limits: Mapping[str, Any]
     stored_bytes: int
+    """The usage, as it counts against `max_bytes`."""
     reserved_bytes: int
+    """The sum of the streams' size limits, without regard to `copies`."""
     streams: int
     copies: int
     """How many times each byte of a stream counts against the storage limit."""
@@ -45,7 +49,7 @@ class Quota:
         return cls(
             name=f"tier {tier} of the account" if tiers else "the account",
             limits=usage["limits"],
-            stored_bytes=usage["storage"],
+            stored_bytes=usage["storage"] // (replicas if tiers else 1),
             reserved_bytes=usage.get("reserved_storage", 0),
             streams=usage.get("streams", 0),
             copies=1 if tiers else replicas,
@@ -65,11 +69,13 @@ class Quota:
 
 
 class NewStream(NamedTuple):
-    """A stream or a bucket that `mnc` is going to create."""
+    """A stream or a bucket as `mnc` is going to create it, or as it is after an update."""
 
     name: str
     replicas: int
     max_bytes: int | None
+    shares: bool = False
+    """Whether it can do with a part of another stream's reservation, as a payload bucket can."""
 
 
 class Shortage(NamedTuple):
@@ -80,8 +86,14 @@ class Shortage(NamedTuple):
     reason: Reason
 
 
-def shortages(account: Account, new: Sequence[NewStream]) -> Iterator[Shortage]:
-    """Yield each limit of the account that the `new` streams exceed together."""
+def shortages(
+    account: Account, new: Sequence[NewStream], existing: Sequence[Config] = ()
+) -> Iterator[Shortage]:
+    """Yield each limit of the account that the `new` streams exceed together.
+
+    `existing` are the configurations of the account's streams, as far as they are known. A new
+    stream replaces the one with its name. An unknown stream is assumed to have one replica.
+    """
     by_quota: dict[str, list[tuple[NewStream, Quota]]] = {}
     for stream in new:
         if (quota := Quota.of(account, stream.replicas)) is not None:
@@ -93,8 +105,27 @@ def shortages(account: Account, new: Sequence[NewStream]) -> Iterator[Shortage]:
         )
         yield Shortage("account", Reason(problem, "set NATS_STREAM_REPLICAS to match a tier"))
     for members in by_quota.values():
-        needed_bytes = sum((stream.max_bytes or 0) * quota.copies for stream, quota in members)
-        yield from _exceeded(members[0][1], [stream for stream, _ in members], needed_bytes)
+        streams, quota = [stream for stream, _ in members], members[0][1]
+        needed_bytes = sum((it.max_bytes or 0) * of.copies for it, of in members if not it.shares)
+        yield from _exceeded(_without(quota, streams, account, existing), streams, needed_bytes)
+
+
+def _without(
+    quota: Quota, new: Sequence[NewStream], account: Account, existing: Sequence[Config]
+) -> Quota:
+    """Return `quota` without the streams that `new` replaces, and with the copies of the others."""
+    names = {stream.name for stream in new}
+    streams, reserved_bytes = quota.streams, quota.reserved_bytes
+    for config in existing:
+        own = Quota.of(account, config["num_replicas"])
+        if own is None or own.name != quota.name:
+            continue
+        limit = max(config["max_bytes"], 0) if config["storage"] == "file" else 0
+        if config["name"] in names:
+            streams, reserved_bytes = streams - 1, reserved_bytes - limit
+        else:
+            reserved_bytes += limit * (own.copies - 1)
+    return replace(quota, streams=streams, reserved_bytes=reserved_bytes)
 
 
 def _exceeded(quota: Quota, new: Sequence[NewStream], needed_bytes: int) -> Iterator[Shortage]:
@@ -119,6 +150,7 @@ def _exceeded(quota: Quota, new: Sequence[NewStream], needed_bytes: int) -> Iter
         )
         yield Shortage("stream size", Reason(problem, lower))
     elif left is not None and needed_bytes > left:
+        names = format_names([stream.name for stream in new if not stream.shares])
         problem = (
             f"{names} would reserve {format_bytes(needed_bytes)}, but {quota.name} only has "
             f"{format_bytes(left)} left"
@@ -126,12 +158,16 @@ def _exceeded(quota: Quota, new: Sequence[NewStream], needed_bytes: int) -> Iter
         yield Shortage("stream size", Reason(problem, lower))
 
 
-def choose_replicas(account: Account, names: Sequence[str], max_bytes: int | None) -> int:
+def choose_replicas(
+    account: Account, new: Sequence[NewStream], existing: Sequence[Config] = ()
+) -> int:
     """Return the replicas for new streams: DEFAULT_REPLICAS, unless one exceeds fewer limits."""
 
     def shortage_count(replicas: int) -> float:
         if Quota.of(account, replicas) is None:
             return math.inf
-        return len(list(shortages(account, [NewStream(it, replicas, max_bytes) for it in names])))
+        return len(
+            list(shortages(account, [it._replace(replicas=replicas) for it in new], existing))
+        )
 
     return min((DEFAULT_REPLICAS, 1), key=shortage_count)

@@ -280,6 +280,7 @@ NO_ROOM_FOR_REPLICAS = frozenset(
 STORAGE_FULL = frozenset({10002, 10023})
 """The account or the server has reached its storage limit."""
 
+_NO_PEERS = 10005
 _WRONG_LAST_ID = 10070
 _STORING_FAILED = 10077
 _MEANINGS: Mapping[int, type[SinkError]] = {
@@ -364,6 +365,12 @@ _REMEDIES = {
     SUBJECTS_OVERLAP: "remove the subjects from the other stream, or change NATS_STREAM_NAME",
     10039: "enable JetStream for the account that mnc logs in to",
 }
+
+
+def lacks_storage(error: SinkError) -> bool:
+    """Return whether NATS rejected a stream's configuration because it can't reserve max_bytes."""
+    is_unplaced = error.code == _NO_PEERS and "insufficient storage" in error.message
+    return is_unplaced or error.code in {10002, 10023, 10028, 10047}
 
 
 def parse_reply(data: bytes) -> dict[str, Any]:

@@ -12,8 +12,12 @@ Three rules protect what is already stored:
 The buckets of a stream *follow* the stream: where the maximum age or the replicas are set, a bucket
 gets the stream's actual value, not the setting's. A large payload must not expire before its event
 just because the stream was declared with a longer age than the setting's.
+
+A stream and its payload bucket may have only a *share* of their full size limit, because NATS can't
+reserve that limit twice (see `shared_storage`). A share doesn't count as a difference.
 """
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
@@ -41,6 +45,13 @@ _FULLEST: Final = 0.9
 The remainder is headroom for the events that other instances store between reading the stream's
 size and changing its limit.
 """
+
+HEADROOM: Final = 1 / 16
+"""The part of the full size limit that a share has beyond its content."""
+
+_SHARE: Final = "mnc.max_bytes"
+"""The metadata key of a share. Its value is `<max_bytes> of <full limit>`, so it no longer applies
+once anything else has changed `max_bytes`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,6 +83,31 @@ def retention_in(config: Mapping[str, Any]) -> Retention:
         max_bytes=max(config.get("max_bytes", 0), 0),
         replicas=config.get("num_replicas", 1),
     )
+
+
+def full_limit_bytes(config: Mapping[str, Any]) -> int:
+    """Return the limit of which a stream has a share, or else its own limit; 0 if it has none."""
+    limit: int = max(config.get("max_bytes", 0), 0)
+    share, _, full = (config.get("metadata") or {}).get(_SHARE, "").partition(" of ")
+    return int(full) if share == str(limit) and full.isdecimal() else limit
+
+
+def has_share(config: Mapping[str, Any]) -> bool:
+    """Return whether a stream has only a share of its full size limit."""
+    return bool(0 < config.get("max_bytes", 0) < full_limit_bytes(config))
+
+
+def with_share(config: Mapping[str, Any], max_bytes: int, *, of: int) -> Mapping[str, Any]:
+    """Return `config` with the limit `max_bytes`, which is all or a share `of` the full limit."""
+    metadata = {name: it for name, it in (config.get("metadata") or {}).items() if name != _SHARE}
+    if max_bytes < of:
+        metadata[_SHARE] = f"{max_bytes} of {of}"
+    return {**config, "max_bytes": max_bytes or -1, "metadata": metadata}
+
+
+def comfortable_bytes(stored_bytes: int, full_bytes: int) -> int:
+    """Return the lowest share of `full_bytes` that is safe while other instances keep storing."""
+    return math.ceil(max(stored_bytes / _FULLEST, stored_bytes + HEADROOM * full_bytes))
 
 
 def as_config(retention: Retention) -> dict[str, int]:
@@ -129,7 +165,7 @@ def differences(info: Mapping[str, Any], wanted: Retention) -> Iterator[Differen
         if 0 < fields["max_age"] < config.get("duplicate_window", 0):
             change["duplicate_window"] = fields["max_age"]  # JetStream rejects a longer one
         yield difference("NATS_STREAM_MAX_AGE", change, f"--max-age={wanted.max_age_s}s")
-    if wanted.max_bytes not in {None, actual.max_bytes}:
+    if wanted.max_bytes not in {None, actual.max_bytes, full_limit_bytes(config)}:
         limit, obstacle = fields["max_bytes"], None
         is_tighter = limit > 0 and not 0 < config["max_bytes"] < limit
         if is_tighter and stored_bytes > _FULLEST * limit:
@@ -152,6 +188,15 @@ def applied(info: Mapping[str, Any], wanted: Retention) -> Mapping[str, Any]:
         if difference.obstacle is None:
             config |= difference.change
     return config
+
+
+def updated(answer: Mapping[str, Any], config: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a stream's STREAM.INFO from the `answer` to an update with `config`.
+
+    The stream isn't read again, because in a cluster its leader may not have the change yet.
+    """
+    metadata = (answer["config"].get("metadata") or {}) | config["metadata"]
+    return {**answer, "config": {**answer["config"], **config, "metadata": metadata}}
 
 
 def _describe_age(retention: Retention) -> str:

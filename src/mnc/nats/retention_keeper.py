@@ -1,7 +1,7 @@
 """Apply the retention settings to an existing stream, by the rules in `mnc.nats.retention`."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final
 
 import structlog
@@ -10,13 +10,18 @@ import trio
 from mnc.config import Retention
 from mnc.errors import Reason, SinkError, SinkRefusedError
 from mnc.nats import retention
-from mnc.nats.retention import Difference
+from mnc.nats.retention import Difference, updated
 from mnc.nats.stream_api import StreamApi
 from mnc.nats.stream_config import without_server_metadata
 
 _RETRY_S: Final = 30.0
 _RETRY_DENIED_S: Final = 600.0
 """Longer than `_RETRY_S`, because NATS logs a denied request and lets it time out."""
+
+_Info = Mapping[str, Any]
+
+Update = Callable[[Mapping[str, Any], _Info], Awaitable[_Info]]
+"""Takes a stream's new configuration and its STREAM.INFO; returns the STREAM.INFO afterwards."""
 
 
 class RetentionKeeper:
@@ -27,8 +32,10 @@ class RetentionKeeper:
     rolling restart, and an operator who raises a limit in an emergency would see it lowered again.
     """
 
-    def __init__(self, api: StreamApi) -> None:
+    def __init__(self, api: StreamApi, update: Update | None = None) -> None:
+        """`update` replaces a plain STREAM.UPDATE, for a stream that shares its storage."""
         self._api = api
+        self._update = update or self._update_alone
         self.warnings: Sequence[Reason] = ()
         """The differences that remained after the last call of `apply`."""
         self._reached: Retention | None = None
@@ -50,7 +57,7 @@ class RetentionKeeper:
         async with self._lock:
             if trio.current_time() >= self._retry_at:
                 self._rejections.clear()
-            info = await self._api.info()
+            info: _Info | None = await self._api.info()
             while info is not None and (difference := self._next_change(info, wanted)):
                 info = await self._change(info, difference)
             remaining = [] if info is None else list(retention.differences(info, wanted))
@@ -65,15 +72,13 @@ class RetentionKeeper:
         possible = (it for it in retention.differences(info, wanted) if it.obstacle is None)
         return next((it for it in possible if it.setting not in self._rejections), None)
 
-    async def _change(
-        self, info: Mapping[str, Any], difference: Difference
-    ) -> dict[str, Any] | None:
+    async def _change(self, info: _Info, difference: Difference) -> _Info | None:
         """Try one change, and return the stream's STREAM.INFO afterwards."""
         config = without_server_metadata({**info["config"], **difference.change})
         try:
             if denial := next(filter(_is_denial, self._rejections.values()), None):
                 raise denial
-            changed = await self._api.ask("STREAM.UPDATE", config)
+            changed = await self._update(config, info)
         except SinkError as error:
             self._rejections[difference.setting] = error
             wait_s = _RETRY_DENIED_S if _is_denial(error) else _RETRY_S
@@ -85,8 +90,10 @@ class RetentionKeeper:
             before=difference.found,
             after=difference.wanted,
         )
-        # Not read again: in a cluster, the stream's leader may not have the change yet.
-        return {**changed, "config": {**changed["config"], **difference.change}}
+        return changed
+
+    async def _update_alone(self, config: Mapping[str, Any], _: _Info) -> _Info:
+        return updated(await self._api.ask("STREAM.UPDATE", config), config)
 
     def _why_remaining(self, difference: Difference) -> Reason:
         if (obstacle := difference.obstacle) is not None:

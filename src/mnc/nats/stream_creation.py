@@ -14,9 +14,9 @@ import structlog
 
 from mnc.config import Retention
 from mnc.errors import SinkError
-from mnc.nats.account import DEFAULT_REPLICAS, choose_replicas
+from mnc.nats.account import DEFAULT_REPLICAS, NewStream, choose_replicas
 from mnc.nats.failures import NO_ROOM_FOR_REPLICAS, NO_TIER
-from mnc.nats.large_payloads import Bucket
+from mnc.nats.large_payloads import Bucket, storage_of
 from mnc.nats.retention import as_config
 from mnc.nats.stream_api import StreamApi, read_account
 
@@ -32,8 +32,11 @@ async def create_stream(
     """
 
     async def create(replicas: int) -> Mapping[str, Any]:
-        fields = as_config(replace(wanted, replicas=replicas))
-        info = await api.ask("STREAM.CREATE", {**config, **fields})
+        new = {**config, **as_config(replace(wanted, replicas=replicas))}
+        # The payload bucket of a deleted stream may still reserve a part of the storage.
+        info = await (
+            storage_of(api).fit_stream(new, None) if has_payloads else api.ask("STREAM.CREATE", new)
+        )
         structlog.get_logger().info("stream.created", stream=api.stream, replicas=replicas)
         return info
 
@@ -58,11 +61,14 @@ async def create_stream(
 async def _only_fits_once(api: StreamApi, max_bytes: int) -> bool:
     """Return whether the stream and its payload bucket only fit the account with one replica.
 
-    The bucket is created at the first large event, perhaps months later. If three replicas of the
-    stream had used up the bucket's storage, that event would stall its collection.
+    The bucket is created at the first large event, perhaps months later. If the stream had taken
+    the last place in its tier, that event would stall its collection.
     """
-    names = [api.stream, Bucket.of_stream(api.stream).stream]
+    new = [
+        NewStream(api.stream, DEFAULT_REPLICAS, max_bytes),
+        NewStream(Bucket.of_stream(api.stream).stream, DEFAULT_REPLICAS, max_bytes, shares=True),
+    ]
     with suppress(SinkError):  # the user may lack the permission for $JS.API.INFO
         account = await read_account(api.session, timeout_s=_ACCOUNT_TIMEOUT_S)
-        return choose_replicas(account, names, max_bytes) == 1
+        return choose_replicas(account, new) == 1
     return False

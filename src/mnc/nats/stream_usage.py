@@ -1,6 +1,7 @@
 """Calculate how much a stream holds, and forecast when it will be full. No I/O.
 
 Three limits can stop publishing: the stream's, its payload bucket's, and the account's storage.
+If the stream and the bucket share their storage, the sum of their shares is a fourth limit.
 The forecast extrapolates the net growth of the last hour to each of them, and takes the earliest.
 
 Net growth overestimates a stream that is younger than its maximum age, because nothing has expired
@@ -17,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from mnc.errors import Reason
 from mnc.formatting import format_bytes, format_duration
 from mnc.nats.account import Quota
-from mnc.nats.retention import BATCHES_IN_LIMIT, retention_in
+from mnc.nats.retention import BATCHES_IN_LIMIT, HEADROOM, full_limit_bytes, has_share, retention_in
 from mnc.telemetry.status import StreamStatus
 
 WARN_BEFORE_S: Final = 3 * 86400
@@ -78,7 +79,7 @@ class UsageHistory:
             stream=config["name"],
             bytes=_stored(reading.events) + _stored(reading.payloads),
             payload_bytes=_stored(reading.payloads),
-            max_bytes=limits.max_bytes or None,
+            max_bytes=full_limit_bytes(config) or None,
             max_age_s=limits.max_age_s or None,
             replicas=limits.replicas or 1,
             oldest_event_age_s=None if age_s is None else round(age_s, 1),
@@ -113,6 +114,7 @@ def _earliest_full_s(reading: Reading, old: _Sample, new: _Sample) -> int | None
             event_growth + payload_growth,
             room if room is None else total + room,
         ),
+        (reading.events, total, event_growth + payload_growth, _shared_capacity(reading)),
     ]
     times = [
         full_in_s(
@@ -167,8 +169,21 @@ def _capacity(info: _Info | None) -> float | None:
         return None
     config, state = info["config"], info["state"]
     average_bytes = state["bytes"] / max(state["messages"], 1)
-    limits = (config.get("max_bytes", 0), config.get("max_msgs", 0) * average_bytes)
+    limits = (full_limit_bytes(config), config.get("max_msgs", 0) * average_bytes)
     return min((limit for limit in limits if limit > 0), default=None)
+
+
+def _shared_capacity(reading: Reading) -> float | None:
+    """Return what a stream and its payload bucket can hold together; None unless they share."""
+    if reading.payloads is None:
+        return None
+    stream, bucket = reading.events["config"], reading.payloads["config"]
+    if min(stream["max_bytes"], bucket["max_bytes"]) <= 0:
+        return None
+    reserved: int = stream["max_bytes"] + bucket["max_bytes"]
+    if has_share(stream):  # so there is no other storage, and neither gives up its headroom
+        return reserved - HEADROOM * full_limit_bytes(stream)
+    return reserved if has_share(bucket) else None
 
 
 def describe(usage: StreamStatus) -> str:

@@ -3,7 +3,7 @@
 import pytest
 
 from mnc.config import Retention
-from mnc.nats.retention import applied, differences, of_bucket
+from mnc.nats.retention import applied, differences, has_share, of_bucket, with_share
 from mnc.nats.stream_config import new_config
 
 _NS = 10**9
@@ -40,6 +40,14 @@ def test_a_size_limit_needs_room_unless_it_is_raised(stored_bytes, before, after
     """Raising the limit is the remedy for a full stream."""
     info = _info(stored_bytes, max_bytes=before)
     assert applied(info, Retention(max_bytes=1000))["max_bytes"] == after
+
+
+def test_a_share_of_the_size_limit_is_no_difference():
+    """Unless the setting or the stream's limit has changed since."""
+    share = with_share(_info()["config"], 900, of=1000)
+    assert not list(differences(_info(**share), Retention(max_bytes=1000)))
+    assert applied(_info(**share), Retention(max_bytes=2000))["max_bytes"] == 2000
+    assert not has_share({**share, "max_bytes": 800})
 
 
 def test_a_declared_stream_is_only_reported():

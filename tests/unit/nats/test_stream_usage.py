@@ -3,6 +3,7 @@
 import pytest
 
 from mnc.nats.account import Quota
+from mnc.nats.retention import with_share
 from mnc.nats.stream_usage import Reading, UsageHistory, filling_up
 
 _GB, _HOUR_S, _DAY_S = 10**9, 3600, 86400
@@ -48,6 +49,13 @@ def test_the_earliest_limit_is_reported():
     assert (usage["bytes"], usage["payload_bytes"], _days(usage)) == (6 * _GB, 5 * _GB, 1)
     quota = Quota.of({"storage": 18 * _GB, "limits": {"max_storage": 27 * _GB}}, 3)
     assert _days(_at_once(events, 1, payloads=payloads, quota=quota)) == 0.5
+
+
+def test_a_bucket_that_can_grow_is_not_full():
+    """It shares the storage with its stream, so only their sum matters."""
+    payloads = _info(1)
+    payloads["config"] = with_share(payloads["config"], _GB, of=9 * _GB)
+    assert _days(_at_once(_info(1, limit=9), 1, payloads=payloads)) == 4
 
 
 def _after(hours, *, gigabytes_a_day, start, oldest_days, **limits):

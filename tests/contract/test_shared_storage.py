@@ -1,0 +1,173 @@
+"""A size limit that fits the storage once is enough for a stream and its large payloads."""
+
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+import trio
+from tests.nats_cluster import NatsCluster
+from tests.servers import OLD_SERVERS
+
+from mnc.config import Retention
+from mnc.encode.subject import StreamSubjects
+from mnc.errors import SinkUnavailableError, StreamFullError
+from mnc.nats.large_payloads import JetStreamPayloadStore, storage_of
+from mnc.nats.retention_keeper import RetentionKeeper
+from mnc.nats.session import NatsSession
+from mnc.nats.stream import JetStream
+from mnc.nats.stream_api import StreamApi
+
+_MIB = 2**20
+_PAYLOAD = b"x" * _MIB
+
+_VOLUME = "jetstream: {max_file_store: 20MB}"
+_ACCOUNT = """
+accounts: {A: {
+  jetstream: {max_file: 20MB, max_bytes_required: true}
+  users: [{user: mnc, password: mnc}]
+}}
+no_auth_user: mnc
+"""
+
+
+class _World:
+    def __init__(self, session):
+        self.session = session
+        self.stream = StreamApi(session, stream="cs")
+        self.bucket = StreamApi(session, stream="OBJ_cs_payloads")
+        self.store = None
+        self.stored = 0
+
+    async def start(self, limit_mib, **retention):
+        """Apply the settings as a starting instance does; return its warnings."""
+        wanted = Retention(max_bytes=limit_mib and limit_mib * _MIB, **retention)
+        stream = JetStream(
+            self.session,
+            subjects=StreamSubjects("cs"),
+            ack_timeout_s=5,
+            retention=wanted,
+            has_payloads=True,
+        )
+        await stream.ensure()
+        bucket = RetentionKeeper(self.bucket, storage_of(self.stream).fit_bucket)
+        await bucket.apply(wanted)
+        self.store = JetStreamPayloadStore(self.session, stream="cs", max_bytes=wanted.max_bytes)
+        return [*stream.retention.warnings, *bucket.warnings]
+
+    async def put(self, count):
+        wanted = self.stored + count
+        with trio.fail_after(60):
+            while self.stored < wanted:
+                with suppress(SinkUnavailableError):  # new replicas elect a leader
+                    await self.store.put(f"82{self.stored}", _PAYLOAD)
+                    self.stored += 1
+
+    async def limits_mib(self):
+        infos = [await it.info() for it in (self.stream, self.bucket)]
+        return [it["config"]["max_bytes"] / _MIB for it in infos]
+
+
+@asynccontextmanager
+async def _connected(server):
+    session = NatsSession(server.url.split(","), name="storage")
+    async with trio.open_nursery() as nursery:
+        await nursery.start(session.run)
+        await session.wait_connected()
+        yield _World(session)
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(
+    ("config", "version"),
+    [
+        pytest.param(_VOLUME, None, id="volume"),
+        pytest.param(_ACCOUNT, None, id="account"),
+        pytest.param(_VOLUME, OLD_SERVERS[0], id="old", marks=pytest.mark.slow),
+    ],
+)
+async def test_the_bucket_takes_spare_storage_before_the_streams(start_own_nats, config, version):
+    """It never exceeds the setting, and the two limits never exceed the storage."""
+    async with _connected(start_own_nats(extra_config=config, version=version)) as world:
+        await world.start(14)
+        await world.put(4)
+        assert (await world.limits_mib())[0] == 14
+        with pytest.raises(StreamFullError):
+            await world.put(20)
+        assert world.stored == 13
+        assert 14 < sum(await world.limits_mib()) <= 20
+        assert await world.start(14, max_age_s=3600) == []
+
+
+@pytest.mark.parametrize("limit_mib", [20, None])
+async def test_a_limit_may_be_the_whole_volume(start_own_nats, limit_mib):
+    """Also if the setting was removed again, or if the stream has to be created again."""
+    async with _connected(start_own_nats(extra_config=_VOLUME)) as world:
+        await world.start(20)
+        await world.start(limit_mib)
+        await world.put(5)
+        assert sum(await world.limits_mib()) == 20
+        await world.stream.ask("STREAM.DELETE")
+        assert await world.start(20) == []
+        assert sum(await world.limits_mib()) == 20
+
+
+async def test_the_bucket_takes_no_room_that_events_use(start_own_nats):
+    """A lower limit would delete events on an old server, and stall a new one."""
+    async with _connected(start_own_nats(extra_config=_VOLUME)) as world:
+        await world.start(20)
+        for number in range(28):
+            await world.stream.store(f"cs.users.insert.{number}", _PAYLOAD[: _MIB // 2])
+        with pytest.raises(StreamFullError):
+            await world.put(10)
+        assert world.stored >= 3
+        assert (await world.limits_mib())[0] > 15
+
+
+@pytest.mark.parametrize(("before_mib", "after_mib"), [(None, 14), (8, 14), (8, 20), (20, 8)])
+async def test_the_limit_can_be_changed_later(start_own_nats, before_mib, after_mib):
+    """The bucket that exists by then gives up the room that it doesn't use."""
+    async with _connected(start_own_nats(extra_config=_VOLUME)) as world:
+        await world.start(before_mib)
+        await world.put(2)
+        assert await world.start(after_mib) == []
+        await world.put(2)
+        limits = await world.limits_mib()
+        assert 0 < min(limits) <= max(limits) <= after_mib <= sum(limits)
+
+
+async def test_a_limit_that_does_not_fit_changes_nothing(start_own_nats):
+    """It is reported, and the bucket keeps its room."""
+    async with _connected(start_own_nats(extra_config=_VOLUME)) as world:
+        await world.start(10)
+        await world.put(1)
+        (warning, *_) = await world.start(21)
+        assert "insufficient storage" in warning.message
+        assert (await world.limits_mib())[0] == 10
+        await world.put(5)
+
+
+async def test_a_declared_stream_keeps_its_limit(start_own_nats):
+    """The bucket gets what is left, even if that is less than its usual headroom."""
+    async with _connected(start_own_nats(extra_config=_ACCOUNT)) as world:
+        declared = {"name": "cs", "subjects": ["cs.>"], "max_bytes": 18 * _MIB}
+        await world.stream.ask("STREAM.CREATE", declared)
+        await world.start(None)
+        with pytest.raises(StreamFullError):
+            await world.put(2)
+        assert world.stored == 1
+        assert (await world.limits_mib())[0] == 18
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("replicas", [3, 1])
+async def test_replicas_share_their_storage_too(start_own_nats, replicas):
+    """With one replica, there is room for two full limits. With three, they have to share."""
+
+    def start(*args, extra_config, **options):
+        return start_own_nats(*args, extra_config=f"{extra_config}\n{_VOLUME}", **options)
+
+    async with _connected(await trio.to_thread.run_sync(NatsCluster, start)) as world:
+        await world.start(20, replicas=replicas)
+        await world.put(3)
+        assert await world.start(20, replicas=3) == []
+        await world.put(5)
+        assert sum(await world.limits_mib()) == 20
