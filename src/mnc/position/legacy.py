@@ -9,6 +9,7 @@ and whose pauses lack a time. That release stores none of the other forms below.
 | a checkpoint without a current `record` | a `CheckpointWithoutRecord` |
 | checkpoints without an id of their collection | `checkpoints_id` None; `plan_start` adds the id |
 | a checkpoint without `first`, `copied` or `lastEvent` | None; rules that need it are skipped |
+| a checkpoint without `record.previous` | None; after a removed marker, an event has no link |
 | a marker without `database` | a marker that belongs to any database |
 | a marker without `store` | a marker whose bucket is adopted; see `adopted_generation_id` |
 | a marker without `connector` | see `connector_of_pause` |
