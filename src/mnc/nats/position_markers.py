@@ -8,8 +8,8 @@ the marker (see `fence_of`), or of the collection's last message in a stream wit
 
 Reading a position costs the same whatever the size of the events. A marker usually *covers* the
 events before it, which means that none of them has a later position. Then it is enough to confirm
-that no event follows. Otherwise, and if the marker is far from the end of the stream, the last event
-is looked up, and only its headers are read if it is large.
+that no event follows. Otherwise, and if the marker is far from the end of the stream, the last
+event is looked up, and only its headers are read if it is large.
 """
 
 import base64
