@@ -6,6 +6,7 @@ from importlib import import_module
 from pathlib import Path
 
 import pytest
+from bench.aged import ratio
 from bench.figures import percentile
 from bench.open_loop import THREADS, Load
 from bench.placement import speed_up
@@ -38,6 +39,13 @@ def test_a_percentile_is_a_measured_value():
     ordered = range(1, 1001)
     found = [percentile(ordered, share) for share in (0, 0.5, 0.99, 0.999, 1)]
     assert found == [1, 500, 990, 999, 1000]
+
+
+def test_a_ratio_of_reads_ignores_how_full_the_last_block_is():
+    """A nearly empty block against a full one is no growth, but many blocks are."""
+    assert ratio(100_000, 8_000_000) == 1
+    assert ratio(100_000, 40_000_000) > 2
+    assert ratio(200_000_000, 2_000_000_000) == 10
 
 
 def test_latency_counts_from_the_due_time():
