@@ -20,10 +20,10 @@ from contextlib import contextmanager
 from typing import Final
 
 import click
-from tests.aged import BLOCK_BYTES, SUBJECTS, Reads
+from tests.aged import BLOCK_BYTES, SUBJECTS, Reads, create_quickly_aging_stream
 from tests.cluster import Cluster
-from tests.deployment import DUPLICATE_WINDOW_S, Deployment
-from tests.jetstream import ask_jetstream, create_stream, last_of_subject
+from tests.deployment import Deployment
+from tests.jetstream import ask_jetstream, last_of_subject
 from tests.waiting import wait_until
 
 from bench.figures import print_table
@@ -158,9 +158,7 @@ def _new_stream() -> Iterator[_Stream]:
             settings={"NATS_STREAM_MAX_AGE": "7d"},
             folder=servers.folder,
         )
-        # At its start, nats-server reads all messages that are younger than the duplicate window,
-        # which would fill its caches.
-        create_stream(deployment.nats_url, deployment.stream, duplicate_window_s=DUPLICATE_WINDOW_S)
+        create_quickly_aging_stream(deployment)
         try:
             yield _Stream(servers, deployment)
         finally:

@@ -21,13 +21,14 @@ from enum import Enum, auto
 from pathlib import Path
 
 from tests.deployment import DUPLICATE_WINDOW_S, Deployment
-from tests.jetstream import ask_jetstream, create_stream, last_of_subject
+from tests.jetstream import ask_jetstream, change_stream, create_stream, last_of_subject
 from tests.nats_reader import Connection
 from tests.released import released_version
 from tests.servers import old_nats_server
 from tests.waiting import wait_until
 
 from mnc.embedded.servers import start_nats_server
+from mnc.nats.stream_config import new_config
 
 BLOCK_BYTES = 8 * 2**20
 """nats-server reads a whole block to return one of its messages."""
@@ -213,10 +214,20 @@ def aged_stream(
             yield aged
 
 
+def create_quickly_aging_stream(deployment):
+    """Create a stream whose caches a restart empties, and which `mnc` gives its retention.
+
+    At its start, nats-server reads all messages that are younger than the duplicate window. And
+    `mnc` only applies NATS_STREAM_MAX_AGE to a stream with its own description.
+    """
+    url, stream = deployment.nats_url, deployment.stream
+    create_stream(url, stream, duplicate_window_s=DUPLICATE_WINDOW_S)
+    change_stream(url, stream, description=new_config(stream, ())["description"])
+
+
 def _fill(aged, markers, size_bytes):
     deployment = aged.deployment
-    # At its start, nats-server reads all messages that are younger than the duplicate window.
-    create_stream(deployment.nats_url, deployment.stream, duplicate_window_s=DUPLICATE_WINDOW_S)
+    create_quickly_aging_stream(deployment)
     aged.start(**released_version(WITHOUT_RENEWAL) if markers is Markers.OF_RELEASE else {})
     for collection in (QUIET, SPARSE, BUSY):
         aged.insert(collection, *({"_id": number} for number in range(3)))
