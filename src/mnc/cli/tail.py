@@ -97,6 +97,7 @@ def tail(
     found = () if start is None else trio.run(_find, settings, subjects, collection, document_id)
     mixed = [history for history in found if history.is_mixed]
     dead_letters: Sequence[str] = ()
+    of_document: Sequence[str] = ()
     conditions = list[Callable[[StreamMessage], bool]]()
     if collection is not None:
         history = found[0] if found else History.assumed(subjects, collection)
@@ -106,10 +107,16 @@ def tail(
     if document_id is not None:
         messages = DocumentMessages(ids_written_as(document_id), subjects, mixed)
         filters = disjoint([*messages.filters(collection), *dead_letters])
+        of_document = messages.exact_filters(collection)
         conditions.append(messages.has)
     session = NatsSession(settings.nats_servers, name="mnc tail", security=settings)
     follower = StreamFollower(
-        session, stream=stream, subject_filters=filters, start=start, until_now=until_now
+        session,
+        stream=stream,
+        subject_filters=filters,
+        start=start,
+        until_now=until_now,
+        document_filters=of_document,
     )
     source: MessageSource = follower
     for wants in conditions:

@@ -36,6 +36,7 @@ from mnc.nats.lookup import MessageLookup
 from mnc.nats.position_markers import is_about, is_foreign, last_positions, read_event
 from mnc.nats.stream_api import StreamApi, StreamMessage
 from mnc.nats.stream_config import disjoint
+from mnc.nats.stretches import oldest_after_expiry
 from mnc.nats.tail import StreamFollower
 
 _OPERATIONS: Final = frozenset({*get_args(Operation), "read"})
@@ -128,8 +129,13 @@ def filters_of_documents(
     return sorted({it.matching(stream, collection, document_id=i) for it in forms for i in ids})
 
 
-async def find_history(api: StreamApi, subjects: StreamSubjects, collection: str) -> History:
-    """Return where the stream has the events of a collection. Raises SinkError."""
+async def find_history(
+    api: StreamApi, subjects: StreamSubjects, collection: str, *, is_one_of_many: bool = False
+) -> History:
+    """Return where the stream has the events of a collection. Raises SinkError.
+
+    `is_one_of_many` saves the requests that spare the server a search after events have expired.
+    """
     lookup = MessageLookup(api)
     history = History.assumed(subjects, collection)
     last = await last_positions(api, subjects, collection, lookup=lookup)
@@ -139,7 +145,8 @@ async def find_history(api: StreamApi, subjects: StreamSubjects, collection: str
     # earlier order, only the oldest event shows it.
     current = history.template.matching(api.stream, collection)
     if history.template.has_id and not earlier:
-        oldest = await lookup.first(current)
+        oldest = None if is_one_of_many else await oldest_after_expiry(api, current)
+        oldest = oldest or await lookup.first(current)
         oldest = oldest and await lookup.whole(oldest)
         if oldest is not None and _has_other_form(oldest, history.template):
             earlier.add(current)
@@ -158,7 +165,7 @@ async def find_mixed_histories(api: StreamApi, subjects: StreamSubjects) -> Sequ
         with suppress(ValueError, SinkRefusedError):  # not a marker, or a damaged one
             name = decode_name(subject.rpartition(".")[2])
             if isinstance(name, str) and not name.startswith("$"):
-                found.append(await find_history(api, subjects, name))
+                found.append(await find_history(api, subjects, name, is_one_of_many=True))
 
     await for_each(sorted(await api.subjects(marker_subject(api.stream))), find)
     return [history for history in found if history.is_mixed]

@@ -14,7 +14,7 @@ links 70, -1 and -1.
 Links skip dead letters, which consumers of events don't receive.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from operator import attrgetter
 from typing import Final
 
@@ -56,6 +56,12 @@ def after(events: Sequence[EncodedEvent], previous: int | None) -> int | None:
         if event.dead_letter is None:
             return -distance
     return previous - len(events) if previous is not None and previous < 0 else previous
+
+
+def read(headers: Mapping[str, str]) -> int | None:
+    """Return the link in an event's headers, or None."""
+    number, _, _ = headers.get(HEADER, "").partition(" ")
+    return int(number) if number.removeprefix("-").isdecimal() else None
 
 
 def resolve(link: int | None, stream_seq: StreamSeq) -> int | None:

@@ -1,6 +1,6 @@
 """Selects messages on the client side, where a subject filter of NATS isn't precise enough."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from mnc.encode.dead_letter import CAUSE_HEADER, SUBJECT_HEADER
@@ -8,7 +8,7 @@ from mnc.encode.document_id import (
     Digest,
 )
 from mnc.encode.headers import ID_OF_DOCUMENT_HEADER, subject_of
-from mnc.encode.subject import StreamSubjects, dead_letter_subject
+from mnc.encode.subject import StreamSubjects, SubjectTemplate, dead_letter_subject
 from mnc.nats.history import Documents, History, filters_of_documents
 from mnc.nats.stream_api import StreamMessage
 from mnc.nats.stream_config import disjoint
@@ -38,13 +38,27 @@ class DocumentMessages:
     def filters(self, collection: str | None) -> Sequence[str]:
         """Return subject filters that match the documents' messages, and possibly others."""
         subjects = self._subjects
-        templates = subjects.templates if collection is None else [subjects.template_of(collection)]
         found = [dead_letter_subject(subjects.stream, collection)]
-        for template in templates:
+        for template in self._templates(collection):
             found += filters_of_documents(template, subjects.stream, collection, self._ids)
         for history in self._mixed:
             found += history.filters
         return disjoint(found)
+
+    def exact_filters(self, collection: str | None) -> Sequence[str]:
+        """Return the filters that match nothing but the documents' events."""
+        return [
+            found
+            for template in self._templates(collection)
+            if template.has_id
+            for found in filters_of_documents(
+                template, self._subjects.stream, collection, self._ids
+            )
+        ]
+
+    def _templates(self, collection: str | None) -> Collection[SubjectTemplate]:
+        subjects = self._subjects
+        return subjects.templates if collection is None else [subjects.template_of(collection)]
 
     def has(self, message: StreamMessage) -> bool:
         """Return whether a message is about one of the documents."""

@@ -9,13 +9,12 @@ The *horizon* is the sequence number below which events may be missing.
 
 import math
 from collections.abc import Mapping, Sequence
-from datetime import datetime
 from typing import Any
 
 from mnc.model import StreamSeq
 from mnc.nats import links
-from mnc.nats.stream_api import StreamApi
-from mnc.nats.stream_gauge import broker_time_s
+from mnc.nats.stream_api import StreamApi, StreamMessage
+from mnc.nats.stretches import age_s, oldest_after_expiry
 from mnc.nats.tail import StreamFollower
 
 
@@ -46,15 +45,9 @@ def horizon(info: Mapping[str, Any], *, has_id: bool, first_seq: int, link: int 
         return math.inf
     if not limits or link == 0:
         return 0
-    if link is None and limits == ["max_age"] and _age_s(info) < info["config"]["max_age"] / 1e9:
+    if link is None and limits == ["max_age"] and age_s(info) < info["config"]["max_age"] / 1e9:
         return 0
     return first_seq
-
-
-def _age_s(info: Mapping[str, Any]) -> float:
-    """Return the stream's age, or its oldest message's if that is greater, as after a restore."""
-    times = [info["created"], *([info["state"]["first_ts"]] if info["state"]["messages"] else [])]
-    return broker_time_s(info) - min(datetime.fromisoformat(time).timestamp() for time in times)
 
 
 async def find_horizon(
@@ -68,6 +61,15 @@ async def find_horizon(
     info = await api.ask("STREAM.INFO")
     if not expiring_limits(info["config"], has_id=has_id):
         return 0
+    first_seq, link = info["state"]["last_seq"] + 1, last_link
+    if oldest := await _oldest_event(api, filters):
+        first_seq, link = oldest.stream_seq, links.read(oldest.headers)
+    return horizon(info, has_id=has_id, first_seq=first_seq, link=None if is_mixed else link)
+
+
+async def _oldest_event(api: StreamApi, filters: Sequence[str]) -> StreamMessage | None:
+    if len(filters) == 1 and (oldest := await oldest_after_expiry(api, filters[0])):
+        return oldest
     follower = StreamFollower(
         api.session,
         stream=api.stream,
@@ -75,12 +77,9 @@ async def find_horizon(
         start=StreamSeq(1),
         headers_only=True,
         until_now=True,
+        max_messages=1,  # the server finds the first in its index, but searches for the second
     )
-    first_seq, link = info["state"]["last_seq"] + 1, last_link
     while not follower.is_at_end:
         if messages := await follower.next_batch():
-            first_seq = messages[0].stream_seq
-            number, _, _ = messages[0].headers.get(links.HEADER, "").partition(" ")
-            link = int(number) if number.removeprefix("-").isdecimal() else None
-            break
-    return horizon(info, has_id=has_id, first_seq=first_seq, link=None if is_mixed else link)
+            return messages[0]
+    return None

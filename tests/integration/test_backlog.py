@@ -1,0 +1,167 @@
+"""A follower that skips other collections' messages returns the same as a filtered consumer."""
+
+import random
+from contextlib import closing
+
+import pytest
+import trio
+from tests.jetstream import ask_jetstream, create_stream, publish_message, read_messages
+from tests.leaf_node import LeafNode
+from tests.nats_reader import Connection
+from tests.servers import OLD_SERVERS, login
+
+from mnc.config import NatsSecurity
+from mnc.model import StreamSeq
+from mnc.nats import stretches
+from mnc.nats.session import NatsSession
+from mnc.nats.stream_config import covers
+from mnc.nats.tail import StreamFollower
+
+_TIMEOUT_S = 60
+_COLLECTIONS = ("busy", "bursts", "rare", "unlinked")
+
+
+@pytest.fixture(autouse=True)
+def small_scale(monkeypatch):
+    """Let a stream of some thousand messages count as large."""
+    monkeypatch.setattr(stretches, "SEARCH_BYTES", 20_000)
+    monkeypatch.setattr(stretches, "_MIN_FOR_UNFILTERED", 300)
+
+
+def _messages(rng, stream):
+    """Yield the subjects and headers of linked events and dead letters, from sequence number 1."""
+    last, stream_seq = dict.fromkeys(_COLLECTIONS, 0), 0
+    for _ in range(300):
+        (collection,) = rng.choices(_COLLECTIONS, (60, 1, 3, 10))
+        count = rng.randint(200, 700) if collection == "bursts" else rng.randint(1, 8)
+        for _ in range(count):
+            stream_seq += 1
+            if rng.random() < 0.003:
+                yield f"{stream}_deadletter.{collection}", {}
+                continue
+            link = -1 if 0 < last[collection] == stream_seq - 1 else last[collection]
+            if rng.random() < 0.002:  # as after `mnc forget`
+                link = 0
+            last[collection] = stream_seq
+            operation = rng.choice(("insert", "update"))
+            headers = {} if collection == "unlinked" else {"Mnc-Previous": link}
+            yield f"{stream}.{collection}.{operation}.{rng.randrange(60)}", headers
+
+
+def _fill(url, stream, rng):
+    """Create a stream with expired events and erased documents, and return its messages."""
+    create_stream(url, stream)
+    with closing(Connection(url, _TIMEOUT_S)) as connection:
+        messages = list(_messages(rng, stream))
+        for subject, headers in messages:
+            connection.publish(subject, rng.randbytes(20), headers)
+        for _ in messages:
+            connection.receive()
+    for purged in ({"seq": rng.randint(2, 300)}, {"filter": f"{stream}.*.*.7"}):
+        ask_jetstream(url, f"STREAM.PURGE.{stream}", purged)
+    return read_messages(url, stream)
+
+
+async def _connected(nursery, url, *, domain=None):
+    session = NatsSession([url], name="test", security=NatsSecurity(nats_js_domain=domain))
+    await nursery.start(session.run)
+    await session.wait_connected()
+    return session
+
+
+async def _read(follower):
+    found = []
+    with trio.fail_after(_TIMEOUT_S):
+        while not follower.is_at_end:
+            found += await follower.next_batch()
+    return [(it.stream_seq, it.subject, it.headers, it.payload) for it in found]
+
+
+def _selected(stored, filters, start=1):
+    return [
+        (it.stream_seq, it.subject, it.headers, it.payload)
+        for it in stored
+        if it.stream_seq >= start and any(covers(each, it.subject) for each in filters)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("seed", "version"), [(0, None), (1, None), (2, None), (3, OLD_SERVERS[0]), (4, OLD_SERVERS[1])]
+)
+async def test_no_message_is_skipped(nursery, start_own_nats, seed, version):
+    """Links may be missing or lead to removed events, and the start may be anywhere."""
+    rng, url = random.Random(seed), start_own_nats(version=version).url
+    stored = _fill(url, "cs", rng)
+    session = await _connected(nursery, url)
+    documents = ["cs.*.*.5", "cs.rare.*.9", "cs.bursts.*.11"]
+    cases = [
+        *([f"cs.{name}.*.*"] for name in _COLLECTIONS),
+        *([it] for it in documents),
+        ["cs.rare.*.*", "cs_deadletter.rare"],
+        ["cs.busy.*.*", "cs.bursts.*.*", "cs_deadletter.*"],
+        ["cs.*.insert.*"],
+        ["cs.>"],
+    ]
+    for filters in cases:
+        for start in (1, rng.choice(stored).stream_seq):
+            follower = StreamFollower(
+                session,
+                stream="cs",
+                subject_filters=filters,
+                start=StreamSeq(start),
+                until_now=rng.random() < 0.5,
+                waits=False,
+                document_filters=documents,
+            )
+            assert await _read(follower) == _selected(stored, filters, start), (filters, start)
+
+
+async def test_new_messages_follow_the_backlog_through_cancellations(nursery, start_own_nats):
+    """Each cancellation makes the follower locate the remaining messages again."""
+    rng, url, filters = random.Random(0), start_own_nats().url, ["cs.rare.*.*", "cs_deadletter.*"]
+    _fill(url, "cs", rng)
+    session = await _connected(nursery, url)
+    follower = StreamFollower(
+        session, stream="cs", subject_filters=filters, start=StreamSeq(1), waits=False
+    )
+    found = []
+    for _ in range(3):
+        found += [it[1::-1] for it in await follower.next_batch()]
+        with trio.CancelScope() as scope:
+            scope.cancel()
+            await follower.next_batch()
+        await session.request("cs.rare.insert.1", b"", timeout_s=_TIMEOUT_S)
+    found += [it[:2] for it in await _read(follower)]
+    assert found == [it[:2] for it in _selected(read_messages(url, "cs"), filters)]
+
+
+@pytest.mark.slow
+async def test_a_user_who_may_only_consume_reads_a_large_stream(nursery, start_own_nats):
+    """`mnc tail` needs no permission for `STREAM.MSG.GET`."""
+    config = """
+        no_auth_user: operator
+        authorization { users: [
+          {user: operator, password: operator}
+          {user: mnc, password: mnc, permissions: {publish: {deny: ["$JS.API.STREAM.MSG.GET.>"]}}}
+        ] }
+    """
+    url, filters = start_own_nats(extra_config=config).url, ["cs.rare.*.*"]
+    stored = _fill(url, "cs", random.Random(0))
+    session = await _connected(nursery, login(url, "mnc"))
+    follower = StreamFollower(
+        session, stream="cs", subject_filters=filters, start=StreamSeq(1), until_now=True
+    )
+    assert await _read(follower) == _selected(stored, filters)
+
+
+async def test_no_large_message_is_fetched_behind_a_leaf_node(nursery, start_own_nats):
+    """In base64, it would exceed `max_payload`, and disconnect all clients of the leaf node."""
+    leaf, filters = LeafNode(start_own_nats), ["cs.rare.*.*"]
+    _fill(leaf.hub.url, "cs", random.Random(0))
+    publish_message(leaf.hub.url, "cs.rare.insert.1", bytes(900_000))
+    session = await _connected(nursery, leaf.url, domain="hub")
+    follower = StreamFollower(
+        session, stream="cs", subject_filters=filters, start=StreamSeq(1), until_now=True
+    )
+    assert await _read(follower) == _selected(read_messages(leaf.hub.url, "cs"), filters)
+    assert leaf.disconnects == 0
