@@ -7,7 +7,8 @@ from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from itertools import accumulate, chain
+from functools import partial
+from itertools import accumulate, chain, takewhile
 from typing import Final, NamedTuple, Self
 
 import click
@@ -33,6 +34,7 @@ from mnc.mongo.documents import MongoDocuments
 from mnc.nats.history import History, database_of, find_history, last_event_seqs, present_key
 from mnc.nats.lookup import MessageLookup, omitted_bytes
 from mnc.nats.stream_api import StreamApi, StreamMessage, discard_all, is_delete_marker
+from mnc.nats.stretches import is_large, searchable_messages
 from mnc.nats.tail import StreamFollower
 from mnc.quoting import collection_argument, printable, shell_word
 from mnc.tail.parsing import (
@@ -56,7 +58,7 @@ _QUERY_CHARS: Final = 8 * _IDS_BYTES
 """An upper bound for the query with these ids, even if each character has to be escaped."""
 
 _PURGE_THRESHOLD: Final = 100
-"""Purge if a subject has this many dead letters to remove. A purge scans the whole stream."""
+"""Purge if a subject has this many dead letters to remove, rather than delete each."""
 
 _COLUMNS = ("seq", "time", "collection", "id", "cause", "explanation")
 _collection_option = collection_option("Only the dead letters of this collection.")
@@ -233,7 +235,7 @@ async def _discard(
         if collection is not None:
             return await _discard_collection(api, _history(settings, collection))
         if not sequences:
-            return await discard_all(api)
+            return await _discard_all(api)
         wanted = list(dict.fromkeys(map(StreamSeq, sequences)))
         lookup, beginning = MessageLookup(api), dead_letter_subject(api.stream).removesuffix("*")
         for stream_seq in wanted:
@@ -246,6 +248,19 @@ async def _discard(
         for stream_seq in wanted:
             await api.delete(stream_seq)
         return len(wanted)
+
+
+async def _discard_all(api: StreamApi) -> int:
+    """Remove the dead letters of all collections; return how many."""
+    if is_large((await api.ask("STREAM.INFO"))["state"]):
+        with suppress(SinkRefusedError):  # the user may lack the permission to create a consumer
+            present = {
+                it.stream_seq: it.subject async for batch in _batches(api, None) for it in batch
+            }
+            stream_seqs = set(present)
+            await _remove(api, stream_seqs, present, purge_threshold=1)
+            return len(stream_seqs)
+    return await discard_all(api)
 
 
 async def _discard_collection(api: StreamApi, history: History) -> int:
@@ -436,25 +451,39 @@ async def _remove(
     """Remove the dead letters `stream_seqs` from the stream and from `present`.
 
     `present` maps sequence numbers to subjects, in stream order. It must have all dead letters on
-    these subjects, including those of other databases. A purge removes all of a subject's messages
-    up to a sequence number, so it can only be used up to the first dead letter that is kept. Later
-    dead letters are deleted one by one.
+    these subjects, including those of other databases.
     """
-    oldest, has_kept = defaultdict[str, list[StreamSeq]](list), set[str]()
+    if not stream_seqs:
+        return
+    state = (await api.ask("STREAM.INFO"))["state"]
+    by_subject = defaultdict[str, list[StreamSeq]](list)
     for stream_seq, subject in present.items():
-        if stream_seq not in stream_seqs:
-            has_kept.add(subject)
-        elif subject not in has_kept:
-            oldest[subject].append(stream_seq)
-    rest = set(stream_seqs)
-    with suppress(SinkRefusedError):  # the user may lack the permission to purge
-        for subject, numbers in oldest.items():
-            if len(numbers) >= purge_threshold:
-                await api.ask("STREAM.PURGE", {"filter": subject, "seq": numbers[-1] + 1})
-                rest.difference_update(numbers)
-    await for_each(sorted(rest), api.delete)
+        by_subject[subject].append(stream_seq)
+    for subject, stored in by_subject.items():
+        # A purge removes all of a subject's messages up to a sequence number, so it can only be
+        # used up to the first dead letter that is kept.
+        oldest = list(takewhile(stream_seqs.__contains__, stored))
+        if oldest:
+            ways = [partial(_delete, api, oldest), partial(_purge, api, subject, oldest[-1])]
+            # A purge reads everything between the subject's first and last message, while the
+            # stream accepts no writes.
+            is_near = not is_large(state) or stored[-1] - stored[0] <= searchable_messages(state)
+            better, other = ways[::-1] if is_near and len(oldest) >= purge_threshold else ways
+            try:
+                await better()
+            except SinkRefusedError:  # the user or the stream may allow only one of the two
+                await other()
+        await _delete(api, [it for it in stored[len(oldest) :] if it in stream_seqs])
     for stream_seq in stream_seqs:
         del present[stream_seq]
+
+
+async def _delete(api: StreamApi, stream_seqs: Sequence[StreamSeq]) -> None:
+    await for_each(stream_seqs, api.delete)
+
+
+async def _purge(api: StreamApi, subject: str, last: StreamSeq) -> None:
+    await api.ask("STREAM.PURGE", {"filter": subject, "seq": last + 1})
 
 
 def _why_kept(collection: str, settings: Settings) -> str:
