@@ -422,3 +422,17 @@ async def test_views_and_time_series_have_no_snapshot(users):
     with pytest.raises(SourceRefusedError, match="a system collection"):
         await estimate(Namespace(database="system", collection="profile"))
     assert await estimate(users.namespace) == 1
+
+
+@pytest.mark.parametrize("options", [{"viewOn": "former"}, {"timeseries": {"timeField": "at"}}])
+async def test_reading_ends_when_a_view_takes_the_name(users, options):
+    """The snapshot then completes as after a drop, without publishing the view's documents."""
+    users.collection.insert_many({"_id": number} for number in range(5))
+    until = await users.source.last_key(users.namespace, since=users.now())
+    after = (await users.read(limit=2, until=until)).documents[-1].key
+    users.collection.rename("former")
+    users.create(**options)
+    assert await users.read_all(start=after, until=until) == []
+    assert await users.read_all(until=until, pipeline=_ANY) == []
+    assert await users.search_all("{}") == ([], 1)
+    assert await users.source.estimate(users.namespace, was_collection=True) == 0

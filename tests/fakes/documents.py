@@ -75,7 +75,7 @@ class FakeDocuments:
         """Look for documents; it only knows `_id` with a number or `$in`, and `$or` of those."""
         return _Search(self, namespace.collection, sorted(_numbers_in(json.loads(where))))
 
-    async def estimate(self, namespace):
+    async def estimate(self, namespace, *, was_collection=False):
         await trio.sleep(0.001)
         return len(self._source.documents[namespace.collection])
 

@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 
+import pytest
 from tests.deployment import TOKENS
 from tests.jetstream import read_messages
 from tests.servers import is_sharded, put_together
@@ -118,3 +119,26 @@ def test_temporary_names_of_mongodb_are_left_alone(deploy):
     assert {line["event"] for line in connector.troubles()} == {"capture.untold"}
     watched = set(database[TOKENS].distinct("_id.collection"))
     assert watched == {"", *_names(1, 4)}
+
+
+@pytest.mark.slow
+def test_a_collection_that_a_view_replaces_is_published_and_released(deploy):
+    """Its changes are still waiting, and its snapshot is in progress."""
+    deployment = deploy(collections=(), MONGO_WATCH_COLLECTIONS="orders_*")
+    database = deployment.db
+    database["orders_1"].insert_many({"_id": number} for number in range(200))
+    connector = deployment.start_ready()
+    assert (
+        deployment.run("snapshot", "orders_1", "--documents-per-s", "1", "--no-wait").returncode
+        == 0
+    )
+    connector.wait_for_more()
+    connector.kill()
+    database["orders_1"].update_many({}, {"$set": {"seen": True}})
+    database["orders_1"].rename("archive")
+    database.create_collection("orders_1", viewOn="archive")
+    connector = deployment.start()
+    connector.wait_for_log("discovery.released", timeout_s=90)
+    connector.wait_ready()
+    messages = read_messages(deployment.nats_url, deployment.stream)
+    assert sum(".orders_1.update." in it.subject for it in messages) == 200

@@ -13,6 +13,9 @@ isolates the event there.
 While updates are plentiful, their documents are looked up in bulk (`mnc.mongo.update_lookup`).
 Changing between the bulk lookup and MongoDB's own lookup also reopens the cursor after the last
 reply. Recovery from a failing event always uses MongoDB's lookup.
+
+MongoDB's lookup fails if a view has taken a collection's name. That collection's updates are then
+read from a second change stream (`mnc.mongo.replaced_collections`).
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from datetime import UTC, datetime
 from functools import cached_property, partial
 from math import inf
 from queue import SimpleQueue
-from typing import TypeVar, cast
+from typing import NamedTuple, TypeVar, cast
 
 import trio
 from bson.timestamp import Timestamp
@@ -48,6 +51,7 @@ from mnc.mongo.cursor import ChangeCursor, CursorReply, Stage
 from mnc.mongo.decoding import Document, Events
 from mnc.mongo.name_filter import FEW_NAMES, has_collection, is_among
 from mnc.mongo.read_member import ReadMember
+from mnc.mongo.replaced_collections import MergedReplies, ReplacedCollections
 from mnc.mongo.shard_removals import ShardRemovals
 from mnc.mongo.sharded_events import ShardedEvents, passing
 from mnc.mongo.update_lookup import UpdateLookup
@@ -264,9 +268,12 @@ class MongoChangeSource:
         """
         home, database = self._connection.database.name, self._options.database
         within = home if database is None else database
-        names = [Namespace.of(key, home=home).name_in(within) for key in collections]
+        namespaces = [Namespace.of(key, home=home) for key in collections]
+        names = [namespace.name_in(within) for namespace in namespaces]
         stages = _stages(names, database=database, tokens=self._tokens)
-        stream = MongoChangeStream(self._connection, stages, options=self._options)
+        stream = MongoChangeStream(
+            self._connection, stages, options=self._options, namespaces=namespaces
+        )
         try:
             await stream.open(start)
             if isinstance(start, StartAt):
@@ -277,13 +284,22 @@ class MongoChangeSource:
         return stream
 
 
+class _Split(NamedTuple):
+    """The state of a change stream while the updates of replaced collections are read apart."""
+
+    replaced: ReplacedCollections
+    replies: MergedReplies
+    close_other: Callable[[], None]
+
+
 class MongoChangeStream:
     """An open change stream.
 
     It reopens its cursor when an event makes a reply fail, when another member should be read, and
     when it switches between bulk lookups and MongoDB's own. Callers notice none of this.
 
-    Invariant: `_after` is a resume token between the last returned event and the next event.
+    Invariant: `_after` is a resume token between the last event that `_advance` has returned and
+    the next event.
     """
 
     def __init__(
@@ -293,12 +309,16 @@ class MongoChangeStream:
         *,
         options: CaptureOptions,
         member: ReadMember | None = None,
+        namespaces: Collection[Namespace] = (),
     ) -> None:
         """`stages` select the collections. The user's pipeline from `options` follows them.
 
-        `member` overrides the read preference in MONGO_URI.
+        `member` overrides the read preference in MONGO_URI. `namespaces` are the collections whose
+        documents MongoDB may have to look up.
         """
         self._connection = connection
+        self._options = options
+        self._namespaces = namespaces
         self._database = connection.database.name if options.database is None else options.database
         self._member = member or connection.read_member()
         self._make_cursor = partial(
@@ -321,6 +341,11 @@ class MongoChangeStream:
         self._stages = stages
         self._user_stages = pipeline_stages(options.pipeline)
         self._after: Document = {}
+        self._split: _Split | None = None
+        self._split_after = ""
+        """The token at which the change stream was split. Its event passes only one half."""
+        self._invalidate = ""
+        """The token of the `invalidate` event after which the change stream was opened."""
         self._single_reads = 0
         """How many more events to read one at a time, because one of them fails."""
         self._await_ms = _OPENING_AWAIT_MS
@@ -341,7 +366,7 @@ class MongoChangeStream:
         if isinstance(start, StartAt):
             where, self._reached = _at(start.cluster_time), start.reached
         elif isinstance(start, StartAfter):
-            where = {"startAfter": _document(start.token)}
+            where, self._invalidate = {"startAfter": _document(start.token)}, start.token.data
         now = await self._in_thread(partial(self._open_first, where), opening=True)
         if now is not None:
             self.opening_time = ClusterTime(now.time, now.inc)
@@ -404,16 +429,66 @@ class MongoChangeStream:
         """Close the cursor on the server if the server can be reached. Never raises."""
         self._is_closed = True
         with trio.CancelScope(shield=True):
-            await trio.to_thread.run_sync(self._cursor.close)
+            await trio.to_thread.run_sync(self._close_cursors)
 
     # --- in the thread ---------------------------------------------------------------------------
 
     def _next_reply(self, batch_size: int) -> Reply:
         try:
-            found = self._sharded.correct(partial(self._read, batch_size))
+            found = self._read_whole(batch_size)
         finally:
             if self._is_closed:
-                self._cursor.close()
+                self._close_cursors()
+        return Reply(
+            events=found.events,
+            token=_position(found.token),
+            size_bytes=found.size_bytes,
+            invalidated=found.is_last,
+            round_trip_s=self._cursor.round_trip_s,
+            lookup_s=found.lookup_s,
+        )
+
+    def _close_cursors(self) -> None:
+        self._cursor.close()
+        if (split := self._split) is not None:
+            split.close_other()
+
+    def _read_whole(self, batch_size: int) -> CursorReply:
+        """Return the next events of all collections, including those that a view has replaced."""
+        split = self._split
+        if split is not None and split.replies.is_finished:
+            split.close_other()
+            split = self._split = None
+        try:
+            return self._advance(batch_size) if split is None else split.replies.read(batch_size)
+        except OperationFailure as error:
+            if error.code != failures.IS_VIEW:
+                raise
+            replaced = ReplacedCollections.among(self._namespaces, self._connection)
+            if replaced.namespaces <= (split.replaced.namespaces if split else frozenset()):
+                raise  # the view is gone again, so the caller's retry succeeds
+        if split is not None:
+            split.close_other()
+        self._split_off(replaced, after=self._after if split is None else split.replies.token)
+        return self._read_whole(batch_size)
+
+    def _split_off(self, replaced: ReplacedCollections, *, after: Document) -> None:
+        """Continue after a token, with the updates of `replaced` in a second change stream."""
+        options = replace(self._options, full_document="off")
+        other = MongoChangeStream(self._connection, replaced.own_stages, options=options)
+        other._reached = self._reached
+        replies = MergedReplies(self._advance, other._advance, after=after, until=replaced.seen_at)
+        self._split = _Split(replaced, replies, other._close_cursors)
+        # At the time of an invalidate event, a new cursor would be closed again.
+        is_invalidate = after["_data"] == self._invalidate
+        self._split_after = other._split_after = "" if is_invalidate else after["_data"]
+        self._single_reads = 0
+        self._open({"startAfter": after})
+        other._open({"startAfter": after})
+
+    def _advance(self, batch_size: int) -> CursorReply:
+        """Return the next events of this change stream's own cursor."""
+        found = self._sharded.correct(partial(self._read, batch_size))
         # Near the end of the oplog, every member has the next events, so a detour can end.
         has_caught_up = not self._single_reads and len(found.events) < batch_size
         self._member.note_progress(has_caught_up=has_caught_up)
@@ -427,14 +502,7 @@ class MongoChangeStream:
         if not found.events and _token(found.token).cluster_time >= self.opening_time:
             self._updates.choice.note_idle()
         self._single_reads = max(0, self._single_reads - len(found.events))
-        return Reply(
-            events=found.events,
-            token=_position(found.token),
-            size_bytes=found.size_bytes,
-            invalidated=found.is_last,
-            round_trip_s=self._cursor.round_trip_s,
-            lookup_s=found.lookup_s,
-        )
+        return found
 
     def _open_first(self, start: Mapping[str, object]) -> Timestamp | None:
         now = self._open(start)
@@ -468,7 +536,7 @@ class MongoChangeStream:
     def _pipeline(self, start: Mapping[str, object], *, empties_last: bool = True) -> list[Stage]:
         filters, user_stages = self._filters(start), self._user_stages
         match start:
-            case {"startAfter": {"_data": token}} if len(token) > _LONG_TOKEN:
+            case {"startAfter": {"_data": token}} if self._resumes_by_time(token):
                 start = _at(ResumeToken(token).cluster_time)
             case {"startAfter": {"_data": token}}:
                 # MongoDB resumes after a token only if the token's event passes the pipeline again.
@@ -486,11 +554,15 @@ class MongoChangeStream:
 
     def _filters(self, start: Mapping[str, object]) -> Sequence[Stage]:
         """Return the stages that select events from `start` on."""
+        stages = [*self._stages, *(self._split.replaced.main_stages if self._split else ())]
         match start:
-            case {"startAfter": {"_data": token}} if len(token) > _LONG_TOKEN:
-                is_later = {"$match": {"_id._data": {"$gt": ResumeToken(token).data}}}
-                return [*self._stages, is_later]
-        return self._stages
+            case {"startAfter": {"_data": token}} if self._resumes_by_time(token):
+                stages.append({"$match": {"_id._data": {"$gt": ResumeToken(token).data}}})
+        return stages
+
+    def _resumes_by_time(self, token: str) -> bool:
+        """Return whether to open the cursor at a token's cluster time, instead of after it."""
+        return len(token) > _LONG_TOKEN or token == self._split_after
 
     def _read(self, batch_size: int) -> CursorReply:
         if self._member.has_better(self._connection.client.topology_description):

@@ -18,6 +18,8 @@ drops all of them. If a document changes between the queries, the change stream 
 In a sharded cluster, documents on different shards may have the same `_id`, and a chunk must not
 end between them. So a chunk takes two queries there too, and the second finds all documents with
 the `_id`s from the first.
+
+If a view or a time series takes the collection's name, reading ends as it does after a drop.
 """
 
 from __future__ import annotations
@@ -69,6 +71,9 @@ _MIN_KEY: Final = base64.b64encode(bson.encode({"_id": bson.MinKey()})).decode()
 
 _EMPTY_RANGE: Final = (51175, 51176, 6137401)
 """The codes with which MongoDB rejects a `min` that isn't less than `max`."""
+
+_REPLACEMENTS: Final = ("view", "timeseries")
+"""The types that can take a collection's name, and have no change events."""
 
 _READ_S = 60.0
 """The timeout for reading a chunk. A chunk has a few megabytes, but the disk may be busy."""
@@ -157,11 +162,12 @@ class MongoDocuments:
         """Return a search for the documents that match `where`, a query as in `Snapshot`."""
         return MongoSearch(self._connection, namespace, parse_query(where))
 
-    async def estimate(self, namespace: Namespace) -> int:
+    async def estimate(self, namespace: Namespace, *, was_collection: bool = False) -> int:
         """Return the approximate number of documents in a collection.
 
         Raises SourceRefusedError if the namespace has no change events, as with a view, and
-        SourceError for other failures.
+        SourceError for other failures. With `was_collection`, a view has replaced the collection,
+        so the result is 0 instead.
         """
 
         def estimate() -> int:
@@ -170,6 +176,8 @@ class MongoDocuments:
             absent = "system" if namespace.database == "system" else "collection"
             with suppress(OperationFailure):  # a user who may not list collections may read them
                 kind = collection_kinds(client, namespace.database, [name]).get(name, absent)
+                if kind in _REPLACEMENTS and was_collection:
+                    return 0
                 if kind != "collection":
                     raise unwatchable(namespace, kind=kind)
             return self._connection.estimated_count(namespace)
@@ -239,6 +247,8 @@ class MongoSearch:
             found = collection.matching(self._where, after=after, until=end, limit=limit)
         except ResultTooLargeError:
             return self._next(collection, after, limit=limit // 2 or 1)
+        if found and collection.is_replaced():  # a view answers the search with its own documents
+            return Found(keys=(), after=after, is_last=True)
         if window is not None:
             self._window = 2 * window
         is_whole = len(found) < limit
@@ -273,6 +283,21 @@ class _Collection:
         self, after: str, *, limit: int, stages: Sequence[Stage], keys: Sequence[str] | None
     ) -> Chunk:
         """See `MongoDocuments.read`."""
+        try:
+            return self._read(after, limit=limit, stages=stages, keys=keys)
+        except OperationFailure:  # a view rejects the options `min` and `max`
+            if keys is None and self.is_replaced():
+                return Chunk(documents=(), size_bytes=0)
+            raise
+
+    def is_replaced(self) -> bool:
+        """Return whether a view or a time series has the collection's name."""
+        database, name = self._namespace.database, self._namespace.collection
+        return bool(replaced_among(self._client, database, [name]))
+
+    def _read(
+        self, after: str, *, limit: int, stages: Sequence[Stage], keys: Sequence[str] | None
+    ) -> Chunk:
         if keys is None and not stages and not self._connection.is_sharded:
             reply = self._following(after, limit=limit)
             return Chunk(documents=self._documents(reply), size_bytes=len(reply.raw))
@@ -455,6 +480,18 @@ def collection_kinds(client: Client, database: str, names: Collection[str]) -> M
         filter={"name": {"$in": list(names)}}, nameOnly=True, authorizedCollections=True
     )
     return {each["name"]: each["type"] for each in found}
+
+
+def replaced_among(client: Client, database: str, names: Collection[str]) -> Sequence[str]:
+    """Return the names of views and time series; none if MongoDB refuses to list them.
+
+    Blocking. Raises PyMongoError.
+    """
+    try:
+        kinds = collection_kinds(client, database, names)
+    except OperationFailure:
+        return ()
+    return [name for name, kind in kinds.items() if kind in _REPLACEMENTS]
 
 
 def among(keys: Sequence[str]) -> Mapping[str, object]:

@@ -156,7 +156,7 @@ class ShardedEvents:
         """Return whether a collection exists; also True if the user may not list collections."""
         find = {
             "listCollections": 1,
-            "filter": {"name": collection},
+            "filter": {"name": collection, "type": "collection"},
             "nameOnly": True,
             "authorizedCollections": True,
         }
@@ -179,7 +179,8 @@ class ShardedEvents:
             with self._calling(database) as target:
                 plan = target.command(explain, codec_options=RAW)
         except OperationFailure as error:
-            if error.code == NAMESPACE_NOT_FOUND:  # the database was dropped, with its documents
+            # The database was dropped, or a time series has the name and rejects the hint.
+            if error.code == NAMESPACE_NOT_FOUND or not self._exists(database, collection):
                 return False
             raise
         return b"SHARDING_FILTER" in plan.raw

@@ -1,0 +1,149 @@
+"""A view or a time series that takes a collection's name holds up no change."""
+
+import json
+from contextlib import nullcontext
+
+import pytest
+from tests import lookups
+from tests.contract.sources import after_invalidate, opened, read_after, read_until_invalidated
+
+from mnc.mongo.change_stream import StartAt
+
+pytestmark = pytest.mark.usefixtures("deadline")
+
+_TOUCH = {"$inc": {"version": 1}}
+_VIEW = {"viewOn": "nothing"}
+_TIME_SERIES = {"timeseries": {"timeField": "at"}}
+_BOTH = ["users", "movies"]
+
+
+@pytest.fixture
+def db(mongo_client, database):
+    return mongo_client[database]
+
+
+def _replace(db, name, options=_VIEW):
+    db[name].drop()
+    db.create_collection(name, **options)
+
+
+def _summary(events):
+    """Return each event's collection and operation, and whether it has a document."""
+    return [
+        (it.get("ns", {}).get("coll"), it["operationType"], it.get("fullDocument") is not None)
+        for it in events
+    ]
+
+
+def _updates(name, count=1, *, has_document):
+    return [(name, "update", has_document)] * count
+
+
+@pytest.mark.parametrize("options", [_VIEW, _TIME_SERIES], ids=["view", "time series"])
+@pytest.mark.parametrize("is_bulk", [False, True], ids=["MongoDB's lookup", "bulk lookup"])
+async def test_only_the_replaced_collection_loses_its_documents(mongo, db, options, is_bulk):
+    """The events stay in order across replies, also within a transaction."""
+    for name in _BOTH:
+        db[name].insert_many([{"_id": n} for n in range(5)])
+    start = await mongo.source.current_token()
+
+    def write(session):
+        for name in _BOTH:
+            db[name].update_many({}, _TOUCH, session=session)
+        db.users.delete_one({"_id": 0}, session=session)
+
+    db.movies.update_one({}, _TOUCH)
+    with db.client.start_session() as session:
+        session.with_transaction(write)
+    db.users.insert_one({})
+    _replace(db, "users", options)
+    db.movies.update_many({}, _TOUCH)
+    expected = [
+        *_updates("movies", has_document=True),
+        *_updates("users", 5, has_document=False),
+        *_updates("movies", 5, has_document=True),
+        ("users", "delete", False),
+        ("users", "insert", True),
+        ("users", "drop", False),
+        *_updates("movies", 5, has_document=True),
+    ]
+    with lookups.nearby(), lookups.always_bulk() if is_bulk else nullcontext():
+        found = await read_after(mongo.source, _BOTH, start, count=len(expected), batch_size=2)
+    assert _summary(found) == expected
+
+
+async def test_the_pipeline_applies_to_all_events(mongo_with, db):
+    """It still sees the documents of other collections, and hides fields of the replaced one."""
+    stages = [{"$match": {"fullDocument._id": {"$ne": 1}}}, {"$unset": "updateDescription"}]
+    mongo = mongo_with(pipeline=json.dumps(stages))
+    for name in _BOTH:
+        db[name].insert_many([{"_id": 1}, {"_id": 2}])
+    start = await mongo.source.current_token()
+    for name in ("movies", "users"):
+        db[name].update_many({}, _TOUCH)
+    _replace(db, "users")
+    found = await read_after(mongo.source, _BOTH, start, count=4)
+    assert [it["documentKey"]["_id"] for it in found[:3]] == [2, 1, 2]
+    assert not any("updateDescription" in it for it in found)
+
+
+async def test_views_may_come_and_go_while_a_backlog_is_read(mongo, db):
+    """A collection that takes the name back has its documents again."""
+    for name in _BOTH:
+        db[name].insert_many([{"_id": n} for n in range(4)])
+    start = await mongo.source.current_token()
+    for number in range(4):
+        for name in _BOTH:
+            db[name].update_one({"_id": number}, _TOUCH)
+    _replace(db, "users")
+    found = []
+    async with opened(mongo.source, _BOTH, StartAt(start.cluster_time)) as stream:
+
+        async def read_until(count):
+            while len(found) < count:
+                found.extend((await stream.next_reply(batch_size=1)).events)
+
+        await read_until(2)
+        _replace(db, "movies")
+        await read_until(5)
+        db.users.drop()
+        db.users.insert_one({"_id": "new"})
+        db.users.update_one({}, _TOUCH)
+        await read_until(12)
+    updates = [it for it in found if it["operationType"] == "update"]
+    keys = [(it["ns"]["coll"], it["documentKey"]["_id"]) for it in updates]
+    assert keys == [*((name, n) for n in range(4) for name in _BOTH), ("users", "new")]
+    assert updates[-1]["fullDocument"] == {"_id": "new", "version": 1}
+    assert mongo.open_cursors() == 0
+
+
+async def test_the_database_may_have_been_dropped_in_between(mongo, db):
+    """Each drop closes the change stream, and the next one begins after it."""
+    start = StartAt((await mongo.source.current_token()).cluster_time)
+    for _ in range(2):
+        db.users.insert_one({})
+        db.users.update_one({}, _TOUCH)
+        db.client.drop_database(db.name)
+    db.create_collection("users", **_VIEW)
+    for _ in range(2):
+        reply = await read_until_invalidated(mongo.source, ["users"], start)
+        operations = [it["operationType"] for it in reply.events]
+        assert operations[:3] == ["insert", "update", "drop"]
+        assert operations.count("invalidate") == 1
+        start = after_invalidate(reply)
+
+
+async def test_an_update_over_16_mib_is_read_too(mongo_with, db):
+    mongo, size = mongo_with(before_change="whenAvailable"), 9 * 1024 * 1024
+    db.create_collection("users", changeStreamPreAndPostImages={"enabled": True})
+    db.users.insert_many([{"_id": 1}, {"_id": 2, "text": "a" * size}])
+    db.create_collection("movies")
+    start = await mongo.source.current_token()
+    db.users.update_one({"_id": 1}, _TOUCH)
+    db.users.update_one({"_id": 2}, {"$set": {"text": "b" * size}})
+    db.movies.insert_one({"_id": 3})
+    db.users.rename("former")  # a drop would remove the pre-images
+    db.create_collection("users", **_VIEW)
+    found = await read_after(mongo.source, _BOTH, start, count=4)
+    assert [it["documentKey"]["_id"] for it in found[:3]] == [1, 2, 3]
+    assert found[1]["updateDescription"]["updatedFields"]["text"] == "b" * size
