@@ -65,6 +65,7 @@ ROWS: Mapping[str, Sequence[Panel]] = {
             [Level(metric="mnc_stream_oldest_event_age_seconds", by=("stream",))],
         ),
         Panel("Time until full", "s", [Level(metric="mnc_stream_full_in_seconds", by=("stream",))]),
+        Panel("Subjects", "short", [Level(metric="mnc_stream_subjects", by=("stream",))]),
     ),
     "Snapshots": (
         Panel("Documents read", "short", [Level(metric="mnc_snapshot_documents", by=LANE)]),

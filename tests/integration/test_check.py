@@ -17,6 +17,7 @@ from tests.waiting import wait_until
 
 _NOWHERE = {"MONGO_URI": "mongodb://127.0.0.1:1/shop", "NATS_SERVER_URL": "nats://127.0.0.1:1"}
 _PATIENT = "&serverSelectionTimeoutMS=60000&connectTimeoutMS=60000"
+_UNAUTHORIZED = 13
 _INTERRUPTED = 11601
 _ATLAS_ERROR = 8000
 _OLD_TOKEN = "8200000001000000012B0229296E04"  # noqa: S105 - a resume token of the year 1970
@@ -223,3 +224,26 @@ def test_documentdb_is_told_from_mongodb(settings, mongod):
         checked = run_check({**settings, "MONGO_URI": uri}, "--json", "--timeout", "5")
     assert checked.code == 1
     assert "DocumentDB, which has no change streams" in checked.text("MongoDB", "topology")
+
+
+def test_subjects_are_estimated_for_the_collections_with_ids(settings, tmp_path):
+    """A section may take the id out of the subjects, and a view has no events."""
+    with MongoClient(settings["MONGO_URI"]) as client:
+        database = client.get_default_database()
+        for name, count in {"users": 3, "orders_1": 20, "clicks": 100}.items():
+            database[name].insert_many({} for _ in range(count))
+        database.create_collection("seen", viewOn="clicks")
+        path = tmp_path / "mnc.toml"
+        path.write_text(
+            '[[collections]]\nmatch = "clicks"\n'
+            'nats_subject = "{stream}.{collection}.{operation}.all"\n'
+        )
+        watched = "users,orders_*,clicks,seen,missing"
+        settings |= {"MONGO_WATCH_COLLECTIONS": watched, "MNC_CONFIG": str(path)}
+        checked = run_check(settings, "--json")
+        assert checked.level("NATS", "subject memory") == "ok"
+        assert "23 documents make 23 subjects" in checked.text("NATS", "subject memory")
+        with failing(client, "count", code=_UNAUTHORIZED, app="mnc check"):
+            checked = run_check(settings, "--json")
+    assert checked.level("NATS", "subject memory") == "unknown"
+    assert "lacks the privilege to count users" in checked.text("NATS", "subject memory")

@@ -195,13 +195,14 @@ def test_streams_show_their_size_and_forecast(open_tab):
     empty = {"payload_bytes": 0, "oldest_event_age_s": None, "full_in_s": None, "replicas": 1}
     filling = {"payload_bytes": 2**29, "oldest_event_age_s": 3 * 86400, "full_in_s": 7200}
     streams = [
-        {"stream": "cs", "bytes": 2**32, "replicas": 3, **filling},
+        {"stream": "cs", "bytes": 2**32, "replicas": 3, "subjects": 12, **filling},
         {"stream": "audit", "bytes": 512, **empty},
     ]
     with serving(FakeProbes(lanes=[collection("shop.orders")], state={"streams": streams})) as url:
         tab = open_tab(url)
         tab.sees("cs 4 GiB, including 512 MiB of large payloads", within="#usage")
         tab.sees("oldest event 3 days · full in 2 h at the current rate", within="#usage")
+        tab.sees("3 replicas · 12 subjects", within="#usage")
         tab.sees("audit 512 B · no events · won't fill up", within="#usage")
 
 

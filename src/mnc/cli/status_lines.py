@@ -49,12 +49,20 @@ def sections(status: Status, reasons: Sequence[str]) -> Iterator[Section]:
     rows = [(*collection_cells(each, home), each.get("owner", "")) for each in others]
     yield Section("collections of other instances", (*header, "owner"), rows)
     yield stream_section(status)
+    counted = [it for it in status.get("streams", ()) if "subjects" in it]
+    rows = [(it["stream"], subjects_cell(it)) for it in counted]
+    yield Section("subjects", ("stream", "subjects"), rows)
 
 
 def stream_section(status: Status) -> Section:
     """Return the size and the forecast of each stream."""
     header = ("stream", "size", "large payloads", "oldest event", "full in", "replicas")
     return Section("streams", header, [*map(_stream, status.get("streams", ()))])
+
+
+def subjects_cell(usage: StreamStatus) -> str:
+    """Return the number of a stream's subjects."""
+    return f"{usage['subjects']:,}" if "subjects" in usage else "-"
 
 
 def plain_status(shown: Iterable[Section]) -> Iterator[str]:

@@ -14,6 +14,7 @@ from mnc.cli.status_lines import (
     collection_cells,
     instance_facts,
     stream_section,
+    subjects_cell,
     warnings,
     without_home,
 )
@@ -50,7 +51,7 @@ def terminal_status(status: Status, *, shows_raft: bool = False) -> RenderableTy
     sections = [
         _collections(status, collections),
         Section("problems", ("", ""), list(_problems(status, collections))),
-        stream_section(status),
+        _streams(status),
         Section("instance", ("", ""), list(_instance(status, shows_raft=shows_raft))),
     ]
     if shows_raft and (cluster := status.get("cluster")):
@@ -71,6 +72,13 @@ def _collections(status: Status, collections: Sequence[CollectionStatus]) -> Sec
         rows.append([name, state, *counts, lag, *owner])
     header = (*COLLECTION_HEADER, "owner") if has_owners else COLLECTION_HEADER
     return Section("collections", header, rows)
+
+
+def _streams(status: Status) -> Section:
+    title, header, rows = stream_section(status)
+    subjects = map(subjects_cell, status.get("streams", ()))
+    with_subjects = [(*row, count) for row, count in zip(rows, subjects, strict=True)]
+    return Section(title, (*header, "subjects"), with_subjects)
 
 
 def _blocked_state(collection: CollectionStatus, *, is_nats_down: bool) -> str | None:

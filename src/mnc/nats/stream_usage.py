@@ -84,6 +84,7 @@ class UsageHistory:
             replicas=limits.replicas or 1,
             oldest_event_age_s=None if age_s is None else round(age_s, 1),
             full_in_s=_earliest_full_s(reading, self._samples[0], new),
+            subjects=reading.events["state"].get("num_subjects", 0),  # omitted if there are none
         )
 
 

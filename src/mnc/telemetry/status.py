@@ -134,6 +134,8 @@ class StreamStatus(TypedDict):
     """None if the stream has no events."""
     full_in_s: int | None
     """The time until the stream is full at the current rate; None if it won't fill up."""
+    subjects: NotRequired[int]
+    """How many subjects have messages, each of which takes memory on nats-server."""
 
 
 class Status(TypedDict):

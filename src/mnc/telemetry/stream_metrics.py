@@ -21,6 +21,11 @@ _GAUGES: Final[Sequence[tuple[str, str, Callable[[StreamStatus], float]]]] = (
         lambda usage: usage["payload_bytes"],
     ),
     (
+        "mnc_stream_subjects",
+        "The number of subjects in a stream. nats-server keeps all of them in memory.",
+        lambda usage: usage.get("subjects", 0),
+    ),
+    (
         "mnc_stream_oldest_event_age_seconds",
         "The age of a stream's oldest event; 0 if it has none.",
         lambda usage: usage["oldest_event_age_s"] or 0,

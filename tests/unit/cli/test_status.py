@@ -244,3 +244,17 @@ def test_an_answer_of_another_program_is_an_error(answer, place):
     assert place in caught.value.message
     assert "soon" not in str(caught.value)
     assert caught.value.remedy
+
+
+def test_subjects_have_lines_of_their_own():
+    """Scripts rely on the columns of `streams`, and an older instance doesn't report subjects."""
+    usage = {"bytes": 9, "payload_bytes": 0, "max_bytes": None, "max_age_s": None, "replicas": 3}
+    usage |= {"oldest_event_age_s": None, "full_in_s": None}
+    streams = [{"stream": "cs", "subjects": 1_200_000, **usage}, {"stream": "old", **usage}]
+    status = {**_ALONE, "streams": streams}
+    assert _lines(status)[-3:] == [
+        "streams\tcs\t9 B\t0 B\t-\t-\t3",
+        "streams\told\t9 B\t0 B\t-\t-\t3",
+        "subjects\tcs\t1,200,000",
+    ]
+    assert "1,200,000" in _shown(status)

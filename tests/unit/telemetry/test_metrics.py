@@ -53,6 +53,7 @@ _INTERFACE = {
     "mnc_publish_mode": ("gauge", {"stream", "mode"}),
     "mnc_stream_bytes": ("gauge", {"stream"}),
     "mnc_stream_payload_bytes": ("gauge", {"stream"}),
+    "mnc_stream_subjects": ("gauge", {"stream"}),
     "mnc_stream_oldest_event_age_seconds": ("gauge", {"stream"}),
     "mnc_stream_full_in_seconds": ("gauge", {"stream"}),
     "mnc_event_loop_stall_seconds": ("histogram", set()),

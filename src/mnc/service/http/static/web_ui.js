@@ -109,12 +109,13 @@ function showStreams({ streams = [] }) {
   byId("usage").replaceChildren(...streams.map(streamItem));
 }
 
-function streamItem({ stream, bytes, payload_bytes, oldest_event_age_s, full_in_s, replicas }) {
+function streamItem({ stream, bytes, payload_bytes, oldest_event_age_s, full_in_s, replicas, subjects }) {
   const facts = [
     size(bytes) + (payload_bytes ? `, including ${size(payload_bytes)} of large payloads` : ""),
     oldest_event_age_s === null ? "no events" : `oldest event ${duration(oldest_event_age_s || 0.001)}`,
     forecast(full_in_s),
     count(replicas, "replica"),
+    ...(subjects === undefined ? [] : [count(subjects, "subject")]),
   ];
   return copyOf("member", { strong: stream, span: facts.join(" · ") });
 }

@@ -1,0 +1,134 @@
+"""Estimates how much memory nats-server needs for subjects, from the sizes of the collections.
+
+nats-server indexes every subject that has a message in memory, on each replica. With `{id}` in
+NATS_SUBJECT, that is a subject per document. The estimate assumes that the stream has one event of
+each document, as it does after a snapshot.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Final
+
+from pymongo.errors import OperationFailure
+
+from mnc.check.finding import Check, Finding
+from mnc.concurrency.fan_out import for_each
+from mnc.config import Settings
+from mnc.errors import SourceError
+from mnc.formatting import format_bytes, format_names
+from mnc.model import Namespace
+from mnc.mongo.connection import MongoConnection
+from mnc.mongo.documents import replaced_among
+from mnc.mongo.failures import DENIED
+
+_BYTES_PER_SUBJECT: Final = (240, 680)
+"""The range that was measured on nats-server 2.15, as in docs/production.md."""
+
+_WARN_FROM_BYTES: Final = 2**30
+
+_COUNTED_TOGETHER: Final = 16
+"""How many collections one thread counts. A thread per collection would cost more than its
+query."""
+
+
+class SubjectMemory:
+    """Counts the documents of the collections whose subjects contain the document's id."""
+
+    def __init__(self, settings: Settings, watched: Sequence[str]) -> None:
+        """`watched` are the keys of the collections."""
+        self._settings = settings
+        self._with_ids = [
+            key for key in watched if settings.template_of(settings.for_collection(key)).has_id
+        ]
+        self._counts: dict[str, int | None] = {}
+        """The number of documents by key; None if the user may not count them."""
+
+    async def count(self, connection: MongoConnection) -> None:
+        """Ask MongoDB for the sizes, which it reads from its metadata.
+
+        Cancellation: `finding` covers the collections that were counted so far.
+        """
+        keys = self._with_ids
+
+        async def count_from(begin: int) -> None:
+            part = keys[begin : begin + _COUNTED_TOGETHER]
+            self._counts.update(await connection.ask_source(self._count, connection, part))
+
+        with suppress(SourceError):  # the other checks report it
+            await for_each(range(0, len(keys), _COUNTED_TOGETHER), count_from, at_once=4)
+
+    def _count(self, connection: MongoConnection, keys: Sequence[str]) -> Mapping[str, int | None]:
+        by_database = defaultdict[str, dict[str, str]](dict)
+        for key in keys:
+            namespace = Namespace.of(key, home=self._settings.mongo_database)
+            by_database[namespace.database][namespace.collection] = key
+        counts: dict[str, int | None] = {}
+        for database, by_name in by_database.items():
+            # A view has no events, and counting it would run its whole pipeline.
+            views = replaced_among(connection.client, database, by_name)
+            for name, key in by_name.items():
+                namespace = Namespace(database=database, collection=name)
+                counts[key] = 0 if name in views else _size_of(namespace, connection)
+        return counts
+
+    def finding(self) -> Finding:
+        """Return the estimate for the collections that were counted."""
+        return estimate(self._settings, self._with_ids, self._counts)
+
+
+def _size_of(namespace: Namespace, connection: MongoConnection) -> int | None:
+    try:
+        return connection.estimated_count(namespace)
+    except OperationFailure as error:
+        if error.code in DENIED:
+            return None
+        raise
+
+
+def estimate(
+    settings: Settings, with_ids: Sequence[str], counts: Mapping[str, int | None]
+) -> Finding:
+    """Warn if the subjects of the collections `with_ids` may need much memory. Pure.
+
+    `counts` has None if the user may not count a collection, and lacks it if time ran out.
+    """
+    check = Check("NATS", "subject memory")
+    if not with_ids:
+        return check.ok("no collection has a subject per document")
+    denied = [key for key in with_ids if key in counts and counts[key] is None]
+    late = [key for key in with_ids if key not in counts]
+    gaps, remedies = [], []
+    if denied:
+        gaps.append(f"this user lacks the privilege to count {format_names(denied)}")
+        remedies.append("grant the action find on these collections")
+    if late:
+        gaps.append(f"MongoDB didn't count {format_names(late)} in time")
+        remedies.append("raise --timeout")
+    with_buckets = {key for key in counts if settings.for_collection(key).nats_kv_bucket}
+    documents = {key: count for key, count in counts.items() if count}
+    # In a key-value bucket, each key is another subject.
+    subjects = Counter({key: n * (1 + (key in with_buckets)) for key, n in documents.items()})
+    least, most = (subjects.total() * each for each in _BYTES_PER_SUBJECT)
+    found = "each document will have its own subject, and the collections are empty"
+    if documents:
+        found = (
+            f"{sum(documents.values()):,} documents make {subjects.total():,} subjects, which take "
+            f"{format_bytes(least)} to {format_bytes(most)} of memory on each nats-server that "
+            "holds them"
+        )
+    if most >= _WARN_FROM_BYTES:
+        largest = [key for key, _ in subjects.most_common(3)]
+        found += f"; the most are in {format_names(largest)}"
+        remedy = (
+            "give the servers that much memory; or, if no consumer filters by document, replace "
+            "{id} in NATS_SUBJECT by a word, as in {stream}.{collection}.{operation}.all; or set "
+            "NATS_STREAM_MAX_AGE, so that only recently changed documents have subjects"
+        )
+        if with_buckets & documents.keys():
+            remedy += "; a collection with NATS_KV_BUCKET needs {id}, and its keys never expire"
+        return check.warning("; ".join([found, *gaps]), remedy)
+    if gaps:
+        known = [found] if documents else []
+        return check.unknown("; ".join([*gaps, *known]), f"to check it, {' and '.join(remedies)}")
+    return check.ok(found)
