@@ -1,5 +1,7 @@
 """The release of dropped collections relies on this behaviour of MongoDB and JetStream."""
 
+from dataclasses import replace
+
 import pytest
 from tests.contract.batches import batch_of
 from tests.fakes.values import NAMESPACE, checkpoint, token
@@ -38,10 +40,25 @@ async def test_a_late_removal_spares_the_checkpoint_of_a_recreated_collection(mo
     await store.create_found(NAMESPACE, checkpoint(1, stream_seq=0), after=None)
     await store.create_found(NAMESPACE, checkpoint(6, stream_seq=0), after=record)
     await store.create_found(NAMESPACE, checkpoint(7, stream_seq=0), after=record)
+    await store.save_discovery(_DISCOVERY, token(4), last=None)
+    assert await store.save_release(_DISCOVERY, record, last=None)
     await store.remove_obsolete(NAMESPACE, record)
     assert (await store.load(NAMESPACE)).position.token == token(6)
+    assert await store.save_release(_DISCOVERY, _record(8), last=record)
     await store.remove_obsolete(NAMESPACE, _record(8))
     assert await store.load(NAMESPACE) is None
+
+
+async def test_a_late_removal_spares_a_collection_that_the_settings_list_by_now(mongo_store):
+    """Without its checkpoint, the next start would skip the changes up to then."""
+    store, outdated = mongo_store.store(), _record(5)
+    await store.save_discovery(_DISCOVERY, token(4), last=None)
+    assert await store.save_release(_DISCOVERY, outdated, last=None)
+    current = replace(_record(8), kept=frozenset([NAMESPACE.collection]))
+    assert await store.save_release(_DISCOVERY, current, last=outdated)
+    await store.create(NAMESPACE, checkpoint(9, stream_seq=0))
+    await store.remove_obsolete(NAMESPACE, outdated)
+    assert await store.load(NAMESPACE) is not None
 
 
 def _markers(session, stream):

@@ -12,8 +12,13 @@ from tests.contract.stores import TOKENS_COLLECTION
 from tests.fakes.values import checkpoint, token
 from tests.servers import skipped_on_mongos
 
-from mnc.errors import CheckpointRefusedError, PositionLostError
-from mnc.model import ClusterTime, Namespace, Rewind, StreamSeq
+from mnc.errors import (
+    CheckpointRefusedError,
+    CheckpointUnavailableError,
+    PositionLostError,
+    RewindLostError,
+)
+from mnc.model import ClusterTime, Namespace, Rewind, Snapshot, StreamSeq
 from mnc.mongo.change_stream import MongoChangeSource
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.requests import MongoRequests
@@ -282,3 +287,66 @@ async def test_an_older_checkpoint_that_is_inserted_meanwhile_is_replaced(
     monkeypatch.setattr(Collection, "bulk_write", refuse_once)
     await store.save(users, checkpoint(2, stream_seq=7))
     assert (await store.load(users)).progress == checkpoint(2, stream_seq=7)
+
+
+# --- a former owner that wakes up ----------------------------------------------------------------
+
+
+async def _later():
+    await trio.sleep(0.002)  # commands are told apart by their time in milliseconds
+
+
+async def test_a_former_owner_does_not_answer_a_later_pause_or_resume(store, requests, users):
+    """`mnc pause` would return while the present owner is still publishing."""
+    earlier = []
+    for command in (requests.pause, requests.resume):
+        await command(users)
+        earlier.append((await store.inspect(users))[1])
+        await store.finish(users, earlier[-1])
+    await _later()
+    for command, read in zip((requests.pause, requests.resume), earlier, strict=True):
+        await command(users)
+        await store.finish(users, Requests(pause=read.pause), among=read)
+        assert (await store.inspect(users))[1].pause == read.pause
+
+
+async def test_a_former_owner_does_not_touch_a_repeated_rewind(store, requests, users):
+    """The same target gives the same number, as when an operator repeats the command."""
+    to = datetime.now(UTC)
+    await trio.sleep(0.002)
+    assert await requests.rewind(users, to=to)
+    _, first = await store.inspect(users)
+    await store.finish(users, first)
+    await _later()
+    assert await requests.rewind(users, to=to)
+    await store.finish(users, Requests(rewind=first.rewind), among=first)
+    await store.note_lost_rewind(users, RewindLostError("lost"), read=first)
+    _, second = await store.inspect(users)
+    assert second.rewind == first.rewind
+    assert not (await requests.state(users)).rewind_error
+    await store.note_lost_rewind(users, RewindLostError("lost"), read=second)
+    assert (await requests.state(users)).rewind_error == "lost"
+
+
+async def test_a_former_owner_does_not_erase_later_partial_snapshots(store, users):
+    """After a restore of the stream, their documents would be missing without a report."""
+    first, second = (PartialSnapshot(token(n), n, f'{{"a":{n}}}') for n in (2, 3))
+    read = await store.load(users)
+    await store.remember_snapshots(users, [first], instead_of=read)
+    await store.remember_snapshots(users, [first, second], instead_of=await store.load(users))
+    with pytest.raises(CheckpointUnavailableError):
+        await store.remember_snapshots(users, [first], instead_of=read)
+    assert (await store.load(users)).partial_snapshots == (first, second)
+
+
+async def test_a_former_single_instance_does_not_hide_a_backfill(mongo_store, users):
+    """It has no epoch. The present owner ends the backfill, even if its fence has gone back."""
+    former, owner = mongo_store.store(), mongo_store.store()
+    await former.save(users, checkpoint(2, stream_seq=3, epoch=0))
+    begun = checkpoint(5, stream_seq=4, epoch=0)
+    begun = replace(begun, position=begun.position.begin(Snapshot(token(5), where="{}")))
+    await owner.save(users, begun)
+    await former.save(users, checkpoint(9, stream_seq=3, epoch=0))
+    assert (await owner.load(users)).progress == begun
+    await owner.save(users, checkpoint(8, stream_seq=0, epoch=0))
+    assert (await owner.load(users)).position.backfill is None

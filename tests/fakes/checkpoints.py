@@ -82,11 +82,11 @@ class FakeCheckpointStore:
         await trio.sleep(self._latency())
         return dict(self._requests)
 
-    async def note_lost_rewind(self, namespace, error):
+    async def note_lost_rewind(self, namespace, error, *, read):
         """Forget it: nobody asks this fake."""
         await trio.sleep(self._latency())
 
-    async def remember_snapshots(self, namespace, snapshots):
+    async def remember_snapshots(self, namespace, snapshots, *, instead_of=None):
         """Keep none; tests of lost snapshots use the real store on `FakeCheckpointCollection`."""
 
     async def identity(self):
@@ -94,7 +94,7 @@ class FakeCheckpointStore:
         await trio.sleep(self._latency())
         return self._id
 
-    async def finish(self, namespace, answered):
+    async def finish(self, namespace, answered, *, among=None):
         if answered == NO_REQUESTS:
             return
         await trio.sleep(self._latency())

@@ -21,7 +21,13 @@ from pymongo.errors import BulkWriteError, OperationFailure, PyMongoError
 
 from mnc.concurrency.batched_calls import BatchedCalls
 from mnc.config import Selection
-from mnc.errors import CheckpointError, CheckpointRefusedError, MncError, isolated
+from mnc.errors import (
+    CheckpointError,
+    CheckpointRefusedError,
+    CheckpointUnavailableError,
+    MncError,
+    isolated,
+)
 from mnc.model import (
     ALL_DATABASES,
     DISCOVERY_NAME,
@@ -29,6 +35,7 @@ from mnc.model import (
     SINGLE_INSTANCE,
     Namespace,
     ResumeToken,
+    StreamSeq,
 )
 from mnc.mongo import own_documents
 from mnc.mongo.connection import MongoConnection
@@ -95,6 +102,8 @@ class MongoCheckpointStore:
         self._loaded: dict[Namespace, ResumeToken] = {}
         """The token with which each lane started. If the lane's first `save` has the same token,
         the write is skipped: it would change nothing, and `_write_all` would send it twice."""
+        self._fences: dict[Namespace, StreamSeq] = {}
+        """The highest fence in any checkpoint that each lane has loaded or saved."""
         self._uncopied_id: str | None = None
         """The checkpoint collection's id, if the document that holds it lacks the field ID_COPY.
         The next `save` adds that field."""
@@ -122,8 +131,12 @@ class MongoCheckpointStore:
         """Like `inspect`, for the lane that will save the collection's checkpoints."""
         checkpoint, requests = await self.inspect(namespace)
         if checkpoint is not None:
-            self._loaded[namespace] = checkpoint.position.token
+            self._note_loaded(namespace, checkpoint)
         return checkpoint, requests
+
+    def _note_loaded(self, namespace: Namespace, checkpoint: SavedCheckpoint) -> None:
+        self._loaded[namespace] = checkpoint.position.token
+        self._fences[namespace] = checkpoint.stream_seq
 
     async def inspect(self, namespace: Namespace) -> tuple[SavedCheckpoint | None, Requests]:
         """Return a collection's checkpoint and pending requests. Raises CheckpointError."""
@@ -135,6 +148,7 @@ class MongoCheckpointStore:
     def forget(self, namespace: Namespace) -> None:
         """Free the cached state of a collection that has no lane in this process."""
         self._loaded.pop(namespace, None)
+        self._fences.pop(namespace, None)
 
     async def identity(self) -> str | None:
         """Return the random id of the checkpoint collection, or None if it has none yet.
@@ -170,27 +184,49 @@ class MongoCheckpointStore:
                     requests[it.key(home=home)] = own_documents.read_requests(document)
         return requests
 
-    async def finish(self, namespace: Namespace, answered: Requests) -> None:
+    async def finish(
+        self, namespace: Namespace, answered: Requests, *, among: Requests | None = None
+    ) -> None:
         """Remove the `answered` requests, but not newer ones. Raises CheckpointError.
 
-        A pause isn't removed, but marked as being in effect.
+        `among` are the requests as they were read, if only a part of them is answered. A pause
+        isn't removed, but marked as being in effect.
 
         Cancellation: the call can be repeated.
         """
-        for query, update in own_documents.removals(answered):
+        for query, update in own_documents.removals(answered, among=among or answered):
             await self._apply(UpdateOne({"_id": self._key(namespace), **query}, update))
 
-    async def note_lost_rewind(self, namespace: Namespace, error: MncError) -> None:
-        """Store why a rewind ended early, for `mnc rewind` to report. Raises CheckpointError."""
-        note = {"$set": {own_documents.REWIND_ERROR: str(error)}}
-        await self._apply(UpdateOne({"_id": self._key(namespace)}, note))
+    async def note_lost_rewind(
+        self, namespace: Namespace, error: MncError, *, read: Requests
+    ) -> None:
+        """Store why a rewind ended early, for `mnc rewind` to report. Raises CheckpointError.
+
+        Does nothing if another rewind was requested since the requests were `read`.
+        """
+        query = {"_id": self._key(namespace), **own_documents.no_rewind_since(read)}
+        await self._apply(UpdateOne(query, {"$set": {own_documents.REWIND_ERROR: str(error)}}))
 
     async def remember_snapshots(
-        self, namespace: Namespace, snapshots: Iterable[PartialSnapshot]
+        self,
+        namespace: Namespace,
+        snapshots: Iterable[PartialSnapshot],
+        *,
+        instead_of: SavedCheckpoint | None = None,
     ) -> None:
-        """Replace the `partial_snapshots` of a checkpoint. Raises CheckpointError."""
+        """Replace the `partial_snapshots` that the checkpoint `instead_of` has.
+
+        Raises CheckpointError, including when another instance has changed them meanwhile.
+        """
+        earlier = () if instead_of is None else instead_of.partial_snapshots
+        unchanged = [write_partial_snapshots(earlier)]
+        if not earlier:
+            unchanged.append({PARTIAL_SNAPSHOTS: None})
+        query = {"_id": self._key(namespace), "$or": unchanged}
         update = {"$set": write_partial_snapshots(snapshots)}
-        await self._apply(UpdateOne({"_id": self._key(namespace)}, update))
+        result = await self._connection.ask_store(self._documents.update_one, query, update)
+        if not result.matched_count:
+            raise CheckpointUnavailableError("the checkpoint has changed while the lane started")
 
     async def elsewhere(
         self, namespace: Namespace, *, after: ResumeToken | None = None
@@ -331,7 +367,7 @@ class MongoCheckpointStore:
                 await self._apply(UpdateOne(without_id, new_id, upsert=True))
             elif document is not None:
                 stored = read_checkpoint(document, store)
-                self._loaded[namespace] = stored.position.token
+                self._note_loaded(namespace, stored)
                 return stored, own_documents.read_requests(document)
 
     async def save(
@@ -348,9 +384,12 @@ class MongoCheckpointStore:
             self._uncopied_id = None
             copy = {"$set": {ID_COPY: uncopied}}
             await self._apply(UpdateOne({"_id": STORE_KEY, "id": uncopied}, copy))
+        # The fence goes back if the stream is replaced, or removes the collection's messages.
+        fence = max(progress.stream_seq, self._fences.get(namespace, NO_MESSAGE))
+        self._fences[namespace] = fence
         if self._loaded.pop(namespace, None) == progress.position.token:
             return
-        query = {"_id": self._key(namespace), **_earlier_than(progress.position)}
+        query = {"_id": self._key(namespace), **_earlier_than(progress.position, fence=fence)}
         update = {"$set": self._with_connector(fields_of(progress, published=published))}
         await self._apply(UpdateOne(query, update, upsert=True))
 
@@ -502,9 +541,19 @@ class MongoCheckpointStore:
             ) from error
 
     async def remove_obsolete(self, namespace: Namespace, record: ReleaseRecord) -> None:
-        """Delete a released collection's checkpoint, unless it was found again or has requests."""
-        idle = {name: {"$exists": False} for name in own_documents.OF_REQUESTS}
-        await self._apply(DeleteOne({"_id": self._key(namespace), **_found_before(record), **idle}))
+        """Delete a released collection's checkpoint, unless it was found again or has requests.
+
+        Nothing is deleted if `record` is outdated, or if the checkpoint advances meanwhile: the
+        settings may list the collection by now, and then its checkpoint has no `found_after`.
+        """
+        found = await self._find([self._key(namespace)])
+        for database in (namespace.database, ALL_DATABASES) if found else ():
+            current = await self.load_release(Namespace.within(database, DISCOVERY_NAME))
+            if current is not None and current.token.data == record.token.data:
+                unchanged = {"_id": found[0]["_id"], "token": found[0].get("token")}
+                idle = {name: {"$exists": False} for name in own_documents.OF_REQUESTS}
+                await self._apply(DeleteOne({**unchanged, **_found_before(record), **idle}))
+                return
 
     def _discovery_fields(
         self, reached: ResumeToken, record: ReleaseRecord | None
@@ -580,16 +629,17 @@ class MongoCheckpointStore:
         return own_documents.document_key(self._stream_of(namespace), namespace)
 
 
-def _earlier_than(position: Position) -> Mapping[str, object]:
+def _earlier_than(position: Position, *, fence: StreamSeq) -> Mapping[str, object]:
     """Return a query that matches a checkpoint if `position` may replace it.
 
     While a collection is idle, its previous owner may keep advancing the checkpoint for a while.
     Those writes must not overwrite a backfill (a snapshot or a rewind) of the new owner: the
-    backfill's query would be lost, and commands would report the backfill as complete.
+    backfill's query would be lost, and commands would report the backfill as complete. Single
+    instances have no epochs, so there a backfill is the new owner's if it has a later `fence`.
     """
     earlier = {"token": {"$lt": position.token.data}}
     if position.epoch == SINGLE_INSTANCE:
-        return earlier
+        return {**earlier, "$or": [{"snapshot": None}, {"streamSeq": {"$lte": fence}}]}
     if position.backfill is not None:
         return {"$or": [earlier, {"epoch": {"$lt": position.epoch}}]}
     return {**earlier, "$or": [{"snapshot": None}, {"epoch": {"$lte": position.epoch}}]}

@@ -8,15 +8,16 @@ streams may share the MongoDB collection.
 | Request | Fields |
 | --- | --- |
 | snapshot | `snapshotRequestedAt`, `snapshotWhere`, `snapshotDocumentsPerS` |
-| rewind | `rewindTo`; `rewindError` if the last rewind ended early |
+| rewind | `rewindTo`, `rewindRequestedAt`; `rewindError` if the last rewind ended early |
 | cancel a snapshot or a rewind | `snapshotCancelledAt` |
 | forget | `forgetRequestedAt` |
 | pause, resume | `paused: {since, isDone, isResumed, inheritedFrom}`, `pauseChangedAt` |
 
 A request is identified by its *number*: the time in its field, in milliseconds since 1970.
 `inheritedFrom` is the stream from whose checkpoint the pause was copied, and `pauseChangedAt` stays
-after the pause has ended. `published` is the number of documents in the last snapshot; it is
-missing if that snapshot was cancelled or another one was requested.
+after the pause has ended, as `rewindRequestedAt` does after the rewind. `published` is the number
+of documents in the last snapshot; it is missing if that snapshot was cancelled or another one was
+requested.
 
 Discovery's own document has the last `ReleaseRecord` in `release`, which is `{included, excluded,
 kept}`, with its token in `record.releasedAt`. `foundAfter` in a collection's document is the token
@@ -67,6 +68,7 @@ SNAPSHOT: Final = "snapshotRequestedAt"
 SNAPSHOT_WHERE: Final = "snapshotWhere"
 SNAPSHOT_SPEED: Final = "snapshotDocumentsPerS"
 REWIND: Final = "rewindTo"
+REWIND_REQUESTED_AT: Final = "rewindRequestedAt"
 REWIND_ERROR: Final = "rewindError"
 CANCEL: Final = "snapshotCancelledAt"
 FORGET: Final = "forgetRequestedAt"
@@ -195,6 +197,7 @@ def read_requests(document: CheckpointDocument) -> Requests:
             pause=None if pause is None else _pause_state(pause),
             pause_changed_at=pause_changed_at(document),
             forget=forget and _number(forget),
+            rewind_requested_at=_number_in(document, REWIND_REQUESTED_AT),
         )
 
 
@@ -211,25 +214,43 @@ def _explaining(document: CheckpointDocument) -> Iterator[None]:
         ) from error
 
 
-def removals(answered: Requests) -> list[tuple[Mapping[str, object], Mapping[str, object]]]:
+def removals(
+    answered: Requests, *, among: Requests
+) -> list[tuple[Mapping[str, object], Mapping[str, object]]]:
     """Return the queries and updates that remove answered requests, but not newer ones.
 
-    A request to pause isn't removed, but marked as being in effect.
+    `among` are all requests, as they were read. A request to pause isn't removed, but marked as
+    being in effect.
     """
     found: list[tuple[Mapping[str, object], Mapping[str, object]]] = []
     if answered.snapshot is not None:
         query = {SNAPSHOT: request_time(answered.snapshot.number)}
         found.append((query, {"$unset": dict.fromkeys(OF_SNAPSHOTS, "")}))
     if answered.rewind is not None:
-        found.append(({REWIND: request_time(answered.rewind.number)}, {"$unset": {REWIND: ""}}))
+        same_rewind = {REWIND: request_time(answered.rewind.number), **no_rewind_since(among)}
+        found.append((same_rewind, {"$unset": {REWIND: ""}}))
     if answered.cancel is not None:
         found.append(({CANCEL: request_time(answered.cancel)}, {"$unset": {CANCEL: ""}}))
+    same_command = _still_at(PAUSE_CHANGED_AT, among.pause_changed_at)
     match answered.pause:
         case "pause":
-            found.append(({f"{PAUSED}.isDone": False}, {"$set": {f"{PAUSED}.isDone": True}}))
+            is_done = f"{PAUSED}.isDone"
+            found.append(({is_done: False, **same_command}, {"$set": {is_done: True}}))
         case "resume":
-            found.append(({f"{PAUSED}.isResumed": True}, {"$unset": {PAUSED: ""}}))
+            found.append(({HAS_PAUSE: True, **same_command}, {"$unset": {PAUSED: ""}}))
     return found
+
+
+def no_rewind_since(read: Requests) -> Mapping[str, object]:
+    """Return a query that matches a checkpoint until a rewind is requested after `read`."""
+    return _still_at(REWIND_REQUESTED_AT, read.rewind_requested_at)
+
+
+def _still_at(field: str, number: int | None) -> Mapping[str, object]:
+    """Return a query that matches while `_number_in` would return `number` for the field."""
+    if number is None:
+        return {"$nor": [{field: {"$type": "date"}}]}
+    return {field: request_time(number)}
 
 
 def pause_in(document: CheckpointDocument) -> Mapping[str, Any] | None:
@@ -240,8 +261,12 @@ def pause_in(document: CheckpointDocument) -> Mapping[str, Any] | None:
 
 def pause_changed_at(document: CheckpointDocument) -> int | None:
     """Return the `Requests.pause_changed_at` of a checkpoint."""
-    changed_at = document.get(PAUSE_CHANGED_AT)
-    return _number(changed_at) if isinstance(changed_at, datetime) else None
+    return _number_in(document, PAUSE_CHANGED_AT)
+
+
+def _number_in(document: CheckpointDocument, field: str) -> int | None:
+    time = document.get(field)
+    return _number(time) if isinstance(time, datetime) else None
 
 
 def checkpoints_id_in(documents: Iterable[CheckpointDocument]) -> str | None:

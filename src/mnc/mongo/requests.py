@@ -35,6 +35,7 @@ from mnc.mongo.own_documents import (
     PUBLISHED,
     REWIND,
     REWIND_ERROR,
+    REWIND_REQUESTED_AT,
     SNAPSHOT,
     SNAPSHOT_SPEED,
     SNAPSHOT_WHERE,
@@ -171,7 +172,11 @@ class MongoRequests:
                 remedy="check the time, its time zone, and the clocks",
             )
         await self._check_history(to)
-        update = {"$set": {REWIND: to}, "$unset": {REWIND_ERROR: ""}}
+        update = {
+            "$set": {REWIND: to},
+            "$currentDate": {REWIND_REQUESTED_AT: True},
+            "$unset": {REWIND_ERROR: ""},
+        }
         return await self._request_if_idle(namespace, update)
 
     async def cancel(self, namespace: Namespace) -> bool:
