@@ -18,7 +18,7 @@ from mnc.lifecycle import Capturing, Lifecycles, Paused, Restarting, Starting
 from mnc.model import ClusterTime, ResumeToken, Rewind, Snapshot, StreamSeq
 from mnc.position.model import Position, SavedCheckpoint
 from mnc.position.requests import Requests
-from mnc.service.notices import Notices
+from mnc.service.notices import Notice, Notices
 from mnc.service.request_polling import watch_requests
 
 _FULL = StreamFullError("stream cs is full", remedy="make room")
@@ -44,6 +44,9 @@ class _Stream:
 
     async def prepare(self):
         await trio.lowlevel.checkpoint()
+
+    async def last_seq(self):
+        return len(self.notices)
 
     def subject(self, namespace, topic):
         return f"{namespace}.{topic}"
@@ -230,3 +233,19 @@ async def test_a_long_pause_is_warned_of(paused_h, oplog_h, warns):
     with capture_logs() as logs, trio.move_on_after(90):
         await watch_requests(store, _Lanes(), source, "test")
     assert [it["event"] for it in logs] == ["pause.too_long"] * 2 * warns
+
+
+@virtual_time
+async def test_the_owner_corrects_what_a_former_owner_announces(stream):
+    """A false alarm would otherwise stay, and a false recovery would hide an outage."""
+    async with trio.open_nursery() as nursery:
+        owner = _Instance(nursery, stream)
+        await trio.sleep(200)
+        await stream.publish(NAMESPACE, Notice("stopped", "state", "", id="stopped"))
+        await trio.sleep(200)
+        assert stream.told == ["stopped", "recovered"]
+        await owner.fail()
+        await stream.publish(NAMESPACE, Notice("recovered", "state", "", id="recovered"))
+        await owner.fail()
+        assert stream.told[2:] == ["stopped", "recovered", "stopped"]
+        nursery.cancel_scope.cancel()
