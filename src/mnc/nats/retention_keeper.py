@@ -11,6 +11,7 @@ from mnc.config import Retention
 from mnc.errors import Reason, SinkError, SinkRefusedError
 from mnc.nats import retention
 from mnc.nats.retention import Difference, updated
+from mnc.nats.stale_updates import is_recent
 from mnc.nats.stream_api import StreamApi
 from mnc.nats.stream_config import without_server_metadata
 
@@ -57,9 +58,11 @@ class RetentionKeeper:
         async with self._lock:
             if trio.current_time() >= self._retry_at:
                 self._rejections.clear()
+            asked_at = trio.current_time()
             info: _Info | None = await self._api.info()
             while info is not None and (difference := self._next_change(info, wanted)):
-                info = await self._change(info, difference)
+                may_change, asked_at = is_recent(asked_at), trio.current_time()
+                info = await (self._change(info, difference) if may_change else self._api.info())
             remaining = [] if info is None else list(retention.differences(info, wanted))
             if info is not None and not remaining:
                 self._reached = wanted

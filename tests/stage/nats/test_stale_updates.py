@@ -1,0 +1,40 @@
+"""An instance that was frozen doesn't update a stream with the configuration from before."""
+
+import trio
+from tests.fakes.virtual_time import virtual_time
+
+from mnc.config import Retention
+from mnc.nats.retention_keeper import RetentionKeeper
+from mnc.nats.stream_config import new_config
+
+_DAY_NS = 86400 * 10**9
+
+
+class _FreezingApi:
+    """Delivers its first answer an hour late. Meanwhile, the maximum age is raised."""
+
+    stream = "cs"
+
+    def __init__(self):
+        self.config = {**new_config("cs", ["cs.>"]), "max_age": _DAY_NS, "num_replicas": 1}
+        self._has_frozen = False
+
+    async def info(self):
+        answer = {"config": self.config, "state": {"bytes": 0}}
+        if not self._has_frozen:
+            self._has_frozen = True
+            self.config = {**self.config, "max_age": 30 * _DAY_NS}
+            await trio.sleep(3600)
+        return answer
+
+    async def ask(self, _verb, config):
+        self.config = config
+        return await self.info()
+
+
+@virtual_time
+async def test_a_late_update_does_not_bring_back_a_shorter_maximum_age():
+    """nats-server would delete the older events at once."""
+    api = _FreezingApi()
+    await RetentionKeeper(api).apply(Retention(replicas=3))
+    assert (api.config["max_age"], api.config["num_replicas"]) == (30 * _DAY_NS, 3)
