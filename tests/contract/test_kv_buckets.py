@@ -1,18 +1,21 @@
 """The bucket's driver on real servers, with events that a test publishes itself."""
 
 import shutil
+from dataclasses import replace
 
 import pytest
 import trio
 from tests.contract.conftest import OLD
+from tests.fakes.values import token
 from tests.jetstream import ask_jetstream, change_stream, read_messages
 
-from mnc.errors import SinkRefusedError, StreamFullError
+from mnc.errors import SinkRefusedError, SinkUnavailableError, StreamFullError
 from mnc.nats.bucket_config import WantedBucket
 from mnc.nats.kv_bucket import KvBucket
+from mnc.nats.position_markers import encode_marker
 from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi
-from mnc.position.model import BucketGeneration
+from mnc.position.model import BucketGeneration, Marker, Position
 
 _WANTED = WantedBucket(name="users", collection="users", namespace="shop.users", stream="cs")
 _DELETED = {"KV-Operation": "DEL"}
@@ -39,6 +42,11 @@ class _Server:
             stored = b"" if is_gone else payload
             answer = await self._api.store(f"cs.users.{operation}.{key}", stored, headers)
             assert "error" not in answer, answer
+
+    async def mark(self, generation):
+        """Store the collection's marker, as its owner does when it starts."""
+        marker = Marker(position=Position(token=token(1)), generation=generation)
+        await self._api.store("cs_position.users", encode_marker(marker))
 
     async def wait_copied(self, seq):
         while await self.bucket.last_copied() < seq:  # noqa: ASYNC110 - it is on a server
@@ -77,7 +85,7 @@ async def _ask(server, verb, **body):
 
 
 async def _create_stream(server):
-    config = {"name": "cs", "subjects": ["cs.*.*.*"], "duplicate_window": 10**8}
+    config = {"name": "cs", "subjects": ["cs.*.*.*", "cs_position.*"], "duplicate_window": 10**8}
     await _ask(server, "STREAM.CREATE.cs", **config)
 
 
@@ -221,3 +229,49 @@ async def test_a_full_bucket_still_says_how_far_it_has_copied(start_own_nats, nu
     await it.publish("delete", 2)
     assert await it.bucket.expire_deletions() == 0
     assert await it.bucket.last_copied() == 3
+
+
+async def test_a_former_owner_does_not_refill_the_bucket(start_own_nats, nursery):
+    """Its generation has old versions of the documents, with fields that are now hidden."""
+    it = await _begin(server := start_own_nats(), nursery)
+    await it.mark(_FORM)
+    await it.bucket.ensure(_FORM, has_markers=True)
+    await it.mark(current := BucketGeneration("other settings", 1, "second"))
+    successor = KvBucket(it.session, _WANTED)
+    await successor.ensure(current, has_markers=True)
+    with pytest.raises(SinkUnavailableError, match="later owner"):
+        await it.bucket.ensure(_FORM, has_markers=True)
+    assert (await _ask(server, "STREAM.INFO.KV_users"))["config"]["metadata"][
+        "mnc.form"
+    ] == "second"
+
+
+async def test_a_former_owner_does_not_take_the_bucket_back_to_its_stream(start_own_nats, nursery):
+    """After a long freeze it has a new connection. The present owner would then give up."""
+    it = await _begin(server := start_own_nats(), nursery)
+    await it.bucket.ensure(_FORM)
+    await _ask(server, "STREAM.CREATE.moved", name="moved", subjects=["moved.>"])
+    await KvBucket(it.session, replace(_WANTED, stream="moved")).ensure(_FORM)
+    server.stop()
+    start_own_nats(server.data_dir, port=server.port)
+    while it.bucket.is_checked:  # noqa: ASYNC110 - until it has connected again
+        await trio.sleep(0.05)
+    with pytest.raises(SinkRefusedError, match="another connector"):
+        await it.bucket.ensure(_FORM)
+
+
+async def test_the_boundary_of_a_deleted_bucket_removes_no_key(start_own_nats, nursery):
+    """The new bucket gives the same sequence numbers to documents that exist."""
+    it = await _begin(server := start_own_nats(), nursery)
+    await it.bucket.ensure(_FORM)
+    await it.publish("insert", 1, 2)
+    await it.publish("drop", "all")
+    await it.wait_copied(3)
+    boundary = (await it.bucket.boundaries()).oldest
+    await _ask(server, "STREAM.DELETE.KV_users")
+    await KvBucket(it.session, _WANTED).ensure(BucketGeneration("settings", 3, "second"))
+    await it.publish("insert", 3, 4)
+    await it.wait_copied(5)
+    with pytest.raises(SinkUnavailableError):
+        await it.bucket.remove_before(boundary)
+    await it.wait_for({"3": "", "4": ""})

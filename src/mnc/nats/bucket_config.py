@@ -125,6 +125,11 @@ class StreamInfo:
         return StreamSeq(_noted_number(self.config, _SINCE))
 
     @property
+    def source_number(self) -> int:
+        """How many times a bucket has been given a new source."""
+        return _noted_number(self.config, _NUMBER)
+
+    @property
     def copied_from(self) -> StreamSeq:
         """The sequence number in the event stream at which the bucket's source starts."""
         sources = _sources(self.config)
@@ -211,8 +216,8 @@ def plan_bucket(
     events. A new source starts at the generation's first event.
 
     - `has_ttls`: the servers support a TTL per message.
-    - `was_right`: this connection has seen the bucket with the right source, so a different source
-      now means that another connector has taken it over.
+    - `was_right`: the bucket had the right source, and no backup has been restored since. So a
+      different source now means that another connector has taken it over.
     - `has_payloads`: large documents were stored in the payload bucket, and may have expired there.
     """
     refusal = _unusable(events.config, wanted.template)
@@ -250,7 +255,7 @@ def plan_bucket(
     )
     is_needed = not is_right or any(found.config.get(name) != _NEEDED[name] for name in _NEEDED)
     if not is_right or (has_payloads and legacy.may_lack_payloads(has_metadata=found.is_noted)):
-        number = _noted_number(found.config, _NUMBER) + 1
+        number = found.source_number + 1
         config["sources"] = [_source(wanted, generation, number=number)]
         config["metadata"] = noted(number, found.last_seq)
     config |= {"duplicate_window": _SHORTEST_WINDOW_NS, **ttls}

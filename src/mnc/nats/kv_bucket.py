@@ -25,7 +25,14 @@ import trio
 
 from mnc.config import Retention
 from mnc.encode.progress_header import REWIND_HEADER, SNAPSHOT_HEADER
-from mnc.errors import FenceLostError, SinkRefusedError, StreamFullError, StreamMissingError
+from mnc.encode.subject import marker_subject
+from mnc.errors import (
+    FenceLostError,
+    SinkRefusedError,
+    SinkUnavailableError,
+    StreamFullError,
+    StreamMissingError,
+)
 from mnc.formatting import format_version
 from mnc.model import NO_MESSAGE, ResumeToken, StreamSeq
 from mnc.nats import bucket_config
@@ -33,11 +40,12 @@ from mnc.nats.bucket_config import BOUNDARY_KEYS, BucketPlan, StreamInfo, Wanted
 from mnc.nats.failures import INVALID_JSON, SUBJECTS_OVERLAP
 from mnc.nats.large_payloads import Bucket
 from mnc.nats.lookup import MessageLookup
-from mnc.nats.position_markers import position_in, read_event
+from mnc.nats.position_markers import position_in, read_event, read_marker
 from mnc.nats.publishing_mode import all_have
 from mnc.nats.retention import of_bucket
 from mnc.nats.retention_keeper import RetentionKeeper
 from mnc.nats.session import NatsSession
+from mnc.nats.stale_updates import is_recent
 from mnc.nats.stream_api import StreamApi, StreamMessage, is_delete_marker
 from mnc.nats.stream_config import BUCKETS, MESSAGE_TTLS
 from mnc.nats.tail import StreamFollower
@@ -178,12 +186,17 @@ class KvBucket:
         self._log = structlog.get_logger().bind(collection=wanted.collection)
 
     async def ensure(
-        self, generation: BucketGeneration, *, last_change: ResumeToken | None = None
+        self,
+        generation: BucketGeneration,
+        *,
+        last_change: ResumeToken | None = None,
+        has_markers: bool = False,
     ) -> bool:
         """Create the bucket, or correct its source and its limits, if necessary.
 
         `generation` is the collection's current generation. `last_change` is the token of a
-        published change, which the bucket must either have or be about to receive.
+        published change, which the bucket must either have or be about to receive. With
+        `has_markers`, the bucket is left alone if the collection's marker has another generation.
 
         Returns True at the first call, and whenever the bucket has a new source.
 
@@ -201,10 +214,12 @@ class KvBucket:
             generation=generation,
             has_ttls=await self._may_have_ttls(found),
             is_sound=found is None or await self._is_sound(found, last_change),
-            was_right=self.is_checked,  # a restarted server may hold a restored backup
+            was_right=self._was_right(found),
             has_payloads=found is not None and await self._has_payloads(found),
         )
         if plan.config is not None and (plan.is_needed or self._may_update):
+            if has_markers:
+                await self._confirm_generation(generation)
             found = await self._store(plan, found)
         if plan.refusal is not None:
             raise plan.refusal
@@ -228,6 +243,25 @@ class KvBucket:
     def is_checked(self) -> bool:
         """Whether the bucket's newest message was checked on the current connection."""
         return self._checked_at_s == self._session.connected_at_s
+
+    def _was_right(self, found: StreamInfo | None) -> bool:
+        # A restarted server may hold a restored backup, but a backup never has a newer source.
+        seen = self._found
+        return self.is_checked or bool(found and seen and found.source_number > seen.source_number)
+
+    async def _confirm_generation(self, generation: BucketGeneration) -> None:
+        """Raise SinkUnavailableError if a later owner may have begun another generation.
+
+        A former owner would otherwise fill the bucket with old versions of the documents.
+        """
+        asked_at = trio.current_time()
+        subject = marker_subject(self._wanted.stream, self._wanted.collection)
+        (message,) = await self._events.last_messages([subject])
+        is_current = message is None or read_marker(message).generation == generation
+        if not (is_current and is_recent(asked_at)):
+            raise SinkUnavailableError(
+                f"the bucket {self._wanted.name} may belong to a later owner of its collection"
+            )
 
     async def _may_have_ttls(self, found: StreamInfo | None) -> bool:
         """Return whether tombstones can have a TTL. The servers are asked once per connection."""
@@ -353,7 +387,11 @@ class KvBucket:
         return copied_seq(newest.headers)
 
     async def remove_before(self, boundary: StreamSeq) -> int:
-        """Purge the keys last written before `boundary`; return how many there were."""
+        """Purge the keys last written before `boundary`; return how many there were.
+
+        Raises SinkUnavailableError if the bucket no longer has that boundary. It may have been
+        recreated or restored, and then current documents have these sequence numbers.
+        """
         follower = self._follower(StreamSeq(1))
         removed, seq = 0, NO_MESSAGE
         while seq < boundary and not follower.is_at_end:
@@ -363,6 +401,8 @@ class KvBucket:
                 for message in messages
                 if message.stream_seq < boundary and not is_deletion(message.headers)
             ]
+            if old and (await self.boundaries()).oldest < boundary:
+                raise SinkUnavailableError(f"the bucket {self._wanted.name} has changed meanwhile")
             await self._delete(old)
             removed += len(old)
             seq = messages[-1].stream_seq if messages else seq
