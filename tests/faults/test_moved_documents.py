@@ -247,6 +247,21 @@ def test_a_dropped_database_stops_no_other(cluster, deploy):
     wait_until(lambda: stored() == {("delete", "1"), ("insert", "2")}, what="both events")
 
 
+@pytest.mark.parametrize("options", [{"viewOn": "former"}, {"timeseries": {"timeField": "at"}}])
+def test_a_view_may_replace_a_sharded_collection(cluster, deploy, options):
+    """The lookups of the mongos and of mnc both reach the view."""
+    deployment = deploy(mongod=cluster, collections=("users",))
+    name, database = shard_users(cluster, deployment), deployment.db
+    deployment.start_ready().kill()
+    database.users.insert_many([{"_id": number, "region": 4 + number} for number in range(3)])
+    database.users.update_many({}, {"$set": {"seen": True}})
+    cluster.move_document(name, 0, 7, is_delete_last=False)
+    database.users.rename("former")
+    database.create_collection("users", **options)
+    deployment.start()
+    assert operations(wait_published(deployment, 8))[:6] == [*3 * ["insert"], *3 * ["update"]]
+
+
 def test_documents_with_the_same_id_are_told(cluster, deploy):
     """MongoDB allows them on two shards, but in the stream they are one."""
     deployment = deploy(mongod=cluster, collections=("users",), MONGO_SNAPSHOT="initial")

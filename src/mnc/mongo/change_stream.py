@@ -462,7 +462,7 @@ class MongoChangeStream:
         try:
             return self._advance(batch_size) if split is None else split.replies.read(batch_size)
         except OperationFailure as error:
-            if error.code != failures.IS_VIEW:
+            if error.code not in failures.IS_VIEW:
                 raise
             replaced = ReplacedCollections.among(self._namespaces, self._connection)
             if replaced.namespaces <= (split.replaced.namespaces if split else frozenset()):

@@ -116,8 +116,11 @@ UNAUTHORIZED = 13
 
 NAMESPACE_NOT_FOUND = 26
 
-IS_VIEW = 166
-"""CommandNotSupportedOnView, which MongoDB also answers for a time series."""
+IS_VIEW = {
+    166,  # CommandNotSupportedOnView
+    169,  # CommandOnShardedViewNotSupportedOnMongod
+}
+"""The codes with which a lookup fails if the name is that of a view or a time series."""
 
 _ATLAS = 8000
 """AtlasError. Atlas's proxy uses this code for every rejection; only the text says why."""
@@ -289,7 +292,7 @@ _NOT_WRITABLE: Mapping[int | None, Reason] = {
         "a validator rejects the checkpoints (code 121)",
         "remove it from the collection that MONGO_RESUME_TOKENS_COLLECTION names",
     ),
-    IS_VIEW: Reason(
+    166: Reason(  # CommandNotSupportedOnView
         "checkpoints can't be stored in a view (code 166)",
         "set MONGO_RESUME_TOKENS_COLLECTION to a collection",
     ),
