@@ -26,6 +26,9 @@ _EVENT_MAX_BYTES = 16 * 1024 * 1024
 _AGE_MIN_S = 24 * 3600.0
 """Warn about a shorter retention: a consumer that is down overnight should miss no events."""
 
+_NEARLY_FULL = 0.95
+"""Warn when an account uses this share of its storage limit."""
+
 _NS = 1_000_000_000
 
 _REMOVALS = {
@@ -72,14 +75,19 @@ def permissions(
 
 def jetstream(quota: Quota | None) -> Finding:
     """Report how much of its storage limit the account uses, if that is known."""
-    answer = Check("NATS", "JetStream").ok
+    check = Check("NATS", "JetStream")
     if quota is None:
-        return answer("is available")
+        return check.ok("is available")
     stored = format_bytes(quota.stored_bytes)
     if quota.max_bytes is None:
-        return answer(f"stores {stored} for {quota.name}")
-    limit = format_bytes(quota.max_bytes)
-    return answer(f"stores {stored} of {limit} for {quota.name}; publishing stalls when it is full")
+        return check.ok(f"stores {stored} for {quota.name}")
+    usage = f"stores {stored} of {format_bytes(quota.max_bytes)} for {quota.name}"
+    usage += "; publishing stalls when it is full"
+    if quota.stored_bytes >= quota.max_bytes * _NEARLY_FULL:
+        return check.warning(
+            usage, "raise the account's limit, or remove messages from its streams"
+        )
+    return check.ok(usage)
 
 
 def publishing(

@@ -353,6 +353,7 @@ _MAKE_SPACE = (
 _REMEDIES = {
     _NOT_CREATED: "if this persists, the log of nats-server says why",
     10054: "raise the stream's max_msg_size",
+    10002: _MAKE_SPACE,
     10023: _MAKE_SPACE,
     10028: _MAKE_SPACE,
     10047: _MAKE_SPACE,

@@ -60,6 +60,7 @@ def _payload_limits(events, payloads):
         (findings.jetstream(None), "ok", "is available"),
         (findings.jetstream(_account(-1)), "ok", "2 KiB for"),
         (findings.jetstream(_account(4096)), "ok", "2 KiB of 4 KiB"),
+        (findings.jetstream(_account(2050)), "warning", "2 KiB of"),
         (findings.publishing(None), "ok", ""),
         (findings.publishing(_OLD), "warning", "/status lists the guarantees"),
         (findings.publishing(_OLD, require_fencing=True), "problem", "NATS_REQUIRE_FENCING"),

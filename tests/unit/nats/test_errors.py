@@ -47,6 +47,8 @@ def test_only_what_no_server_would_store_can_become_a_dead_letter():
     [
         # The stream changes its leader, and is back after seconds, whatever the status says.
         ([10007, 10009, 10041, 10118], SinkUnavailableError, ""),
+        # The account or the server is full, so a larger stream wouldn't help.
+        ([10002, 10023], StreamFullError, "raise the limits of the account or the server"),
         # The server still removes the files of a deleted stream. A full disk has the same code.
         ([10049], SinkUnavailableError, "the log of nats-server"),
         # The stream may have no further consumer, or is offline after a step back of nats-server.
