@@ -119,6 +119,7 @@ NAMESPACE_NOT_FOUND = 26
 IS_VIEW = {
     166,  # CommandNotSupportedOnView
     169,  # CommandOnShardedViewNotSupportedOnMongod
+    640570,  # a sharded cluster of MongoDB 6.0, for a time series
 }
 """The codes with which a lookup fails if the name is that of a view or a time series."""
 
