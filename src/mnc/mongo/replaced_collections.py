@@ -1,7 +1,7 @@
 """Read the updates of a collection whose name now belongs to a view or a time series.
 
 From MongoDB 7.0 on, `updateLookup` finds a collection by its name, and fails the whole reply if the
-name is no longer that of a collection; a mongos fails for a view of a sharded collection. The
+name belongs to a view or a time series; a mongos fails for a view of a sharded collection. The
 option can't be turned off for a single collection. So the change stream is split in two until it
 has passed these updates:
 

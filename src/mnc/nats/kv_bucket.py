@@ -389,7 +389,7 @@ class KvBucket:
     async def remove_before(self, boundary: StreamSeq) -> int:
         """Purge the keys last written before `boundary`; return how many there were.
 
-        Raises SinkUnavailableError if the bucket no longer has that boundary. It may have been
+        Raises SinkUnavailableError if the bucket lacks that boundary. The bucket may have been
         recreated or restored, and then current documents have these sequence numbers.
         """
         follower = self._follower(StreamSeq(1))

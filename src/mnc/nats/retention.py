@@ -50,8 +50,10 @@ HEADROOM: Final = 1 / 16
 """The part of the full size limit that a share has beyond its content."""
 
 _SHARE: Final = "mnc.max_bytes"
-"""The metadata key of a share. Its value is `<max_bytes> of <full limit>`, so it no longer applies
-once anything else has changed `max_bytes`."""
+"""The metadata key of a share. Its value is `<max_bytes> of <full limit>`, as in `800 of 1000`.
+
+The value is ignored if the stream has a different `max_bytes`, as after an operator's edit.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -32,6 +32,7 @@ from mnc.nats.retention import (
     updated,
     with_share,
 )
+from mnc.nats.stale_updates import RECENT_S
 from mnc.nats.stream_api import StreamApi
 from mnc.nats.stream_config import is_created_by_mnc, without_server_metadata
 
@@ -45,13 +46,6 @@ _WORTH_MOVING: Final = 1 / 64
 
 _REPORTED_AFTER_S: Final = 1.5
 """How long a NATS cluster takes to learn of a reservation. Servers report at most once a second."""
-
-_CURRENT_FOR_S: Final = 10.0
-"""How long the sizes that were read are acted on.
-
-An instance that was frozen must not lower a limit below what has been stored meanwhile, because
-nats-server 2.10 then deletes messages.
-"""
 
 
 class Size(NamedTuple):
@@ -139,7 +133,9 @@ class SharedStorage:
             if not full_bytes or not lacks_storage(error):
                 raise
             rejection = error
-        with trio.move_on_after(_CURRENT_FOR_S):
+        # An instance that was frozen must not lower a limit below what has been stored meanwhile,
+        # because nats-server 2.10 then deletes messages.
+        with trio.move_on_after(RECENT_S):
             partner_api = self._bucket if api is self._stream else self._stream
             try:
                 partner = await partner_api.info()

@@ -10,10 +10,10 @@ from typing import Final
 
 import trio
 
-_RECENT_S: Final = 10.0
+RECENT_S: Final = 10.0
 """Longer than a request takes, and shorter than it takes to restart with other settings."""
 
 
 def is_recent(asked_at: float) -> bool:
     """Return whether the answer to a request from this time on trio's clock may still be used."""
-    return trio.current_time() - asked_at < _RECENT_S
+    return trio.current_time() - asked_at < RECENT_S
