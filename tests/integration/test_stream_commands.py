@@ -162,6 +162,21 @@ def test_discarding_a_collection_keeps_the_dead_letters_of_others(run):
 
 
 @pytest.mark.usefixtures("three_defaults")
+def test_a_dead_letter_is_discarded_by_number_if_the_named_collection_has_it(run):
+    """Scripts append `discard 7` to the command that lists a collection's dead letters."""
+    listed = map(json.loads, run("dead-letters", "--json").stdout.splitlines())
+    seq_of = {it["id"]: str(it["seq"]) for it in listed}
+    for foreign in (2, 3, 6):
+        done = run("dead-letters", "--collection", "users", "discard", seq_of[1], seq_of[foreign])
+        assert done.returncode == 1
+        assert f"message {seq_of[foreign]} is a dead letter of another collection" in done.stderr
+    done = run("dead-letters", "--collection", "users", "discard", seq_of[1], seq_of[42])
+    assert done.stdout == "removed 2 dead letters\n"
+    assert run("dead-letters", "discard", seq_of[2], "--collection", "crm.users").returncode == 0
+    assert [document_id for _, document_id in _listed(run)] == [43, 3, 4, 5, 6]
+
+
+@pytest.mark.usefixtures("three_defaults")
 def test_an_ambiguous_name_discards_nothing(run, tmp_path):
     """Without MONGO_URI and without a marker, `users` may be in either database."""
     (tmp_path / "mnc.toml").write_text("")

@@ -99,12 +99,11 @@ def discard(
 ) -> None:
     """Remove dead letters by their sequence numbers, or all of them.
 
-    If any of the sequence numbers is not a dead letter, nothing is removed.
+    If any of the sequence numbers is not a dead letter, or with --collection not one of that
+    collection, nothing is removed.
     """
     if bool(sequences) == is_all:
         raise click.UsageError("specify either sequence numbers or --all")
-    if collection is not None and not is_all:
-        raise click.UsageError("--collection requires --all")
     settings = command_settings(nats_settings)
     removed = trio.run(_discard, settings, sequences, collection, timeout_s)
     text = f"removed {removed} dead letter{'s' * (removed != 1)}"
@@ -232,22 +231,35 @@ async def _discard(
 ) -> int:
     """Remove the dead letters with these `sequences`, or all if it is empty; return how many."""
     async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
-        if collection is not None:
-            return await _discard_collection(api, _history(settings, collection))
-        if not sequences:
-            return await _discard_all(api)
-        wanted = list(dict.fromkeys(map(StreamSeq, sequences)))
-        lookup, beginning = MessageLookup(api), dead_letter_subject(api.stream).removesuffix("*")
-        for stream_seq in wanted:
-            message = await lookup.at(stream_seq)
-            if message is None or not message.subject.startswith(beginning):
-                raise SinkRefusedError(
-                    f"nothing was removed: message {stream_seq} is not a dead letter",
-                    remedy="`mnc dead-letters` lists them",
-                )
-        for stream_seq in wanted:
-            await api.delete(stream_seq)
-        return len(wanted)
+        history = None if collection is None else _history(settings, collection)
+        if sequences:
+            return await _discard_named(api, [*dict.fromkeys(map(StreamSeq, sequences))], history)
+        return await (_discard_all(api) if history is None else _discard_collection(api, history))
+
+
+async def _discard_named(
+    api: StreamApi, stream_seqs: Sequence[StreamSeq], history: History | None
+) -> int:
+    """Remove these messages if all are dead letters, and of the collection with this `history`."""
+    lookup, beginning = MessageLookup(api), dead_letter_subject(api.stream).removesuffix("*")
+    for stream_seq in stream_seqs:
+        message = await lookup.at(stream_seq)
+        if message is None or not message.subject.startswith(beginning):
+            raise SinkRefusedError(
+                f"nothing was removed: message {stream_seq} is not a dead letter",
+                remedy="`mnc dead-letters` lists them",
+            )
+        if history is not None and not (
+            message.subject in history.dead_letter_filters
+            and history.has_dead_letter(await lookup.whole(message) or message)
+        ):
+            raise SinkRefusedError(
+                f"nothing was removed: message {stream_seq} is a dead letter of another collection",
+                remedy="check the number with `mnc dead-letters`, or omit --collection",
+            )
+    for stream_seq in stream_seqs:
+        await api.delete(stream_seq)
+    return len(stream_seqs)
 
 
 async def _discard_all(api: StreamApi) -> int:
