@@ -2,6 +2,7 @@
 #
 # If mnc has already created the stream, import it first:
 #   terraform import jetstream_stream.cs JETSTREAM_STREAM_cs
+# and enter its own max_age below, because a shorter one deletes older events.
 # mnc itself creates the streams for key-value buckets, large payloads and notices.
 
 terraform {

@@ -12,6 +12,7 @@ spec:
   subjects: ["cs.>", "cs_position.*", "cs_deadletter.*"]
   storage: file # NACK's default is memory
   replicas: 3
+  # For an existing stream, enter its own limit: a shorter one deletes older events.
   maxAge: 168h # seven days; 0s means no limit; if omitted, --control-loop sets one year
   discard: new # with the default, a full stream drops unread events
   # Required for exactly-once delivery.

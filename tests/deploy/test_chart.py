@@ -63,16 +63,20 @@ def test_settings_reach_the_instances_as_they_are_written(tmp_path):
     assert written.items() <= found.items()
 
 
-def test_only_a_new_installation_gets_the_default_retention(tmp_path):
-    """An upgrade would delete the events of a stream that had no limit."""
-
-    def max_age(settings, *options):
-        data = _deployed({"settings": settings}, tmp_path, *options)["ConfigMap"]["data"]
-        return data.get("NATS_STREAM_MAX_AGE")
-
-    assert max_age({}) == "7d"
-    assert max_age({}, "--is-upgrade") is None
-    assert max_age({"NATS_STREAM_MAX_AGE": 0}) == "0"
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ({}, {"NATS_NEW_STREAM_MAX_AGE": "7d"}),
+        ({"installSettings": {"NATS_STREAM_MAX_AGE": "30d"}}, {"NATS_NEW_STREAM_MAX_AGE": "30d"}),
+        ({"installSettings": {"NATS_STREAM_MAX_AGE": None}}, {}),
+        ({"settings": {"NATS_NEW_STREAM_MAX_AGE": 0}}, {"NATS_NEW_STREAM_MAX_AGE": "0"}),
+        ({"settings": {"NATS_STREAM_MAX_AGE": "1d"}}, {"NATS_STREAM_MAX_AGE": "1d"}),
+    ],
+)
+def test_only_an_explicit_setting_limits_an_existing_stream(tmp_path, values, expected):
+    """Argo CD renders an upgrade like an installation, and a default would delete events."""
+    data = _deployed(values, tmp_path)["ConfigMap"]["data"]
+    assert {name: it for name, it in data.items() if name.endswith("MAX_AGE")} == expected
 
 
 def test_a_misspelt_setting_is_refused():

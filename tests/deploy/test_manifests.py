@@ -101,6 +101,8 @@ def test_the_settings_are_good_ones(folder, tmp_path):
         (tmp_path / name).write_text(value)
     settings = load_settings({**environ, "RAFT_NODE_NAME": "mnc-0"})
     assert settings.raft_node_name == "mnc-0"
+    assert settings.nats_stream_max_age is None, "an upgrade would delete older events"
+    assert (settings.nats_new_stream_max_age is not None) == folder.endswith("production")
     assert the(folder, "StatefulSet")["spec"]["replicas"] >= settings.raft_cluster_size
 
 

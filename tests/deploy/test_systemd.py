@@ -52,6 +52,8 @@ def test_the_settings_are_good_ones(tmp_path):
         {"MNC_CONFIG": str(config), "MONGO_URI": "mongodb://127.0.0.1/test?replicaSet=rs0"}
     )
     assert settings.raft_cluster_size == 1
+    assert settings.nats_stream_max_age is None, "an existing stream would lose its older events"
+    assert settings.nats_new_stream_max_age.days == 7
 
 
 def test_the_service_finds_its_secrets():

@@ -93,6 +93,21 @@ def test_limits_apply_to_new_and_to_existing_streams(deploy, start_own_nats):
     deployment.finish(1)
 
 
+@pytest.mark.setting("NATS_NEW_STREAM_MAX_AGE")
+def test_the_age_for_new_streams_never_changes_an_existing_one(deploy, start_own_nats, tmp_path):
+    """The shipped deployments set it, and an upgrade must not delete events or lift a limit."""
+    deployment = deploy(nats_server=start_own_nats(), collections=["users"], make_stream=False)
+    assert deployment.start_ready().terminate() == 0
+    config = tmp_path / "mnc.toml"
+    config.write_text('[[collections]]\nmatch = "orders"\nnats_stream_name = "new"\n')
+    deployment.settings |= {"MNC_CONFIG": str(config), "MONGO_WATCH_COLLECTIONS": "users,orders"}
+    for age in ("2h", "1h"):
+        connector = deployment.start_ready(NATS_NEW_STREAM_MAX_AGE=age)
+        assert connector.terminate() == 0
+        assert not connector.log("stream.retention_differs")
+        assert (_retention(deployment), _retention(deployment, "new")) == ((0, 0, 1), (7200, 0, 1))
+
+
 @pytest.mark.slow
 def test_large_payloads_and_events_take_turns_on_one_volume(deploy, start_own_nats):
     """The size limit is the whole volume. The stream lends room, and takes it back."""

@@ -16,8 +16,8 @@ configMapGenerator:
     behavior: merge
     literals:
       - MONGO_WATCH_COLLECTIONS=users,movies
-      # Also deletes older events from an existing stream: docs/retention.md.
-      - NATS_STREAM_MAX_AGE=7d
+      # An existing stream keeps its own limit: docs/retention.md.
+      - NATS_NEW_STREAM_MAX_AGE=7d
 patches:
   - target:
       kind: StatefulSet

@@ -224,10 +224,9 @@ class KvBucket:
         if plan.refusal is not None:
             raise plan.refusal
         assert found is not None  # noqa: S101 - a missing bucket was created above
-        if self._wanted.retention != Retention():
-            wanted = of_bucket(self._wanted.retention, events.config, expires=False)
-            if (applied := await self.retention.apply(wanted)) is not None:
-                found = StreamInfo.of(applied)
+        wanted = of_bucket(self._wanted.retention, events.config, expires=False)
+        if wanted != Retention() and (applied := await self.retention.apply(wanted)) is not None:
+            found = StreamInfo.of(applied)
         earlier, self._found = self._found, found
         self._checked_at_s = connected_at_s
         if earlier and found.is_stuck(earlier, largest_bytes=self._session.max_payload_bytes):

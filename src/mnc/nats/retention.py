@@ -114,8 +114,9 @@ def comfortable_bytes(stored_bytes: int, full_bytes: int) -> int:
 
 def as_config(retention: Retention) -> dict[str, int]:
     """Return the fields of a new stream's configuration."""
+    max_age_s = retention.new_max_age_s if retention.max_age_s is None else retention.max_age_s
     return {
-        "max_age": (retention.max_age_s or 0) * _NS,
+        "max_age": (max_age_s or 0) * _NS,
         "max_bytes": retention.max_bytes or -1,
         "num_replicas": retention.replicas or 1,
     }
