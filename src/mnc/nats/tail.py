@@ -19,7 +19,7 @@ import trio
 
 from mnc.backoff import Backoff
 from mnc.encode.dead_letter import SUBJECT_HEADER
-from mnc.errors import SinkRefusedError, StreamMissingError
+from mnc.errors import SinkError, SinkRefusedError, SinkUnavailableError, StreamMissingError
 from mnc.model import StreamSeq
 from mnc.nats.backlog import Backlog
 from mnc.nats.consumer import Consumer
@@ -31,6 +31,9 @@ from mnc.nats.subject_transform import SubjectTransform
 
 _NEXT_CONSUMER = Backoff(first_s=0.1, max_s=30.0)
 """The backoff between consumers that fail at once, since a stream may allow only a few."""
+
+_MAX_USELESS = 6
+"""After this many consumers in a row have delivered nothing, about six seconds, it is an error."""
 
 _CACHED_S = 60.0
 """The server searches messages this young in memory. It drops their index after two minutes."""
@@ -98,7 +101,9 @@ class StreamFollower:
         """When the stream's state was last read, and last read for a backlog that is now done."""
         self.is_at_end = False
         self._useless = 0
-        """How many consumers in a row have failed to complete even one request."""
+        """How many consumers in a row have neither delivered a message nor reached the end."""
+        self._failure: SinkError | None = None
+        """The last error of those consumers."""
         self._next_consumer_at = -math.inf
 
     async def open(self) -> None:
@@ -125,6 +130,21 @@ class StreamFollower:
 
     async def next_batch(self) -> list[StreamMessage]:
         """See `MessageSource.next_batch`."""
+        try:
+            messages = await self._read()
+        except SinkError as error:
+            self._failure = error
+            raise
+        # An empty batch would look like progress, so a caller that reads to the end would never
+        # time out.
+        if self._useless > _MAX_USELESS and (self.until_now or not self.waits):
+            raise self._failure or SinkUnavailableError(
+                f"stream {self.stream} can't be read: its consumers end before they deliver",
+                remedy="check that all of its replicas are current",
+            )
+        return messages
+
+    async def _read(self) -> list[StreamMessage]:
         # After an error or a cancellation, a consumer may have delivered messages that were
         # lost. So the reader is only put back once the request has completed.
         reader, self._reader = self._reader, None
@@ -137,12 +157,12 @@ class StreamFollower:
                     return []
             await self.open()
             if self._is_after_end():
-                self.is_at_end = True
+                self.is_at_end, self._useless = True, 0
                 return []
             reader = await self._new_reader()
         messages, end = await reader.read(self.max_messages)
-        if end != "broken" or messages:
-            self._useless, self._next_consumer_at = 0, -math.inf
+        if end == "no more" or reader.next_seq != self._next_seq:
+            self._useless, self._next_consumer_at, self._failure = 0, -math.inf, None
         self._next_seq = reader.next_seq
         if isinstance(reader, Backlog) and reader.is_done:
             self._caught_up_at = self._opened_at

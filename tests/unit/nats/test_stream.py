@@ -1,7 +1,7 @@
 """What is made of a stream's answers."""
 
 import json
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 import trio
@@ -158,3 +158,22 @@ async def test_a_refused_follower_creates_few_consumers(autojump_clock, refusal)
         assert trio.current_time() - called_at < 2  # so that its user can end
     assert 20 < session.consumers < 40
     assert autojump_clock.autojump_threshold == 0
+
+
+@pytest.mark.parametrize("options", [{"waits": False}, {"until_now": True}])
+async def test_a_follower_that_never_reaches_the_end_keeps_saying_so(autojump_clock, options):
+    """Commands read until the end, and only an unbroken series of errors makes them give up."""
+    follower = StreamFollower(
+        _Refusing("Consumer Deleted"),
+        stream="cs",
+        subject_filters=["cs.>"],
+        start=StreamSeq(1),
+        **options,
+    )
+    begin = trio.current_time()
+    while trio.current_time() < begin + 10:
+        with suppress(SinkUnavailableError):
+            await follower.next_batch()
+    while trio.current_time() < begin + 120:
+        with pytest.raises(SinkUnavailableError, match="consumers end before they deliver"):
+            await follower.next_batch()
