@@ -1,5 +1,7 @@
 """Tenants that come and go leave nothing behind, and lose or duplicate no event."""
 
+import json
+
 import pytest
 from tests.cluster import Cluster
 from tests.deployment import TOKENS
@@ -52,12 +54,63 @@ def test_a_stale_instance_cannot_undo_a_release(deploy, tmp_path):
     _wait_until_only(deployment, tenants[0])
     for instance in cluster.instances.values():
         if instance is not stale:
-            assert "tenant_1" not in instance.get("/status").text
-            assert "tenant_1" not in instance.get("/metrics").text
+            assert "tenant_1" not in str(instance.collections())
+            lines = instance.get("/metrics").text.splitlines()
+            assert all(it.startswith("mnc_events_untold") for it in lines if "tenant_1" in it)
     events += _insert(deployment, *tenants[:3])
     stale.resume()
     events += _insert(deployment, *tenants)
     deployment.finish(events)
+
+
+@pytest.mark.slow
+def test_a_released_collection_keeps_its_alarms_and_takes_commands(deploy, tmp_path):
+    """Every instance reports what consumers lack, and scripts needn't know about the release."""
+    deployment = deploy(
+        collections=["tenant_1"],
+        MONGO_WATCH_COLLECTIONS="tenant_*",
+        MONGO_WATCH_OPERATIONS="insert,update,replace,delete",
+        NATS_OVERSIZE="deadletter",
+    )
+    instances = list(Cluster(deployment, folder=tmp_path).instances.values())
+    for instance in instances:
+        instance.wait_ready(timeout_s=60)
+    tenant = deployment.db.tenant_1
+    tenant.insert_many([{"_id": "old"}, {"_id": "large", "text": "x" * 2**21}])
+    wait_until(lambda: _inserted(deployment) == ["old"], timeout_s=60, what="the first event")
+    tenant.drop()
+    _wait_until_only(deployment)
+
+    metrics = "".join(it.get("/metrics").text for it in instances)
+    for name in ("untold", "dead_lettered"):
+        assert f'mnc_events_{name}_total{{collection="tenant_1"' in metrics
+    for instance in instances:
+        status = instance.get("/status").json()
+        assert status["collections"] == status["other_collections"] == []
+        (released,) = status["released_collections"]
+        assert (released["untold"]["drop"], released["dead_letters"]) == (1, 1)
+        assert len(instance.get("/page.json").json()["troubles"]) == 2
+    shown = deployment.run("status", "--url", str(instances[0].get("/status").url)).stdout
+    assert "warning\t1 dead letter" in shown
+    assert "warning\ta drop or a rename was not published" in shown
+
+    verified = deployment.run("verify", "tenant_1", "--json", "--state-dir", str(tmp_path / "v"))
+    difference, _ = map(json.loads, verified.stdout.splitlines())
+    assert (difference["result"], difference["id"]) == ("extra", "old")
+    assert deployment.run("pause", "tenant_*").returncode == 2
+    assert deployment.run("rewind", "tenant_1", "--ago", "1s").returncode == 0
+    assert deployment.run("pause", "tenant_1", "tenant_2").returncode == 0
+    tenant.insert_one({"_id": "new"})
+    assert deployment.run("snapshot", "tenant_3", "--wait").returncode == 0
+    assert _inserted(deployment) == ["old"]
+    assert deployment.run("resume", "tenant_1").returncode == 0
+    wait_until(lambda: _inserted(deployment) == ["old", "new"], timeout_s=60, what="the new event")
+
+
+def _inserted(deployment):
+    prefix = f"{deployment.stream}.tenant_1.insert."
+    subjects = (it.subject for it in read_messages(deployment.nats_url, deployment.stream))
+    return [it.removeprefix(prefix) for it in subjects if it.startswith(prefix)]
 
 
 @pytest.mark.slow

@@ -40,9 +40,7 @@ async def _unknown(settings: Settings, named: Iterable[tuple[str, Namespace]]) -
     The checkpoint is checked too, because a dropped collection may still have one.
     """
     mongo = MongoConnection.of(settings, app_name="mnc")
-    checkpoints = MongoRequests(
-        mongo, collection=settings.mongo_resume_tokens_collection, stream_of=settings.stream_of
-    )
+    checkpoints = MongoRequests.of(settings, mongo)
     unknown = [
         key
         for key, it in named

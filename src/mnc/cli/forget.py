@@ -94,8 +94,7 @@ def _losses(settings: Settings, name: str, state: RequestState) -> Iterator[str]
 
 def _open(settings: Settings) -> tuple[MongoConnection, MongoRequests]:
     mongo = MongoConnection.of(settings, app_name="mnc")
-    collection = settings.mongo_resume_tokens_collection
-    return mongo, MongoRequests(mongo, collection=collection, stream_of=settings.stream_of)
+    return mongo, MongoRequests.of(settings, mongo)
 
 
 async def _states(settings: Settings, named: Mapping[str, Namespace]) -> Mapping[str, RequestState]:

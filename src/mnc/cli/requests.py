@@ -129,7 +129,7 @@ async def carry_out(
                     report(namespace, _REQUESTED, None)
                 else:
                     state = await _wait(requests, namespace, name, is_done)
-                    published = state.published if request.counts_documents else None
+                    published = state.published if state and request.counts_documents else None
                     report(namespace, request.done, published)
                 del states[namespace]
         except MncError:
@@ -151,7 +151,10 @@ async def _check_preconditions(
     for namespace, name in names.items():
         state = await requests.state(namespace)
         if state is None:
-            rejections.append(_unwatched(name, settings.stream_of(namespace)))
+            if await requests.released_until(namespace) is None:
+                rejections.append(_unwatched(name, settings.stream_of(namespace)))
+            else:
+                tell(f"{name} was dropped or doesn't exist yet; the request applies to its name")
             continue
         store = state.store
         if request.needs_idle and state.is_copying:
@@ -178,10 +181,11 @@ async def _wait(
     namespace: Namespace,
     name: str,
     is_done: Callable[[RequestState], bool],
-) -> RequestState:
+) -> RequestState | None:
     """Wait until a request is complete, and show its progress. Warns if no owner picks it up.
 
-    Raises CheckpointError if the request has failed.
+    Returns the final state, or None if the collection has been released since. Raises
+    CheckpointError if the request has failed.
     """
     warn_at = trio.current_time() + 10.0
     with _shown_progress(name) as show:
@@ -195,7 +199,9 @@ async def _wait(
                     text = "is `mnc serve` running? The request is stored, so you can stop waiting"
                     tell(f"{name} hasn't picked up the request yet: {text}")
             await trio.sleep(_POLL_S)
-    raise _dropped()
+    if await requests.released_until(namespace) is None:
+        raise _dropped()
+    return None  # a release waits for all requests
 
 
 def _dropped() -> CheckpointRefusedError:
@@ -209,9 +215,7 @@ def _dropped() -> CheckpointRefusedError:
 async def open_requests(settings: Settings) -> AsyncIterator[MongoRequests]:
     """Connect to the checkpoint collection, which holds the requests."""
     mongo = MongoConnection.of(settings, app_name="mnc")
-    yield MongoRequests(
-        mongo, collection=settings.mongo_resume_tokens_collection, stream_of=settings.stream_of
-    )
+    yield MongoRequests.of(settings, mongo)
     await mongo.close()
 
 

@@ -95,6 +95,7 @@ def instance_facts(status: Status) -> Iterator[tuple[str, str]]:
 def warnings(status: Status, collections: Sequence[CollectionStatus]) -> Iterator[str]:
     """Yield the problems that don't stop publishing, without duplicates."""
     yield from status.get("warnings", ())
+    collections = [*collections, *status.get("released_collections", ())]
     if count := sum(each.get("dead_letters") or 0 for each in collections):
         yield f"{count:,} dead letter{'s' * (count != 1)}; run `mnc dead-letters` to see why"
     for error in sorted({each.get("checkpoint_error", "") for each in collections} - {""}):

@@ -32,6 +32,7 @@ from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.discovery import watched_collections
 from mnc.mongo.documents import MongoDocuments
+from mnc.mongo.requests import MongoRequests
 from mnc.nats.bucket_config import WantedBucket
 from mnc.nats.complete_messages import CompleteMessages
 from mnc.nats.history import find_history
@@ -191,6 +192,7 @@ class _Comparison:
             found = follower(subject_filters=history.dead_letter_filters, start=StreamSeq(1))
             return SelectedMessages(found, history.has_dead_letter)
 
+        requests = MongoRequests.of(settings, self._mongo)
         wanted = await self._bucket_of(collection, horizon)
         name = hashlib.sha256(f"{own.nats_stream_name} {namespace}".encode()).hexdigest()[:16]
         # Saved state is valid only for the same stream and the same settings (as `repr`, because
@@ -234,6 +236,7 @@ class _Comparison:
                     collection=settings.mongo_resume_tokens_collection,
                     stream_of=settings.stream_of,
                 ),
+                released_until=partial(requests.released_until, namespace),
                 changes=MongoChangeSource(
                     self._mongo, options=self._lane_settings.options(collection)
                 ),

@@ -52,6 +52,7 @@ from mnc.model import (
 )
 from mnc.mongo.connection import MongoConnection
 from mnc.position import format as stored_format
+from mnc.position import legacy
 from mnc.position.model import LaneProgress, SavedCheckpoint
 from mnc.position.release import ReleaseRecord
 from mnc.position.requests import Requests, RewindRequest, SnapshotRequest
@@ -177,6 +178,18 @@ def read_release(document: CheckpointDocument) -> ReleaseRecord | None:
             excluded=tuple(fields["excluded"]),
             kept=frozenset(fields["kept"]),
         )
+
+
+def released_until(discovery: CheckpointDocument, name: str) -> ResumeToken | None:
+    """Return discovery's position if its release record covers `name`; otherwise None.
+
+    Unless the collection has a checkpoint, all of its events up to that position are published.
+    Raises like `read_checkpoint`.
+    """
+    record = read_release(discovery)
+    if record is None or not legacy.has_current_record(discovery) or not record.covers(name):
+        return None
+    return read_checkpoint(discovery).position.token
 
 
 def read_requests(document: CheckpointDocument) -> Requests:

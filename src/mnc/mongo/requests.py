@@ -2,23 +2,27 @@
 
 Requests are stored in the collection's checkpoint. So a command only needs access to MongoDB, and a
 request survives a change of the owner.
+
+A released collection has no checkpoint, so a request restores one. That checkpoint is obsolete from
+the start, like one that a release hasn't deleted yet. Discovery sees the request in it, chooses the
+position, and gives the collection a lane again; see `mnc.service.release`.
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Final
+from typing import Final, Self
 
 from pymongo.collection import Collection
 from pymongo.errors import OperationFailure, PyMongoError
 from pymongo.read_preferences import ReadPreference
 
-from mnc.config import parse_query
+from mnc.config import Settings, parse_query
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import CheckpointRefusedError, PositionLostError
-from mnc.model import ClusterTime, Namespace, ResumeToken
+from mnc.model import DISCOVERY_NAME, NO_MESSAGE, ClusterTime, Namespace, ResumeToken
 from mnc.mongo.change_stream import MongoChangeSource
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.cursor import RAW
@@ -45,9 +49,12 @@ from mnc.mongo.own_documents import (
     checkpoint_collection,
     checkpoints_id_in,
     document_key,
+    fields_of,
     new_pause,
     pause_in,
+    released_until,
 )
+from mnc.position.model import LaneProgress, Position
 
 _MAX_QUERY_CHARS: Final = 16_000
 """The limit for the query of `mnc snapshot --where`; the checkpoint stores that query."""
@@ -112,17 +119,34 @@ class MongoRequests:
     """The requests in `MONGO_RESUME_TOKENS_COLLECTION`.
 
     All methods raise CheckpointError. A result of False means that nothing was requested, because
-    the collection has no checkpoint yet.
+    the collection isn't watched yet.
 
     Cancellation: the request may have been stored or removed.
     """
 
     def __init__(
-        self, connection: MongoConnection, *, collection: str, stream_of: StreamOf
+        self,
+        connection: MongoConnection,
+        *,
+        collection: str,
+        stream_of: StreamOf,
+        searched_in: Callable[[str], str | None] = lambda _: None,
     ) -> None:
+        """`searched_in` is `Selections.searched_in`; without it, nothing counts as released."""
+        self._searched_in = searched_in
         self._connection = connection
         self._stream_of = stream_of
         self._collection = collection
+
+    @classmethod
+    def of(cls, settings: Settings, connection: MongoConnection) -> Self:
+        """Return the requests of the connector with these settings."""
+        return cls(
+            connection,
+            collection=settings.mongo_resume_tokens_collection,
+            stream_of=settings.stream_of,
+            searched_in=settings.selections.searched_in,
+        )
 
     @property
     def _documents(self) -> Collection[CheckpointDocument]:
@@ -228,7 +252,7 @@ class MongoRequests:
         return await self._update(namespace, request)
 
     async def state(self, namespace: Namespace) -> RequestState | None:
-        """Return the progress of the requests; None if the collection isn't watched yet."""
+        """Return the progress of the requests; None if the collection has no checkpoint."""
         key = self._key(namespace)
         query = {"_id": {"$in": [key, STORE_KEY]}}
         documents = await self._connection.ask_store(lambda: list(self._documents.find(query)))
@@ -256,6 +280,19 @@ class MongoRequests:
             is_forgetting=FORGET in found,
             reached=_reached(found),
         )
+
+    async def released_until(self, namespace: Namespace) -> ResumeToken | None:
+        """Return up to where a collection is published if it turns out to have no checkpoint.
+
+        Returns None unless the collection was released, or matches a glob and didn't exist at the
+        last release. These two can't be told apart, because no list of released names is kept.
+        """
+        database = self._searched_in(namespace.key(home=self._connection.database.name))
+        if database is None:
+            return None
+        query = {"_id": self._key(Namespace.within(database, DISCOVERY_NAME))}
+        discovery = await self._connection.ask_store(self._documents.find_one, query)
+        return None if discovery is None else released_until(discovery, namespace.name_in(database))
 
     async def _check_query(self, namespace: Namespace, where: str) -> None:
         """Have MongoDB validate a query, because an invalid one would stall the snapshot."""
@@ -307,7 +344,26 @@ class MongoRequests:
         *,
         only_if: Mapping[str, object] | None = None,
     ) -> bool:
-        """Update a checkpoint; return False if it is missing or doesn't match `only_if`."""
+        """Update a checkpoint; return False if it is missing or doesn't match `only_if`.
+
+        The checkpoint of a released collection is restored first.
+        """
         query = {"_id": self._key(namespace), **(only_if or {})}
-        result = await self._connection.ask_store(self._documents.update_one, query, update)
-        return result.matched_count == 1
+
+        async def write() -> bool:
+            result = await self._connection.ask_store(self._documents.update_one, query, update)
+            return result.matched_count == 1
+
+        return await write() or (await self._restore(namespace) and await write())
+
+    async def _restore(self, namespace: Namespace) -> bool:
+        """Make sure that a released collection has a checkpoint; return False for any other."""
+        if (token := await self.released_until(namespace)) is None:
+            return False
+        query = {"_id": self._key(namespace)}
+        # Read first, because a user may be allowed to update checkpoints but not to insert them.
+        if await self._connection.ask_store(self._documents.find_one, query) is None:
+            first = LaneProgress(position=Position(token=token), stream_seq=NO_MESSAGE)
+            update = {"$setOnInsert": fields_of(first, is_first=True)}
+            await self._connection.ask_store(self._documents.update_one, query, update, upsert=True)
+        return True

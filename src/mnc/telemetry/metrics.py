@@ -28,11 +28,14 @@ _STALL_BUCKETS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.2, 0.5, 1)
 _BATCH_BUCKETS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 999)
 _BYTES_BUCKETS = tuple(4**exponent for exponent in range(4, 13))  # 256 B to 16 MiB
 
-_KEPT_S = 3600.0
-"""How long counters remain after a collection has moved to another instance.
+KEPT_S = 3600.0
+"""How long counters remain after a collection has moved to another instance, or was released.
 
 Prometheus still has to scrape their final values, and alerts evaluate them over a window.
 """
+
+_MAX_KEPT = 10_000
+"""The most collections whose counters outlast a release. Each takes about a kilobyte."""
 
 _MAX_REMOVALS_PER_CALL = 100
 
@@ -43,7 +46,7 @@ class Metrics:
     def __init__(self, *, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._left_at: dict[tuple[str, str], float] = {}
-        """When each collection moved to another instance, earliest first."""
+        """When each collection moved to another instance or was released, earliest first."""
         self.registry = registry = CollectorRegistry()
         """The metrics that aren't per collection. Other modules may register more."""
         ProcessCollector(registry=registry)
@@ -156,6 +159,8 @@ class Metrics:
         registry.register(self.streams)
         self.by_collection = [each for each in vars(self).values() if isinstance(each, Family)]
         """The metrics that each collection has."""
+        self._alarms = (self.untold, self.dead_lettered, self.incomplete, self.positions_renewed)
+        """The counters which show that consumers lack something, even after a drop."""
 
     def watch_budget(self, used_bytes: Callable[[], float], *, limit_bytes: int) -> None:
         """Export the usage of the byte budget. `used_bytes` is called at each scrape."""
@@ -171,11 +176,25 @@ class Metrics:
         for family in self.by_collection:
             if family.kind == "gauge":
                 family.remove(database, collection)
+        self._note_left(database, collection)
+
+    def keep_only_alarms(self, database: str, collection: str) -> None:
+        """Remove the series of a released collection, but its alarms only after a while."""
+        raised = [it for it in self._alarms if it.has_counted(database, collection)]
+        for family in self.by_collection:
+            if family not in raised:
+                family.remove(database, collection)
+        if raised:
+            self._note_left(database, collection)
+            if len(self._left_at) > _MAX_KEPT:
+                self._forget(*next(iter(self._left_at)))
+
+    def _note_left(self, database: str, collection: str) -> None:
         self.keep(database, collection)
         self._left_at[database, collection] = self._clock()
         self._remove_expired()
 
-    def forget(self, database: str, collection: str) -> None:
+    def _forget(self, database: str, collection: str) -> None:
         """Remove all series of a collection."""
         self._left_at.pop((database, collection), None)
         for family in self.by_collection:
@@ -189,12 +208,12 @@ class Metrics:
             yield from map(str.encode, family.text())
 
     def _remove_expired(self) -> None:
-        """Remove the series of some collections that moved away more than `_KEPT_S` ago."""
-        before = self._clock() - _KEPT_S
+        """Remove the series of some collections that left more than `KEPT_S` ago."""
+        before = self._clock() - KEPT_S
         for name, left_at in list(islice(self._left_at.items(), _MAX_REMOVALS_PER_CALL)):
             if left_at >= before:
                 break
-            self.forget(*name)
+            self._forget(*name)
 
 
 _counter = partial(Family, "counter")

@@ -4,12 +4,15 @@ The response, or a part of it, may come from an instance that runs another versi
 therefore ignore unknown fields, and cope with missing ones that are `NotRequired`.
 """
 
-from typing import Annotated, NotRequired
+from typing import Annotated, Final, NotRequired
 
 from pydantic import Field
 from typing_extensions import TypedDict
 
 from mnc.errors import MncError, Reason
+
+RELEASED: Final = "released"
+"""The state of a dropped collection that has no lane; see `mnc.position.release`."""
 
 
 class Trouble(TypedDict):
@@ -41,7 +44,7 @@ class CollectionStatus(TypedDict):
     collection: str
     """The namespace, such as `shop.users`."""
     state: str
-    """The name of a `LaneState` in lower case, or `unknown`."""
+    """The name of a `LaneState` in lower case, `unknown` or RELEASED."""
     owner: NotRequired[str]
     """The instance that publishes the collection; missing if it is this instance."""
     reason: NotRequired[str | None]
@@ -161,3 +164,5 @@ class Status(TypedDict):
     collections: list[CollectionStatus]
     other_collections: NotRequired[list[CollectionStatus]]
     """The collections that other instances own."""
+    released_collections: NotRequired[list[CollectionStatus]]
+    """The released collections that have dead letters, or a recent drop that wasn't published."""

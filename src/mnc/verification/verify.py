@@ -14,7 +14,15 @@ them, so that a verification finishes even while the collection grows. A differe
 events could explain is reported as unknown; see `mnc.verification.expiry`.
 """
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Hashable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -37,8 +45,23 @@ from mnc.encode.event import Encode, token_of
 from mnc.encode.headers import decode_headers
 from mnc.encode.snapshot import with_token
 from mnc.encode.subject import SubjectTemplate
-from mnc.errors import MncError, SinkRefusedError, SinkUnavailableError, StreamMissingError
-from mnc.model import ENDINGS, ChangeEvent, ClusterTime, Namespace, ResumeToken, Snapshot, StreamSeq
+from mnc.errors import (
+    MncError,
+    SinkRefusedError,
+    SinkUnavailableError,
+    SourceUnavailableError,
+    StreamMissingError,
+)
+from mnc.model import (
+    ENDINGS,
+    ChangeEvent,
+    ClusterTime,
+    Namespace,
+    ResumeToken,
+    Rewind,
+    Snapshot,
+    StreamSeq,
+)
 from mnc.mongo.change_stream import MongoChangeSource, StartAt
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.documents import Chunk, MongoDocuments
@@ -64,6 +87,9 @@ _MAX_RECHECKS: Final = 20
 _REFRESH_S: Final = 5.0
 """How often to read new messages during the collection scan, which keeps suspects few."""
 
+_IDLE_S: Final = 20.0
+"""How long a healthy change stream may remain at one time: two no-op intervals of an idle shard."""
+
 _BACKOFF: Final = Backoff(first_s=0.02, max_s=1.0)
 
 _FILTERED: Final = "MONGO_PIPELINE leaves it out now"
@@ -73,12 +99,13 @@ _KEEPS_CHANGING: Final = "it changes all the time"
 _UNREADABLE: Final = "its id can't be read from its subject"
 
 
-class _Poll(NamedTuple):
-    """The result of checking whether the stream or a bucket has caught up."""
+class _Behind(NamedTuple):
+    """Says that the stream or a bucket hasn't caught up yet."""
 
-    is_current: bool
-    progress: Position | StreamSeq
-    """A value that changes whenever there is progress."""
+    awaited: str
+    """What the verification waits for, such as "the stream"."""
+    progress: Hashable
+    """A value that is new whenever the end of the wait has come closer, and only then."""
 
 
 @dataclass(kw_only=True)
@@ -103,6 +130,8 @@ class Verification:
     """Returns the sequence number below which `messages` may have expired by now, or 0."""
     in_stream: Callable[[], Awaitable[LastPositions]]
     checkpoints: MongoCheckpointStore
+    released_until: Callable[[], Awaitable[ResumeToken | None]]
+    """See `MongoRequests.released_until`."""
     changes: MongoChangeSource
     documents: MongoDocuments
     encode: Encode
@@ -381,47 +410,59 @@ class Verification:
     async def _wait_until_stored(self, time: ClusterTime) -> None:
         """Wait until the stream has every change up to `time`."""
 
-        async def poll() -> _Poll:
+        async def poll() -> _Behind | None:
             position = await self._with_retries(self._position)
-            return _Poll(await self._with_retries(self._has_all, position, time), position)
+            # A backfill's token also advances with the cluster time, even if the backfill is stuck.
+            match position.backfill:
+                case Snapshot(documents=documents, after=after):
+                    return _Behind("the snapshot in progress", (documents, after))
+                case Rewind(replayed=replayed):
+                    return _Behind("the rewind in progress", replayed)
+            has_all = await self._with_retries(self._has_all, position, time)
+            return None if has_all else _Behind("the stream", position.token)
 
-        await self._wait_until_current("the stream", poll)
+        await self._wait_until_current(poll)
 
     async def _read_until_sourced(self, bucket: BucketMessages) -> None:
         """Read a bucket until it has every event that the stream has now."""
         last_seq = await self._with_retries(bucket.last_event)
 
-        async def poll() -> _Poll:
+        async def poll() -> _Behind | None:
             await self._read_stream()
-            return _Poll(bucket.copied >= last_seq, bucket.copied)
+            has_all = bucket.copied >= last_seq
+            return None if has_all else _Behind("the key-value bucket", bucket.copied)
 
-        await self._wait_until_current("the key-value bucket", poll)
+        await self._wait_until_current(poll)
 
-    async def _wait_until_current(self, name: str, poll: Callable[[], Awaitable[_Poll]]) -> None:
+    async def _wait_until_current(self, poll: Callable[[], Awaitable[_Behind | None]]) -> None:
         """Poll the stream or the bucket until it has caught up, for as long as it makes progress.
 
-        Raises SinkUnavailableError if it makes no progress for `timeout_s`.
+        Raises SinkUnavailableError if it makes no progress for `timeout_s`. Returning to an earlier
+        state, as a lane that keeps restarting may, isn't progress.
         """
-        last_progress, advanced_at = None, trio.current_time()
+        seen, advanced_at = set[_Behind](), trio.current_time()
         for attempt in count(1):
-            is_current, progress = await poll()
-            if is_current:
+            if (behind := await poll()) is None:
                 return
-            if progress != last_progress:
-                last_progress, advanced_at = progress, trio.current_time()
+            if behind not in seen:
+                seen.add(behind)
+                advanced_at = trio.current_time()
             elif trio.current_time() - advanced_at > self.timeout_s:
                 raise SinkUnavailableError(
-                    f"{self.collection}: {name} lacks changes, and didn't advance for "
+                    f"{self.collection}: {behind.awaited} is behind, and didn't advance for "
                     f"{self.timeout_s:g} s",
                     remedy="find the cause with `mnc status`, then run this command again",
                 )
-            self.report(f"waiting until {name} has the latest changes")
+            self.report(f"waiting until {behind.awaited} has caught up")
             await trio.sleep(_BACKOFF.longest_s(attempt))
 
     async def _position(self) -> Position:
         """Return the collection's current position. Raises PausedError if it is paused."""
         in_stream = (await self.in_stream()).fenced_by_marker
+        released_until = await self.released_until()  # BEFORE the checkpoint, which may appear
         stored, requests = await self.checkpoints.inspect(self.namespace)
+        if stored is None and released_until is not None:
+            return Position(token=released_until)
         if requests.must_pause:
             raise paused_error(self.namespace)
         reached = resume_from(in_stream, stored)
@@ -435,24 +476,33 @@ class Verification:
     async def _has_all(self, position: Position, time: ClusterTime) -> bool:
         """Return whether a stream at `position` has every change up to `time`.
 
-        This is the case if MongoDB has no change to publish between the two. It is never the case
-        during a snapshot or a rewind.
+        This is the case if MongoDB has no change to publish between the two. Raises
+        SourceUnavailableError if MongoDB's change stream doesn't advance.
         """
-        if position.backfill is not None:
-            return False
         if position.token.cluster_time > time:
             return True
-        start = StartAt(position.token.cluster_time)
-        async with aclosing(await self.changes.open([self.collection], start=start)) as stream:
-            while True:
-                reply = await stream.next_reply(batch_size=FIRST_BATCH_SIZE)
-                if any(self._is_missing(change, position) for change in reply.events):
-                    return False
-                # Several events can share a cluster time, so reaching `time` is only conclusive if
-                # the reply was empty.
-                reached = reply.token.cluster_time
-                if reply.invalidated or reached > time or (reached == time and not reply.events):
-                    return True
+        start, token = StartAt(position.token.cluster_time), position.token
+        limit_s = max(self.timeout_s, _IDLE_S)
+        with trio.move_on_after(limit_s) as stall:
+            async with aclosing(await self.changes.open([self.collection], start=start)) as stream:
+                while True:
+                    reply = await stream.next_reply(batch_size=FIRST_BATCH_SIZE)
+                    if any(self._is_missing(change, position) for change in reply.events):
+                        return False
+                    # Several events can share a cluster time, so reaching `time` is only conclusive
+                    # if the reply was empty.
+                    reached = reply.token.cluster_time
+                    is_past = reached > time or (reached == time and not reply.events)
+                    if is_past or reply.invalidated:
+                        return True
+                    if reply.token != token:
+                        token, stall.deadline = reply.token, trio.current_time() + limit_s
+                    self.report("waiting until MongoDB's change stream reaches the present")
+        raise SourceUnavailableError(
+            f"{self.collection}: MongoDB's change stream didn't advance for {limit_s:g} s",
+            remedy="look for a frozen shard, a missing majority or a lagging secondary with "
+            "`mnc status`, then run this command again",
+        )
 
     def _is_missing(self, change: ChangeEvent, position: Position) -> bool:
         is_published = change["operationType"] in self.settings.operations
@@ -533,9 +583,10 @@ async def _reading_ahead(items: AsyncGenerator[_T]) -> AsyncGenerator[trio.abc.R
     send, receive = trio.open_memory_channel[_T](0)
 
     async def read() -> None:
-        async with send, aclosing(items):
+        async with aclosing(items):
             async for item in items:
                 await send.send(item)
+        send.close()  # not after an error, which the caller would take for the end of the items
 
     async with run_and_cancelling(read):
         yield receive

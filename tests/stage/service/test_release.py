@@ -51,7 +51,7 @@ class _Servers:
         self.source.tick(seconds=600)
         self.documents = FakeCheckpointCollection(self.source)
         self.stream = FakeStream(duplicate_window_s=0)
-        self.requests = MongoRequests(self.documents, collection="", stream_of=lambda _: "cs")
+        self.requests = MongoRequests.of(_SETTINGS, self.documents)
         self.epochs = count(1)
         self._expired = []
 
@@ -145,7 +145,10 @@ class _Instance:
         supervisor = self._process.supervisor
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._process.run)
-            nursery.start_soon(watch_requests, self._store, supervisor, self._source, DATABASE)
+            note = self._discovery.note_requests
+            nursery.start_soon(
+                watch_requests, self._store, supervisor, self._source, DATABASE, note
+            )
             await self._discovery.run(self._assign)
 
     def _assign(self):
@@ -187,8 +190,10 @@ async def test_a_dropped_collection_leaves_nothing_behind(ending):
         await trio.sleep(_SETTLED_S)
         servers.expire()
         assert instance.lanes == set()
-        assert "tenant_1" not in instance.metrics
         assert servers.checkpoints == servers.markers == {"tenant_named"}
+        lines = (it for it in instance.metrics.splitlines() if "tenant_1" in it)
+        names = {it.partition("{")[0] for it in lines}
+        assert names == {"mnc_events_untold_total", "mnc_events_untold_created"}
     servers.assert_exact("tenant_1", "tenant_named")
 
 
@@ -331,6 +336,65 @@ async def test_a_pause_during_the_release_is_not_lost():
         assert await servers.requests.pause(namespace)
         await trio.sleep(_SETTLED_S)
         assert (await servers.requests.state(namespace)).is_paused
+
+
+@pytest.mark.parametrize("has_expired", [False, True])
+@pytest.mark.parametrize("recreates_after_s", [0, 4, 30])
+@virtual_time
+async def test_a_released_collection_can_be_paused(has_expired, recreates_after_s):
+    """A nightly job drops a collection, pauses it, loads it again, and resumes it."""
+    servers, namespace = _Servers(), Namespace(database=DATABASE, collection="tenant_1")
+    async with servers.instance():
+        await trio.sleep(1)
+        await _live_and_drop(servers)
+        await trio.sleep(_SETTLED_S)
+        assert "tenant_1" not in servers.checkpoints
+        if has_expired:
+            servers.expire()
+        published = len(servers.stream.events)
+        assert await servers.requests.pause(namespace)
+        await trio.sleep(recreates_after_s)
+        servers.source.insert("tenant_1", 3)
+        await trio.sleep(_SETTLED_S)
+        assert (await servers.requests.state(namespace)).is_paused
+        assert len(servers.stream.events) == published
+        assert await servers.requests.resume(namespace)
+        await trio.sleep(10)
+    servers.assert_exact("tenant_1")
+
+
+@pytest.mark.parametrize("command", ["resume", "snapshot", "cancel"])
+@virtual_time
+async def test_a_released_collection_is_released_again_after_a_request(command):
+    """The request is answered within seconds, and no earlier event is published twice."""
+    servers, namespace = _Servers(), Namespace(database=DATABASE, collection="tenant_1")
+    async with servers.instance() as instance:
+        await trio.sleep(1)
+        await _live_and_drop(servers)
+        await trio.sleep(_SETTLED_S)
+        changes = [it.token for it in servers.stream.events]
+        assert await getattr(servers.requests, command)(namespace)
+        await trio.sleep(10)
+        state = await servers.requests.state(namespace)
+        assert state.is_running
+        assert not state.is_copying
+        await trio.sleep(2 * _SETTLED_S)
+        assert instance.lanes == set()
+        assert "tenant_1" not in servers.checkpoints
+    assert [it.token for it in servers.stream.events if "snapshot" not in it.subject] == changes
+
+
+@virtual_time
+async def test_a_request_restores_no_checkpoint_for_a_name_that_no_release_covers():
+    """Such a checkpoint would have no lane, and the command would wait for ever."""
+    servers = _Servers()
+    async with servers.instance():
+        await trio.sleep(1)
+        assert not await servers.requests.pause(Namespace(database=DATABASE, collection="tenant_1"))
+        await _live_and_drop(servers)
+        await trio.sleep(_SETTLED_S)
+        assert not await servers.requests.pause(Namespace(database=DATABASE, collection="other"))
+        assert servers.checkpoints == {"tenant_named"}
 
 
 @virtual_time

@@ -1,5 +1,8 @@
 """A verification on fakes: a test decides when the stream has which changes."""
 
+import math
+from itertools import count
+
 import pytest
 import trio
 from tests.fakes.checkpoints import FakeCheckpointStore
@@ -11,7 +14,9 @@ from tests.fakes.virtual_time import virtual_time
 from mnc.config import load_settings
 from mnc.encode.event import Encoder
 from mnc.encode.subject import SubjectTemplate
-from mnc.model import StreamSeq
+from mnc.errors import SinkRefusedError, SinkUnavailableError, SourceUnavailableError
+from mnc.model import ResumeToken, Rewind, Snapshot, StreamSeq
+from mnc.mongo.change_stream import Reply
 from mnc.nats.position_markers import LastPositions
 from mnc.nats.stream_api import StreamMessage
 from mnc.position.model import Position, StreamPosition
@@ -96,6 +101,10 @@ def state(tmp_path):
         yield state
 
 
+async def _never_released():
+    return None
+
+
 async def _verify(cluster, state, *, twins=(), before_read=lambda: None):
     """Return what differs, by the documents' ids."""
     documents = FakeDocuments(cluster)
@@ -112,6 +121,7 @@ async def _verify(cluster, state, *, twins=(), before_read=lambda: None):
         last_seq=cluster.last_seq,
         in_stream=cluster.in_stream,
         checkpoints=FakeCheckpointStore(),
+        released_until=_never_released,
         changes=cluster,
         documents=documents,
         encode=Encoder(stream="cs").encode,
@@ -207,3 +217,113 @@ async def test_events_that_expire_before_they_are_read_make_no_difference(state)
 
     found = await _verify(cluster, state, before_read=change_and_expire)
     assert found == dict.fromkeys(range(3), "unknown")
+
+
+def _lacking_a_document(positions):
+    """Return a cluster whose stream lacks a document, and is at each of `positions` in turn."""
+    cluster = _QuietCluster()
+    cluster.insert("users", 3)
+    cluster.publish(lost={1})
+    positions = positions(cluster.position.position.token)
+    cluster.tick(seconds=1000)
+
+    async def in_stream():
+        marker = StreamPosition(position=next(positions), stream_seq=StreamSeq(0))
+        return LastPositions(name="users", marker=marker, event=None)
+
+    cluster.in_stream = in_stream
+    return cluster
+
+
+@pytest.mark.parametrize("side", ["stream", "collection"])
+@virtual_time
+async def test_a_failed_read_is_not_taken_for_the_end(tmp_path, side):
+    """The verification would report that all is equal, after comparing only a part."""
+
+    def fail(*_):
+        raise SinkRefusedError("not allowed")
+
+    for attempt in range(20):  # trio runs the reading task and the comparing one in random order
+        cluster = _QuietCluster()
+        cluster.insert("users", 3)
+        cluster.publish()
+        if side == "stream":
+            cluster.messages.next_batch = fail
+        with (
+            VerificationState.open(tmp_path / f"{attempt}.db", identity="test") as state,
+            pytest.RaisesGroup(SinkRefusedError, flatten_subgroups=True),
+        ):
+            await _verify(cluster, state, before_read=fail if side == "collection" else list)
+
+
+def _later(token, seconds):
+    return ResumeToken.before(token.cluster_time.seconds + seconds)
+
+
+@pytest.mark.parametrize(
+    ("name", "backfill"),
+    [("snapshot", Snapshot), ("rewind", lambda since: Rewind(since, ResumeToken.before(1)))],
+)
+@virtual_time
+async def test_a_stuck_backfill_ends_the_wait_although_the_position_advances(state, name, backfill):
+    """The position of a quiet collection follows the cluster time, whatever its backfill does."""
+
+    def positions(first):
+        tokens = (_later(first, seconds) for seconds in count(1))
+        return (Position(token=it).begin(backfill(it)) for it in tokens)
+
+    with (
+        trio.fail_after(70),
+        pytest.raises(SinkUnavailableError, match=f"the {name} in progress .* for 60 s"),
+    ):
+        await _verify(_lacking_a_document(positions), state)
+
+
+@virtual_time
+async def test_a_slow_snapshot_is_waited_for(state):
+    """The timeout limits how long nothing happens, not how long the work takes."""
+
+    def positions(first):
+        for polls in range(300):
+            yield Position(token=first).begin(Snapshot(first, documents=polls // 50))
+        while True:
+            yield Position(token=_later(first, 1001))
+
+    assert await _verify(_lacking_a_document(positions), state) == {1: "missing"}
+
+
+@virtual_time
+async def test_a_lane_that_keeps_starting_over_ends_the_wait(state):
+    """Its position changes all the time, but gets no further."""
+
+    def positions(first):
+        return (Position(token=first).begin(Snapshot(first, documents=n % 3)) for n in count())
+
+    with trio.fail_after(70), pytest.raises(SinkUnavailableError, match="didn't advance"):
+        await _verify(_lacking_a_document(positions), state)
+
+
+@pytest.mark.parametrize("answers", [False, True])
+@virtual_time
+async def test_a_stalled_change_stream_ends_the_wait(state, answers):
+    """Behind a frozen shard, a mongos keeps answering with the same position, or not at all."""
+    cluster = _QuietCluster()
+    cluster.insert("users", 3)
+    cluster.publish(lost={1})
+    stuck = Reply(events=(), token=cluster.position.position.token, size_bytes=0, invalidated=False)
+    cluster.tick(seconds=5)
+
+    class Stalled:
+        async def next_reply(self, *, batch_size):
+            await trio.sleep(1 if answers else math.inf)
+            return stuck
+
+        async def aclose(self):
+            pass
+
+    async def open_stalled(*_, **__):
+        return Stalled()
+
+    cluster.open = open_stalled
+    with trio.fail_after(70), pytest.raises(SourceUnavailableError, match="frozen shard"):
+        await _verify(cluster, state)

@@ -11,7 +11,14 @@ from tests.fakes.tokens import high_water_mark
 from tests.fakes.values import NAMESPACE, event, token
 from tests.fakes.virtual_time import virtual_time
 
-from mnc.errors import OutcomeUnknownError, PositionLostError, SinkUnavailableError, StreamFullError
+from mnc.encode.dead_letter import dead_letter
+from mnc.errors import (
+    OutcomeUnknownError,
+    PayloadTooLargeError,
+    PositionLostError,
+    SinkUnavailableError,
+    StreamFullError,
+)
 from mnc.lifecycle import (
     STALLED_AFTER_S,
     Capturing,
@@ -270,6 +277,62 @@ def test_old_counters_are_removed_without_scrapes():
         lifecycle.enter(Starting())
         lanes.close(lifecycle.namespace)
     assert exposed(metrics).count("mnc_events_captured_total{") <= 61
+
+
+def _drop_untold(lanes, name):
+    lifecycle = Lifecycle(Namespace(database="test", collection=name))
+    lane = lanes.open(lifecycle)
+    lane.captured(1)
+    lane.untold("drop", 1)
+    lanes.close(lifecycle.namespace, is_released=True)
+
+
+@virtual_time
+async def test_the_alarms_of_a_released_collection_stay_for_an_hour():
+    """A release follows within seconds, before Prometheus or an operator has seen them."""
+    metrics = Metrics(clock=trio.current_time)
+    lanes = LaneTelemetries(metrics)
+    lane = lanes.open(Lifecycle(NAMESPACE))
+    lane.position_renewed(lost=Position(token=_LOST), found=Position(token=_FOUND))
+    lane.recovered([dead_letter(event(1), PayloadTooLargeError("large"), subject="")])
+    _drop_untold(lanes, "users")
+    await trio.sleep(3599)
+    lines = (it for it in exposed(metrics).splitlines() if 'collection="users"' in it)
+    assert {it.partition("{")[0] for it in lines if "_created" not in it} == {
+        "mnc_events_dead_lettered_total",
+        "mnc_events_untold_total",
+        "mnc_positions_renewed_total",
+    }
+    assert [(it["collection"], it["untold"]["drop"]) for it in lanes.released()] == [
+        ("test.users", 1)
+    ]
+    await trio.sleep(2)
+    assert 'collection="users"' not in exposed(metrics)
+    assert lanes.released() == []
+
+
+@virtual_time
+async def test_a_recreated_collection_keeps_the_warning_about_its_drop():
+    """Consumers still have the documents of the dropped one."""
+    lanes = LaneTelemetries(Metrics())
+    _drop_untold(lanes, "users")
+    assert lanes.open(Lifecycle(NAMESPACE)).status()["untold"]["drop"] == 1
+    assert lanes.released() == []
+
+
+@virtual_time
+async def test_only_the_latest_alarms_of_released_collections_are_kept(monkeypatch):
+    """Memory must stay bounded, however many tenants come and go within the hour."""
+    monkeypatch.setattr("mnc.telemetry.metrics._MAX_KEPT", 120)
+    lanes = LaneTelemetries(metrics := Metrics())
+    with capture_logs():
+        for number in range(150):
+            _drop_untold(lanes, f"tenant_{number}")
+    assert exposed(metrics).count("mnc_events_untold_total{") == 120
+    assert '"tenant_149"' in exposed(metrics)
+    assert [it["collection"] for it in lanes.released()] == [
+        f"test.tenant_{number}" for number in range(50, 150)
+    ]
 
 
 _LOST = high_water_mark(ClusterTime(1_700_000_000, 1))
