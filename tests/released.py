@@ -9,6 +9,9 @@ from pathlib import Path
 
 import pytest
 
+LAST_RELEASE = "5fb6efc2"
+"""The commit that runs beside this one, and to which users can roll back."""
+
 
 @cache
 def released_version(commit):

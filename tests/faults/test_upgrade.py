@@ -1,5 +1,6 @@
 """Versions of the connector side by side: what one has stored, another goes on from."""
 
+import json
 import random
 import time
 from datetime import UTC, datetime
@@ -7,12 +8,12 @@ from datetime import UTC, datetime
 import pytest
 from tests.cluster import SIZE, Cluster
 from tests.jetstream import ask_jetstream, read_messages
-from tests.released import released_version
+from tests.released import LAST_RELEASE, released_version
 from tests.soak import SOAK
 from tests.waiting import wait_until
 
-_LAST_RELEASE = "a24e598"
-"""The commit that runs beside this one, and to which users can roll back."""
+_RELEASE_BEFORE = "a24e598"
+"""The release before the last, from which a rolling upgrade is still supported."""
 
 _FIRST_RELEASE = "2947e3a"
 """The first commit whose formats every later version reads."""
@@ -28,13 +29,28 @@ _WITHOUT_NUMBERS = "3225ebd"
 
 _DOCUMENTS = 500
 
+_THREE_STREAMS = """
+[[collections]]
+match = ["c0", "c1"]
+nats_stream_name = "documents"
+nats_payload = "document"
+nats_kv_bucket = "{collection}"
+mongo_snapshot = "when_needed"
+
+[[collections]]
+match = ["c2", "c3", "c4"]
+nats_stream_name = "initial"
+mongo_snapshot = "initial"
+"""
+
 
 @pytest.mark.parametrize(
     ("commit", "seed", "rounds"),
     [
-        (_LAST_RELEASE, 1, 1),
-        (_WITHOUT_QUIET_TIMES, 3, 1),
-        pytest.param(_LAST_RELEASE, 2, 10, marks=SOAK),
+        (LAST_RELEASE, 1, 1),
+        (_RELEASE_BEFORE, 3, 1),
+        pytest.param(LAST_RELEASE, 2, 10, marks=SOAK),
+        pytest.param(_RELEASE_BEFORE, 5, 10, marks=SOAK),
         pytest.param(_WITHOUT_QUIET_TIMES, 4, 10, marks=SOAK),
     ],
 )
@@ -59,7 +75,15 @@ def test_rolling_upgrades_leave_the_stream_exact(deploy, tmp_path, commit, seed,
                     cluster.wait_working()
                     cluster.wait_whole()
     assert len(cluster.groups_entered()) == 1
+    _assert_verified(deployment, tmp_path)
     deployment.finish(writer.possible_events)
+
+
+def _assert_verified(deployment, folder):
+    """Assert that `mnc verify` finds each collection equal to its events."""
+    done = deployment.run("verify", "--json", "--state-dir", str(folder / "verify"), timeout_s=120)
+    results = [json.loads(line)["result"] for line in done.stdout.splitlines()]
+    assert results == ["equal"] * len(deployment.collections), (done.stdout, done.stderr)
 
 
 def test_a_stopped_cluster_of_the_first_release_is_continued(deploy, tmp_path):
@@ -80,6 +104,7 @@ def test_a_stopped_cluster_of_the_first_release_is_continued(deploy, tmp_path):
             cluster.start(number)
         cluster.wait_working()
     assert len(cluster.groups_entered()) == 1
+    _assert_verified(deployment, tmp_path)
     deployment.finish(writer.possible_events)
 
 
@@ -92,7 +117,7 @@ def _changed(deployment, collection, operation):
     ]
 
 
-def test_work_in_progress_passes_to_and_from_the_last_release(deploy):
+def test_work_in_progress_passes_to_and_from_the_last_release(deploy, tmp_path):
     """A snapshot keeps its query and its progress, a pause lasts, and no bucket is rebuilt."""
     deployment = deploy(
         collections=("users", "orders"),
@@ -100,7 +125,7 @@ def test_work_in_progress_passes_to_and_from_the_last_release(deploy):
         NATS_KV_BUCKET="kv_{collection}",
         MONGO_SNAPSHOT="when_needed",
     )
-    last_release = released_version(_LAST_RELEASE)
+    last_release = released_version(LAST_RELEASE)
     connector = deployment.start_ready(**last_release)
 
     def buckets():
@@ -136,6 +161,32 @@ def test_work_in_progress_passes_to_and_from_the_last_release(deploy):
     assert _changed(deployment, "users", "insert") == list(range(_DOCUMENTS))
     assert _changed(deployment, "users", "read") == even
     assert buckets() == sources
+    _assert_verified(deployment, tmp_path)
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(it, marks=SOAK) for it in range(1, 10))])
+def test_finished_work_in_several_streams_is_verified_after_a_rollback(
+    deploy, start_own_nats, tmp_path, seed
+):
+    """Twelve collections in three streams, with buckets, snapshots and a rewind, at rest."""
+    rng, names = random.Random(seed), [f"c{number}" for number in range(12)]
+    config = tmp_path / "mnc.toml"
+    config.write_text(_THREE_STREAMS)
+    deployment = deploy(nats_server=start_own_nats(), collections=names, MNC_CONFIG=str(config))
+    last_release = released_version(LAST_RELEASE)
+    connector = deployment.start_ready(**last_release)
+    for version in ({}, last_release, {}):
+        for name in names:
+            deployment.db[name].insert_many({"n": number} for number in range(20))
+            deployment.db[name].update_many({}, {"$inc": {"n": 1}})
+            deployment.db[name].delete_one({})
+        copied, rewound = rng.sample(names, 2)
+        assert deployment.run("snapshot", copied, "--wait").returncode == 0
+        if version:
+            assert deployment.run("rewind", rewound, "--ago", "3s").returncode == 0
+        rng.choice((connector.kill, connector.terminate))()
+        connector = deployment.start_ready(**version)
+    _assert_verified(deployment, tmp_path)
 
 
 def _has_ended(deployment, collection):
@@ -144,7 +195,7 @@ def _has_ended(deployment, collection):
     return any(it.subject.startswith(prefix) for it in messages)
 
 
-def test_an_earlier_version_finishes_what_this_one_has_begun(deploy):
+def test_an_earlier_version_finishes_what_this_one_has_begun(deploy, tmp_path):
     """After a step back, the query of a half-done snapshot goes on selecting its documents."""
     deployment = deploy(collections=("users",))
     connector = deployment.start_ready()
@@ -164,9 +215,10 @@ def test_an_earlier_version_finishes_what_this_one_has_begun(deploy):
         lambda: _DOCUMENTS in _changed(deployment, "users", "insert"), timeout_s=30, what="the last"
     )
     assert _changed(deployment, "users", "read") == even
+    _assert_verified(deployment, tmp_path)
 
 
-def test_what_operators_asked_an_earlier_version_is_finished(deploy):
+def test_what_operators_asked_an_earlier_version_is_finished(deploy, tmp_path):
     """Also if it was killed in the middle. A snapshot keeps its query, and a pause lasts."""
     earlier = released_version(_WITHOUT_NUMBERS)
     names = ("users", "movies", "orders", "visits")
@@ -216,3 +268,4 @@ def test_what_operators_asked_an_earlier_version_is_finished(deploy):
     wait_until(
         lambda: _changed(deployment, "orders", "insert")[_DOCUMENTS:], timeout_s=30, what="orders"
     )
+    _assert_verified(deployment, tmp_path)

@@ -1,8 +1,8 @@
 """Convert what earlier releases stored. No other module knows about earlier releases.
 
 Everything that any release stored is still read. Running side by side with a release, and rolling
-back to it, is supported only for the latest release (`a24e598`), whose markers lack `connector`
-and whose pauses lack a time. That release stores none of the other forms below.
+back to it, is supported only for the last two releases. The markers of the older one,
+`a24e598`, lack `connector`, and its pauses lack a time; it stores none of the other forms below.
 
 | An earlier release stored | It is read as |
 | --- | --- |
