@@ -228,7 +228,7 @@ def _frame(operation: str, name: str) -> Frame:
 
     is_snapshot = operation == "read"
     quoted = partial(Value, style=Style.STRICT, form=Form.QUOTED)
-    update: object = piece(Value("updateDescription", Style.DECLINE, Form.NULL_IF_EMPTY))
+    update: object = piece(Value("updateDescription", Style.DECLINE))
     if operation == "update":
         removed, updated, truncated = (
             f"updateDescription.{field}"

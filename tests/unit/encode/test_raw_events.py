@@ -455,6 +455,51 @@ def test_unusual_events_are_left_to_python(event):
     _assert_same(reply)
 
 
+def _update(**parts):
+    return _UPDATE | {"updateDescription": {"updatedFields": {}, **parts}}
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        pytest.param({"lsid": "text"}, id="session that isn't a document"),
+        pytest.param({"updateDescription": {}}, id="insert with an empty description"),
+        pytest.param(_update(removedFields=7), id="removed fields that aren't an array"),
+        pytest.param(_update(removedFields=[{"field": "e"}]), id="document as a removed field"),
+        pytest.param(
+            _update(disambiguatedPaths={"b": {"c": 1}}), id="document as a disambiguated path"
+        ),
+        pytest.param(
+            _update(disambiguatedPaths=DBRef("shops", 1, e=1)), id="DBRef as disambiguated paths"
+        ),
+        pytest.param({"fullDocument.a": 1}, id="dotted name in the event"),
+        pytest.param({"0": {"fullDocument": {"a": 1}}}, id="index as a name in the event"),
+        pytest.param(_update(**{"updatedFields.a": 1}), id="dotted name in the description"),
+        pytest.param(
+            _UPDATE | {"updateDescription": [{"updatedFields": {"a": 1}}]},
+            id="array as the description",
+        ),
+    ],
+)
+def test_events_that_a_pipeline_has_reshaped_are_those_of_python(fields):
+    """MongoDB never writes these forms, but `$set` can give any field of an event any value."""
+    for encoder in _ENCODERS:
+        _assert_same(_reply(_event({"a": 1}) | fields), encoder)
+
+
+def test_a_string_in_truncated_arrays_is_treated_as_a_path():
+    """A pipeline may reduce each item to its path, which must not stop the collection."""
+    event = _event({}) | _update(truncatedArrays=["e", "f"])
+    _assert_written_like_python(event, [Encoder(stream="cs", hidden_fields=_HIDDEN)])
+
+
+def test_a_document_with_only_excluded_fields_has_the_subject_of_python():
+    """Nothing is left of the document, so the subject has the field of the pre-image."""
+    event = _event({"e": 1}, fullDocumentBeforeChange={"f": "CH"})
+    subject = SubjectTemplate("{stream}.{collection}.{field:f}")
+    _assert_same(_reply(event), Encoder(stream="cs", subject=subject, hidden_fields=_HIDDEN))
+
+
 @pytest.mark.parametrize("odd", [{"fullDocument": {"$date": 1}}, {"operationType": "drop"}])
 def test_an_unusual_event_costs_only_itself(odd):
     """Otherwise, one such event in a hundred would double the CPU time of a backlog."""
