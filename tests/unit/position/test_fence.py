@@ -3,7 +3,7 @@
 import pytest
 from tests.fakes.values import checkpoint, events, marked
 
-from mnc.position.fence import count_stored
+from mnc.position.fence import count_stored, fenced_by_marker
 
 _BATCH = events(11, 14)
 
@@ -54,3 +54,10 @@ _BATCH = events(11, 14)
 def test_the_position_says_what_was_stored(reached, found, expected):
     """Every case has one verdict."""
     assert count_stored(reached, _BATCH, found and marked(found)) == expected
+
+
+def test_an_event_after_the_marker_keeps_the_markers_epoch():
+    """Events have no epoch, so a former owner could otherwise take the collection back."""
+    marker, event = checkpoint(3, stream_seq=7, epoch=4), checkpoint(5, stream_seq=9)
+    found = fenced_by_marker(marked(marker), marked(event))
+    assert found.progress == checkpoint(5, stream_seq=7, epoch=4)

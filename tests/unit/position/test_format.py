@@ -72,6 +72,13 @@ def test_a_marker_keeps_its_bytes(marker, payload):
     assert read_marker(from_json(payload)) == marker
 
 
+def test_a_long_end_of_a_snapshot_is_left_out_rather_than_shortened():
+    """A shortened `_id` would sort earlier, so the snapshot would miss its last documents."""
+    snapshot = _SNAPSHOT._replace(until="z" * 100_000)
+    stored = write_marker(Marker(position=Position(token=snapshot.token, backfill=snapshot)))
+    assert read_marker(stored).position.backfill == snapshot._replace(until="")
+
+
 def test_a_checkpoint_keeps_its_bytes():
     """After a rollback, the last release continues from it."""
     position = {

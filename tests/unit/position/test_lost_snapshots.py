@@ -42,3 +42,11 @@ def test_an_interrupted_backfill_of_all_documents_is_not_narrowed(backfill):
     )
     repeated = repeat_lost_snapshots(_within(backfill), checkpoint).backfill
     assert repeated == Snapshot(backfill.end, request=1)
+
+
+def test_a_lost_snapshot_begins_again_at_its_first_document():
+    """The stream lacks the documents up to the checkpoint's progress as well."""
+    lost = Snapshot(token(7), 30, "key", '{"a":1}', request=1, skipped=4, until="last")
+    checkpoint = SavedCheckpoint(position=_within(lost), stream_seq=5)
+    repeated = repeat_lost_snapshots(Position(token=token(3)), checkpoint).backfill
+    assert repeated == Snapshot(token(3), where='{"a":1}', request=1)

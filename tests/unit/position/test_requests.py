@@ -3,7 +3,7 @@
 import pytest
 from tests.fakes.values import token
 
-from mnc.model import ClusterTime, Rewind, Snapshot
+from mnc.model import UNKNOWN_QUERY, ClusterTime, Rewind, Snapshot
 from mnc.position.model import Position
 from mnc.position.requests import (
     NO_REQUESTS,
@@ -12,6 +12,7 @@ from mnc.position.requests import (
     SnapshotRequest,
     carry_out,
     has_effect,
+    with_query,
 )
 
 _QUIET = Position(token=token(5))
@@ -64,3 +65,11 @@ def test_a_pause_is_no_effect_but_its_end_is():
     for pause in ("pause", "paused"):
         assert carry_out(_QUIET, Requests(pause=pause)) == (_QUIET, NO_REQUESTS)
     assert has_effect(_QUIET, Requests(pause="resume"))
+
+
+def test_a_snapshot_never_continues_with_the_query_of_its_predecessor():
+    """After a crash, the checkpoint may still show the previous snapshot, of other documents."""
+    previous = _QUIET.begin(Snapshot(token(5), where='{"a":1}', request=6))
+    marked = _QUIET.begin(Snapshot(token(6), where=UNKNOWN_QUERY, request=7))
+    asked = Requests(snapshot=SnapshotRequest(7, where='{"b":2}'))
+    assert with_query(marked, previous, asked).backfill.where == '{"b":2}'

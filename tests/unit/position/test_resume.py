@@ -82,6 +82,8 @@ def test_the_fence_is_the_markers(marker, stored):
         # What a snapshot has read stays, unless all documents are wanted again.
         (Snapshot(token(3), 70, "key"), "now", Snapshot(token(5), 70, "key")),
         (Snapshot(token(3), 70, "key"), "snapshot", Snapshot(token(5))),
+        # Documents that were inserted during the gap have no event, so the snapshot includes them.
+        (Snapshot(token(3), 70, "key", until="last"), "now", Snapshot(token(5), 70, "key")),
         # What a rewind has published may be old versions of documents.
         (Rewind(token(3), token(1)), "now", None),
         (Rewind(token(3), token(1), events=7), "now", Snapshot(token(5))),

@@ -347,6 +347,11 @@ _OWNERS = {
     "a stale owner writes nothing": _Row(
         Stored(_stream(_at(5, epoch=4)), _saved(_at(5))), ([], NotOwnerError), policy={"epoch": 3}
     ),
+    "a stale owner's quiet interval doesn't hide its successor's epoch": _Row(
+        Stored(_stream(_at(5, epoch=4)), _saved(replace(_QUIET, epoch=3))),
+        ([], NotOwnerError),
+        policy={"epoch": 3},
+    ),
     "a single instance takes over from a cluster": _Row(
         Stored(_stream(_at(5, epoch=4)), _saved(_at(5))), _marks(_at(5))
     ),
@@ -441,6 +446,11 @@ _RETENTION = {
 }
 
 _DATA_LOSS = {
+    "the removal of a marker doesn't explain the loss of the events after it": _Row(
+        Stored(None, _saved(_at(5), last_event_seq=33)),
+        _resets(_saved(_at(5), last_event_seq=33), _at(1), fence=0),
+        {StreamHasRemoved(33, 1_700_000_000): False, StreamReachesBack(1_700_000_000): True},
+    ),
     "a restored stream moves the checkpoint back": _Row(
         Stored(_stream(_at(3)), _saved(_QUIET)), _resets(_saved(_QUIET), _at(3))
     ),
