@@ -1,5 +1,7 @@
 """Close to an account's storage limit, a stream with one replica gets no atomic batches."""
 
+from collections import Counter
+
 import pytest
 import trio
 from tests.contract.batches import batch_of, mark_of, numbered, numbers_of, reached_at
@@ -7,8 +9,9 @@ from tests.contract.streams import JetStreamHarness
 from tests.jetstream import read_messages
 from tests.servers import login
 
-from mnc.encode.subject import StreamSubjects
-from mnc.errors import BatchRefusedError, FenceLostError, PartialWriteError
+from mnc.encode.dead_letter import dead_letter
+from mnc.encode.subject import StreamSubjects, dead_letter_subject
+from mnc.errors import BatchRefusedError, FenceLostError, PartialWriteError, SinkRefusedError
 
 pytestmark = pytest.mark.usefixtures("deadline")
 
@@ -54,6 +57,29 @@ async def test_a_batch_is_atomic_unless_room_is_known_to_be_scarce(limited, limi
     assert numbered(await harness.port.read_position("users")) == (3, fence)
 
 
+async def test_the_size_of_a_batch_counts_against_the_room(limited):
+    """Between two readings of the account, batches could otherwise fill the reserve unnoticed."""
+    harness = await limited("9MB")  # 1 MB more than the reserve
+    batch = batch_of(harness, 1, 2, 3)
+    batch.events[:] = [it._replace(payload=it.payload.ljust(500_000)) for it in batch.events]
+    await harness.port.publish(batch)
+    assert ["Nats-Batch-Id" in it for it in await _headers(harness)] == [False] * 4
+
+
+async def test_lanes_share_no_batch_while_room_is_scarce(limited):
+    """If the batch broke at the limit, the server might store its markers without its events."""
+    harness = await limited()
+    async with trio.open_nursery() as nursery:
+        for number in range(5):
+            batch = batch_of(harness, number, collection=f"c{number}")
+            nursery.start_soon(harness.port.publish, batch)
+    assert sorted(await numbers_of(harness)) == list(range(5))
+    lengths = Counter(
+        it["Nats-Batch-Id"] for it in await _headers(harness) if "Nats-Batch-Id" in it
+    )
+    assert max(lengths.values(), default=0) <= 2  # a lone event and its marker
+
+
 async def test_single_messages_are_fenced_and_linked(limited):
     harness = await limited()
     first = await harness.port.publish(batch_of(harness, 1, 2))
@@ -62,6 +88,15 @@ async def test_single_messages_are_fenced_and_linked(limited):
         await harness.port.publish(batch_of(harness, 5, 6, fence=first))
     assert await numbers_of(harness) == [1, 2, 3, 4]
     assert [it.get("Mnc-Previous") for it in await _headers(harness)] == [None, "1", "2", "4", None]
+
+
+async def test_single_messages_link_past_a_dead_letter(limited):
+    """Consumers of events don't receive the dead letter, and would report it as a lost event."""
+    harness = await limited()
+    batch, subject = batch_of(harness, 1, 2, 3), dead_letter_subject("cs", "users")
+    batch.events[1] = dead_letter(batch.events[1], SinkRefusedError("poison"), subject=subject)
+    await harness.port.publish(batch)
+    assert [it.get("Mnc-Previous") for it in await _headers(harness)] == [None, None, "1", None]
 
 
 async def test_nothing_follows_an_event_that_does_not_fit(limited):

@@ -58,6 +58,23 @@ async def test_links_continue_after_a_broken_chain(jetstream):
     assert await _chain(jetstream) == [(1, None), (2, 1), (3, 2)]
 
 
+async def test_no_link_skips_the_prefix_of_a_broken_chain(jetstream):
+    """If the prefix is removed before the writer has seen it, a link must not hide that loss."""
+    port = jetstream.port
+    await port.ensure()
+    await port.read_position("users")
+    fence = await port.publish(batch_of(jetstream, 1))
+    await jetstream.limit(3)
+    with pytest.raises(PartialWriteError):
+        await port.publish(batch_of(jetstream, 2, 3, fence=fence))
+    await jetstream.limit(-1)
+    fence = await port.publish(mark_of(reached_at(1, fence)))
+    await jetstream.ask("STREAM.PURGE", {"filter": f"{jetstream.name}.users.>"})
+    await port.recheck_position("users")
+    await port.publish(batch_of(jetstream, 3, fence=fence))
+    assert await _chain(jetstream) == [(5, None)]
+
+
 async def test_the_largest_accepted_event_fits_with_a_long_link(start_own_nats, connect):
     """The server would close the connection at every attempt to publish it."""
     url = start_own_nats(extra_config="max_payload: 4096").url

@@ -112,6 +112,14 @@ async def test_waiting_lanes_share_one_batch_and_each_gets_its_own_fence():
     assert trio.current_time() == pytest.approx(2 * _ROUND_TRIP_S)
 
 
+@virtual_time
+async def test_a_shared_batch_has_each_collection_only_once():
+    """Two parts with the same fence could both pass it, and store their events twice."""
+    stream = _Stream()
+    await stream.round([1, 1, 2, 2])
+    assert list(map(sorted, stream.shared)) == [[1, 2], [1, 2]]
+
+
 def test_a_lone_batch_is_sent_without_a_turn_of_the_event_loop():
     async def publish_alone(_):
         return 7
