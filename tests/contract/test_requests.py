@@ -3,6 +3,7 @@
 import json
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from itertools import count
 
 import pytest
 import trio
@@ -171,6 +172,32 @@ async def test_a_pause_is_not_adopted_over_a_later_resume(store, requests, users
         first = checkpoint(1, stream_seq=0)
         _, waiting = await store.create(users, first, pause=Adoption(instead_of))
         assert waiting.must_pause == (instead_of == resumed_at)
+
+
+@pytest.mark.parametrize("writes_before", [0, 1])
+async def test_a_pause_that_is_adopted_during_a_resume_does_not_outlast_it(
+    store, users, mongo_connection, writes_before
+):
+    """A starting lane has read an earlier pause, and stores it between the writes of `mnc resume`.
+
+    The command would report no error, and the collection would stay paused.
+    """
+    writes = count()
+
+    class OvertakenConnection:
+        database = mongo_connection.database
+
+        async def ask_store(self, *call):
+            if next(writes) == writes_before:
+                await store.create(users, checkpoint(1, stream_seq=0), pause=Adoption())
+            return await mongo_connection.ask_store(*call)
+
+    requests = MongoRequests(
+        OvertakenConnection(), collection=TOKENS_COLLECTION, stream_of=lambda _: "cs"
+    )
+    assert await requests.resume(users)
+    assert next(writes) > writes_before
+    assert not (await store.inspect(users))[1].must_pause
 
 
 async def test_resuming_a_running_collection_leaves_no_request(store, requests, users):
