@@ -3,12 +3,16 @@
 from dataclasses import replace
 
 import pytest
+import trio
 from tests.contract.batches import batch_of
+from tests.contract.stores import TOKENS_COLLECTION
 from tests.fakes.values import NAMESPACE, checkpoint, token
+from tests.jetstream import publish_message
 
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import FenceLostError
 from mnc.model import ALL_DATABASES, DISCOVERY_NAME, Namespace
+from mnc.mongo.requests import MongoRequests
 from mnc.nats.released_markers import ReleasedMarkers
 from mnc.nats.stream_api import StreamApi
 from mnc.position.model import Marker, Position
@@ -61,6 +65,21 @@ async def test_a_late_removal_spares_a_collection_that_the_settings_list_by_now(
     assert await store.load(NAMESPACE) is not None
 
 
+async def test_a_late_removal_spares_a_checkpoint_with_a_request(mongo_store, mongo_connection):
+    """The pause has been accepted, and has to hold if the collection is created again."""
+    store, record = mongo_store.store(), _record(5)
+    await store.create(NAMESPACE, checkpoint(1, stream_seq=0))
+    await store.save_discovery(_DISCOVERY, token(4), last=None)
+    assert await store.save_release(_DISCOVERY, record, last=None)
+    requests = MongoRequests(
+        mongo_connection, collection=TOKENS_COLLECTION, stream_of=lambda _: "cs"
+    )
+    assert await requests.pause(NAMESPACE)
+    await store.remove_obsolete(NAMESPACE, record)
+    _, pending = await store.inspect(NAMESPACE)
+    assert pending.must_pause
+
+
 def _markers(session, stream):
     return ReleasedMarkers(StreamApi(session, stream=stream), StreamSubjects(stream))
 
@@ -77,6 +96,32 @@ async def test_only_a_marker_before_the_release_expires(jetstream, nats_session)
     assert (await markers.position("users")).marker.is_released
     with pytest.raises(FenceLostError):
         await jetstream.port.publish(batch_of(jetstream, 3, fence=fence))
+
+
+async def test_a_marker_that_advances_during_its_release_stays(jetstream, nats_session):
+    """The caller must keep the checkpoint, or nothing would show that the marker is left over."""
+    await jetstream.port.ensure()
+    fence = await jetstream.port.publish(batch_of(jetstream, 1))
+
+    class OvertakenApi(StreamApi):
+        async def store(self, *message):
+            await jetstream.port.publish(batch_of(jetstream, 7, fence=fence))
+            return await super().store(*message)
+
+    api = OvertakenApi(nats_session, stream=jetstream.name)
+    markers = ReleasedMarkers(api, StreamSubjects(api.stream))
+    assert not await markers.expire("users", before=token(3))
+    assert not (await markers.position("users")).marker.is_released
+
+
+async def test_a_released_marker_does_not_hide_an_event_without_a_marker(jetstream, nats_session):
+    """If the checkpoints are dropped, a lane starts here, and would publish the event again."""
+    await jetstream.port.ensure()
+    await jetstream.port.publish(batch_of(jetstream, 1))
+    (event,) = batch_of(jetstream, 2).events
+    await trio.to_thread.run_sync(publish_message, jetstream.url, event.subject, event.payload)
+    assert await _markers(nats_session, jetstream.name).expire("users", before=token(3))
+    assert (await jetstream.port.read_position("users")).position.token == token(2)
 
 
 async def test_the_release_marker_never_goes_back(jetstream, nats_session):
