@@ -1,9 +1,11 @@
 """A stream that was filled with one template of subjects goes on with another."""
 
 from dataclasses import replace
+from itertools import count, islice
 
 import pytest
-from tests.contract.batches import batch_of, reached_at
+from tests.contract.batches import batch_of, marker_of, reached_at
+from tests.fakes.values import token
 
 from mnc.errors import SinkRefusedError
 from mnc.json_text import from_json, to_json
@@ -56,6 +58,13 @@ async def test_an_event_of_another_collection_is_no_position(jetstream, connect)
     assert (await port.read_position("users")).progress == reached_at(1, fence)
 
 
+async def _store_others(port, harness, numbers):
+    """Store events of `orders` that match the default filter of `users`."""
+    for number in numbers:
+        other = _events_of(harness, number, tenant="users", collection="orders")
+        await _store_without_marker(port, other)
+
+
 @pytest.mark.parametrize(("before", "after"), [(0, 1), (0, 300), (300, 20)])
 async def test_events_of_another_collection_do_not_hide_an_interrupted_batch(
     jetstream, connect, before, after
@@ -66,16 +75,49 @@ async def test_events_of_another_collection_do_not_hide_an_interrupted_batch(
     fence = await old.publish(batch_of(jetstream, 1))
     new = await connect(jetstream.url, jetstream.name, template=_BY_TENANT)
     await new.ensure()
-
-    async def store_others(first, count):
-        for number in range(first, first + count):
-            other = _events_of(jetstream, number, tenant="users", collection="orders")
-            await _store_without_marker(new, other)
-
     await old._api.store(f"{jetstream.name}.users.of.others", b"hello", {})
-    await store_others(10, before)  # in a rolling restart, the old instance still publishes
+    # In a rolling restart, the old instance still publishes.
+    await _store_others(new, jetstream, range(10, 10 + before))
     await _store_without_marker(old, batch_of(jetstream, 2, 3, 4, 5))
-    await store_others(500, after)
+    await _store_others(new, jetstream, range(500, 500 + after))
+    assert (await new.read_position("users")).progress == reached_at(5, fence)
+
+
+@pytest.mark.parametrize(
+    "messages",
+    [
+        pytest.param(("marker", "batch", 1), id="after the marker"),
+        pytest.param(("marker", "batch", 300), id="after the marker, long ago"),
+        pytest.param(("batch", "marker", 1), id="before the marker"),
+        pytest.param(("batch", 300, "marker", 1), id="long before the marker"),
+        pytest.param((300, "batch", 20, "marker", 300), id="in a rolling restart"),
+    ],
+)
+async def test_an_interrupted_batch_is_found_around_a_marker_of_a24e598(
+    jetstream, connect, messages
+):
+    """That release's markers lack `covers`, so the batch may even precede the marker.
+
+    After a broken chain, its publisher replaced the marker with an equal one, whose position stayed
+    before the batch until the collection's next change. A number in `messages` stands for that many
+    events of another collection.
+    """
+    old = jetstream.port
+    await old.ensure()
+    await old.publish(batch_of(jetstream, 1))
+    new = await connect(jetstream.url, jetstream.name, template=_BY_TENANT)
+    await new.ensure()
+    time = {"t": 1_700_000_000, "i": 1}
+    payload = to_json({"token": token(1).data, "epoch": 0, "clusterTime": time})
+    headers = {"Nats-Rollup": "sub", "Nats-TTL": "never"}
+    numbers = count(10)
+    for message in messages:
+        if message == "marker":
+            fence = (await old._api.store(marker_of(jetstream), payload, headers))["seq"]
+        elif message == "batch":
+            await _store_without_marker(old, batch_of(jetstream, 2, 3, 4, 5))
+        else:
+            await _store_others(new, jetstream, islice(numbers, message))
     assert (await new.read_position("users")).progress == reached_at(5, fence)
 
 

@@ -54,7 +54,7 @@ _REMEMBERED_S: Final = 600.0
 _MAX_AT_ONCE: Final = 512
 _CONSUMERS_AT_ONCE: Final = 8
 _SEARCHED_AT_ONCE: Final = 8
-"""How many ranges of sequence numbers `_last_between` searches concurrently."""
+"""How many ranges of sequence numbers `last_between` searches concurrently."""
 
 _CONSUMER_LIFE_S: Final = 3.0
 """How long the server keeps an unused consumer. Deleting it would need another permission."""
@@ -179,7 +179,7 @@ class MessageLookup:
             elif "*" in subject or not is_delete_marker(last.headers):
                 # Otherwise the delete marker is the only message of the subject.
                 end = last.stream_seq
-                found[subject] = await self._last_between(subject, begin, end, is_skipped)
+                found[subject] = await self.last_between(subject, begin, end, is_skipped)
         return [found.get(subject) for subject in subjects]
 
     async def _should_search_forward(self, after: StreamSeq) -> bool:
@@ -225,10 +225,13 @@ class MessageLookup:
 
     # --- searching backwards ----------------------------------------------------------------------
 
-    async def _last_between(
+    async def last_between(
         self, subject: str, begin: int, end: int, is_skipped: _IsSkipped
     ) -> StreamMessage | None:
-        """Return the last message in `range(begin, end)` that isn't skipped."""
+        """Return the last message in `range(begin, end)` that isn't skipped.
+
+        Each skipped message takes a request.
+        """
         found: list[StreamMessage] = []
 
         async def search(part: tuple[int, int]) -> None:
@@ -246,7 +249,7 @@ class MessageLookup:
     async def _bisect(
         self, subject: str, begin: int, end: int, is_skipped: _IsSkipped
     ) -> StreamMessage | None:
-        """Search one range for `_last_between`, the later half first, to read few messages."""
+        """Search one range for `last_between`, the later half first, to read few messages."""
         if begin >= end:
             return None
         first = await self.first(subject, begin)

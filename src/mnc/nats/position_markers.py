@@ -201,8 +201,13 @@ async def last_positions(
         if event is None or is_about(event, namespace):
             found.append(event)
         elif marker is not None and subject in written_with:
+            between = partial(_hidden_event, lookup, subject, namespace)
             after_seq = marker.stream_seq if covered is None else covered
-            found.append(await _hidden_event(lookup, subject, namespace, after_seq, event))
+            hidden = await between(after_seq, event.stream_seq)
+            if hidden is None and covered is None:
+                # The marker may have been written after the batch, to renew the fence.
+                hidden = await between(NO_MESSAGE, min(marker.stream_seq, event.stream_seq))
+            found.append(hidden)
         else:
             found.append(None)
     event_seqs = [it.stream_seq for it in found[:1] if it is not None]
@@ -222,12 +227,12 @@ async def _hidden_event(
     subject: str,
     namespace: Namespace,
     after_seq: StreamSeq,
-    other: StreamMessage,
+    before_seq: StreamSeq,
 ) -> StreamMessage | None:
-    """Return a collection's last event between `after_seq` and `other`, or None.
+    """Return a collection's last event between two sequence numbers, or None.
 
-    `other` is another collection's event that matches `subject`. For example, `cs.shop.*.*.*` was
-    the filter of the collection `shop`, and now matches the whole database `shop`.
+    Events of other collections match `subject` as well. For example, `cs.shop.*.*.*` was the filter
+    of the collection `shop`, and now matches the whole database `shop`.
 
     The hidden event is the end of an interrupted batch. Skipping another collection's event takes a
     request, and there may be millions, so only two places are searched. In a rolling restart, the
@@ -238,8 +243,8 @@ async def _hidden_event(
     async def is_other(message: StreamMessage) -> bool:
         return not is_about(await _readable(lookup, message), namespace)
 
-    recent = StreamSeq(max(after_seq, other.stream_seq - _RECENT_MESSAGES))
-    (last,) = await lookup.last([subject], after=recent, skips=is_other)
+    recent = StreamSeq(max(after_seq, before_seq - _RECENT_MESSAGES))
+    last = await lookup.last_between(subject, recent + 1, before_seq, is_other)
     if last is not None:
         return await _readable(lookup, last)
     begin, end = after_seq + 1, recent + 1
