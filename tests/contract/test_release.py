@@ -1,5 +1,6 @@
 """The release of dropped collections relies on this behaviour of MongoDB and JetStream."""
 
+import time
 from dataclasses import replace
 
 import pytest
@@ -122,6 +123,18 @@ async def test_a_released_marker_does_not_hide_an_event_without_a_marker(jetstre
     await trio.to_thread.run_sync(publish_message, jetstream.url, event.subject, event.payload)
     assert await _markers(nats_session, jetstream.name).expire("users", before=token(3))
     assert (await jetstream.port.read_position("users")).position.token == token(2)
+
+
+async def test_a_purged_message_is_not_taken_for_lost(jetstream, nats_session):
+    """Only a loss delays the release, because purged events are never published again."""
+    await jetstream.port.ensure()
+    markers = _markers(nats_session, jetstream.name)
+    seq = await jetstream.port.publish(batch_of(jetstream, 1, collection="orders"))
+    now_s = int(time.time())
+    assert await markers.has_lost(seq + 1, not_before_s=now_s)
+    assert not await markers.has_lost(seq + 1, not_before_s=now_s - 3600)  # a new stream
+    await jetstream.ask("STREAM.PURGE", {"keep": 1})
+    assert not await markers.has_lost(seq - 1, not_before_s=now_s)
 
 
 async def test_the_release_marker_never_goes_back(jetstream, nats_session):

@@ -12,12 +12,15 @@ from mnc.telemetry.lane import DiscoveryTelemetry
 from mnc.telemetry.metrics import Metrics
 
 
-def discover(database, selection, known, *, oplog, store, stream=None, **parts):
+def discover(database, selection, known, *, oplog, store, stream=None, empty_bucket=None, **parts):
     """Build the discovery of a database; `parts` are others than the defaults."""
     markers = FakeReleasedMarkers(stream or FakeStream())
     usual = {
         "releaser": Releaser(
-            home=database, store=store, markers_of=lambda _: markers, empty_bucket=_has_no_bucket
+            home=database,
+            store=store,
+            markers_of=lambda _: markers,
+            empty_bucket=empty_bucket or _has_no_bucket,
         ),
         "rng": random.Random(0),
         "settings_of": lambda _: CollectionSettings(),

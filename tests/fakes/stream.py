@@ -448,6 +448,10 @@ class FakeReleasedMarkers:
     async def position(self, collection):
         return await self._stream.read_position(collection)
 
+    async def has_lost(self, stream_seq, *, not_before_s):
+        is_removed = await self._stream.has_removed(stream_seq, not_before_s=not_before_s)
+        return not is_removed and await self._stream.reaches_back(not_before_s)
+
     async def can_expire(self):
         return True
 

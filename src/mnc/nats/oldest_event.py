@@ -1,6 +1,7 @@
 """Find a stream's oldest event, which shows how far retention has got."""
 
 import math
+import time
 from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, Final
@@ -9,8 +10,9 @@ from mnc.encode.subject import all_events, marker_subject
 from mnc.errors import SinkRefusedError
 from mnc.model import StreamSeq
 from mnc.nats.lookup import MessageLookup
+from mnc.nats.publishing_mode import keeps_markers
 from mnc.nats.retention import retention_in
-from mnc.nats.stream_api import StreamMessage
+from mnc.nats.stream_api import StreamApi, StreamMessage
 from mnc.nats.stream_config import covers
 from mnc.nats.stream_gauge import Place, broker_time_s
 
@@ -27,6 +29,16 @@ async def oldest_event_at_s(lookup: MessageLookup, info: Mapping[str, Any]) -> f
     """
     oldest = await _oldest_event(lookup, info)
     return None if oldest is None else oldest.stored_at_s
+
+
+async def reaches_back(api: StreamApi, to_s: int) -> bool:
+    """See `JetStream.reaches_back`."""
+    info = await api.info()
+    if info is None or not info["state"]["messages"] or not keeps_markers(info["config"]):
+        return False
+    begin_s = datetime.fromisoformat(info["state"]["first_ts"]).timestamp()
+    max_age_s = info["config"].get("max_age", 0) / 1e9 or math.inf
+    return begin_s < to_s + 1 and time.time() - to_s < max_age_s
 
 
 async def has_removed(

@@ -31,6 +31,7 @@ from mnc.nats.marker_placement import (
     headers_after,
     is_due,
 )
+from mnc.nats.oldest_event import has_removed, reaches_back
 from mnc.nats.position_markers import (
     RENEWS,
     LastPositions,
@@ -72,6 +73,15 @@ class ReleasedMarkers:
 
     async def _last_positions(self, collection: str) -> LastPositions:
         return await last_positions(self._api, self._subjects, collection, lookup=self._lookup)
+
+    async def has_lost(self, stream_seq: StreamSeq, *, not_before_s: int) -> bool:
+        """Return whether a missing message was lost, rather than removed by retention or a purge.
+
+        The message was stored at the Unix time `not_before_s` or later.
+        """
+        return await reaches_back(self._api, not_before_s) and not await has_removed(
+            self._lookup, stream_seq, not_before_s=not_before_s
+        )
 
     async def can_expire(self) -> bool:
         """Return whether markers can expire safely in this stream.

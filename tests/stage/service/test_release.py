@@ -18,6 +18,7 @@ from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.discovery import discover
 from tests.fakes.source import DATABASE, FakeSource
 from tests.fakes.stream import RELEASE_MARKER, FakeStream
+from tests.fakes.values import idle, token
 from tests.fakes.virtual_time import run_in_virtual_time, virtual_time
 from tests.soak import SOAK, seeds
 from tests.stage.process import Process
@@ -29,6 +30,8 @@ from mnc.model import DISCOVERY_NAME, Namespace
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.failures import UNAUTHORIZED
 from mnc.mongo.requests import MongoRequests
+from mnc.nats.writers import Batch
+from mnc.position.model import LaneProgress, Marker, Position
 from mnc.service.discovery import Discovery
 from mnc.service.request_polling import watch_requests
 
@@ -54,6 +57,8 @@ class _Servers:
         self.requests = MongoRequests.of(_SETTINGS, self.documents)
         self.epochs = count(1)
         self._expired = []
+        self.empty_bucket = None
+        """Takes the place of `KvBuckets.empty`, the last check before a release."""
 
     def expire(self):
         """Let all events expire, and the markers of released collections."""
@@ -125,7 +130,8 @@ class _Instance:
 
         def build(*selected):
             drivers = {"oplog": self._source, "store": self._store, "stream": stream}
-            return discover(*selected, **drivers, markers=stream.markers)
+            parts = {"markers": stream.markers, "empty_bucket": servers.empty_bucket}
+            return discover(*selected, **drivers, **parts)
 
         self._discovery = Discovery(AsyncValue(_SETTINGS.selections), build)
         self._process.supervisor.is_released = self._discovery.is_released
@@ -151,6 +157,15 @@ class _Instance:
             )
             await self._discovery.run(self._assign)
 
+    def stall_discovery(self):
+        """Let discovery's change stream deliver nothing after the reply that it waits for."""
+
+        async def no_reply(**_):
+            await trio.sleep_forever()
+
+        (stream,) = (it for it in self._source.streams if not it.is_closed and not it.collections)
+        stream.next_reply = no_reply
+
     def _assign(self):
         self._process.assign(*self._discovery.known, epoch=self._epoch)
 
@@ -160,6 +175,10 @@ class _Instance:
             self.is_stalled.value = True
         if self.is_stalled.value:
             await self.is_stalled.wait_value(False)
+
+
+def _namespace(name):
+    return Namespace(database=DATABASE, collection=name)
 
 
 async def _live_and_drop(servers, name="tenant_1"):
@@ -308,6 +327,136 @@ async def test_unpublished_events_delay_the_release():
         await trio.sleep(_SETTLED_S)
         assert instance.lanes == set()
     servers.assert_exact("tenant_1")
+
+
+@pytest.mark.parametrize("loses", ["the last events", "the whole collection"])
+@virtual_time
+async def test_events_that_the_stream_has_lost_delay_the_release(loses):
+    """The checkpoint shows them as published, and after the release nobody would publish them."""
+    servers = _Servers()
+    async with servers.instance() as instance:
+        await trio.sleep(1)
+        backup = servers.stream.back_up()
+        servers.source.insert("tenant_1", 3)
+        await trio.sleep(5)
+        if loses == "the last events":
+            backup = servers.stream.back_up()
+        servers.source.tick(seconds=60)
+        await _live_and_drop(servers)
+        await trio.sleep(5)
+        servers.assert_exact("tenant_1")
+        servers.stream.restore(backup)  # behind another server, so the lane doesn't notice yet
+        await trio.sleep(_SETTLED_S)
+        servers.stream.suspect_data_loss()
+        await trio.sleep(_SETTLED_S)
+        servers.assert_exact("tenant_1")
+        assert instance.lanes == set()
+
+
+@pytest.mark.parametrize("remove", [FakeStream.purge, FakeStream.evict])
+@virtual_time
+async def test_messages_that_were_removed_on_purpose_do_not_delay_the_release(remove):
+    """They are never published again, so the collection would keep its lane for ever."""
+    servers = _Servers()
+    async with servers.instance() as instance:
+        await trio.sleep(1)
+        await _live_and_drop(servers)
+        await trio.sleep(5)
+        remove(servers.stream)
+        await trio.sleep(_SETTLED_S)
+        assert instance.lanes == set()
+
+
+@virtual_time
+async def test_a_collection_that_comes_and_goes_during_its_release_is_published():
+    """The checks before the release have only covered the events up to the first drop."""
+    servers, checks = _Servers(), count()
+
+    async def empty_bucket(*_):
+        if next(checks) == 0:
+            servers.stream.refused = lambda _: True
+            await _live_and_drop(servers)
+            await trio.sleep(5)
+        return True
+
+    servers.empty_bucket = empty_bucket
+    async with servers.instance():
+        await trio.sleep(1)
+        await _live_and_drop(servers)
+        await trio.sleep(_SETTLED_S)
+        servers.stream.refused = lambda _: False
+        await trio.sleep(_SETTLED_S)
+    assert len(servers.source.tokens("tenant_1")) == 6
+    servers.assert_exact("tenant_1")
+
+
+@virtual_time
+async def test_a_release_keeps_a_checkpoint_that_discovery_has_not_seen():
+    """A lane writes its checkpoint again after the checkpoint collection was dropped."""
+    servers = _Servers()
+    begun = Position(token=await servers.source.current_token())
+    servers.source.insert("tenant_2", 3)
+    servers.source.drop("tenant_2")
+    async with servers.instance():
+        await trio.sleep(1)
+        store = MongoCheckpointStore(servers.documents, collection="", stream_of=lambda _: "cs")
+        await store.save(_namespace("tenant_2"), LaneProgress(position=begun, stream_seq=0))
+        await _live_and_drop(servers)
+        await trio.sleep(_SETTLED_S)
+    servers.assert_exact("tenant_1", "tenant_2")
+
+
+@virtual_time
+async def test_two_releases_never_have_the_same_position():
+    """A stale leader could not tell the records apart, and would miss a recreated collection."""
+    servers, filled = _Servers(), {"tenant_1", "tenant_2"}
+
+    async def empty_bucket(namespace, _):
+        return namespace.collection not in filled
+
+    servers.empty_bucket = empty_bucket
+    async with servers.instance() as instance:
+        await trio.sleep(1)
+        for name in sorted(filled):
+            await _live_and_drop(servers, name)
+        await trio.sleep(_SETTLED_S)
+        instance.stall_discovery()
+        for name in sorted(filled):
+            await trio.sleep(_SETTLED_S)
+            filled.remove(name)
+        await trio.sleep(_SETTLED_S)
+        assert instance.lanes == {"tenant_2"}
+
+
+async def _may_release(*, marker, before):
+    """Return whether a collection whose last event is 5 may be released at event `before`."""
+    servers, namespace = _Servers(), _namespace("tenant_1")
+    store = MongoCheckpointStore(servers.documents, collection="", stream_of=lambda _: "cs")
+    await servers.stream.ensure()
+    fence = await servers.stream.publish(
+        Batch(collection="tenant_1", marker=marker, expected_seq=0)
+    )
+    await store.save(namespace, idle(5, 9, stream_seq=fence))
+    drivers = {"oplog": servers.source, "store": store, "stream": servers.stream}
+    discovery = discover(DATABASE, _SETTINGS.selections.searched(DATABASE), (), **drivers)
+    finished, error = await discovery.releaser.finished({namespace: token(2)}, before=token(before))
+    assert error is None
+    return namespace in finished
+
+
+@virtual_time
+async def test_a_release_waits_until_discovery_has_passed_the_last_event():
+    """Discovery would find the collection again, and a work queue has no marker to skip events."""
+    marker = Marker(position=Position(token=token(5)))
+    assert not await _may_release(marker=marker, before=4)
+    assert await _may_release(marker=marker, before=6)
+
+
+@virtual_time
+async def test_a_pause_that_only_the_marker_has_delays_the_release():
+    """The checkpoint lacks the pause after its database was dropped, until a start adopts it."""
+    marker = Marker(position=Position(token=token(5)), is_paused=True)
+    assert not await _may_release(marker=marker, before=6)
 
 
 @virtual_time
