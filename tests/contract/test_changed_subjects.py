@@ -4,7 +4,7 @@ from dataclasses import replace
 from itertools import count, islice
 
 import pytest
-from tests.contract.batches import batch_of, marker_of, reached_at
+from tests.contract.batches import batch_of, mark_of, marker_of, reached_at
 from tests.fakes.values import token
 
 from mnc.errors import SinkRefusedError
@@ -81,6 +81,21 @@ async def test_events_of_another_collection_do_not_hide_an_interrupted_batch(
     await _store_without_marker(old, batch_of(jetstream, 2, 3, 4, 5))
     await _store_others(new, jetstream, range(500, 500 + after))
     assert (await new.read_position("users")).progress == reached_at(5, fence)
+
+
+async def test_an_interrupted_batch_is_found_before_the_marker_that_renewed_the_fence(
+    jetstream, connect
+):
+    """The publisher wrote that marker before it knew how much of its batch was stored."""
+    old = jetstream.port
+    await old.ensure()
+    fence = await old.publish(batch_of(jetstream, 1))
+    await _store_without_marker(old, batch_of(jetstream, 2, 3))
+    fence = await old.publish(mark_of(reached_at(1, fence)))
+    new = await connect(jetstream.url, jetstream.name, template=_BY_TENANT)
+    await new.ensure()
+    await _store_others(new, jetstream, [10])
+    assert (await new.read_position("users")).progress == reached_at(3, fence)
 
 
 @pytest.mark.parametrize(

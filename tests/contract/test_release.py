@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 import trio
-from tests.contract.batches import batch_of
+from tests.contract.batches import batch_of, mark_of, reached_at
 from tests.contract.stores import TOKENS_COLLECTION
 from tests.fakes.values import NAMESPACE, checkpoint, token
 from tests.jetstream import publish_message
@@ -118,9 +118,10 @@ async def test_a_marker_that_advances_during_its_release_stays(jetstream, nats_s
 async def test_a_released_marker_does_not_hide_an_event_without_a_marker(jetstream, nats_session):
     """If the checkpoints are dropped, a lane starts here, and would publish the event again."""
     await jetstream.port.ensure()
-    await jetstream.port.publish(batch_of(jetstream, 1))
+    fence = await jetstream.port.publish(batch_of(jetstream, 1))
     (event,) = batch_of(jetstream, 2).events
     await trio.to_thread.run_sync(publish_message, jetstream.url, event.subject, event.payload)
+    await jetstream.port.publish(mark_of(reached_at(1, fence)))
     assert await _markers(nats_session, jetstream.name).expire("users", before=token(3))
     assert (await jetstream.port.read_position("users")).position.token == token(2)
 
