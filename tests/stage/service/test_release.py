@@ -60,6 +60,10 @@ class _Servers:
         self.empty_bucket = None
         """Takes the place of `KvBuckets.empty`, the last check before a release."""
 
+    def store(self):
+        """Return the checkpoint store of a new process."""
+        return MongoCheckpointStore(self.documents, collection="", stream_of=lambda _: "cs")
+
     def expire(self):
         """Let all events expire, and the markers of released collections."""
         self._expired += self.stream.events
@@ -121,7 +125,7 @@ class _Instance:
         self.steps_left = math.inf
         """After how many more steps it stalls. A call to a server has two."""
         self._epoch = next(servers.epochs)
-        store = MongoCheckpointStore(servers.documents, collection="", stream_of=lambda _: "cs")
+        store = servers.store()
         self._store, self._source, stream = (
             _Stalling(it, self._stall) for it in (store, servers.source, servers.stream)
         )
@@ -399,7 +403,7 @@ async def test_a_release_keeps_a_checkpoint_that_discovery_has_not_seen():
     servers.source.drop("tenant_2")
     async with servers.instance():
         await trio.sleep(1)
-        store = MongoCheckpointStore(servers.documents, collection="", stream_of=lambda _: "cs")
+        store = servers.store()
         await store.save(_namespace("tenant_2"), LaneProgress(position=begun, stream_seq=0))
         await _live_and_drop(servers)
         await trio.sleep(_SETTLED_S)
@@ -431,7 +435,7 @@ async def test_two_releases_never_have_the_same_position():
 async def _may_release(*, marker, before):
     """Return whether a collection whose last event is 5 may be released at event `before`."""
     servers, namespace = _Servers(), _namespace("tenant_1")
-    store = MongoCheckpointStore(servers.documents, collection="", stream_of=lambda _: "cs")
+    store = servers.store()
     await servers.stream.ensure()
     fence = await servers.stream.publish(
         Batch(collection="tenant_1", marker=marker, expected_seq=0)
@@ -462,7 +466,7 @@ async def test_a_pause_that_only_the_marker_has_delays_the_release():
 @virtual_time
 async def test_a_paused_collection_is_released_after_it_is_resumed():
     """A pause outlives a drop, so that a recreated collection waits, too."""
-    servers, namespace = _Servers(), Namespace(database=DATABASE, collection="tenant_1")
+    servers, namespace = _Servers(), _namespace("tenant_1")
     async with servers.instance() as instance:
         await trio.sleep(1)
         await _live_and_drop(servers)
@@ -476,7 +480,7 @@ async def test_a_paused_collection_is_released_after_it_is_resumed():
 
 @virtual_time
 async def test_a_pause_during_the_release_is_not_lost():
-    servers, namespace = _Servers(), Namespace(database=DATABASE, collection="tenant_1")
+    servers, namespace = _Servers(), _namespace("tenant_1")
     async with servers.instance() as instance:
         await trio.sleep(1)
         await _live_and_drop(servers)
@@ -492,7 +496,7 @@ async def test_a_pause_during_the_release_is_not_lost():
 @virtual_time
 async def test_a_released_collection_can_be_paused(has_expired, recreates_after_s):
     """A nightly job drops a collection, pauses it, loads it again, and resumes it."""
-    servers, namespace = _Servers(), Namespace(database=DATABASE, collection="tenant_1")
+    servers, namespace = _Servers(), _namespace("tenant_1")
     async with servers.instance():
         await trio.sleep(1)
         await _live_and_drop(servers)
@@ -516,7 +520,7 @@ async def test_a_released_collection_can_be_paused(has_expired, recreates_after_
 @virtual_time
 async def test_a_released_collection_is_released_again_after_a_request(command):
     """The request is answered within seconds, and no earlier event is published twice."""
-    servers, namespace = _Servers(), Namespace(database=DATABASE, collection="tenant_1")
+    servers, namespace = _Servers(), _namespace("tenant_1")
     async with servers.instance() as instance:
         await trio.sleep(1)
         await _live_and_drop(servers)
@@ -539,11 +543,87 @@ async def test_a_request_restores_no_checkpoint_for_a_name_that_no_release_cover
     servers = _Servers()
     async with servers.instance():
         await trio.sleep(1)
-        assert not await servers.requests.pause(Namespace(database=DATABASE, collection="tenant_1"))
+        assert not await servers.requests.pause(_namespace("tenant_1"))
         await _live_and_drop(servers)
         await trio.sleep(_SETTLED_S)
-        assert not await servers.requests.pause(Namespace(database=DATABASE, collection="other"))
+        assert not await servers.requests.pause(_namespace("other"))
         assert servers.checkpoints == {"tenant_named"}
+
+
+@virtual_time
+async def test_only_a_released_collection_counts_as_published_up_to_discoverys_position():
+    """`mnc verify` waits for that position, and a request restores a checkpoint there."""
+    servers = _Servers()
+    async with servers.instance():
+        await trio.sleep(1)
+        servers.source.insert("tenant_2", 1)
+        await _live_and_drop(servers)
+        await trio.sleep(_SETTLED_S)
+        now = await servers.source.current_token()
+        await trio.sleep(_SETTLED_S)
+        assert await servers.requests.released_until(_namespace("tenant_1")) >= now
+        assert await servers.requests.released_until(_namespace("tenant_2")) is None
+
+
+@virtual_time
+async def test_a_record_that_an_earlier_version_has_passed_restores_no_checkpoint():
+    """Versions up to `522cdc0` advance discovery's token, and leave the record as it is."""
+    servers = _Servers()
+    async with servers.instance():
+        await trio.sleep(1)
+        await _live_and_drop(servers)
+        await trio.sleep(_SETTLED_S)
+    servers.source.tick(seconds=60)
+    servers.documents.set_everywhere("token", (await servers.source.current_token()).data)
+    assert not await servers.requests.pause(_namespace("tenant_1"))
+
+
+@virtual_time
+async def test_a_request_long_after_the_release_needs_no_old_history():
+    """The oplog may no longer reach back to the position of the release record."""
+    servers, namespace = _Servers(), _namespace("tenant_1")
+    async with servers.instance():
+        await trio.sleep(1)
+        await _live_and_drop(servers)
+        await trio.sleep(_SETTLED_S)
+        servers.source.tick(seconds=60)
+        oldest = servers.source.now
+        await trio.sleep(_SETTLED_S)
+        servers.source.forget(before=oldest)
+        assert await servers.requests.pause(namespace)
+        await trio.sleep(10)
+        servers.source.insert("tenant_1", 3)
+        assert await servers.requests.resume(namespace)
+        await trio.sleep(10)
+    servers.assert_exact("tenant_1")
+
+
+@virtual_time
+async def test_a_command_that_stalls_leaves_a_recreated_collections_checkpoint_alone():
+    """The command has seen no checkpoint, and one from it would be obsolete."""
+    servers, namespace = _Servers(), _namespace("tenant_1")
+    documents = servers.documents
+
+    class StallingConnection:
+        def __getattr__(self, name):
+            return getattr(documents, name)
+
+        async def ask_store(self, *call, **options):
+            if options.get("upsert"):
+                servers.source.insert("tenant_1", 3)
+                await trio.sleep(10)
+                saved.append(await servers.store().load(namespace))
+            return await documents.ask_store(*call, **options)
+
+    saved = []
+    async with servers.instance():
+        await trio.sleep(1)
+        await _live_and_drop(servers)
+        await trio.sleep(_SETTLED_S)
+        assert await MongoRequests.of(_SETTINGS, StallingConnection()).pause(namespace)
+        (before,), after = saved, await servers.store().load(namespace)
+    assert after.position.token >= before.position.token
+    assert (after.first, after.found_after) == (before.first, before.found_after)
 
 
 @virtual_time
@@ -570,11 +650,11 @@ async def test_what_an_earlier_version_has_found_since_a_release_is_kept():
         await trio.sleep(1)
         await _live_and_drop(servers)
         await trio.sleep(_SETTLED_S)
-    earlier = MongoCheckpointStore(servers.documents, collection="", stream_of=lambda _: "cs")
-    own = Namespace(database=DATABASE, collection=DISCOVERY_NAME)
+    earlier = servers.store()
+    own = _namespace(DISCOVERY_NAME)
     before = await earlier.load(own)
     servers.source.insert("tenant_2", 3)
-    await earlier.create(Namespace(database=DATABASE, collection="tenant_2"), before)
+    await earlier.create(_namespace("tenant_2"), before)
     now = before.position.advance(await servers.source.current_token())
     await earlier.save(own, type(before)(position=now, stream_seq=0))
     async with servers.instance():
@@ -601,7 +681,7 @@ async def test_an_owner_that_stalls_before_its_first_marker_publishes_nothing():
         servers.stream.disconnect()
         await trio.sleep(1)
     servers.stream.connect()
-    store = MongoCheckpointStore(servers.documents, collection="", stream_of=lambda _: "cs")
+    store = servers.store()
     world = SimpleNamespace(source=servers.source, store=store, streams={"cs": StallingStream()})
     stale = Process(world, "tenant_1", epoch=1, settings=LaneSettings(_SETTINGS, None))
     async with run_and_cancelling(stale.run):

@@ -295,11 +295,13 @@ async def test_the_alarms_of_a_released_collection_stay_for_an_hour():
     lane = lanes.open(Lifecycle(NAMESPACE))
     lane.position_renewed(lost=Position(token=_LOST), found=Position(token=_FOUND))
     lane.recovered([dead_letter(event(1), PayloadTooLargeError("large"), subject="")])
+    lane.incomplete("fullDocument", "missing", 1)
     _drop_untold(lanes, "users")
     await trio.sleep(3599)
     lines = (it for it in exposed(metrics).splitlines() if 'collection="users"' in it)
     assert {it.partition("{")[0] for it in lines if "_created" not in it} == {
         "mnc_events_dead_lettered_total",
+        "mnc_events_incomplete_total",
         "mnc_events_untold_total",
         "mnc_positions_renewed_total",
     }
