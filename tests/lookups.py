@@ -1,10 +1,15 @@
 """Compare mnc's bulk lookup of documents with MongoDB's own `updateLookup`, byte for byte."""
 
-from contextlib import aclosing, nullcontext
+from contextlib import aclosing, contextmanager, nullcontext
 from dataclasses import dataclass, field
+from datetime import datetime
 from unittest.mock import patch
+from uuid import UUID
 
+import bson
 import trio
+from bson import Binary, Code, DBRef, Decimal128, Int64, MaxKey, MinKey, ObjectId, Timestamp
+from bson.datetime_ms import DatetimeMS
 from pymongo.synchronous.pool import Connection
 
 from mnc.config import pipeline_stages
@@ -14,10 +19,19 @@ from mnc.mongo import document_lookup, update_lookup
 from mnc.mongo.change_stream import MongoChangeSource, StartAt
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.cursor import RAW, ChangeCursor
-from mnc.mongo.lookup_choice import LookupChoice
+from mnc.mongo.lookup_choice import LookupChoice, Workload
 
 BULK, SERVER = "default", "updateLookup"
 """The option `fullDocument` of a change stream, by who looks up the documents."""
+
+IDS = [
+    *(ObjectId(), 1, Int64(2), Int64(2**53 + 1), 2.5, -0.0, float("nan"), float("inf")),
+    *(Decimal128("3.10"), "", "text", "ünï\0code", "$dollar", "k" * 5000, None, True),
+    *(datetime(2026, 1, 5), DatetimeMS(-(2**62)), Timestamp(5, 1), MinKey(), MaxKey()),  # noqa: DTZ001
+    *(b"bytes", Binary.from_uuid(UUID(int=7)), Binary(b"old", 2), Code("f()"), DBRef("users", 1)),
+    *({}, {"a": 1, "b": [2]}, {"b": [2], "a": 1}, {"_id": {"a.b": 1.5}}),
+]
+"""Ids of every type that MongoDB allows. No two of them are equal."""
 
 _TIMEOUT_S = 60
 
@@ -42,6 +56,8 @@ class Reading:
 
     events: list[bytes] = field(default_factory=list)
     reply_bytes: list[int] = field(default_factory=list)
+    bulk_replies: int = 0
+    """How many of the replies got their documents from a bulk lookup."""
     commands: list[dict] = field(default_factory=list)
     """Every command that mnc sent, with the server's port under the key `port`."""
 
@@ -64,9 +80,14 @@ def nearby():
     return patch.object(ChangeCursor, "round_trip_s", 0.0)
 
 
+@contextmanager
 def always_bulk():
-    """Let change streams look up documents in bulk from their first reply on."""
-    return patch.object(update_lookup, "LookupChoice", _AlwaysBulk)
+    """Let change streams look up documents in bulk from their first reply on, at any cost."""
+    with (
+        patch.object(update_lookup, "LookupChoice", _AlwaysBulk),
+        patch.object(Workload, "is_prohibitive", new=False),
+    ):
+        yield
 
 
 def now(database):
@@ -75,7 +96,7 @@ def now(database):
     return type(time)(time.time, time.inc + 1)
 
 
-async def read(uri, collections, start, *, count, is_forced=True, **options):
+async def read(uri, collections, start, *, count, is_forced=True, batch_size=300, **options):
     """Read `count` events from the time `start` on. `is_forced` begins with bulk lookups."""
     reading, send = Reading(), Connection.command
 
@@ -96,9 +117,10 @@ async def read(uri, collections, start, *, count, is_forced=True, **options):
         try:
             async with aclosing(await source.open(collections, start=at)) as stream:
                 while len(reading.events) < count:
-                    reply = await stream.next_reply(batch_size=300)
+                    reply = await stream.next_reply(batch_size=batch_size)
                     reading.events += reply.events.raws() if reply.events else ()
                     reading.reply_bytes.append(reply.size_bytes)
+                    reading.bulk_replies += reply.lookup_s > 0
         finally:
             with trio.CancelScope(shield=True):
                 await connection.close()
@@ -130,9 +152,22 @@ async def compare(uri, database, collections, start, *, count, is_forced=True, *
     """
     expected = read_from_server(database, collections, start, count=count, **options)
     reading = await read(uri, collections, start, count=count, is_forced=is_forced, **options)
-    assert len(reading.events) == count, len(reading.events)
-    pairs = zip(of_documents(reading.events), of_documents(expected), strict=True)
-    # Not a comparison of the lists, because pytest would take minutes to show the difference.
-    different = [index for index, (own, other) in enumerate(pairs) if own != other]
-    assert not different, f"these events differ: {different}"
+    assert_same(reading.events, expected)
     return reading
+
+
+def assert_same(events, expected):
+    """Assert that two lists of events have the same BSON, and show the first pair that differs."""
+    assert len(events) == len(expected), (len(events), len(expected))
+    pairs = zip(of_documents(events), of_documents(expected), strict=True)
+    # Not a comparison of the lists, because pytest would take minutes to show the difference.
+    different = [(own, other) for own, other in pairs if own != other]
+    if different:
+        own, other = (_summary(raw) for raw in different[0])
+        raise AssertionError(f"{len(different)} events differ, first:\n{own}\ninstead of\n{other}")
+
+
+def _summary(raw):
+    event = bson.decode(raw, RAW.with_options(document_class=dict))
+    shown = ("operationType", "ns", "documentKey", "fullDocument", "updateDescription")
+    return ", ".join(f"{name}: {event[name]!r:.300}" for name in shown if name in event)

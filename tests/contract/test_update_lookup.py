@@ -1,35 +1,29 @@
 """Documents that are looked up in bulk make the same events as MongoDB's own `updateLookup`."""
 
 import json
-from datetime import datetime
+from collections import Counter
 from functools import partial
-from uuid import UUID
 
 import bson
 import pytest
 import trio
-from bson import Binary, Code, DBRef, Decimal128, Int64, MaxKey, MinKey, ObjectId, Timestamp
+from bson import Int64
 from bson.datetime_ms import DatetimeMS
 from bson.raw_bson import RawBSONDocument
 from tests import lookups
 from tests.contract.sources import opened, read_after
-from tests.lookups import BULK, SERVER, now
-from tests.servers import failing
+from tests.lookups import BULK, IDS, SERVER, now
+from tests.servers import failing, put_together
 
+from mnc.model import ALL_DATABASES, ClusterTime
 from mnc.mongo.change_stream import StartAt
 from mnc.mongo.cursor import RAW
+from mnc.mongo.document_lookup import DocumentLookup, Target
 from mnc.mongo.incremental_decoder import as_document
+from mnc.mongo.paging import ResultTooLargeError
 
 _TOUCH = {"$inc": {"version": 1}}
 _IGNORING_CASE = {"locale": "en", "strength": 2}
-
-_IDS = [
-    *(ObjectId(), 1, Int64(2), Int64(2**53 + 1), 2.5, -0.0, float("nan"), float("inf")),
-    *(Decimal128("3.10"), "", "text", "ünï\0code", "$dollar", "k" * 5000, None, True),
-    *(datetime(2026, 1, 5), DatetimeMS(-(2**62)), Timestamp(5, 1), MinKey(), MaxKey()),  # noqa: DTZ001
-    *(b"bytes", Binary.from_uuid(UUID(int=7)), Binary(b"old", 2), Code("f()"), DBRef("users", 1)),
-    *({}, {"a": 1, "b": [2]}, {"b": [2], "a": 1}, {"_id": {"a.b": 1.5}}),
-]
 
 
 @pytest.fixture(autouse=True)
@@ -44,6 +38,14 @@ def db(mongo_client, database):
 
 
 @pytest.fixture
+def other_db(db):
+    name = f"{db.name}_other"
+    put_together(db.client, db.name, name)
+    yield db.client[name]
+    db.client.drop_database(name)
+
+
+@pytest.fixture
 def compare(mongod, db):
     return partial(lookups.compare, mongod.database_uri(db.name), db)
 
@@ -53,13 +55,18 @@ def _documents(reading):
     return [it["fullDocument"] for it in events if it["operationType"] == "update"]
 
 
+def _copying(expression):
+    """Return a stage that makes the value of an expression visible in the event."""
+    return {"$set": {"updateDescription.updatedFields.copy": expression}}
+
+
 async def test_every_type_of_id_finds_its_document(db, compare):
     """A third of the documents is gone by the time of the lookup, so their updates have null."""
-    db.users.insert_many([{"_id": each, "n": n} for n, each in enumerate(_IDS)])
+    db.users.insert_many([{"_id": each, "n": n} for n, each in enumerate(IDS)])
     start = now(db)
     db.users.update_many({}, _TOUCH)
     deleted = db.users.delete_many({"n": {"$mod": [3, 0]}}).deleted_count
-    reading = await compare(["users"], start, count=len(_IDS) + deleted)
+    reading = await compare(["users"], start, count=len(IDS) + deleted)
     assert reading.lookups == [BULK]
     assert _documents(reading).count(None) == deleted
 
@@ -111,6 +118,26 @@ async def test_each_collection_gets_its_own_documents(db, compare, options):
     # More queries would cost a round trip each, which MongoDB 6.0 can't avoid.
     is_old = db.client.server_info()["versionArray"][0] < 7
     assert len(reading.queries) <= len(reading.reply_bytes) * (len(names) if is_old else 1)
+
+
+async def test_no_update_gets_the_document_of_another_database(mongod, db, other_db):
+    """Tenants have the same collection names and ids, and must never see each other's data."""
+    collections = [each[name] for each in (db, other_db) for name in ("users", "movies")]
+    for collection in collections:
+        collection.insert_one({"_id": 1, "home": collection.full_name})
+    start = now(db)
+
+    def write(session):
+        for collection in collections:
+            collection.update_one({"_id": 1}, _TOUCH, session=session)
+
+    with db.client.start_session() as session:
+        session.with_transaction(write)  # so that one reply has the updates of both databases
+    names = [collection.full_name for collection in collections]
+    uri = mongod.database_uri(db.name)
+    reading = await lookups.read(uri, names, start, count=len(names), database=ALL_DATABASES)
+    assert [document["home"] for document in _documents(reading)] == names
+    assert reading.lookups == [BULK]
 
 
 async def test_a_collation_applies_only_to_its_own_collection(mongod, db, request):
@@ -217,6 +244,30 @@ async def test_small_updates_of_large_documents_make_no_larger_replies(
     assert max(reading.reply_bytes) <= 17 * 1024 * 1024
 
 
+async def test_the_size_of_a_reply_includes_its_documents(db, compare):
+    """The byte budget relies on that size, so memory would otherwise grow without a limit."""
+    db.users.insert_many([{"_id": n, "text": "x" * 100_000} for n in range(10)])
+    start = now(db)
+    db.users.update_many({}, _TOUCH)
+    reading = await compare(["users"], start, count=10)
+    assert reading.lookups == [BULK]
+    assert sum(reading.reply_bytes) >= sum(map(len, reading.events))
+
+
+async def test_the_documents_of_many_collections_share_one_memory_limit(mongo_connection, db):
+    """With a limit for each query, one reply about 100 collections could load a gigabyte."""
+    names = ["users", "movies"]
+    for name in names:
+        db[name].insert_one({"_id": 1, "text": "x" * 6000})
+    lookup = DocumentLookup(mongo_connection, mongo_connection.read_member())
+    ids = {Target(db.name, name): [bson.encode({"_id": 1})] for name in names}
+    written = db.command("ping")["operationTime"]
+    find = partial(lookup.find, ids, after=ClusterTime(written.time, written.inc))
+    assert [len(found) for found in find(max_bytes=13_000).values()] == [1, 1]
+    with pytest.raises(ResultTooLargeError):
+        find(max_bytes=11_000)
+
+
 async def test_an_event_over_16_mib_ends_a_backlog_in_order(mongo_with, db):
     """It is too large even without its document, because it has a pre-image."""
     mongo, size = mongo_with(before_change="whenAvailable"), 14 * 1024 * 1024
@@ -250,7 +301,11 @@ async def test_a_rejected_query_loses_nothing(db, compare):
         ({"$unset": ["updateDescription", "fullDocumentBeforeChange.secret"]}, True),
         ({"$match": {"fullDocument.secret": 1}}, False),
         ({"$unset": "fullDocument.secret"}, False),
-        ({"$match": {"$expr": {"$gt": [{"$bsonSize": "$$ROOT"}, 1]}}}, False),
+        (_copying("$fullDocument.secret"), False),
+        (_copying({"$bsonSize": "$$ROOT"}), False),
+        (_copying({"$bsonSize": "$$CURRENT"}), False),
+        (_copying({"$getField": {"$concat": ["full", "Document"]}}), False),
+        ({"$match": {"$jsonSchema": {"patternProperties": {"^full": {"type": "object"}}}}}, False),
     ],
     ids=str,
 )
@@ -265,6 +320,20 @@ async def test_a_backlog_is_looked_up_in_bulk_unless_the_pipeline_needs_it(
     reading = await compare(["users"], start, count=700, is_forced=False, pipeline=pipeline)
     assert reading.lookups == ([SERVER, BULK] if is_bulk else [SERVER])
     assert len(reading.queries) <= len(reading.reply_bytes)
+
+
+@pytest.mark.parametrize("mode", ["whenAvailable", "required"])
+async def test_a_backlog_keeps_its_post_images(mongod, db, mode):
+    """Users choose post-images to get each version, whereas a lookup finds only the latest."""
+    db.create_collection("users", changeStreamPreAndPostImages={"enabled": True})
+    db.users.insert_many([{"_id": n} for n in range(400)])
+    start = now(db)
+    for _ in range(3):
+        db.users.update_many({}, _TOUCH)
+    uri = mongod.database_uri(db.name)
+    options = {"is_forced": False, "full_document": mode}
+    reading = await lookups.read(uri, ["users"], start, count=1200, **options)
+    assert Counter(it["version"] for it in _documents(reading)) == {1: 400, 2: 400, 3: 400}
 
 
 async def test_a_lone_update_after_a_backlog_needs_no_query(mongo, db):
