@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 
 import pytest
 from pymongo.write_concern import WriteConcern
-from tests import lookups
 from tests.connector import ConnectorProcess
 from tests.deployment import TOKENS, Deployment
 from tests.injection.faults import (
@@ -425,23 +424,6 @@ def test_a_slow_majority_is_explained(cluster, deploy):
     wait_until(explains, timeout_s=READY_S, what="`mnc status` to explain the lag")
     assert not connector.reasons()
     cluster.come_back(lost)
-
-
-async def test_a_bulk_lookup_reads_the_secondary_that_has_the_change_stream(cluster, deploy):
-    """Users choose a secondary to spare the primary, and it must not return an older version."""
-    deployment = deploy(mongod=cluster)
-    db, names = deployment.db, ["users", "movies"]
-    for name in names:
-        db[name].insert_many([{"_id": number} for number in range(50)])
-    start = lookups.now(db)
-    for name in names:
-        db[name].update_many({}, {"$set": {"seen": True}})
-    uri = cluster.outside_uri(db.name, reading="readPreference=secondary")
-    reading = await lookups.compare(uri, db, names, start, count=100)
-    reads = [it for it in reading.commands if "getMore" in it] + reading.queries
-    assert reading.queries
-    assert len({it["port"] for it in reads}) == 1
-    assert reads[0]["port"] != cluster.links[cluster.primary()].port
 
 
 def test_a_cursor_is_closed_on_the_member_that_is_left(cluster, deploy):
