@@ -14,6 +14,8 @@ from tests.sharded_cluster import ShardedCluster
 from tests.soak import SOAK
 from tests.waiting import wait_until
 
+from mnc.model import ALL_DATABASES
+
 _BUCKET = {
     "NATS_PAYLOAD": "document",
     "NATS_KV_BUCKET": "mongo_{collection}",
@@ -146,6 +148,21 @@ async def test_a_bulk_lookup_finds_a_document_that_has_moved(cluster, deploy):
     assert [it["operationType"] for it in events] == ["update", "insert", "replace"]
     assert [it["fullDocument"]["region"] for it in events] == [7, 7, 7]
     assert reading.lookups == [BULK]
+
+
+async def test_a_moved_document_is_looked_up_in_its_own_database(cluster, deploy):
+    """The database in MONGO_URI belongs to another tenant, who has a document with the same id."""
+    own, other = deploy(mongod=cluster), deploy(mongod=cluster)
+    name = shard_users(cluster, own)
+    for tenant in (own, other):
+        tenant.db.users.insert_one({"_id": 1, "region": 1, "home": tenant.database})
+    start = lookups.now(own.db)
+    cluster.move_document(name, 1, 7, is_delete_last=True)
+    uri = cluster.database_uri(other.database)
+    reading = await lookups.read(uri, [name], start, count=2, database=ALL_DATABASES)
+    events = [bson.decode(raw) for raw in reading.events]
+    assert [it["operationType"] for it in events] == ["insert", "replace"]
+    assert [it["fullDocument"]["home"] for it in events] == 2 * [own.database]
 
 
 async def test_a_bulk_lookup_does_not_confuse_documents_with_the_same_id(cluster, deploy):

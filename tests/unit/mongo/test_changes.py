@@ -10,7 +10,7 @@ from bson.raw_bson import RawBSONDocument
 from pymongo.errors import BulkWriteError, NetworkTimeout, OperationFailure
 
 from mnc.config.change_streams import CaptureOptions
-from mnc.model import ClusterTime
+from mnc.model import ClusterTime, ResumeToken
 from mnc.mongo.checkpoint_store import _errors
 from mnc.mongo.cursor import RAW, CursorReply
 from mnc.mongo.decoding import Events
@@ -138,6 +138,28 @@ class _Server:
         return bson.decode(bson.encode({"cursor": {"firstBatch": found, "id": 0}}), codec_options)
 
 
+class _LaggingServer(_Server):
+    """A new primary, which shows a document only to a query that waits for the time `since`."""
+
+    def __init__(self, *ids, since):
+        super().__init__(*ids)
+        self._since = since
+
+    def command(self, command, **options):
+        waits_for = command["readConcern"]["afterClusterTime"]
+        has_caught_up = ClusterTime(waits_for.time, waits_for.inc) >= self._since
+        return (super() if has_caught_up else _Server()).command(command, **options)
+
+
+class _ReshardedServer(_Server):
+    """Has `_id` as its shard key by now, so its query plans no longer filter by shard."""
+
+    def command(self, command, *, codec_options, **options):
+        if "explain" in command:
+            return bson.decode(bson.encode({"queryPlanner": {}}), codec_options)
+        return super().command(command, codec_options=codec_options, **options)
+
+
 def _event(number, operation, *, is_marked=True, **fields):
     return {
         "_id": {"_data": f"82{next(_SECONDS):08X}0000000129"},
@@ -177,6 +199,28 @@ def test_only_what_is_gone_was_deleted(is_raw):
         ("update", document),
         ("update", None),
     ]
+
+
+def test_the_lookup_waits_for_the_last_move_of_a_reply():
+    """Otherwise, a server that lacks the moved document would make consumers delete it."""
+    first, last = _event(1, "delete"), _event(2, "delete")
+    server = _LaggingServer(2, since=ResumeToken(last["_id"]["_data"]).cluster_time)
+    found, _ = _read(server, first, last)
+    assert found == [("delete", None), ("replace", {"_id": 2, "text": "x"})]
+
+
+def test_a_document_that_moved_before_a_resharding_is_not_deleted():
+    """Only its event still shows the former shard key, which the other event's document lacked."""
+    without_key = _event(2, "delete", documentKey={"_id": 2})
+    found, _ = _read(_ReshardedServer(1), _event(1, "delete"), without_key)
+    assert found == [("replace", {"_id": 1, "text": "x"}), ("delete", None)]
+
+
+def test_a_moved_document_may_have_almost_16_mib():
+    """Its reply can't be split any further, and would hold up all later events."""
+    text = "x" * (16 * 1024 * 1024 - 1000)
+    ((operation, document),), _ = _read(_Server(1, text=text), _event(1, "delete"))
+    assert (operation, len(document["text"])) == ("replace", len(text))
 
 
 @pytest.mark.parametrize("size_bytes", [4000, 100_000])
