@@ -10,6 +10,8 @@ import trio
 from tests import lookups
 from tests.contract.sources import opened
 from tests.injection.processes import freeze, thaw
+from tests.lookups import BULK, SERVER
+from tests.servers import failing, skipped_on_mongos
 from tests.sharded_cluster import ShardedCluster
 from tests.waiting import wait_until
 
@@ -166,6 +168,48 @@ async def test_a_backlog_of_updates_is_read_to_its_end_from_a_removed_shard(own_
                 found += (await stream.next_reply(batch_size=100)).events
     await connection.close()
     assert [change["documentKey"]["_id"] for change in found] == [*range(600)]
+
+
+@skipped_on_mongos("the test would only repeat itself, because it starts its own cluster")
+async def test_a_bulk_lookup_that_fails_while_a_shard_is_removed_skips_no_event(
+    own_cluster, deploy
+):
+    """A failed lookup needs a new cursor, which before MongoDB 8.0 silently omits a removed shard.
+
+    So reading continues while the shard is draining, and stops with the reason once it is removed.
+    """
+    db = deploy(mongod=own_cluster).db
+    own_cluster.shard_collection(f"{db.name}.users", key="_id", split=0)
+    db.users.insert_many([{"_id": number} for number in range(-1, 600)])
+    start = lookups.now(db)
+    db.users.update_many({"_id": {"$gte": 0}}, {"$set": {"seen": True}})
+    db.users.update_one({"_id": -1}, {"$set": {"seen": True}})  # on the shard that stays
+    connection = MongoConnection(own_cluster.database_uri(db.name), app_name="test")
+    source, documents = MongoChangeSource(connection, options=CaptureOptions()), []
+
+    async def read_reply(stream):
+        """Read the next events, and return who has looked up their documents."""
+        while not (reply := await stream.next_reply(batch_size=100)).events:
+            pass
+        documents.extend(event["fullDocument"] for event in reply.events)
+        return BULK if reply.lookup_s else SERVER
+
+    with lookups.always_bulk(), trio.fail_after(240):
+        async with opened(source, ["users"], StartAt(ClusterTime(start.time, start.inc))) as stream:
+            assert await read_reply(stream) == BULK
+            db.client.admin.command("removeShard", own_cluster.shards[-1].name)  # starts draining
+            with failing(db.client, "find", code=8000, app="test"):
+                assert await read_reply(stream) == SERVER
+            assert await read_reply(stream) == BULK
+            own_cluster.remove_shard()
+            assert await read_reply(stream) == BULK
+            with (
+                failing(db.client, "find", code=8000, app="test"),
+                pytest.raises(PositionLostError, match="a shard was removed"),
+            ):
+                await read_reply(stream)
+    await connection.close()
+    assert documents == [{"_id": number, "seen": True} for number in range(len(documents))]
 
 
 async def test_a_failed_bulk_lookup_behind_a_removal_is_a_lost_position(
