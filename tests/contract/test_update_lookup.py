@@ -7,7 +7,7 @@ from functools import partial
 import bson
 import pytest
 import trio
-from bson import Int64
+from bson import Decimal128, Int64
 from bson.datetime_ms import DatetimeMS
 from bson.raw_bson import RawBSONDocument
 from tests import lookups
@@ -16,6 +16,7 @@ from tests.lookups import BULK, IDS, SERVER, now
 from tests.servers import failing, put_together
 
 from mnc.model import ALL_DATABASES, ClusterTime
+from mnc.mongo import document_lookup
 from mnc.mongo.change_stream import StartAt
 from mnc.mongo.cursor import RAW
 from mnc.mongo.document_lookup import DocumentLookup, Target
@@ -162,7 +163,14 @@ async def test_a_collation_applies_only_to_its_own_collection(mongod, db, reques
 
 @pytest.mark.parametrize(
     ("old", "new", "is_updated_again"),
-    [(1, 1.0, False), (1, Int64(1), True), ({"n": 1}, {"n": 1.0}, True), ("ann", "ANN", True)],
+    [
+        (1, 1.0, False),
+        (1, Int64(1), True),
+        (0.0, -0.0, True),
+        (Decimal128("1.0"), Decimal128("1.00"), True),
+        ({"n": 1}, {"n": 1.0}, True),
+        ("ann", "ANN", True),
+    ],
     ids=str,
 )
 async def test_an_equal_id_in_another_spelling_is_noticed(db, compare, old, new, is_updated_again):
@@ -242,6 +250,19 @@ async def test_small_updates_of_large_documents_make_no_larger_replies(
         db.users.update_many({}, _TOUCH)
     reading = await compare(["users"], start, count=24)
     assert max(reading.reply_bytes) <= 17 * 1024 * 1024
+    # A second query for one reply would load all pages of the documents into memory.
+    assert len(reading.queries) <= len(reading.reply_bytes)
+
+
+async def test_a_document_on_the_second_page_of_a_query_is_not_missing(mongo, db, compare):
+    """The first page is within the memory limit, so only its cursor shows that there is more."""
+    db.users.insert_many([{"_id": n, "text": "x" * 9_000_000} for n in range(2)])
+    start = now(db)
+    with db.client.start_session() as session:  # so that one reply has both updates
+        session.with_transaction(lambda it: db.users.update_many({}, _TOUCH, session=it))
+    reading = await compare(["users"], start, count=2)
+    assert reading.lookups[:2] == [BULK, SERVER]
+    assert mongo.open_cursors() == 0
 
 
 async def test_the_size_of_a_reply_includes_its_documents(db, compare):
@@ -266,6 +287,20 @@ async def test_the_documents_of_many_collections_share_one_memory_limit(mongo_co
     assert [len(found) for found in find(max_bytes=13_000).values()] == [1, 1]
     with pytest.raises(ResultTooLargeError):
         find(max_bytes=11_000)
+
+
+async def test_only_a_limited_number_of_collections_is_remembered(mongod, db, monkeypatch):
+    """Otherwise, memory would grow with every tenant that comes and goes."""
+    monkeypatch.setattr(document_lookup, "_MAX_KNOWN_COLLECTIONS", 1)
+    names = ["users", "movies", "books"]
+    for name in names:
+        db[name].insert_one({"_id": 1})
+    start = now(db)
+    for name in (*names, "users"):
+        db[name].update_one({}, _TOUCH)
+    reading = await lookups.read(mongod.database_uri(db.name), names, start, count=4, batch_size=1)
+    asked = [it["filter"]["name"] for it in reading.commands if "listCollections" in it]
+    assert asked.count({"$in": ["users"]}) == 2
 
 
 async def test_an_event_over_16_mib_ends_a_backlog_in_order(mongo_with, db):

@@ -123,6 +123,7 @@ class _Server:
     def __init__(self, *ids, is_sharded=True, text="x"):
         self._ids = ids
         self._text = text
+        self._queries = 0
         self.is_sharded = is_sharded
         self.client = self
 
@@ -133,6 +134,8 @@ class _Server:
         return nullcontext()
 
     def command(self, command, *, codec_options, **_):
+        self._queries += 1
+        assert self._queries < 100, "the lookup is repeated for ever"
         wanted = bson.decode(bson.encode(command["filter"]), RAW)["_id"]["$in"]
         found = [{"_id": each, "text": self._text} for each in wanted if each in self._ids]
         return bson.decode(bson.encode({"cursor": {"firstBatch": found, "id": 0}}), codec_options)
