@@ -3,12 +3,14 @@
 import json
 import random
 from contextlib import contextmanager
+from functools import partial
 from uuid import uuid4
 
 import pytest
 import trio
 from bson import Timestamp
 from pymongo import MongoClient
+from pymongo.errors import PyMongoError
 from tests import lookups
 from tests.contract.sources import opened
 from tests.lookups import BULK, SERVER
@@ -74,10 +76,20 @@ def _commit(cluster, client, members=NODES):
     note = {"appendOplogNote": 1, "data": {}, "writeConcern": {"w": "majority"}}
     at = client.admin.command(note)["operationTime"]
     for name in members:
-        with cluster.connected(name) as member:
-            concern = {"level": "majority", "afterClusterTime": at}
-            member.test.command("find", "nothing", readConcern=concern)
+        wait_until(partial(_serves, cluster, name, at), timeout_s=120, what=f"{name} to catch up")
     return at
+
+
+def _serves(cluster, name, at):
+    """Return whether a member answers majority reads that include the time `at`."""
+    try:
+        with cluster.connected(name) as member:
+            status = member.admin.command("replSetGetStatus")
+    except PyMongoError:  # it is starting, or closes its connections for a rollback
+        return False
+    (own,) = (it for it in status["members"] if it.get("self"))
+    snapshot = status["optimes"].get("readConcernMajorityOpTime")  # absent after a restart
+    return own["stateStr"] in {"PRIMARY", "SECONDARY"} and snapshot and snapshot["ts"] >= at
 
 
 class _Comparison:
@@ -97,7 +109,6 @@ class _Comparison:
         self._end = _commit(self.cluster, self._client)
 
     def wait_for_all_members(self):
-        self.cluster.wait_whole()
         _commit(self.cluster, self._client)
 
     def read_from_server(self, **options):
