@@ -13,7 +13,7 @@ from bson.raw_bson import RawBSONDocument
 from tests import lookups
 from tests.contract.sources import opened, read_after
 from tests.lookups import BULK, IDS, SERVER, now
-from tests.servers import failing, put_together
+from tests.servers import RELEASE, failing, put_together
 
 from mnc.model import ALL_DATABASES, ClusterTime
 from mnc.mongo import document_lookup
@@ -339,7 +339,11 @@ async def test_a_rejected_query_loses_nothing(db, compare):
         (_copying("$fullDocument.secret"), False),
         (_copying({"$bsonSize": "$$ROOT"}), False),
         (_copying({"$bsonSize": "$$CURRENT"}), False),
-        (_copying({"$getField": {"$concat": ["full", "Document"]}}), False),
+        pytest.param(
+            _copying({"$getField": {"$concat": ["full", "Document"]}}),
+            False,
+            marks=pytest.mark.skipif(RELEASE < "8.0", reason="MongoDB rejects a computed name"),
+        ),
         ({"$match": {"$jsonSchema": {"patternProperties": {"^full": {"type": "object"}}}}}, False),
     ],
     ids=str,
