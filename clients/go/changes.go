@@ -39,8 +39,8 @@ type Change struct {
 	// Operation is MongoDB's name, or read, snapshotBegin or snapshotEnd.
 	Operation string
 	Action    Action
-	// Key is the id as in subjects: equal exactly for the same document. Only Upsert and Delete
-	// have a Key and an ID.
+	// Key is the id as in subjects: equal exactly for the same document. Only the changes of
+	// a document have a Key and an ID.
 	Key string
 	// ID is the _id as the function ID returns it, or else a json.RawMessage as the payload has it.
 	ID any
@@ -80,8 +80,7 @@ func (f *ChangeFollower) Next(ctx context.Context) ([]Change, error) {
 		return nil, errors.New("ChangeFollower.Collection is empty")
 	}
 	deliveries, err := f.cursor.peek(ctx, f.Position, func() (*reader, error) {
-		name := bounded(strings.ReplaceAll(escape.Replace(url.QueryEscape(f.Collection)), ":", "%3A"))
-		return newReader(f.JetStream, f.Stream, f.Subject, name, f.Position, f.Complete)
+		return newReader(f.JetStream, f.Stream, f.Subject, f.Collection, f.Position, f.Complete)
 	})
 	if err != nil {
 		return nil, err
@@ -96,10 +95,16 @@ func (f *ChangeFollower) Next(ctx context.Context) ([]Change, error) {
 		var change Change
 		payload := message.Data()
 		if message.header("Mnc-Payload") != "" {
-			payload, err = Read(ctx, f.JetStream, payload)
+			payload, err = f.cursor.payload.await(ctx, payloadAttempt(f.JetStream, payload))
 		}
 		if err == nil {
-			change, err = toChange(message, payload, f.cursor.reader.mayOmitDocuments)
+			change, err = toChange(message, payload)
+		}
+		if isBareUpdate := err == nil && change.Action == None && change.Key != ""; isBareUpdate {
+			var isOmitted bool
+			if isOmitted, err = f.cursor.settings.await(ctx, f.cursor.reader.omitsDocuments(message)); isOmitted {
+				err = noDocument(message)
+			}
 		}
 		if f.ReturnUnreadable && (errors.Is(err, ErrDamagedPayload) || errors.Is(err, ErrNoDocument)) {
 			change, err = Change{Action: Unreadable, Sequence: uint64(message.seq), Message: message, Err: err}, nil
@@ -114,7 +119,29 @@ func (f *ChangeFollower) Next(ctx context.Context) ([]Change, error) {
 		changes = append(changes, change)
 	}
 	f.Position = f.cursor.advance(count)
-	return changes, nil
+	return withDeletions(changes), nil
+}
+
+// Close works like [Follower.Close].
+func (f *ChangeFollower) Close() { f.cursor.close() }
+
+// withDeletions turns each update without a document into a Delete if the batch goes on to delete that.
+func withDeletions(changes []Change) []Change {
+	deleted, isCleared := map[string]bool{}, false
+	for index, change := range slices.Backward(changes) {
+		isCleared = isCleared || change.Action == Clear
+		if change.Action == Delete {
+			deleted[change.Key] = true
+		} else if change.Action == None && change.Key != "" && (isCleared || deleted[change.Key]) {
+			changes[index].Action = Delete
+		}
+	}
+	return changes
+}
+
+func noDocument(message *message) error {
+	return fmt.Errorf("%w: for message %d, set NATS_PAYLOAD to event, canonical, document or debezium, and "+
+		"MONGO_FULL_DOCUMENT to updateLookup or required; then run `mnc snapshot`", ErrNoDocument, message.seq)
 }
 
 var (
@@ -141,7 +168,7 @@ func (o object) text(name string) (text string) {
 	return text
 }
 
-func toChange(message *message, payload []byte, mayOmitDocuments bool) (Change, error) {
+func toChange(message *message, payload []byte) (Change, error) {
 	body, eventType := parseObject(payload), message.header("ce-type")
 	operation := cmp.Or(strings.TrimPrefix(eventType, "mongodb."), body.text("operationType"))
 	change := Change{Operation: operation, Action: Upsert, Sequence: uint64(message.seq), Message: message}
@@ -162,12 +189,13 @@ func toChange(message *message, payload []byte, mayOmitDocuments bool) (Change, 
 		change.Document = json.RawMessage(cmp.Or(body.text("after"), "null"))
 		typedID = parseObject(change.Document)["_id"]
 	}
-	isNull := (operation != "" && len(payload) == 0) || string(change.Document) == "null"
-	if operation == "delete" || (isNull && !mayOmitDocuments) {
+	switch {
+	case operation == "delete" || (operation != "" && len(payload) == 0): // a plain document is only empty if it is gone
 		change.Action, change.Document = Delete, nil
-	} else if isNull || change.Document == nil {
-		return change, fmt.Errorf("%w: for message %d, set NATS_PAYLOAD to event, canonical, document or "+
-			"debezium, and MONGO_FULL_DOCUMENT to updateLookup or required", ErrNoDocument, message.seq)
+	case string(change.Document) == "null": // the document is gone, or MongoDB has no post-image of it
+		change.Action, change.Document = None, nil
+	case change.Document == nil:
+		return change, noDocument(message)
 	}
 
 	var err error

@@ -170,7 +170,8 @@ export type Position = {
      */
     anchor: number | null;
     /**
-     * The anchor's timestamp, which identifies it if numbers are reused.
+     * The anchor's timestamp, which identifies it if numbers are reused; 0
+     * once the anchor is known to have been removed.
      */
     anchorNs: bigint;
     /**
@@ -182,6 +183,23 @@ export type Position = {
 export type Delivery = {
     message: JsMsg;
     position: Position;
+};
+/**
+ * How mnc publishes a collection.
+ */
+export type Publication = {
+    /**
+     * The filter for the collection's events.
+     */
+    subject: string;
+    /**
+     * Refers to the last event.
+     */
+    link: Link;
+    /**
+     * Whether an update may lack a document that exists.
+     */
+    omitsDocuments: boolean;
 };
 export type ChangeBase = {
     /**
@@ -212,12 +230,53 @@ export type Change<Document = Record<string, unknown>> = ChangeBase & ((Document
     document: Document;
 }) | (DocumentIdentity & {
     action: "delete";
+}) | (DocumentIdentity & {
+    action: "none";
 }) | {
     action: "unreadable";
     error: DamagedPayloadError | NoDocumentError;
 } | {
     action: "clear" | "snapshot_begin" | "snapshot_end" | "none";
 });
+/**
+ * A statement that the last event with the filter `events` was the one at `previous`.
+ */
+export type Link = {
+    events: string;
+    previous: number;
+};
+/**
+ * A pull, and the facts that the audit has asked for since.
+ */
+export type Round = {
+    messages: JsMsg[];
+    /**
+     * Whether the caller will yield the position even without messages.
+     */
+    isDue: boolean;
+    state?: StreamState | undefined;
+    marker?: Link | undefined;
+    /**
+     * The oldest
+     * matching message, and the first that was stored later than the anchor; 0 if there is none.
+     */
+    search?: {
+        oldestSeq: number;
+        oldestSubject: string;
+        newerSeq: number;
+    } | undefined;
+};
+/**
+ * What to do about a round.
+ */
+export type Verdict = {
+    kind: "state" | "marker" | "search" | "wait" | "accept" | "reopen" | "lost";
+    reason?: string | undefined;
+    /**
+     * With `reopen`, the messages before the doubtful gap.
+     */
+    deliveries?: Delivery[] | undefined;
+};
 export type Reply = Pick<JsMsg, "subject" | "sid" | "data" | "headers" | "json"> & {
     reply?: string;
 };
@@ -227,3 +286,28 @@ export type Id = string | number | bigint | {
     $uuid: string;
 };
 import type { JsMsg } from "@nats-io/jetstream";
+/** What the client needs from the answer to STREAM.INFO. Times are the server's. */
+declare class StreamState {
+    /** @param {StreamInfo} info */
+    constructor({ cluster, config, created, state, ts }: StreamInfo);
+    leader: string;
+    createdS: number;
+    nowMs: number;
+    firstSeq: number;
+    /** When the first message was stored; `nowMs` in an empty stream. */
+    firstMs: number;
+    lastSeq: number;
+    maxAgeMs: number;
+    /** Whether a limit on size or count removes the oldest messages. */
+    evicts: boolean;
+    /** Whether a message replaces earlier ones with its subject, as in a key-value bucket. */
+    isCompacted: boolean;
+    keepsReadMessages: boolean;
+    removesSingleMessages: boolean;
+    /** Whether the stream has a message on the subject that the request asked about. */
+    hasSubject: boolean;
+    /** @param {number} storedMs */
+    isExpired(storedMs: number): boolean;
+}
+import type { StreamInfo } from "@nats-io/jetstream";
+export {};
