@@ -6,12 +6,14 @@ from itertools import takewhile
 import nats.errors
 from nats.aio.client import Client
 from nats.aio.msg import Msg
+from nats.js.errors import APIError
 
 from mnc import resolve
 from mnc.errors import (
     SinkRefusedError,
 )
 from mnc.model import StreamSeq
+from mnc.nats.failures import NO_TIER
 from mnc.nats.large_payloads import Bucket
 from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi, StreamMessage
@@ -45,20 +47,24 @@ class CompleteMessages:
         if plain or not waiting:
             self._waiting = waiting[len(plain) :]
             return plain
+        payload = None
         if self._session.api.is_local:
             payload = await self._session.call(_payload, waiting[0])
-        else:
+        if payload is None:
             payload = await _pulled_payload(self._session, waiting[0])
         self._waiting = waiting[1:]
         return [waiting[0]._replace(payload=payload)]
 
 
-async def _payload(client: Client, message: StreamMessage) -> bytes:
+async def _payload(client: Client, message: StreamMessage) -> bytes | None:
+    """Read a payload with nats-py. Returns None if the account has no tier for its consumer."""
     stored = Msg(
         _client=client, subject=message.subject, data=message.payload, headers=dict(message.headers)
     )
     try:
         return await resolve.resolve(client.jetstream(), stored)
+    except APIError as error:
+        return None if error.err_code == NO_TIER else message.payload
     except (nats.errors.Error, PayloadMismatchError, TimeoutError, ValueError):
         return message.payload
 

@@ -6,7 +6,9 @@ from typing import Any, Final, Literal, Self
 import trio
 from nats.aio.msg import Msg
 
+from mnc.errors import SinkRefusedError
 from mnc.model import StreamSeq
+from mnc.nats.failures import NO_TIER
 from mnc.nats.pull import MAX_WAIT_S, delivered_message, pull, wait_until_reachable
 from mnc.nats.stream_api import StreamApi, StreamMessage
 
@@ -82,7 +84,15 @@ class Consumer:
             "mem_storage": True,
             "num_replicas": 1,
         }
-        created = await api.query("CONSUMER.CREATE", {"stream_name": api.stream, "config": config})
+        request = {"stream_name": api.stream, "config": config}
+        try:
+            created = await api.query("CONSUMER.CREATE", request)
+        except SinkRefusedError as error:
+            if error.code != NO_TIER:
+                raise
+            # A consumer's own replicas select its tier, and the account has that of the stream.
+            config["num_replicas"] = info["config"]["num_replicas"]
+            created = await api.query("CONSUMER.CREATE", request)
         await wait_until_reachable(api.session, created)
         return cls(api, created, start=start, waits=waits)
 

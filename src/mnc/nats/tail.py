@@ -13,6 +13,7 @@ import math
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
+from datetime import datetime
 from typing import Any, Protocol
 
 import trio
@@ -124,7 +125,7 @@ class StreamFollower:
             self._end = last_seq
         if self._next_seq is None:
             self._next_seq = StreamSeq(last_seq + 1)
-        elif self._created not in {None, created}:  # the stream was recreated
+        elif self._created not in {None, created} and not _predates_creation(info):  # recreated
             self._next_seq = _FIRST
         self._created = created
 
@@ -253,6 +254,15 @@ class StreamFollower:
         original = {SUBJECT_HEADER: self._transform.sent_to(message.subject)}
         # A dead letter already has this header, which takes precedence.
         return message._replace(headers={**original, **message.headers})
+
+
+def _predates_creation(info: Mapping[str, Any]) -> bool:
+    """Return whether a stream has a message from before its creation time, which is then wrong.
+
+    After an update and a restart, nats-server before 2.14.6 reports a later creation time.
+    """
+    state, parse = info["state"], datetime.fromisoformat
+    return bool(state["messages"]) and parse(state["first_ts"]) < parse(info["created"])
 
 
 def _pattern_of(filters: Sequence[str]) -> re.Pattern[str]:
