@@ -10,7 +10,12 @@
 import { randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "@nats-io/transport-node";
-import { type EnqueuedTaskPromise, Meilisearch, MeilisearchRequestError } from "meilisearch";
+import {
+  type EnqueuedTaskPromise,
+  Meilisearch,
+  MeilisearchApiError,
+  MeilisearchRequestError,
+} from "meilisearch";
 import { type Change, ChangesLostError, followChanges } from "mnc-client";
 import type { Document as User } from "./users.d.ts";
 
@@ -18,13 +23,17 @@ const STREAM = process.env.NATS_STREAM_NAME || "cs";
 const COLLECTION = "users";
 const INCOMPLETE = `the index is incomplete: run \`mnc snapshot ${COLLECTION}\``;
 const SEARCHABLE: (keyof User)[] = ["name", "city"];
+/** An index has room for 65,535 field names, and a map with ids as keys would soon use them up. */
+const MAX_FIELDS = 1000;
 
 /** The document is nested, because Meilisearch rejects some top-level fields, such as `_vectors`. */
 type Entry = {
   key: string;
   /** The snapshot that was running when the entry was written, or an empty string. */
   snapshot: string;
-  document: User;
+  document: Partial<User>;
+  /** The document's other fields as JSON, if the index has no room for their names. */
+  overflow?: string;
 };
 
 /** The only document in the index `users_progress`. */
@@ -35,6 +44,8 @@ type Progress = {
   snapshot: string;
   /** Whether changes were lost or unreadable, and no snapshot has repaired the index since. */
   isIncomplete: boolean;
+  /** The paths of all fields that any entry has had. The index never forgets a name. */
+  fields?: string[];
 };
 
 const START: Progress = { key: "progress", position: "", snapshot: "", isIncomplete: false };
@@ -44,9 +55,13 @@ if (!meilisearchUrl) {
   console.error("usage: [MEILISEARCH_API_KEY=...] node index_users.ts NATS_URL MEILISEARCH_URL");
   process.exit(2);
 }
-const { host, username, password } = new URL(natsUrl);
+const urls = natsUrl
+  .split(/\s*,\s*/)
+  .map((url) => new URL(url.includes("://") ? url : `nats://${url}`));
+const { username, password } = urls.find((url) => url.username) ?? urls[0];
 const [user, pass] = [username, password].map((part) => decodeURIComponent(part) || undefined);
-const nats = await connect({ servers: host, user, pass, maxReconnectAttempts: -1 });
+const servers = urls.map((url) => url.host);
+const nats = await connect({ servers, user, pass, maxReconnectAttempts: -1 });
 const search = new Meilisearch({ host: meilisearchUrl, apiKey: process.env.MEILISEARCH_API_KEY });
 const entries = search.index<Entry>(COLLECTION);
 const progressIndex = search.index<Progress>(`${COLLECTION}_progress`);
@@ -81,6 +96,7 @@ async function load(): Promise<Progress> {
 /** Apply a batch to the index, and update `progress` in memory. */
 async function apply(changes: Change<User>[], progress: Progress): Promise<void> {
   const latest = new Map<string, Entry | null>(); // null for a deleted document
+  const fields = new Set(progress.fields ?? ["_id", ...SEARCHABLE]);
 
   async function flush(): Promise<void> {
     const stored = [...latest.values()].filter((entry) => entry !== null);
@@ -94,7 +110,7 @@ async function apply(changes: Change<User>[], progress: Progress): Promise<void>
     switch (change.action) {
       case "upsert": {
         const key = toEntryKey(change.key);
-        latest.set(key, { key, snapshot: progress.snapshot, document: change.document });
+        latest.set(key, { key, snapshot: progress.snapshot, ...fit(change.document, fields) });
         break;
       }
       case "delete":
@@ -121,6 +137,31 @@ async function apply(changes: Change<User>[], progress: Progress): Promise<void>
     }
   }
   await flush();
+  progress.fields = [...fields];
+}
+
+/** Split a document into the fields whose names fit into the index, and the others. */
+function fit(user: User, fields: Set<string>): Pick<Entry, "document" | "overflow"> {
+  const fitting: [string, unknown][] = [];
+  const others: [string, unknown][] = [];
+  for (const field of Object.entries(user)) {
+    const added = new Set(pathsOf(...field).filter((path) => !fields.has(path)));
+    const fits = fields.size + added.size <= MAX_FIELDS;
+    if (fits) for (const path of added) fields.add(path);
+    (fits ? fitting : others).push(field);
+  }
+  const document = Object.fromEntries(fitting);
+  if (!others.length) return { document };
+  return { document, overflow: JSON.stringify(Object.fromEntries(others)) };
+}
+
+/** Return the names that Meilisearch derives from a field, such as `address.city`. */
+function pathsOf(path: string, value: unknown): string[] {
+  if (typeof value !== "object" || value === null) return [path];
+  const inner = Array.isArray(value)
+    ? value.flatMap((item) => pathsOf(path, item))
+    : Object.entries(value).flatMap(([name, item]) => pathsOf(`${path}.${name}`, item));
+  return [path, ...inner];
 }
 
 /** Meilisearch allows only letters, digits, `-` and `_` in a primary key. */
@@ -150,15 +191,23 @@ async function follow(): Promise<void> {
     if (!(error instanceof ChangesLostError)) throw error;
     // The entries stay searchable until a snapshot shows which of them are gone.
     console.error(error.message);
-    await save({ ...START, isIncomplete: true });
+    await save({ ...START, isIncomplete: true, fields: progress.fields });
   }
+}
+
+/** A gateway answers for an unavailable Meilisearch with an error, which often isn't JSON. */
+function isOutage(error: unknown): error is Error {
+  if (error instanceof MeilisearchApiError) {
+    return error.response.status >= 500 || [408, 429].includes(error.response.status);
+  }
+  return error instanceof MeilisearchRequestError || error instanceof SyntaxError;
 }
 
 for (;;) {
   try {
     await follow();
   } catch (error) {
-    if (!(error instanceof MeilisearchRequestError)) throw error;
+    if (!isOutage(error)) throw error;
     console.error(`waiting for Meilisearch: ${error.message}`);
   }
   await sleep(1000);

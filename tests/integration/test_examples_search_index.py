@@ -4,8 +4,10 @@ import json
 import os
 import subprocess
 import sys
+import threading
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import httpx
@@ -13,7 +15,7 @@ import pytest
 from bson import ObjectId
 from tests.conformance.harness import nats_config
 from tests.consumers import copy_clients, require_current_node, run_tool
-from tests.jetstream import ask_jetstream
+from tests.jetstream import ask_jetstream, publish_message
 from tests.programs import install_meilisearch
 from tests.servers import login
 from tests.waiting import wait_until
@@ -178,3 +180,61 @@ def test_an_index_equals_its_collection(example, meilisearch, deploy, start_own_
     wait_until(lambda: not meilisearch.documents("users"), what="the index to be deleted")
     with running() as wait_for:
         wait_for(equals, "a rebuilt index")
+
+
+@contextmanager
+def _gateway(meilisearch, failures):
+    """Yield the URL of a proxy that answers with the last of `failures` while there are any."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def forward(self):
+            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            if failures:
+                status, content = failures.pop()
+            else:
+                url, headers = meilisearch.url + self.path, self.headers.items()
+                answer = httpx.request(
+                    self.command, url, headers=headers, content=body, timeout=30, trust_env=False
+                )
+                status, content = answer.status_code, answer.content
+            self.send_response(status)
+            self.end_headers()
+            self.wfile.write(content)
+
+        do_GET = do_POST = do_PATCH = forward  # noqa: N815 - the names of http.server
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()
+
+
+def test_the_example_survives_maps_a_gateway_and_a_list_of_servers(
+    example, meilisearch, start_own_nats, tmp_path
+):
+    """Each of them would end the example at every start. An index has 65,535 field names."""
+    nats = start_own_nats(extra_config=nats_config())
+    ask_jetstream(nats.url, "STREAM.CREATE.cs", {"name": "cs", "subjects": ["cs.>"]})
+    documents = [
+        {"_id": 0, "name": "Ann", "seen": [{f"{it}": 1} for it in range(66_000)]},
+        {"_id": 1, "name": "Bob", **{f"post{it}": 1 for it in range(2000)}},
+        {"_id": 2, "name": "Eve", "city": "Rome"},
+    ]
+    for each in documents:
+        event = {"operationType": "insert", "documentKey": {"_id": each["_id"]}}
+        payload = json.dumps(event | {"fullDocument": each}, separators=(",", ":"))
+        publish_message(nats.url, f"cs.users.insert.{each['_id']}", payload.encode())
+    failures = [(502, b"<html>Bad Gateway</html>"), (503, b""), (429, b'{"message":"slow down"}')]
+    servers = f"{login(nats.url, 'reader')}, {nats.url}"
+    with (
+        _gateway(meilisearch, failures) as url,
+        _running(example, servers, url, log=tmp_path / "example.log") as wait_for,
+    ):
+        wait_for(lambda: len(meilisearch.documents("users")) == 3, "the documents")
+    entries = meilisearch.documents("users")
+    assert [it["document"] | json.loads(it.get("overflow", "{}")) for it in entries] == documents
+    assert [it["document"]["name"] for it in entries] == ["Ann", "Bob", "Eve"]
+    assert "overflow" not in entries[2]
+    assert not failures
