@@ -1,4 +1,4 @@
-"""Generates the test vectors that keep the clients' encoding of ids equal to the connector's."""
+"""Generates the test vectors that keep the three clients equal to the connector and each other."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from uuid import UUID
 from bson import Binary, Int64, ObjectId
 from bson.binary import UUID_SUBTYPE
 
+from generate.audit_scenarios import records
 from mnc.encode.bson_json import to_extended_json
 from mnc.encode.document_id import encode_document_id, to_key
 
@@ -45,11 +46,51 @@ _FALSE_REFERENCES: Final = (
 )
 """Events that resemble a reference to a payload in the object store, but aren't one."""
 
+_ERRORS: Final = {
+    "missing": {404: (10059,), 503: (10035, 10039, 10076)},
+    "transient": {
+        400: (10002, 10026, 10124, 10202, 10226),
+        404: (10014,),
+        429: (10167,),
+        500: (
+            *(10007, 10009, 10012, 10028, 10041, 10047, 10049, 10051, 10096, 10104),
+            *(10118, 10119, 10194, 10195),
+        ),
+        503: (10004, 10008, 10023, 10075),
+    },
+    "permanent": {
+        400: (10003, 10025, 10120, 10126, 10153),
+        404: (10037,),
+        412: (10185,),
+        500: (10006, 10052, 10074, 10117),
+        503: (10010, 10036),
+    },
+}
+"""The codes in nats-server's errors.json that a client's requests can get, by class and status."""
+
 
 def files() -> Mapping[Path, str]:
     """Return the text of clients/vectors.json."""
     payloads = [to_extended_json(change).decode() for change in _FALSE_REFERENCES]
-    return {FILE: json.dumps({"ids": list(_ids()), "payloads": payloads}, indent=1) + "\n"}
+    errors = [
+        {"status": status, "code": code, "class": kind}
+        for kind, by_status in _ERRORS.items()
+        for status, codes in by_status.items()
+        for code in codes
+    ]
+    vectors = {"ids": [*_ids()], "payloads": payloads, "errors": errors, "audits": [*records()]}
+    return {FILE: _to_text(vectors) + "\n"}
+
+
+def _to_text(value: object, indent: str = "") -> str:
+    """Write JSON with a line for each vector, and for each round of an audit."""
+    inner = f"\n{indent} "
+    if isinstance(value, list):
+        return f"[{','.join(inner + _to_text(it, indent + ' ') for it in value)}\n{indent}]"
+    if isinstance(value, dict) and value.keys() & {"audits", "rounds"}:
+        fields = (f'{inner}"{name}": {_to_text(it, indent + " ")}' for name, it in value.items())
+        return f"{{{','.join(fields)}\n{indent}}}"
+    return json.dumps(value, separators=(",", ":"))
 
 
 def _ids() -> Iterator[Mapping[str, str]]:

@@ -29,8 +29,11 @@ cluster: {{
 class NatsCluster:
     """Three nodes that keep their names, ports and data. Those that run are asked."""
 
-    def __init__(self, start, *, versions=(None, None, None), extra_config=""):
-        """`versions` are those of the nodes, each as for `start`. All get `extra_config`."""
+    def __init__(self, start, *, versions=(None, None, None), extra_config="", waits=True):
+        """`versions` are those of the nodes, each as for `start`. All get `extra_config`.
+
+        Without `waits`, JetStream may not be ready yet. Waiting needs a login without a JWT.
+        """
         self._start = start
         self._versions = dict(zip(NODES, versions, strict=True))
         ports = {name: free_port() for name in NODES}
@@ -44,7 +47,8 @@ class NatsCluster:
             for name, config in self._configs.items()
         }
         self._away = set()
-        self._wait_serving()
+        if waits:
+            self._wait_serving()
 
     @property
     def url(self):

@@ -49,7 +49,7 @@ const (
 	attemptsWithoutSlot = 6
 	slotPoll            = 250 * time.Millisecond
 	pullMessages        = 1000
-	minPullBytes        = 64 << 10
+	minPullBytes        = 128 << 10
 	maxPullBytes        = 8 << 20
 	// How long a pull should occupy the link. The server disconnects a client after ten seconds.
 	pullDuration   = 2 * time.Second
@@ -1291,7 +1291,7 @@ func (a *api) exchange(ctx context.Context, verb string, body any, minTimeout ti
 }
 
 // uniqueNames matches the names of consumers and of an object's chunks.
-var uniqueNames = regexp.MustCompile(`\.mnc-\w{26}\b|\.C\.\w{22}\b`)
+var uniqueNames = regexp.MustCompile(`\.(mnc-|C\.)\w{22}\b`)
 
 // isDenialOf ignores unique names: the connection only keeps its last error, which may be that of a
 // concurrent call.
@@ -1337,7 +1337,7 @@ func (a *api) createConsumer(ctx context.Context, subject, host string, config j
 	replicas := []int{3, 5, 2, 4} // for an account without the tier R1
 	problem := "no consumer was placed on the stream's leader"
 	for attempt := 1; attempt <= createAttempts; attempt++ {
-		config.Name = "mnc-" + rand.Text()
+		config.Name = "mnc-" + rand.Text()[:22]
 		c := &consumer{api: a, config: config, maxBytes: minPullBytes}
 		placedOn, err := c.create(ctx)
 		answer, isAnswer := err.(*jetstream.APIError)

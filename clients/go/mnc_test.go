@@ -4,10 +4,114 @@ import (
 	"context"
 	"encoding/json"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
+	"time"
+
+	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
 )
+
+func decode[T any](t *testing.T, data []byte) (value T) {
+	if err := json.Unmarshal(data, &value); err != nil {
+		t.Fatal(err)
+	}
+	return value
+}
+
+func readVectors[T any](t *testing.T, name string) []T {
+	data, _ := os.ReadFile("../vectors.json")
+	return decode[[]T](t, decode[object](t, data)[name])
+}
+
+func TestErrors(t *testing.T) {
+	type vector struct {
+		Status int
+		Code   jetstream.ErrorCode
+		Class  string
+	}
+	for _, it := range readVectors[vector](t, "errors") {
+		if class := classify(it.Status, it.Code); class != it.Class {
+			t.Errorf("error %d is %s instead of %s", it.Code, class, it.Class)
+		}
+	}
+}
+
+type recordedRound struct {
+	Open     *streamState
+	StartSeq int64 `json:"start_seq"`
+	Messages []struct {
+		Subject, Data string
+		Seq           int64
+		StoredS       int64 `json:"stored_s"`
+		Pending       uint64
+		Headers       map[string]string
+	}
+	Facts []struct {
+		Kind  verdictKind
+		Value json.RawMessage
+	}
+	Verdict          verdictKind
+	Reason, Position string
+	Delivered        []int64
+	AnchorSubject    string `json:"anchor_subject"`
+}
+
+func TestAudits(t *testing.T) {
+	type record struct {
+		Name, Subject, Position string
+		Complete                bool
+		Rounds                  []recordedRound
+	}
+	for _, it := range readVectors[record](t, "audits") {
+		t.Run(it.Name, func(t *testing.T) {
+			start, _ := parsePosition(it.Position) // nil for an empty one
+			a := newAudit("cs", it.Subject, start, it.Complete, it.Rounds[0].Open)
+			for index, recorded := range it.Rounds {
+				replay(t, a, index, recorded)
+			}
+		})
+	}
+}
+
+func replay(t *testing.T, a *audit, index int, recorded recordedRound) {
+	if recorded.Open != nil && a.open(recorded.Open) != recorded.StartSeq {
+		t.Fatalf("round %d doesn't start at %d", index, recorded.StartSeq)
+	}
+	r := &round{isDue: true}
+	for _, it := range recorded.Messages {
+		reply := &nats.Msg{Subject: it.Subject, Data: []byte(it.Data), Header: nats.Header{}}
+		for name, value := range it.Headers {
+			reply.Header.Set(name, value)
+		}
+		metadata := &nats.MsgMetadata{Timestamp: time.Unix(it.StoredS, 0), NumPending: it.Pending}
+		r.messages = append(r.messages, &message{reply, metadata, it.Seq})
+	}
+	for _, fact := range recorded.Facts {
+		if v := a.judge(r); v.kind != fact.Kind {
+			t.Fatalf("round %d has the verdict %s instead of %s", index, v.kind, fact.Kind)
+		}
+		fields := decode[object](t, fact.Value)
+		number := func(name string) int64 { return decode[int64](t, fields[name]) }
+		switch fact.Kind {
+		case needState:
+			r.state = decode[*streamState](t, fact.Value)
+		case needMarker:
+			r.marker = &link{fields.text("events"), number("previous")}
+		case needSearch:
+			r.search = &search{number("oldest_seq"), fields.text("oldest_subject"), number("newer_seq")}
+		}
+	}
+	v := a.judge(r)
+	isSame := func(d delivery, seq int64) bool { return d.message.seq == seq }
+	if v.kind != recorded.Verdict || v.reason != recorded.Reason ||
+		!slices.EqualFunc(v.deliveries, recorded.Delivered, isSame) ||
+		a.position.String() != recorded.Position || a.anchorSubject != recorded.AnchorSubject {
+		t.Fatalf("round %d ends with %+v at %s, %q instead of %+v", index, v, a.position, a.anchorSubject, recorded)
+	}
+}
 
 // The connector has written vectors.json.
 func TestVectors(t *testing.T) {

@@ -25,3 +25,55 @@ for (const payload of vectors.payloads) {
   const data = new TextEncoder().encode(payload);
   assert.equal(await read(null, data), data);
 }
+
+// The audit is private, so load a copy of the module that exports it.
+const source = readFileSync(new URL("mnc-client.mjs", import.meta.url), "utf8")
+  .replace('"@nats-io/obj"', JSON.stringify(import.meta.resolve("@nats-io/obj")))
+  .concat("export { Audit, StreamState, classify, formatPosition, parsePosition };");
+const { Audit, StreamState, classify, formatPosition, parsePosition } = await import(
+  `data:text/javascript,${encodeURIComponent(source)}`
+);
+
+for (const error of vectors.errors) {
+  assert.equal(classify(error.status, error.code), error.class, `error ${error.code}`);
+}
+
+const toMessage = ({ subject, seq, stored_s, pending, headers, data }) => ({
+  subject,
+  seq,
+  timestampNanos: BigInt(stored_s) * 10n ** 9n,
+  info: { pending },
+  headers: { has: (name) => name in headers, get: (name) => headers[name] ?? "" },
+  data: new TextEncoder().encode(data),
+});
+const toFact = {
+  state: (info) => new StreamState(info),
+  marker: (link) => link,
+  search: (it) => ({
+    oldestSeq: it.oldest_seq,
+    oldestSubject: it.oldest_subject,
+    newerSeq: it.newer_seq,
+  }),
+};
+for (const { name, subject, position, complete, rounds } of vectors.audits) {
+  const start = position ? parsePosition(position) : null;
+  const audit = new Audit("cs", subject, start, complete, new StreamState(rounds[0].open));
+  for (const [index, { open, start_seq, messages, facts, ...expected }] of rounds.entries()) {
+    const where = `${name}, round ${index}`;
+    if (open) assert.equal(audit.open(new StreamState(open)), start_seq, where);
+    const round = { messages: messages.map(toMessage), isDue: true };
+    for (const { kind, value } of facts) {
+      assert.equal(audit.judge(round).kind, kind, where);
+      round[kind] = toFact[kind](value);
+    }
+    const { kind, reason = "", deliveries = [] } = audit.judge(round);
+    const found = {
+      verdict: kind,
+      reason,
+      delivered: deliveries.map(({ message }) => message.seq),
+      position: formatPosition(audit.position),
+      anchor_subject: audit.anchorSubject,
+    };
+    assert.deepEqual({ where, ...found }, { where, ...expected });
+  }
+}

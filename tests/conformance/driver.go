@@ -18,12 +18,18 @@ type fields = map[string]any
 
 func main() {
 	var options struct {
-		URL, Stream, Subject, Collection, Position, Inbox string
-		Complete, Unreadable                              bool
+		URL, Stream, Subject, Collection, Position, Inbox, Creds string
+		Complete, Unreadable                                     bool
 	}
 	must(0, json.Unmarshal([]byte(os.Args[1]), &options))
-	conn := must(nats.Connect(options.URL, nats.CustomInboxPrefix(options.Inbox),
-		nats.MaxReconnects(-1), nats.ReconnectWait(100*time.Millisecond)))
+	settings := []nats.Option{
+		nats.CustomInboxPrefix(options.Inbox), nats.RetryOnFailedConnect(true),
+		nats.MaxReconnects(-1), nats.ReconnectWait(100 * time.Millisecond),
+	}
+	if options.Creds != "" {
+		settings = append(settings, nats.UserCredentials(options.Creds))
+	}
+	conn := must(nats.Connect(options.URL, settings...))
 	js := must(jetstream.New(conn))
 	messages := mnc.Follower{
 		JetStream: js, Stream: options.Stream, Subject: options.Subject,
@@ -44,6 +50,7 @@ func main() {
 			batch, err = nextMessages(&messages)
 		}
 		if err != nil {
+			defer conn.Close() // sends what the client has buffered
 			must(0, output.Encode(fields{"error": kindOf(err), "message": err.Error()}))
 			return
 		}
@@ -51,8 +58,21 @@ func main() {
 	}
 }
 
+// withDeadlines calls next as a service does that has other work: with a deadline that is shorter
+// than a pull.
+func withDeadlines[T any](next func(context.Context) (T, error)) (T, error) {
+	for {
+		ctx, cancel := context.WithTimeout(context.Background(), 50*time.Millisecond)
+		result, err := next(ctx)
+		cancel()
+		if err != context.DeadlineExceeded {
+			return result, err
+		}
+	}
+}
+
 func nextMessages(follower *mnc.Follower) (fields, error) {
-	messages, err := follower.Next(context.Background())
+	messages, err := withDeadlines(follower.Next)
 	items := []fields{}
 	for _, message := range messages {
 		items = append(items, fields{"subject": message.Subject(), "sequence": must(message.Metadata()).Sequence.Stream})
@@ -61,7 +81,7 @@ func nextMessages(follower *mnc.Follower) (fields, error) {
 }
 
 func nextChanges(follower *mnc.ChangeFollower) (fields, error) {
-	changes, err := follower.Next(context.Background())
+	changes, err := withDeadlines(follower.Next)
 	items := []fields{}
 	for _, change := range changes {
 		item := fields{

@@ -1,6 +1,7 @@
 // The JavaScript client behind the protocol that harness.py describes.
+import { readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
-import { connect } from "@nats-io/transport-node";
+import { connect, credsAuthenticator } from "@nats-io/transport-node";
 import * as mnc from "mnc-client";
 
 const ERRORS = [
@@ -23,10 +24,18 @@ function report(fields) {
   console.log(JSON.stringify(fields, exact));
 }
 
-const { url, stream, collection, inbox, unreadable, ...options } = JSON.parse(process.argv[2]);
+const { url, stream, collection, inbox, creds, unreadable, ...options } = JSON.parse(
+  process.argv[2],
+);
 const { host, username: user, password: pass } = new URL(url);
-const reconnects = { maxReconnectAttempts: -1, reconnectTimeWait: 100 };
-const connection = await connect({ servers: host, user, pass, inboxPrefix: inbox, ...reconnects });
+const connection = await connect({
+  servers: host,
+  ...(creds ? { authenticator: credsAuthenticator(readFileSync(creds)) } : { user, pass }),
+  inboxPrefix: inbox,
+  maxReconnectAttempts: -1,
+  reconnectTimeWait: 100,
+  waitOnFirstConnect: true,
+});
 const requests = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
 const batches = collection
   ? mnc.followChanges(connection, stream, collection, { ...options, yieldUnreadable: unreadable })

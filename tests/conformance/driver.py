@@ -31,9 +31,13 @@ def report(**fields):
     sys.stdout.flush()
 
 
-async def main(*, url, stream, subject, collection, position, complete, unreadable, inbox):
+async def main(*, url, stream, subject, collection, position, complete, unreadable, inbox, creds):
     connection = await nats.connect(
-        url, max_reconnect_attempts=-1, reconnect_time_wait=0.1, inbox_prefix=inbox
+        url,
+        max_reconnect_attempts=-1,
+        reconnect_time_wait=0.1,
+        inbox_prefix=inbox,
+        user_credentials=creds or None,
     )
     jetstream = connection.jetstream()
     try:

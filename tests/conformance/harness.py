@@ -3,8 +3,8 @@
 Each client has a *driver*, a small program with this protocol:
 
 - Its argument is a JSON object with `url`, `stream`, `subject`, `collection`, `position`,
-  `complete`, `unreadable` (whether to deliver such changes) and `inbox` (the prefix). With a
-  collection it reads typed changes, otherwise messages.
+  `complete`, `unreadable` (whether to deliver such changes), `inbox` (the prefix) and `creds` (a
+  file, or empty). With a collection it reads typed changes, otherwise messages.
 - It fetches one batch for each line of its input, so a test decides how slow the consumer is.
   Once its input is closed, it fetches without waiting.
 - It prints one line for each batch, `{"items": [...], "position": "..."}`. After an error it prints
@@ -14,6 +14,7 @@ Each client has a *driver*, a small program with this protocol:
 import json
 import re
 import shutil
+import signal
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -119,6 +120,16 @@ class Consumer:
     def error(self):
         return next((report for report in self.reports if "error" in report), None)
 
+    @property
+    def log(self):
+        return self._errors.read_text()
+
+    def freeze(self):
+        self._process.send_signal(signal.SIGSTOP)
+
+    def thaw(self):
+        self._process.send_signal(signal.SIGCONT)
+
     def request_batch(self):
         self._process.stdin.write(b"\n")
 
@@ -132,7 +143,7 @@ class Consumer:
             has_exited = self._process.poll() is not None
             if condition(self):
                 return True
-            assert not has_exited, f"{self.language}: {self.error or self._errors.read_text()}"
+            assert not has_exited, f"{self.language}: {self.error or self.log}"
             return False
 
         wait_until(holds, timeout_s=_TIMEOUT_S, what=f"{what} in {self.language}")
@@ -197,26 +208,30 @@ class Consumers(list):
 def consume(drivers, tmp_path):
     """Start consumers of the stream `cs`, by default of the typed changes of `users`.
 
-    `positions` has one for each client.
+    `positions` has one for each of the `languages`, which are all by default.
     """
     numbers = count()
     with ExitStack() as cleanup:
 
-        def start(nats, positions=("", "", ""), *, user="reader", subject="", **options):
-            url = nats.url.replace("://", f"://{user}:{user}@")
+        def start(
+            nats, positions=("", "", ""), *, languages=drivers, user="reader", subject="", **options
+        ):
+            url = nats.url.replace("://", f"://{user}:{user}@") if user else nats.url
             defaults = {
                 "stream": "cs",
                 "collection": "" if subject else "users",
                 "complete": False,
                 "unreadable": False,
                 "inbox": "_INBOX",
+                "creds": "",
             }
             consumers = Consumers()
-            for (language, command), position in zip(drivers.items(), positions, strict=True):
+            for language, position in zip(languages, positions, strict=True):
                 argument = defaults | options | {"url": url, "subject": subject}
                 argument["position"] = position
                 output = tmp_path / f"{language}-{next(numbers)}.jsonl"
-                consumers.append(Consumer(language, [*command, json.dumps(argument)], output))
+                command = [*drivers[language], json.dumps(argument)]
+                consumers.append(Consumer(language, command, output))
                 cleanup.callback(consumers[-1].kill)
             return consumers
 

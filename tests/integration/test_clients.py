@@ -19,7 +19,7 @@ from tests.jetstream import ask_jetstream, publish_message
 from tests.waiting import wait_until
 
 sys.path.append(str(FILE.parent / "python"))
-from mnc_client import ChangesLostError, follow, read, to_id, to_key, to_token
+from mnc_client import ChangesLostError, _classify, follow, read, to_id, to_key, to_token
 
 _VECTORS = json.loads(FILE.read_text())
 
@@ -33,7 +33,7 @@ _READ = {
 
 
 def test_vectors_are_up_to_date():
-    """The connector writes ids in this way now; if not, run `python -m generate`."""
+    """They follow from the connector and the Python client's audit; run `python -m generate`."""
     assert files() == {FILE: FILE.read_text()}
 
 
@@ -59,17 +59,23 @@ def test_documents_may_have_a_payload_of_their_own(payload):
     assert asyncio.run(read(None, payload.encode())) == payload.encode()
 
 
+def test_errors_in_python():
+    """A consumer waits for what passes, and reports what doesn't."""
+    found = [it | {"class": _classify(it["status"], it["code"])} for it in _VECTORS["errors"]]
+    assert found == _VECTORS["errors"]
+
+
 @pytest.mark.slow
-def test_ids_in_javascript(tmp_path):
-    """The same in JavaScript."""
+def test_vectors_in_javascript(tmp_path):
+    """Its ids, its classes of errors and its verdicts about losses equal those in Python."""
     folder = copy_clients(tmp_path) / "clients" / "javascript"
     run_tool("npm", "install", "--no-audit", cwd=folder)
     run_tool("node", "test.mjs", cwd=folder)
 
 
 @pytest.mark.slow
-def test_ids_in_go(tmp_path):
-    """The same in Go."""
+def test_vectors_in_go(tmp_path):
+    """Its ids, its classes of errors and its verdicts about losses equal those in Python."""
     folder = copy_clients(tmp_path) / "clients" / "go"
     run_tool("go", "test", cwd=folder)
 

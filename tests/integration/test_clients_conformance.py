@@ -13,6 +13,7 @@ import zipfile
 from base64 import urlsafe_b64encode
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from uuid import UUID
 
 import pytest
@@ -25,7 +26,10 @@ from tests.conformance.harness import (
     nats_config,
 )
 from tests.consumers import CLIENT_PACKAGES, CLIENT_VERSION, copy_clients, run_tool
+from tests.credentials import Operator
+from tests.injection.faults import Throttle
 from tests.injection.processes import freeze, thaw
+from tests.injection.proxy import nats_url, threaded
 from tests.jetstream import (
     ask_jetstream,
     change_stream,
@@ -108,14 +112,14 @@ class LinkedStream(Stream):
 class UnlinkedStream(Stream):
     """A stream as earlier versions of the connector fill it: no event links to its predecessor."""
 
-    def __init__(self, start_nats, **permissions_by_user):
+    def __init__(self, start_nats, config=None, **permissions_by_user):
         super().__init__(start_nats, **permissions_by_user)
-        self.create()
+        self.create(**config or {})
 
-    def create(self):
+    def create(self, **config):
         subjects = ["cs.>", "cs_position.*"]
         flags = {"allow_msg_ttl": True, "allow_rollup_hdrs": True}
-        self.ask("STREAM.CREATE.cs", {"name": "cs", "subjects": subjects, **flags})
+        self.ask("STREAM.CREATE.cs", {"name": "cs", "subjects": subjects, **flags, **config})
         self._mark("idle")
 
     def insert(self, ids, collection="users"):
@@ -267,6 +271,51 @@ def test_a_message_without_its_document_is_an_error(payload, headers, unlinked, 
     consume(unlinked.nats).expect_error("no_document", naming="NATS_PAYLOAD")
 
 
+def test_an_update_without_a_post_image_is_never_a_delete(start_own_nats, deploy, consume):
+    """A sink would remove a document that exists: in a partition, or after a change of settings."""
+    subjects = "{stream}.{collection}.{partition:1}.{operation}.{id}"
+    stream = LinkedStream(start_own_nats, deploy, NATS_SUBJECT=subjects)
+    stream.insert([1])
+    running = consume(stream.nats).read(1)
+
+    def restart(**settings):
+        assert stream.connector.terminate() == 0
+        stream.connector = stream.deployment.start_ready(**settings)
+
+    restart(MONGO_FULL_DOCUMENT="whenAvailable")
+    stream.users.update_one({"_id": 1}, {"$set": {"city": "Rome"}})
+    partition = consume(stream.nats, collection="users", subject="cs.users.0.>")
+    for consumers in (running, partition):
+        consumers.expect_error("no_document", naming="MONGO_FULL_DOCUMENT")
+    restart(MONGO_FULL_DOCUMENT="updateLookup")
+    stream.insert([2])
+    consume(stream.nats).run().expect("action", ["upsert", "none", "upsert"])
+
+
+def test_an_update_of_a_deleted_document_is_a_delete(unlinked, consume):
+    """The lookup finds no document if that was deleted first, which is no error."""
+    key = {"documentKey": {"_id": 1}}
+    update = json.dumps({"operationType": "update", **key, "fullDocument": None}).encode()
+    publish_message(unlinked.nats.url, "cs.users.update.1", update)
+    delete = json.dumps({"operationType": "delete", **key}).encode()
+    publish_message(unlinked.nats.url, "cs.users.delete.1", delete)
+    plain = {"ce-type": "mongodb.update", "ce-id": "82", "ce-subject": "2"}
+    publish_message(unlinked.nats.url, "cs.users.update.2", b"", plain)
+    consume(unlinked.nats).run().expect("action", ["delete"] * 3)
+
+
+def test_a_name_may_have_the_default_database(linked, consume):
+    """It does in the settings and the web UI. A name that matches nothing causes a warning."""
+    linked.insert([1])
+    name = f"{linked.deployment.database}.users"
+    other = consume(linked.nats, collection="other.users").run()
+    consume(linked.nats, collection=name).run().expect("id", [1]).kill()
+    other.wait(lambda it: "has no collection other.users" in it.log, "a warning").expect("id", [])
+    assert linked.connector.terminate() == 0
+    linked.ask("STREAM.PURGE.cs", {"filter": "cs_position.*"})  # as in a stream without markers
+    consume(linked.nats, collection=name).run().expect("id", [1])
+
+
 def test_a_damaged_large_payload_is_an_error(linked, consume):
     """A consumer never gets a wrong document, a reference in its place, or an endless wait."""
     linked.insert([0])
@@ -325,13 +374,9 @@ def test_a_consumer_survives_restarts_and_stalls_of_nats(stream, consume):
         consumers.expect("id", [*range(15)])
 
 
-def test_a_consumer_survives_failovers_in_a_cluster(start_own_nats, consume):
+def test_a_consumer_survives_a_crash_and_an_offline_stream(start_own_nats, consume):
     """Its JetStream consumer disappears with a server, and the stream has no leader for a while."""
-
-    def start_member(*arguments, extra_config="", **options):
-        return start_own_nats(*arguments, extra_config=extra_config + nats_config(), **options)
-
-    cluster = NatsCluster(start_member)
+    cluster = NatsCluster(start_own_nats, extra_config=nats_config())
     create_stream(cluster.url, "cs", replicas=3, duplicate_window_s=120)
     cluster.wait_replicated("cs")
     subjects = []
@@ -356,7 +401,82 @@ def test_a_consumer_survives_failovers_in_a_cluster(start_own_nats, consume):
     consumers.expect("subject", subjects)
     cluster.kill(next_leader)
     publish()
-    consumers.expect("subject", subjects)
+    positions = consumers.expect("subject", subjects).kill()
+    cluster.come_back(next_leader)
+    cluster.wait_replicated("cs")
+    cluster.scale("cs", replicas=1)
+    home, (other, _) = cluster.leader("cs"), cluster.followers("cs")
+    publish()
+    cluster.stop(home)
+    consumers = consume(cluster.server(other), positions, subject="cs.users.>").run()
+    consumers.wait(lambda it: "waiting for the stream" in it.log, "a warning")
+    cluster.come_back(home)
+    consumers.expect("subject", subjects[-1:])
+
+
+def test_consumers_and_tail_work_in_an_account_with_only_the_tier_r3(
+    start_own_nats, deploy, consume, tmp_path
+):
+    """Hosted accounts may have no other tier, and a consumer has one replica by default."""
+    operator, creds = Operator(), tmp_path / "user.creds"
+    creds.write_text(operator.creds())
+    tier = {"disk_storage": 2**30, "streams": 10, "consumer": 100}
+    cluster = NatsCluster(
+        start_own_nats, extra_config=operator.server_config({"R3": tier}), waits=False
+    )
+    deployment = deploy(
+        nats_server=cluster, collections=["users"], make_stream=False, NATS_STREAM_NAME="cs"
+    )
+    deployment.settings |= {"NATS_CREDS_FILE": str(creds), "NATS_STREAM_REPLICAS": "3"}
+    deployment.start_ready()
+    document = {"_id": 1, "text": _LARGE}
+    deployment.db["users"].insert_one(document)
+    consumers = consume(cluster.server("n1"), user="", creds=str(creds))
+    consumers.run().expect("document", [document])
+    assert _LARGE in deployment.run("tail", "--from", "start", "--count", "1", "--json").stdout
+
+
+def test_a_backlog_arrives_over_a_slow_link(start_own_nats, consume):
+    """The server disconnects a client that takes longer than `write_deadline` for a pull."""
+    nats = start_own_nats(extra_config=nats_config() + 'write_deadline: "3s"\n')
+    create_stream(nats.url, "cs")
+    for number in range(200):  # the first message is larger than the first pull
+        publish_message(
+            nats.url, f"cs.users.insert.{number}", b"x" * (50_000 if number else 200_000)
+        )
+    with threaded(nats.port) as proxy:
+        proxy.inject(Throttle(bytes_per_s=750_000))
+        far = SimpleNamespace(url=nats_url(proxy.port))
+        consumers = consume(far, subject="cs.users.>").run()
+        consumers.wait(lambda it: len(it.items) >= 20, "the first messages")
+        for each in consumers:
+            assert max(len(report["items"]) for report in each.reports) < 40, each.language
+
+
+def test_consumers_get_along_with_few_and_short_lived_consumers(linked, consume):
+    """Each needs one slot, and frees those for markers and payloads without a further permission."""
+    linked.insert(range(3), text=_LARGE)
+    limits = {"consumer_limits": {"inactive_threshold": 20 * 10**9}}
+    for name in ("cs", "OBJ_cs_payloads"):
+        change_stream(linked.nats.url, name, **limits)
+    consumers = consume(linked.nats).run().wait(lambda it: len(it.reports) > 1, "a quiet batch")
+
+    def counts():
+        infos = (linked.ask(f"STREAM.INFO.{name}") for name in ("cs", "OBJ_cs_payloads"))
+        return [info["state"]["consumer_count"] for info in infos]
+
+    consumers.expect("id", [0, 1, 2])
+    wait_until(lambda: counts() == [3, 0], timeout_s=10, what="consumers to be released")
+
+
+def test_a_consumer_works_with_a_single_slot(start_own_nats, consume):
+    """To read the marker, it gives up its own JetStream consumer for a moment."""
+    stream = UnlinkedStream(start_own_nats, config={"max_consumers": 3})
+    stream.insert([1])
+    consumers = consume(stream.nats).run()
+    consumers.wait(lambda it: it.reports and not it.reports[-1]["items"], "a quiet batch")
+    stream.insert([2])
+    consumers.expect("id", [1, 2])
 
 
 def test_the_oldest_nats_with_limited_pulls_works(start_own_nats, deploy, consume):
@@ -516,6 +636,36 @@ def test_the_removal_of_what_was_read_is_no_error(linked, consume):
     restarted.expect("id", [3])
 
 
+def test_erasing_the_last_read_message_is_no_error(unlinked, consume):
+    """Without links, an older message shows that no purge has taken unread ones too."""
+    unlinked.insert([1, 2])
+    paused = consume(unlinked.nats, user="admin", subject=">").read(4)
+    positions = consume(unlinked.nats).read(2).kill()
+    unlinked.ask("STREAM.PURGE.cs", {"filter": "cs.users.*.2"})
+    for _ in range(2):
+        unlinked.insert([], "orders")
+    unlinked.insert([3])
+    consume(unlinked.nats, positions).run().expect("id", [3])
+    paused.run().wait(
+        lambda it: it.items[-1]["subject"] == "cs_position.users" and len(it.items) > 4,
+        "the marker",
+    )
+
+
+def test_superseded_versions_in_a_compacted_stream_are_no_error(linked, consume):
+    """The document's latest version arrives, although its link refers to a removed event."""
+    linked.limit(max_msgs_per_subject=1)
+    linked.insert([1])
+    paused = consume(linked.nats).read(1)
+    positions = [each.position for each in paused]
+    for visits in range(5):
+        linked.users.update_one({"_id": 1}, {"$set": {"visits": visits}})
+    wait_until(lambda: linked.connector.counted("events_published") >= 7, what="the updates")
+    latest = {"_id": 1, "visits": 4}
+    paused.run().expect("document", [{"_id": 1}, latest])
+    consume(linked.nats, positions).run().expect("document", [latest])
+
+
 def test_replaced_markers_are_no_error(linked, consume):
     """A consumer of the whole stream receives markers, and each replaces the one before it."""
     linked.insert([1])
@@ -579,8 +729,10 @@ def test_setups_of_version_1_0_keep_working(start_own_nats, consume):
         positions = ["@".join(position[:fields])] * 3
         consumers = consume(stream.nats, positions, user="old", subject="cs.users.>")
         consumers.run().expect("subject", ["cs.users.insert.2"])
-    _, javascript, _ = consume(stream.nats, user="old_javascript", subject="cs.users.>").run()
-    javascript.wait(lambda it: len(it.items) == 2, "the messages")
+    unnamed = consume(
+        stream.nats, [""], languages=["javascript"], user="old_javascript", subject="cs.users.>"
+    )
+    unnamed.run().expect("subject", ["cs.users.insert.1", "cs.users.insert.2"])
 
 
 def test_large_payloads_are_read_with_the_permissions_of_version_1_0(
@@ -626,6 +778,18 @@ def test_the_programs_of_the_manual_print_changes(unlinked, drivers, tmp_path):
             finally:
                 run.kill()
         assert output.read_text().startswith("upsert"), language
+
+
+def test_the_installation_from_a_checkout_survives_npm(tmp_path):
+    """A linked package wouldn't find its dependencies after the next `npm install`."""
+    project = copy_clients(tmp_path / "mnc").with_name("service")
+    project.mkdir()
+    (project / "package.json").write_text("{}")
+    blocks = (_ROOT / "docs" / "clients.md").read_text().split("```")
+    lines = next(it for it in blocks if "../mnc/clients/javascript" in it).splitlines()
+    for line in (*(it for it in lines if it.startswith("npm")), "npm install", "npm ci"):
+        run_tool(*line.split(), "--no-audit", "--prefer-offline", cwd=project)
+    run_tool("node", "--input-type=module", "--eval", 'import "mnc-client"', cwd=project)
 
 
 def test_the_packages_have_one_version_and_their_types(client_packages):

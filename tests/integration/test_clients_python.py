@@ -5,15 +5,19 @@ import json
 import subprocess
 import sys
 from contextlib import aclosing
+from hashlib import sha256
 from pathlib import Path
 
 import nats
 import pytest
+from nats.js.errors import BucketNotFoundError, ObjectNotFoundError
+from tests.conformance.harness import nats_config
 from tests.consumers import copy_clients, run_tool
 from tests.jetstream import ask_jetstream, publish_message
+from tests.servers import login
 
 sys.path.append(str(Path(__file__).parents[2] / "clients" / "python"))
-from mnc_client import ChangesLostError, NoDocumentError, changes, follow
+from mnc_client import ChangesLostError, DamagedPayloadError, NoDocumentError, changes, follow, read
 
 _EVENT = {"_id": {"_data": "82"}, "operationType": "insert"}
 _LINK = {"Mnc-Previous": "0"}
@@ -69,7 +73,7 @@ def test_the_changes_before_an_unreadable_one_are_delivered(url):
     publish_message(url, "cs.users.insert.1", b'{"_id":1}', _PLAIN)
     publish_message(url, "cs.users.insert.2", b"text", {**_PLAIN, "Mnc-Previous": "1"})
 
-    async def read(jetstream):
+    async def consume(jetstream):
         async with aclosing(changes(jetstream, "cs", "users")) as batches:
             before, position = await anext(batches)
             with pytest.raises(NoDocumentError, match="NATS_PAYLOAD"):
@@ -78,7 +82,7 @@ def test_the_changes_before_an_unreadable_one_are_delivered(url):
         async with aclosing(rest):
             return [change.action for change in before + (await anext(rest))[0]]
 
-    assert _run(url, read) == ["upsert", "unreadable"]
+    assert _run(url, consume) == ["upsert", "unreadable"]
 
 
 @pytest.mark.parametrize("arrivals", [0, 5], ids=["at the end", "hidden by new messages"])
@@ -88,7 +92,7 @@ def test_a_purge_in_the_first_backlog_is_an_error(arrivals, url, monkeypatch):
     for subject in ("insert.1", "insert.2", "insert.3", "insert.4", "delete.1"):
         publish_message(url, f"cs.users.{subject}")
 
-    async def read(jetstream):
+    async def consume(jetstream):
         async with aclosing(follow(jetstream, "cs", "cs.users.>")) as batches:
             await anext(batches)
             await jetstream.purge_stream("cs", subject="cs.users.delete.*")
@@ -98,14 +102,14 @@ def test_a_purge_in_the_first_backlog_is_an_error(arrivals, url, monkeypatch):
                 assert all(".insert." in message.subject for message in messages)
 
     with pytest.raises(ChangesLostError):
-        _run(url, read)
+        _run(url, consume)
 
 
 def test_a_message_that_somebody_else_pulls_comes_again(url):
     """The permission to pull applies to all consumers of a stream."""
     publish_message(url, "cs.users.insert.1")
 
-    async def read(jetstream):
+    async def consume(jetstream):
         async with aclosing(follow(jetstream, "cs", "cs.users.>")) as batches:
             await anext(batches)
             for number in (2, 3):
@@ -114,7 +118,44 @@ def test_a_message_that_somebody_else_pulls_comes_again(url):
             await (await jetstream.pull_subscribe_bind(consumer.name, "cs")).fetch(1)
             return [message.subject for message in (await anext(batches))[0]]
 
-    assert _run(url, read) == ["cs.users.insert.2", "cs.users.insert.3"]
+    assert _run(url, consume) == ["cs.users.insert.2", "cs.users.insert.3"]
+
+
+def _reference(name, payload):
+    place = {"bucket": "cs_payloads", "object": name, "sha256": sha256(payload).hexdigest()}
+    return _compact({"_id": {"_data": "82"}, "payload": place})
+
+
+def test_a_missing_payload_is_also_the_error_of_version_1_0(url):
+    """Programs catch nats-py's errors to skip a message whose payload has expired."""
+
+    async def read_missing(jetstream):
+        with pytest.raises(BucketNotFoundError):
+            await read(jetstream, _reference("82", b""))
+        await jetstream.create_object_store("cs_payloads")
+        with pytest.raises(ObjectNotFoundError, match=r"^the object 82 is gone") as raised:
+            await read(jetstream, _reference("82", b""))
+        return raised.value
+
+    assert isinstance(_run(url, read_missing), DamagedPayloadError)
+
+
+def test_payloads_are_read_at_once_with_the_permissions_of_version_1_0(start_own_nats):
+    """The connection keeps only its last denial, which all waiting calls have to recognize."""
+    denied = {"publish": {"deny": ["$JS.API.CONSUMER.CREATE.OBJ_cs_payloads.*.$O.cs_payloads.C.*"]}}
+    url = start_own_nats(extra_config=nats_config(old=denied)).url
+    payloads = {str(number): b"%d" % number * 1000 for number in range(12)}
+
+    async def put(jetstream):
+        bucket = await jetstream.create_object_store("cs_payloads")
+        for name, payload in payloads.items():
+            await bucket.put(name, payload)
+
+    async def read_all(jetstream):
+        return await asyncio.gather(*(read(jetstream, _reference(*it)) for it in payloads.items()))
+
+    _run(url, put)
+    assert _run(login(url, "old"), read_all) == [*payloads.values()]
 
 
 @pytest.mark.slow
