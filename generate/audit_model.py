@@ -204,7 +204,7 @@ class Follower:
         if kind == "state":
             return stream.info(self._audit.anchor_subject)
         if kind == "marker":
-            name = [*self._subject.split("."), ""][1]
+            name = self._subject.split(".")[1] if self._subject.startswith("cs.") else ""
             if stream.has_links and stream.matching(f"cs_position.{name}"):
                 return {"events": f"cs.{name}.>", "previous": stream.last_events[name]}
             return {"events": "", "previous": 0}

@@ -272,6 +272,17 @@ def _a_discarded_dead_letter_is_no_loss(stream: Stream) -> None:
     follower.expect(0, "users", 1, 2)
 
 
+@_scenario(links=True)
+def _a_discard_is_no_loss_for_a_follower_of_dead_letters(stream: Stream) -> None:
+    stream.store("cs_deadletter.users", {})
+    follower = Follower(stream, "cs_deadletter.*").expect("users")
+    stream.purge("cs_deadletter.*")
+    stream.insert(1)
+    stream.store("cs_deadletter.orders", {})
+    follower.restarted().expect("orders")
+    follower.expect("users", "orders")
+
+
 @_scenario(links=False)
 def _a_purge_is_no_loss_for_a_follower_at_the_end(stream: Stream) -> None:
     follower = _after_two(stream)

@@ -30,7 +30,7 @@ const (
 	Clear         Action = "clear"          // remove all documents
 	SnapshotBegin Action = "snapshot_begin" // every existing document follows
 	SnapshotEnd   Action = "snapshot_end"   // remove the documents without a change since SnapshotBegin
-	None          Action = "none"           // no document is affected, as with createIndexes
+	None          Action = "none"           // do nothing, as for createIndexes or an update without its document
 	Unreadable    Action = "unreadable"     // the copy is incomplete; see ChangeFollower.ReturnUnreadable
 )
 
@@ -189,12 +189,12 @@ func toChange(message *message, payload []byte) (Change, error) {
 		change.Document = json.RawMessage(cmp.Or(body.text("after"), "null"))
 		typedID = parseObject(change.Document)["_id"]
 	}
-	switch {
-	case operation == "delete" || (operation != "" && len(payload) == 0): // a plain document is only empty if it is gone
+	switch isMissing := len(payload) == 0 || string(change.Document) == "null"; {
+	case operation == "delete":
 		change.Action, change.Document = Delete, nil
-	case string(change.Document) == "null": // the document is gone, or MongoDB has no post-image of it
+	case operation == "update" && isMissing: // the document may be gone, or mnc may have omitted it
 		change.Action, change.Document = None, nil
-	case change.Document == nil:
+	case change.Document == nil || isMissing:
 		return change, noDocument(message)
 	}
 

@@ -38,6 +38,8 @@ import (
 const (
 	// Without messages, a new position is returned this often, or five times per max_age.
 	quietInterval = 30 * time.Second
+	// Replaces quietInterval until a collection has a marker or an event, which may reveal other subjects.
+	unpublishedInterval = 3 * time.Second
 	// How long the server holds a pull open, unless the stream's max_age requires less.
 	pullWait = time.Second
 	// The timeout for a message that is larger than a pull should be.
@@ -772,11 +774,12 @@ func (a *audit) isAnchorGone() bool {
 	return !(a.hasReadAnchor || a.isSettled || a.state.isCompacted())
 }
 
-// lacksAnchor says whether the anchor is gone although no limit has removed it.
+// lacksAnchor says whether the anchor is gone although nothing routine has removed it.
 func (a *audit) lacksAnchor() bool {
 	p, s := a.position, a.state
 	isEvicted := p.anchor < s.State.FirstSeq && !s.isCompacted()
-	isExplained := isEvicted || s.isExpired(time.Unix(0, p.anchorNs))
+	isDiscarded := strings.HasPrefix(a.subject, a.stream+"_deadletter.")
+	isExplained := isEvicted || isDiscarded || s.isExpired(time.Unix(0, p.anchorNs))
 	return p.anchorNs > 0 && s.keepsReadMessages() && !isExplained && a.isAnchorGone()
 }
 
@@ -858,12 +861,13 @@ func publicationIn(marker *message, stream string) *publication {
 	var fields struct {
 		Events, Database string
 		Previous         *int64
-		Settings         struct{ FullDocument string }
+		Settings         struct{ FullDocument, Payload string }
 	}
 	_ = json.Unmarshal(marker.Data(), &fields) // anything else says nothing
 	found := &publication{
 		subject: cmp.Or(fields.Events, stream+"."+name+".>"), database: fields.Database,
-		omitsDocuments: slices.Contains([]string{"off", "whenAvailable"}, fields.Settings.FullDocument),
+		omitsDocuments: slices.Contains([]string{"off", "whenAvailable"}, fields.Settings.FullDocument) ||
+			strings.HasPrefix(fields.Settings.Payload, "field:"),
 	}
 	// A marker keeps its subject when the default database changes, but the events don't.
 	_, shortName, _ := strings.Cut(name, "%2E")
@@ -984,7 +988,11 @@ func (r *reader) round(ctx context.Context) (_ batch, err error) {
 	if err != nil {
 		return batch{}, err
 	}
-	isDue := r.owesEmptyRound || time.Since(r.returnedAt) >= min(quietInterval, maxAge/5)
+	interval := quietInterval
+	if r.isUnpublished() {
+		interval = unpublishedInterval
+	}
+	isDue := r.owesEmptyRound || time.Since(r.returnedAt) >= min(interval, maxAge/5)
 	v, err := r.judge(ctx, &round{messages: messages, isDue: isDue})
 	switch {
 	case err != nil:
@@ -1096,9 +1104,12 @@ func (r *reader) checkFilter() error {
 	return unavailable("the collection has got its first marker")
 }
 
+func (r *reader) isUnpublished() bool {
+	return r.collection != "" && r.name != "" && r.publication == nil && r.audit.position.anchor == 0
+}
+
 func (r *reader) warnIfUnpublished() {
-	isUnknown := r.collection != "" && r.name != "" && r.publication == nil
-	if isUnknown && r.audit.position.anchor == 0 && !r.hasWarned {
+	if r.isUnpublished() && !r.hasWarned {
 		r.hasWarned = true
 		slog.Warn(fmt.Sprintf("mnc: the stream %s has no collection %s: check the name, and that "+
 			"MONGO_WATCH_COLLECTIONS has it; waiting for its first change", r.api.stream, r.collection))
@@ -1234,17 +1245,23 @@ func (a *api) subject(verb string) string {
 	return strings.TrimSuffix(cmp.Or(options.APIPrefix, jetstream.DefaultAPIPrefix), ".") + "." + verb
 }
 
+// bodyForInbox is a request's body that depends on the subject of its replies.
+type bodyForInbox func(inbox string) any
+
 // exchange sends a request, and passes each reply to receive until that returns true or an error.
 func (a *api) exchange(ctx context.Context, verb string, body any, minTimeout time.Duration, receive func(*nats.Msg) (bool, error)) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
+	conn := a.js.Conn()
+	subject, inbox := a.subject(verb), conn.NewInbox()
+	if makeBody, needsInbox := body.(bodyForInbox); needsInbox {
+		body = makeBody(inbox)
+	}
 	data, err := json.Marshal(body)
 	if err != nil {
 		return err
 	}
-	conn := a.js.Conn()
-	subject, inbox := a.subject(verb), conn.NewInbox()
 	earlierError, reconnects := conn.LastError(), conn.Stats().Reconnects
 	replies := make(chan *nats.Msg, pullMessages+1)
 	subscription, err := conn.ChanSubscribe(inbox, replies)
@@ -1291,7 +1308,7 @@ func (a *api) exchange(ctx context.Context, verb string, body any, minTimeout ti
 }
 
 // uniqueNames matches the names of consumers and of an object's chunks.
-var uniqueNames = regexp.MustCompile(`\.(mnc-|C\.)\w{22}\b`)
+var uniqueNames = regexp.MustCompile(`\.(mnc-\w{22}\b|C\.[^."]{22,})`)
 
 // isDenialOf ignores unique names: the connection only keeps its last error, which may be that of a
 // concurrent call.
@@ -1305,15 +1322,16 @@ func isDenialOf(err error, subjects ...string) bool {
 // request decodes the answer into result. An error of the server is a *jetstream.APIError.
 func (a *api) request(ctx context.Context, verb string, body, result any) error {
 	return a.exchange(ctx, verb, body, 0, func(reply *nats.Msg) (bool, error) {
-		var answer struct{ Error *jetstream.APIError }
-		if err := json.Unmarshal(reply.Data, &answer); err != nil {
-			return true, err
-		}
-		if answer.Error != nil {
-			return true, answer.Error
-		}
-		return true, json.Unmarshal(reply.Data, result)
+		return true, cmp.Or(errorIn(reply), json.Unmarshal(reply.Data, result))
 	})
+}
+
+func errorIn(reply *nats.Msg) error {
+	var answer struct{ Error *jetstream.APIError }
+	if err := json.Unmarshal(reply.Data, &answer); err != nil || answer.Error == nil {
+		return err
+	}
+	return answer.Error
 }
 
 // streamState lists subject in State.Subjects if that has any messages.
@@ -1337,7 +1355,7 @@ func (a *api) createConsumer(ctx context.Context, subject, host string, config j
 	replicas := []int{3, 5, 2, 4} // for an account without the tier R1
 	problem := "no consumer was placed on the stream's leader"
 	for attempt := 1; attempt <= createAttempts; attempt++ {
-		config.Name = "mnc-" + rand.Text()[:22]
+		config.Name = newConsumerName()
 		c := &consumer{api: a, config: config, maxBytes: minPullBytes}
 		placedOn, err := c.create(ctx)
 		answer, isAnswer := err.(*jetstream.APIError)
@@ -1372,6 +1390,8 @@ func (a *api) createConsumer(ctx context.Context, subject, host string, config j
 	}
 	return nil, unavailable(problem)
 }
+
+func newConsumerName() string { return "mnc-" + rand.Text()[:22] }
 
 // release makes the server delete a consumer within a second. Shortening the consumer's life needs
 // no permission beyond the one to create it.
@@ -1410,17 +1430,17 @@ func (a *api) find(ctx context.Context, subject string, state *streamState, star
 
 // object returns jetstream.ErrObjectNotFound if the object or one of its chunks is missing.
 func (a *api) object(ctx context.Context, bucket, name string) ([]byte, error) {
-	payload, err := a.pullObject(ctx, bucket, name)
+	payload, err := a.readObject(ctx, bucket, name)
 	switch {
 	case errors.Is(err, jetstream.ErrStreamNotFound.APIError()):
 		return nil, fmt.Errorf("%w: %w", jetstream.ErrObjectNotFound, jetstream.ErrBucketNotFound)
 	case isNotFound(err):
 		return nil, jetstream.ErrObjectNotFound
-	case !errors.Is(err, ErrPermissionDenied):
+	case !isDenialOf(err, a.subject("STREAM.MSG.GET."+a.stream)):
 		return payload, err
 	}
-	// Users who were set up for version 1.0 may only have the permissions for the library's way.
-	// The library reports a denial as a timeout.
+	// Users who were set up for version 1.0 may have DIRECT.GET, which the library uses, instead of
+	// MSG.GET. The library reports a denial as a timeout.
 	openCtx, cancel := context.WithTimeout(ctx, a.js.Options().DefaultTimeout)
 	defer cancel()
 	if store, storeErr := a.js.ObjectStore(openCtx, bucket); storeErr == nil {
@@ -1433,7 +1453,7 @@ func (a *api) object(ctx context.Context, bucket, name string) ([]byte, error) {
 	return nil, cmp.Or(ctx.Err(), err)
 }
 
-func (a *api) pullObject(ctx context.Context, bucket, name string) ([]byte, error) {
+func (a *api) readObject(ctx context.Context, bucket, name string) ([]byte, error) {
 	verb := "STREAM.MSG.GET." + a.stream
 	query := map[string]string{"last_by_subj": "$O." + bucket + ".M." + base64.URLEncoding.EncodeToString([]byte(name))}
 	var stored, again struct{ Message struct{ Data []byte } }
@@ -1446,23 +1466,21 @@ func (a *api) pullObject(ctx context.Context, bucket, name string) ([]byte, erro
 	}
 	// Use a consumer: MSG.GET returns base64, so a chunk could exceed a leaf node's max_payload.
 	subject := "$O." + bucket + ".C." + meta.NUID
-	consumer, err := a.createConsumer(ctx, subject, "", jetstream.ConsumerConfig{})
+	chunks, err := a.pullAll(ctx, subject, int(meta.Chunks))
+	if denial := err; errors.Is(denial, ErrPermissionDenied) {
+		if chunks, err = a.receiveAll(ctx, subject, int(meta.Chunks)); errors.Is(err, ErrPermissionDenied) {
+			err = denial // report the permission that the manual lists
+		}
+	}
 	if err != nil {
 		return nil, err
 	}
-	defer a.release(consumer)
 	var payload []byte
 	var lastSeq int64
-	for consumer.delivered < int(meta.Chunks) && consumer.pending > 0 {
-		chunks, err := consumer.pull(ctx, pullWait, pullMessages)
-		if err != nil {
-			return nil, err
-		}
-		for _, chunk := range chunks {
-			payload, lastSeq = append(payload, chunk.Data()...), chunk.seq
-		}
+	for _, chunk := range chunks {
+		payload, lastSeq = append(payload, chunk.Data()...), chunk.seq
 	}
-	if consumer.delivered >= int(meta.Chunks) {
+	if len(chunks) >= int(meta.Chunks) {
 		return payload, nil
 	}
 	if err := a.request(ctx, verb, query, &again); err != nil || !bytes.Equal(again.Message.Data, stored.Message.Data) {
@@ -1471,6 +1489,66 @@ func (a *api) pullObject(ctx context.Context, bucket, name string) ([]byte, erro
 	// The leader answers this, and finds nothing unless it has more than the consumer had.
 	err = a.request(ctx, verb, map[string]any{"seq": lastSeq + 1, "next_by_subj": subject}, &again)
 	return nil, cmp.Or[error](err, unavailable("the object was read from a replica that is catching up"))
+}
+
+// pullAll returns count messages from any of the stream's servers, or as many as that has.
+func (a *api) pullAll(ctx context.Context, subject string, count int) (messages []*message, err error) {
+	consumer, err := a.createConsumer(ctx, subject, "", jetstream.ConsumerConfig{})
+	if err != nil {
+		return nil, err
+	}
+	defer a.release(consumer)
+	for err == nil && len(messages) < count && consumer.pending > 0 {
+		var pulled []*message
+		pulled, err = consumer.pull(ctx, pullWait, pullMessages)
+		messages = append(messages, pulled...)
+	}
+	return messages, err
+}
+
+// receiveAll works like pullAll, for users who were set up for version 1.0. They may only create
+// push consumers, either with a name or without one.
+func (a *api) receiveAll(ctx context.Context, subject string, count int) ([]*message, error) {
+	// Other users lack this permission, and also the one for flow control, which a larger object needs.
+	if _, err := a.streamState(ctx, ""); err != nil {
+		return nil, err
+	}
+	messages, err := a.receiveAs(ctx, newConsumerName(), subject, count)
+	if errors.Is(err, ErrPermissionDenied) {
+		return a.receiveAs(ctx, "", subject, count)
+	}
+	return messages, err
+}
+
+// receiveAs reads from a push consumer, which the server deletes once nobody listens.
+func (a *api) receiveAs(ctx context.Context, name, subject string, count int) (messages []*message, err error) {
+	verb, conn := "CONSUMER.CREATE."+a.stream, a.js.Conn()
+	if name != "" {
+		verb += "." + name + "." + subject
+	}
+	body := bodyForInbox(func(inbox string) any {
+		return map[string]any{"stream_name": a.stream, "config": jetstream.ConsumerConfig{
+			Name: name, FilterSubject: subject, DeliverSubject: inbox, AckPolicy: jetstream.AckNonePolicy,
+			FlowControl: true, IdleHeartbeat: time.Second, InactiveThreshold: time.Second / 2, MemoryStorage: true,
+		}}
+	})
+	err = a.exchange(ctx, verb, body, largeMessageTimeout, func(reply *nats.Msg) (bool, error) {
+		isStatus := reply.Header.Get("Status") != ""
+		switch flowControl := cmp.Or(reply.Reply, reply.Header.Get("Nats-Consumer-Stalled")); {
+		case isStatus && flowControl == "":
+			return true, nil // a heartbeat: the server has nothing more
+		case isStatus && isDenialOf(conn.LastError(), flowControl):
+			return true, ErrPermissionDenied
+		case isStatus:
+			return false, conn.Publish(flowControl, nil)
+		case reply.Reply == "":
+			return false, errorIn(reply)
+		}
+		next, err := toMessage(reply, len(messages)+1)
+		messages = append(messages, next)
+		return len(messages) == count, err
+	})
+	return messages, err
 }
 
 // consumer is an ephemeral pull consumer without acknowledgements. Discard it after any error.
@@ -1531,12 +1609,10 @@ func (c *consumer) request(ctx context.Context, batch int, wait time.Duration, m
 			}
 			return true, nil
 		}
-		metadata, err := reply.Metadata()
-		if c.delivered++; err != nil || int(metadata.Sequence.Consumer) != c.delivered {
-			return true, unavailable("messages were lost in transit")
-		}
-		messages = append(messages, &message{reply, metadata, int64(metadata.Sequence.Stream)})
-		return len(messages) == batch, nil
+		c.delivered++
+		next, err := toMessage(reply, c.delivered)
+		messages = append(messages, next)
+		return len(messages) == batch, err
 	}
 	for _, pause := range []time.Duration{20 * time.Millisecond, 100 * time.Millisecond, 0} {
 		err = c.api.exchange(ctx, verb, request, timeout, receive)
@@ -1566,6 +1642,15 @@ type message struct {
 	reply    *nats.Msg
 	metadata *nats.MsgMetadata
 	seq      int64
+}
+
+// toMessage fails unless reply is the consumer's delivery with this number.
+func toMessage(reply *nats.Msg, number int) (*message, error) {
+	metadata, err := reply.Metadata()
+	if err != nil || int(metadata.Sequence.Consumer) != number {
+		return nil, unavailable("messages were lost in transit")
+	}
+	return &message{reply, metadata, int64(metadata.Sequence.Stream)}, nil
 }
 
 func (m *message) Metadata() (*jetstream.MsgMetadata, error) {

@@ -3,6 +3,7 @@ package mnc
 import (
 	"context"
 	"encoding/json"
+	"fmt"
 	"os"
 	"slices"
 	"strconv"
@@ -36,6 +37,18 @@ func TestErrors(t *testing.T) {
 		if class := classify(it.Status, it.Code); class != it.Class {
 			t.Errorf("error %d is %s instead of %s", it.Code, class, it.Class)
 		}
+	}
+}
+
+// The connection only keeps its last error, so concurrent reads have to recognize each other's denial.
+func TestDenialOfAConcurrentRead(t *testing.T) {
+	subject := func(unique string) string {
+		id := strings.Repeat(unique, 22)
+		return "$JS.API.CONSUMER.CREATE.OBJ_b.mnc-" + id + ".$O.b.C.82:" + id + "-" + id
+	}
+	err := fmt.Errorf("%w: Publish to %q", nats.ErrPermissionViolation, subject("a"))
+	if !isDenialOf(err, subject("b")) || isDenialOf(err, "$JS.API.STREAM.INFO.cs") {
+		t.Error("the denial is attributed to the wrong requests")
 	}
 }
 

@@ -27,9 +27,9 @@ for (const payload of vectors.payloads) {
 }
 
 // The audit is private, so load a copy of the module that exports it.
-const source = readFileSync(new URL("mnc-client.mjs", import.meta.url), "utf8")
-  .replace('"@nats-io/obj"', JSON.stringify(import.meta.resolve("@nats-io/obj")))
-  .concat("export { Audit, StreamState, classify, formatPosition, parsePosition };");
+const source = readFileSync(new URL("mnc-client.mjs", import.meta.url), "utf8").concat(
+  "export { Audit, StreamState, classify, formatPosition, parsePosition };",
+);
 const { Audit, StreamState, classify, formatPosition, parsePosition } = await import(
   `data:text/javascript,${encodeURIComponent(source)}`
 );

@@ -17,12 +17,15 @@ import shutil
 import signal
 import subprocess
 import sys
+from base64 import urlsafe_b64encode
 from contextlib import ExitStack
+from hashlib import sha256
 from itertools import count
 from pathlib import Path
 
 import pytest
 from tests.consumers import CLIENT_PACKAGES, CLIENT_VERSION, require_current_node, run_tool
+from tests.jetstream import publish_message
 from tests.waiting import wait_until
 
 _HERE = Path(__file__).parent
@@ -51,6 +54,30 @@ def nats_config(**permissions_by_user):
     ]
     account = {"jetstream": "enabled", "users": [{"user": "admin", "password": "admin"}, *users]}
     return f"accounts: {json.dumps({'A': account}, indent=1)}\nno_auth_user: admin\n"
+
+
+OLD_PAYLOAD_PERMISSIONS = [
+    "$JS.API.STREAM.INFO.OBJ_cs_payloads",
+    "$JS.API.STREAM.MSG.GET.OBJ_cs_payloads",
+    "$JS.API.STREAM.NAMES",
+    "$JS.API.CONSUMER.CREATE.OBJ_cs_payloads",
+    "$JS.FC.OBJ_cs_payloads.>",
+]
+"""What the manual of version 1.0 lists for reading large payloads."""
+
+PAYLOAD_BUCKET = {"name": "OBJ_cs_payloads", "subjects": ["$O.cs_payloads.>"]}
+
+
+def store_payload(url, name, payload, *, chunk_bytes=500_000):
+    """Store a large payload in PAYLOAD_BUCKET as mnc does, and return the reference to it."""
+    nuid, starts = f"{name}:{'w' * 22}-{'n' * 22}", range(0, len(payload), chunk_bytes)
+    for start in starts:
+        publish_message(url, f"$O.cs_payloads.C.{nuid}", payload[start : start + chunk_bytes])
+    meta = json.dumps({"name": name, "nuid": nuid, "size": len(payload), "chunks": len(starts)})
+    subject = f"$O.cs_payloads.M.{urlsafe_b64encode(name.encode()).decode()}"
+    publish_message(url, subject, meta.encode())
+    place = {"bucket": "cs_payloads", "object": name, "sha256": sha256(payload).hexdigest()}
+    return json.dumps({"_id": {"_data": "82"}, "payload": place}, separators=(",", ":")).encode()
 
 
 @pytest.fixture(scope="session")

@@ -10,8 +10,15 @@ import time
 from contextlib import closing, suppress
 
 import pytest
-from tests.conformance.harness import client_packages, consume, drivers, nats_config
-from tests.jetstream import ask_jetstream
+from tests.conformance.harness import (
+    PAYLOAD_BUCKET,
+    client_packages,
+    consume,
+    drivers,
+    nats_config,
+    store_payload,
+)
+from tests.jetstream import ask_jetstream, publish_message
 from tests.nats_cluster import NODES, NatsCluster
 from tests.nats_reader import Connection, request
 from tests.soak import seeds
@@ -85,11 +92,14 @@ class Stream:
         )["seq"]
 
     def insert_orders(self, count):
-        """Publish another collection's events, of which any may be lost."""
-        url = self.cluster.server(self.cluster.leader("cs")).url
+        self.fill("cs", "cs.orders.insert.1", count)
+
+    def fill(self, stream, subject, count):
+        """Publish messages that no sink reads, so any of them may be lost."""
+        url = self.cluster.server(self.cluster.leader(stream)).url
         with suppress(OSError), closing(Connection(url, timeout_s=5)) as connection:
             for _ in range(count):
-                connection.publish("cs.orders.insert.1", b"x" * 500)
+                connection.publish(subject, b"x" * 500)
             for _ in range(count):
                 connection.receive()
 
@@ -297,3 +307,20 @@ def test_clients_report_every_loss_and_nothing_else(seed, start_own_nats, consum
             operator.work()
         operator.catch_up()
     assert {sink.language for sink in sinks if sink.losses} == {"python", "javascript", "go"}
+
+
+@pytest.mark.slow
+def test_a_replica_that_is_catching_up_hides_no_payload(start_own_nats, consume):
+    """JetStream places consumers on new replicas too, where a stored object looks missing."""
+    stream = Stream(NatsCluster(start_own_nats, extra_config=_SLOW_CATCH_UP + nats_config()))
+    url, bucket = stream.cluster.url, PAYLOAD_BUCKET["name"]
+    stream.ask(f"STREAM.CREATE.{bucket}", PAYLOAD_BUCKET)
+    stream.fill(bucket, "$O.cs_payloads.C.earlier", 20_000)
+    documents = [{"_id": number} for number in range(10)]
+    for number, key in enumerate(documents):
+        event = json.dumps({"operationType": "insert", "documentKey": key, "fullDocument": key})
+        reference = store_payload(url, str(number), event.encode(), chunk_bytes=50)
+        publish_message(url, f"cs.users.insert.{number}", reference, {"Mnc-Payload": "objectstore"})
+    consumers = consume(stream.cluster.server("n1"))
+    stream.ask(f"STREAM.UPDATE.{bucket}", PAYLOAD_BUCKET | {"num_replicas": 3})
+    consumers.run().expect("document", documents)

@@ -19,6 +19,7 @@ from uuid import UUID
 import pytest
 from bson import Binary, Int64, ObjectId
 from tests.conformance.harness import (
+    OLD_PAYLOAD_PERMISSIONS,
     client_packages,
     consume,
     drivers,
@@ -273,7 +274,7 @@ def test_a_message_without_its_document_is_an_error(payload, headers, unlinked, 
 
 def test_an_update_without_a_post_image_is_never_a_delete(start_own_nats, deploy, consume):
     """A sink would remove a document that exists: in a partition, or after a change of settings."""
-    subjects = "{stream}.{collection}.{partition:1}.{operation}.{id}"
+    subjects = "{stream}.{collection}.{partition:2}.{operation}.{id}"
     stream = LinkedStream(start_own_nats, deploy, NATS_SUBJECT=subjects)
     stream.insert([1])
     running = consume(stream.nats).read(1)
@@ -284,7 +285,8 @@ def test_an_update_without_a_post_image_is_never_a_delete(start_own_nats, deploy
 
     restart(MONGO_FULL_DOCUMENT="whenAvailable")
     stream.users.update_one({"_id": 1}, {"$set": {"city": "Rome"}})
-    partition = consume(stream.nats, collection="users", subject="cs.users.0.>")
+    number = stream.events()[0].subject.split(".")[2]
+    partition = consume(stream.nats, collection="users", subject=f"cs.users.{number}.>")
     for consumers in (running, partition):
         consumers.expect_error("no_document", naming="MONGO_FULL_DOCUMENT")
     restart(MONGO_FULL_DOCUMENT="updateLookup")
@@ -292,28 +294,64 @@ def test_an_update_without_a_post_image_is_never_a_delete(start_own_nats, deploy
     consume(stream.nats).run().expect("action", ["upsert", "none", "upsert"])
 
 
-def test_an_update_of_a_deleted_document_is_a_delete(unlinked, consume):
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"NATS_PAYLOAD": "debezium", "MONGO_FULL_DOCUMENT": "off"},
+        {"NATS_PAYLOAD": "canonical", "MONGO_FULL_DOCUMENT": "whenAvailable"},
+        {"NATS_PAYLOAD": "field:body"},
+    ],
+    ids=lambda settings: settings["NATS_PAYLOAD"],
+)
+def test_no_payload_format_makes_an_update_a_delete(settings, start_own_nats, deploy, consume):
+    """Each has its own way to lack a document, and only the marker shows that to be an error."""
+    stream = LinkedStream(start_own_nats, deploy, **settings)
+    stream.insert([1])
+    stream.users.update_one({"_id": 1}, {"$set": {"city": "Rome"}})
+    wait_until(lambda: len(stream.events()) == 2, what="the update")
+    first = "unreadable" if settings["NATS_PAYLOAD"] == "field:body" else "upsert"
+    consume(stream.nats, unreadable=True).run().expect("action", [first, "unreadable"]).kill()
+    assert stream.connector.terminate() == 0
+    stream.ask("STREAM.PURGE.cs", {"filter": "cs_position.*"})
+    consume(stream.nats, unreadable=True).run().expect("action", [first, "none"])
+
+
+def test_an_update_is_a_delete_only_if_its_batch_deletes_the_document(unlinked, consume):
     """The lookup finds no document if that was deleted first, which is no error."""
     key = {"documentKey": {"_id": 1}}
     update = json.dumps({"operationType": "update", **key, "fullDocument": None}).encode()
     publish_message(unlinked.nats.url, "cs.users.update.1", update)
     delete = json.dumps({"operationType": "delete", **key}).encode()
     publish_message(unlinked.nats.url, "cs.users.delete.1", delete)
-    plain = {"ce-type": "mongodb.update", "ce-id": "82", "ce-subject": "2"}
-    publish_message(unlinked.nats.url, "cs.users.update.2", b"", plain)
-    consume(unlinked.nats).run().expect("action", ["delete"] * 3)
+    for operation, key in [("update", "2"), ("update", "3"), ("delete", "3")]:
+        plain = {"ce-type": f"mongodb.{operation}", "ce-id": "82", "ce-subject": key}
+        publish_message(unlinked.nats.url, f"cs.users.{operation}.{key}", b"", plain)
+    consume(unlinked.nats).run().expect("action", ["delete", "delete", "none", "delete", "delete"])
 
 
 def test_a_name_may_have_the_default_database(linked, consume):
     """It does in the settings and the web UI. A name that matches nothing causes a warning."""
     linked.insert([1])
     name = f"{linked.deployment.database}.users"
-    other = consume(linked.nats, collection="other.users").run()
+    other = consume(linked.nats, user="admin", collection="other.users").run()
     consume(linked.nats, collection=name).run().expect("id", [1]).kill()
     other.wait(lambda it: "has no collection other.users" in it.log, "a warning").expect("id", [])
     assert linked.connector.terminate() == 0
     linked.ask("STREAM.PURGE.cs", {"filter": "cs_position.*"})  # as in a stream without markers
     consume(linked.nats, collection=name).run().expect("id", [1])
+
+
+def test_a_name_with_the_default_database_waits_for_its_collection(unlinked, deploy, consume):
+    """A consumer may start before mnc does, when nothing tells it the default database."""
+    deployment = deploy(
+        nats_server=unlinked.nats, collections=["users"], make_stream=False, NATS_STREAM_NAME="cs"
+    )
+    name = f"{deployment.database}.users"
+    consumers = consume(unlinked.nats, user="admin", collection=name).run()
+    consumers.wait(lambda it: "has no collection" in it.log, "a warning")
+    deployment.start_ready()
+    deployment.db["users"].insert_one({"_id": 1})
+    consumers.expect("id", [1])
 
 
 def test_a_damaged_large_payload_is_an_error(linked, consume):
@@ -454,9 +492,9 @@ def test_a_backlog_arrives_over_a_slow_link(start_own_nats, consume):
 
 
 def test_consumers_get_along_with_few_and_short_lived_consumers(linked, consume):
-    """Each needs one slot, and frees those for markers and payloads without a further permission."""
+    """Each needs one slot, and frees those for markers and payloads without a new permission."""
     linked.insert(range(3), text=_LARGE)
-    limits = {"consumer_limits": {"inactive_threshold": 20 * 10**9}}
+    limits = {"consumer_limits": {"inactive_threshold": 20 * 10**9, "max_ack_pending": 1}}
     for name in ("cs", "OBJ_cs_payloads"):
         change_stream(linked.nats.url, name, **limits)
     consumers = consume(linked.nats).run().wait(lambda it: len(it.reports) > 1, "a quiet batch")
@@ -467,6 +505,17 @@ def test_consumers_get_along_with_few_and_short_lived_consumers(linked, consume)
 
     consumers.expect("id", [0, 1, 2])
     wait_until(lambda: counts() == [3, 0], timeout_s=10, what="consumers to be released")
+
+
+def test_a_consumer_outlives_its_jetstream_consumer(start_own_nats, consume):
+    """The stream's `consumer_limits` may allow less time than a batch takes to apply."""
+    limits = {"inactive_threshold": 10**8, "max_ack_pending": 1}
+    stream = UnlinkedStream(start_own_nats, config={"consumer_limits": limits})
+    stream.insert([1, 2, 3])
+    consumers = consume(stream.nats).read(3)
+    wait_until(lambda: not stream.ask("STREAM.INFO.cs")["state"]["consumer_count"], what="that")
+    stream.insert([4, 5])
+    consumers.run().expect("id", [1, 2, 3, 4, 5])
 
 
 def test_a_consumer_works_with_a_single_slot(start_own_nats, consume):
@@ -666,6 +715,29 @@ def test_superseded_versions_in_a_compacted_stream_are_no_error(linked, consume)
     consume(linked.nats, positions).run().expect("document", [latest])
 
 
+def test_a_discarded_dead_letter_is_no_error(unlinked, consume):
+    """A monitor of dead letters has no other message left that would rule out a purge."""
+    unlinked.limit(subjects=["cs.>", "cs_position.*", "cs_deadletter.*"])
+    publish_message(unlinked.nats.url, "cs_deadletter.users")
+    monitor = partial(consume, unlinked.nats, user="admin", subject="cs_deadletter.>")
+    paused = monitor().read(1)
+    positions = [each.position for each in paused]
+    unlinked.ask("STREAM.PURGE.cs", {"filter": "cs_deadletter.*"})
+    unlinked.insert([1])
+    publish_message(unlinked.nats.url, "cs_deadletter.orders")
+    monitor(positions).run().expect("subject", ["cs_deadletter.orders"])
+    paused.run().expect("subject", ["cs_deadletter.users", "cs_deadletter.orders"])
+
+
+def test_a_later_creation_time_of_the_same_stream_is_no_error(stream, consume):
+    """nats-server before 2.14.6 reports one after an update of the stream and a restart."""
+    stream.insert([1])
+    seq, created_s, *rest = consume(stream.nats).read(1).kill()[0].split("@")
+    stream.insert([2])
+    position = "@".join([seq, str(int(created_s) - 60), *rest])
+    consume(stream.nats, [position] * 3).run().expect("id", [2])
+
+
 def test_replaced_markers_are_no_error(linked, consume):
     """A consumer of the whole stream receives markers, and each replaces the one before it."""
     linked.insert([1])
@@ -743,6 +815,33 @@ def test_large_payloads_are_read_with_the_permissions_of_version_1_0(
     stream = LinkedStream(start_own_nats, deploy, {"old": permissions})
     stream.insert([1], text=_LARGE)
     consume(stream.nats, user="old").run().expect("document", [{"_id": 1, "text": _LARGE}])
+
+
+def test_the_listed_permissions_of_version_1_0_suffice_with_few_consumers(
+    start_own_nats, deploy, consume
+):
+    """They allow no pulls from the bucket, and no deletion of a consumer."""
+    events = [it for it in manual_permissions()["publish"] if "OBJ_" not in it]
+    listed = events + OLD_PAYLOAD_PERMISSIONS
+    users = {"old": listed, "stalled": [it for it in listed if ".FC." not in it]}
+    stream = LinkedStream(start_own_nats, deploy, {k: {"publish": v} for k, v in users.items()})
+    stream.insert([0], text=_LARGE * 5)  # more than the server sends without flow control
+    stream.insert([1, 2, 3], text=_LARGE)
+    consume(stream.nats, user="stalled").expect_error("permission_denied", naming="OBJ_cs_payloads")
+    change_stream(stream.nats.url, "OBJ_cs_payloads", max_consumers=3)
+    consume(stream.nats, user="old").run().expect("id", [0, 1, 2, 3])
+    info = partial(stream.ask, "STREAM.INFO.OBJ_cs_payloads")
+    wait_until(lambda: not info()["state"]["consumer_count"], what="consumers to be released")
+
+
+def test_go_reads_large_payloads_with_the_permissions_of_its_library(
+    start_own_nats, deploy, consume
+):
+    """Version 1.0 used that library, which finds an object with DIRECT.GET."""
+    permissions = {"publish": {"deny": ["$JS.API.STREAM.MSG.GET.OBJ_cs_payloads"]}}
+    stream = LinkedStream(start_own_nats, deploy, {"old": permissions})
+    stream.insert([1], text=_LARGE)
+    consume(stream.nats, [""], languages=["go"], user="old").run().expect("id", [1])
 
 
 def test_bad_arguments_are_errors(unlinked, consume):

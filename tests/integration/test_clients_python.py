@@ -5,19 +5,30 @@ import json
 import subprocess
 import sys
 from contextlib import aclosing
-from hashlib import sha256
 from pathlib import Path
 
 import nats
 import pytest
 from nats.js.errors import BucketNotFoundError, ObjectNotFoundError
-from tests.conformance.harness import nats_config
+from tests.conformance.harness import (
+    OLD_PAYLOAD_PERMISSIONS,
+    PAYLOAD_BUCKET,
+    nats_config,
+    store_payload,
+)
 from tests.consumers import copy_clients, run_tool
-from tests.jetstream import ask_jetstream, publish_message
+from tests.jetstream import ask_jetstream, change_stream, publish_message
 from tests.servers import login
 
 sys.path.append(str(Path(__file__).parents[2] / "clients" / "python"))
-from mnc_client import ChangesLostError, DamagedPayloadError, NoDocumentError, changes, follow, read
+from mnc_client import (
+    ChangesLostError,
+    DamagedPayloadError,
+    NoDocumentError,
+    changes,
+    follow,
+    read,
+)
 
 _EVENT = {"_id": {"_data": "82"}, "operationType": "insert"}
 _LINK = {"Mnc-Previous": "0"}
@@ -121,41 +132,54 @@ def test_a_message_that_somebody_else_pulls_comes_again(url):
     assert _run(url, consume) == ["cs.users.insert.2", "cs.users.insert.3"]
 
 
-def _reference(name, payload):
-    place = {"bucket": "cs_payloads", "object": name, "sha256": sha256(payload).hexdigest()}
-    return _compact({"_id": {"_data": "82"}, "payload": place})
+@pytest.fixture
+def bucket_url(start_own_nats):
+    """Start a server with a payload bucket, and with a user who was set up for version 1.0."""
+    url = start_own_nats(extra_config=nats_config(old={"publish": OLD_PAYLOAD_PERMISSIONS})).url
+    ask_jetstream(url, "STREAM.CREATE.OBJ_cs_payloads", PAYLOAD_BUCKET)
+    return url
 
 
-def test_a_missing_payload_is_also_the_error_of_version_1_0(url):
+@pytest.mark.parametrize("user", ["reader", "old"])
+@pytest.mark.parametrize(
+    ("verb", "body", "kind"),
+    [
+        ("PURGE", {}, ObjectNotFoundError),
+        ("MSG.DELETE", {"seq": 2}, ObjectNotFoundError),
+        ("DELETE", None, BucketNotFoundError),
+    ],
+    ids=["object", "chunk", "bucket"],
+)
+def test_a_missing_payload_is_also_the_error_of_version_1_0(verb, body, kind, user, bucket_url):
     """Programs catch nats-py's errors to skip a message whose payload has expired."""
-
-    async def read_missing(jetstream):
-        with pytest.raises(BucketNotFoundError):
-            await read(jetstream, _reference("82", b""))
-        await jetstream.create_object_store("cs_payloads")
-        with pytest.raises(ObjectNotFoundError, match=r"^the object 82 is gone") as raised:
-            await read(jetstream, _reference("82", b""))
-        return raised.value
-
-    assert isinstance(_run(url, read_missing), DamagedPayloadError)
+    reference = store_payload(bucket_url, "82", b"abc", chunk_bytes=1)
+    assert ask_jetstream(bucket_url, f"STREAM.{verb}.OBJ_cs_payloads", body)["success"]
+    with pytest.raises(kind, match=r"^the object 82 is gone") as raised:
+        _run(login(bucket_url, user), lambda jetstream: read(jetstream, reference))
+    assert isinstance(raised.value, DamagedPayloadError)
 
 
-def test_payloads_are_read_at_once_with_the_permissions_of_version_1_0(start_own_nats):
+def _read_at_once(url, references):
+    return _run(url, lambda jetstream: asyncio.gather(*(read(jetstream, it) for it in references)))
+
+
+def test_payloads_are_read_at_once_with_the_permissions_of_version_1_0(bucket_url, monkeypatch):
     """The connection keeps only its last denial, which all waiting calls have to recognize."""
-    denied = {"publish": {"deny": ["$JS.API.CONSUMER.CREATE.OBJ_cs_payloads.*.$O.cs_payloads.C.*"]}}
-    url = start_own_nats(extra_config=nats_config(old=denied)).url
-    payloads = {str(number): b"%d" % number * 1000 for number in range(12)}
+    monkeypatch.setattr("mnc_client._TIMEOUTS_S", [3600])  # a call that misses it never ends
+    payloads = [b"%d" % number for number in range(12)]
+    payloads.append(b"x" * 6_000_000)  # more than the server sends without flow control
+    references = [store_payload(bucket_url, str(n), it) for n, it in enumerate(payloads)]
+    assert _read_at_once(login(bucket_url, "old"), references) == payloads
 
-    async def put(jetstream):
-        bucket = await jetstream.create_object_store("cs_payloads")
-        for name, payload in payloads.items():
-            await bucket.put(name, payload)
 
-    async def read_all(jetstream):
-        return await asyncio.gather(*(read(jetstream, _reference(*it)) for it in payloads.items()))
-
-    _run(url, put)
-    assert _run(login(url, "old"), read_all) == [*payloads.values()]
+@pytest.mark.slow
+@pytest.mark.parametrize("user", ["reader", "old"])
+def test_reads_of_payloads_share_few_consumers(user, bucket_url):
+    """Neither user may delete a consumer, and the server's limit is no reason to fail."""
+    change_stream(bucket_url, "OBJ_cs_payloads", max_consumers=2)
+    payloads = [b"%d" % number for number in range(8)]
+    references = [store_payload(bucket_url, it.decode(), it) for it in payloads]
+    assert _read_at_once(login(bucket_url, user), references) == payloads
 
 
 @pytest.mark.slow

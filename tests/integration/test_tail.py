@@ -9,7 +9,8 @@ from contextlib import closing, contextmanager
 import pytest
 import trio
 from tests.forked import PipedProcess, run_mnc
-from tests.jetstream import ask_jetstream, create_stream, publish_message
+from tests.jetstream import ask_jetstream, change_stream, create_stream, publish_message
+from tests.servers import OLD_SERVERS
 
 from mnc.errors import SinkError
 from mnc.model import StreamSeq
@@ -105,6 +106,31 @@ async def test_stream_made_again_is_read_from_its_beginning(nats_server, stream,
     await in_thread(publish, nats_server, [f"{stream}.users.insert.1"] * 3)
     await followed.read(5)
     assert followed.sequences == [1, 2, 1, 2, 3]
+
+
+@pytest.mark.slow
+async def test_later_creation_time_of_the_same_stream_repeats_nothing(start_own_nats, follow):
+    """nats-server before 2.14.6 reports one after a restart, an update and another restart."""
+
+    def restart(server):
+        server.stop()
+        return start_own_nats(server.data_dir, port=server.port, version=OLD_SERVERS[-1])
+
+    def created():
+        return ask_jetstream(server.url, "STREAM.INFO.cs")["created"]
+
+    server = start_own_nats(version=OLD_SERVERS[-1])
+    create_stream(server.url, "cs")
+    publish(server, ["cs.users.insert.1"])
+    followed, first_created = await follow(server, "cs"), created()
+    await followed.read(1)
+    server = restart(server)
+    change_stream(server.url, "cs", max_age=3600 * 10**9)
+    server = restart(server)
+    assert created() != first_created
+    publish(server, ["cs.users.insert.2"])
+    await followed.read(2)
+    assert followed.sequences == [1, 2]
 
 
 async def test_cancelled_read_loses_nothing(nats_server, stream, follow):
