@@ -28,6 +28,8 @@ __all__ = ["client_packages", "consume", "drivers"]
 
 _TIMEOUT_S = 60
 _SLOW_CATCH_UP = "jetstream { max_outstanding_catchup: 1KB }\n"
+_BACKLOG = 20_000
+"""So many messages keep a new replica busy for several seconds."""
 
 
 class Stream:
@@ -140,6 +142,8 @@ class Sink:
     def _run(self, position):
         self._consumer, self._position = self._start(self.language, position), position
         self._checked, self._is_stopped = 0, False
+        self.has_idled = False
+        """Whether this process has found the stream quiet, and has advanced its position."""
         self._consumer.run()
 
     def stop(self):
@@ -175,6 +179,7 @@ class Sink:
                 assert not skipped, f"missed loss: {self.language} has skipped {skipped}"
                 self.next_id = change["id"] + 1
             self._position = report["position"]
+            self.has_idled |= not report["items"]
 
     def _check_error(self, report):
         print(f"{self.language} at {self.next_id}: {report}")
@@ -209,23 +214,27 @@ class Operator:
         self._stream.insert(1)
         for sink in self._sinks:
             sink.resume()
+        self._wait(lambda sink: sink.next_id == self._stream.published, "the sinks to catch up")
 
-        def have_caught_up():
+    def idle(self):
+        """Restart the sinks, and let them judge the stream without the link of a new event."""
+        for sink in self._sinks:
+            sink.restart()
+        self._wait(lambda sink: sink.has_idled, "the sinks to idle")
+
+    def _wait(self, condition, what):
+        def holds():
             for sink in self._sinks:
                 sink.check()
-            return all(sink.next_id == self._stream.published for sink in self._sinks)
+            return all(map(condition, self._sinks))
 
-        wait_until(have_caught_up, timeout_s=_TIMEOUT_S, what="the sinks to catch up")
+        wait_until(holds, timeout_s=_TIMEOUT_S, what=what)
 
     def _hold_back(self):
         """Keep one sink of each language from reading."""
         for language in {sink.language: None for sink in self._sinks}:
             sink = self._rng.choice([it for it in self._sinks if it.language == language])
             self._rng.choice([sink.stop, sink.pause])()
-
-    def _restart_sinks(self):
-        for sink in self._sinks:
-            sink.restart()
 
     def restart_servers(self):
         cluster = self._stream.cluster
@@ -240,12 +249,16 @@ class Operator:
             self.work()
 
     def change_replicas(self):
-        for replicas in (1, 3):
-            self._stream.wait_replicated()
-            self._stream.insert_orders(2000)
-            self.work()
-            self._stream.change(num_replicas=replicas)
-        self._restart_sinks()  # while the new replicas are catching up
+        self._stream.wait_replicated()
+        self._stream.change(num_replicas=1)
+        self.work()
+        self._stream.wait_replicated()
+        self._stream.insert_orders(_BACKLOG)
+        self.catch_up()
+        self._hold_back()
+        self._stream.insert(1)
+        self._stream.change(num_replicas=3)
+        self.idle()  # while the new replicas are catching up
 
     def change_retention(self):
         self._hold_back()
@@ -299,12 +312,13 @@ def test_clients_report_every_loss_and_nothing_else(seed, start_own_nats, consum
     operator = Operator(stream, sinks, rng)
     removals = [operator.expire, operator.purge_read_events, operator.purge_unread_events]
     changes = [operator.restart_servers, operator.change_replicas, operator.change_retention]
-    actions, began_s = [*changes, *removals, *removals], time.monotonic()
-    for action in rng.sample(actions, len(actions)):
+    plan = [(action, operator.work) for action in (*changes, *removals)]
+    plan += [(action, operator.idle) for action in removals]
+    began_s = time.monotonic()
+    for action, sequel in rng.sample(plan, len(plan)):
         print(f"seed {seed}, {time.monotonic() - began_s:.0f} s: {action.__name__}")
         action()
-        for _ in range(rng.randrange(3)):
-            operator.work()
+        sequel()
         operator.catch_up()
     assert {sink.language for sink in sinks if sink.losses} == {"python", "javascript", "go"}
 
@@ -315,7 +329,7 @@ def test_a_replica_that_is_catching_up_hides_no_payload(start_own_nats, consume)
     stream = Stream(NatsCluster(start_own_nats, extra_config=_SLOW_CATCH_UP + nats_config()))
     url, bucket = stream.cluster.url, PAYLOAD_BUCKET["name"]
     stream.ask(f"STREAM.CREATE.{bucket}", PAYLOAD_BUCKET)
-    stream.fill(bucket, "$O.cs_payloads.C.earlier", 20_000)
+    stream.fill(bucket, "$O.cs_payloads.C.earlier", _BACKLOG)
     documents = [{"_id": number} for number in range(10)]
     for number, key in enumerate(documents):
         event = json.dumps({"operationType": "insert", "documentKey": key, "fullDocument": key})
