@@ -338,3 +338,21 @@ def test_a_replica_that_is_catching_up_hides_no_payload(start_own_nats, consume)
     consumers = consume(stream.cluster.server("n1"))
     stream.ask(f"STREAM.UPDATE.{bucket}", PAYLOAD_BUCKET | {"num_replicas": 3})
     consumers.run().expect("document", documents)
+
+
+@pytest.mark.slow
+def test_clients_read_from_the_leader(start_own_nats, consume):
+    """Another server may be behind, which would stall a client or look like a loss."""
+    stream = Stream(NatsCluster(start_own_nats, extra_config=nats_config()))
+    stream.insert(1)
+    for name in NODES:
+        consume(stream.cluster.server(name)).run().expect("id", [0])
+
+    def are_on_the_leader():
+        consumers = stream.ask("CONSUMER.LIST.cs")["consumers"] or ()
+        hosts = [each.get("cluster", {}).get("leader") for each in consumers]
+        return hosts == [stream.cluster.leader("cs")] * 9
+
+    wait_until(are_on_the_leader, timeout_s=_TIMEOUT_S, what="consumers on the leader")
+    stream.cluster.step_down("cs")
+    wait_until(are_on_the_leader, timeout_s=_TIMEOUT_S, what="consumers on the next leader")
