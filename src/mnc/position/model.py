@@ -108,6 +108,9 @@ class LaneProgress:
     """None if the collection has no key-value bucket."""
     last_event_seq: int | None = None
     """The sequence number of the collection's last event; 0 if it has had none, None if unknown."""
+    is_empty: bool = False
+    """Whether the collection is known to have no documents at `position`. Only discovery knows
+    that, for a collection whose creation it has seen."""
 
 
 class InheritedRewind(NamedTuple):
@@ -141,6 +144,9 @@ class Marker:
     inherited_rewind: InheritedRewind | None = None
     """Prevents the rewind from being carried out a second time if the connector returns to the
     checkpoint collection that has its request."""
+    began_empty: bool = False
+    """Whether the collection had no documents before its first event in this stream, so that a sink
+    which has read that event needs no snapshot."""
     is_released: bool = False
     """Whether the collection was dropped and released; see `mnc.position.release`."""
 

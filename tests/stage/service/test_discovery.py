@@ -145,6 +145,26 @@ async def test_what_exists_begins_with_a_snapshot_if_that_is_wanted():
 
 
 @virtual_time
+async def test_only_a_collection_that_is_created_is_known_to_begin_empty():
+    """A sink needs a snapshot of the others, whose documents have no events."""
+    world = _World()
+    world.write("orders_existing")
+    world.write("movies")
+
+    def during():
+        world.write("orders_created")
+        world.oplog.rename("movies", "orders_renamed")
+
+    await world.run_for(4, during)
+    found = {it.collection: saved.is_empty for it, saved in world.store.checkpoints.items()}
+    assert [found[f"orders_{it}"] for it in ("created", "existing", "renamed")] == [
+        True,
+        False,
+        False,
+    ]
+
+
+@virtual_time
 async def test_many_newcomers_at_once_are_found():
     """More events than a reply holds, of many collections, are all gone through."""
     world = _World()

@@ -654,7 +654,7 @@ async def test_what_an_earlier_version_has_found_since_a_release_is_kept():
     own = _namespace(DISCOVERY_NAME)
     before = await earlier.load(own)
     servers.source.insert("tenant_2", 3)
-    await earlier.create(_namespace("tenant_2"), before)
+    await earlier.create(_namespace("tenant_2"), before.progress)
     now = before.position.advance(await servers.source.current_token())
     await earlier.save(own, type(before)(position=now, stream_seq=0))
     async with servers.instance():

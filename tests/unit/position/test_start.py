@@ -376,7 +376,25 @@ _OWNERS = {
     ),
 }
 
+_EMPTY_AT_8 = replace(
+    _saved(_at(8), stream_seq=0, found_after=token(7)),
+    first=replace(_progress(_at(8)), is_empty=True),
+)
+
 _RELEASES = {
+    "the first marker of a collection that was created says that it began empty": _Row(
+        Stored(None, _EMPTY_AT_8), _marks(_at(8), fence=0, is_first=True, began_empty=True)
+    ),
+    "a first marker at a later position doesn't, since the stream lacks the first events": _Row(
+        Stored(None, replace(_EMPTY_AT_8, position=_at(9))), _marks(_at(9), fence=0, is_first=True)
+    ),
+    "nor does a later marker, since an earlier collection may have had the name": _Row(
+        Stored(_stream(_at(3), is_released=True, checkpoints_id="old"), _EMPTY_AT_8), _marks(_at(8))
+    ),
+    "a later marker repeats that the collection began empty": _Row(
+        Stored(_stream(_at(9), began_empty=True, connector="other"), _EMPTY_AT_8),
+        _marks(_at(9), began_empty=True),
+    ),
     "a first marker is followed by another look at the release record": _Row(
         Stored(None, _saved(_at(8), first=8, stream_seq=0, found_after=token(7)), release=_RELEASE),
         _marks(_at(8), ConfirmNotReleased(token(7)), fence=0, is_first=True),
