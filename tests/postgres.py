@@ -37,6 +37,7 @@ class Postgres:
 
     def start(self):
         options = ["-p", str(self.port), "-h", "127.0.0.1", "-k", "", "-c", "fsync=off"]
+        options += ["-c", "wal_level=logical"]
         command = [self._programs / "postgres", "-D", self._folder / "data", *options]
         self._server = subprocess.Popen(command, cwd=self._folder, **_OWNER)
         ready = [self._programs / "pg_isready", "--quiet", "--dbname", self.url()]

@@ -15,9 +15,9 @@ LAST_RELEASE = "5fb6efc2"
 
 @cache
 def released_version(commit):
-    """Return the settings of a connector of a commit; skip where the history is too short."""
+    """Return the environment for a commit's connector and sink; skip without that history."""
     archive = subprocess.run(
-        ["git", "archive", commit, "src"],
+        ["git", "archive", commit],
         cwd=Path(__file__).parents[1],
         capture_output=True,
         check=False,
@@ -29,4 +29,4 @@ def released_version(commit):
     subprocess.run(["tar", "--extract"], cwd=folder, input=archive.stdout, check=True)
     # The successor of a package that earlier versions import has the same functions.
     (folder / "src" / "orjson.py").write_text("from meteorjson import *\n")
-    return {"PYTHONPATH": str(folder / "src")}
+    return {"PYTHONPATH": f"{folder / 'src'}:{folder / 'clients' / 'python'}"}

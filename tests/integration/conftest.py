@@ -2,5 +2,6 @@
 
 from tests.deployment import deploy
 from tests.integration.checking import settings
+from tests.sinks import make_world, postgres, start_process
 
-__all__ = ["deploy", "settings"]
+__all__ = ["deploy", "make_world", "postgres", "settings", "start_process"]

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import subprocess
-import sys
 import time
 from contextlib import aclosing
 from hashlib import sha256
@@ -11,15 +10,13 @@ from hashlib import sha256
 import nats as nats_py
 import pytest
 from generate.client_vectors import FILE, files
+from mnc_client import ChangesLostError, _classify, follow, read, to_id, to_key, to_token
 from nats.aio.client import Client
 from nats.js import JetStreamContext
 from tests.consumers import copy_clients, install_example, run_tool
 from tests.injection.processes import freeze, thaw
 from tests.jetstream import ask_jetstream, publish_message
 from tests.waiting import wait_until
-
-sys.path.append(str(FILE.parent / "python"))
-from mnc_client import ChangesLostError, _classify, follow, read, to_id, to_key, to_token
 
 _VECTORS = json.loads(FILE.read_text())
 

@@ -1,172 +1,29 @@
 """`mnc-postgres` keeps tables equal to their collections, or says what is wrong."""
 
-import json
 import os
 import re
 import shlex
 import signal
-import subprocess
 import sys
 import textwrap
-from contextlib import ExitStack
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from uuid import uuid4
 
+import psycopg
 import pytest
-from bson import ObjectId
+from bson import Decimal128, ObjectId
 from pymongo import MongoClient
 from tests.consumers import copy_clients, run_tool
 from tests.guarded import DATABASE, guarded_mongod
 from tests.jetstream import ask_jetstream
 from tests.postgres import running_postgres
+from tests.sinks import OPERATIONS, TIMEOUT_S, wait_until_equal
 from tests.waiting import wait_until
 
-from mnc.encode.bson_json import to_plain_json
 from mnc.encode.document_id import encode_document_id, to_key
 
 _ROOT = Path(__file__).parents[2]
-_TIMEOUT_S = 90
-
-_SINK = (sys.executable, "-B", "-m", "mnc_postgres")
-_EXAMPLE = (sys.executable, "-B", _ROOT / "examples" / "python" / "copy_table.py")
-
-_OPERATIONS = "insert,update,replace,delete,drop,rename,dropDatabase,snapshotBegin,snapshotEnd"
-_FOR_COPIES = {
-    "NATS_PAYLOAD": "document",
-    "MONGO_SNAPSHOT": "when_needed",
-    "MONGO_WATCH_OPERATIONS": _OPERATIONS,
-}
-
-
-class _Process:
-    """A sink, whose output goes to a file."""
-
-    def __init__(self, command, env, folder):
-        self._log_path = folder / f"sink-{uuid4().hex[:8]}.log"
-        with self._log_path.open("w") as log:
-            self._process = subprocess.Popen(
-                command, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log
-            )
-
-    @property
-    def said(self):
-        return self._log_path.read_text()
-
-    def wait_for(self, text, *, times=1):
-        def has_said():
-            is_running = self._process.poll() is None
-            found = self.said.count(text) >= times
-            assert found or is_running, self.said
-            return found
-
-        wait_until(has_said, timeout_s=_TIMEOUT_S, what=repr(text))
-
-    def exit_code(self, number=None):
-        if number is not None:
-            self._process.send_signal(number)
-        code = self._process.wait(_TIMEOUT_S)
-        assert "Traceback" not in self.said, self.said
-        return code
-
-    def kill(self):
-        self._process.kill()
-        self._process.wait()
-
-
-@pytest.fixture
-def start(tmp_path):
-    """Start processes, which are killed afterwards."""
-    with ExitStack() as processes:
-
-        def start_one(command, env):
-            process = _Process(command, env, tmp_path)
-            processes.callback(lambda: sys.stdout.write(process.said))
-            processes.callback(process.kill)
-            return process
-
-        yield start_one
-
-
-@pytest.fixture(scope="module")
-def postgres():
-    with running_postgres() as server:
-        yield server
-
-
-class _World:
-    """A deployment, and a database of its own in Postgres."""
-
-    def __init__(self, deployment, postgres, start, encoding):
-        self.deployment, self.users = deployment, deployment.db["users"]
-        self._postgres, self._start = postgres, start
-        name = deployment.database
-        postgres.query(f"create database {name} template template0 encoding '{encoding}'")
-        self.env = {
-            "PYTHONPATH": str(_ROOT / "clients" / "python"),
-            "NATS_SERVER_URL": deployment.nats_url,
-            "NATS_STREAM_NAME": deployment.stream,
-            "POSTGRES_URL": postgres.url(database=name),
-        }
-
-    def sink(self, *arguments, **env):
-        return self._start([*_SINK, *arguments], self.env | env)
-
-    def example(self):
-        urls = self.env["NATS_SERVER_URL"], self.env["POSTGRES_URL"]
-        return self._start([*_EXAMPLE, *urls], {"NATS_STREAM_NAME": self.deployment.stream})
-
-    def verify(self):
-        """Return the exit code of `--verify`, and the lines of its result."""
-        process = self.sink("users", "--verify")
-        code = process.exit_code()
-        return code, re.findall("^users: (.*)", process.said, re.MULTILINE)
-
-    def query(self, statement):
-        return self._postgres.query(statement, self.deployment.database)
-
-    def snapshot(self):
-        assert self.deployment.run("snapshot", "users", "--wait").returncode == 0
-
-    def wait_until_equal(self, name="users"):
-        _wait_until_equal(self.deployment.db[name], self.query, name)
-
-    def wait_until_complete(self, is_complete):
-        wait_until(
-            lambda: self.query("select complete from users_progress") == [(is_complete,)],
-            timeout_s=_TIMEOUT_S,
-            what=f"complete to be {is_complete}",
-        )
-
-    def remove(self, subject):
-        """Purge the events of `users` with this operation and id."""
-        stream = self.deployment.stream
-        request = (f"STREAM.PURGE.{stream}", {"filter": f"{stream}.users.{subject}"})
-        wait_until(
-            lambda: ask_jetstream(self.deployment.nats_url, *request)["purged"],
-            timeout_s=_TIMEOUT_S,
-            what="the event",
-        )
-
-
-def _wait_until_equal(collection, query, table):
-    def is_equal():
-        documents = {
-            encode_document_id(each["_id"]): json.loads(to_plain_json(each))
-            for each in collection.find()
-        }
-        rows = query(f"select id, coalesce(original::json, document::json) from {table}")  # noqa: S608
-        return rows is not None and dict(rows) == documents
-
-    wait_until(is_equal, timeout_s=_TIMEOUT_S, what=f"{table} to equal its collection")
-
-
-@pytest.fixture
-def make_world(deploy, postgres, start):
-    def make(*, encoding="UTF8", **settings):
-        return _World(deploy(**_FOR_COPIES | settings), postgres, start, encoding)
-
-    return make
 
 
 def test_several_tables_equal_their_collections_without_ids_in_subjects(make_world):
@@ -237,7 +94,7 @@ def test_a_sink_names_the_settings_that_mnc_lacks(make_world):
     wait_until(lambda: connector.counted("events_published") >= 2, what="the update")
     sink = world.sink("users")
     assert sink.exit_code() == 1
-    assert f"MONGO_FULL_DOCUMENT=updateLookup MONGO_WATCH_OPERATIONS={_OPERATIONS}" in sink.said
+    assert f"MONGO_FULL_DOCUMENT=updateLookup MONGO_WATCH_OPERATIONS={OPERATIONS}" in sink.said
     assert world.query("table users") is None
     assert connector.terminate() == 0
     world.deployment.start_ready()
@@ -303,7 +160,7 @@ def test_the_example_continues_a_table_of_its_earlier_version(make_world):
     def inserted():
         return ask_jetstream(url, f"STREAM.MSG.GET.{stream}", query).get("message")
 
-    wait_until(inserted, timeout_s=_TIMEOUT_S, what="the insert")
+    wait_until(inserted, timeout_s=TIMEOUT_S, what="the insert")
     seq, created = inserted()["seq"], ask_jetstream(url, f"STREAM.INFO.{stream}")["created"]
     key = to_key(encode_document_id("ann@example.com"))
     world.query(f"""
@@ -311,13 +168,13 @@ def test_the_example_continues_a_table_of_its_earlier_version(make_world):
         create table users_progress (position text not null, snapshot bigint not null);
         insert into users values ('{key}', '{{"_id":"ann@example.com"}}', {seq});
         insert into users_progress select concat_ws('@', {seq}, s, s), 0
-        from floor(extract(epoch from '{created}'::timestamptz)) as s""")  # noqa: S608
+        from floor(extract(epoch from '{created}'::timestamptz)) as s""")
     example = world.example()
     world.users.update_one({}, {"$set": {"text": "a\0b"}})
     expected = [(key, {"_id": "ann@example.com", "text": "a\0b"})]
     wait_until(
         lambda: world.query("select id, document from users") == expected,
-        timeout_s=_TIMEOUT_S,
+        timeout_s=TIMEOUT_S,
         what="the update",
     )
     assert world.verify() == (0, ["the table matches the stream; rows compared: 1"])
@@ -338,7 +195,7 @@ def test_mistakes_are_explained(make_world, postgres):
         (["users", "--postgres-url", "postgres:hunter2"], 1, "Postgres URL is invalid"),
         (["users", "--postgres-url", postgres.url("a:hunter2")], 1, "rejects the login"),
         (["users", "--postgres-url", postgres.url(f"{database}:hunter2")], 1, "CREATE on a schema"),
-        (["order_*"], 2, "globs"),
+        (["order_*", "--table", "orders"], 2, "--table takes a single collection"),
         (["users", "users_progress"], 2, "two tables would be called users_progress"),
     ):
         sink = world.sink(*arguments)
@@ -375,7 +232,7 @@ class _Shell:
         site = folder / "site"
         self._env = {"PATH": f"{site / 'bin'}:{os.environ['PATH']}", "PYTHONPATH": str(site)}
 
-    def run(self, line):
+    def run(self, line, *, exit_code=0):
         """Return the process of a line that ends with `&`, and else what the command printed."""
         for usual, port in self._ports.items():
             line = line.replace(f":{usual}", f":{port}")
@@ -399,9 +256,44 @@ class _Shell:
                 return self._start(command, self._env)
             case _:
                 process = self._start(words, self._env)
-                assert process.exit_code() == 0, process.said
+                assert process.exit_code() == exit_code, process.said
                 return process.said
         return None
+
+
+@pytest.mark.slow
+def test_the_manual_leads_from_tables_to_a_report_and_a_nightly_check(make_world):
+    """An analyst can run the join and the query for monitoring, and can't read the tables."""
+    _, join, grants = _blocks("postgres.md", "Query the tables")
+    (monitoring,) = _blocks("postgres.md", "Monitor the sink")
+    _, rejected = _blocks("postgres.md", "Documents that Postgres rejects")
+    world, key = make_world(collections=["users", "orders"]), ObjectId()
+    world.users.insert_one({"_id": key, "name": "Ada"})
+    order = {"userId": key, "total": Decimal128("12.50"), "placed": datetime.now(UTC)}
+    world.deployment.db["orders"].insert_many([{**order}, {**order}])
+    world.deployment.start_ready()
+    database = world.deployment.database
+    world.query(f"create schema sink; alter database {database} set search_path = sink")
+    sink = world.sink("users", "orders")
+    sink.wait_for("the table is complete", times=2)
+    world.query(world.views("users", "orders"))
+    with psycopg.connect(world.url_of(database), autocommit=True) as analyst:
+        world.query(grants.replace("analyst", database))
+        assert analyst.execute(join).fetchall() == [("Ada", 25)]
+        assert analyst.execute(monitoring).fetchall() == []
+        with pytest.raises(psycopg.errors.InsufficientPrivilege):
+            analyst.execute("table users")
+    world.query("alter table users add check (document ? 'name')")
+    world.users.insert_one({"_id": 1})
+    wait_until(lambda: world.query(monitoring), timeout_s=TIMEOUT_S, what="the alarm")
+    assert [(it[0], it[2]) for it in world.query(rejected)] == [("1", '{"_id":1}')]
+    world.users.delete_one({"_id": 1})
+    for line in _blocks("postgres.md", "Verify a table")[1].splitlines():
+        program, *arguments = line.split()
+        if program == "mnc":
+            assert world.deployment.run(*arguments).returncode == 0
+        else:
+            assert world.sink(*arguments).exit_code() == 0
 
 
 def _interrupt(users, postgres, kill):
@@ -415,14 +307,14 @@ def _interrupt(users, postgres, kill):
     last_seq = partial(postgres.query, "select max(seq) from sink.users")
     before = last_seq()
     write()
-    wait_until(lambda: last_seq() != before, timeout_s=_TIMEOUT_S, what="progress")
+    wait_until(lambda: last_seq() != before, timeout_s=TIMEOUT_S, what="progress")
     kill()
     write()
 
 
 @pytest.mark.slow
 def test_the_manual_leads_to_a_verified_table_that_survives_every_kill(
-    deploy, start_own_nats, start, tmp_path
+    deploy, start_own_nats, start_process, tmp_path
 ):
     """With least-privilege users everywhere and a maximum age, under writes, and after expiry."""
     publish, snapshot, role, install, check = _blocks("consumers.md", "Replicate to Postgres")
@@ -444,7 +336,7 @@ def test_the_manual_leads_to_a_verified_table_that_survives_every_kill(
             NATS_SERVER_URL=nats.url.replace("//", "//mnc:for-mnc@"),
             NATS_STREAM_NAME="cs",
         )
-        shell = _Shell(deployment, start, tmp_path, {4222: nats.port, 5432: postgres.port})
+        shell = _Shell(deployment, start_process, tmp_path, {4222: nats.port, 5432: postgres.port})
         _, _, connector, _ = map(shell.run, (publish + snapshot).splitlines())
         postgres.query(role)
         *_, sink = map(shell.run, install.splitlines())
@@ -463,7 +355,7 @@ def test_the_manual_leads_to_a_verified_table_that_survives_every_kill(
         interrupt(nats.kill)
         nats = start_own_nats(tmp_path / "nats", port=nats.port, extra_config=_users_of_nats())
         interrupt(mongod.crash_and_restart)
-        _wait_until_equal(users, postgres.query, "sink.users")
+        wait_until_equal(users, postgres.query, "sink.users")
         _, verified, _ = map(shell.run, check.splitlines())
         assert "users: the table matches the stream; rows compared: 2501" in verified
 
@@ -474,11 +366,11 @@ def test_the_manual_leads_to_a_verified_table_that_survives_every_kill(
         deployment.start_ready(NATS_STREAM_MAX_AGE="5s")
         wait_until(
             lambda: ask_jetstream(nats.url, "STREAM.INFO.cs")["state"]["messages"] == 1,
-            timeout_s=_TIMEOUT_S,
+            timeout_s=TIMEOUT_S,
             what="only the marker to be left",
         )
         sink = shell.run(install.splitlines()[-1])
         sink.wait_for("0 pending")
-        assert "rows not compared: 2501" in shell.run(check.splitlines()[1])
+        assert "rows not compared: 2501" in shell.run(check.splitlines()[1], exit_code=3)
         assert "ERROR" not in sink.said
         assert not re.search("sink.*Violation", nats.log_path.read_text())

@@ -5,10 +5,10 @@ import json
 import subprocess
 import sys
 from contextlib import aclosing
-from pathlib import Path
 
 import nats
 import pytest
+from mnc_client import ChangesLostError, DamagedPayloadError, NoDocumentError, changes, follow, read
 from nats.js.errors import BucketNotFoundError, ObjectNotFoundError
 from tests.conformance.harness import (
     OLD_PAYLOAD_PERMISSIONS,
@@ -19,16 +19,6 @@ from tests.conformance.harness import (
 from tests.consumers import copy_clients, run_tool
 from tests.jetstream import ask_jetstream, change_stream, publish_message
 from tests.servers import login
-
-sys.path.append(str(Path(__file__).parents[2] / "clients" / "python"))
-from mnc_client import (
-    ChangesLostError,
-    DamagedPayloadError,
-    NoDocumentError,
-    changes,
-    follow,
-    read,
-)
 
 _EVENT = {"_id": {"_data": "82"}, "operationType": "insert"}
 _LINK = {"Mnc-Previous": "0"}

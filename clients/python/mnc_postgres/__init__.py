@@ -1,9 +1,17 @@
 """The command `mnc-postgres`, which replicates MongoDB collections to Postgres tables.
 
 Changes flow from `mnc_client.changes` through `plan`, which reduces a batch to its net effect, to
-`table`, which writes that effect and the position in one transaction. `sink` runs this for one
-collection through every outage, `verify` replays the stream to check the result, and `command` has
-the options, the connection to NATS and the signals.
+`table`, which writes that effect and the position in one transaction.
+
+    command, options        the command line, signals and exit codes
+    service, selection      which collections have a sink, and what happens when one stops
+    sink                    one collection's loop, through every outage
+    status, http_server     the log, `/readyz` and `/metrics`
+    table, rows, set_aside  writing a batch, and keeping the changes that Postgres rejects
+    schema                  finding, creating and upgrading the tables
+    verify, view            `--verify` and `--view`
+    pool, nats_connection   the connections, whose credentials `secret_files` reads
+    errors                  what each error means, and what to do about it
 
 These modules are not a public API.
 """

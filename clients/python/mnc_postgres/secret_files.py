@@ -1,0 +1,32 @@
+"""Read credentials from files, in the same encodings as mnc."""
+
+import codecs
+from collections.abc import Mapping
+from pathlib import Path
+
+from mnc_postgres.errors import LoginError
+
+
+def read_text(variable: str, path: str) -> str:
+    """Return a file's text: UTF-8, or UTF-16 with a byte order mark. Raises LoginError."""
+    try:
+        raw = Path(path).read_bytes()
+        is_utf16 = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        return raw.decode("utf-16" if is_utf16 else "utf-8-sig")
+    except OSError as error:  # omit the path, which may be a secret that was pasted by mistake
+        raise LoginError(f"{variable}: can't read its file: {error.strerror}") from None
+    except ValueError:
+        raise LoginError(f"{variable}: its file isn't UTF-8 text") from None
+
+
+def read_secret(environment: Mapping[str, str], variable: str) -> str:
+    """Return a variable, or else the text of the file in `<variable>_FILE`, or an empty string.
+
+    Call this at each login, so that credentials can be rotated. Raises LoginError.
+    """
+    path = environment.get(f"{variable}_FILE")
+    if environment.get(variable) or not path:
+        return environment.get(variable, "")
+    if secret := read_text(f"{variable}_FILE", path).strip():
+        return secret
+    raise LoginError(f"{variable}_FILE: its file is empty")

@@ -1,0 +1,200 @@
+"""`mnc-postgres` runs unattended: with many tables, beside other sinks, and under monitoring."""
+
+import signal
+
+import psycopg
+import pytest
+from tests.credentials import Operator
+from tests.jetstream import ask_jetstream
+from tests.released import LAST_RELEASE, released_version
+from tests.sinks import CLIENT_PATH, SINK, TIMEOUT_S
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.slow
+
+_WAITING = "waiting until another sink"
+
+
+def _wait_for_state(sink, collection, state):
+    wait_until(
+        lambda: sink.metric("table_state", collection=collection, state=state),
+        timeout_s=TIMEOUT_S,
+        what=f"{collection} to be {state}",
+    )
+
+
+def test_one_table_never_stops_the_others(make_world):
+    """Whether it is somebody else's or locked. Each says why, and continues when it can."""
+    world = make_world(collections=["users", "movies", "orders"])
+    for name in world.deployment.collections:
+        world.deployment.db[name].insert_one({"_id": 1})
+    world.query("create table movies (title text)")
+    world.deployment.start_ready()
+    sink = world.monitored_sink("users", "movies", "orders")
+    sink.wait_for("the table is complete", times=2)
+    sink.wait_for("movies exists, but doesn't have the columns")
+    with psycopg.connect(world.env["POSTGRES_URL"]) as other:
+        other.execute("lock table orders")
+        world.deployment.db["orders"].insert_one({"_id": 2})
+        _wait_for_state(sink, "orders", "waiting")
+        world.query("create index ages on users (((document->>'age')::int))")
+        world.users.insert_many([{"_id": 2, "age": "unknown"}, {"_id": 3}])
+        world.wait_until_equal()
+        answer = sink.get("/readyz")
+        assert answer.status_code == 503
+        assert [it.partition(":")[0] for it in answer.text.splitlines()] == ["movies", "orders"]
+        assert "another session has locked the table" in answer.text
+        assert sink.metric("table_state", collection="movies", state="stopped") == 1
+    sink.wait_for("users: set aside the change with seq")
+    wait_until(lambda: sink.metric("rows_set_aside", table="users") == 1, what="the count")
+    code, lines = world.verify()
+    assert (code, lines[0], "changes that Postgres rejects: 1" in lines[2]) == (
+        1,
+        "different 2",
+        True,
+    )
+    world.query("drop table movies; drop index ages")
+    for name in "movies", "orders":
+        world.wait_until_equal(name)
+    sink.wait_for("users: changes that are still set aside: 0")
+    assert [sink.get(path).status_code for path in ("/readyz", "/livez", "/")] == [200, 200, 404]
+    assert "waiting for Postgres" not in sink.said
+
+
+def test_a_quiet_table_shows_a_dead_sink_and_refills_after_a_truncate(make_world):
+    """The standby takes over from a frozen sink, whose machine still answers keepalives."""
+    world = make_world()
+    world.users.insert_many({"_id": number} for number in range(3))
+    world.deployment.start_ready()
+    first = world.sink("users")
+    first.wait_for("the table is complete")
+    world.query("truncate users")
+    first.wait_for("the table was truncated")
+    world.wait_until_equal()
+    world.wait_until_complete(True)
+    standby = world.monitored_sink("users")
+    standby.wait_for(_WAITING)
+    assert (standby.get("/readyz").status_code, standby.metric("lag_seconds")) == (200, None)
+    first.signal(signal.SIGSTOP)
+    ((frozen_at,),) = world.query("select now()::text")
+    is_newer = f"select current_until > '{frozen_at}' from users_progress"
+    assert world.query(is_newer) == [(False,)]
+    world.wait_for_rows(is_newer, [(True,)])
+    _wait_for_state(standby, "users", "replicating")
+    assert standby.metric("table_complete") == 1
+    first.signal(signal.SIGCONT)
+    first.wait_for(_WAITING)
+
+
+def test_the_last_release_and_this_one_take_turns(make_world):
+    """Each waits for the other, and continues its table. A sink in another schema doesn't."""
+    world = make_world()
+    world.users.insert_one({"_id": 0})
+    world.deployment.start_ready()
+    old_env = released_version(LAST_RELEASE)
+    active = world.sink("users", **old_env)
+    active.wait_for("the table is complete")
+    for number, env in enumerate([{}, old_env, {}], 1):
+        standby = world.sink("users", **env)
+        standby.wait_for(_WAITING)
+        assert active.exit_code(signal.SIGTERM) == 0
+        world.users.insert_one({"_id": number})
+        world.wait_until_equal()
+        assert "from after message" in standby.said
+        assert "ERROR" not in standby.said
+        active = standby
+    world.wait_until_complete(True)
+    world.sink("users", "--schema", "Team B's 100%").wait_for("the table is complete")
+    assert world.query("""select count(*) from "Team B's 100%".users""") == [(4,)]
+
+
+def test_a_sink_works_within_the_limits_of_a_hosted_database(make_world, tmp_path):
+    """A timeout, one connection and a publication. A trigger stands for the size of a table."""
+    world = make_world()
+    world.users.insert_many({"_id": number} for number in range(3))
+    world.deployment.start_ready()
+    role = world.deployment.database
+    url_file = tmp_path / "url"
+    url_file.write_text(f"{world.url_of(role)}\r\n", encoding="utf-16")
+    world.query(
+        f"create schema authorization {role}; alter role {role} set statement_timeout = '80ms';"
+        f"alter role {role} connection limit 1; create publication everything for all tables"
+    )
+    sink = world.sink("users", POSTGRES_URL="", POSTGRES_URL_FILE=str(url_file))
+    sink.wait_for("the table is complete")
+    world.query(
+        "create function slow() returns trigger language plpgsql as"
+        " 'begin perform pg_sleep(0.1); return null; end';"
+        f"create trigger slow after delete on {role}.users execute function slow()"
+    )
+    world.users.drop()
+    world.wait_for_rows(f"select count(*) from {role}.users", [(0,)])
+    assert "too many connections" not in sink.said
+
+
+def test_verify_fails_if_it_compares_nothing(make_world):
+    """With `--every-row`, it also fails if it compares only the rows that have changed lately."""
+    world = make_world()
+    world.users.insert_many({"_id": number} for number in range(3))
+    world.deployment.start_ready()
+    world.sink("users").wait_for("the table is complete")
+    world.remove(">")
+    code, lines = world.verify()
+    assert (code, lines[0]) == (3, "the table can't be verified; rows compared: 0")
+    world.users.insert_one({"_id": 3})
+    world.wait_until_equal()
+    assert (world.verify()[0], world.verify("--every-row")[0]) == (0, 3)
+    world.snapshot()
+    assert world.verify("--every-row") == (0, ["the table matches the stream; rows compared: 4"])
+
+
+def test_a_glob_follows_collections_that_come_and_go(make_world):
+    """Including one that is dropped and released while the sink is down."""
+    world = make_world(MONGO_WATCH_COLLECTIONS="*")
+    deployment, long_name = world.deployment, "x" * 70
+    for name in "users", "audit_1", "gone", "a.b", f"{deployment.database}_2Ea_2Eb", long_name:
+        deployment.db[name].insert_one({"_id": 1})
+    deployment.start_ready()
+    entries = f"{deployment.database}.*", "!audit_?", "--schema=shop"
+    world.query(f"alter database {deployment.database} set search_path = shop")
+    sink = world.sink(*entries)
+    sink.wait_for("the table is complete", times=4)
+    sink.wait_for("belongs to the collection")
+    deployment.db["later"].insert_one({"_id": 1})
+    world.wait_until_equal("later")
+    assert world.query("select complete from later_progress") == [(True,)]  # without a snapshot
+    assert world.sink("later", "--verify", "--every-row").exit_code() == 0
+    assert world.query("table audit_1") is None
+    sink.kill()
+    deployment.db["gone"].drop()
+    query = (
+        f"STREAM.INFO.{deployment.stream}",
+        {"subjects_filter": f"{deployment.stream}_position.gone"},
+    )
+    wait_until(
+        lambda: "subjects" not in ask_jetstream(deployment.nats_url, *query)["state"],
+        timeout_s=TIMEOUT_S,
+        what="the release",
+    )
+    sink = world.monitored_sink(*entries)
+    sink.wait_for("gone: the collection was dropped, and its table is empty")
+    assert (world.query("table gone"), sink.metric("table_state", collection="gone")) == ([], None)
+    deployment.db["gone"].insert_one({"_id": 2})
+    world.wait_until_equal("gone")
+    world.wait_for_rows("select complete from gone_progress", [(True,)])
+
+
+@pytest.mark.parametrize(
+    ("encoding", "newline"), [("utf-8-sig", "\r\n"), ("utf-16", "\r\n"), ("utf-8", " \n")]
+)
+def test_a_creds_file_is_read_as_people_save_it(
+    start_own_nats, start_process, tmp_path, encoding, newline
+):
+    """The server only says that the stream is missing after the login has succeeded."""
+    operator, path = Operator(), tmp_path / "user.creds"
+    nats = start_own_nats(extra_config=operator.server_config())
+    env = {"NATS_SERVER_URL": nats.url, "NATS_CREDS_FILE": str(path)}
+    for text, answer in (operator.creds(), "NATS has no stream"), ("SU" * 29, "its file lacks"):
+        path.write_bytes(text.replace("\n", newline).encode(encoding))
+        sink = start_process([*SINK, "*", "--verify"], CLIENT_PATH | env)
+        assert (sink.exit_code(), answer in sink.said) == (1, True), sink.said

@@ -1,0 +1,362 @@
+"""The sink's tables converge, whatever users add to them. These tests only need Postgres."""
+
+import asyncio
+import json
+from contextlib import closing
+from dataclasses import replace
+from random import Random
+from uuid import uuid4
+
+import psycopg
+import pytest
+from mnc_client import Change
+from mnc_postgres import schema
+from mnc_postgres.errors import SetupError, explain, reason_to_wait
+from mnc_postgres.plan import plan_batch
+from mnc_postgres.pool import connect
+from mnc_postgres.table import MovedError, OutOfSyncError, Table
+from nats.aio.msg import Msg
+
+
+class _Writer:
+    """Writes batches to the table `users`, in a database of its own."""
+
+    def __init__(self, postgres):
+        self._postgres, self._database = postgres, f"test_{uuid4().hex[:12]}"
+        postgres.query(f"create database {self._database}")
+        self._runner, self._connection = asyncio.Runner(), None
+        self.seq, self.warnings = 0, []
+
+    def query(self, statement):
+        return self._postgres.query(statement, self._database)
+
+    def new_role(self):
+        role = f"role_{uuid4().hex[:12]}"
+        self.query(f"create role {role} login password 'secret'")
+        return role
+
+    def run(self, method, *arguments):
+        return self._runner.run(method(self._connection, *arguments))
+
+    def start(self, role="postgres"):
+        """Connect and read the progress, as a new process does."""
+        if self._connection is not None:
+            self._runner.run(self._connection.close())
+        url = self._postgres.url(f"{role}:secret", self._database)
+        self._connection = connection = self._runner.run(connect(url))
+        names = self._runner.run(schema.locate(connection, None, "users", privilege="update"))
+        layout = self._runner.run(
+            schema.create(connection, names, "users", warn=self.warnings.append)
+        )
+        self.table = Table(layout, "users", warn=self.warnings.append)
+        self.run(self.table.load)
+
+    def close(self):
+        self._runner.run(self._connection.close())
+        self._runner.close()
+
+    def write(self, *changes):
+        """Each change is an action, or a key and a document, which is None for a delete."""
+        batch = [self._change(each) for each in changes]
+        progress = replace(self.table.progress, position=f"{self.seq}@1@1")
+        self.run(self.table.write, plan_batch(batch, progress, "users", None))
+
+    def _change(self, change):
+        self.seq += 1
+        message = Msg(None, subject="cs.users.any.id")
+        if isinstance(change, str):
+            return Change("drop", change, message, sequence=self.seq)
+        key, document = change
+        if document is None:
+            return Change("delete", "delete", message, key, sequence=self.seq)
+        return Change("insert", "upsert", message, key, json.dumps(document).encode(), self.seq)
+
+    def retry(self):
+        while self.run(self.table.retry):
+            pass
+
+    @property
+    def documents(self):
+        return dict(self.query("select id, document from users where document is not null"))
+
+
+@pytest.fixture
+def writer(postgres):
+    with closing(_Writer(postgres)) as writer:
+        writer.start()
+        yield writer
+
+
+_TRIGGER = """
+create function refuse() returns trigger language plpgsql as $$ begin
+    if new.document->>'n' = 'SECRET' then raise 'no' using errcode = 'MY001'; end if;
+    return new;
+end $$;
+create trigger rule before insert or update on users for each row execute function refuse()"""
+
+_GENERATED = "alter table users add n {} generated always as ({}) stored {}"
+_DROP_COLUMN = "alter table users drop n"
+
+_RULES = {
+    "the index rule": ("create index rule on users (((document->>'n')::int))", "drop index rule"),
+    "the column n (Invalid": (_GENERATED.format("int", "(document->>'n')::int", ""), _DROP_COLUMN),
+    "the column n (NotNull": (
+        _GENERATED.format("text", "nullif(document->>'n', 'SECRET')", "not null"),
+        _DROP_COLUMN,
+    ),
+    "the constraint rule (Check": (
+        "alter table users add constraint rule check (coalesce(document->>'n', '') ~ '[0-9]')",
+        "alter table users drop constraint rule",
+    ),
+    "the constraint users_n_fkey": (
+        "create table known (n text primary key); insert into known values ('1'), ('2'), ('3');"
+        + _GENERATED.format("text", "document->>'n'", "references known initially deferred"),
+        "insert into known values ('SECRET')",
+    ),
+    "a trigger": (_TRIGGER, "drop trigger rule on users"),
+}
+
+
+@pytest.mark.parametrize("culprit", _RULES)
+def test_a_rejected_document_is_set_aside_until_it_fits(writer, culprit):
+    """Its outdated version is removed, and the log names the rule but not the value."""
+    rule, remedy = _RULES[culprit]
+    writer.write(("a", {"n": 1}))
+    writer.query(rule)
+    writer.write(("b", {"n": 2}), ("a", {"n": "SECRET"}), ("c", {"n": 3}))
+    writer.retry()
+    assert writer.documents == {"b": {"n": 2}, "c": {"n": 3}}
+    assert writer.query("select set_aside from users_progress") == [(1,)]
+    (warning,) = writer.warnings
+    assert f"seq 3, which is rejected by {culprit}" in warning
+    assert "SECRET" not in warning
+    writer.query(remedy)
+    writer.start()
+    writer.retry()
+    assert writer.documents == {"a": {"n": "SECRET"}, "b": {"n": 2}, "c": {"n": 3}}
+    assert writer.query(
+        "select set_aside, (select count(original) from users) from users_progress"
+    ) == [(0, 0)]
+
+
+def test_a_value_that_is_too_long_for_an_index_is_no_outage(writer):
+    """Psycopg raises OperationalError for it."""
+    writer.query("create index rule on users ((document->>'n'))")
+    writer.write(("a", {"n": Random(0).randbytes(4000).hex()}), ("b", {"n": "short"}))
+    assert (writer.documents.keys(), writer.table.set_aside) == ({"b"}, 1)
+
+
+_UNIQUE = {
+    "index": "create unique index on users ((document->>'n'))",
+    "not null": _GENERATED.format("text", "document->>'n'", "not null unique"),
+    "deferred": _GENERATED.format("text", "document->>'n'", "unique initially deferred"),
+}
+
+
+@pytest.mark.parametrize("rule", _UNIQUE)
+def test_unique_values_move_within_a_batch(writer, rule):
+    """In a swap and in a reimport, neither row fits while the other has its old value."""
+    writer.query(_UNIQUE[rule])
+    writer.write(*((key, {"n": key}) for key in "abcd"))
+    writer.write(("a", {"n": "b"}), ("b", {"n": "a"}), ("e", {"n": "c"}), ("c", None))
+    assert {key: it["n"] for key, it in writer.documents.items()} == dict(
+        zip("abde", "badc", strict=True)
+    )
+    writer.write("clear", ("f", {"n": "a"}), ("a", {"n": "d"}))
+    assert writer.documents == {"f": {"n": "a"}, "a": {"n": "d"}}
+    assert writer.warnings == []
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_table_converges_on_a_collection_with_the_same_unique_index(writer, seed):
+    """Through missed changes, snapshots, drops, restarts, and documents that never fit."""
+    rng, collection, events = Random(seed), {}, []
+    writer.query(list(_UNIQUE.values())[seed % len(_UNIQUE)])
+    writer.query("alter table users add check (not document ? 'odd')")
+
+    def change():
+        key, document = str(rng.randrange(12)), {"n": rng.randrange(14)}
+        if rng.random() < 0.2:
+            collection.pop(key, None)
+            return [(key, None)]
+        if any(it["n"] == document["n"] for it in collection.values()):
+            return []
+        collection[key] = document | ({"odd": 1} if rng.random() < 0.15 else {})
+        return [(key, collection[key])]
+
+    for _ in range(12):
+        events += [event for _ in range(15) for event in change()]
+        if rng.random() < 0.3:
+            for _ in range(10):
+                change()  # lost, and repaired by the snapshot
+            events += ["snapshot_begin", *collection.items(), "snapshot_end"]
+        elif rng.random() < 0.2:
+            collection.clear()
+            events.append("clear")
+        while events:
+            size = rng.randrange(1, 10)
+            writer.write(*events[:size])
+            del events[:size]
+            if rng.random() < 0.1:
+                writer.start()
+        if writer.table.set_aside:
+            writer.retry()
+        fitting = {key: it for key, it in collection.items() if "odd" not in it}
+        assert writer.documents == fitting
+        assert writer.table.set_aside == len(collection) - len(fitting)
+
+
+@pytest.mark.parametrize("removal", [("a", None), "clear"])
+def test_a_rejected_delete_is_retried(writer, removal):
+    """Tables advance independently, so a parent may be deleted before its children."""
+    writer.write(("a", {}), ("b", {}))
+    writer.query("create table notes (id text references users); insert into notes values ('a')")
+    writer.write(removal, ("b", None), ("c", {}))
+    writer.retry()
+    assert (writer.documents.keys(), writer.table.set_aside) == ({"a", "c"}, 1)
+    assert "the constraint notes_id_fkey" in writer.warnings[0]
+    writer.query("delete from notes")
+    writer.retry()
+    assert (writer.documents.keys(), writer.table.set_aside) == ({"c"}, 0)
+
+
+def test_setting_a_document_aside_deletes_nothing_in_other_tables(writer):
+    """Neither at once nor at the end of the snapshot."""
+    writer.write(("a", {"n": 1}))
+    writer.query(
+        f"{_UNIQUE['not null']}; create table notes (id text references users on delete cascade);"
+        "insert into notes values ('a')"
+    )
+    writer.write("snapshot_begin", ("a", {}))
+    writer.write("snapshot_end")
+    assert (writer.query("table notes"), writer.table.set_aside) == ([("a",)], 1)
+
+
+def test_many_changes_that_were_set_aside_are_applied_in_pages(writer):
+    """So the sink's memory doesn't depend on how many there are."""
+    writer.query(_RULES["the index rule"][0])
+    writer.write(*((str(key), {"n": "x", "text": "x" * 3_000_000}) for key in range(4)))
+    writer.query("drop index rule")
+    assert (writer.run(writer.table.retry), writer.table.set_aside) == (True, 1)
+
+
+def test_a_change_is_not_retried_after_an_earlier_version_has_written(writer):
+    """That version may have deleted the document, without knowing that it was set aside."""
+    writer.query(_UNIQUE["not null"])
+    writer.write("clear", ("a", {}))
+    writer.query(f"{_DROP_COLUMN}; update users_progress set position = '9@1@1'")
+    with pytest.raises(OutOfSyncError, match="earlier version"):
+        writer.start()
+    assert writer.query("select complete, set_aside from users_progress") == [(False, 0)]
+
+
+def test_a_truncated_table_is_noticed_even_after_a_restart(writer):
+    """A table that the collection's own deletes have emptied is in sync."""
+    writer.write(("a", {}))
+    writer.write(("a", None))
+    writer.start()
+    writer.write(("b", {}))
+    writer.query("vacuum full users")
+    writer.write(("c", {}))
+    writer.query("truncate users")
+    with pytest.raises(OutOfSyncError, match="truncated"):
+        writer.write(("d", {}))
+    with pytest.raises(OutOfSyncError, match="truncated"):
+        writer.start()
+
+
+def test_starting_over_only_rewrites_the_rows_that_a_new_stream_could_overtake(writer):
+    """A snapshot removes the rows with lower sequence numbers, and a new stream starts at 1."""
+    writer.write(*((key, {}) for key in "abcd"))
+    writer.run(writer.table.start_over)
+    writer.seq = 2
+    writer.write("snapshot_begin")
+    assert dict(writer.query("select id, seq from users")) == {"a": 1, "b": 2, "c": 0, "d": 0}
+    writer.write(("d", {}), "snapshot_end")
+    assert writer.documents.keys() == {"d"}
+
+
+def test_a_writer_that_was_replaced_changes_nothing(writer):
+    """It may not have noticed yet that its lock is gone."""
+    writer.query("update users_progress set position = '9@1@1'")
+    with pytest.raises(MovedError):
+        writer.write(("a", {}))
+    assert writer.documents == {}
+
+
+def _as_guest(writer):
+    """Restart as a user who may only read and write the tables of the last release."""
+    role = writer.new_role()
+    writer.query(
+        "drop table users_progress;"
+        "create table users_progress (position text not null, snapshot bigint not null);"
+        f"grant select, insert, update, delete on users, users_progress to {role}"
+    )
+    writer.start(role)
+    return role
+
+
+def test_a_user_who_owns_nothing_writes_what_the_tables_can_hold(writer):
+    """A rejected document is kept in `original`. If even that fails, the table stops."""
+    role = _as_guest(writer)
+    assert "add current_until timestamptz" in writer.warnings[0]
+    writer.query(_RULES["the index rule"][0])
+    writer.write(("a", {"n": "x"}), ("b", {"n": 1}))
+    assert writer.query("select id from users where original is not null") == [("a",)]
+    writer.query("alter table users add check (document is not null) not valid")
+    with pytest.raises(SetupError, match="grant CREATE on the schema") as raised:
+        writer.write(("c", {"n": "x"}))
+    _, create, _ = str(raised.value).split("`")
+    writer.query(f"{create}; grant select, insert, update, delete on mnc_set_aside_users to {role}")
+    writer.query(writer.warnings[0].partition("subscribers: ")[2])
+    writer.start(role)
+    writer.write(("c", {"n": "x"}))
+    assert writer.query("select set_aside from users_progress") == [(1,)]
+
+
+@pytest.mark.parametrize(
+    ("mistake", "text"),
+    [
+        ("revoke insert on users from {role}", "INSERT, UPDATE and DELETE on the tables"),
+        ("create publication everything for all tables", "replica identity full"),
+        ("alter table users drop constraint users_pkey", "must be the table's primary key"),
+    ],
+)
+def test_an_error_of_the_whole_table_is_neither_an_outage_nor_a_rejection(writer, mistake, text):
+    """It names its remedy."""
+    writer.query(mistake.format(role=_as_guest(writer)))
+    with pytest.raises(psycopg.Error) as raised:
+        writer.write(("a", {}))
+    assert reason_to_wait(raised.value) is None
+    assert text in explain(raised.value, "cs")
+
+
+def test_the_progress_table_of_the_last_release_is_upgraded_unless_it_has_subscribers(writer):
+    """A new column would stop their replication. Without a replica identity, there are none."""
+    old = (
+        "drop table users_progress; create table users_progress"
+        " (position text not null, snapshot bigint not null, complete boolean);"
+        "insert into users_progress values ('7@1@1', 3, true);"
+    )
+    writer.query(f"{old} create publication everything for all tables")
+    writer.seq = 7
+    writer.start()
+    writer.write(("a", {}))
+    stored = "select snapshot, complete, extract(epoch from current_until) from users_progress"
+    assert (writer.query(stored), writer.warnings) == ([(3, True, 1)], [])
+    writer.query(f"{old} alter table users_progress replica identity full")
+    writer.start()
+    writer.write(("b", {}))
+    assert writer.query("table users_progress") == [("9@1@1", 3, True)]
+    assert "first on any subscribers" in writer.warnings[0]
+
+
+def test_a_table_later_in_the_search_path_is_only_used_if_the_user_writes_it(writer):
+    """It may be the application's, or another team's."""
+    guest, other = _as_guest(writer), writer.new_role()
+    writer.query(f"create schema authorization {guest}; create schema authorization {other}")
+    for role in guest, other:
+        writer.start(role)
+        writer.write((role, {}))
+    assert writer.documents.keys() == {guest}
+    assert writer.query(f"select id from {other}.users") == [(other,)]
