@@ -1,4 +1,5 @@
-# The container image: Python, the locked dependencies and mnc, running as an unprivileged user.
+# The container image: Python, the locked dependencies, mnc and the Postgres sink, running as an
+# unprivileged user.
 #
 # docs/deployment.md says how to build it, what it needs to run, and what its volume is for.
 
@@ -12,19 +13,22 @@ WORKDIR /build
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends gcc libc6-dev \
     && rm -rf /var/lib/apt/lists/*
-COPY locks/build.txt locks/serve.txt locks/otel.txt locks/
+COPY locks/build.txt locks/serve.txt locks/otel.txt locks/sink.txt locks/
 # The lock file to install: "serve", or "otel" to include tracing.
 ARG LOCK=serve
 # Install dependencies before copying the source, so that source changes reuse this layer.
 RUN python -m venv tools \
     && tools/bin/pip install --require-hashes --requirement locks/build.txt \
     && python -m venv --without-pip /app \
-    && tools/bin/pip --python /app/bin/python install --require-hashes --requirement "locks/${LOCK}.txt"
+    && tools/bin/pip --python /app/bin/python install --require-hashes \
+        --requirement "locks/${LOCK}.txt" --requirement locks/sink.txt
 COPY pyproject.toml hatch_build.py README.md LICENSE ./
 COPY src src
-RUN tools/bin/pip wheel --no-deps --no-build-isolation --wheel-dir dist . \
+COPY clients/python clients/python
+RUN tools/bin/pip wheel --no-deps --no-build-isolation --wheel-dir dist . ./clients/python \
     && tools/bin/pip --python /app/bin/python install --no-deps dist/*.whl \
-    && /app/bin/mnc --version
+    && /app/bin/mnc --version \
+    && /app/bin/mnc-postgres --help >/dev/null
 
 FROM python:3.11-slim-bookworm
 ARG VERSION=unknown
@@ -47,7 +51,7 @@ VOLUME /var/lib/mnc
 EXPOSE 3000
 STOPSIGNAL SIGTERM
 # Probe /livez, because a restart doesn't bring MongoDB or NATS back. Unlike urllib, http.client
-# ignores proxy variables in the environment.
+# ignores proxy variables in the environment. The sink passes if it runs with --http-port 3000.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=10s --retries=3 CMD ["python", "-c", "\
 import http.client, os, sys; \
 host = os.environ.get('HTTP_HOST') or '::'; \

@@ -13,7 +13,7 @@ from tests.servers import OLD_SERVERS
 from mnc.embedded.programs import RELEASES
 
 _ROOT = Path(__file__).parents[2]
-_LOCKS = ["serve", "otel", "build", "release", "site", "embedded", "dev", "bench"]
+_LOCKS = ["serve", "otel", "sink", "build", "release", "site", "embedded", "dev", "bench"]
 _FUZZ_LOCK = "fuzz"  # its pins depend on the version of Python
 _NATS_LOCKS = [f"nats-server-{version}" for version in OLD_SERVERS]
 
@@ -35,7 +35,9 @@ def _required(lock):
     otel = [*serve, *extras["otel"]]
     embedded = [*runtime, *extras["embedded"], *build]
     dev = [*embedded, *extras["aws"], *extras["otel"], *groups["dev"]]
+    client = tomllib.loads((_ROOT / "clients/python/pyproject.toml").read_text())["project"]
     return {
+        "sink": [*client["dependencies"], *client["optional-dependencies"]["postgres"]],
         "serve": serve,
         "otel": otel,
         "build": build,
@@ -71,6 +73,7 @@ def test_larger_locks_contain_the_smaller_ones():
     assert _pins("embedded").items() <= _pins("dev").items()
     assert _pins("embedded").items() <= _pins("bench").items()
     assert _pins("serve").items() <= _pins("otel").items() <= _pins("dev").items()
+    assert _pins("sink").items() <= _pins("dev").items()  # the image has it beside serve or otel
     assert _pins("build").items() <= _pins("embedded").items()
     assert _pins("build").items() <= _pins("release").items()
 
