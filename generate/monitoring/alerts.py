@@ -14,6 +14,10 @@ RUNBOOKS = "docs/operations.md"
 _LANE = "namespace, database, collection"
 _COLLECTION = "{{ $labels.database }}.{{ $labels.collection }}"
 
+_SINK_UP = 'up{job="mnc-postgres-sink"}'
+_TABLE = "namespace, job, collection, table"
+_STOPPED_TABLES = f'max by ({_TABLE}) (mnc_postgres_table_state{{state="stopped"}}) == 1'
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Alert:
@@ -21,7 +25,7 @@ class Alert:
 
     name: str
     severity: Literal["critical", "warning"]
-    """`critical` if events aren't published or soon won't be. A `warning` can wait for a day."""
+    """`critical` if changes aren't arriving or soon won't be. A `warning` can wait for a day."""
     expr: str
     """PromQL."""
     lasting: str = ""
@@ -166,6 +170,86 @@ ALERTS: Sequence[Alert] = (
         description=(
             "These events could not be published. Run `mnc dead-letters` to see why, and to "
             "retry or discard them."
+        ),
+    ),
+    Alert(
+        name="MncPostgresAllSinksDown",
+        severity="critical",
+        # Not `absent`, which would fire for users without a sink. A sink is expected where one
+        # was a scrape target recently, or where its Deployment asks for pods.
+        expr=(
+            f"(count by (namespace) (count_over_time({_SINK_UP}[1h])) or count by (namespace) "
+            '(kube_deployment_spec_replicas{deployment="mnc-postgres-sink"} > 0)) '
+            f"unless on (namespace) {_SINK_UP} == 1"
+        ),
+        lasting="2m",
+        summary="All Postgres sinks are down",
+        description=(
+            "Prometheus can't scrape any sink. The tables catch up when one is back, provided "
+            "that the stream's retention covers the outage."
+        ),
+    ),
+    Alert(
+        name="MncPostgresSinkDown",
+        severity="warning",
+        expr=f"{_SINK_UP} == 0",
+        lasting="5m",
+        summary="The Postgres sink {{ $labels.pod }} {{ $labels.instance }} is down",
+        description="Prometheus can't scrape this sink. Without a standby, its tables are stale.",
+    ),
+    Alert(
+        name="MncPostgresNoTables",
+        severity="warning",
+        expr=f"{_SINK_UP} == 1 unless on (namespace, job, instance) mnc_postgres_table_state",
+        lasting="10m",
+        summary="The Postgres sink {{ $labels.pod }} {{ $labels.instance }} has no tables",
+        description="Its globs match no collection, or it hasn't reached NATS since it started.",
+    ),
+    Alert(
+        name="MncPostgresTableStopped",
+        severity="critical",
+        expr=_STOPPED_TABLES,
+        lasting="2m",
+        summary="The Postgres table {{ $labels.table }} has stopped",
+        description="An operator has to act. The sink's log has the cause and the remedy.",
+    ),
+    Alert(
+        name="MncPostgresTableBehind",
+        severity="critical",
+        # Only a table's owner exports its lag, so a table without a lag has no working sink.
+        # Comparing with `<=` covers both cases, and a change between them doesn't reset `for`.
+        expr=(
+            f"max by ({_TABLE}) (mnc_postgres_table_state) "
+            f"unless max by ({_TABLE}) (mnc_postgres_lag_seconds) <= 120 "
+            f"unless {_STOPPED_TABLES}"
+        ),
+        lasting="10m",
+        summary="The Postgres table {{ $labels.table }} is more than two minutes behind",
+        description=(
+            "Queries return stale rows. Postgres, NATS or mnc is unavailable, the table is "
+            "locked, or the sink has a backlog. The sink's /readyz endpoint gives the reason."
+        ),
+    ),
+    Alert(
+        name="MncPostgresTableIncomplete",
+        severity="warning",
+        expr=f"min by ({_TABLE}) (mnc_postgres_table_complete) == 0",
+        lasting="30m",  # a new table is incomplete until its snapshot ends
+        summary="The Postgres table {{ $labels.table }} is incomplete",
+        description=(
+            "The table may lack documents, or keep deleted ones. Unless a snapshot of "
+            "{{ $labels.collection }} is running, request one with `mnc snapshot`."
+        ),
+    ),
+    Alert(
+        name="MncPostgresRowsSetAside",
+        severity="warning",
+        expr=f"max by ({_TABLE}) (mnc_postgres_rows_set_aside) > 0",
+        lasting="15m",  # a conflict in a unique index usually resolves itself
+        summary="Postgres rejects {{ $value }} documents of the table {{ $labels.table }}",
+        description=(
+            "Their rows are missing or stale until the documents fit. The sink's log names the "
+            "constraint."
         ),
     ),
 )

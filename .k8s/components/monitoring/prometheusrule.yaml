@@ -132,3 +132,75 @@ spec:
         description: These events could not be published. Run `mnc dead-letters` to see why, and to retry
           or discard them.
         runbook_url: docs/operations.md#mncdeadletters
+    - alert: MncPostgresAllSinksDown
+      expr: (count by (namespace) (count_over_time(up{job="mnc-postgres-sink"}[1h])) or count by (namespace)
+        (kube_deployment_spec_replicas{deployment="mnc-postgres-sink"} > 0)) unless on (namespace) up{job="mnc-postgres-sink"}
+        == 1
+      for: 2m
+      labels:
+        severity: critical
+      annotations:
+        summary: All Postgres sinks are down
+        description: Prometheus can't scrape any sink. The tables catch up when one is back, provided
+          that the stream's retention covers the outage.
+        runbook_url: docs/operations.md#mncpostgresallsinksdown
+    - alert: MncPostgresSinkDown
+      expr: up{job="mnc-postgres-sink"} == 0
+      for: 5m
+      labels:
+        severity: warning
+      annotations:
+        summary: The Postgres sink {{ $labels.pod }} {{ $labels.instance }} is down
+        description: Prometheus can't scrape this sink. Without a standby, its tables are stale.
+        runbook_url: docs/operations.md#mncpostgressinkdown
+    - alert: MncPostgresNoTables
+      expr: up{job="mnc-postgres-sink"} == 1 unless on (namespace, job, instance) mnc_postgres_table_state
+      for: 10m
+      labels:
+        severity: warning
+      annotations:
+        summary: The Postgres sink {{ $labels.pod }} {{ $labels.instance }} has no tables
+        description: Its globs match no collection, or it hasn't reached NATS since it started.
+        runbook_url: docs/operations.md#mncpostgresnotables
+    - alert: MncPostgresTableStopped
+      expr: max by (namespace, job, collection, table) (mnc_postgres_table_state{state="stopped"}) ==
+        1
+      for: 2m
+      labels:
+        severity: critical
+      annotations:
+        summary: The Postgres table {{ $labels.table }} has stopped
+        description: An operator has to act. The sink's log has the cause and the remedy.
+        runbook_url: docs/operations.md#mncpostgrestablestopped
+    - alert: MncPostgresTableBehind
+      expr: max by (namespace, job, collection, table) (mnc_postgres_table_state) unless max by (namespace,
+        job, collection, table) (mnc_postgres_lag_seconds) <= 120 unless max by (namespace, job, collection,
+        table) (mnc_postgres_table_state{state="stopped"}) == 1
+      for: 10m
+      labels:
+        severity: critical
+      annotations:
+        summary: The Postgres table {{ $labels.table }} is more than two minutes behind
+        description: Queries return stale rows. Postgres, NATS or mnc is unavailable, the table is locked,
+          or the sink has a backlog. The sink's /readyz endpoint gives the reason.
+        runbook_url: docs/operations.md#mncpostgrestablebehind
+    - alert: MncPostgresTableIncomplete
+      expr: min by (namespace, job, collection, table) (mnc_postgres_table_complete) == 0
+      for: 30m
+      labels:
+        severity: warning
+      annotations:
+        summary: The Postgres table {{ $labels.table }} is incomplete
+        description: The table may lack documents, or keep deleted ones. Unless a snapshot of {{ $labels.collection
+          }} is running, request one with `mnc snapshot`.
+        runbook_url: docs/operations.md#mncpostgrestableincomplete
+    - alert: MncPostgresRowsSetAside
+      expr: max by (namespace, job, collection, table) (mnc_postgres_rows_set_aside) > 0
+      for: 15m
+      labels:
+        severity: warning
+      annotations:
+        summary: Postgres rejects {{ $value }} documents of the table {{ $labels.table }}
+        description: Their rows are missing or stale until the documents fit. The sink's log names the
+          constraint.
+        runbook_url: docs/operations.md#mncpostgresrowssetaside

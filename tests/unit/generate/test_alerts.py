@@ -18,7 +18,7 @@ from mnc.telemetry.metrics import Metrics
 _ROOT = Path(__file__).parents[3]
 _PAGE = (_ROOT / RUNBOOKS).read_text()
 
-_OF_OTHERS = {"kube_pod_status_ready", "up"}
+_OF_OTHERS = {"kube_deployment_spec_replicas", "kube_pod_status_ready", "up"}
 """Metrics that alerts use and that kube-state-metrics and Prometheus have."""
 
 _each = pytest.mark.parametrize("alert", ALERTS, ids=lambda alert: alert.name)
@@ -32,13 +32,14 @@ def test_an_alert_is_promql(alert):
 
 @_each
 def test_an_alert_uses_existing_metrics(alert):
-    """Otherwise it would never fire."""
+    """Otherwise it would never fire. tests/deploy checks the metrics of a running sink."""
     metrics = Metrics()
     ClusterTelemetry(metrics.registry)
     shown = exposed(metrics)
     names = set(re.findall(r"^# TYPE (\w+) ", shown, re.MULTILINE)) | _OF_OTHERS
     used = re.findall(r"\b(?:mnc|kube|up)(?:_\w+)?\b(?!\"|-)", alert.expr)
     assert used
+    used = [name for name in used if not name.startswith("mnc_postgres_")]
     assert {re.sub(r"_(bucket|count)$", "", name) for name in used} <= names
     for bound in re.findall(r"(le=\"[^\"]+\")", alert.expr):
         assert bound in shown
@@ -87,6 +88,24 @@ def _stalls(short):
 
 def _leaders(*values):
     return {f'mnc_raft_is_leader{{pod="mnc-{n}"}}': it for n, it in enumerate(values)}
+
+
+_SINK = 'namespace="mnc", job="mnc-postgres-sink", instance="%s"'
+_WANTED_SINKS = 'kube_deployment_spec_replicas{namespace="mnc", deployment="%s"}'
+
+
+def _sinks(**up):
+    return {f"up{{{_SINK % instance}}}": it for instance, it in up.items()}
+
+
+def _table(state, instance="a", table="users", **values):
+    """Return what a sink exports about a table that stays in one state."""
+    labels = f'{_SINK % instance}, collection="{table}", table="{table}"'
+    states = {
+        f'mnc_postgres_table_state{{{labels}, state="{each}"}}': f"{int(each == state)}x400"
+        for each in ("replicating", "standby", "waiting", "stopped")
+    }
+    return states | {f"mnc_postgres_{name}{{{labels}}}": it for name, it in values.items()}
 
 
 _CASES = {
@@ -184,6 +203,54 @@ _CASES = {
         (_FIRES, "one more", "16m", _series(_LANE, events_dead_lettered_total="1x60 2x100")),
         (_SILENT, "one of long ago", "25m", _series(_LANE, events_dead_lettered_total="1x100")),
     ],
+    "MncPostgresAllSinksDown": [
+        (_FIRES, "none answers", "5m", _sinks(a="0x40", b="0x40")),
+        (_FIRES, "the pod is gone", "30m", _sinks(a="1x4 stale")),
+        (_FIRES, "no pod was ever scheduled", "5m", {_WANTED_SINKS % "mnc-postgres-sink": "2x40"}),
+        (_SILENT, "the standby answers", "5m", _sinks(a="0x40", b="1x40")),
+        (_SILENT, "a rollout replaced it", "5m", _sinks(a="1x4 stale", b="_x6 1x40")),
+        (_SILENT, "it was removed long ago", "70m", _sinks(a="1x4 stale")),
+        (_SILENT, "it is scaled to 0", "5m", {_WANTED_SINKS % "mnc-postgres-sink": "0x40"}),
+    ],
+    "MncPostgresSinkDown": [
+        (_FIRES, "one of two is away", "8m", _sinks(a="0x40", b="1x40")),
+        (_SILENT, "it has restarted", "8m", _sinks(a="1 0x4 1x40")),
+    ],
+    "MncPostgresNoTables": [
+        (_FIRES, "it has none", "12m", _sinks(a="1x60")),
+        (_SILENT, "it is a standby", "12m", _sinks(a="1x60") | _table("standby")),
+    ],
+    "MncPostgresTableStopped": [
+        (_FIRES, "one of two", "5m", _table("stopped") | _table("replicating", table="movies")),
+        (_SILENT, "it waits for Postgres", "5m", _table("waiting")),
+    ],
+    "MncPostgresTableBehind": [
+        (_FIRES, "an outage", "15m", _table("waiting", lag_seconds="0+15x100")),
+        (_FIRES, "an outage since the start", "15m", _table("waiting")),
+        (_FIRES, "only a standby is left", "15m", _table("standby")),
+        (
+            _FIRES,
+            "a restart during an outage",
+            "15m",
+            _table("waiting", lag_seconds="0+15x30 stale"),
+        ),
+        (
+            _SILENT,
+            "a quiet table with a standby",
+            "15m",
+            _table("replicating", lag_seconds="35x100") | _table("standby", "b"),
+        ),
+        (_SILENT, "a short outage", "15m", _table("replicating", lag_seconds="0+15x30 5x60")),
+        (_SILENT, "it has stopped", "15m", _table("stopped", lag_seconds="0+15x100")),
+    ],
+    "MncPostgresTableIncomplete": [
+        (_FIRES, "it is", "35m", _table("replicating", table_complete="0x200")),
+        (_SILENT, "its snapshot ended", "35m", _table("replicating", table_complete="0x80 1x120")),
+    ],
+    "MncPostgresRowsSetAside": [
+        (_FIRES, "one stays", "20m", _table("replicating", rows_set_aside="1x100")),
+        (_SILENT, "it fits later", "20m", _table("replicating", rows_set_aside="1x20 0x80")),
+    ],
 }
 """For each alert: whether it fires, in which case, when that is checked, and the series.
 
@@ -200,11 +267,28 @@ def test_an_alert_has_cases(alert):
 
 def test_alerts_fire_when_they_should(tmp_path):
     """Prometheus evaluates the cases."""
+    cases = [_promtool_test(alert, *case) for alert, cases in _CASES.items() for case in cases]
+    _evaluate(cases, tmp_path)
+
+
+def test_mnc_and_the_sink_do_not_fire_each_others_alerts(tmp_path):
+    """Users without a sink get none of its alerts, and a sink isn't taken for an instance."""
+    of_mnc = "|".join(alert.name for alert in ALERTS if not alert.name.startswith("MncPostgres"))
+    mnc = {f"up{{{_INSTANCE}}}": "1x400"}
+    database = {_WANTED_SINKS % "mnc-postgres": "1x400", 'up{job="mnc-postgres"}': "0x400"}
+    broken_sink = _sinks(a="0x400") | {_READY % "mnc-postgres-sink-5d9c7-24567": "0x400"}
+    cases = [
+        _promtool_test("MncPostgres.*", _SILENT, "there is no sink", "40m", database),
+        _promtool_test(of_mnc, _SILENT, "the sink is down", "40m", mnc | broken_sink),
+    ]
+    _evaluate(cases, tmp_path)
+
+
+def _evaluate(cases, tmp_path):
     promtool = shutil.which("promtool")
     if promtool is None:
         pytest.skip("promtool is not on PATH")
     (tmp_path / "rules.yaml").write_text((FOLDER / "rules.yaml").read_text())
-    cases = [_promtool_test(alert, *case) for alert, cases in _CASES.items() for case in cases]
     tests = {"rule_files": ["rules.yaml"], "tests": cases}
     (tmp_path / "tests.yaml").write_text(yaml.safe_dump(tests))
     command = [promtool, "test", "rules", "tests.yaml"]
@@ -219,7 +303,7 @@ def _section(name):
 
 def _promtool_test(alert, fires, about, at, series):
     expected = {
-        "expr": f'count(ALERTS{{alertname="{alert}", alertstate="firing"}})',
+        "expr": f'count(ALERTS{{alertname=~"{alert}", alertstate="firing"}})',
         "eval_time": at,
         "exp_samples": [{"labels": "{}", "value": 1}] if fires else [],
     }
