@@ -31,7 +31,8 @@ _OPTIONS = {
         --service-cluster-ip-range=10.0.0.0/24""",
     "kube-controller-manager": """
         --kubeconfig={folder}/config --service-account-private-key-file={folder}/key
-        --controllers=serviceaccount,statefulset --leader-elect=false --secure-port=0""",
+        --controllers=serviceaccount,statefulset,deployment,replicaset
+        --leader-elect=false --secure-port=0""",
 }
 
 

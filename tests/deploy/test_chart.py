@@ -2,32 +2,21 @@
 
 import json
 import re
-import shutil
 
 import jsonschema
 import pytest
 import yaml
 from generate.helm_chart import FOLDER, files
 from generate.kustomize import NoKustomizeError
-from tests.deploy.checkout import output_of
+from tests.deploy.charts import templated
 from tests.deploy.manifests import rendered
 
 _VALUES = yaml.safe_load((FOLDER / "values.yaml").read_text())
 _SCHEMA = json.loads((FOLDER / "values.schema.json").read_text())
 
 
-def _helm(*arguments):
-    if shutil.which("helm") is None:
-        pytest.skip("helm is not on PATH")
-    return output_of("helm", *arguments)
-
-
 def _deployed(values, folder, *options):
-    path = folder / "values.yaml"
-    path.write_text(yaml.safe_dump(values))
-    options = ("--values", str(path), "--kube-version", "1.31", *options)
-    text = _helm("template", "mnc", str(FOLDER), *options)
-    return _by_kind([item for item in yaml.safe_load_all(text) if item])
+    return _by_kind(templated(values, folder, *options))
 
 
 def _by_kind(manifests):

@@ -4,6 +4,7 @@ import json
 import re
 
 import pytest
+from tests.deploy.charts import sink_container
 from tests.deploy.checkout import ROOT, dockerfile, linter, output_of
 from tests.deploy.engines import IMAGE, Engine
 from tests.injection.faults import Heal, Hold
@@ -49,7 +50,7 @@ def test_the_dockerfile_has_no_lint():
 
 
 def test_packages_come_from_locks_with_hashes():
-    """Whatever pip installs was pinned by its hash, or is mnc itself without what it depends on."""
+    """Whatever pip installs was pinned by its hash, or is our own, without its dependencies."""
     installs = re.findall(r"pip [^&]*?\binstall ([^&\n]+)", dockerfile())
     assert len(installs) == 3
     assert all("--require-hashes" in line or "--no-deps" in line for line in installs)
@@ -106,6 +107,34 @@ def test_a_container_replaces_another(engine, start, deploy):
         connector.wait_ready()
         assert connector.get("/status").json()["cluster"]["node"] == node
     deployment.finish(writer.events)
+
+
+def test_the_sink_of_the_image_fills_a_table(engine, sink_servers, tmp_path):
+    """It runs with the chart's command, variables and limit, and passes the health check."""
+    name, port = f"{sink_servers.stream}-sink", sink_servers.http_port
+    values = {
+        "collections": ["*", "!audit"],
+        "options": ["--http-host=127.0.0.1", f"--http-port={port}"],
+        "settings": {"NATS_STREAM_NAME": sink_servers.stream},
+    }
+    container = sink_container(values, tmp_path)
+    secret = tmp_path / "secret"
+    secret.mkdir()
+    sink_servers.write_urls(secret)
+    program, *arguments = [*container["command"], *container["args"]]
+    command = engine.running(
+        *(f"--name={name}", f"--entrypoint={program}", "--cap-drop=ALL"),
+        f"--memory={container['resources']['limits']['memory'].removesuffix('i')}",
+        f"--volume={secret}:{container['volumeMounts'][0]['mountPath']}:ro",
+        *(f"--env={item['name']}={item['value']}" for item in container["env"]),
+        *(IMAGE, *arguments),
+    )
+    try:
+        with sink_servers.replicating(command):
+            engine.ask("exec", f"--env=HTTP_PORT={port}", name, *_health_check())
+            engine.ask("exec", name, "mnc-postgres", "--verify", "users")
+    finally:
+        engine.succeeds("rm", "--force", name)
 
 
 def test_the_health_check_fails_without_a_connector(engine):

@@ -8,6 +8,7 @@ from base64 import b64decode
 import pytest
 from generate.helm_chart import FOLDER as CHART
 from generate.monitoring.alerts import ALERTS
+from tests.deploy.charts import chart_without_sink
 from tests.deploy.checkout import dockerfile, output_of
 from tests.deploy.kubernetes import serve_kubernetes
 from tests.deploy.manifests import INSTANCE_LABELS, rendered, the
@@ -67,6 +68,33 @@ def test_kubernetes_makes_the_pods(source, others):
     assert sum(INSTANCE_LABELS.items() <= each for each in labels) == _INSTANCES
     volumes = [volume for pod in found for volume in pod["spec"].get("volumes", [])]
     assert not [volume for volume in volumes if "projected" in volume]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_kubernetes")
+def test_an_upgrade_with_reused_values_can_add_the_sink(tmp_path):
+    """`--reuse-values` ignores the new chart's defaults, so the sink's values are all missing."""
+    namespace = "--namespace=upgraded"
+    restricted = copy.deepcopy(the("infra", "Namespace"))
+    restricted["metadata"]["name"] = "upgraded"
+    output_of("kubectl", "apply", "--filename=-", text=json.dumps(restricted))
+    output_of("helm", "install", "mnc", chart_without_sink(tmp_path), namespace)
+    upgrade = ("helm", "upgrade", "mnc", CHART, namespace, "--reuse-values")
+    output_of(*upgrade)
+    assert output_of("kubectl", "get", "deployments", namespace, "--output=name") == ""
+    output_of(*upgrade, "--set=postgresSink.enabled=true,postgresSink.collections={*}")
+
+    def sinks():
+        selector = "--selector=app.kubernetes.io/name=mnc-postgres-sink"
+        listed = output_of("kubectl", "get", "pods", namespace, selector, "--output=json")
+        found = json.loads(listed)["items"]
+        return len(found) == 2 and found
+
+    for pod in wait_until(sinks, timeout_s=_PODS_TIMEOUT_S, what="a sink and its standby"):
+        (container,) = pod["spec"]["containers"]
+        assert container["args"] == ["--", "*"]
+        assert container["resources"]["limits"]
+        assert [volume["name"] for volume in pod["spec"]["volumes"]] == ["secrets"]
 
 
 @pytest.mark.parametrize("folder", _OVERLAYS)

@@ -1,0 +1,155 @@
+"""The Postgres sink on Kubernetes: optional, separate from mnc, and configured as written."""
+
+import json
+import os
+import re
+
+import pytest
+import yaml
+from generate.kustomize import kustomize
+from tests.deploy.charts import chart_without_sink, sink_container, templated
+from tests.deploy.checkout import ROOT
+from tests.deploy.manifests import rendered, the
+from tests.deploy.sinks import ODD_NAMES
+
+_NAME = "mnc-postgres-sink"
+_ENABLED = {"enabled": True, "collections": ["users", "movies"]}
+
+
+def _expanded(text):
+    """Return an argument or a variable as Kubernetes passes it to the process."""
+    return re.sub(r"\$\$|\$\(\w+\)", lambda found: "$" if found[0] == "$$" else "EXPANDED", text)
+
+
+def _variables(container):
+    return {item["name"]: _expanded(item["value"]) for item in container["env"]}
+
+
+def _pod_selectors(manifests):
+    """Yield the kind of each manifest that selects pods, with each of its selectors."""
+    for manifest in manifests:
+        spec = manifest.get("spec", {})
+        spreads = spec.get("template", {}).get("spec", {}).get("topologySpreadConstraints", [])
+        own = [spec[key] for key in ("selector", "podSelector") if key in spec]
+        for selector in [*own, *(spread["labelSelector"] for spread in spreads)]:
+            yield manifest["kind"], selector.get("matchLabels", selector)
+
+
+def _assert_separate(manifests):
+    """Assert that the sink's selectors match only its pods, and mnc's only those of mnc."""
+    labels = {
+        item["kind"] == "Deployment": item["spec"]["template"]["metadata"]["labels"]
+        for item in manifests
+        if item["kind"] in {"Deployment", "StatefulSet"}
+    }
+    names = [(item["kind"], item["metadata"]["name"]) for item in manifests]
+    assert len(set(names)) == len(names)
+    for manifest in manifests:
+        is_sink = "postgres-sink" in manifest["metadata"]["name"]
+        for kind, selector in _pod_selectors([manifest]):
+            assert selector.items() <= labels[is_sink].items(), kind
+            assert not selector.items() <= labels[not is_sink].items(), kind
+
+
+def test_the_sink_is_off_by_default(tmp_path):
+    """An upgrade with unchanged values deploys nothing new."""
+    assert templated({}, tmp_path) == templated({}, tmp_path, chart=chart_without_sink(tmp_path))
+
+
+def test_the_chart_adds_the_sink_that_kustomize_has(tmp_path):
+    """It changes none of mnc's manifests, so enabling the sink restarts no instance."""
+    values = {"image": {"repository": "mnc", "tag": "x"}}
+    before = templated(values, tmp_path)
+    after = templated({**values, "postgresSink": _ENABLED}, tmp_path)
+    assert [item for item in after if item in before] == before
+    added = {item["kind"]: item for item in after if item not in before}
+    (container,) = added["Deployment"]["spec"]["template"]["spec"]["containers"]
+    assert container["env"].pop() == {"name": "NATS_STREAM_NAME", "value": "cs"}
+    container["image"] = "mnc"
+    assert added == {item["kind"]: item for item in rendered("postgres-sink")}
+
+
+@pytest.mark.parametrize("release", ["mnc", "mnc-postgres"])
+def test_no_selector_of_the_chart_mixes_mnc_and_the_sink(tmp_path, release):
+    """A sink isn't counted in mnc's disruption budget, or bound by its network policy."""
+    _assert_separate(templated({"postgresSink": _ENABLED}, tmp_path, release=release))
+
+
+def test_no_selector_of_an_overlay_mixes_mnc_and_the_sink(tmp_path):
+    """Also with the monitoring component, which relabels every resource of its overlay."""
+    rendered("base")  # skips the test without kustomize
+    k8s = os.path.relpath(ROOT / ".k8s", tmp_path)
+    overlay = {
+        "resources": [f"{k8s}/base", f"{k8s}/postgres-sink", f"{k8s}/postgres-sink/monitoring"],
+        "components": [f"{k8s}/components/monitoring"],
+    }
+    (tmp_path / "kustomization.yaml").write_text(yaml.safe_dump(overlay))
+    manifests = list(yaml.safe_load_all(kustomize(tmp_path)))
+    _assert_separate(manifests)
+    # The ServiceMonitor selects Services, so it would find a relabelled Service of the sink.
+    assert [item["metadata"]["name"] for item in manifests if item["kind"] == "Service"] == ["mnc"]
+
+
+def test_names_reach_the_sink_as_they_are_written(tmp_path):
+    values = {
+        "collections": ODD_NAMES,
+        "options": ["--schema", "$(x): y"],
+        "settings": {"PGPORT": 6432, "PGAPPNAME": "$(x) #", "NATS_TLS_HANDSHAKE_FIRST": True},
+    }
+    container = sink_container(values, tmp_path)
+    assert [*map(_expanded, container["args"])] == ["--schema", "$(x): y", "--", *ODD_NAMES]
+    written = {"PGPORT": "6432", "PGAPPNAME": "$(x) #", "NATS_TLS_HANDSHAKE_FIRST": "true"}
+    assert written.items() <= _variables(container).items()
+
+
+@pytest.mark.parametrize(("own", "stream"), [({}, "shop"), ({"NATS_STREAM_NAME": "crm"}, "crm")])
+def test_the_sink_inherits_the_stream_but_no_credentials(tmp_path, own, stream):
+    """The NATS user of mnc can publish events, which a sink must not be able to do."""
+    values = {
+        "secretName": "connector",
+        "settings": {"NATS_STREAM_NAME": "shop", "NATS_USER": "connector"},
+        "postgresSink": {**_ENABLED, "settings": own},
+    }
+    (sink,) = [item for item in templated(values, tmp_path) if item["kind"] == "Deployment"]
+    pod = sink["spec"]["template"]["spec"]
+    assert _variables(pod["containers"][0])["NATS_STREAM_NAME"] == stream
+    assert pod["volumes"][0]["secret"]["secretName"] == _NAME
+    assert "connector" not in json.dumps(sink)
+    assert "envFrom" not in pod["containers"][0]
+
+
+@pytest.mark.parametrize(
+    ("values", "named"),
+    [
+        ({"collections": []}, "collections"),
+        ({"collections": [7]}, "collections"),
+        ({"colections": ["users"]}, "colections"),
+        ({"settings": {"NATS_STREAM": "cs"}}, "NATS_STREAM"),
+        ({"settings": {"NATS_PASSWORD": "secret"}}, "NATS_PASSWORD"),
+        ({"settings": {"PGPASSWORD": "secret"}}, "PGPASSWORD"),
+    ],
+)
+def test_helm_rejects_wrong_values_of_the_sink(tmp_path, values, named):
+    """A password is rejected too, because everybody who can list pods could read it."""
+    with pytest.raises(AssertionError, match=f"(?s)schema.*{named}"):
+        sink_container({**_ENABLED, **values}, tmp_path)
+
+
+def test_one_broken_table_neither_restarts_the_sink_nor_blocks_a_rollout():
+    """/readyz fails for as long as one table is incomplete, while the others keep replicating."""
+    (container,) = the("postgres-sink", "Deployment", _NAME)["spec"]["template"]["spec"][
+        "containers"
+    ]
+    probes = [value["httpGet"] for name, value in container.items() if name.endswith("Probe")]
+    assert probes == [{"path": "/livez", "port": "http"}] * 2
+    (port,) = container["ports"]
+    assert f"--http-port={port['containerPort']}" in container["command"]
+
+
+def test_the_sink_is_scraped_as_the_job_of_its_alerts():
+    monitor = the("postgres-sink/monitoring", "PodMonitor", _NAME)["spec"]
+    pod = the("postgres-sink", "Deployment", _NAME)["spec"]["template"]
+    job = pod["metadata"]["labels"][monitor["jobLabel"]]
+    assert f'up{{job="{job}"}}' in (ROOT / ".k8s/components/monitoring/rules.yaml").read_text()
+    (port,) = pod["spec"]["containers"][0]["ports"]
+    assert [endpoint["port"] for endpoint in monitor["podMetricsEndpoints"]] == [port["name"]]
