@@ -11,6 +11,11 @@ from mnc.config import Settings, load_settings
 
 _FOLDER = ROOT / ".systemd"
 _UNIT = (_FOLDER / "mnc.service").read_text()
+_SINK_UNIT = _FOLDER / "postgres-sink" / "mnc-postgres.service"
+_each_unit = pytest.mark.parametrize(
+    "path", [_FOLDER / "mnc.service", _SINK_UNIT], ids=lambda path: path.name
+)
+
 _CLOSING_S = 5
 """What a shutdown takes beside draining."""
 
@@ -30,16 +35,26 @@ def _analyze(*arguments):
     return done.stderr
 
 
-def test_systemd_knows_every_line(tmp_path):
+@_each_unit
+def test_systemd_knows_every_line(tmp_path, path):
     """No directive is misspelt, misplaced or deprecated, which systemd would only warn of."""
-    unit = tmp_path / "mnc.service"
-    unit.write_text(_UNIT.replace("ExecStart=/usr/local/lib/mnc/bin/mnc", "ExecStart=/bin/true"))
+    unit = tmp_path / path.name
+    unit.write_text(re.sub(r"ExecStart=\S+", "ExecStart=/bin/true", path.read_text()))
     assert unit.name not in _analyze("verify", unit)
 
 
-def test_the_service_has_few_rights():
+@_each_unit
+def test_the_service_has_few_rights(path):
     """Somebody who takes over the process reaches little else on the machine."""
-    _analyze("security", "--offline=yes", f"--threshold={_MOST_EXPOSURE}", _FOLDER / "mnc.service")
+    _analyze("security", "--offline=yes", f"--threshold={_MOST_EXPOSURE}", path)
+
+
+def test_the_sink_shares_no_credentials_with_mnc():
+    """The NATS user of mnc can publish events, which a sink must not be able to do."""
+    pattern = re.compile(r"^(?:User|Group|LoadCredential)=.+$", re.MULTILINE)
+    of_sink = set(pattern.findall(_SINK_UNIT.read_text()))
+    assert len(of_sink) == 4
+    assert not of_sink & set(pattern.findall(_UNIT))
 
 
 def test_the_settings_are_good_ones(tmp_path):
