@@ -1,5 +1,6 @@
 """What the manual says about containers and Kubernetes fits the manifests."""
 
+import json
 import re
 
 import yaml
@@ -31,4 +32,5 @@ def test_the_manual_makes_the_secret_that_pods_mount():
     """An operator who copies the command has the keys that the manifests ask for."""
     made = set(re.findall(r"--from-literal=([\w-]+)=", _TEXT))
     (secret,) = [item for item in rendered("overlays/local") if item["kind"] == "Secret"]
-    assert made == secret["data"].keys()
+    sink = json.dumps(rendered("postgres-sink"))
+    assert made == {*secret["data"], *re.findall(r"/run/secrets/mnc-postgres/([\w-]+)", sink)}
