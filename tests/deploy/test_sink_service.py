@@ -18,6 +18,7 @@ from tests.deploy.sinks import ODD_NAMES
 
 _FOLDER = ROOT / ".systemd" / "postgres-sink"
 _HTTP = ["--http-host=127.0.0.1", "--http-port=3100"]
+_COLLECTIONS = ["--", "users", "movies"]
 
 _ECHO = f"""#!{sys.executable}
 import json, os, sys
@@ -59,8 +60,10 @@ def test_the_launcher_has_no_lint():
 @pytest.mark.parametrize(
     ("given", "expected"),
     [
-        ([], [*_HTTP, "--schema=analytics", "--", "users", "movies"]),
-        (["--verify"], ["--schema=analytics", "--verify", "--", "users", "movies"]),
+        ([], [*_HTTP, "--schema=analytics", *_COLLECTIONS]),
+        (["--verify"], ["--schema=analytics", "--verify", *_COLLECTIONS]),
+        (["--view", "--stream=a"], ["--schema=analytics", "--view", "--stream=a", *_COLLECTIONS]),
+        (["--view", "--", "-a"], ["--schema=analytics", "--view", "--", "-a"]),
         (["--verify", "users"], ["--schema=analytics", "--verify", "users"]),
     ],
 )
