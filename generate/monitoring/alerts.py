@@ -226,7 +226,7 @@ ALERTS: Sequence[Alert] = (
         lasting="10m",
         summary="The Postgres table {{ $labels.table }} is more than two minutes behind",
         description=(
-            "Queries return stale rows. Postgres, NATS or mnc is unavailable, the table is "
+            "Queries return stale rows. Postgres or NATS is unavailable, the table is "
             "locked, or the sink has a backlog. The sink's /readyz endpoint gives the reason."
         ),
     ),

@@ -181,7 +181,7 @@ spec:
         severity: critical
       annotations:
         summary: The Postgres table {{ $labels.table }} is more than two minutes behind
-        description: Queries return stale rows. Postgres, NATS or mnc is unavailable, the table is locked,
+        description: Queries return stale rows. Postgres or NATS is unavailable, the table is locked,
           or the sink has a backlog. The sink's /readyz endpoint gives the reason.
         runbook_url: docs/operations.md#mncpostgrestablebehind
     - alert: MncPostgresTableIncomplete

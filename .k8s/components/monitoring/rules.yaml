@@ -174,8 +174,8 @@ groups:
       severity: critical
     annotations:
       summary: The Postgres table {{ $labels.table }} is more than two minutes behind
-      description: Queries return stale rows. Postgres, NATS or mnc is unavailable, the table is locked,
-        or the sink has a backlog. The sink's /readyz endpoint gives the reason.
+      description: Queries return stale rows. Postgres or NATS is unavailable, the table is locked, or
+        the sink has a backlog. The sink's /readyz endpoint gives the reason.
       runbook_url: docs/operations.md#mncpostgrestablebehind
   - alert: MncPostgresTableIncomplete
     expr: min by (namespace, job, collection, table) (mnc_postgres_table_complete) == 0
