@@ -9,6 +9,7 @@ from contextlib import aclosing
 import nats
 import pytest
 from mnc_client import ChangesLostError, DamagedPayloadError, NoDocumentError, changes, follow, read
+from mnc_postgres.read_ahead import Budget
 from nats.js.errors import BucketNotFoundError, ObjectNotFoundError
 from tests.conformance.harness import (
     OLD_PAYLOAD_PERMISSIONS,
@@ -104,6 +105,28 @@ def test_a_purge_in_the_first_backlog_is_an_error(arrivals, url, monkeypatch):
 
     with pytest.raises(ChangesLostError):
         _run(url, consume)
+
+
+def test_readers_can_share_a_budget_for_their_batches(url):
+    """Otherwise the sink's memory would grow by megabytes with each table that catches up."""
+    budget = Budget()
+    for number in range(100):
+        budget.note_backlog(f"collection{number}")
+
+    async def consume(jetstream):
+        for number in range(100):
+            document = _compact({"_id": number, "text": "x" * 50_000})
+            await jetstream.publish(f"cs.users.insert.{number}", document, headers=_PLAIN)
+        sizes = []
+        reader = changes(jetstream, "cs", "users", batch_bytes=budget.share_bytes)
+        async with aclosing(reader):
+            while sum(sizes) < 100:
+                sizes.append(len((await anext(reader))[0]))
+                (consumer,) = await jetstream.consumers_info("cs")
+                assert consumer.num_pending == 100 - sum(sizes)  # nothing else is in memory
+        return max(sizes)
+
+    assert _run(url, consume) == budget.share_bytes() // 50_000
 
 
 def test_a_message_that_somebody_else_pulls_comes_again(url):

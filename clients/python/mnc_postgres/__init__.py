@@ -5,7 +5,7 @@ Changes flow from `mnc_client.changes` through `plan`, which reduces a batch to 
 
     command, options        the command line, signals and exit codes
     service, selection      which collections have a sink, and what happens when one stops
-    sink                    one collection's loop, through every outage
+    sink, read_ahead        one collection's loop, through every outage
     status, http_server     the log, `/readyz` and `/metrics`
     table, rows, set_aside  writing a batch, and keeping the changes that Postgres rejects
     schema                  finding, creating and upgrading the tables
