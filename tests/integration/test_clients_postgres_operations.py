@@ -47,12 +47,6 @@ def test_one_table_never_stops_the_others(make_world):
         assert sink.metric("table_state", collection="movies", state="stopped") == 1
     sink.wait_for("users: set aside the change with seq")
     wait_until(lambda: sink.metric("rows_set_aside", table="users") == 1, what="the count")
-    code, lines = world.verify()
-    assert (code, lines[0], "changes that Postgres rejects: 1" in lines[2]) == (
-        1,
-        "different 2",
-        True,
-    )
     world.query("drop table movies; drop index ages")
     for name in "movies", "orders":
         world.wait_until_equal(name)
@@ -146,6 +140,26 @@ def test_verify_fails_if_it_compares_nothing(make_world):
     assert (world.verify()[0], world.verify("--every-row")[0]) == (0, 3)
     world.snapshot()
     assert world.verify("--every-row") == (0, ["the table matches the stream; rows compared: 4"])
+
+
+def test_verify_only_reports_a_change_that_stays_set_aside(make_world):
+    """With a foreign key between two tables, some change is usually waiting for a moment."""
+    world = make_world()
+    world.deployment.start_ready()
+    world.sink("users").wait_for("the table is complete")
+    world.query("alter table users add constraint rule check (not document ? 'odd')")
+    world.users.insert_one({"_id": 1, "odd": True})
+    world.wait_for_rows("select set_aside from users_progress", [(1,)])
+    code, lines = world.verify()
+    assert (code, lines[0], len(lines)) == (1, "rejected 1", 2)
+    verify = world.sink("users", "--verify")
+    world.wait_for_rows(
+        "select count(*) from pg_stat_activity"
+        " where datname = current_database() and query like 'select id from %mnc_set_aside%'",
+        [(1,)],
+    )
+    world.query("alter table users drop constraint rule")
+    assert verify.exit_code() == 0
 
 
 def test_a_glob_follows_collections_that_come_and_go(make_world):

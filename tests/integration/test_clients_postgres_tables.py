@@ -167,6 +167,34 @@ def test_unique_values_move_within_a_batch(writer, rule):
     assert writer.warnings == []
 
 
+@pytest.mark.parametrize("batches", [1, 2])
+def test_unique_values_move_between_rows_that_can_be_neither_null_nor_deleted(writer, batches):
+    """A snapshot may bring the two halves of a swap in different batches."""
+    writer.write(("a", {"n": 1}), ("b", {"n": 2}))
+    writer.query(
+        f"{_UNIQUE['not null']}; create table notes (id text references users);"
+        "insert into notes values ('a'), ('b')"
+    )
+    swap = [("a", {"n": 2}), ("b", {"n": 1})]
+    writer.write(*swap[batches - 1 :])
+    if batches == 2:
+        writer.write(swap[0])
+        writer.retry()
+    assert (writer.documents, writer.table.set_aside) == (dict(swap), 0)
+
+
+def test_rules_that_change_or_hide_rows_get_a_warning(writer):
+    """They cause no error, so nothing else would reveal them."""
+    writer.query("create table parents (id text primary key)")
+    writer.query("alter table users add plain text references parents")
+    assert writer.run(schema.hazards, writer.table.names) == []
+    writer.query("alter table users add parent text references parents on delete cascade")
+    _as_guest(writer)
+    writer.query("alter table users enable row level security")
+    cascade, policy = writer.run(schema.hazards, writer.table.names)
+    assert ("users_parent_fkey" in cascade, "row-level security" in policy) == (True, True)
+
+
 @pytest.mark.parametrize("seed", range(3))
 def test_a_table_converges_on_a_collection_with_the_same_unique_index(writer, seed):
     """Through missed changes, snapshots, drops, restarts, and documents that never fit."""

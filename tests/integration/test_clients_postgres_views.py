@@ -30,7 +30,8 @@ def view_of(postgres):
     url = postgres.url(database=name)
     with psycopg.connect(url, autocommit=True, client_encoding="utf8") as connection:
 
-        def create(texts, *, kind="jsonb"):
+        def create(texts, *, kind="jsonb", prepare="select"):
+            connection.execute(prepare)
             connection.execute(
                 f"create table users (id text primary key, document {kind}, seq int)"
             )
@@ -107,6 +108,12 @@ def test_field_names_stay_text(view_of):
     assert (row.pop("_id"), row.pop("nul")) == (1, "\ufffd")
     assert sorted(row.values()) == list(range(len(names)))
     assert [row[name] for name in names[:6]] == list(range(6))
+
+
+def test_a_view_avoids_the_table_of_another_collection(view_of):
+    """Such as `page_view` beside `page`."""
+    connection = view_of(['{"_id": 1}'], prepare="create table users_view ()")
+    assert connection.execute("table users_typed_view").fetchall() == [(1,)]
 
 
 def test_a_view_has_the_most_frequent_of_too_many_fields(view_of):

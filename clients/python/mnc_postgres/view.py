@@ -14,7 +14,7 @@ from typing import Final
 
 from psycopg import sql
 
-from mnc_postgres.pool import Connection
+from mnc_postgres.pool import Connection, fetch
 from mnc_postgres.rows import NUL
 from mnc_postgres.schema import Layout, shortened
 
@@ -118,9 +118,17 @@ async def create_view(connection: Connection, layout: Layout) -> str:
     ]
     select = ",\n    ".join(columns)
     return (
-        f"create view {_quoted(schema, shortened(f'{table}_view'))} as\nselect\n    {select}\n"
+        f"create view {await _view_name(connection, schema, table)} as\nselect\n    {select}\n"
         f"from {rows}\nwhere document is not null;\n"
     )
+
+
+async def _view_name(connection: Connection, schema: str, table: str) -> str:
+    """Return the quoted name, which avoids the table of a collection such as `page_view`."""
+    name = _quoted(schema, shortened(f"{table}_view"))
+    query = "select from pg_class where oid = to_regclass(%s) and relkind <> 'v'"
+    is_taken = await fetch(connection, query, name)
+    return _quoted(schema, shortened(f"{table}_typed_view")) if is_taken else name
 
 
 def _column_names(fields: Iterable[str]) -> list[tuple[str, str]]:
