@@ -1,0 +1,123 @@
+"""Run the black-box tests of a release against the current programs: `.scripts/compatibility`.
+
+Tests find clients, examples and manifests relative to their own files. So they run in a temporary
+copy of this checkout, in which the release's tests replace the current ones:
+
+    checkout/   the current files, including uncommitted changes, and _FROM_RELEASE
+    release/    the release's `src/`, which its test helpers import, and its pytest configuration
+
+Neither has the release's clients, examples or manifests. The release's `mnc` package can only be
+imported by the pytest processes, in which `plugin.py` sends command lines to the current `mnc`.
+
+`internals.py` and `wording.py` have the two rules for what a release didn't promise.
+"""
+
+import argparse
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.compatibility import wording
+from tests.released import LAST_RELEASE
+
+_ROOT = Path(__file__).parents[2]
+
+_FROM_RELEASE = ("tests", "docs", "generate", "chart", "monitoring", "clients/__main__.py")
+"""The tests, the manual whose permissions and recipes they follow, and the generators they import.
+
+The last three are where a24e598 had its generators.
+"""
+
+_TEST_FOLDERS = "tests/integration tests/faults tests/deploy tests/unit/cli"
+"""The tests in the other folders call modules directly, or check the source code."""
+
+_IMPORT_GUARD = """
+if "tests.compatibility.plugin" not in __import__("sys").modules:
+    raise ImportError("a program under test has imported the release's mnc, not the current one")
+"""
+
+
+def main():
+    parser = argparse.ArgumentParser(
+        prog=".scripts/compatibility", epilog="Other options go to pytest.", allow_abbrev=False
+    )
+    parser.add_argument("--commit", default=LAST_RELEASE, help="default: %(default)s")
+    parser.add_argument("--sample", action="store_true", help="run a few tests of each program")
+    options, for_pytest = parser.parse_known_args()
+    commit = _git("rev-parse", "--verify", f"{options.commit}^{{commit}}").decode().strip()
+    _require_current_mnc()
+    with tempfile.TemporaryDirectory(prefix="mnc-") as name:
+        folder = Path(name)
+        checkout, release = folder / "checkout", folder / "release"
+        _copy_checkout(checkout)
+        _add_release(commit, checkout, release)
+        command = [
+            *(sys.executable, "-m", "pytest", "-p", "tests.compatibility.plugin"),
+            *("-c", release / "pyproject.toml", "--rootdir", checkout, "--confcutdir", checkout),
+            *("-o", f"testpaths={_TEST_FOLDERS}"),
+            *("-o", f"cache_dir={_ROOT / '.pytest_cache' / commit}"),  # for --last-failed
+            *("--basetemp", folder / "pytest", "-n", "4", "--dist", "worksteal"),
+            f"--release={commit}",
+            *(["--sample"] if options.sample else []),
+            *for_pytest,
+        ]
+        return subprocess.run(command, cwd=checkout, check=False).returncode
+
+
+def _require_current_mnc():
+    """Exit unless a new Python process imports `mnc` from this checkout, as `mnc serve` will."""
+    command = [sys.executable, "-P", "-c", "import mnc; print(mnc.__path__[0])"]
+    found = Path(subprocess.check_output(command, text=True).strip()).resolve()
+    if found != (_ROOT / "src" / "mnc").resolve():
+        sys.exit(f"mnc: the tests would run {found} instead of this checkout; check PYTHONPATH")
+
+
+def _copy_checkout(checkout):
+    _git("clone", "--quiet", "--shared", "--no-checkout", ".", checkout)  # for upgrade tests
+    excluded = [f":(exclude){path}" for path in _FROM_RELEASE]
+    listed = _git("ls-files", "-z", "--cached", "--others", "--exclude-standard", *excluded)
+    for name in os.fsdecode(listed).split("\0"):
+        if (_ROOT / name).is_file():
+            (checkout / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(_ROOT / name, checkout / name)
+
+
+def _add_release(commit, checkout, release):
+    existing = _git("ls-tree", "--name-only", commit, *_FROM_RELEASE).decode().split()
+    _extract(commit, existing, checkout)
+    # A test expects the source archive to have every file that git lists.
+    gone = [f"/{path}\n" for path in existing if "/" not in path and not (_ROOT / path).exists()]
+    (checkout / ".git" / "info").mkdir(exist_ok=True)
+    (checkout / ".git" / "info" / "exclude").write_text("".join(gone))
+    _extract(commit, ["src", "pyproject.toml"], release)
+    with (release / "src" / "mnc" / "__init__.py").open("a") as package:
+        package.write(_IMPORT_GUARD)
+    wording.prepare(checkout / "tests")
+    shutil.copytree(Path(__file__).parent, checkout / "tests/compatibility", dirs_exist_ok=True)
+    with tempfile.TemporaryDirectory() as name:
+        _extract(commit, wording.SOURCES, Path(name))
+        released = wording.messages_in(Path(name))
+    messages = {"released": released, "current": wording.messages_in(checkout)}
+    (release / "messages.json").write_text(json.dumps(messages))
+
+
+def _extract(commit, paths, folder):
+    folder.mkdir(exist_ok=True)
+    archive = _git("archive", commit, *paths)
+    subprocess.run(["tar", "--extract"], cwd=folder, input=archive, check=True)
+
+
+def _git(*arguments):
+    done = subprocess.run(["git", *arguments], cwd=_ROOT, stdout=subprocess.PIPE, check=False)
+    if done.returncode != 0:
+        command = " ".join(map(str, arguments))
+        sys.exit(f"mnc: `git {command}` failed; in a shallow clone, run `git fetch --unshallow`")
+    return done.stdout
+
+
+if __name__ == "__main__":
+    sys.exit(main())

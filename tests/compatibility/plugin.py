@@ -1,0 +1,181 @@
+"""The pytest plugin that selects and judges a release's tests, in the folders of `__main__.py`."""
+
+import builtins
+import inspect
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import tomllib
+import tty
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from tests.compatibility.internals import depends_on_internals
+from tests.compatibility.wording import WRAPPER, Wording
+
+_HERE = Path(__file__).parent
+_CHECKOUT = _HERE.parents[1]
+_RELEASE = _CHECKOUT.with_name("release")
+
+_PYTHON_PATH = {"PYTHONPATH": os.environ.get("PYTHONPATH", "")}
+"""The path with which `__main__.py` has found the current `mnc`."""
+
+_SAMPLE = (
+    "tests/deploy/test_chart.py",
+    "tests/deploy/test_manifests.py",
+    "tests/faults/test_kill.py",
+    "tests/integration/test_clients.py",
+    "tests/integration/test_clients_postgres.py",
+    "tests/integration/test_event_schema.py",
+    "tests/integration/test_requests.py",
+    "tests/integration/test_settings.py",
+    "tests/integration/test_status.py",
+    "tests/integration/test_stream_commands.py",
+    "tests/integration/test_verify.py",
+    "tests/unit/cli/test_entry_point.py",
+)
+"""Files, of which `--sample` runs the tests that aren't marked as slow."""
+
+
+def pytest_addoption(parser):
+    parser.addoption("--release", help="the full hash of the commit that the tests are from")
+    parser.addoption("--sample", action="store_true", help="run a few tests of each program")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_load_initial_conftests():
+    """Give the test helpers the release's package, but with the current command line."""
+    sys.path.insert(0, str(_RELEASE / "src"))
+    import mnc.cli  # noqa: PLC0415 - only now is it the release's
+
+    mnc.cli.run = _run_current_mnc
+
+
+def _run_current_mnc(arguments):
+    """Replace `mnc.cli.run`, with which tests run a command in their own process."""
+    command = [sys.executable, "-P", "-m", "mnc", *arguments]
+    # Tests replace os.environ, which a new process doesn't inherit by itself.
+    environ = _PYTHON_PATH | dict(os.environ)
+    reading, writing = os.openpty() if sys.stdout.isatty() else os.pipe()
+    if os.isatty(writing):
+        tty.setraw(writing)  # or each line would end with a carriage return
+    with tempfile.TemporaryFile("w+") as errors:
+        with subprocess.Popen(command, env=environ, stdout=writing, stderr=errors) as process:
+            os.close(writing)
+            sys.stdout.write(_read_and_close(reading))
+        errors.seek(0)
+        sys.stderr.write(errors.read())
+    return process.returncode
+
+
+def _read_and_close(descriptor):
+    output = bytearray()
+    with suppress(OSError):  # a terminal ends with EIO
+        while chunk := os.read(descriptor, 65536):
+            output += chunk
+    os.close(descriptor)
+    return output.decode()
+
+
+def pytest_configure(config):
+    config.pluginmanager.register(_Compatibility(config))
+
+
+class _Compatibility:
+    """One instance runs in each worker of `pytest -n`, and one in the process that reports."""
+
+    def __init__(self, config):
+        self._config = config
+        self._wording = Wording(**json.loads((_RELEASE / "messages.json").read_text()))
+        setattr(builtins, WRAPPER, self._wording.wrap)
+        by_commit = tomllib.loads((_HERE / "expected_failures.toml").read_text())
+        self._expected = {
+            entry["test"]: entry
+            for commit, entries in by_commit.items()
+            if config.option.release.startswith(commit)
+            for entry in entries
+        }
+        self._selection = {"selected": 0, "internal": 0, "unmatched": []}
+        self._reworded = {}
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_collection_modifyitems(self, config, items):
+        internal = {item for item in items if _is_internal(item)}
+        items[:] = [item for item in items if item not in internal]
+        unmatched = set(self._expected) | set(_SAMPLE if config.option.sample else ())
+        for item in items:
+            if entry := self._entry_for(item):
+                item.add_marker(pytest.mark.xfail(reason=entry["reason"], strict=True))
+                unmatched.discard(entry["test"])
+        yield  # the release's conftest.py marks slow tests, and pytest applies -k and -m
+        if config.option.sample:
+            items[:] = [item for item in items if _is_in_sample(item)]
+            unmatched -= {_file_of(item) for item in items}
+        has_collected_all = not (config.option.file_or_dir or config.getoption("lf"))
+        self._selection = {
+            "selected": len(items),
+            "internal": len(internal),
+            "unmatched": sorted(unmatched) if has_collected_all else [],
+        }
+
+    def _entry_for(self, item):
+        """Return the test's expected failure. An entry without parameters stands for all."""
+        return self._expected.get(item.nodeid) or self._expected.get(item.nodeid.partition("[")[0])
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)
+    def pytest_runtest_makereport(self, item, call):
+        report = yield
+        entry = self._entry_for(item)
+        if entry and hasattr(report, "wasxfail") and entry["error"] not in call.excinfo.exconly():
+            del report.wasxfail  # the listed reason doesn't explain this failure
+            report.outcome = "failed"
+        report.reworded = sorted(self._wording.excluded)
+        self._wording.excluded.clear()
+        return report
+
+    def pytest_runtest_logreport(self, report):
+        # The report of a crashed worker doesn't pass through pytest_runtest_makereport.
+        for phrase in getattr(report, "reworded", ()):
+            self._reworded.setdefault(report.nodeid, set()).add(phrase)
+
+    def pytest_testnodedown(self, node):
+        self._selection = getattr(node, "workeroutput", {}).get("selection", self._selection)
+
+    def pytest_sessionfinish(self, session):
+        if hasattr(self._config, "workeroutput"):
+            self._config.workeroutput["selection"] = self._selection
+        elif self._selection["unmatched"]:
+            session.exitstatus = pytest.ExitCode.TESTS_FAILED
+
+    def pytest_terminal_summary(self, terminalreporter):
+        write = terminalreporter.write_line
+        terminalreporter.section(f"the tests of {self._config.option.release[:8]}")
+        for test, phrases in sorted(self._reworded.items()):
+            write(f"REWORDED {test} - {', '.join(map(repr, sorted(phrases)))}")
+        for entry in self._selection["unmatched"]:
+            write(f"ERROR {entry} - listed in tests/compatibility, but matches no test", red=True)
+        write(
+            f"{self._selection['selected']} selected, "
+            f"{self._selection['internal']} excluded for internals, "
+            f"{len(self._reworded)} with a search excluded for wording"
+        )
+
+
+def _is_internal(item):
+    fixtures = item._fixtureinfo.name2fixturedefs
+    # Every test has the autouse fixtures, so they say nothing about this one.
+    functions = [it[-1].func for it in fixtures.values() if not it[-1]._autouse]
+    functions = map(inspect.unwrap, [item.function, *functions])
+    names = [f"{it.__module__}.{it.__qualname__.partition('.')[0]}" for it in functions]
+    return depends_on_internals(_CHECKOUT, names)
+
+
+def _is_in_sample(item):
+    return _file_of(item) in _SAMPLE and not item.get_closest_marker("slow")
+
+
+def _file_of(item):
+    return item.nodeid.partition("::")[0]

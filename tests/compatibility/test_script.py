@@ -1,0 +1,109 @@
+"""`.scripts/compatibility` tests the programs of its own checkout, and keeps its list honest."""
+
+import os
+import shutil
+import subprocess
+import sys
+import xml.etree.ElementTree as ET
+
+import pytest
+from tests.deploy.checkout import ROOT, output_of
+from tests.released import LAST_RELEASE, released_version
+
+pytestmark = pytest.mark.slow
+
+_SABOTAGE = "a deliberate fault"
+_EXIT = f"import sys\ndef main(): sys.exit({_SABOTAGE!r})\nif __name__ == '__main__': main()"
+_BROKEN_FILES = {
+    "src/mnc/__main__.py": _EXIT,
+    "clients/python/mnc_client.py": f"def __getattr__(name): return lambda *_: {_SABOTAGE!r}",
+    "clients/python/mnc_postgres/__init__.py": _EXIT + "\nmain()",
+    "examples/python/copy_users.py": _EXIT,
+    ".k8s/chart/templates/configmap.yaml": f'{{{{ fail "{_SABOTAGE}" }}}}',
+    ".k8s/base/kustomization.yaml": f"resources: [{_SABOTAGE}]",
+}
+
+_WRONG_USAGE = "tests/unit/cli/test_entry_point.py::test_wrong_usage_is_2[args0]"
+_ONE_TEST_OF_EACH = (
+    _WRONG_USAGE,  # calls the command line in the test's process
+    "tests/integration/test_bad_input.py::test_wrong_settings_are_told_all_at_once",  # forks
+    "tests/integration/test_clients.py::test_ids_in_python[ann]",
+    "tests/integration/test_clients_postgres.py::test_mistakes_are_explained",
+    "tests/integration/test_examples.py::test_an_example_starts_from_a_checkout[copy_users.py]",
+    "tests/deploy/test_chart.py::test_settings_reach_the_instances_as_they_are_written",
+    "tests/deploy/test_manifests.py::test_production_spreads_over_nodes",
+)
+
+
+@pytest.fixture
+def checkout(tmp_path):
+    """Copy this checkout, so that a test can break it."""
+    released_version(LAST_RELEASE)  # skips the test in a shallow clone
+    copy = tmp_path / "checkout"
+    output_of("git", "clone", "--quiet", "--shared", "--no-checkout", ROOT, copy)
+    ignored = shutil.ignore_patterns(".git", ".venv*", ".*_cache", ".mnc", "node_modules")
+    shutil.copytree(ROOT, copy, ignore=ignored, dirs_exist_ok=True)
+    return copy
+
+
+def _run(checkout, *options, installed=None):
+    environ = {name: value for name, value in os.environ.items() if "PYTEST" not in name}
+    return subprocess.run(
+        [sys.executable, "-m", "tests.compatibility", *options],
+        cwd=checkout,
+        env=environ | {"PYTHONPATH": str((installed or checkout) / "src"), "COLUMNS": "200"},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
+    )
+
+
+def _expect_failure(checkout, test, error="assert 1 == 2"):
+    entry = f'[[{LAST_RELEASE}]]\ntest = "{test}"\nerror = "{error}"\nreason = "for this test"'
+    (checkout / "tests" / "compatibility" / "expected_failures.toml").write_text(entry)
+
+
+def test_a_fault_in_any_current_program_fails_the_old_tests(checkout, tmp_path):
+    """If the release's own programs ran instead, its tests would pass whatever we broke."""
+    for name, text in _BROKEN_FILES.items():
+        (checkout / name).write_text(text)
+    report = tmp_path / "report.xml"
+    done = _run(checkout, "-n0", "--showlocals", f"--junitxml={report}", *_ONE_TEST_OF_EACH)
+    cases = list(ET.parse(report).iter("testcase"))  # noqa: S314 - pytest wrote it
+    assert len(cases) == len(_ONE_TEST_OF_EACH), done.stdout
+    skipped = [it.get("message") for case in cases for it in case.iter("skipped")]
+    noticed = [case for case in cases if _SABOTAGE in case.findtext("failure", "")]
+    assert len(noticed) == len(cases) - len(skipped), done.stdout
+    assert done.returncode == 1
+    if skipped:
+        pytest.skip(f"not every program was checked: {skipped}")
+
+
+def test_an_mnc_from_elsewhere_is_rejected(checkout):
+    """An environment may have the `mnc` of another checkout installed."""
+    done = _run(checkout, "-n0", _WRONG_USAGE, installed=ROOT)
+    assert done.returncode == 1
+    assert "instead of this checkout" in done.stdout
+
+
+def test_a_listed_test_must_fail_with_the_listed_error(checkout):
+    """Otherwise, its entry would hide the next break."""
+    _expect_failure(checkout, _WRONG_USAGE.partition("[")[0])
+    done = _run(checkout, "-n0", _WRONG_USAGE)
+    assert (done.returncode, "XPASS(strict)" in done.stdout) == (1, True), done.stdout
+    (checkout / "src" / "mnc" / "__main__.py").write_text(_EXIT)
+    done = _run(checkout, "-n0", _WRONG_USAGE)
+    assert (done.returncode, " 1 xfailed " in done.stdout) == (0, True), done.stdout
+    _expect_failure(checkout, _WRONG_USAGE, error="another error")
+    done = _run(checkout, "-n0", _WRONG_USAGE)
+    assert (done.returncode, " 1 failed " in done.stdout) == (1, True), done.stdout
+
+
+def test_an_entry_must_match_a_test(checkout):
+    """Workers collect the tests, but the process that starts them has to fail."""
+    _expect_failure(checkout, "tests/gone.py::test_gone")
+    done = _run(checkout, "-n1", "-k", "test_wrong_usage_is_2 and args0")
+    assert done.returncode == 1, done.stdout
+    assert "ERROR tests/gone.py::test_gone" in done.stdout
+    assert " 1 passed" in done.stdout
