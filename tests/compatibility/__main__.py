@@ -6,8 +6,8 @@ copy of this checkout, in which the release's tests replace the current ones:
     checkout/   the current files, including uncommitted changes, and _FROM_RELEASE
     release/    the release's `src/`, which its test helpers import, and its pytest configuration
 
-Neither has the release's clients, examples or manifests. The release's `mnc` package can only be
-imported by the pytest processes, in which `plugin.py` sends command lines to the current `mnc`.
+Neither folder has the release's clients, examples or manifests. Only the pytest processes can
+import the release's `mnc` package, and there `plugin.py` sends command lines to the current `mnc`.
 
 `internals.py` and `wording.py` have the two rules for what a release didn't promise.
 """

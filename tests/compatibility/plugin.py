@@ -28,6 +28,9 @@ _SAMPLE = (
     "tests/deploy/test_manifests.py",
     "tests/faults/test_kill.py",
     "tests/integration/test_clients.py",
+    "tests/integration/test_clients_conformance.py::test_a_killed_consumer_continues_exactly",
+    "tests/integration/test_clients_conformance.py::test_bad_arguments_are_errors",
+    "tests/integration/test_clients_conformance.py::test_the_loss_of_the_last_event_is_an_error",
     "tests/integration/test_clients_postgres.py",
     "tests/integration/test_event_schema.py",
     "tests/integration/test_requests.py",
@@ -37,7 +40,7 @@ _SAMPLE = (
     "tests/integration/test_verify.py",
     "tests/unit/cli/test_entry_point.py",
 )
-"""Files, of which `--sample` runs the tests that aren't marked as slow."""
+"""What `--sample` runs. A file stands for those of its tests that aren't marked as slow."""
 
 
 def pytest_addoption(parser):
@@ -112,8 +115,8 @@ class _Compatibility:
                 unmatched.discard(entry["test"])
         yield  # the release's conftest.py marks slow tests, and pytest applies -k and -m
         if config.option.sample:
-            items[:] = [item for item in items if _is_in_sample(item)]
-            unmatched -= {_file_of(item) for item in items}
+            items[:] = [item for item in items if _sample_entries(item)]
+            unmatched.difference_update(*map(_sample_entries, items))
         has_collected_all = not (config.option.file_or_dir or config.getoption("lf"))
         self._selection = {
             "selected": len(items),
@@ -173,9 +176,8 @@ def _is_internal(item):
     return depends_on_internals(_CHECKOUT, names)
 
 
-def _is_in_sample(item):
-    return _file_of(item) in _SAMPLE and not item.get_closest_marker("slow")
-
-
-def _file_of(item):
-    return item.nodeid.partition("::")[0]
+def _sample_entries(item):
+    names = {item.nodeid}
+    if not item.get_closest_marker("slow"):
+        names.add(item.nodeid.partition("::")[0])
+    return names.intersection(_SAMPLE)

@@ -69,11 +69,13 @@ def test_a_fault_in_any_current_program_fails_the_old_tests(checkout, tmp_path):
     for name, text in _BROKEN_FILES.items():
         (checkout / name).write_text(text)
     report = tmp_path / "report.xml"
-    done = _run(checkout, "-n0", "--showlocals", f"--junitxml={report}", *_ONE_TEST_OF_EACH)
+    options = ("-n0", "--showlocals", f"--junitxml={report}", "-o", "junit_logging=system-err")
+    done = _run(checkout, *options, *_ONE_TEST_OF_EACH)
     cases = list(ET.parse(report).iter("testcase"))  # noqa: S314 - pytest wrote it
     assert len(cases) == len(_ONE_TEST_OF_EACH), done.stdout
     skipped = [it.get("message") for case in cases for it in case.iter("skipped")]
-    noticed = [case for case in cases if _SABOTAGE in case.findtext("failure", "")]
+    failed = [case for case in cases if case.find("failure") is not None]
+    noticed = [case for case in failed if _SABOTAGE in "".join(case.itertext())]
     assert len(noticed) == len(cases) - len(skipped), done.stdout
     assert done.returncode == 1
     if skipped:
