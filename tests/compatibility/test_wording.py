@@ -7,9 +7,16 @@ _RELEASED = """ is no dead letter
 the stream is full
  ended, so mnc stops
 if you mean
+retry with
 lane.stopped mnc_events_total cs.users.insert lag_s
 """
-_CURRENT = " is not a dead letter\nthe stream is full\n exited, so mnc quits\nif you meant"
+_CURRENT = """ is not a dead letter
+the stream is full
+ exited, so mnc quits
+if you meant
+try again with
+mnc will retry with backoff
+"""
 
 
 def _evaluate(expression):
@@ -28,6 +35,7 @@ def test_a_reworded_phrase_is_found_and_reported(phrase):
     [
         ("mongod ended", "mongod exited, so mnc quits"),
         ("stops at once", "mongod exited, so mnc quits at once"),
+        ("no: retry with X", "no: try again with X"),
         ("you mean X", "if you meant X"),
     ],
 )

@@ -72,12 +72,11 @@ class Wording:
         This covers edges that are too short or too common to identify a message. For example,
         "mongod ended" is a value and the start of " ended, so ...", which is now " exited, so ...".
         """
-        if any(it.startswith(right) for it in self._removed) and any(
-            left + it in text for it in self._added
-        ):
-            return True
-        return any(it.endswith(left) for it in self._removed) and any(
-            it + right in text for it in self._added
+        starts_one = any(it.startswith(right) or right.startswith(it) for it in self._removed)
+        ends_one = any(it.endswith(left) or left.endswith(it) for it in self._removed)
+        return any(
+            (starts_one and left + it in text) or (ends_one and it + right in text)
+            for it in self._added
         )
 
     def wrap(self, searched):
