@@ -93,10 +93,12 @@ def test_a_released_collection_keeps_its_alarms_and_takes_commands(deploy, tmp_p
     shown = deployment.run("status", "--url", str(instances[0].get("/status").url)).stdout
     assert "warning\t1 dead letter" in shown
     assert "warning\ta drop or a rename was not published" in shown
+    assert "released collections\ttenant_1\treleased" in shown
 
     verified = deployment.run("verify", "tenant_1", "--json", "--state-dir", str(tmp_path / "v"))
     difference, _ = map(json.loads, verified.stdout.splitlines())
     assert (difference["result"], difference["id"]) == ("extra", "old")
+    assert "tenant_1 was dropped or doesn't exist yet" in verified.stderr
     assert deployment.run("pause", "tenant_*").returncode == 2
     assert deployment.run("rewind", "tenant_1", "--ago", "1s").returncode == 0
     assert deployment.run("pause", "tenant_1", "tenant_2").returncode == 0

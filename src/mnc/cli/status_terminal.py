@@ -49,7 +49,7 @@ def terminal_status(status: Status, *, shows_raft: bool = False) -> RenderableTy
     collections = [*status["collections"], *status.get("other_collections", ())]
     collections.sort(key=lambda it: (it.get("reason") is None, it["collection"]))
     sections = [
-        _collections(status, collections),
+        _collections(status, [*collections, *status.get("released_collections", ())]),
         Section("problems", ("", ""), list(_problems(status, collections))),
         _streams(status),
         Section("instance", ("", ""), list(_instance(status, shows_raft=shows_raft))),

@@ -193,6 +193,8 @@ class _Comparison:
             return SelectedMessages(found, history.has_dead_letter)
 
         requests = MongoRequests.of(settings, self._mongo)
+        if await requests.state(namespace) is None and await requests.released_until(namespace):
+            tell(f"{collection} was dropped or doesn't exist yet, so it has no documents")
         wanted = await self._bucket_of(collection, horizon)
         name = hashlib.sha256(f"{own.nats_stream_name} {namespace}".encode()).hexdigest()[:16]
         # Saved state is valid only for the same stream and the same settings (as `repr`, because
