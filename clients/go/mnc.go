@@ -69,7 +69,9 @@ var (
 		"(start without a position, and run `mnc snapshot` for the collection)")
 	// ErrHistoryIncomplete means that the consumer asked for the complete history, and the stream
 	// may lack its beginning. It also matches ErrChangesLost.
-	ErrHistoryIncomplete = fmt.Errorf("the history is incomplete: %w", ErrChangesLost)
+	ErrHistoryIncomplete = fmt.Errorf("the history is incomplete "+
+		"(start without Complete, and run `mnc snapshot` for the collection)%.0w", // omits that text
+		ErrChangesLost)
 	// ErrPermissionDenied means that the NATS user lacks a permission. The error names the subject.
 	ErrPermissionDenied = errors.New("the NATS user lacks a permission (see docs/clients.md#permissions)")
 	// ErrDamagedPayload means that a large payload is missing from the object store, or differs
