@@ -48,8 +48,8 @@ def sections(status: Status, reasons: Sequence[str]) -> Iterator[Section]:
     )
     rows = [(*collection_cells(each, home), each.get("owner", "")) for each in others]
     yield Section("collections of other instances", (*header, "owner"), rows)
-    rows = [collection_cells(each, home) for each in status.get("released_collections", ())]
-    yield Section("released collections", header, rows)
+    released = [collection_cells(each, home) for each in status.get("released_collections", ())]
+    yield Section("released collections", header, released)
     yield stream_section(status)
     counted = [it for it in status.get("streams", ()) if "subjects" in it]
     rows = [(it["stream"], subjects_cell(it)) for it in counted]
