@@ -306,10 +306,11 @@ def test_starting_over_only_rewrites_the_rows_that_a_new_stream_could_overtake(w
 
 def test_a_writer_that_was_replaced_changes_nothing(writer):
     """It may not have noticed yet that its lock is gone."""
+    writer.write(("b", {}))
     writer.query("update users_progress set position = '9@1@1'")
     with pytest.raises(MovedError):
-        writer.write(("a", {}))
-    assert writer.documents == {}
+        writer.write(("a", {}), ("b", None))
+    assert writer.documents == {"b": {}}
 
 
 def _as_guest(writer):
