@@ -189,6 +189,7 @@ def test_mistakes_are_explained(make_world, postgres):
     world.query(f"create table movies (id int); create role {database} login password 'hunter2'")
     for arguments, code, text in (
         (["movies"], 1, "choose another name with --table"),
+        (["faq?", "--table", "faq", "--verify"], 1, "there is no table faq"),
         (["users", "--verify"], 1, "there is no table users"),
         (["users", "--stream", "other"], 1, "NATS has no stream other"),
         (["users", "--nats-url", "nats://a:hunter2@127.0.0.1:port"], 1, "NATS URL is invalid"),

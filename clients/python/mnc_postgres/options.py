@@ -124,8 +124,9 @@ def parse(arguments: Sequence[str] | None, environment: Mapping[str, str]) -> Op
     parser = _parser(environment)
     values = vars(parser.parse_args(arguments))
     entries = values.pop("collections")
-    options = Options(selection=Selection.of(entries), environment=environment, **values)
-    selection = options.selection
+    is_one_name = values["table"] is not None and "*" not in entries[0]  # even with a `?`
+    selection = Selection(entries) if is_one_name else Selection.of(entries)
+    options = Options(selection=selection, environment=environment, **values)
     if not options.stream or set(options.stream) & set(".*> \t\r\n"):
         parser.error(f"{options.stream!r} is not the name of a stream")
     if not all(entries) or not (selection.names or selection.globs):
