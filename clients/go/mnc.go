@@ -5,7 +5,7 @@
 // JetStream doesn't tell a consumer that messages were removed before it read them, and gaps in
 // sequence numbers are normal. So the client reads in rounds: it pulls a batch, checks that nothing
 // is missing before or within the batch, and only then returns it. The type audit makes those
-// checks, and clients/README.md has its theory of operation.
+// checks, and docs/loss-detection.md has its theory of operation.
 package mnc
 
 // This file needs no other, so that it can be copied into a project. Its sections are the public
@@ -419,7 +419,7 @@ const (
 	collectionsKept = 10_000
 )
 
-// audit decides whether a follower has missed a message. clients/README.md explains the rules.
+// audit decides whether a follower has missed a message. docs/loss-detection.md explains the rules.
 type audit struct {
 	stream, subject string
 	position        position
