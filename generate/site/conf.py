@@ -33,7 +33,7 @@ def _add_menu(_app: Sphinx, page: str, source: list[str]) -> None:
     if page != root_doc:
         return
     manual = source[0].partition("\n## Manual\n")[2].partition("\n## ")[0]
-    pages = re.findall(r"\]\(([\w/]+)\.md\)", manual)
+    pages = re.findall(r"\]\(([\w/-]+)\.md\)", manual)
     source[0] += "\n".join(["\n```{toctree}", ":hidden:", "", *pages, "CHANGELOG", "```\n"])
 
 
