@@ -263,7 +263,7 @@ class _Shell:
 
 
 @pytest.mark.slow
-def test_the_manual_leads_from_tables_to_a_report_and_a_nightly_check(make_world):
+def test_the_manual_leads_from_tables_to_a_report_and_a_nightly_check(make_world, start_process):
     """An analyst can run the join and the query for monitoring, and can't read the tables."""
     _, join, grants = _blocks("postgres.md", "Query the tables")
     (monitoring,) = _blocks("postgres.md", "Monitor the sink")
@@ -272,7 +272,7 @@ def test_the_manual_leads_from_tables_to_a_report_and_a_nightly_check(make_world
     world.users.insert_one({"_id": key, "name": "Ada"})
     order = {"userId": key, "total": Decimal128("12.50"), "placed": datetime.now(UTC)}
     world.deployment.db["orders"].insert_many([{**order}, {**order}])
-    world.deployment.start_ready()
+    connector = world.deployment.start_ready()
     database = world.deployment.database
     world.query(f"create schema sink; alter database {database} set search_path = sink")
     sink = world.sink("users", "orders")
@@ -289,6 +289,14 @@ def test_the_manual_leads_from_tables_to_a_report_and_a_nightly_check(make_world
     wait_until(lambda: world.query(monitoring), timeout_s=TIMEOUT_S, what="the alarm")
     assert [(it[0], it[2]) for it in world.query(rejected)] == [("1", '{"_id":1}')]
     world.users.delete_one({"_id": 1})
+    manual = (_ROOT / "docs" / "postgres.md").read_text()
+    (pipeline,) = re.findall("`(mnc status [|].*?)`", manual)
+    env = world.deployment.settings | {
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "HTTP_PORT": str(connector.get("/status").url.port),
+    }
+    snapshots = start_process(["bash", "-o", "pipefail", "-c", pipeline], env)
+    assert (snapshots.exit_code(), snapshots.said.count("published")) == (0, 2), snapshots.said
     for line in _blocks("postgres.md", "Verify a table")[1].splitlines():
         program, *arguments = line.split()
         if program == "mnc":

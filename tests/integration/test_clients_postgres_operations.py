@@ -198,6 +198,26 @@ def test_a_glob_follows_collections_that_come_and_go(make_world):
     world.wait_for_rows("select complete from gone_progress", [(True,)])
 
 
+def test_a_taken_name_affects_only_its_collection_and_only_while_that_exists(make_world):
+    """The other tables get their views, and their warnings about a cascading foreign key."""
+    world = make_world(MONGO_WATCH_COLLECTIONS="*")
+    world.query(
+        "create table movies (title text primary key);"
+        "create table users (id text primary key, document jsonb, seq bigint, original text,"
+        " likes text references movies on delete cascade)"
+    )
+    for name in "users", "movies":
+        world.deployment.db[name].insert_one({"_id": 1})
+    world.deployment.start_ready()
+    sink = world.monitored_sink("*")
+    sink.wait_for("the foreign key users_likes_fkey")
+    _wait_for_state(sink, "movies", "stopped")
+    views = world.sink("*", "--view")
+    assert (views.exit_code(), '"users_view"' in views.said) == (1, True)
+    world.deployment.db["movies"].drop()
+    wait_until(lambda: sink.get("/readyz").is_success, timeout_s=TIMEOUT_S, what="readiness")
+
+
 @pytest.mark.parametrize(
     ("encoding", "newline"), [("utf-8-sig", "\r\n"), ("utf-16", "\r\n"), ("utf-8", " \n")]
 )

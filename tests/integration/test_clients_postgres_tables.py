@@ -9,7 +9,7 @@ from uuid import uuid4
 
 import psycopg
 import pytest
-from mnc_client import Change
+from mnc_client import Change, Publication
 from mnc_postgres import schema
 from mnc_postgres.errors import SetupError, explain, reason_to_wait
 from mnc_postgres.plan import plan_batch
@@ -302,6 +302,22 @@ def test_starting_over_only_rewrites_the_rows_that_a_new_stream_could_overtake(w
     assert dict(writer.query("select id, seq from users")) == {"a": 1, "b": 2, "c": 0, "d": 0}
     writer.write(("d", {}), "snapshot_end")
     assert writer.documents.keys() == {"d"}
+
+
+@pytest.mark.parametrize(
+    ("link", "began_empty", "left"), [("0", True, "b"), ("0", False, "ab"), ("2", True, "ab")]
+)
+def test_the_first_event_of_a_recreated_collection_empties_the_table(
+    writer, link, began_empty, left
+):
+    """The drop may have been purged after its collection was released, which no link reveals."""
+    writer.write("clear", ("a", {}))
+    message = Msg(None, subject="cs.users.insert.b", headers={"Mnc-Previous": link})
+    batch = [Change("insert", "upsert", message, "b", b"{}", sequence=9)]
+    progress = replace(writer.table.progress, position="9@1@1")
+    publication = Publication("cs.users.>", began_empty=began_empty)
+    writer.run(writer.table.write, plan_batch(batch, progress, "users", publication))
+    assert writer.documents.keys() == set(left)
 
 
 def test_a_writer_that_was_replaced_changes_nothing(writer):
