@@ -29,7 +29,7 @@ _UP = {"PRIMARY", "SECONDARY", "ARBITER"}
 _WITH_DATA = {"PRIMARY", "SECONDARY"}
 
 _MAJORITY_LAG_MAX_S = 15.0
-"""An idle primary writes every ten seconds, so a working majority is never further behind."""
+"""From this age on, a commit point that doesn't catch up with the primary is a problem."""
 
 SHARDS_WAIT_MAX_S = 2.0
 """Warn from this latency on. It stays lower if every shard writes once a second."""

@@ -1,0 +1,40 @@
+"""How `mnc check` tells a stalled majority from a write that is about to reach one."""
+
+from datetime import UTC, datetime
+
+import pytest
+import trio
+from bson import Timestamp
+
+from mnc.check.mongo import confirmed_majority_lag_s
+
+
+def _hello(*, last, majority):
+    """Return a primary's reply at second 120, given the seconds of two of its writes."""
+    return {
+        "localTime": datetime.fromtimestamp(120, UTC),
+        "lastWrite": {
+            "opTime": {"ts": Timestamp(last, 1)},
+            "majorityOpTime": {"ts": Timestamp(majority, 1)},
+            "majorityWriteDate": datetime.fromtimestamp(majority, UTC),
+        },
+    }
+
+
+@pytest.mark.parametrize(
+    ("later", "lag_s"),
+    [
+        (_hello(last=120, majority=120), 0),
+        (_hello(last=121, majority=120), 0),
+        (_hello(last=120, majority=101), 19),
+        (_hello(last=121, majority=102), 19),
+    ],
+    ids=["first write after a pause", "first of many writes", "stuck", "far behind"],
+)
+async def test_an_old_commit_point_is_a_lag_only_if_it_stays_behind(later, lag_s, autojump_clock):
+    first = _hello(last=120, majority=101)
+
+    async def ask_again():
+        return first if trio.current_time() < 0.5 else later
+
+    assert await confirmed_majority_lag_s(first, ask_again) == lag_s
