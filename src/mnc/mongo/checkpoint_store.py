@@ -14,7 +14,6 @@ from operator import itemgetter
 from secrets import token_hex
 from typing import Any, Final
 
-import trio
 from pymongo import DeleteOne, UpdateOne
 from pymongo.collection import Collection as MongoCollection
 from pymongo.errors import BulkWriteError, OperationFailure, PyMongoError
@@ -98,7 +97,6 @@ class MongoCheckpointStore:
         self._collection = collection
         self._streams: Sequence[str] = ()
         """The cached result of `_all_streams`."""
-        self._finding_streams = trio.Lock()
         self._loaded: dict[Namespace, ResumeToken] = {}
         """The token with which each lane started. If the lane's first `save` has the same token,
         the write is skipped: it would change nothing, and `_write_all` would send it twice."""
@@ -109,6 +107,7 @@ class MongoCheckpointStore:
         The next `save` adds that field."""
         self._find = BatchedCalls(self._find_all)
         self._write = BatchedCalls(self._write_all)
+        self._find_streams = BatchedCalls(self._find_all_streams)
         self._find_release = BatchedCalls(self._find_releases)
 
     @property
@@ -568,12 +567,14 @@ class MongoCheckpointStore:
 
     async def _all_streams(self) -> Sequence[str]:
         """Return the streams that have checkpoints. The first non-empty result is cached."""
-        async with self._finding_streams:
-            if not self._streams:
-                # This reads all documents, which would take too long for each collection.
-                found = await self._connection.ask_store(self._documents.distinct, "_id.stream")
-                self._streams = [it for it in found if isinstance(it, str)]
-            return self._streams
+        return self._streams or await self._find_streams(None)
+
+    async def _find_all_streams(self, calls: Sequence[None]) -> Sequence[Sequence[str]]:
+        if not self._streams:
+            # This reads all documents, which would take too long for each collection.
+            found = await self._connection.ask_store(self._documents.distinct, "_id.stream")
+            self._streams = [it for it in found if isinstance(it, str)]
+        return [self._streams] * len(calls)
 
     async def _apply(self, write: _Write) -> None:
         """Execute a write, batched with concurrent ones. Raises CheckpointError.
