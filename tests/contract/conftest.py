@@ -7,9 +7,10 @@ import trio
 from tests.contract.discovery_sources import FakeDiscoveryHarness, MongoDiscoveryHarness
 from tests.contract.group_registers import FakeRegisterHarness, MongoRegisterHarness
 from tests.contract.sources import FakeSourceHarness, MongoHarness
-from tests.contract.stores import FakeStoreHarness, MongoStoreHarness
+from tests.contract.stores import MongoStoreHarness
 from tests.contract.streams import FakeStreamHarness, JetStreamHarness
 from tests.contract.transports import FakeTransportHarness, NatsTransportHarness
+from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.servers import DENYING, OLD_SERVERS, login, set_parameter
 from tests.soak import SOAK
 
@@ -182,7 +183,7 @@ harness = either(FakeStreamHarness, "in_memory")
 
 changes = either(FakeSourceHarness, "mongo")
 discovery = either(FakeDiscoveryHarness, "mongo_discovery")
-stores = either(FakeStoreHarness, "mongo_store")
+stores = either(FakeCheckpointCollection, "mongo_store")
 registers = either(FakeRegisterHarness, "mongo_register")
 transports = either(FakeTransportHarness, "nats_transports")
 

@@ -1,18 +1,8 @@
-"""The fake and the real checkpoint store, behind the same interface."""
-
-from tests.fakes.checkpoints import FakeCheckpointStore
+"""The checkpoint store on a real MongoDB, behind the interface of `FakeCheckpointCollection`."""
 
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
 
 TOKENS_COLLECTION = "cs_resume_tokens"
-
-
-class FakeStoreHarness:
-    def __init__(self):
-        self._stores = {}
-
-    def store(self, stream="cs"):
-        return self._stores.setdefault(stream, FakeCheckpointStore())
 
 
 class MongoStoreHarness:

@@ -1,4 +1,4 @@
-"""Resuming relies on this behaviour of checkpoint stores, the fake and the real one."""
+"""Resuming relies on this behaviour of the checkpoint store, on MongoDB and on its fake."""
 
 from dataclasses import replace
 from functools import partial

@@ -2,7 +2,7 @@
 
 import pytest
 import trio
-from tests.fakes.checkpoints import FakeCheckpointStore
+from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.observer import RecordingObserver
 from tests.fakes.source import FakeSource
 from tests.fakes.values import NAMESPACE, checkpoint, event
@@ -21,7 +21,7 @@ from mnc.position.start import Policy
 class _Collection:
     def __init__(self, harness):
         self.harness = harness
-        self.store = FakeCheckpointStore()
+        self.store = FakeCheckpointCollection().store()
         self.source = FakeSource()
 
     async def acquire(self, epoch, *, lost_history="stop"):

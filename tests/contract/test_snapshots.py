@@ -3,7 +3,6 @@
 from collections import Counter
 
 import pytest
-from tests.fakes.checkpoints import FakeCheckpointStore
 from tests.fakes.faults import Script
 from tests.stage.lane.lane_world import LaneWorld
 
@@ -26,7 +25,7 @@ async def _goes_on(harness):
     world.documents.read_faults = Script(None, None, SourceUnavailableError("away"))
     with pytest.raises(SourceUnavailableError):
         await world.copy(await world.acquire(snapshot_first=True))
-    world.store = FakeCheckpointStore()
+    world.checkpoints.drop()
     under_way = await world.acquire(snapshot_first=True)
     assert under_way.position.backfill.documents == 160
     await world.copy(under_way)
@@ -51,9 +50,9 @@ async def test_a_snapshot_may_end_twice_without_batches(unbatched):
     """If the checkpoint can't be written, the next lane finds out that nothing is left."""
     world = await _world(unbatched)
     reached = await world.acquire(snapshot_first=True)
-    world.store.write_faults = lambda: _AWAY
+    world.checkpoints.write_faults = lambda: _AWAY
     await world.copy(reached)
-    world.store.write_faults = Script()
+    world.checkpoints.write_faults = Script()
     again = await world.acquire(snapshot_first=True)
     assert again.position.backfill.documents == 200
     await world.copy(again)

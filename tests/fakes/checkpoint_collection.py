@@ -1,11 +1,11 @@
-"""The checkpoint collection in memory, for the real drivers of positions and requests.
+"""The checkpoint collection in memory, for the real drivers of checkpoints and requests.
 
-It takes the place of a `MongoConnection`, and understands what these drivers send. So tests in
-virtual time see what they really store, overwrite and forget.
+It replaces a `MongoConnection`, and executes the queries and updates that those drivers send. So
+tests in virtual time see what the drivers really store, overwrite and delete.
 
-A command that was sent takes effect at a time of its own, also if its sender was cancelled
-meanwhile: the thread that waits for it is abandoned then. That happens when anybody next looks, in
-the order of the times.
+A command that was sent takes effect even if its sender is cancelled meanwhile, because the real
+driver abandons the thread that waits for it. No task executes the commands: those that are due are
+executed in the order of their arrival, whenever a driver or a test next looks.
 """
 
 import heapq
@@ -23,15 +23,26 @@ from bson import Timestamp
 from pymongo import DeleteOne
 from pymongo.errors import BulkWriteError, PyMongoError
 from tests.fakes.faults import Script, one_millisecond
-from tests.fakes.source import DATABASE
+from tests.fakes.source import DATABASE, FakeSource
 
+from mnc.errors import CheckpointError
+from mnc.model import Namespace
+from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.connection import MongoConnection
+from mnc.mongo.own_documents import read_checkpoint
 
 _DUPLICATE_KEY = 11000
 
 _MISSING = object()
 
 _AWARE = bson.CodecOptions(tz_aware=True)
+
+
+@dataclass(frozen=True, slots=True)
+class Unacknowledged:
+    """A fault: the write is applied, but fails because a majority didn't confirm it in time."""
+
+    error: CheckpointError
 
 
 @dataclass(order=True)
@@ -42,25 +53,75 @@ class _Command:
     number: int
     act: Callable[[], object] = field(compare=False)
     result: object = field(default=None, compare=False)
-    error: PyMongoError | None = field(default=None, compare=False)
+    error: PyMongoError | CheckpointError | None = field(default=None, compare=False)
 
 
 class FakeCheckpointCollection:
     """A connection to a MongoDB whose only collection has the checkpoints."""
 
-    def __init__(self, source, *, latency=one_millisecond, home=DATABASE):
+    def __init__(self, source=None, *, latency=one_millisecond, home=DATABASE):
         """Each write is an entry in the oplog of `source`. `home` is the database in MONGO_URI."""
         self.database = SimpleNamespace(name=home, get_collection=lambda *_, **__: self)
+        self.source = source or FakeSource()
+        self.latency = latency
         self.faults = Script()
-        """What a command fails with before it reaches the server."""
+        """The errors with which commands fail before they reach the server."""
+        self.read_faults = Script()
+        """The errors with which the server answers queries."""
+        self.write_faults = Script()
+        """The errors with which the server answers bulk writes, or `Unacknowledged`."""
         self.changed = trio.Event()
         """Replaced by a new event when a document changes."""
-        self._source = source
-        self._latency = latency
         self._documents = {}
         """By their `_id`, all in BSON."""
+        self._saved = []
+        """Each version of a document in which a driver has saved a position, in BSON."""
         self._sent = []
         self._numbers = count()
+
+    def store(self, stream="cs", *, connector=None):
+        """Return the real store, for a connector that publishes everything to `stream`."""
+        return MongoCheckpointStore(
+            self, collection="", stream_of=lambda _: stream, connector=connector
+        )
+
+    # --- what a test does and sees ---------------------------------------------------------------
+
+    def saved(self, stream="cs"):
+        """Return the progress in each checkpoint of a stream, by namespace."""
+        self._let_arrive()
+        return {
+            _namespace(it): read_checkpoint(it).progress
+            for it in self._find({"_id.stream": stream})
+        }
+
+    def history(self):
+        """Return the namespace and the progress of each checkpoint that was written, in order."""
+        self._let_arrive()
+        return [(_namespace(it), read_checkpoint(it).progress) for it in map(_shared, self._saved)]
+
+    def ask(self, collection, *, snapshot=None, rewind=None, cancel=None, pause=None):
+        """Store requests for a collection of the stream "cs", which must have a checkpoint.
+
+        Unlike `MongoRequests`, this takes no time, checks nothing, and lets the test choose the
+        requests' numbers. `rewind` is a cluster time; `pause` is "pause" or "resume".
+        """
+        fields = {}
+        if snapshot is not None:
+            fields["snapshotRequestedAt"] = _date(snapshot.number)
+            fields["snapshotWhere"] = snapshot.where
+            fields["snapshotDocumentsPerS"] = snapshot.documents_per_s
+        if rewind is not None:
+            fields |= {"rewindTo": _date(1000 * rewind.seconds), "rewindRequestedAt": self.now()}
+        if cancel is not None:
+            fields["snapshotCancelledAt"] = _date(cancel)
+        if pause is not None:
+            is_resumed = pause == "resume"
+            fields["paused"] = {"since": self.now(), "isDone": is_resumed, "isResumed": is_resumed}
+            fields["pauseChangedAt"] = self.now()
+        self._let_arrive()
+        query = {"_id": {"stream": "cs", "database": DATABASE, "collection": collection}}
+        assert self.update_one(query, {"$set": fields}).matched_count, "there is no checkpoint"
 
     def drop(self):
         """Remove all documents, as happens with their database; what was sent may still arrive."""
@@ -70,7 +131,7 @@ class FakeCheckpointCollection:
 
     def collections(self, stream_of):
         """Return the collections that have a document for their present stream."""
-        keys = [it["_id"] for it in self.find({}) if "stream" in it["_id"]]
+        keys = [it["_id"] for it in self._find({}) if "stream" in it["_id"]]
         return {it["collection"] for it in keys if stream_of(it["collection"]) == it["stream"]}
 
     def remove(self, stream, collection):
@@ -82,7 +143,7 @@ class FakeCheckpointCollection:
     def set_everywhere(self, name, value):
         """Set a field in all documents, as a migration of every collection does."""
         self._let_arrive()
-        for document in self.find({}):
+        for document in self._find({}):
             self.update_one({"_id": document["_id"]}, {"$set": {name: value}})
 
     # --- the connection --------------------------------------------------------------------------
@@ -90,7 +151,7 @@ class FakeCheckpointCollection:
     async def run(self, function, *args, **kwargs):
         await trio.lowlevel.checkpoint_if_cancelled()
         fault = self.faults()
-        latency_s = self._latency()
+        latency_s = self.latency()
         arrives_at = trio.current_time() + latency_s / 2
         command = _Command(arrives_at, next(self._numbers), partial(function, *args, **kwargs))
         if fault is None:
@@ -104,12 +165,12 @@ class FakeCheckpointCollection:
     ask_store = MongoConnection.ask_store
 
     def estimated_count(self, namespace):
-        return len(self._source.documents[namespace.collection])
+        return len(self.source.documents[namespace.collection])
 
     @property
     def client(self):
         """What is asked about other collections: a query's plan, a count, the oplog's beginning."""
-        return _OtherCollections(self._source)
+        return _OtherCollections(self.source)
 
     def read_member(self):
         """Have only one member."""
@@ -118,7 +179,9 @@ class FakeCheckpointCollection:
 
     def find(self, query, fields=None, *, hint=None):
         del hint  # there is only one index
-        found = [_decoded(it) for it in self._documents.values() if _matches(_shared(it), query)]
+        if fault := self.read_faults():
+            raise fault
+        found = self._find(query)
         if fields is None:
             return found
         return [{name: it[name] for name in it if name in {"_id", *fields}} for it in found]
@@ -134,7 +197,7 @@ class FakeCheckpointCollection:
         return values
 
     def update_one(self, query, update, *, upsert=False):
-        found = self.find_one(query)
+        found = next(iter(self._find(query)), None)
         if found is None and not upsert:
             return SimpleNamespace(matched_count=0)
         document = {"_id": query["_id"]} if found is None else found
@@ -158,17 +221,22 @@ class FakeCheckpointCollection:
                     case _:
                         raise NotImplementedError(operator)
         self._documents[_key(document)] = bson.encode(document)
+        if "token" in (document if is_new else update.get("$set", ())):
+            self._saved.append(self._documents[_key(document)])
         self._note_change()
         return SimpleNamespace(matched_count=0 if is_new else 1)
 
     def delete_one(self, query):
-        if (found := self.find_one(query)) is not None:
+        for found in self._find(query)[:1]:
             del self._documents[_key(found)]
             self._note_change()
 
     def bulk_write(self, writes, *, ordered):
         """Carry out each of the updates, whatever becomes of the others."""
         assert not ordered
+        fault = self.write_faults()
+        if isinstance(fault, Exception):
+            raise fault
         failures = []
         for index, write in enumerate(writes):
             try:
@@ -178,10 +246,27 @@ class FakeCheckpointCollection:
                     self.update_one(write._filter, write._doc, upsert=bool(write._upsert))
             except BulkWriteError as error:
                 failures += [it | {"index": index} for it in error.details["writeErrors"]]
+        if fault is not None:
+            raise fault.error
         if failures:
             raise BulkWriteError({"writeErrors": failures})
 
     # ---------------------------------------------------------------------------------------------
+
+    def _find(self, query):
+        """Return copies of the matching documents; use the index if the query lists their ids."""
+        match query.get("_id"):
+            case {"$in": ids}:
+                keys = dict.fromkeys(_key({"_id": it}) for it in ids)
+            case dict(only) if not any(name.startswith("$") for name in only):
+                keys = [_key({"_id": only})]
+            case _:
+                return [
+                    _decoded(it) for it in self._documents.values() if _matches(_shared(it), query)
+                ]
+        rest = {path: wanted for path, wanted in query.items() if path != "_id"}
+        found = (_decoded(self._documents[it]) for it in keys if it in self._documents)
+        return [it for it in found if _matches(it, rest)]
 
     def _let_arrive(self):
         now = trio.current_time()
@@ -189,16 +274,16 @@ class FakeCheckpointCollection:
             command = heapq.heappop(self._sent)
             try:
                 command.result = command.act()
-            except PyMongoError as error:
+            except (PyMongoError, CheckpointError) as error:
                 command.error = error
 
     def now(self):
         """Return the server's time."""
-        now = self._source.now
+        now = self.source.now
         return datetime.fromtimestamp(now.seconds, UTC) + timedelta(milliseconds=now.increment)
 
     def _note_change(self):
-        self._source.tick()
+        self.source.tick()
         self.changed.set()
         self.changed = trio.Event()
 
@@ -237,6 +322,14 @@ class _Database:
 
 def _key(document):
     return bson.encode({"_id": document["_id"]})
+
+
+def _namespace(document):
+    return Namespace(database=document["_id"]["database"], collection=document["_id"]["collection"])
+
+
+def _date(milliseconds):
+    return datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=milliseconds)
 
 
 def _decoded(document):

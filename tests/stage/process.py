@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from itertools import count
 
 import trio
-from tests.fakes.checkpoints import FakeCheckpointStore
+from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.documents import FakeDocuments
 from tests.fakes.faults import one_millisecond
 from tests.fakes.lane_settings import FakeLaneSettings
@@ -18,7 +18,7 @@ from mnc.capture.byte_budget import ByteBudget
 from mnc.lane.build import LaneBuilder
 from mnc.lifecycle import Lifecycles
 from mnc.model import Epoch, Namespace
-from mnc.position.requests import RewindRequest, SnapshotRequest
+from mnc.position.requests import SnapshotRequest
 from mnc.service.supervisor import Supervisor
 from mnc.telemetry.lane import LaneTelemetries
 from mnc.telemetry.metrics import Metrics
@@ -29,30 +29,18 @@ OWN_STREAM = "payments"
 """A stream for collections that a test gives their own."""
 
 
-class _StoreInDatabase(FakeCheckpointStore):
-    """Token documents of the same database: each write is an entry in its oplog."""
-
-    def __init__(self, source, *, latency):
-        super().__init__(latency=latency)
-        self.first = {}
-        """Where each collection was first watched from."""
-        self._source = source
-
-    def _store(self, namespace, checkpoint):
-        super()._store(namespace, checkpoint)
-        self.first.setdefault(namespace, checkpoint)
-        self._source.tick()
-
-
 class World:
-    """What outlives a process: the database, the stream and the token documents."""
+    """What outlives a process: the database, the stream and the checkpoints."""
 
     def __init__(self, *, source=None, latency=one_millisecond, duplicate_window_s=120.0):
         self.source = source or FakeSource(latency=latency)
         self.stream = FakeStream(latency=latency, duplicate_window_s=duplicate_window_s)
-        self.store = _StoreInDatabase(self.source, latency=latency)
+        self.checkpoints = FakeCheckpointCollection(self.source, latency=latency)
+        self.store = self.checkpoints.store(_STREAM)
         self.next_number = count(1).__next__
         """Returns the number of the next request."""
+        self._forgotten_until = {}
+        """By collection, how many checkpoints had been written when it lost all its positions."""
 
     @property
     def streams(self):
@@ -69,12 +57,13 @@ class World:
                 self.source.write(name)
 
     def drop_database(self):
-        """Drop the database, and the token documents in it."""
+        """Drop the database, and the checkpoints in it."""
         self.source.drop_database()
-        self.store.drop()
-        for name in list(self.store.first):
-            if self.marker(name.collection) is None:
-                del self.store.first[name]
+        self.checkpoints.drop()
+        history = self.checkpoints.history()
+        for name in {namespace.collection for namespace, _ in history}:
+            if self.marker(name) is None:
+                self._forgotten_until[name] = len(history)
 
     def expected(self, collection):
         first = self._first_marker(collection)
@@ -89,7 +78,8 @@ class World:
 
     def skipped(self, collection):
         """Whether the stream begins later than the collection was first watched from."""
-        first = self.store.first.get(Namespace(database=DATABASE, collection=collection))
+        history = self.checkpoints.history()[self._forgotten_until.get(collection, 0) :]
+        first = next((it for namespace, it in history if namespace.collection == collection), None)
         marker = self._first_marker(collection)
         if first is None or marker is None:
             return False
@@ -103,7 +93,7 @@ class World:
 
     def checkpoint(self, collection):
         namespace = Namespace(database=DATABASE, collection=collection)
-        progress = self.store.checkpoints.get(namespace)
+        progress = self.checkpoints.saved().get(namespace)
         return progress and saved(progress)
 
     def is_exact(self, *collections):
@@ -256,7 +246,7 @@ class Process:
         await self.ask(collection, snapshot=SnapshotRequest(self._world.next_number(), **options))
 
     async def rewind(self, collection, to):
-        await self.ask(collection, rewind=RewindRequest(self._world.next_number(), to))
+        await self.ask(collection, rewind=to)
 
     async def cancel(self, collection):
         """Request the end of a snapshot or a rewind."""
@@ -264,7 +254,7 @@ class Process:
 
     async def ask(self, collection, **requests):
         """Request something as an operator does, and let the process notice it."""
-        self._world.store.ask(collection, **requests)
+        self._world.checkpoints.ask(collection, **requests)
         await self.apply_requests()
 
     async def apply_requests(self):

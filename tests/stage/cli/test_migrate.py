@@ -1,7 +1,7 @@
 """Read the positions of an earlier connector, and store those for `mnc serve`."""
 
 import pytest
-from tests.fakes.checkpoints import FakeCheckpointStore
+from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.faults import Script
 from tests.fakes.source import DATABASE, FakeSource
 from tests.fakes.stream import FakeStream
@@ -76,7 +76,7 @@ async def test_an_unavailable_mongodb_is_no_lost_position():
 @virtual_time
 async def test_the_token_wins_over_an_older_event_in_the_stream():
     """The checkpoint names the stream's fence."""
-    source, stream, store = FakeSource(), FakeStream(), FakeCheckpointStore()
+    source, stream, store = FakeSource(), FakeStream(), FakeCheckpointCollection().store()
     event, newest = source.write("users"), source.write("movies")
     await mark(stream, event)
     await apply(stream, store, newest)
@@ -87,9 +87,9 @@ async def test_the_token_wins_over_an_older_event_in_the_stream():
 @virtual_time
 async def test_a_new_event_stops_the_migration():
     """The earlier connector still publishes, so nothing is written."""
-    source, stream, store = FakeSource(), FakeStream(), FakeCheckpointStore()
+    source, stream, store = FakeSource(), FakeStream(), FakeCheckpointCollection().store()
     newest, later = source.write("users"), source.write("users")
     await mark(stream, later)
     with pytest.raises(StreamMovedError):
         await apply(stream, store, newest)
-    assert store.checkpoints == {}
+    assert await store.load(NAMESPACE) is None

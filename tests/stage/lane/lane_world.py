@@ -2,7 +2,7 @@
 
 import random
 
-from tests.fakes.checkpoints import FakeCheckpointStore
+from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.documents import FakeDocuments
 from tests.fakes.faults import Script
 from tests.fakes.lane_settings import FakeLaneSettings
@@ -39,7 +39,8 @@ class LaneWorld:
         self.streams = {name: self.stream}
         self._port = port or self.stream
         self._name = name
-        self.store = FakeCheckpointStore()
+        self.checkpoints = FakeCheckpointCollection(self.source)
+        self.store = self.checkpoints.store()
         self.budget = ByteBudget(10**9)
         self.observer = RecordingObserver()
 
@@ -55,7 +56,7 @@ class LaneWorld:
             store=self.store,
             observer=self.observer,
         ).run()
-        self.source.tick()  # by the token document, which is an entry in the oplog
+        self.source.tick()  # so that the next write comes after the position
         return acquired
 
     async def publish(self, *numbers, fence):
@@ -111,5 +112,5 @@ async def make_world(*, write_faults=(), home=None):
         template = SubjectTemplate(home=home)
         world._port = StreamView(world.stream, StreamSubjects("cs", template_of=lambda _: template))
     await world.stream.ensure()
-    world.store.write_faults = Script(*write_faults)
+    world.checkpoints.write_faults = Script(*write_faults)
     return world

@@ -2,7 +2,7 @@
 
 import pytest
 import trio
-from tests.fakes.checkpoints import Unacknowledged
+from tests.fakes.checkpoint_collection import Unacknowledged
 from tests.fakes.faults import Script
 from tests.fakes.stream import LOST_ACK
 from tests.fakes.values import NAMESPACE, checkpoint, events
@@ -27,6 +27,11 @@ from mnc.position.model import LaneProgress, Marker, Position
 _AWAY = CheckpointUnavailableError("no primary")
 
 
+async def _save_in_other_stream(world, position):
+    progress = LaneProgress(position=position, stream_seq=NO_MESSAGE)
+    await world.checkpoints.store("other").save(NAMESPACE, progress)
+
+
 @virtual_time
 async def test_a_first_watch_is_durable_before_anything_is_read():
     """A collection that was never watched gets its position stored, and keeps it.
@@ -36,7 +41,7 @@ async def test_a_first_watch_is_durable_before_anything_is_read():
     world = await make_world()
     world.source.write("users")
     first = await world.acquire(epoch=3)
-    assert world.store.checkpoints[NAMESPACE].position == first.position
+    assert world.checkpoints.saved()[NAMESPACE].position == first.position
     assert world.stream.marker("users") == first
     assert first.position.epoch == 3
     assert world.source.streams == []
@@ -50,11 +55,11 @@ async def test_a_new_stream_begins_where_the_collection_stood_in_another():
     world = await make_world()
     stood = world.source.write("users")
     world.source.write("users")
-    world.store.others[NAMESPACE] = Position(token=stood, epoch=7)
+    await _save_in_other_stream(world, Position(token=stood, epoch=7))
     first = await world.acquire(epoch=3)
     assert first.position == Position(token=stood, epoch=3)
     world = await make_world()
-    world.store.others[NAMESPACE] = Position(token=world.source.write("users"))
+    await _save_in_other_stream(world, Position(token=world.source.write("users")))
     world.source.forget()
     written = world.source.write("users")
     assert (await world.acquire()).position.token > written
@@ -65,7 +70,7 @@ async def test_a_marker_from_before_a_drop_still_counts_after_a_restart():
     """Discovery has made a new checkpoint, whose later beginning would skip a change."""
     world = await make_world()
     begun = await world.acquire()
-    world.store.drop()
+    world.checkpoints.drop()
     world.source.write("users")
     found = Position(token=await world.source.current_token())
     await world.store.create(NAMESPACE, LaneProgress(position=found, stream_seq=NO_MESSAGE))
@@ -77,9 +82,10 @@ async def test_a_marker_from_before_a_drop_still_counts_after_a_restart():
 async def test_a_marker_names_the_checkpoint_collection_that_knows_its_pause():
     """Others don't, so with the previous database in MONGO_URI, the collection stays paused."""
     world = await make_world()
-    await world.acquire()
-    world.store.drop()
-    world.store.ask("users", pause="pause")
+    begun = await world.acquire()
+    world.checkpoints.drop()
+    await world.store.create(NAMESPACE, begun.progress)
+    world.checkpoints.ask("users", pause="pause")
     with pytest.raises(PausedError):
         await world.acquire()
     assert world.stream.marker("users").checkpoints_id == await world.store.identity()
@@ -109,6 +115,7 @@ async def test_a_first_watch_that_another_began_is_shared():
 async def test_a_document_is_corrected_if_the_stream_has_forgotten_messages():
     """Otherwise it would count as soon as another marker got the number that it names."""
     world = await make_world()
+    await world.store.create(NAMESPACE, checkpoint(0, stream_seq=0))
     seq = await world.publish(1, 2, 3, fence=0)
     await world.store.save(NAMESPACE, checkpoint(9, stream_seq=seq + 2))
     assert (await world.acquire()).progress == checkpoint(3, stream_seq=seq)
@@ -145,7 +152,7 @@ async def test_a_lost_document_leaves_the_first_position_in_the_stream():
     """Whoever drops the database takes the checkpoints along, and nothing is skipped."""
     world = await make_world()
     first = await world.acquire()
-    world.store.drop()
+    world.checkpoints.drop()
     world.source.write("users")
     assert (await world.acquire()).position == first.position
 
@@ -154,9 +161,9 @@ async def test_a_lost_document_leaves_the_first_position_in_the_stream():
 async def test_a_deleted_document_lets_a_collection_begin_anew():
     """A person deletes a single one, so that the changes up to now are forgotten."""
     world = await make_world()
-    first = await world.acquire()
-    world.store.others[NAMESPACE] = first.position  # in a stream that it has left
-    world.store.delete(NAMESPACE)
+    await _save_in_other_stream(world, Position(token=await world.source.current_token()))
+    await world.acquire()
+    world.checkpoints.remove("cs", "users")
     forgotten = world.source.write("users")
     begun = await world.acquire()
     assert begun.position.token > forgotten
@@ -194,7 +201,7 @@ async def test_a_lane_that_cannot_know_its_position_does_not_begin(failure):
     world = await make_world()
     match failure:
         case CheckpointUnavailableError():
-            world.store.load_faults = Script(failure)
+            world.checkpoints.read_faults = Script(failure)
         case SourceUnavailableError():
             world.source.open_faults = Script(failure)
         case SinkUnavailableError() | StreamMissingError():
@@ -203,7 +210,7 @@ async def test_a_lane_that_cannot_know_its_position_does_not_begin(failure):
             raise AssertionError
     with pytest.raises(type(failure)):
         await world.acquire()
-    assert world.store.writes == []
+    assert world.checkpoints.history() == []
 
 
 @pytest.mark.parametrize("fault", [_AWAY, Unacknowledged(_AWAY)], ids=["not done", "done"])
@@ -213,7 +220,7 @@ async def test_a_first_position_that_is_not_durable_is_not_used(fault):
     world = await make_world(write_faults=(fault,))
     with pytest.raises(CheckpointUnavailableError):
         await world.acquire()
-    stored = world.store.checkpoints.get(NAMESPACE)
+    stored = world.checkpoints.saved().get(NAMESPACE)
     world.source.write("users")
     assert stored is None or (await world.acquire()).position == stored.position
 
@@ -258,7 +265,7 @@ async def test_a_lost_position_is_replaced_behind_its_fence(epoch):
     world, lost = await _forgotten(epoch=epoch)
     acquired = await world.acquire(epoch=epoch, lost_history="now")
     assert acquired == world.stream.marker("users")
-    assert acquired.progress == world.store.checkpoints[NAMESPACE]
+    assert acquired.progress == world.checkpoints.saved()[NAMESPACE]
     assert acquired.stream_seq > lost.stream_seq
     assert acquired.position.epoch == epoch
     assert acquired.position.token > world.source.tokens("users")[-1]
@@ -274,7 +281,7 @@ async def test_a_lost_position_is_replaced_behind_its_fence(epoch):
 async def test_an_earlier_cancellation_does_not_end_the_snapshot_after_lost_history():
     """Copies need it, because changes are missing."""
     world, _ = await _forgotten()
-    world.store.ask("users", cancel=1)
+    world.checkpoints.ask("users", cancel=1)
     assert (await world.acquire(lost_history="snapshot")).position.backfill is not None
 
 

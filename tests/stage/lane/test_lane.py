@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 import trio
-from tests.fakes.checkpoints import FakeCheckpointStore
+from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.faults import Script
 from tests.fakes.observer import RecordingObserver
 from tests.fakes.stream import LOST_ACK
@@ -47,7 +47,7 @@ async def test_a_lane_drains_when_its_route_ends(error):
         await lane.run()
     assert trio.current_time() - began_at < INTERVAL_S
     assert world.stream.events == events(1, 2000)
-    assert world.store.checkpoints[NAMESPACE] == world.stream.marker("users").progress
+    assert world.checkpoints.saved()[NAMESPACE] == world.stream.marker("users").progress
     assert world.budget.used_bytes == 0
 
 
@@ -62,7 +62,7 @@ async def test_bytes_are_freed_by_the_acknowledgement():
         await lane.route.deliver(events(1, 3))
         await trio.sleep(60)
         assert world.budget.used_bytes == sum(it.size_bytes for it in events(1, 3))
-        assert world.store.checkpoints == {NAMESPACE: checkpoint(0, stream_seq=0)}
+        assert world.checkpoints.saved() == {NAMESPACE: checkpoint(0, stream_seq=0)}
         world.stream.connect()
         await trio.sleep(1)
         assert world.budget.used_bytes == 0
@@ -95,7 +95,7 @@ async def test_a_lane_that_fails_checkpoints_what_is_stored():
     with pytest.raises(StreamFullError):
         await lane.run()
     assert len(world.stream.events) == 999
-    assert world.store.checkpoints[NAMESPACE] == world.stream.marker("users").progress
+    assert world.checkpoints.saved()[NAMESPACE] == world.stream.marker("users").progress
 
 
 @virtual_time
@@ -114,7 +114,7 @@ async def test_a_last_checkpoint_that_fails_is_no_failure():
 async def test_a_last_checkpoint_that_takes_too_long_is_given_up():
     """A lane that failed is reported soon, though the store is frozen; the marker says as much."""
     world = await make_world()
-    world.store = FakeCheckpointStore(latency=lambda: 3600.0)
+    world.checkpoints.latency = lambda: 3600.0
     lane = world.lane()
     await lane.route.deliver(events(1, 3))
     lane.route.end(SourceUnavailableError("away"))
@@ -132,15 +132,15 @@ async def test_a_quiet_collections_position_moves_on():
         await trio.sleep(2)
         lane.route.advance(token(5))
         await trio.sleep(_CATCH_UP_S)
-        assert world.store.checkpoints[NAMESPACE] == idle(3, 5, stream_seq=7)
+        assert world.checkpoints.saved()[NAMESPACE] == idle(3, 5, stream_seq=7)
         lane.route.advance(token(7))
         lane.route.advance(token(9))
         await trio.sleep(_IDLE_PROGRESS_S - _CATCH_UP_S - 3)
-        assert world.store.checkpoints[NAMESPACE] == idle(3, 5, stream_seq=7)
+        assert world.checkpoints.saved()[NAMESPACE] == idle(3, 5, stream_seq=7)
         await trio.sleep(2)
-        assert world.store.checkpoints[NAMESPACE] == idle(3, 9, stream_seq=7)
+        assert world.checkpoints.saved()[NAMESPACE] == idle(3, 9, stream_seq=7)
         await trio.sleep(10 * _IDLE_PROGRESS_S)
-        assert len(world.store.writes) == 3
+        assert len(world.checkpoints.history()) == 3
 
 
 @virtual_time
@@ -175,11 +175,11 @@ async def test_a_position_does_not_move_past_what_is_not_stored():
         await lane.route.deliver(events(1, 1))
         lane.route.advance(token(9))
         await trio.sleep(10 * _IDLE_PROGRESS_S)
-        assert world.store.checkpoints == {NAMESPACE: checkpoint(0, stream_seq=0)}
+        assert world.checkpoints.saved() == {NAMESPACE: checkpoint(0, stream_seq=0)}
         world.stream.connect()
         await trio.sleep(2 * _IDLE_PROGRESS_S)
         marker = world.stream.marker("users")
-        assert world.store.checkpoints == {NAMESPACE: idle(1, 9, stream_seq=marker.stream_seq)}
+        assert world.checkpoints.saved() == {NAMESPACE: idle(1, 9, stream_seq=marker.stream_seq)}
 
 
 @virtual_time
@@ -226,23 +226,24 @@ async def test_publishing_goes_on_after_idle_progress():
         await trio.sleep(2 * _IDLE_PROGRESS_S)
         lane.route.end()
     assert world.stream.events == [*events(1, 2), *events(11, 12)]
-    assert world.store.checkpoints[NAMESPACE] == world.stream.marker("users").progress
+    assert world.checkpoints.saved()[NAMESPACE] == world.stream.marker("users").progress
 
 
 # --- checkpoints ---------------------------------------------------------------------------------
 
 
-class _Store(FakeCheckpointStore):
+class _Store:
     """A store that notes when each write begins."""
 
     def __init__(self, *faults, latency_s):
-        super().__init__(latency=lambda: latency_s)
-        self.write_faults = Script(*faults)
+        self._checkpoints = FakeCheckpointCollection(latency=lambda: latency_s)
+        self._store = self._checkpoints.store()
+        self._checkpoints.write_faults = Script(*faults)
         self.began_at = []
 
     async def save(self, namespace, checkpoint, **others):
         self.began_at.append(trio.current_time())
-        await super().save(namespace, checkpoint, **others)
+        await self._store.save(namespace, checkpoint, **others)
 
     @property
     def gaps_s(self):
@@ -250,7 +251,7 @@ class _Store(FakeCheckpointStore):
 
     @property
     def tokens(self):
-        return [it.position.token.cluster_time.increment for it in self.writes]
+        return [it.position.token.cluster_time.increment for _, it in self._checkpoints.history()]
 
 
 def _keeper(*faults, latency_s=0.001, observer=None):
@@ -401,4 +402,4 @@ async def test_a_position_does_not_pass_an_event_that_arrives_during_a_check(mon
         await trio.sleep(2 * _IDLE_PROGRESS_S)
         assert lane.route.frontier == token(9)
         assert world.stream.events == []
-        assert world.store.checkpoints == {NAMESPACE: checkpoint(0, stream_seq=0)}
+        assert world.checkpoints.saved() == {NAMESPACE: checkpoint(0, stream_seq=0)}

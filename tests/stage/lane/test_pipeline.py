@@ -12,7 +12,7 @@ from copy import deepcopy
 import pytest
 import structlog
 import trio
-from tests.fakes.checkpoints import Unacknowledged
+from tests.fakes.checkpoint_collection import Unacknowledged
 from tests.fakes.stream import LOST_ACK, NEVER_STORED, broken_after, stored_after
 from tests.fakes.virtual_time import run_in_virtual_time
 from tests.soak import seeds
@@ -76,8 +76,8 @@ class _Run:
         world.stream.ensure_faults = self._faults("ensure", _SINK_FAULTS)
         world.source.open_faults = self._faults("open", _SOURCE_FAULTS)
         world.source.reply_faults = self._faults("reply", _SOURCE_FAULTS)
-        world.store.load_faults = self._faults("load", (_NO_PRIMARY,))
-        world.store.write_faults = self._faults("write", _WRITE_FAULTS)
+        world.checkpoints.read_faults = self._faults("load", (_NO_PRIMARY,))
+        world.checkpoints.write_faults = self._faults("write", _WRITE_FAULTS)
 
     async def run(self):
         """Let chaos reign for a while, then heal, and check."""

@@ -14,7 +14,6 @@ from mnc.lifecycle import Capturing, Copying, Paused, Starting
 from mnc.model import StreamSeq
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker, Position
-from mnc.position.requests import Requests
 
 
 def _reads(world):
@@ -75,7 +74,7 @@ async def test_a_pause_right_after_a_resume_is_answered():
         for _ in range(2):
             await process.ask("users", pause="pause")
             await trio.sleep(1)
-            assert (await world.store.all_requests())["users"] == Requests(pause="paused")
+            assert (await world.store.all_requests())["users"].pause == "paused"
 
 
 @pytest.mark.parametrize("is_resumed", [False, True])
@@ -91,7 +90,7 @@ async def test_a_paused_collection_stays_ready_while_it_confirms_another_pause(i
         lifecycle.listener.entered = lambda state: entered.append(type(state))
         await process.ask("users", pause="pause")
         if is_resumed:
-            world.store.ask("users", pause="resume")
+            world.checkpoints.ask("users", pause="resume")
         await trio.sleep(1)
         assert entered == ([Starting, Capturing] if is_resumed else [Paused])
 
@@ -181,7 +180,7 @@ async def test_a_collection_of_another_database_is_left_alone():
     with pytest.raises(SinkRefusedError, match=f"north, not of {NAMESPACE.database}; .*STREAM_NAM"):
         await world.acquire()
     assert world.stream.messages == before
-    assert NAMESPACE in world.store.checkpoints  # from which it continues once that is corrected
+    assert NAMESPACE in world.checkpoints.saved()  # from which it continues once that is corrected
 
 
 @virtual_time
@@ -191,7 +190,7 @@ async def test_another_database_in_mongo_uri_skips_no_changes():
     first = await world.acquire()
     written = world.source.write("users")
     assert written > first.position.token
-    world.store.drop()
+    world.checkpoints.drop()
     found = await world.acquire(collection="test.users")
     assert found.position.token == first.position.token
 
@@ -201,14 +200,14 @@ async def test_a_pause_outlives_another_database_in_mongo_uri():
     """Its checkpoint was in the one before."""
     world = await make_world(home=NAMESPACE.database)
     first = await world.acquire()
-    world.store.ask(NAMESPACE.collection, pause="pause")
+    world.checkpoints.ask(NAMESPACE.collection, pause="pause")
     with pytest.raises(PausedError):
         await world.acquire()
-    world.store.drop()
+    world.checkpoints.drop()
     for _ in range(2):
         with pytest.raises(PausedError):
             await world.acquire(collection="test.users")
-    world.store.ask(NAMESPACE.collection, pause="resume")
+    world.checkpoints.ask(NAMESPACE.collection, pause="resume")
     for _ in range(2):
         found = await world.acquire(collection="test.users")
         assert found.position.token == first.position.token
@@ -223,7 +222,7 @@ async def test_an_earlier_cancellation_does_not_end_the_snapshot_after_a_rename(
     process.builder.settings.tell_everything()
     async with process:
         await trio.sleep(1)
-        world.store.ask("users", cancel=1)
+        world.checkpoints.ask("users", cancel=1)
         world.source.rename("staging", "users")
         await trio.sleep(10)
     assert _reads(world) == [0, 1, 2]

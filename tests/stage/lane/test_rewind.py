@@ -26,6 +26,12 @@ def _ids(events):
     ]
 
 
+def _next_second(world):
+    """Let a new second begin, and return it: `mnc rewind` only takes whole seconds."""
+    world.source.tick(seconds=1)
+    return world.source.now
+
+
 def _write(world, numbers):
     for number in numbers:
         world.source.write("users", document_id=number)
@@ -91,7 +97,7 @@ async def test_a_rewind_that_is_interrupted_goes_on(moment):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(process.run)
         await trio.sleep(1)
-        since = world.source.now
+        since = _next_second(world)
         _write(world, range(1, 41))
         await trio.sleep(5)
         world.source.reply_faults = stop
@@ -129,7 +135,7 @@ async def test_a_rewind_that_ends_early_leaves_no_old_versions(interrupt):
     world = World(latency=lambda: 0.01)
     async with Process(world, "users") as process:
         await trio.sleep(1)
-        since = world.source.now
+        since = _next_second(world)
         _write(world, range(2000))
         _write(world, range(1000))
         await trio.sleep(10)
@@ -156,7 +162,7 @@ async def test_a_rewind_of_inserts_needs_no_snapshot(interrupt):
         await trio.sleep(1)
         _write(world, [0])
         await trio.sleep(10)
-        since = world.source.now
+        since = _next_second(world)
         _write(world, range(1, 10_000))
         await trio.sleep(10)
         await process.rewind("users", since)

@@ -419,7 +419,7 @@ async def test_a_snapshot_begins_behind_what_an_earlier_owner_stores(after_ms):
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(send)
-        world.store.ask("users", snapshot=SnapshotRequest(1))
+        world.checkpoints.ask("users", snapshot=SnapshotRequest(1))
         acquired = await world.acquire()
     assert acquired.position.backfill is not None
     assert acquired == world.stream.position("users")

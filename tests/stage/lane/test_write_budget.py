@@ -49,11 +49,11 @@ async def test_the_budget_applies_only_where_markers_suffice(has_markers, bucket
     settings.form = lambda _: bucket  # type: ignore[method-assign] # the digest of a bucket
     async with Process(world, *names, settings=settings):
         await trio.sleep(3)
-        before = len(world.store.writes)
+        before = len(world.checkpoints.history())
         for _ in range(10):
             world.write(*names)
             await trio.sleep(2)
-        assert len(world.store.writes) - before in writes
+        assert len(world.checkpoints.history()) - before in writes
     assert not any(_lags(world, name) for name in names), "a shutdown saves every checkpoint"
 
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 import trio
-from tests.fakes.checkpoints import FakeCheckpointStore, Unacknowledged
+from tests.fakes.checkpoint_collection import FakeCheckpointCollection, Unacknowledged
 from tests.fakes.discovery import discover
 from tests.fakes.faults import Script
 from tests.fakes.lane_settings import settings_for
@@ -54,7 +54,6 @@ class _World:
 
     entries: Sequence[str] = ("orders_*", "users", "!orders_old")
     oplog: FakeSource = field(default_factory=FakeSource)
-    store: FakeCheckpointStore = field(default_factory=FakeCheckpointStore)
     seed: int = 0
     snapshot_first: bool = False
     lost_history: LostHistory = "stop"
@@ -62,6 +61,7 @@ class _World:
     marked: Sequence[Position] = ()
 
     def __post_init__(self):
+        self.checkpoints = FakeCheckpointCollection(self.oplog)
         self.restart()
 
     def restart(self):
@@ -72,7 +72,7 @@ class _World:
             selection,
             selection.names,
             oplog=self.oplog,
-            store=self.store,
+            store=self.checkpoints.store(),
             rng=random.Random(self.seed),
             settings_of=self.settings_of,
             observer=self.observer,
@@ -107,12 +107,12 @@ class _World:
     def positions(self):
         return {
             each.collection: checkpoint.position.token
-            for each, checkpoint in self.store.checkpoints.items()
+            for each, checkpoint in self.checkpoints.saved().items()
         }
 
     def is_snapshot(self, name):
         namespace = Namespace(database=DATABASE, collection=name)
-        return self.store.checkpoints[namespace].position.backfill is not None
+        return self.checkpoints.saved()[namespace].position.backfill is not None
 
     @property
     def position(self):
@@ -156,12 +156,9 @@ async def test_only_a_collection_that_is_created_is_known_to_begin_empty():
         world.oplog.rename("movies", "orders_renamed")
 
     await world.run_for(4, during)
-    found = {it.collection: saved.is_empty for it, saved in world.store.checkpoints.items()}
-    assert [found[f"orders_{it}"] for it in ("created", "existing", "renamed")] == [
-        True,
-        False,
-        False,
-    ]
+    for name, is_empty in {"created": True, "existing": False, "renamed": False}.items():
+        namespace = Namespace(database=DATABASE, collection=f"orders_{name}")
+        assert (await world.checkpoints.store().load(namespace)).first.is_empty == is_empty
 
 
 @virtual_time
@@ -197,13 +194,13 @@ async def test_the_position_moves_on_while_nothing_is_found():
     """The position never ages out: it is written every ten seconds, and no more often."""
     world = _World()
     await world.run_for(1)
-    begun, writes = world.position, len(world.store.writes)
+    begun, writes = world.position, len(world.checkpoints.history())
     for _ in range(60):
         await world.run_for(1, lambda: world.oplog.tick(seconds=1))
     assert world.position == begun  # restarted each second, it has no reason to
     await world.run_for(60, lambda: world.oplog.tick(seconds=30))
     assert world.position > begun
-    assert len(world.store.writes) - writes <= 6
+    assert len(world.checkpoints.history()) - writes <= 6
 
 
 @virtual_time
@@ -230,7 +227,9 @@ async def test_after_a_dropped_database_the_markers_say_where_to_begin(has_neigh
     first = world.oplog.write("orders_1")
     if has_neighbour:
         own = Namespace(database=DATABASE, collection=DISCOVERY_NAME)
-        world.store.others[own] = Position(token=await world.oplog.current_token())
+        await world.checkpoints.store("other").save_discovery(
+            own, await world.oplog.current_token(), last=None
+        )
     await world.run_for(2)
     assert world.positions["orders_1"] < first
 
@@ -344,7 +343,7 @@ async def _play(seed, lost_history):
     for _ in range(rng.randint(1, 12)):
         world.oplog.open_faults = Script(*rng.choices([None, _AWAY], k=4))
         world.oplog.reply_faults = Script(*rng.choices([None, None, _AWAY], k=4))
-        world.store.write_faults = Script(*rng.choices(_WRITE_FAULTS, k=4))
+        world.checkpoints.write_faults = Script(*rng.choices(_WRITE_FAULTS, k=4))
 
         def during():
             for _ in range(rng.randint(0, 3)):
@@ -398,9 +397,9 @@ def _discoveries(store, oplogs, selections):
 @virtual_time
 async def test_each_database_is_looked_through():
     """What is found goes by its key, is told at once, and has its document under its database."""
-    store, oplogs = FakeCheckpointStore(), {"shop": FakeSource(), "crm": FakeSource()}
+    checkpoints, oplogs = FakeCheckpointCollection(), {"shop": FakeSource(), "crm": FakeSource()}
     selections = _select("users", "orders_*", "crm.lead_*", "crm.boss")
-    discoveries = _discoveries(store, oplogs, selections)
+    discoveries = _discoveries(checkpoints.store(), oplogs, selections)
     heard = []
     reason = discoveries.not_ready_because()
     assert reason == "database shop: collection discovery is in progress"
@@ -416,7 +415,7 @@ async def test_each_database_is_looked_through():
         oplogs["shop"].write("lead_2")
         await trio.sleep(2)
     assert heard[-1] == {"users", "crm.boss", "crm.lead_1", "orders_1"}
-    assert {str(each) for each in store.checkpoints} == {
+    assert {str(each) for each in checkpoints.saved()} == {
         "shop.",
         "crm.",
         "crm.lead_1",
@@ -430,7 +429,9 @@ async def test_the_selection_can_change():
     oplogs = {"shop": FakeSource()}
     for name in ("orders_1", "bills_1"):
         oplogs["shop"].write(name)
-    discoveries = _discoveries(FakeCheckpointStore(), oplogs, _select("users", "orders_*"))
+    discoveries = _discoveries(
+        FakeCheckpointCollection().store(), oplogs, _select("users", "orders_*")
+    )
     heard = []
     async with run_and_cancelling(discoveries.run, lambda: heard.append(discoveries.known)):
         await trio.sleep(2)

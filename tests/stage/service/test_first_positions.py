@@ -50,7 +50,7 @@ class _Instance:
         assert self.positions.not_ready_because() is None
 
     def begun(self):
-        return {each.collection for each in self.world.store.checkpoints}
+        return {each.collection for each in self.world.checkpoints.saved()}
 
     def _discovery(self, database, *selected):
         world = self.world
@@ -103,7 +103,7 @@ async def test_a_published_collection_keeps_its_position():
 async def test_an_error_is_a_reason_until_it_is_over():
     """Nobody knows then whether changes would be missed."""
     instance = _Instance(watched=AsyncValue(_select("users")))
-    instance.world.store.write_faults = Script(CheckpointUnavailableError("MongoDB is away"))
+    instance.world.checkpoints.write_faults = Script(CheckpointUnavailableError("MongoDB is away"))
     async with instance.running():
         await trio.sleep(1)
         assert "MongoDB is away" in str(instance.positions.not_ready_because())

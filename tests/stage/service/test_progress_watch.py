@@ -237,6 +237,7 @@ async def test_a_rewind_is_ready_while_it_advances(holding):
     """It has a reader of its own, whose position is in the past."""
     world = World()
     async with _watched(world, "users") as (process, _):
+        world.source.tick(seconds=1)  # a rewind begins at a whole second
         begin = world.source.now
         world.source.insert("users", 20_000)
         await trio.sleep(30)

@@ -21,13 +21,13 @@ async def test_an_evicted_marker_repeats_nothing_although_checkpoints_fail():
     world = World(duplicate_window_s=0)
     async with Process(world, "users"):
         await trio.sleep(5)
-        world.store.write_faults = Script(*[CheckpointUnavailableError("away")] * 1000)
+        world.checkpoints.write_faults = Script(*[CheckpointUnavailableError("away")] * 1000)
         await _publish(world, 3)
         earlier = world.stored("users")
         world.stream.evict()
         await _publish(world, 1)
         await trio.sleep(20)
-        world.store.write_faults = Script()
+        world.checkpoints.write_faults = Script()
         await trio.sleep(60)
         assert [*earlier, *world.stored("users")] == world.expected("users")
 

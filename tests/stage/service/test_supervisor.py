@@ -79,20 +79,23 @@ async def test_a_server_that_is_away_is_asked_by_few_of_a_cohort(failing):
     """When one lane finds a server away, those that wait aren't built; those before it run."""
     names = [f"c{number}" for number in range(100)]
     world = World()
-    loads = 0
+    loads, load = 0, world.store.load_with_requests
 
-    def fail_from():
+    async def fail_from(namespace):
         nonlocal loads
         loads += 1
-        return CheckpointUnavailableError("away") if loads > failing else None
+        if loads <= failing:
+            return await load(namespace)
+        await trio.sleep(0.001)
+        raise CheckpointUnavailableError("away")
 
-    world.store.load_faults = fail_from
+    world.store.load_with_requests = fail_from
     async with Process(world, *names) as process:
         await trio.sleep(0.04)
         assert failing < loads <= failing + 2 * _AT_ONCE
         states = Counter(type(lane.state) for lane in process.lanes.values())
         assert states == Counter({Capturing: failing, Restarting: 100 - failing})
-        world.store.load_faults = Script()
+        world.store.load_with_requests = load
         await trio.sleep(5)
         assert process.is_ready
         world.write(*names)
@@ -385,7 +388,7 @@ async def test_another_cluster_is_recognised_by_a_quiet_collection():
     for _ in range(2):
         assert isinstance(await run(), Capturing)
     assert world.checkpoint("users").position.token.event_time is None
-    world.source = world.store._source = FakeSource()
+    world.source = world.checkpoints.source = FakeSource()
     world.source.tick(seconds=1000)
     assert isinstance((await run()).error, PositionLostError)
     assert isinstance(await run(lost_history="now"), Capturing)

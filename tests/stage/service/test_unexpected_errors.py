@@ -47,10 +47,10 @@ def _unreadable(source):
     del source.unreadable[token]
 
 
-def _unanswerable(store):
+def _unanswerable(world):
     """Let a request for `users` wait, and its removal fail."""
-    store.ask("users", cancel=1)
-    return _broken(store, "finish", _is_users)
+    world.checkpoints.ask("users", cancel=1)
+    return _broken(world.store, "finish", _is_users)
 
 
 def _is_users(namespace, *_, **__):
@@ -66,7 +66,7 @@ def _has_users(batch):
     [
         lambda world, _: _broken(world.stream, "read_position", "users".__eq__),
         lambda world, _: _broken(world.store, "load_with_requests", _is_users),
-        lambda world, _: _unanswerable(world.store),
+        lambda world, _: _unanswerable(world),
         lambda world, _: _broken(world.source, "open", lambda names, **_: "users" in names),
         lambda world, _: _unreadable(world.source),
         lambda _, settings: _broken(settings, "encode", lambda _, name: name == "users"),

@@ -5,7 +5,7 @@ from itertools import count
 
 import pytest
 import trio
-from tests.fakes.checkpoints import FakeCheckpointStore
+from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.documents import FakeDocuments
 from tests.fakes.source import FakeSource
 from tests.fakes.values import NAMESPACE
@@ -120,7 +120,7 @@ async def _verify(cluster, state, *, twins=(), before_read=lambda: None):
         horizon=cluster.messages.find_horizon,
         last_seq=cluster.last_seq,
         in_stream=cluster.in_stream,
-        checkpoints=FakeCheckpointStore(),
+        checkpoints=FakeCheckpointCollection().store(),
         released_until=_never_released,
         changes=cluster,
         documents=documents,
