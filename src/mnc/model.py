@@ -90,7 +90,7 @@ ALL_DATABASES: Final = ""
 DISCOVERY_NAME: Final = ""
 """The collection name in discovery's own checkpoint. No collection has an empty name."""
 
-CACHED_COLLECTIONS: Final = 16_384
+CACHED_COLLECTIONS: Final = 32_768
 """The size of per-collection caches. It is more than an instance owns at a time, and bounds memory
 when tenants are created and dropped continuously."""
 

@@ -108,6 +108,30 @@ def test_a_stopped_cluster_of_the_first_release_is_continued(deploy, tmp_path):
     deployment.finish(writer.possible_events)
 
 
+@pytest.mark.parametrize("how", ["terminate", "kill"])
+def test_the_last_release_continues_collections_whose_checkpoints_were_extended(deploy, how):
+    """That release doesn't read extensions, so a clean shutdown saves each position in full."""
+    names = tuple(f"c{number}" for number in range(25))
+    deployment = deploy(collections=names)
+    connector = deployment.start_ready()
+    checkpoints = deployment.db.cs_resume_tokens
+
+    def extended_until():
+        document = checkpoints.find_one({"_id": {"kind": "extensions"}}) or {}
+        entries = document.get("extensionsByProcess", {}).values()
+        return max((it["token"] for entry in entries for it in entry["until"]), default=None)
+
+    wait_until(extended_until, timeout_s=100, what="checkpoints to be extended")
+    getattr(connector, how)()
+    if how == "terminate":
+        oldest = min(deployment.checkpoint_document(name)["token"] for name in names)
+        assert oldest >= extended_until()
+    with deployment.writer(seed=6) as writer:
+        assert deployment.start_ready(**released_version(LAST_RELEASE)).terminate() == 0
+        deployment.start_ready()
+    deployment.finish(writer.possible_events)
+
+
 def _changed(deployment, collection, operation):
     prefix = f"{deployment.stream}.{collection}.{operation}."
     return [

@@ -2,7 +2,7 @@
 
 Each watched collection has one document per stream, with its checkpoint and the operators' pending
 requests. Each discovery has a document too, with its position and its release record.
-`mnc.mongo.own_documents` defines the fields.
+`mnc.mongo.own_documents` defines the fields. Checkpoints are read with their `extensions`.
 
 A stalled instance may write long after it has lost a collection, so writes are conditional: a
 checkpoint never moves back unless that is the purpose of the call. Concurrent reads and writes
@@ -19,6 +19,7 @@ from pymongo.collection import Collection as MongoCollection
 from pymongo.errors import BulkWriteError, OperationFailure, PyMongoError
 
 from mnc.concurrency.batched_calls import BatchedCalls
+from mnc.concurrency.fan_out import for_each
 from mnc.config import Selection
 from mnc.errors import (
     CheckpointError,
@@ -36,7 +37,7 @@ from mnc.model import (
     ResumeToken,
     StreamSeq,
 )
-from mnc.mongo import own_documents
+from mnc.mongo import extensions, own_documents
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.failures import UNAUTHORIZED, checkpoint_error, foreign_index_in
 from mnc.mongo.own_documents import (
@@ -65,7 +66,7 @@ from mnc.position.format import (
     token_in,
     write_partial_snapshots,
 )
-from mnc.position.model import LaneProgress, PartialSnapshot, Position, SavedCheckpoint
+from mnc.position.model import Extension, LaneProgress, PartialSnapshot, Position, SavedCheckpoint
 from mnc.position.pauses import Adoption, PauseElsewhere
 from mnc.position.release import ReleaseRecord
 from mnc.position.requests import NO_REQUESTS, Requests
@@ -105,6 +106,7 @@ class MongoCheckpointStore:
         self._uncopied_id: str | None = None
         """The checkpoint collection's id, if the document that holds it lacks the field ID_COPY.
         The next `save` adds that field."""
+        self._extension_writer = extensions.ExtensionWriter()
         self._find = BatchedCalls(self._find_all)
         self._write = BatchedCalls(self._write_all)
         self._find_streams = BatchedCalls(self._find_all_streams)
@@ -134,7 +136,7 @@ class MongoCheckpointStore:
         return checkpoint, requests
 
     def _note_loaded(self, namespace: Namespace, checkpoint: SavedCheckpoint) -> None:
-        self._loaded[namespace] = checkpoint.position.token
+        self._loaded[namespace] = checkpoint.saved_token
         self._fences[namespace] = checkpoint.stream_seq
 
     async def inspect(self, namespace: Namespace) -> tuple[SavedCheckpoint | None, Requests]:
@@ -371,11 +373,11 @@ class MongoCheckpointStore:
 
     async def save(
         self, namespace: Namespace, progress: LaneProgress, *, published: int | None = None
-    ) -> None:
+    ) -> str | None:
         """Save a checkpoint with write concern majority, unless a later checkpoint exists.
 
-        `published` is the number of documents of a snapshot that has just ended. Raises
-        CheckpointError.
+        Returns the serial for `extend`, or None if nothing was sent. `published` is the number of
+        documents of a snapshot that has just ended. Raises CheckpointError.
 
         Cancellation: the write may still happen, which is harmless.
         """
@@ -387,10 +389,25 @@ class MongoCheckpointStore:
         fence = max(progress.stream_seq, self._fences.get(namespace, NO_MESSAGE))
         self._fences[namespace] = fence
         if self._loaded.pop(namespace, None) == progress.position.token:
-            return
+            return None
         query = {"_id": self._key(namespace), **_earlier_than(progress.position, fence=fence)}
-        update = {"$set": self._with_connector(fields_of(progress, published=published))}
-        await self._apply(UpdateOne(query, update, upsert=True))
+        fields = self._with_connector(fields_of(progress, published=published))
+        serial = fields["record"]["serial"] = self._extension_writer.new_serial()
+        await self._apply(UpdateOne(query, {"$set": fields}, upsert=True))
+        return serial
+
+    async def extend(self, new: Iterable[Extension]) -> Collection[str]:
+        """Extend the quiet intervals of checkpoints that this store has saved, with one write.
+
+        Returns the serials of all checkpoints. An extension with another serial has no effect,
+        because its checkpoint was replaced or deleted. Errors and cancellation are as for `save`.
+        """
+        stored = extensions.Extensions(next(iter(await self._find([extensions.KEY])), None))
+        found = await self._connection.ask_store(self._documents.distinct, extensions.SERIAL)
+        serials = {it for it in found if isinstance(it, str)}
+        writes = self._extension_writer.writes(new, stored=stored, serials=serials)
+        await for_each(writes, self._apply)
+        return serials
 
     async def reset(
         self,
@@ -406,7 +423,7 @@ class MongoCheckpointStore:
         cancellation are as for `save`.
         """
         self.forget(namespace)
-        unchanged = {"token": instead_of.position.token.data, "streamSeq": instead_of.stream_seq}
+        unchanged = {"token": instead_of.saved_token.data, "streamSeq": instead_of.stream_seq}
         update = {"$set": self._with_connector(fields_of(progress, is_first=is_first))}
         await self._apply(UpdateOne({"_id": self._key(namespace), **unchanged}, update))
 
@@ -596,10 +613,13 @@ class MongoCheckpointStore:
         self, calls: Sequence[Sequence[_Key]]
     ) -> Sequence[Sequence[CheckpointDocument]]:
         """Return the existing documents for the keys of each call."""
-        wanted = {"_id": {"$in": [key for keys in calls for key in keys]}}
+        # The index has the extensions before the checkpoints, so they are read first. Otherwise a
+        # checkpoint could be saved again in between, and the extension that it had be removed.
+        wanted = {"_id": {"$in": [extensions.KEY, *(key for keys in calls for key in keys)]}}
         found = {tuple(it["_id"].values()): it for it in await self._search(wanted)}
+        extend = extensions.Extensions(found.get(tuple(extensions.KEY.values()))).apply
         return [
-            [found[name] for key in keys if (name := tuple(key.values())) in found]
+            [extend(found[name]) for key in keys if (name := tuple(key.values())) in found]
             for keys in calls
         ]
 

@@ -26,6 +26,7 @@ of the release record that was in force when discovery found the collection.
 Discovery's `search` is `{included, excluded}`, the expressions for the names that it looks for.
 `earlierSearch` has the previous ones, with the `token` up to which they were in force.
 
+`mnc.mongo.extensions` adds the extensions of quiet intervals.
 `mnc.mongo.shared_checkpoints` adds the heartbeats of connectors, and `mnc.mongo.group_register` the
 record of a cluster's Raft group. All other documents and fields are foreign, such as those that an
 application's migration adds to every collection, and are ignored.

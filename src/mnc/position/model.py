@@ -113,6 +113,14 @@ class LaneProgress:
     that, for a collection whose creation it has seen."""
 
 
+class Extension(NamedTuple):
+    """Extends the quiet interval of a saved checkpoint, without a write to that checkpoint."""
+
+    serial: str
+    """Identifies the save."""
+    until: ResumeToken
+
+
 class InheritedRewind(NamedTuple):
     """A rewind that was in progress when the connector changed to another checkpoint collection."""
 
@@ -247,6 +255,13 @@ class SavedCheckpoint:
     found_after: ResumeToken | None = None
     """If discovery found the collection while a `ReleaseRecord` covered its name, that record's
     token. It shows that this checkpoint is newer than the release, and therefore not obsolete."""
+    extended_from: ResumeToken | None = None
+    """The token that was saved, if an `Extension` has moved `position` beyond it."""
+
+    @property
+    def saved_token(self) -> ResumeToken:
+        """The token in the checkpoint's own document."""
+        return self.extended_from or self.position.token
 
     @property
     def progress(self) -> LaneProgress:

@@ -1,7 +1,6 @@
 """A lane: where it begins, and its way from the route to the checkpoint."""
 
 import random
-from collections import Counter
 from contextlib import nullcontext
 from itertools import pairwise
 
@@ -32,6 +31,11 @@ _CATCH_UP_S = 10.0
 
 _AWAY = CheckpointUnavailableError("no primary")
 _OVERLOADED = CheckpointUnavailableError("overloaded", backoff_s=4.0)
+
+
+async def _run_with_rounds(lane):
+    async with run_and_cancelling(lane.idle_lanes.run):
+        await lane.run()
 
 
 @pytest.mark.parametrize("error", [None, SourceUnavailableError("away")])
@@ -128,7 +132,7 @@ async def test_a_quiet_collections_position_moves_on():
     """Without events the checkpoint follows the reader, soon at first and then seldom."""
     world = await make_world()
     lane = world.lane(marked(checkpoint(3, stream_seq=7)))
-    async with run_and_cancelling(lane.run):
+    async with run_and_cancelling(_run_with_rounds, lane):
         await trio.sleep(2)
         lane.route.advance(token(5))
         await trio.sleep(_CATCH_UP_S)
@@ -144,34 +148,12 @@ async def test_a_quiet_collections_position_moves_on():
 
 
 @virtual_time
-async def test_quiet_lanes_wake_up_together_but_not_all_at_once():
-    """A hundred lanes wake the process up once, and thousands don't hold up its heartbeats."""
-    world = await make_world()
-    looks = []
-    world.observer.lifecycle.caught_up = lambda: looks.append(trio.current_time())  # type: ignore[method-assign] # to look at the time
-    async with trio.open_nursery() as nursery:
-        for _ in range(200):
-            lane = world.lane()
-            lane.route.advance(lane.route.frontier)
-            nursery.start_soon(lane.run)
-            await trio.sleep(0.001)
-        await trio.sleep(_IDLE_PROGRESS_S)
-        looks.clear()
-        await trio.sleep(_IDLE_PROGRESS_S)
-        nursery.cancel_scope.cancel()
-    moments = Counter(looks)
-    assert sum(moments.values()) == 200
-    assert len(moments) in (2, 3)
-    assert max(moments.values()) == 100
-
-
-@virtual_time
 async def test_a_position_does_not_move_past_what_is_not_stored():
     """As long as an event is on its way, the checkpoint stays behind it."""
     world = await make_world()
     lane = world.lane()
     world.stream.disconnect()
-    async with run_and_cancelling(lane.run):
+    async with run_and_cancelling(_run_with_rounds, lane):
         await lane.route.deliver(events(1, 1))
         lane.route.advance(token(9))
         await trio.sleep(10 * _IDLE_PROGRESS_S)
@@ -193,8 +175,8 @@ async def test_a_quiet_lane_looks_for_its_position_after_an_interruption(has_for
 
     async def run():
         try:
-            await lane.run()
-        except FenceLostError as error:
+            await _run_with_rounds(lane)
+        except* FenceLostError as error:
             errors.append(error)
 
     async with run_and_cancelling(run):
@@ -217,7 +199,7 @@ async def test_publishing_goes_on_after_idle_progress():
     world = await make_world()
     lane = world.lane()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(lane.run)
+        nursery.start_soon(_run_with_rounds, lane)
         await lane.route.deliver(events(1, 2))
         await trio.sleep(1)
         lane.route.advance(token(9))
@@ -398,7 +380,7 @@ async def test_a_position_does_not_pass_an_event_that_arrives_during_a_check(mon
         lane.route.advance(token(9))
 
     monkeypatch.setattr(type(lane.publisher), "check", check_while_an_event_arrives)
-    async with run_and_cancelling(lane.run):
+    async with run_and_cancelling(_run_with_rounds, lane):
         await trio.sleep(2 * _IDLE_PROGRESS_S)
         assert lane.route.frontier == token(9)
         assert world.stream.events == []

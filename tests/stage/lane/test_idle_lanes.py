@@ -1,0 +1,138 @@
+"""Quiet collections share one write, and each of them still survives as long an outage."""
+
+import pytest
+import trio
+from tests.fakes.faults import Script
+from tests.fakes.virtual_time import virtual_time
+from tests.stage.process import Process, World
+from trio_util import run_and_cancelling
+
+from mnc.errors import CheckpointRefusedError
+from mnc.lane.idle_lanes import ROUND_S
+from mnc.model import Namespace
+
+_NAMES = [f"c{number}" for number in range(60)]
+
+
+def _new_process(world, *names):
+    """Return a process that knows nothing of what earlier ones have saved."""
+    world.store = world.checkpoints.store()
+    return Process(world, *names)
+
+
+async def _pass_rounds(world, count):
+    """Let the oplog move on during some rounds; return the time of an entry before the last one."""
+    for _ in range(count):
+        elsewhere = world.source.write("unwatched")
+        await trio.sleep(ROUND_S + 1)
+    return elsewhere.cluster_time
+
+
+async def _checkpoints(world, names=_NAMES):
+    found = await world.store.load_all(Namespace(database="test", collection=it) for it in names)
+    assert len(found) == len(names)
+    return found.values()
+
+
+async def _assert_continues_exactly(world, *, oplog_from):
+    world.source.forget(before=oplog_from)
+    world.write(*_NAMES)
+    async with _new_process(world, *_NAMES) as process:
+        await trio.sleep(5)
+        assert process.is_ready
+    assert world.is_exact(*_NAMES)
+
+
+@pytest.mark.parametrize(("collections", "per_round"), [(3, 3), (20, 11), (200, 11)])
+@virtual_time
+async def test_the_writes_at_rest_do_not_grow_with_the_collections(collections, per_round):
+    world, names = World(), [f"c{number}" for number in range(collections)]
+    async with Process(world, *names):
+        await trio.sleep(15)
+        before = world.source.now.increment  # each write is an entry in the oplog
+        await _pass_rounds(world, 4)
+        assert world.source.now.increment - before == 4 * (per_round + 1)
+
+
+@virtual_time
+async def test_quiet_collections_survive_a_crash_after_their_own_tokens_left_the_oplog():
+    world = World()
+    async with run_and_cancelling(Process(world, *_NAMES).run):
+        await trio.sleep(5)
+        world.write(*_NAMES[::2])
+        recent = await _pass_rounds(world, 4)
+    assert any(it.saved_token.cluster_time < recent for it in await _checkpoints(world))
+    await _assert_continues_exactly(world, oplog_from=recent)
+
+
+@virtual_time
+async def test_an_extension_passes_no_event_that_is_not_stored(monkeypatch):
+    """And the collection keeps its earlier extension, while those of the others go on."""
+    world = World()
+    async with run_and_cancelling(Process(world, *_NAMES).run):
+        await trio.sleep(5)
+        recent = await _pass_rounds(world, 3)
+        monkeypatch.setattr(world.stream, "publish", lambda _: trio.sleep_forever())
+        world.write(*_NAMES[::2])
+        await _pass_rounds(world, 3)
+    monkeypatch.undo()
+    await _assert_continues_exactly(world, oplog_from=recent)
+
+
+@virtual_time
+async def test_an_extension_hides_no_event_that_the_stream_has_lost(monkeypatch):
+    """The event's own checkpoint is still deferred when the round comes."""
+    monkeypatch.setattr("mnc.lane.checkpoint_writer.WriteBudget.reserve", lambda _, now: now + 99)
+    world = World(duplicate_window_s=0)
+    async with run_and_cancelling(Process(world, *_NAMES).run):
+        await trio.sleep(5)
+        recent = await _pass_rounds(world, 2)
+        backup = await world.stream.last_seq()
+        world.write(*_NAMES)
+        await trio.sleep_until(3 * ROUND_S + 1)
+    world.stream.forget(after=backup)
+    await _assert_continues_exactly(world, oplog_from=recent)
+
+
+@virtual_time
+async def test_deleted_checkpoints_are_back_after_a_round():
+    world = World()
+    async with run_and_cancelling(Process(world, *_NAMES).run):
+        await trio.sleep(5)
+        await _pass_rounds(world, 2)
+        world.checkpoints.drop()
+        recent = await _pass_rounds(world, 1)
+    assert all(it.position.token.cluster_time >= recent for it in await _checkpoints(world))
+
+
+@virtual_time
+async def test_checkpoints_are_saved_in_full_if_they_cannot_be_extended():
+    world = World()
+    async with run_and_cancelling(Process(world, *_NAMES).run):
+        await trio.sleep(5)
+        world.checkpoints.read_faults = Script(CheckpointRefusedError("no"))
+        recent = await _pass_rounds(world, 1)
+    assert all(it.saved_token.cluster_time >= recent for it in await _checkpoints(world))
+
+
+@virtual_time
+async def test_each_checkpoint_is_saved_in_full_in_its_turn():
+    """After a crash, a version without extensions goes back this far at most."""
+    world = World()
+    async with run_and_cancelling(Process(world, *_NAMES).run):
+        await trio.sleep(5)
+        recent = await _pass_rounds(world, 1)
+        await _pass_rounds(world, len(_NAMES) // 10 - 1)
+    assert all(it.saved_token.cluster_time >= recent for it in await _checkpoints(world))
+
+
+@virtual_time
+async def test_a_shutdown_saves_each_checkpoint_in_full_even_if_that_takes_long(monkeypatch):
+    """A version without extensions can then continue, however short the oplog is."""
+    monkeypatch.setattr("mnc.concurrency.batched_calls._MAX_BATCH", 1)
+    world, names = World(), [f"c{number}" for number in range(200)]
+    async with Process(world, *names):
+        await trio.sleep(5)
+        recent = await _pass_rounds(world, 2)
+        world.checkpoints.latency = lambda: 0.0105  # more than two seconds for all of them
+    assert all(it.saved_token.cluster_time >= recent for it in await _checkpoints(world, names))
