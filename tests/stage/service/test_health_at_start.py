@@ -28,6 +28,6 @@ async def test_mongodb_is_healthy_once_collections_have_begun(begins_s, nats_err
     parts = {name: Mock() for name in ServiceProbes.__dataclass_fields__}
     parts["mongo"].check = AsyncMock()
     parts["session"].last_error = nats_error
-    parts["lanes"].current = lanes
+    parts["lanes"].unwell = lanes
     await ServiceProbes(**parts).checks["mongo"]()
     assert trio.current_time() - started_at == pytest.approx(healthy_s, abs=0.1)

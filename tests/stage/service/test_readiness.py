@@ -1,0 +1,73 @@
+"""The cost of a readiness probe doesn't depend on the number of collections."""
+
+import random
+from unittest.mock import Mock
+
+import pytest
+import trio
+from tests.fakes.virtual_time import virtual_time
+
+from mnc.errors import SinkUnavailableError, SourceRefusedError
+from mnc.lifecycle import Draining, Lifecycle, Lifecycles, Paused, Restarting, Starting, Stopped
+from mnc.model import Snapshot
+from mnc.service.probes_and_status import ServiceProbes
+
+_AWAY, _REFUSED = SinkUnavailableError("away"), SourceRefusedError("denied")
+
+
+def _probes(lanes):
+    parts = {name: Mock() for name in ServiceProbes.__dataclass_fields__} | {"lanes": lanes}
+    for name in ("shared", "ownership", "names", "buckets"):
+        parts[name].not_ready_because.return_value = None
+    parts["mongo"].known_delay.return_value = parts["session"].last_error = None
+    return ServiceProbes(**parts)
+
+
+@pytest.mark.parametrize(
+    ("failing", "asked", "listed"), [(0, 0, 0), (1, 1, 1), (100, 100, 100), (1000, 101, 101)]
+)
+@virtual_time
+async def test_a_probe_asks_at_most_a_hundred_failing_collections(
+    failing, asked, listed, monkeypatch
+):
+    """Kubernetes probes every few seconds, also during an outage."""
+    lanes, problem, calls = Lifecycles("shop"), Lifecycle.problem, []
+    for number in range(1000):
+        (lane := lanes.open(f"tenant_{number}")).opened()
+        if number < failing:
+            lane.capture_stalled(_AWAY)
+    monkeypatch.setattr(Lifecycle, "problem", lambda it: calls.append(it) or problem(it))
+    reasons = _probes(lanes).readiness()
+    assert (len(calls), len(reasons)) == (asked, listed)
+    assert any("`mnc status` lists all" in it for it in reasons) == (failing > 100)
+
+
+@virtual_time
+async def test_a_probe_finds_the_problem_after_any_sequence_of_reports():
+    """An instance must never be ready because a failing collection wasn't asked."""
+    snapshot = Mock(Snapshot, documents=1)
+    states = Starting(), Paused(), Draining(), Stopped(error=None)
+    reports = [
+        *(lambda it, state=state: it.enter(state) for state in states),
+        lambda it: it.enter(Restarting(error=_AWAY, retry_at=0)),
+        lambda it: it.capture_stalled(_AWAY),
+        lambda it: it.capture_stalled(None),
+        lambda it: it.retrying(_AWAY),
+        lambda it: it.snapshot_refused(_REFUSED),
+        lambda it: it.backfill_began(snapshot, estimated=9),
+        lambda it: it.backfill_progressed(snapshot),
+        lambda it: it.backfill_completed(snapshot),
+        Lifecycle.current,
+        Lifecycle.caught_up,
+    ]
+    lanes = Lifecycles("shop")
+    lane, probes = lanes.open("users"), _probes(lanes)
+    for report in random.Random(0).choices(reports, k=1000):
+        report(lane)
+        await trio.sleep(6)
+        reason = lane.not_ready_because()
+        assert probes.readiness() == ([reason] if reason else [])
+        assert list(lanes.unwell()) == ([lane] if reason else [])
+    lanes.close("users")
+    lane.capture_stalled(_AWAY)
+    assert probes.readiness() == []
