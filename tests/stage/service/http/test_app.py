@@ -1,5 +1,6 @@
 """Every path of the app, over a real socket."""
 
+import pickle
 from functools import partial
 
 import httpx
@@ -147,7 +148,7 @@ async def test_a_scrape_outlives_the_one_that_it_waited_for():
     texts = []
 
     async def scrape():
-        texts.append(await scrapes.get())
+        texts.append(list(await scrapes.get()))
 
     async with trio.open_nursery() as nursery:
         with trio.CancelScope() as gone:
@@ -158,6 +159,17 @@ async def test_a_scrape_outlives_the_one_that_it_waited_for():
                 await trio.lowlevel.checkpoint()
                 gone.cancel()
     assert texts == [[b"piece" * 10]]
+
+
+async def test_a_large_scrape_is_not_held_in_memory_at_its_full_size(ask, probes, monkeypatch):
+    """The metrics of 20,000 collections would otherwise take 100 MB for each slow client."""
+    monkeypatch.setattr("mnc.service.http.app._PLAIN_BYTES", 100_000)
+    line = b'mnc_lane_capturing{collection="tenant_%d",database="shop"} 1.0\n'
+    probes.exposition = [(line % number) * 400 for number in range(200)]
+    whole = b"".join(probes.exposition)
+    answer = await ask("/metrics")
+    assert (answer.content, int(answer.headers["Content-Length"])) == (whole, len(whole))
+    assert len(pickle.dumps(await in_pieces(probes.metrics))) < len(whole) / 10
 
 
 async def test_index_lists_every_path(ask):
