@@ -12,7 +12,12 @@ from mnc.nats.stream_usage import WARN_BEFORE_S
 RUNBOOKS = "docs/operations.md"
 
 _LANE = "namespace, database, collection"
-_COLLECTION = "{{ $labels.database }}.{{ $labels.collection }}"
+_COLLECTION = (
+    "{{ if $labels.collection }}{{ $labels.database }}.{{ $labels.collection }}"
+    "{{ else }}some other collection{{ end }}"
+)
+"""With HTTP_METRICS=problems, the total of the collections that aren't named has empty labels.
+`mnc.telemetry.reduced_metrics` mirrors the windows and thresholds of the per-collection alerts."""
 
 _SINK_UP = 'up{job="mnc-postgres-sink"}'
 _TABLE = "namespace, job, collection, table"
@@ -107,7 +112,7 @@ ALERTS: Sequence[Alert] = (
         # Changes are held back on purpose during a snapshot.
         expr=(
             f"max by ({_LANE}) (mnc_lane_capturing) == 0 "
-            f"unless max by ({_LANE}) (mnc_lane_paused) == 1 "
+            f"unless max by ({_LANE}) (mnc_lane_paused) > 0 "
             f"unless max by ({_LANE}) (mnc_snapshot_estimated_documents) > 0"
         ),
         lasting="2m",
@@ -157,7 +162,8 @@ ALERTS: Sequence[Alert] = (
     Alert(
         name="MncErrors",
         severity="warning",
-        expr=f"sum by ({_LANE}, kind) (increase(mnc_errors_total[10m])) > 5",
+        # Not the total of HTTP_METRICS=problems, in which single errors of many collections add up.
+        expr=f'sum by ({_LANE}, kind) (increase(mnc_errors_total{{collection!=""}}[10m])) > 5',
         lasting="10m",
         summary=f"{_COLLECTION} has recurring errors of kind {{{{ $labels.kind }}}}",
         description="Search the log for this kind to find the cause and the remedy.",

@@ -25,8 +25,8 @@ ROWS: Mapping[str, Sequence[Panel]] = {
             "short",
             [Level(metric="mnc_build", by=("version",), over="count")],
         ),
-        Panel("Capturing", "bool", [Level(metric="mnc_lane_capturing", by=LANE)]),
-        Panel("Paused", "bool", [Level(metric="mnc_lane_paused", by=LANE)]),
+        Panel("Capturing", "short", [Level(metric="mnc_lane_capturing", by=LANE, over="sum")]),
+        Panel("Paused", "short", [Level(metric="mnc_lane_paused", by=LANE, over="sum")]),
         Panel("Lag, p99", "s", [Quantile(metric="mnc_lag_seconds", by=LANE)]),
         Panel("Publishing stalled for", "s", [Level(metric="mnc_stalled_seconds", by=LANE)]),
         Panel("Publishing mode", "bool", [Level(metric="mnc_publish_mode", by=("stream", "mode"))]),
@@ -68,11 +68,13 @@ ROWS: Mapping[str, Sequence[Panel]] = {
         Panel("Subjects", "short", [Level(metric="mnc_stream_subjects", by=("stream",))]),
     ),
     "Snapshots": (
-        Panel("Documents read", "short", [Level(metric="mnc_snapshot_documents", by=LANE)]),
+        Panel(
+            "Documents read", "short", [Level(metric="mnc_snapshot_documents", by=LANE, over="sum")]
+        ),
         Panel(
             "Estimated documents",
             "short",
-            [Level(metric="mnc_snapshot_estimated_documents", by=LANE)],
+            [Level(metric="mnc_snapshot_estimated_documents", by=LANE, over="sum")],
         ),
     ),
     "Errors": (

@@ -110,8 +110,14 @@ def expression(query: Query, family: Family) -> str:
     if family.kind not in _KINDS[type(query)]:
         raise ValueError(f"{query.metric} is a {family.kind}, which has no {type(query).__name__}")
     where = 'job=~"$job",namespace=~"$namespace"'
-    if "collection" in query.by:
-        where += ',collection=~"$collection"'
+    if "collection" not in query.by:
+        return _aggregated(query, family, where)
+    by_collection = _aggregated(query, family, f'{where},collection=~"$collection"')
+    # With HTTP_METRICS=problems, the total of the collections that aren't named has empty labels.
+    return f'label_replace({by_collection}, "collection", "all others", "database", "")'
+
+
+def _aggregated(query: Query, family: Family, where: str) -> str:
     metric, by = query.metric, f" by ({', '.join(query.by)})" if query.by else ""
     match query:
         case Rate():

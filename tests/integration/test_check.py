@@ -226,6 +226,14 @@ def test_documentdb_is_told_from_mongodb(settings, mongod):
     assert "DocumentDB, which has no change streams" in checked.text("MongoDB", "topology")
 
 
+def test_reduced_metrics_are_suggested_for_many_collections(settings):
+    """The full metrics of thousands of collections can overload Prometheus."""
+    settings |= {"MONGO_WATCH_COLLECTIONS": ",".join(f"tenant_{it}" for it in range(1000))}
+    checked = run_check(settings, "--json")
+    assert checked.level("settings", "metrics") == "warning"
+    assert "HTTP_METRICS=problems" in checked.text("settings", "metrics")
+
+
 def test_subjects_are_estimated_for_the_collections_with_ids(settings, tmp_path):
     """A section may take the id out of the subjects, and a view has no events."""
     with MongoClient(settings["MONGO_URI"]) as client:

@@ -162,6 +162,19 @@ def test_operators_can_sign_in_see_documents_and_get_notices(deploy):
     ask_jetstream(deployment.nats_url, f"STREAM.DELETE.{notices}")
 
 
+@pytest.mark.setting("HTTP_METRICS")
+def test_reduced_metrics_have_totals_instead_of_healthy_collections(deploy):
+    deployment = deploy(HTTP_METRICS="problems", MONGO_WATCH_COLLECTIONS="users,movies")
+    connector = deployment.start_ready()
+    for name in ("users", "movies"):
+        deployment.db[name].insert_one({})
+    total = 'mnc_events_published_total{collection="",database="",operation="insert"} 2.0'
+    wait_until(lambda: total in connector.get("/metrics").text, what="the total")
+    shown = connector.get("/metrics").text
+    assert 'mnc_lane_capturing{collection="",database=""} 2.0' in shown
+    assert 'mnc_lane_capturing{collection="users"' not in shown
+
+
 @pytest.mark.setting("HTTP_HOST", "HTTP_PORT", "LOG_FORMAT", "LOG_LEVEL")
 def test_the_process_listens_and_logs_as_configured(deploy):
     def listening():

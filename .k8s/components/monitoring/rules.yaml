@@ -64,13 +64,14 @@ groups:
       runbook_url: docs/operations.md#mncinstancestalls
   - alert: MncCollectionStopped
     expr: max by (namespace, database, collection) (mnc_lane_capturing) == 0 unless max by (namespace,
-      database, collection) (mnc_lane_paused) == 1 unless max by (namespace, database, collection) (mnc_snapshot_estimated_documents)
+      database, collection) (mnc_lane_paused) > 0 unless max by (namespace, database, collection) (mnc_snapshot_estimated_documents)
       > 0
     for: 2m
     labels:
       severity: critical
     annotations:
-      summary: Changes of {{ $labels.database }}.{{ $labels.collection }} are not being captured
+      summary: Changes of {{ if $labels.collection }}{{ $labels.database }}.{{ $labels.collection }}{{
+        else }}some other collection{{ end }} are not being captured
       description: Run `mnc status` or open the web UI to see the error and its remedy.
       runbook_url: docs/operations.md#mnccollectionstopped
   - alert: MncNothingStored
@@ -80,7 +81,8 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: Changes of {{ $labels.database }}.{{ $labels.collection }} are captured, but not published
+      summary: Changes of {{ if $labels.collection }}{{ $labels.database }}.{{ $labels.collection }}{{
+        else }}some other collection{{ end }} are captured, but not published
       description: The stream isn't acknowledging events. The /readyz endpoint of the instance that owns
         the collection gives the reason.
       runbook_url: docs/operations.md#mncnothingstored
@@ -91,7 +93,8 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: The p90 lag of {{ $labels.database }}.{{ $labels.collection }} is above one minute
+      summary: The p90 lag of {{ if $labels.collection }}{{ $labels.database }}.{{ $labels.collection
+        }}{{ else }}some other collection{{ end }} is above one minute
       description: 'If mnc_ack_seconds is high, NATS is slow to acknowledge. If mnc_capture_waits_seconds_total
         grows, capture is under backpressure: MongoDB produces events faster than the stream stores them.'
       runbook_url: docs/operations.md#mnccollectionlags
@@ -106,13 +109,14 @@ groups:
         storage, or shorten NATS_STREAM_MAX_AGE.
       runbook_url: docs/operations.md#mncstreamfillingup
   - alert: MncErrors
-    expr: sum by (namespace, database, collection, kind) (increase(mnc_errors_total[10m])) > 5
+    expr: sum by (namespace, database, collection, kind) (increase(mnc_errors_total{collection!=""}[10m]))
+      > 5
     for: 10m
     labels:
       severity: warning
     annotations:
-      summary: '{{ $labels.database }}.{{ $labels.collection }} has recurring errors of kind {{ $labels.kind
-        }}'
+      summary: '{{ if $labels.collection }}{{ $labels.database }}.{{ $labels.collection }}{{ else }}some
+        other collection{{ end }} has recurring errors of kind {{ $labels.kind }}'
       description: Search the log for this kind to find the cause and the remedy.
       runbook_url: docs/operations.md#mncerrors
   - alert: MncDeadLetters
@@ -121,8 +125,8 @@ groups:
     labels:
       severity: warning
     annotations:
-      summary: Events of {{ $labels.database }}.{{ $labels.collection }} were dead-lettered ({{ $labels.kind
-        }})
+      summary: Events of {{ if $labels.collection }}{{ $labels.database }}.{{ $labels.collection }}{{
+        else }}some other collection{{ end }} were dead-lettered ({{ $labels.kind }})
       description: These events could not be published. Run `mnc dead-letters` to see why, and to retry
         or discard them.
       runbook_url: docs/operations.md#mncdeadletters

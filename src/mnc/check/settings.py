@@ -2,10 +2,17 @@
 
 import os
 from collections.abc import Iterator
+from typing import Final
 
 from mnc.check.finding import Check, Finding
 from mnc.config import Settings, find_setting_warnings, settings_in_force
-from mnc.formatting import format_databases, format_names
+from mnc.formatting import format_bytes, format_databases, format_names
+
+_SERIES_PER_COLLECTION: Final = 62
+_SCRAPE_BYTES_PER_COLLECTION: Final = 5000
+"""The size of a quiet collection with a short name in the full /metrics."""
+
+_MANY_COLLECTIONS: Final = 1000
 
 
 def settings_findings(settings: Settings) -> Iterator[Finding]:
@@ -28,3 +35,15 @@ def settings_findings(settings: Settings) -> Iterator[Finding]:
         yield Check("settings", "context").ok(f"{names} from {from_context[0].path}")
     for warning in find_setting_warnings(os.environ, settings):
         yield Check("settings", warning.kind).warning(warning.problem, warning.remedy)
+
+
+def metrics_findings(settings: Settings, *, collections: int) -> Iterator[Finding]:
+    """Suggest HTTP_METRICS=problems if the full metrics of the watched collections are large."""
+    if settings.http_metrics == "all" and collections >= _MANY_COLLECTIONS:
+        yield Check("settings", "metrics").warning(
+            f"{collections:,} collections make about {collections * _SERIES_PER_COLLECTION:,} "
+            f"series in /metrics, and {format_bytes(collections * _SCRAPE_BYTES_PER_COLLECTION)} "
+            "for each scrape of all instances",
+            "if Prometheus scrapes mnc, set HTTP_METRICS=problems to export only totals and the "
+            "collections that have a problem",
+        )

@@ -75,7 +75,7 @@ async def test_a_stuck_lane_does_not_hold_up_the_others():
         assert world.is_exact("users")
         assert world.open_streams == [set(_NAMES)]
         assert {lane.state for lane in process.lanes.values()} == {Capturing()}
-        assert not any(lane.listener._series.restarts.value for lane in process.lanes.values())
+        assert not any(map(process.metrics.restarts.value_of, process.metrics.owned))
 
 
 @pytest.mark.slow

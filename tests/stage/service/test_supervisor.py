@@ -140,7 +140,7 @@ async def test_restarts_back_off_and_go_on_for_ever():
 
 
 def _restarts(lane):
-    return lane.listener._series.restarts.value
+    return lane.listener._metrics.restarts.value_of(lane.listener.labels)
 
 
 @pytest.mark.parametrize(
@@ -397,7 +397,7 @@ async def test_another_cluster_is_recognised_by_a_quiet_collection():
 
 
 def _renewals(lane):
-    return lane.listener._series.renewed.value
+    return lane.listener._metrics.positions_renewed.value_of(lane.listener.labels)
 
 
 @virtual_time

@@ -7,10 +7,14 @@ from pathlib import Path
 
 import promql_parser
 import pytest
+import trio
 import yaml
 from generate.monitoring.alerts import ALERTS, RUNBOOKS, groups
+from generate.monitoring.dashboard import dashboard
 from generate.monitoring.files import FOLDER
 from tests.exposed import exposed
+from tests.fakes.reporting import Instance
+from tests.fakes.virtual_time import virtual_time
 
 from mnc.cluster.status import ClusterTelemetry
 from mnc.telemetry.metrics import Metrics
@@ -282,6 +286,198 @@ def test_mnc_and_the_sink_do_not_fire_each_others_alerts(tmp_path):
         _promtool_test(of_mnc, _SILENT, "the sink is down", "40m", mnc | broken_sink),
     ]
     _evaluate(cases, tmp_path)
+
+
+def _stopped(lane, minute):
+    if minute == 3:
+        lane.fail()
+
+
+def _paused(lane, minute):
+    if minute == 3:
+        lane.pause()
+
+
+def _unstored(lane, minute):
+    """Publish for three minutes, hold an event for twelve, and then recover."""
+    lane.held_bytes = 900 if 3 <= minute < 15 else 0
+    if not lane.held_bytes:
+        lane.publish()
+
+
+def _briefly_unstored(lane, minute):
+    lane.held_bytes = 900 if 3 <= minute < 9 else 0
+    if minute in (0, 2.75, 9):
+        lane.publish()
+
+
+def _busy(lane, _):
+    lane.held_bytes = 900
+    lane.publish()
+
+
+def _lagging(lane, minute):
+    lane.publish(lag_s=200 if 3 <= minute < 16 else 0)
+
+
+def _rarely_active_and_lagging(lane, minute):
+    if minute % 3 == 0:
+        lane.publish(lag_s=200 if minute else 0)
+
+
+def _recurring_errors(lane, minute):
+    if minute >= 3 and minute % 1 == 0:
+        lane.fail_checkpoint()
+
+
+def _few_errors(lane, minute):
+    if minute in (1, 2, 3):
+        lane.fail_checkpoint()
+
+
+def _rare_errors(lane, minute):
+    if minute % 3 == 0:
+        lane.fail_checkpoint()
+
+
+def _dead_letters(lane, minute):
+    if minute in (3, 20):
+        lane.publish_dead_letter()
+
+
+def _dead_letter_and_drop(lane, minute):
+    if minute == 3:
+        lane.publish_dead_letter()
+        lane.close(is_released=True)
+
+
+_BEHAVIOURS = {
+    _stopped: "MncCollectionStopped",
+    _unstored: "MncNothingStored",
+    _lagging: "MncCollectionLags",
+    _rarely_active_and_lagging: "MncCollectionLags",
+    _recurring_errors: "MncErrors",
+    _dead_letters: "MncDeadLetters",
+    _dead_letter_and_drop: "MncDeadLetters",
+    **dict.fromkeys([_paused, _briefly_unstored, _busy, _few_errors]),
+}
+"""What a collection does at each scrape, and the alert that it causes."""
+
+_MINUTES = 28
+
+
+async def _scraped(behaviours, *, is_reduced):
+    """Run collections that behave as given by name; return the series for promtool."""
+    instance, samples = Instance(is_reduced=is_reduced), {}
+    lanes = {name: instance.open(name) for name in behaviours}
+    for scrape in range(_MINUTES * 4 + 1):
+        for name, behave in behaviours.items():
+            behave(lanes[name], scrape / 4)
+        for line in exposed(instance.metrics).splitlines():
+            series, _, value = line.rpartition(" ")
+            if "collection=" in series and not re.match(r"mnc_ack|\w+_created", series):
+                samples.setdefault(series, {})[scrape] = value
+        await trio.sleep(15)
+    return {
+        series: " ".join(
+            values.get(it, "stale" if it - 1 in values else "_") for it in range(_MINUTES * 4 + 1)
+        )
+        for series, values in samples.items()
+    }
+
+
+def _firing_test(about, series, expected):
+    """Return a test that exactly the `expected` pairs of alert and collection ever fire."""
+    ever = f'max_over_time(ALERTS{{alertstate="firing", collection!=""}}[{_MINUTES}m])'
+    test = _promtool_test("", _SILENT, about, f"{_MINUTES}m", series)
+    test["promql_expr_test"][0] |= {
+        "expr": f"max by (alertname, collection) ({ever})",
+        "exp_samples": [
+            {"labels": f'{{alertname="{alert}", collection="{name}"}}', "value": 1}
+            for alert, name in expected
+        ],
+    }
+    return test
+
+
+def _expect(test, alert, minute, *, count):
+    """Add the claim that an alert fires `count` times at a minute, with or without a name."""
+    test["promql_expr_test"] += [
+        {
+            "expr": f'count(ALERTS{{alertname="{alert}", alertstate="firing"}}) or vector(0)',
+            "eval_time": f"{minute}m",
+            "exp_samples": [{"labels": "{}", "value": count}],
+        }
+    ]
+
+
+@pytest.mark.parametrize("is_reduced", [False, True], ids=["all", "problems"])
+@virtual_time
+async def test_the_same_alerts_fire_with_full_and_reduced_metrics(is_reduced, tmp_path):
+    """Prometheus evaluates what an instance really exports. Totals cause no alerts of their own."""
+    behaviours = {it.__name__: it for it in _BEHAVIOURS}
+    expected = [(alert, it.__name__) for it, alert in _BEHAVIOURS.items() if alert]
+    test = _firing_test("one of each", await _scraped(behaviours, is_reduced=is_reduced), expected)
+    for alert, counts in {
+        "MncCollectionStopped": {4: 0, 5: 1, 28: 1},
+        "MncNothingStored": {9: 0, 10: 1, 14: 1, 16: 0},
+        "MncCollectionLags": {12: 0, 15: 2, 20: 2, 22: 1},
+        "MncErrors": {17: 0, 20: 1},
+        "MncDeadLetters": {2: 0, 3: 2, 12: 2, 14: 0, 20: 1},
+    }.items():
+        for minute, count in counts.items():
+            _expect(test, alert, minute, count=count)
+    _evaluate([test], tmp_path)
+
+
+@pytest.mark.slow
+@virtual_time
+async def test_alerts_fire_if_more_collections_have_a_problem_than_can_be_named(
+    monkeypatch, tmp_path
+):
+    """Places aren't reassigned while alerts are pending, and harmless problems give way."""
+    monkeypatch.setattr("mnc.telemetry.reduced_metrics.MAX_NAMED", 2)
+    tests = []
+    for behave, alert in _BEHAVIOURS.items():
+        series = await _scraped(dict.fromkeys("abcde", behave), is_reduced=True)
+        tests.append(_firing_test(behave.__name__, series, [(alert, it) for it in "ab" if alert]))
+        for other in {*_BEHAVIOURS.values()} - {alert, None}:
+            _expect(tests[-1], other, 12, count=0)
+    for harmless, behave in {_paused: _stopped, _few_errors: _recurring_errors}.items():
+        series = await _scraped(dict.fromkeys("abcde", harmless) | {"z": behave}, is_reduced=True)
+        tests.append(_firing_test(harmless.__name__, series, [(_BEHAVIOURS[behave], "z")]))
+    series = await _scraped(dict.fromkeys("abcde", _rare_errors), is_reduced=True)
+    tests.append(_firing_test("errors that only add up in the total", series, []))
+    _expect(tests[-1], "MncErrors", _MINUTES, count=0)
+    _evaluate(tests, tmp_path)
+
+
+@virtual_time
+async def test_the_dashboard_shows_the_totals_of_all_instances(tmp_path):
+    """With reduced metrics, the healthy collections are one line with a legend."""
+    scraped = await _scraped({"a": _busy, "b": _busy, "c": _stopped}, is_reduced=True)
+    series = {
+        name.replace("{", f'{{pod="{pod}",'): values
+        for name, values in scraped.items()
+        for pod in ("mnc-0", "mnc-1")
+    }
+    panels = {it["title"]: it for it in dashboard()["panels"]}
+    others, stopped = '{collection="all others"}', '{collection="c", database="shop"}'
+    test = _promtool_test("", _SILENT, "two instances", "10m", series)
+    test["promql_expr_test"] = []
+    for title, factor, lines in (
+        ("Capturing", 1, {others: 4, stopped: 0}),
+        ("Events captured", 15, {others: 4}),
+    ):
+        query = panels[title]["targets"][0]["expr"].replace("$__rate_interval", "5m")
+        test["promql_expr_test"].append(
+            {
+                "expr": re.sub(r"\$\w+", ".*", f"round({query} * {factor})"),
+                "eval_time": "10m",
+                "exp_samples": [{"labels": labels, "value": it} for labels, it in lines.items()],
+            }
+        )
+    _evaluate([test], tmp_path)
 
 
 def _evaluate(cases, tmp_path):

@@ -1,6 +1,7 @@
 """A lane shows whether it advances, why not, and what it has done."""
 
 import time
+import tracemalloc
 from dataclasses import replace
 
 import pytest
@@ -23,6 +24,7 @@ from mnc.lifecycle import (
     STALLED_AFTER_S,
     Capturing,
     Lifecycle,
+    Lifecycles,
     Restarting,
     Starting,
     Stopped,
@@ -263,6 +265,35 @@ def test_gauges_go_and_counters_stay_for_an_hour():
     lanes.open(lifecycle := Lifecycle(NAMESPACE))
     lifecycle.enter(Starting())
     assert _value(metrics, "mnc_events_captured_total") == 0
+
+
+def test_a_late_report_does_not_recreate_a_removed_series():
+    """A gauge that nothing removes again would report the collection as stopped for good."""
+    lanes = LaneTelemetries(metrics := Metrics())
+    lane = lanes.open(lifecycle := Lifecycle(NAMESPACE))
+    lanes.close(NAMESPACE, is_released=True)
+    lifecycle.enter(Starting())
+    lane.checkpointed()
+    assert "collection=" not in exposed(metrics)
+
+
+def test_a_quiet_collection_takes_less_than_4_kb():
+    """An instance with 20,000 collections has 25 KB for each, most of it for the lane itself."""
+    lifecycles, lanes = Lifecycles("test"), LaneTelemetries(Metrics())
+    with capture_logs() as lines:
+        tracemalloc.start()
+        try:
+            for number in range(500):
+                lane = lanes.open(lifecycle := lifecycles.open(f"tenant_{number}"))
+                lifecycle.enter(Starting())
+                lane.watch_inflight(float)
+                lifecycle.opened()
+                lane.checkpointed()
+                lines.clear()
+            used_bytes, _ = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    assert used_bytes / 500 < 4000
 
 
 def test_old_counters_are_removed_without_scrapes():

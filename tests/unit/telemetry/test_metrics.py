@@ -15,7 +15,7 @@ from mnc.lifecycle import Capturing, Lifecycle, Lifecycles, Starting
 from mnc.model import StreamSeq
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker, Position
-from mnc.telemetry.exposition import Family
+from mnc.telemetry.exposition import Family, collection_labels
 from mnc.telemetry.lane import LaneTelemetries, LaneTelemetry
 from mnc.telemetry.metrics import Metrics
 
@@ -193,13 +193,19 @@ def test_the_text_equals_that_of_the_prometheus_client():
         Family("histogram", "mnc_d", "Spreads.", bounds=bounds),
         Family("counter", "mnc_e", "Has no series."),
     )
+
+    def series_of(metric, database, collection, *more):
+        if isinstance(metric, Family):
+            return metric.of(collection_labels(database, collection), *more)
+        return metric.labels(database, collection, *more)
+
     for counter, gauge, asked, histogram, _ in (theirs, ours):
         for name in _NAMES:
-            asked.labels(*name).set_function(lambda: 7)
+            series_of(asked, *name).set_function(lambda: 7)
             for value in _VALUES:
-                counter.labels(*name, str(value)).inc(value)
-                gauge.labels(*name).set(value)
-                histogram.labels(*name).observe(value)
+                series_of(counter, *name, str(value)).inc(value)
+                series_of(gauge, *name).set(value)
+                series_of(histogram, *name).observe(value)
     text = "".join(map(_text, ours))
     assert _without_times(text) == _without_times(generate_latest(registry).decode())
     assert len(re.findall(r"_created\{.*\} 1\.\d+e\+09\n", text)) == 27
