@@ -1,4 +1,4 @@
-"""The cost of a readiness probe doesn't depend on the number of collections."""
+"""The cost of a readiness probe doesn't depend on the number of healthy collections."""
 
 import random
 from unittest.mock import Mock
@@ -23,12 +23,10 @@ def _probes(lanes):
     return ServiceProbes(**parts)
 
 
-@pytest.mark.parametrize(
-    ("failing", "asked", "listed"), [(0, 0, 0), (1, 1, 1), (100, 100, 100), (1000, 101, 101)]
-)
+@pytest.mark.parametrize("failing", [0, 1, 1000])
 @virtual_time
-async def test_a_probe_asks_at_most_a_hundred_failing_collections(
-    failing, asked, listed, monkeypatch
+async def test_a_probe_asks_only_the_failing_collections_and_lists_all_of_them(
+    failing, monkeypatch
 ):
     """Kubernetes probes every few seconds, also during an outage."""
     lanes, problem, calls = Lifecycles("shop"), Lifecycle.problem, []
@@ -38,8 +36,7 @@ async def test_a_probe_asks_at_most_a_hundred_failing_collections(
             lane.capture_stalled(_AWAY)
     monkeypatch.setattr(Lifecycle, "problem", lambda it: calls.append(it) or problem(it))
     reasons = _probes(lanes).readiness()
-    assert (len(calls), len(reasons)) == (asked, listed)
-    assert any("`mnc status` lists all" in it for it in reasons) == (failing > 100)
+    assert (len(calls), len(reasons)) == (failing, failing)
 
 
 @virtual_time
