@@ -75,6 +75,8 @@ class Account:
     Invariants: a closed account holds nothing and waits for nothing.
     """
 
+    __slots__ = ("budget", "held_bytes", "is_closed")
+
     def __init__(self, budget: ByteBudget) -> None:
         self.budget = budget
         self.held_bytes = 0

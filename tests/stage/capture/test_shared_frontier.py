@@ -1,0 +1,165 @@
+"""Quiet routes cost a reply nothing, and no route's frontier passes an event that it lacks."""
+
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import trio
+from tests.fakes.virtual_time import virtual_time
+from tests.stage.capture.reading import Reading, take_all
+from trio_util import run_and_cancelling
+
+import mnc.capture
+
+
+@contextmanager
+def _executed_lines():
+    """Yield a list that gets an entry for each line of `mnc.capture` that runs."""
+    lines, folder, previous = [], str(Path(mnc.capture.__file__).parent), sys.gettrace()
+
+    def trace(frame, event, _):
+        if not frame.f_code.co_filename.startswith(folder):
+            return None
+        if event == "line":
+            lines.append(frame.f_lineno)
+        return trace
+
+    sys.settrace(trace)
+    try:
+        yield lines
+    finally:
+        sys.settrace(previous)
+
+
+def _quiet_routes(reading, count):
+    return [reading.route(f"quiet{number}") for number in range(count)]
+
+
+async def _work_for_lone_events(reading, route):
+    with _executed_lines() as lines:
+        for _ in range(20):
+            token = reading.source.write(route.collection)
+            await trio.sleep(0.1)
+            assert [it.token for it in take_all(route)] == [token]
+    return len(lines)
+
+
+@virtual_time
+async def test_a_reply_costs_the_same_beside_any_number_of_quiet_routes():
+    """With a collection per customer, almost all collections are quiet during any one reply."""
+
+    async def work(quiet):
+        reading = Reading()
+        users, others = reading.route("users"), _quiet_routes(reading, quiet)
+        async with reading.running(reading.reader(users, *others)):
+            await trio.sleep(1)
+            others.pop().close()
+            lines = await _work_for_lone_events(reading, users)
+        assert all(it.has_advanced and it.passed == users.frontier for it in others)
+        return lines
+
+    assert await work(500) == await work(5)
+
+
+@pytest.mark.parametrize("obstacle", ["a full lane", "not caught up"])
+@virtual_time
+async def test_a_rejected_merge_costs_the_same_beside_any_number_of_quiet_routes(obstacle):
+    """A younger reader offers its routes after each reply, which can go on for hours."""
+
+    async def work(quiet):
+        reading = Reading(budget_bytes=20_000)
+        users, slow = reading.route("users"), reading.route("slow")
+        older = reading.reader(*_quiet_routes(reading, quiet), slow)
+        if obstacle == "a full lane":
+            reading.source.insert("slow", 8)
+            with trio.move_on_after(1):
+                await older.run()
+        async with reading.running(reading.reader(users, merge=older.merge)):
+            await _work_for_lone_events(reading, users)  # the first offer has to find the full lane
+            return await _work_for_lone_events(reading, users)
+
+    assert await work(500) == await work(5)
+
+
+@virtual_time
+async def test_an_ended_route_keeps_its_frontier():
+    """Its lane saves the frontier as a checkpoint, so a later one would skip events."""
+    reading = Reading()
+    users, movies = reading.route("users"), reading.route("movies")
+    async with reading.running(reading.reader(users, movies)):
+        before = reading.source.write("movies")
+        await trio.sleep(1)
+        users.end()
+        missed = reading.source.write("users")
+        await trio.sleep(1)
+        assert before <= users.frontier < missed <= movies.frontier
+        assert users.has_advanced
+
+
+@virtual_time
+async def test_a_detached_route_keeps_its_frontier():
+    """Its next reader starts at the frontier."""
+    reading = Reading(budget_bytes=40_000)
+    stuck, flowing = reading.route("stuck"), reading.route("flowing")
+    reading.source.insert("stuck", 100)
+    async with reading.running(reading.reader(stuck, flowing, detach=lambda _: True)):
+        await trio.sleep(5)
+        assert stuck.frontier == take_all(stuck)[-1].token < flowing.frontier
+
+
+@virtual_time
+async def test_an_added_route_gets_nothing_from_the_open_change_stream():
+    """The filter of that change stream lacks the collection. The older routes don't go back."""
+    reading = Reading(budget_bytes=1)
+    others = reading.budget.open_account()
+    await others.reserve(1)
+    users, quiet, movies = map(reading.route, ["users", "quiet", "movies"])
+    missed, last = reading.source.write("movies"), reading.source.write("users")
+    reader = reading.reader(users, quiet)
+    async with run_and_cancelling(reader.run):
+        await trio.sleep(1)  # the reply waits for room
+        assert reader.add([movies])
+        others.close()
+        await trio.sleep(1)  # the next change stream waits for room
+        assert len(reading.source.streams) == 2
+        assert movies.frontier < missed
+        assert not movies.has_advanced
+        assert quiet.frontier >= last
+        assert quiet.has_advanced
+
+
+@virtual_time
+async def test_a_route_has_not_advanced_while_the_reader_is_behind_it():
+    """Its lane would report that it has recovered before the reader is past the failing event."""
+    reading = Reading(budget_bytes=40_000)
+    reading.source.insert("slow", 100)
+    slow, ahead = reading.route("slow"), reading.route("ahead", reading.source.write("ahead"))
+    async with run_and_cancelling(reading.reader(slow, ahead).run):
+        while slow.frontier < reading.source.tokens("slow")[50]:
+            await trio.sleep(0.1)
+            assert not ahead.has_advanced
+            take_all(slow)
+        while slow.frontier < ahead.frontier:
+            await trio.sleep(0.1)
+            take_all(slow)
+        assert ahead.has_advanced
+
+
+@pytest.mark.parametrize("is_from_failed_reader", [False, True])
+@virtual_time
+async def test_an_ended_route_does_not_displace_its_successor(is_from_failed_reader):
+    """A lane that restarts has a new route under the same name."""
+    reading = Reading()
+    old, new, movies = map(reading.route, ["users", "users", "movies"])
+    reader = reading.reader(movies) if is_from_failed_reader else reading.reader(movies, old)
+    async with reading.running(reader):
+        await trio.sleep(1)
+        failed = reading.reader(old)
+        old.close()
+        assert reader.add([new])
+        if is_from_failed_reader:
+            assert reader.take_over_routes(failed)
+        token = reading.source.write("users")
+        await trio.sleep(1)
+    assert [it.token for it in take_all(new)] == [token]
