@@ -13,6 +13,7 @@ all later reservations queue behind it, because large events would starve otherw
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import trio
@@ -46,6 +47,8 @@ class ByteBudget:
         """The waiting reservation of each account, in order of arrival."""
         self.busy_shares: set[ReplyShare] = set()
         """The shares of the change streams that are working off a backlog."""
+        self.on_shortage: list[Callable[[], None]] = []
+        """What to call whenever a reservation has to wait."""
 
     @property
     def free_bytes(self) -> int:
@@ -127,6 +130,9 @@ class Account:
         waiting = self.budget.waiting
         request = waiting[self] = _Request(size_bytes)
         self.budget.admit()
+        if not request.done.is_set():
+            for notify in self.budget.on_shortage:
+                notify()
         try:
             await request.done.wait()
         except trio.Cancelled:

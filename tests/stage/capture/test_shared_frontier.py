@@ -163,3 +163,32 @@ async def test_an_ended_route_does_not_displace_its_successor(is_from_failed_rea
         token = reading.source.write("users")
         await trio.sleep(1)
     assert [it.token for it in take_all(new)] == [token]
+
+
+@virtual_time
+async def test_a_lane_that_restarts_while_the_change_stream_opens_gets_its_events():
+    """The first reply is for the ended route, and must not remove its successor."""
+    reading = Reading()
+    old, new, movies = map(reading.route, ["users", "users", "movies"])
+    token = reading.source.write("users")
+    reader = reading.reader(old, movies)
+    async with reading.running(reader):
+        await trio.sleep(0.0005)
+        old.close()
+        assert reader.add([new])
+        await trio.sleep(1)
+    assert [it.token for it in take_all(new)] == [token]
+
+
+@virtual_time
+async def test_a_route_stays_advanced_during_a_delivery():
+    """The route's own frontier is ahead of the shared one until the whole reply is delivered."""
+    reading = Reading(budget_bytes=1)
+    users = reading.route("users")
+    async with run_and_cancelling(reading.reader(users).run):
+        reading.source.tick()
+        await trio.sleep(1)
+        first, _ = reading.source.transact("users", "users")
+        await trio.sleep(1)
+        assert users.frontier == first
+        assert users.has_advanced

@@ -1,0 +1,236 @@
+"""In a backlog over many collections, lanes get larger batches. Nothing else has to wait."""
+
+import random
+from collections import defaultdict
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+import trio
+from tests.fakes.virtual_time import virtual_time
+from tests.soak import seeds
+from tests.stage.capture.reading import Reading
+from trio_util import run_and_cancelling
+
+from mnc.capture.demultiplex import FIRST_BATCH_SIZE
+from mnc.errors import SourceUnavailableError
+
+
+class _Lanes:
+    """Routes whose lanes store each batch at once, and a backlog that visits them in turn."""
+
+    def __init__(self, collections, *, events=0, budget_bytes=10**9, reply_s=0.01):
+        self.reading = Reading(budget_bytes=budget_bytes)
+        self.source = self.reading.source
+        self.source._latency = lambda: reply_s
+        self.routes = [self.reading.route(f"c{number}") for number in range(collections)]
+        self.reader = self.reading.reader(*self.routes)
+        self.stored = defaultdict(list)
+        self.batches = []
+        """The time and the length of each batch."""
+        self.written = defaultdict(list)
+        self.write(events)
+
+    def write(self, events, *, padding_bytes=0):
+        for number in range(events):
+            name = self.routes[number % len(self.routes)].collection
+            self.written[name].append(self.source.write(name, padding_bytes=padding_bytes))
+
+    @property
+    def captured(self):
+        return sum(it.captures for it in self.reading.observers.values())
+
+    @property
+    def waiting(self):
+        """How many events the reader has captured that no lane has taken."""
+        return self.captured - sum(length for _, length in self.batches)
+
+    async def _store(self, route):
+        while events := await route.take(max_events=999, max_bytes=10**7):
+            self.batches.append((trio.current_time(), len(events)))
+            self.stored[route.collection] += [it.token for it in events]
+            route.release(events)
+
+    async def _read(self):
+        with suppress(SourceUnavailableError):
+            await self.reader.run()
+
+    @asynccontextmanager
+    async def running(self):
+        async with trio.open_nursery() as nursery:
+            for route in self.routes:
+                nursery.start_soon(self._store, route)
+            nursery.start_soon(self._read)
+            yield
+            nursery.cancel_scope.cancel()
+
+    async def until_captured(self, events):
+        """Return a moment after the reply that brought the count to `events` or more."""
+        while self.captured < events:  # noqa: ASYNC110 - virtual time
+            await trio.sleep(0.002)
+        await trio.sleep(0.001)
+
+
+@pytest.mark.parametrize(("budget_bytes", "least_events"), [(10**9, 15), (2_000_000, 8)])
+@virtual_time
+async def test_a_backlog_over_many_collections_is_stored_in_few_batches(budget_bytes, least_events):
+    """Each batch has its own marker and fence. A reply has at most 3 events for each lane here."""
+    lanes = _Lanes(300 if budget_bytes > 10**8 else 200, events=4500, budget_bytes=budget_bytes)
+    async with lanes.running():
+        await lanes.until_captured(4500)
+    assert lanes.stored == lanes.written
+    assert 4500 / len(lanes.batches) >= least_events
+    assert not any(it.waited_s for it in lanes.reading.observers.values())
+
+
+@virtual_time
+async def test_a_backlog_over_few_collections_is_not_held():
+    lanes = _Lanes(16, events=2000)
+    async with lanes.running():
+        while lanes.captured < 2000:
+            await lanes.until_captured(lanes.captured + 1)
+            assert lanes.waiting == 0
+
+
+@virtual_time
+async def test_a_burst_that_fits_into_one_reply_is_not_held():
+    """Outside a backlog, latency matters more than CPU."""
+    lanes = _Lanes(30)
+    async with lanes.running():
+        await trio.sleep(1)
+        lanes.write(FIRST_BATCH_SIZE - 1)
+        await lanes.until_captured(1)
+        assert lanes.stored == lanes.written
+
+
+@virtual_time
+async def test_a_burst_that_exactly_fills_a_reply_is_held_only_briefly():
+    """It looks like the start of a backlog, and MongoDB's next reply takes half a second."""
+    lanes = _Lanes(30)
+    async with lanes.running():
+        await trio.sleep(1)
+        lanes.write(FIRST_BATCH_SIZE)
+        await trio.sleep(0.11)
+        assert lanes.stored == lanes.written
+
+
+@pytest.mark.parametrize(("events", "padding_bytes"), [(70, 0), (3, 100_000)])
+@virtual_time
+async def test_a_lane_with_enough_for_a_batch_does_not_wait(events, padding_bytes):
+    """A busy collection is published while the next replies are read."""
+    lanes = _Lanes(100, events=FIRST_BATCH_SIZE)
+    for _ in range(events):
+        lanes.source.write("c0", padding_bytes=padding_bytes)
+    lanes.write(1000)
+    async with lanes.running():
+        await lanes.until_captured(FIRST_BATCH_SIZE + events)
+        assert list(lanes.stored) == ["c0"]
+
+
+@pytest.mark.parametrize("reply_s", [0.7, 5])
+@virtual_time
+async def test_no_event_is_held_for_more_than_two_seconds(reply_s):
+    """A slow MongoDB, or a long backlog, must not keep a rarely changed collection waiting."""
+    lanes = _Lanes(300, events=4000, reply_s=reply_s)
+    async with lanes.running():
+        await lanes.until_captured(1)
+        await trio.sleep(1.9)
+        assert not lanes.stored
+        await trio.sleep(0.1)
+        assert len(lanes.stored) == FIRST_BATCH_SIZE
+
+
+@pytest.mark.parametrize("cause", ["stop", "failure", "reopening", "shortage", "ended routes"])
+@virtual_time
+async def test_held_events_are_handed_over_at_once(cause):
+    lanes = _Lanes(100, events=1000, reply_s=0.5)
+    budget = lanes.reading.budget
+    async with lanes.running(), trio.open_nursery() as nursery:
+        await lanes.until_captured(1)
+        assert lanes.waiting == FIRST_BATCH_SIZE
+        match cause:
+            case "stop":
+                lanes.reader.stop()
+            case "failure":
+                lanes.source.reply_faults = lambda: SourceUnavailableError("away")
+                await trio.sleep(1)  # one more reply is on its way
+            case "reopening":
+                lanes.reader.add([lanes.reading.route("new")])
+            case "shortage":
+                nursery.start_soon(budget.open_account().reserve, budget.limit_bytes)
+            case "ended routes":
+                for route in lanes.routes:
+                    route.end()
+        await trio.sleep(0.001)
+        assert lanes.waiting == 0
+
+
+@virtual_time
+async def test_a_cancelled_reader_leaves_no_route_held():
+    lanes = _Lanes(100, events=1000)
+    async with run_and_cancelling(lanes.reader.run):
+        await lanes.until_captured(1)
+        assert not lanes.routes[0].has_news
+    assert lanes.routes[0].has_news
+    assert not lanes.reading.budget.on_shortage
+
+
+@virtual_time
+async def test_a_held_route_is_not_idle_and_has_not_passed_its_events():
+    """Otherwise a checkpoint or a snapshot would get ahead of events that aren't stored."""
+    lanes = _Lanes(100, events=1000)
+    async with lanes.running():
+        await lanes.until_captured(1)
+        assert not lanes.routes[0].is_idle
+        assert lanes.routes[0].passed < lanes.written["c0"][0] <= lanes.routes[0].frontier
+
+
+@virtual_time
+async def test_a_limited_number_of_lanes_is_held():
+    """Thousands of lanes that wake up together would stall the event loop."""
+    lanes = _Lanes(3000, events=4000)
+    async with lanes.running():
+        await lanes.until_captured(2500)
+        assert lanes.waiting == 2000
+
+
+@pytest.mark.parametrize("seed", seeds(4, soak=60))
+@virtual_time
+async def test_every_event_arrives_once_and_in_order_with_any_budget(seed):
+    rng = random.Random(seed)
+    lanes = _Lanes(40, budget_bytes=rng.choice([1, 30_000, 300_000, 10**9]))
+    lanes.source._latency = lambda: rng.choice([0, 0.01, 0.3])
+    async with lanes.running():
+        for number in range(8):
+            lanes.write(rng.randrange(300), padding_bytes=rng.choice([0, 0, 5000]))
+            await trio.sleep(rng.choice([0, 0.2, 2]))
+            if rng.random() < 0.3:
+                lanes.reader.add([lanes.reading.route(f"new{number}")])
+        await trio.sleep(60)
+    assert lanes.stored == lanes.written, f"seed {seed}"
+    assert lanes.reading.budget.used_bytes == 0
+
+
+@virtual_time
+async def test_held_events_leave_half_of_the_budget_free():
+    """The lanes of other change streams need room, too."""
+    lanes = _Lanes(200, events=4500, budget_bytes=3_000_000)
+    used_bytes = []
+    async with lanes.running():
+        while lanes.captured < 4500:
+            await lanes.until_captured(lanes.captured + 1)
+            used_bytes.append(lanes.reading.budget.used_bytes)
+    assert 1_000_000 < max(used_bytes) <= 1_500_000
+
+
+@virtual_time
+async def test_events_that_a_lane_has_seen_are_not_hidden_again():
+    """The lane would wait in `take`, and during a snapshot it would block the snapshot's turn."""
+    lanes = _Lanes(20)
+    async with run_and_cancelling(lanes.reader.run):
+        lanes.write(1)
+        await lanes.routes[0].wait()
+        await trio.sleep(1)
+        lanes.write(1000)
+        await lanes.until_captured(2)
+        assert lanes.routes[0].has_news
+        assert not lanes.routes[1].has_news
