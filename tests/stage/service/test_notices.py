@@ -14,7 +14,7 @@ from mnc.errors import (
     SourceUnavailableError,
     StreamFullError,
 )
-from mnc.lifecycle import Capturing, Lifecycles, Paused, Restarting, Starting
+from mnc.lifecycle import Capturing, Lifecycle, Lifecycles, Paused, Restarting, Starting
 from mnc.model import ClusterTime, ResumeToken, Rewind, Snapshot, StreamSeq
 from mnc.position.model import Position, SavedCheckpoint
 from mnc.position.requests import Requests
@@ -215,6 +215,9 @@ async def test_a_position_that_the_oplog_soon_loses_is_told_once(stream, state, 
 
 
 class _Lanes:
+    def paused(self):
+        return {}
+
     def apply_requests(self, requests):
         return list(requests)
 
@@ -248,4 +251,40 @@ async def test_the_owner_corrects_what_a_former_owner_announces(stream):
         await stream.publish(NAMESPACE, Notice("recovered", "state", "", id="recovered"))
         await owner.fail()
         assert stream.told[2:] == ["stopped", "recovered", "stopped"]
+        nursery.cancel_scope.cancel()
+
+
+@virtual_time
+async def test_healthy_collections_cost_nothing(stream, monkeypatch):
+    """An instance may own tens of thousands."""
+    async with trio.open_nursery() as nursery:
+        _Instance(nursery, stream)
+        await trio.sleep(200)
+        looks = []
+        monkeypatch.setattr(Lifecycle, "error", property(looks.append))
+        await trio.sleep(200)
+        assert not looks
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(
+    ("happen", "told"),
+    [
+        (lambda lane: lane.enter(Restarting(error=_FULL, retry_at=0)), "stopped"),
+        (lambda lane: lane.retrying(_FULL), "stopped"),
+        (lambda lane: lane.capture_stalled(_AWAY), "stopped"),
+        (lambda lane: lane.snapshot_refused(_FULL), "stopped"),
+        (lambda lane: lane.backfill_completed(Snapshot(ResumeToken("82"))), "snapshot_ended"),
+    ],
+    ids=["restart", "retry", "stall", "blocked snapshot", "end of a snapshot"],
+)
+@virtual_time
+async def test_what_happens_after_a_long_quiet_time_is_announced(stream, happen, told):
+    """By then, the collection is only looked at if its lifecycle reports a change."""
+    async with trio.open_nursery() as nursery:
+        instance = _Instance(nursery, stream)
+        await trio.sleep(1000)
+        happen(instance.lane)
+        await trio.sleep(70)
+        assert stream.told == [told]
         nursery.cancel_scope.cancel()
