@@ -19,7 +19,7 @@ from types import SimpleNamespace
 
 import bson
 import trio
-from bson import Timestamp
+from bson import MaxKey, Timestamp
 from pymongo import DeleteOne
 from pymongo.errors import BulkWriteError, PyMongoError
 from tests.fakes.faults import Script, one_millisecond
@@ -72,6 +72,8 @@ class FakeCheckpointCollection:
         """The errors with which the server answers bulk writes, or `Unacknowledged`."""
         self.changed = trio.Event()
         """Replaced by a new event when a document changes."""
+        self.examined = 0
+        """How many documents the queries have looked at, with an index on `_id` only."""
         self._documents = {}
         """By their `_id`, all in BSON."""
         self._saved = []
@@ -189,6 +191,12 @@ class FakeCheckpointCollection:
     def find_one(self, query):
         return next(iter(self.find(query)), None)
 
+    def estimated_document_count(self):
+        return len(self._documents)
+
+    def with_options(self, **_):
+        return self
+
     def distinct(self, path, query=None):
         values = []
         for document in self.find(query or {}):
@@ -260,12 +268,17 @@ class FakeCheckpointCollection:
                 keys = dict.fromkeys(_key({"_id": it}) for it in ids)
             case dict(only) if not any(name.startswith("$") for name in only):
                 keys = [_key({"_id": only})]
+            case {"$gt": _} as bounds:
+                stored = self._documents.items()
+                keys = [key for key, it in stored if _matches(_shared(it), {"_id": bounds})]
             case _:
+                self.examined += len(self._documents)
                 return [
                     _decoded(it) for it in self._documents.values() if _matches(_shared(it), query)
                 ]
         rest = {path: wanted for path, wanted in query.items() if path != "_id"}
-        found = (_decoded(self._documents[it]) for it in keys if it in self._documents)
+        found = [_decoded(self._documents[it]) for it in keys if it in self._documents]
+        self.examined += len(found)
         return [it for it in found if _matches(it, rest)]
 
     def _let_arrive(self):
@@ -383,6 +396,9 @@ _COMPARISONS = {
 
 
 def _is_wanted(value, wanted):
+    match wanted:
+        case {"$gt": dict(prefix), "$lt": {"name": MaxKey()}}:  # the only range of documents
+            return isinstance(value, dict) and list(value.items())[:1] == list(prefix.items())
     if isinstance(wanted, Mapping) and any(name.startswith("$") for name in wanted):
         return all(_COMPARISONS[name](value, other) for name, other in wanted.items())
     if wanted is None:

@@ -259,7 +259,8 @@ class Process:
 
     async def apply_requests(self):
         """Notice what operators ask; return the paused collections."""
-        return self.supervisor.apply_requests(await self._world.store.all_requests())
+        requests = await self._world.store.all_requests(also=self.supervisor.paused().values())
+        return self.supervisor.apply_requests(requests)
 
     def stop(self):
         self.supervisor.stop()

@@ -58,6 +58,7 @@ from mnc.mongo.own_documents import (
     pause_in,
     read_checkpoint,
 )
+from mnc.mongo.paced_search import PacedSearch
 from mnc.position import legacy
 from mnc.position.format import (
     FOUND_AFTER,
@@ -107,6 +108,9 @@ class MongoCheckpointStore:
         """The checkpoint collection's id, if the document that holds it lacks the field ID_COPY.
         The next `save` adds that field."""
         self._extension_writer = extensions.ExtensionWriter()
+        self._requested = PacedSearch(
+            connection, collection=collection, query=own_documents.REQUESTED
+        )
         self._find = BatchedCalls(self._find_all)
         self._write = BatchedCalls(self._write_all)
         self._find_streams = BatchedCalls(self._find_all_streams)
@@ -172,12 +176,13 @@ class MongoCheckpointStore:
             self._uncopied_id = checkpoints_id_in(found)
         return next(iter(others), None), checkpoints_id_in(found)
 
-    async def all_requests(self) -> Mapping[str, Requests]:
+    async def all_requests(self, *, also: Iterable[Namespace] = ()) -> Mapping[str, Requests]:
         """Return the pending requests of this connector's collections, by collection key.
 
-        Raises CheckpointError.
+        Among thousands of checkpoints, a request that wasn't announced may be missing for a while
+        (`mnc.mongo.paced_search`), except for the collections in `also`. Raises CheckpointError.
         """
-        found = await self._search(own_documents.REQUESTED)
+        found = await self._requested.poll(also=map(self._key, also))
         home, requests = self._connection.database.name, dict[str, Requests]()
         for document in found:
             if it := own_documents.watched_namespace(document["_id"], self._stream_of):

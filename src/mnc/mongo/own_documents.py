@@ -121,6 +121,10 @@ STORE_KEY: Final = {"kind": "store"}
 ID_COPY: Final = "checkpointsId"
 """The field of that document which repeats `id`; see `checkpoints_id_in`."""
 
+ANNOUNCEMENT: Final = "requestAnnouncement"
+"""The field of that document which a command changes after a request; see `mnc.mongo.paced_search`.
+It is missing until the first request, and earlier releases neither read nor write it."""
+
 
 def watched_namespace(key: object, stream_of: StreamOf) -> Namespace | None:
     """Return the collection whose checkpoint has this `_id`.

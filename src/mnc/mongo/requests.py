@@ -54,6 +54,7 @@ from mnc.mongo.own_documents import (
     pause_in,
     released_until,
 )
+from mnc.mongo.paced_search import announce
 from mnc.position.model import LaneProgress, Position
 
 _MAX_QUERY_CHARS: Final = 16_000
@@ -346,7 +347,7 @@ class MongoRequests:
     ) -> bool:
         """Update a checkpoint; return False if it is missing or doesn't match `only_if`.
 
-        The checkpoint of a released collection is restored first.
+        The checkpoint of a released collection is restored first, and the update is announced.
         """
         query = {"_id": self._key(namespace), **(only_if or {})}
 
@@ -354,7 +355,10 @@ class MongoRequests:
             result = await self._connection.ask_store(self._documents.update_one, query, update)
             return result.matched_count == 1
 
-        return await write() or (await self._restore(namespace) and await write())
+        is_stored = await write() or (await self._restore(namespace) and await write())
+        if is_stored:
+            await announce(self._connection, self._collection)
+        return is_stored
 
     async def _restore(self, namespace: Namespace) -> bool:
         """Make sure that a released collection has a checkpoint; return False for any other."""

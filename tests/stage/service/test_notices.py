@@ -72,7 +72,7 @@ class _Store:
     async def load_all(self, namespaces):
         return dict.fromkeys(namespaces, self._checkpoint)
 
-    async def all_requests(self):
+    async def all_requests(self, *, also):
         return {"users": Requests(pause="pause")}
 
 
