@@ -27,7 +27,7 @@ Discovery's `search` is `{included, excluded}`, the expressions for the names th
 `earlierSearch` has the previous ones, with the `token` up to which they were in force.
 
 `mnc.mongo.extensions` adds the extensions of quiet intervals.
-`mnc.mongo.shared_checkpoints` adds the heartbeats of connectors, and `mnc.mongo.group_register` the
+`mnc.mongo.heartbeats` adds the heartbeats of connectors, and `mnc.mongo.group_register` the
 record of a cluster's Raft group. All other documents and fields are foreign, such as those that an
 application's migration adds to every collection, and are ignored.
 """

@@ -11,11 +11,13 @@ from tests.fakes.values import NAMESPACE, token
 from tests.fakes.virtual_time import virtual_time
 from trio_util import run_and_cancelling
 
+from mnc.mongo import paced_search
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
+from mnc.mongo.heartbeats import MongoHeartbeats, Usage, conflicts
 from mnc.mongo.requests import MongoRequests
-from mnc.mongo.shared_checkpoints import SharedCheckpointsWatch, Usage, conflicts
 from mnc.position.model import LaneProgress, Position
 from mnc.position.pauses import Adoption
+from mnc.service.shared_checkpoints import SharedCheckpointsWatch
 
 _USERS = Usage(["users"], None)
 
@@ -26,8 +28,7 @@ async def _connector(documents, created, usage=_USERS, streams=("cs",)):
         return created
 
     watch = SharedCheckpointsWatch(
-        connection=documents,
-        collection="tokens",
+        heartbeats=MongoHeartbeats(documents, collection="tokens"),
         created=dict.fromkeys(streams, ask),
         usage=lambda: usage,
     )
@@ -163,3 +164,20 @@ async def test_a_move_to_another_stream_is_not_a_conflict(is_paused, old, old_s,
                 await _wait(source, old_s)
             await _wait(source, 100)
     assert not logs
+
+
+@virtual_time
+async def test_heartbeats_do_not_scan_all_checkpoints_each_time(monkeypatch):
+    """Not even beside another connector, from which a pause may have been inherited."""
+    monkeypatch.setattr(paced_search, "_FEW_DOCUMENTS", 10)
+    monkeypatch.setattr(paced_search, "_SCANNED_PER_S", 1)
+    source = FakeSource()
+    documents = FakeCheckpointCollection(source)
+    await _inherit(documents, is_paused=False)
+    for number in range(200):
+        documents.update_one({"_id": number}, {}, upsert=True)
+    async with _connector(documents, "9:00"), _connector(documents, "9:05", streams=["reports"]):
+        await _wait(source, 10)
+        before = documents.examined
+        await _wait(source, 60)
+    assert documents.examined - before < 200
