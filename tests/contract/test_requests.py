@@ -70,6 +70,29 @@ async def test_commands_work_with_a_damaged_checkpoint(requests, users, mongo_cl
     assert not (await requests.state(users)).is_copying
 
 
+@pytest.mark.parametrize(
+    "damage",
+    [
+        {"snapshotRequestedAt": "now"},
+        {"rewindTo": False},
+        {"snapshotCancelledAt": 0},
+        {"paused": {"isResumed": False}},
+    ],
+    ids=str,
+)
+async def test_forget_replaces_a_damaged_request(store, requests, users, mongo_client, damage):
+    """Until then, the owner rejects the checkpoint, and commands see a pending request."""
+    documents = mongo_client[users.database][TOKENS_COLLECTION]
+    await trio.to_thread.run_sync(documents.update_many, {}, {"$set": damage | {"token": 7}})
+    state = await requests.state(users)
+    assert state.reached is None
+    assert state.is_copying == state.is_running == ("paused" not in damage)
+    assert not await store.all_requests()
+    assert await requests.forget(users)
+    assert (await requests.state(users)).is_forgetting
+    assert (await store.all_requests())["users"].forget is not None
+
+
 async def test_a_damaged_request_is_an_error_of_its_collection(
     store, requests, users, mongo_client, database
 ):

@@ -13,27 +13,31 @@ import click
 import trio
 
 from mnc.cli.command_settings import SETTINGS_HELP, command_settings
-from mnc.cli.output import print_json, print_line, tell
+from mnc.cli.output import print_line, tell
+from mnc.cli.requests import (
+    REQUESTED,
+    Request,
+    collections_argument,
+    json_option,
+    no_wait_option,
+    open_requests,
+    print_outcome,
+    store_and_wait,
+)
 from mnc.config import Settings
 from mnc.errors import CheckpointRefusedError
-from mnc.json_text import to_json
 from mnc.model import Namespace
-from mnc.mongo.connection import MongoConnection
 from mnc.mongo.requests import MongoRequests, RequestState
-
-_POLL_S: Final = 0.25
 
 _WAIT_S: Final = 15.0
 """How long to wait for an owner. Owners poll for requests every three seconds."""
 
 
 @click.command(epilog=SETTINGS_HELP)
-@click.argument("collections", nargs=-1, required=True, metavar="COLLECTION...")
+@collections_argument
 @click.option("--yes", "-y", "is_confirmed", is_flag=True, help="Don't ask for confirmation.")
-@click.option(
-    "--no-wait", is_flag=True, help="Submit the request without waiting for it to complete."
-)
-@click.option("--json", "as_json", is_flag=True, help="Print a line of JSON for each collection.")
+@no_wait_option
+@json_option
 def forget(
     collections: tuple[str, ...], *, is_confirmed: bool, no_wait: bool, as_json: bool
 ) -> None:
@@ -48,20 +52,16 @@ def forget(
     """
     settings = command_settings()
     home = settings.mongo_database
-    named = {it.key(home=home): it for it in (Namespace.of(it, home=home) for it in collections)}
-    for name, state in trio.run(_states, settings, named).items():
+    names = {it: it.key(home=home) for it in (Namespace.of(it, home=home) for it in collections)}
+    for name, state in trio.run(_states, settings, names).items():
         for loss in _losses(settings, name, state):
             tell(f"{name}: {loss}")
     if not is_confirmed:
         _confirm()
-    pending = trio.run(_request, settings, named, 0.0 if no_wait else _WAIT_S)
-    for name, namespace in named.items():
-        outcome = "requested" if name in pending else "forgotten"
-        if as_json:
-            print_json(to_json({"collection": str(namespace), "state": outcome}))
-        else:
-            print_line(f"{name}: {outcome}")
-        if name in pending and not no_wait:
+    outcomes = trio.run(_request, settings, names, 0.0 if no_wait else _WAIT_S)
+    for namespace, name in names.items():
+        print_outcome(namespace, outcomes[namespace], None, home=home, as_json=as_json)
+        if outcomes[namespace] == REQUESTED and not no_wait:
             tell(f"{name} starts over as soon as `mnc serve` watches it; the request is stored")
 
 
@@ -92,49 +92,43 @@ def _losses(settings: Settings, name: str, state: RequestState) -> Iterator[str]
     yield f"its published events stay in stream {own.nats_stream_name}"
 
 
-def _open(settings: Settings) -> tuple[MongoConnection, MongoRequests]:
-    mongo = MongoConnection.of(settings, app_name="mnc")
-    return mongo, MongoRequests.of(settings, mongo)
-
-
-async def _states(settings: Settings, named: Mapping[str, Namespace]) -> Mapping[str, RequestState]:
+async def _states(settings: Settings, names: Mapping[Namespace, str]) -> Mapping[str, RequestState]:
     """Return each collection's state. Raises CheckpointError, also for a missing checkpoint."""
-    mongo, requests = _open(settings)
     states = {}
-    for name, namespace in named.items():
-        state = await requests.state(namespace)
-        if state is None:
-            raise _no_checkpoint(settings, name)
-        states[name] = state
-    await mongo.close()
+    async with open_requests(settings) as requests:
+        for namespace, name in names.items():
+            state = await requests.state(namespace)
+            if state is None:
+                raise _no_checkpoint(name, settings.stream_of(namespace))
+            states[name] = state
     return states
 
 
-async def _request(settings: Settings, named: Mapping[str, Namespace], wait_s: float) -> set[str]:
-    """Store the requests, and return the collections whose request is still pending.
+async def _request(
+    settings: Settings, names: Mapping[Namespace, str], wait_s: float
+) -> Mapping[Namespace, str]:
+    """Store the requests, and return each collection's outcome after at most `wait_s`."""
+    request = Request(
+        store=MongoRequests.forget,
+        is_done=lambda state: not state.is_forgetting,
+        done="forgotten",
+        no_checkpoint=_no_checkpoint,
+        is_lost_with_checkpoint=False,
+        shows_progress=False,
+    )
+    outcomes: dict[Namespace, str] = {}
 
-    Waits up to `wait_s`, but only for watched collections, because the others have no owner.
-    """
-    mongo, requests = _open(settings)
-    for name, namespace in named.items():
-        if not await requests.forget(namespace):
-            raise _no_checkpoint(settings, name)
-    pending, deadline = set(named), trio.current_time() + wait_s
-    while watched := [it for it in pending if settings.selections.wants(it)]:
-        if trio.current_time() >= deadline:
-            break
-        await trio.sleep(_POLL_S)
-        for name in watched:
-            state = await requests.state(named[name])
-            if state is None or not state.is_forgetting:
-                pending.remove(name)
-    await mongo.close()
-    return pending
+    def note(namespace: Namespace, outcome: str, _documents: int | None) -> None:
+        outcomes[namespace] = outcome
+
+    async with open_requests(settings) as requests:
+        await store_and_wait(settings, requests, names, request, wait_s=wait_s, report=note)
+    return outcomes
 
 
-def _no_checkpoint(settings: Settings, name: str) -> CheckpointRefusedError:
+def _no_checkpoint(name: str, stream: str) -> CheckpointRefusedError:
     return CheckpointRefusedError(
-        f"{name} has no checkpoint for stream {settings.for_collection(name).nats_stream_name}",
+        f"{name} has no checkpoint for stream {stream}",
         remedy="check its name; `mnc serve` writes a checkpoint for each collection that it "
         "watches, even if the collection can't continue",
     )

@@ -1,4 +1,4 @@
-"""Submits a request (pause, resume, rewind or snapshot), and waits until it is carried out.
+"""Submits a request (pause, resume, rewind, snapshot or forget), and waits for its outcome.
 
 A command writes its request to the collection's checkpoint in MongoDB, where the collection's owner
 finds it within seconds. So commands work from any machine, and a request survives the command's
@@ -9,8 +9,8 @@ import math
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass
+from contextlib import asynccontextmanager, contextmanager, nullcontext
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
@@ -34,7 +34,7 @@ _POLL_S: Final = 0.5
 _LINE_S: Final = 5.0
 """How often to print a progress line if standard error isn't a terminal."""
 
-_REQUESTED: Final = "requested"
+REQUESTED: Final = "requested"
 _NOT_REQUESTED: Final = "not requested"
 
 collections_argument = click.argument(
@@ -46,6 +46,14 @@ no_wait_option = click.option(
 json_option = click.option(
     "--json", "as_json", is_flag=True, help="Print a line of JSON for each collection."
 )
+
+
+def _unwatched(name: str, stream: str) -> CheckpointRefusedError:
+    return CheckpointRefusedError(
+        f"{name} isn't watched for stream {stream} yet",
+        remedy="start `mnc serve` first; with MONGO_SNAPSHOT=initial, it also publishes the "
+        "existing documents",
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,6 +70,12 @@ class Request:
     """Whether to report how many documents were published, too."""
     needs_idle: bool = False
     """Whether to reject the request while a snapshot or a rewind is in progress."""
+    no_checkpoint: Callable[[str, str], CheckpointRefusedError] = _unwatched
+    """Returns the error for a collection without a checkpoint, given its name and its stream."""
+    is_lost_with_checkpoint: bool = True
+    """Whether the request fails if its checkpoint disappears without a release."""
+    shows_progress: bool = True
+    """Whether to show a backfill's progress while waiting, and to warn if nothing happens."""
 
 
 def submit(collections: Sequence[str], request: Request, *, no_wait: bool, as_json: bool) -> None:
@@ -69,18 +83,22 @@ def submit(collections: Sequence[str], request: Request, *, no_wait: bool, as_js
     settings = command_settings()
     keys = list(named_collections(settings, collections))
 
-    def report(namespace: Namespace, state: str, documents: int | None = None) -> None:
-        found: dict[str, object] = {"collection": str(namespace), "state": state}
-        if documents is not None:
-            found["documents"] = documents
-            state += f" {documents:,} document{'' if documents == 1 else 's'}"
-        name = namespace.key(home=settings.mongo_database)
-        if as_json:
-            print_json(to_json(found))
-        else:
-            print_line(f"{name}: {state}")
-
+    report = partial(print_outcome, home=settings.mongo_database, as_json=as_json)
     trio.run(partial(carry_out, settings, keys, request, no_wait=no_wait, report=report))
+
+
+def print_outcome(
+    namespace: Namespace, state: str, documents: int | None, *, home: str, as_json: bool
+) -> None:
+    """Print the outcome of a collection's request. Scripts parse this text."""
+    found: dict[str, object] = {"collection": str(namespace), "state": state}
+    if documents is not None:
+        found["documents"] = documents
+        state += f" {documents:,} document{'' if documents == 1 else 's'}"
+    if as_json:
+        print_json(to_json(found))
+    else:
+        print_line(f"{namespace.key(home=home)}: {state}")
 
 
 async def carry_out(
@@ -101,7 +119,6 @@ async def carry_out(
     ExceptionGroup of them.
     """
     names = {namespace: key for key, namespace in watched(settings, collections).items()}
-    states = dict.fromkeys(names, _NOT_REQUESTED)  # removed once reported
     async with open_requests(settings) as requests:
         store = await _check_preconditions(requests, names, request, settings)
 
@@ -110,33 +127,51 @@ async def carry_out(
                 raise _dropped()
             return request.is_done(state)
 
-        try:
-            for namespace, name in names.items():
-                try:
-                    is_watched = await request.store(requests, namespace)
-                except CheckpointUnavailableError:
-                    states[namespace] = "maybe requested"
-                    raise
-                if not is_watched:
-                    raise _unwatched(name, settings.stream_of(namespace))
-                states[namespace] = _REQUESTED
-            for namespace, name in names.items():
-                state = await requests.state(namespace)
-                if state is not None and state.is_paused and not is_done(state):
-                    tell(f"{name} is paused, so this waits for `mnc resume`")
-            for namespace, name in names.items():
-                if no_wait:
-                    report(namespace, _REQUESTED, None)
-                else:
-                    state = await _wait(requests, namespace, name, is_done)
-                    published = state.published if state and request.counts_documents else None
-                    report(namespace, request.done, published)
-                del states[namespace]
-        except MncError:
-            if set(states.values()) != {_NOT_REQUESTED}:
-                for namespace, outcome in states.items():
-                    report(namespace, outcome, None)
-            raise
+        checked, wait_s = replace(request, is_done=is_done), 0.0 if no_wait else math.inf
+        await store_and_wait(settings, requests, names, checked, wait_s=wait_s, report=report)
+
+
+async def store_and_wait(
+    settings: Settings,
+    requests: MongoRequests,
+    names: Mapping[Namespace, str],
+    request: Request,
+    *,
+    wait_s: float,
+    report: Callable[[Namespace, str, int | None], None],
+) -> None:
+    """Store a request for each collection in `names`, and wait up to `wait_s` for all of them.
+
+    This doesn't wait for a collection that isn't watched, because it has no owner. `report` is as
+    for `carry_out`; the outcome of a pending request is REQUESTED. Raises CheckpointError.
+    """
+    states = dict.fromkeys(names, _NOT_REQUESTED)  # removed once reported
+    try:
+        for namespace, name in names.items():
+            try:
+                is_stored = await request.store(requests, namespace)
+            except CheckpointUnavailableError:
+                states[namespace] = "maybe requested"
+                raise
+            if not is_stored:
+                raise request.no_checkpoint(name, settings.stream_of(namespace))
+            states[namespace] = REQUESTED
+        for namespace, name in names.items():
+            state = await requests.state(namespace)
+            if state is not None and state.is_paused and not request.is_done(state):
+                tell(f"{name} is paused, so this waits for `mnc resume`")
+        deadline = trio.current_time() + wait_s
+        for namespace, name in names.items():
+            if wait_s and settings.selections.wants(name):
+                report(namespace, *await _wait(requests, namespace, name, request, deadline))
+            else:
+                report(namespace, REQUESTED, None)
+            del states[namespace]
+    except MncError:
+        if set(states.values()) != {_NOT_REQUESTED}:
+            for namespace, outcome in states.items():
+                report(namespace, outcome, None)
+        raise
 
 
 async def _check_preconditions(
@@ -152,7 +187,7 @@ async def _check_preconditions(
         state = await requests.state(namespace)
         if state is None:
             if await requests.released_until(namespace) is None:
-                rejections.append(_unwatched(name, settings.stream_of(namespace)))
+                rejections.append(request.no_checkpoint(name, settings.stream_of(namespace)))
             else:
                 tell(f"{name} was dropped or doesn't exist yet; the request applies to its name")
             continue
@@ -168,30 +203,21 @@ async def _check_preconditions(
     return store
 
 
-def _unwatched(name: str, stream: str) -> CheckpointRefusedError:
-    return CheckpointRefusedError(
-        f"{name} isn't watched for stream {stream} yet",
-        remedy="start `mnc serve` first; with MONGO_SNAPSHOT=initial, it also publishes the "
-        "existing documents",
-    )
-
-
 async def _wait(
-    requests: MongoRequests,
-    namespace: Namespace,
-    name: str,
-    is_done: Callable[[RequestState], bool],
-) -> RequestState | None:
-    """Wait until a request is complete, and show its progress. Warns if no owner picks it up.
+    requests: MongoRequests, namespace: Namespace, name: str, request: Request, deadline: float
+) -> tuple[str, int | None]:
+    """Wait until a request is complete, or until `deadline` on trio's clock.
 
-    Returns the final state, or None if the collection has been released since. Raises
+    Returns the outcome, and the number of documents if `request` counts them. Raises
     CheckpointError if the request has failed.
     """
-    warn_at = trio.current_time() + 10.0
-    with _shown_progress(name) as show:
+    warn_at = trio.current_time() + 10.0 if request.shows_progress else math.inf
+    with _shown_progress(name) if request.shows_progress else nullcontext(lambda _: None) as show:
         while (state := await requests.state(namespace)) is not None:
-            if is_done(state):
-                return state
+            if request.is_done(state):
+                return request.done, state.published if request.counts_documents else None
+            if trio.current_time() >= deadline:
+                return REQUESTED, None
             show(state)
             if trio.current_time() >= warn_at:
                 warn_at = math.inf
@@ -199,9 +225,9 @@ async def _wait(
                     text = "is `mnc serve` running? The request is stored, so you can stop waiting"
                     tell(f"{name} hasn't picked up the request yet: {text}")
             await trio.sleep(_POLL_S)
-    if await requests.released_until(namespace) is None:
+    if request.is_lost_with_checkpoint and await requests.released_until(namespace) is None:
         raise _dropped()
-    return None  # a release waits for all requests
+    return request.done, None  # a release waits for all requests
 
 
 def _dropped() -> CheckpointRefusedError:

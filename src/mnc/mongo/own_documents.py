@@ -34,8 +34,9 @@ application's migration adds to every collection, and are ignored.
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TypeVar
 
 from bson.codec_options import CodecOptions
 from bson.timestamp import Timestamp
@@ -47,6 +48,7 @@ from pymongo.write_concern import WriteConcern
 from mnc.config import Selection
 from mnc.errors import CheckpointRefusedError
 from mnc.model import (
+    Backfill,
     ClusterTime,
     Namespace,
     ResumeToken,
@@ -74,6 +76,7 @@ REWIND_REQUESTED_AT: Final = "rewindRequestedAt"
 REWIND_ERROR: Final = "rewindError"
 CANCEL: Final = "snapshotCancelledAt"
 FORGET: Final = "forgetRequestedAt"
+BACKFILL: Final = "snapshot"
 PUBLISHED: Final = "published"
 PAUSED: Final = "paused"
 PAUSE_CHANGED_AT: Final = "pauseChangedAt"
@@ -95,6 +98,11 @@ OF_REQUESTS: Final = (*OF_BACKFILLS, FORGET, HAS_PAUSE)
 REQUESTED: Final = {"$or": [{field: {"$exists": True}} for field in OF_REQUESTS]}
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+_DAMAGE: Final = (AttributeError, KeyError, TypeError, ValueError)
+"""What reading a damaged field raises."""
+
+_Value = TypeVar("_Value")
 
 
 def checkpoint_collection(
@@ -197,26 +205,69 @@ def released_until(discovery: CheckpointDocument, name: str) -> ResumeToken | No
     return read_checkpoint(discovery).position.token
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredRequests:
+    """All that a checkpoint says about requests: those that are pending, and their progress.
+
+    Damage doesn't prevent decoding, because `mnc forget` is the remedy for a damaged checkpoint.
+    """
+
+    pending: Requests
+    """The requests that can be read."""
+    backfill: Backfill | None
+    """The snapshot or rewind in progress."""
+    rewind_error: str
+    published: int | None
+    damaged: frozenset[str]
+    """The fields that can't be read, among BACKFILL and those of the requests."""
+
+
+def decode_requests(document: CheckpointDocument) -> StoredRequests:
+    """Decode the requests in a checkpoint, whatever the state of its other fields."""
+    damaged = set[str]()
+
+    def decode(field: str, value: object, read: Callable[[Any], _Value]) -> _Value | None:
+        try:
+            return None if value is None else read(value)
+        except _DAMAGE:
+            damaged.add(field)
+            return None
+
+    def snapshot(time: datetime) -> SnapshotRequest:
+        where = document.get(SNAPSHOT_WHERE) or ""
+        return SnapshotRequest(_number(time), where, document.get(SNAPSHOT_SPEED))
+
+    def rewind(to: datetime) -> RewindRequest:
+        return RewindRequest(_number(to), ClusterTime(int(to.timestamp()), 0))
+
+    pending = Requests(
+        snapshot=decode(SNAPSHOT, document.get(SNAPSHOT), snapshot),
+        rewind=decode(REWIND, document.get(REWIND), rewind),
+        cancel=decode(CANCEL, document.get(CANCEL), _number),
+        pause=decode(PAUSED, pause_in(document), _pause_state),
+        pause_changed_at=pause_changed_at(document),
+        forget=decode(FORGET, document.get(FORGET), _number),
+        rewind_requested_at=_number_in(document, REWIND_REQUESTED_AT),
+    )
+    backfill, published = document.get(BACKFILL), document.get(PUBLISHED)
+    # An application may have fields of these names.
+    is_backfill = isinstance(backfill, Mapping) and len(backfill) > 0
+    is_count = isinstance(published, int) and not isinstance(published, bool)
+    return StoredRequests(
+        pending=pending,
+        backfill=decode(BACKFILL, backfill if is_backfill else None, stored_format.read_backfill),
+        rewind_error=document.get(REWIND_ERROR, ""),
+        published=published if is_count else None,
+        damaged=frozenset(damaged),
+    )
+
+
 def read_requests(document: CheckpointDocument) -> Requests:
-    """Return what operators have requested. Raises like `read_checkpoint`."""
-    snapshot, rewind, cancel, forget = map(document.get, (SNAPSHOT, REWIND, CANCEL, FORGET))
-    pause = pause_in(document)
-    with _explaining(document):
-        return Requests(
-            snapshot=snapshot
-            and SnapshotRequest(
-                number=_number(snapshot),
-                where=document.get(SNAPSHOT_WHERE) or "",
-                documents_per_s=document.get(SNAPSHOT_SPEED),
-            ),
-            rewind=rewind
-            and RewindRequest(number=_number(rewind), to=ClusterTime(int(rewind.timestamp()), 0)),
-            cancel=cancel and _number(cancel),
-            pause=None if pause is None else _pause_state(pause),
-            pause_changed_at=pause_changed_at(document),
-            forget=forget and _number(forget),
-            rewind_requested_at=_number_in(document, REWIND_REQUESTED_AT),
-        )
+    """Return the pending requests for an owner. Raises CheckpointRefusedError if one is damaged."""
+    stored = decode_requests(document)
+    if stored.damaged - {BACKFILL}:  # a backfill is part of the position; see `read_checkpoint`
+        raise _unreadable(document)
+    return stored.pending
 
 
 @contextmanager
@@ -224,12 +275,16 @@ def _explaining(document: CheckpointDocument) -> Iterator[None]:
     """Turn the errors of reading a damaged checkpoint into CheckpointRefusedError."""
     try:
         yield
-    except (AttributeError, KeyError, TypeError, ValueError) as error:
-        raise CheckpointRefusedError(
-            f"the checkpoint of {document['_id']} in MONGO_RESUME_TOKENS_COLLECTION can't be read",
-            remedy="restore it; or remove it, which makes the collection start over from now and "
-            "without its pause, and then publish the skipped changes with `mnc rewind`",
-        ) from error
+    except _DAMAGE as error:
+        raise _unreadable(document) from error
+
+
+def _unreadable(document: CheckpointDocument) -> CheckpointRefusedError:
+    return CheckpointRefusedError(
+        f"the checkpoint of {document['_id']} in MONGO_RESUME_TOKENS_COLLECTION can't be read",
+        remedy="restore it; or remove it, which makes the collection start over from now and "
+        "without its pause, and then publish the skipped changes with `mnc rewind`",
+    )
 
 
 def removals(

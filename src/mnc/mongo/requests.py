@@ -10,9 +10,8 @@ position, and gives the collection a lane again; see `mnc.service.release`.
 
 import json
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from typing import Final, Self
 
 from pymongo.collection import Collection
@@ -22,12 +21,21 @@ from pymongo.read_preferences import ReadPreference
 from mnc.config import Settings, parse_query
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import CheckpointRefusedError, PositionLostError
-from mnc.model import DISCOVERY_NAME, NO_MESSAGE, ClusterTime, Namespace, ResumeToken
+from mnc.model import (
+    DISCOVERY_NAME,
+    NO_MESSAGE,
+    ClusterTime,
+    Namespace,
+    ResumeToken,
+    Rewind,
+    Snapshot,
+)
 from mnc.mongo.change_stream import MongoChangeSource
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.cursor import RAW
 from mnc.mongo.failures import checkpoint_error
 from mnc.mongo.own_documents import (
+    BACKFILL,
     CANCEL,
     FORGET,
     HAS_PAUSE,
@@ -45,13 +53,14 @@ from mnc.mongo.own_documents import (
     SNAPSHOT_WHERE,
     STORE_KEY,
     CheckpointDocument,
+    StoredRequests,
     StreamOf,
     checkpoint_collection,
     checkpoints_id_in,
+    decode_requests,
     document_key,
     fields_of,
     new_pause,
-    pause_in,
     released_until,
 )
 from mnc.mongo.paced_search import announce
@@ -60,36 +69,68 @@ from mnc.position.model import LaneProgress, Position
 _MAX_QUERY_CHARS: Final = 16_000
 """The limit for the query of `mnc snapshot --where`; the checkpoint stores that query."""
 
-_IDLE: Final = {field: {"$exists": False} for field in OF_BACKFILLS} | {"snapshot": None}
+_IDLE: Final = {field: {"$exists": False} for field in OF_BACKFILLS} | {BACKFILL: None}
 """Matches a checkpoint in which no snapshot or rewind is requested or in progress."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class RequestState:
-    """The progress of the requests for one collection."""
+    """The progress of the requests for one collection. A damaged request counts as pending."""
 
+    stored: StoredRequests
+    _: KW_ONLY
     store: str | None
     """The id of the checkpoint collection. It changes when that collection is dropped."""
-    is_paused: bool
-    """Whether the owner has confirmed a pause, which takes a few seconds after the request."""
-    is_running: bool
-    """Whether no pause is requested or in force, and no request to resume is waiting."""
-    is_copying: bool
-    """Whether a snapshot or a rewind is in progress, or a request to start or cancel one waits."""
-    is_rewinding: bool
-    """Whether a rewind is in progress."""
-    rewind_error: str
-    """Why the last rewind ended early; empty if it didn't."""
-    copied: int
-    """How many messages the snapshot or rewind in progress has stored."""
     estimated: int | None
     """The estimated total for `copied`; None except during a snapshot of all documents."""
-    published: int | None
-    """How many documents the last snapshot has published; None if it was cancelled."""
-    is_forgetting: bool = False
-    """Whether a request to forget the collection waits for its owner."""
-    reached: ClusterTime | None = None
+    reached: ClusterTime | None
     """The cluster time of the checkpoint's position; None if the token is damaged."""
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the owner has confirmed a pause, which takes a few seconds after the request."""
+        return self.stored.pending.pause == "paused"
+
+    @property
+    def is_running(self) -> bool:
+        """Whether no pause is requested or in force, and no request to resume is waiting."""
+        return self.stored.pending.pause is None and PAUSED not in self.stored.damaged
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether a backfill is in progress, or a request to start or cancel one waits."""
+        pending = self.stored.pending
+        found = self.stored.backfill, pending.snapshot, pending.rewind, pending.cancel
+        is_damaged = not self.stored.damaged.isdisjoint((BACKFILL, *OF_BACKFILLS))
+        return is_damaged or any(it is not None for it in found)
+
+    @property
+    def is_rewinding(self) -> bool:
+        """Whether a rewind is in progress."""
+        return isinstance(self.stored.backfill, Rewind)
+
+    @property
+    def is_forgetting(self) -> bool:
+        """Whether a request to forget the collection waits for its owner."""
+        return self.stored.pending.forget is not None or FORGET in self.stored.damaged
+
+    @property
+    def rewind_error(self) -> str:
+        """Why the last rewind ended early; empty if it didn't."""
+        return self.stored.rewind_error
+
+    @property
+    def copied(self) -> int:
+        """How many messages the snapshot or rewind in progress has stored."""
+        backfill = self.stored.backfill
+        if backfill is None:
+            return 0
+        return backfill.events if isinstance(backfill, Rewind) else backfill.documents
+
+    @property
+    def published(self) -> int | None:
+        """How many documents the last snapshot has published; None if it was cancelled."""
+        return self.stored.published
 
 
 async def time_of(ago: timedelta, connection: MongoConnection) -> datetime:
@@ -260,26 +301,12 @@ class MongoRequests:
         found = next((it for it in documents if it["_id"] == key), None)
         if found is None:
             return None
-        snapshot, pause = found.get("snapshot"), pause_in(found)
-        if not isinstance(snapshot, Mapping):
-            snapshot = None  # damaged, which the collection's lane reports
-        is_whole = snapshot is not None and not snapshot.keys() & {"where", "replayed"}
-        published = found.get(PUBLISHED)  # an application may have a field of this name
-        estimate = partial(self._connection.estimated_count, namespace)
+        stored, estimated = decode_requests(found), None
+        if isinstance(stored.backfill, Snapshot) and not stored.backfill.where:
+            connection = self._connection
+            estimated = await connection.ask_store(connection.estimated_count, namespace)
         return RequestState(
-            store=checkpoints_id_in(documents),
-            is_paused=pause is not None and pause["isDone"] and not pause["isResumed"],
-            is_running=pause is None,
-            is_copying=bool(snapshot or found.keys() & OF_BACKFILLS),
-            is_rewinding=snapshot is not None and "replayed" in snapshot,
-            rewind_error=found.get(REWIND_ERROR, ""),
-            copied=snapshot.get("documents", 0) if snapshot else 0,
-            estimated=await self._connection.ask_store(estimate) if is_whole else None,
-            published=None
-            if isinstance(published, bool) or not isinstance(published, int)
-            else published,
-            is_forgetting=FORGET in found,
-            reached=_reached(found),
+            stored, store=checkpoints_id_in(documents), estimated=estimated, reached=_reached(found)
         )
 
     async def released_until(self, namespace: Namespace) -> ResumeToken | None:

@@ -20,6 +20,7 @@ from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.own_documents import PAUSED, STORE_KEY, document_key, new_pause
 from mnc.mongo.requests import MongoRequests
 from mnc.service.request_polling import watch_requests
+from mnc.service.supervisor import OwnedCollection
 
 _MANY = 110
 _SCAN_S = 100
@@ -71,6 +72,19 @@ async def test_polls_between_two_scans_read_one_document():
         before = it.documents.examined
         await trio.sleep(60)
         assert it.documents.examined - before < 30  # the lane saves its checkpoint, too
+
+
+@virtual_time
+async def test_the_supervisor_visits_no_quiet_collection(monkeypatch):
+    """Neither to apply requests, nor to report the progress of the readers."""
+    async with _Connector(0).running() as it:
+        visits = []
+        with monkeypatch.context() as patch:
+            for field in ("requests", "stage"):
+                patch.setattr(OwnedCollection, field, property(visits.append))
+            assert it.process.supervisor.apply_requests({}) == []
+            assert len(it.process.supervisor.readings()) == 1
+        assert not visits
 
 
 @virtual_time
