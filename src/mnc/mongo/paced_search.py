@@ -36,8 +36,11 @@ from mnc.mongo.own_documents import (
 _FEW_DOCUMENTS: Final = 1000
 """Up to this size, every poll scans the checkpoint collection."""
 
-_SCANNED_PER_S: Final = 2000
-"""Each further 2,000 documents add a second to the time between two scans."""
+_SCANNED_PER_S: Final = 1000
+"""Each further 1,000 documents add a second to the time between two scans.
+
+MongoDB needs up to 5 ms for them, so scans take at most 0.5 % of a core per instance.
+"""
 
 
 async def announce(connection: MongoConnection, collection: str) -> None:

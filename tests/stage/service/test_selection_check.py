@@ -48,7 +48,7 @@ async def _checking(watched, owned):
 @pytest.mark.parametrize(("count", "noticed_s"), [(2, 6), (5000, 16)])
 @virtual_time
 async def test_many_collections_are_listed_less_often(count, noticed_s):
-    """MongoDB walks all of them for each listing. An operator's fix is noticed promptly anyway."""
+    """Each name costs CPU on both sides. An operator's fix is noticed promptly anyway."""
     names = [f"c{number}" for number in range(count)]
     async with _checking(names, names) as (mongo, check):
         await trio.sleep(60)
