@@ -1,6 +1,7 @@
 """The checkpoint store on a real MongoDB, behind the interface of `FakeCheckpointCollection`."""
 
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
+from mnc.mongo.requests import MongoRequests
 
 TOKENS_COLLECTION = "cs_resume_tokens"
 
@@ -12,4 +13,9 @@ class MongoStoreHarness:
     def store(self, stream="cs"):
         return MongoCheckpointStore(
             self._connection, collection=TOKENS_COLLECTION, stream_of=lambda _: stream
+        )
+
+    def requests(self):
+        return MongoRequests(
+            self._connection, collection=TOKENS_COLLECTION, stream_of=lambda _: "cs"
         )

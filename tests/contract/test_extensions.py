@@ -94,3 +94,9 @@ async def test_a_new_lane_saves_the_extended_position_in_full(stores):
     assert loaded.saved_token == token(3)
     await store.save(NAMESPACE, loaded.progress)
     assert (await store.load(NAMESPACE)).saved_token == token(9)
+
+
+async def test_commands_show_the_extended_position(stores):
+    """`mnc forget` says from when on changes will be lost."""
+    await _extended(stores.store(), 9)
+    assert (await stores.requests().state(NAMESPACE)).reached == token(9).cluster_time

@@ -30,6 +30,7 @@ from mnc.model import Namespace
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.own_documents import read_checkpoint
+from mnc.mongo.requests import MongoRequests
 
 _DUPLICATE_KEY = 11000
 
@@ -86,6 +87,10 @@ class FakeCheckpointCollection:
         return MongoCheckpointStore(
             self, collection="", stream_of=lambda _: stream, connector=connector
         )
+
+    def requests(self):
+        """Return the real driver of requests, for the stream "cs"."""
+        return MongoRequests(self, collection="", stream_of=lambda _: "cs")
 
     # --- what a test does and sees ---------------------------------------------------------------
 

@@ -407,7 +407,7 @@ class MongoCheckpointStore:
         Returns the serials of all checkpoints. An extension with another serial has no effect,
         because its checkpoint was replaced or deleted. Errors and cancellation are as for `save`.
         """
-        stored = extensions.Extensions(next(iter(await self._find([extensions.KEY])), None))
+        stored = extensions.Extensions.among(await self._find([extensions.KEY]))
         found = await self._connection.ask_store(self._documents.distinct, extensions.SERIAL)
         serials = {it for it in found if isinstance(it, str)}
         writes = self._extension_writer.writes(new, stored=stored, serials=serials)
@@ -622,7 +622,7 @@ class MongoCheckpointStore:
         # checkpoint could be saved again in between, and the extension that it had be removed.
         wanted = {"_id": {"$in": [extensions.KEY, *(key for keys in calls for key in keys)]}}
         found = {tuple(it["_id"].values()): it for it in await self._search(wanted)}
-        extend = extensions.Extensions(found.get(tuple(extensions.KEY.values()))).apply
+        extend = extensions.Extensions.among(found.values()).apply
         return [
             [extend(found[name]) for key in keys if (name := tuple(key.values())) in found]
             for keys in calls

@@ -24,7 +24,7 @@ from contextlib import suppress
 from functools import lru_cache
 from itertools import accumulate, count, pairwise
 from secrets import token_hex
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from pymongo import UpdateOne
 
@@ -48,6 +48,11 @@ class Extensions:
     def __init__(self, document: CheckpointDocument | None) -> None:
         entries = (document or {}).get(_BY_PROCESS)
         self._entries: Mapping[str, Any] = entries if isinstance(entries, dict) else {}
+
+    @classmethod
+    def among(cls, documents: Iterable[CheckpointDocument]) -> Self:
+        """Return the extensions in the result of a query that has asked for KEY."""
+        return cls(next((it for it in documents if it["_id"] == KEY), None))
 
     @property
     def versions(self) -> Mapping[str, object]:

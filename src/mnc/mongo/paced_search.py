@@ -4,8 +4,8 @@
 `PacedSearch` therefore scans only when one of these applies:
 
 - A command has *announced* a request, by storing a new random value in ANNOUNCEMENT.
-- It is time for the next scan. This finds what nobody has announced: the requests of earlier
-  releases, manual edits, and the request of a command that exited between its two writes.
+- It is time for the next scan. This finds what nobody has announced: manual edits, and the
+  requests of commands that don't know ANNOUNCEMENT, or that exited between their two writes.
 
 Between scans, it reads only the documents that matched before. So a result is never outdated, but
 it may lack a document that began to match without an announcement.

@@ -30,6 +30,7 @@ from mnc.model import (
     Rewind,
     Snapshot,
 )
+from mnc.mongo import extensions
 from mnc.mongo.change_stream import MongoChangeSource
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.cursor import RAW
@@ -61,6 +62,7 @@ from mnc.mongo.own_documents import (
     document_key,
     fields_of,
     new_pause,
+    read_checkpoint,
     released_until,
 )
 from mnc.mongo.paced_search import announce
@@ -84,7 +86,7 @@ class RequestState:
     estimated: int | None
     """The estimated total for `copied`; None except during a snapshot of all documents."""
     reached: ClusterTime | None
-    """The cluster time of the checkpoint's position; None if the token is damaged."""
+    """The cluster time of the checkpoint's position; None if the checkpoint is damaged."""
 
     @property
     def is_paused(self) -> bool:
@@ -152,8 +154,8 @@ async def _clock(connection: MongoConnection) -> tuple[datetime, datetime]:
 
 def _reached(checkpoint: CheckpointDocument) -> ClusterTime | None:
     try:
-        return ResumeToken(checkpoint["token"]).cluster_time
-    except (KeyError, TypeError, ValueError):
+        return read_checkpoint(checkpoint).position.token.cluster_time
+    except CheckpointRefusedError:
         return None
 
 
@@ -296,7 +298,7 @@ class MongoRequests:
     async def state(self, namespace: Namespace) -> RequestState | None:
         """Return the progress of the requests; None if the collection has no checkpoint."""
         key = self._key(namespace)
-        query = {"_id": {"$in": [key, STORE_KEY]}}
+        query = {"_id": {"$in": [key, STORE_KEY, extensions.KEY]}}
         documents = await self._connection.ask_store(lambda: list(self._documents.find(query)))
         found = next((it for it in documents if it["_id"] == key), None)
         if found is None:
@@ -305,8 +307,9 @@ class MongoRequests:
         if isinstance(stored.backfill, Snapshot) and not stored.backfill.where:
             connection = self._connection
             estimated = await connection.ask_store(connection.estimated_count, namespace)
+        reached = _reached(extensions.Extensions.among(documents).apply(found))
         return RequestState(
-            stored, store=checkpoints_id_in(documents), estimated=estimated, reached=_reached(found)
+            stored, store=checkpoints_id_in(documents), estimated=estimated, reached=reached
         )
 
     async def released_until(self, namespace: Namespace) -> ResumeToken | None:

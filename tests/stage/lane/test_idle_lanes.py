@@ -28,6 +28,10 @@ async def _pass_rounds(world, count):
     return elsewhere.cluster_time
 
 
+async def _never_acknowledged(_):
+    await trio.sleep_forever()
+
+
 async def _checkpoints(world, names=_NAMES):
     found = await world.store.load_all(Namespace(database="test", collection=it) for it in names)
     assert len(found) == len(names)
@@ -72,7 +76,7 @@ async def test_an_extension_passes_no_event_that_is_not_stored(monkeypatch):
     async with run_and_cancelling(Process(world, *_NAMES).run):
         await trio.sleep(5)
         recent = await _pass_rounds(world, 3)
-        monkeypatch.setattr(world.stream, "publish", lambda _: trio.sleep_forever())
+        monkeypatch.setattr(world.stream, "publish", _never_acknowledged)
         world.write(*_NAMES[::2])
         await _pass_rounds(world, 3)
     monkeypatch.undo()
