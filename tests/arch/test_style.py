@@ -33,6 +33,7 @@ _EARLIER_RELEASE = re.compile(
 )
 
 _ABOUT_OTHER_VERSIONS = {
+    "cluster/messages.py",  # of another instance, whose messages it converts as it reads them
     "cluster/storage.py",  # of a folder
     "embedded/folder.py",  # of MongoDB
     "mongo/shard_removals.py",  # of MongoDB

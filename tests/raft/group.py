@@ -106,7 +106,7 @@ class Group:
     def compact(self, name):
         """Compact a node's log as far as it is applied."""
         index = self[name].applied_index
-        self._disks[name].compact(self[name].compact(index, self._oracle.state(index)))
+        self._disks[name].compact(self[name].compact(index, self._oracle.state(index, writer=name)))
 
     def deliver(self, message):
         """Hand over one message, as if it had been delayed until now."""

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from tests.raft.profiles import MORTAL, REPORTED, STEADY, Profile
+from tests.raft.profiles import COMPACTING, REPORTED, STEADY, Profile
 
 from mnc.raft import Ballot, Raft, Ready
 from mnc.raft.leader import Leadership
@@ -98,6 +98,14 @@ def _last_index(leadership, _follower):
     return leadership._log.last_index
 
 
+_reject = Raft._reject
+
+
+def _keep_chunks_of_any_leader(raft, message, index):
+    raft._partial.term = raft._term
+    _reject(raft, message, index)
+
+
 MUTANTS = {
     "votes twice": Mutant(Raft, "_vote_is_free_for", _yes),
     "votes for shorter logs": Mutant(Raft, "_log_allows", _yes),
@@ -115,7 +123,11 @@ MUTANTS = {
     "keeps the lease of a leader that is gone": Mutant(LeaderLease, "end", _keep_lease),
     "forgets the candidate that it ignored": Mutant(LeaderLease, "end", _forget_the_ignored),
     "sends who has no vote what is not committed": Mutant(
-        Leadership, "_last_index_for", _last_index, MORTAL
+        Leadership, "_last_index_for", _last_index
     ),
     "changes members before its term is committed": Mutant(Leadership, "_has_committed", _yes),
+    "appends any chunk": Mutant(Raft, "_continues_snapshot", _yes, COMPACTING),
+    "mixes the chunks of two leaders": Mutant(
+        Raft, "_reject", _keep_chunks_of_any_leader, COMPACTING
+    ),
 }

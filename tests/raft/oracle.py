@@ -110,12 +110,13 @@ class Oracle:
             entry.payload for entry in past if isinstance(entry.payload, Configuration)
         ]
         if (
-            snapshot.data != self.state(snapshot.index)
+            snapshot.data != self.state(snapshot.index, writer=snapshot.data[:1].decode())
             or (past and past[-1].term != snapshot.term)
             or (configurations and configurations[-1] != snapshot.configuration)
         ):
             raise BrokenInvariantError(f"{node} restores a wrong snapshot {snapshot.index}")
 
     @staticmethod
-    def state(index):
-        return b"%d" % index if index else b""
+    def state(index, *, writer="-"):
+        """Return the data of a snapshot. Each node encodes the same state in its own way."""
+        return f"{writer}{index:03}".encode() * 3 if index else b""

@@ -34,10 +34,16 @@ MISREPORTED = replace(REPORTED, faults=(*REPORTED.faults, *["misreport"] * 8))
 MORTAL = replace(CHANGING, voters=4, faults=(*CHANGING.faults, *["die"] * 8))
 """Nodes that come and go. Some never return, but a majority of the voters always lives."""
 
+COMPACTING = replace(
+    CHANGING, faults=(*CHANGING.faults, *["compact"] * 16, *["transfer"] * 8), fault_every_s=0.1
+)
+"""Short logs and short terms, so that snapshots and leaders change in the middle of a transfer."""
+
 PROFILES = {
     "steady": STEADY,
     "changing": CHANGING,
     "reported": REPORTED,
     "misreported": MISREPORTED,
     "mortal": MORTAL,
+    "compacting": COMPACTING,
 }

@@ -10,11 +10,13 @@ from tests.raft.group import SETTINGS, TIMEOUT_TICKS, Group, ids, led_by_a
 from tests.raft.oracle import BrokenInvariantError, Oracle
 
 from mnc.raft import (
+    AddLearner,
     AppendEntries,
     Entry,
     HardState,
     NodeId,
     Persisted,
+    Promote,
     RefusedError,
     Remove,
     bootstrap,
@@ -144,6 +146,35 @@ def two_changes_of_one_configuration():
     group.tick("abcd", 4)
 
 
+def learner_that_some_count_as_a_voter():
+    """Let voters need the vote of a learner, which can't lead itself."""
+    group = led_by_a("abcde", others="f")
+    group["a"].change_membership(AddLearner(NodeId("f")))
+    group.run_until_idle()
+    group.tick("abcde", 2)
+    # Only c hears that f is promoted, and b is elected by those who don't.
+    group.lost = lambda message: (
+        "a" in (message.sender, message.receiver) and (message.receiver != "c")
+    )
+    group["a"].change_membership(Promote(NodeId("f")))
+    group.run_until_idle()
+    group.lost = lambda message: (
+        "a" in (message.sender, message.receiver)
+        or (message.sender == "b" and message.receiver != "f" and bool(group.leaders()[1:]))
+    )
+    group.elect("b")
+    assert group.leaders() == "ab"
+    group["b"].propose(b"x")
+    group.run_until_idle()
+    # Two of the five voters die; the others are a majority with f and without.
+    group.crash("a")
+    group.crash("b")
+    group.join()
+    group.elect("c")
+    assert group.leaders() == "c"
+    assert group.configuration("d") == ("abcdef", "")
+
+
 SCRIPTS = {
     script.__name__: script
     for script in (
@@ -151,6 +182,7 @@ SCRIPTS = {
         cut_off_follower_and_a_restart,
         end_of_a_follower,
         figure_8,
+        learner_that_some_count_as_a_voter,
         reported_one_after_the_other,
         two_changes_of_one_configuration,
         two_successors,

@@ -5,7 +5,7 @@ from tests.raft.group import TIMEOUT_TICKS, Group, ids, led_by_a
 
 from mnc.raft import AddLearner, AppendEntries, Configuration, NodeId, Promote, RefusedError, Remove
 
-_A, _B, _C, _D, _F = map(NodeId, "abcdf")
+_A, _B, _C, _D = map(NodeId, "abcd")
 
 
 def _refuses(group, change, reason):
@@ -48,33 +48,6 @@ def test_no_change_before_the_term_has_committed():
     group.lost = lambda message: isinstance(message, AppendEntries)
     group.elect("a")
     _refuses(group, AddLearner(_D), "no entry of this term")
-
-
-def test_a_learner_that_some_count_as_a_voter_costs_no_majority():
-    """Voters could need its vote, but it can't lead itself."""
-    group = led_by_a("abcde", others="f")
-    _do(group, AddLearner(_F))
-    group.tick("abcde", 2)
-    # Only c hears that f is promoted, and b is elected by those who don't.
-    group.lost = lambda message: (
-        "a" in (message.sender, message.receiver) and (message.receiver != "c")
-    )
-    _do(group, Promote(_F))
-    group.lost = lambda message: (
-        "a" in (message.sender, message.receiver)
-        or (message.sender == "b" and message.receiver != "f" and bool(group.leaders()[1:]))
-    )
-    group.elect("b")
-    assert group.leaders() == "ab"
-    group["b"].propose(b"x")
-    group.run_until_idle()
-    # Two of the five voters die; the others are a majority with f and without.
-    group.crash("a")
-    group.crash("b")
-    group.join()
-    group.elect("c")
-    assert group.leaders() == "c"
-    assert group.configuration("d") == ("abcdef", "")
 
 
 @pytest.mark.parametrize("voters", ["ab", "abc"])

@@ -14,6 +14,7 @@ _FOUND_BY_SCRIPT = {
     "forgets the leader in a crash": "cut_off_follower_and_a_restart",
     "ignores no candidate": "cut_off_follower",
     "keeps the lease of a leader that is gone": "two_successors",
+    "sends who has no vote what is not committed": "learner_that_some_count_as_a_voter",
     "takes any report for one of its leader": "end_of_a_follower",
 }
 

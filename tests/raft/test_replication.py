@@ -54,7 +54,7 @@ def test_no_more_than_the_window_is_in_flight():
 @pytest.mark.parametrize(("max_bytes", "at_most"), [(1, 1), (30, 3), (39, 3), (40, 4)])
 def test_a_message_has_no_more_bytes_than_allowed(max_bytes, at_most):
     """Only a single entry may exceed the limit in bytes."""
-    group = led_by_a("abc", settings=replace(SETTINGS, max_append_bytes=max_bytes))
+    group = led_by_a("abc", settings=replace(SETTINGS, max_message_bytes=max_bytes))
     group.cut("ac")
     for number in range(8):
         group["a"].propose(b"%010d" % number)

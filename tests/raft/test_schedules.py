@@ -18,8 +18,8 @@ _MORE = [pytest.param(range(n, n + 20_000), marks=SOAK) for n in (100_000, 200_0
 def test_nodes_agree_and_recover(seeds, profile):
     """Whatever the network, the disks and the clocks do, all nodes have the same log.
 
-    The profiles add members that change, reports of crashes, false reports, and nodes that never
-    return.
+    The profiles add members that change, reports of crashes, false reports, nodes that never
+    return, and interrupted transfers of snapshots.
     """
     for seed in seeds:
         simulate(seed, profile)
@@ -55,6 +55,7 @@ _EVENTS = (
     "compacts to",
     "hears that",
     "receives InstallSnapshot",
+    "receives SnapshotChunk",
     "receives TimeoutNow",
     "receives StaleTerm",
     "receives Conflict",

@@ -64,6 +64,7 @@ from mnc.raft.log import (
     Persisted,
     RequestVote,
     Snapshot,
+    SnapshotChunk,
     TimeoutNow,
     Vote,
     bootstrap,

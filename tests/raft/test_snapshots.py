@@ -1,0 +1,120 @@
+"""How a follower that needs compacted entries gets the snapshot."""
+
+from dataclasses import replace
+
+import pytest
+from tests.raft.group import SETTINGS, led_by_a
+from tests.raft.oracle import Oracle
+
+from mnc.raft import Conflict, NodeId, SnapshotChunk
+from mnc.raft.log import InstallSnapshot
+
+_OFFSETS = [0, 3, 6, 9]
+"""Where the chunks of a snapshot begin."""
+
+
+@pytest.fixture
+def group():
+    """Return a group in which `c` is cut off, and needs the snapshot at index 3."""
+    group = led_by_a("abc", settings=replace(SETTINGS, max_message_bytes=3))
+    group.cut("ac", "bc")
+    _commit_and_compact(group)
+    return group
+
+
+def _commit_and_compact(group):
+    group["a"].propose(b"x")
+    group.run_until_idle()
+    group.compact("a")
+    group.compact("b")
+
+
+def _chunks(group):
+    return [message for message in group.sent if isinstance(message, SnapshotChunk)]
+
+
+def _offsets(group):
+    return [chunk.offset_bytes for chunk in _chunks(group)]
+
+
+def _heartbeat(group, leader="a"):
+    group.tick(leader, SETTINGS.heartbeat_ticks)
+
+
+def _send_half(group):
+    """Deliver two chunks, and lose the third."""
+    group.lost = lambda message: isinstance(message, SnapshotChunk) and message.offset_bytes == 6
+    _heartbeat(group)
+    assert _offsets(group) == [0, 3, 6]
+    assert "c" not in group.restored
+    group.join()
+
+
+def test_a_snapshot_travels_in_chunks_without_waiting_for_heartbeats(group):
+    """No message has more data than allowed, and the follower is in sync only afterwards."""
+    _send_half(group)
+    assert group["a"].in_sync == {"b"}
+    _heartbeat(group)
+    assert _offsets(group) == [0, 3, 6, 6, 9]
+    assert {len(chunk.snapshot.data) for chunk in _chunks(group)} == {3}
+    assert group.restored["c"] == Oracle.state(3, writer="a")
+    assert group["a"].in_sync == {"b", "c"}
+
+
+def test_a_follower_that_is_down_gets_no_chunks(group):
+    """It may be down for days."""
+    for _ in range(5):
+        _heartbeat(group)
+    assert _chunks(group) == []
+
+
+def test_duplicated_chunks_and_answers_cause_no_more_chunks(group):
+    """Otherwise each duplicate would start one more copy of the rest of the transfer."""
+    _send_half(group)
+    for message in reversed(list(group.sent)):
+        if isinstance(message, SnapshotChunk | Conflict) and message != _chunks(group)[2]:
+            group.deliver(message)
+    assert _offsets(group) == [0, 3, 6]
+    group.deliver(_chunks(group)[2])
+    assert group.restored["c"] == Oracle.state(3, writer="a")
+
+
+def test_a_restarted_follower_begins_again(group):
+    """Chunks aren't stored."""
+    _send_half(group)
+    group.restart("c")
+    _heartbeat(group)
+    assert _offsets(group)[3:] == _OFFSETS
+    assert group.restored["c"] == Oracle.state(3, writer="a")
+
+
+def test_a_new_leader_sends_its_own_snapshot_from_the_start(group):
+    """Its snapshot has the same index, but other bytes."""
+    _send_half(group)
+    late = _chunks(group)[2]
+    group["a"].transfer_leadership(NodeId("b"))
+    group.run_until_idle()
+    group.deliver(late)
+    assert _offsets(group)[3:] == _OFFSETS
+    assert group.restored["c"] == Oracle.state(3, writer="b")
+
+
+def test_a_newer_snapshot_replaces_the_one_in_transfer(group):
+    """The entries after the older snapshot are gone."""
+    _send_half(group)
+    group.cut("ac")
+    _commit_and_compact(group)
+    group.join()
+    _heartbeat(group)
+    assert _offsets(group)[3:] == _OFFSETS
+    assert group.restored["c"] == Oracle.state(4, writer="a")
+
+
+def test_a_follower_of_an_earlier_release_gets_the_whole_snapshot(group):
+    """It would report the leader as a mismatched instance if it were sent a chunk."""
+    group.lost = lambda message: isinstance(message, Conflict)
+    _heartbeat(group)
+    group.deliver(replace(group.sent[-1], snapshot_bytes=None))
+    assert _chunks(group) == []
+    assert any(isinstance(message, InstallSnapshot) for message in group.sent)
+    assert group.restored["c"] == Oracle.state(3, writer="a")
