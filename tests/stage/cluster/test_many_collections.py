@@ -1,13 +1,18 @@
-"""The work for thousands of collections grows linearly."""
+"""With thousands of collections, the work grows linearly, and messages don't grow at all."""
 
+import random
 import sys
 from collections import Counter
+from contextlib import asynccontextmanager
 
 import pytest
 import trio
 from tests.fakes.virtual_time import run_in_virtual_time, virtual_time
 from tests.soak import seeds
 from tests.stage.cluster.virtual_cluster import VirtualCluster
+
+from mnc.cluster.messages import Stamp, encode
+from mnc.raft import Appended, AppendEntries, SnapshotChunk
 
 
 def _names(count):
@@ -91,3 +96,156 @@ async def test_many_collections_stay_with_an_instance_that_is_only_slow(seed):
             lambda: sum(len(cluster.owned(number)) for number in others) == 1500, timeout_s=5
         )
         nursery.cancel_scope.cancel()
+
+
+def _is_spread(cluster, count):
+    shares = [len(process.owned) for process in cluster.processes.values()]
+    return sum(shares) == count and max(shares) - min(shares) <= 1
+
+
+@asynccontextmanager
+async def _cluster_of(count, *, seed=1, loses=lambda _: False):
+    """Run three instances, until the block ends, that have equal shares of the collections."""
+    names = _names(count)
+    async with trio.open_nursery() as nursery:
+        cluster = VirtualCluster(nursery, seed=seed)
+        cluster.wanted = lambda _: names
+        cluster.network.loses = loses
+        cluster.start(0, 1, 2)
+        await _wait_spread(cluster, count)
+        yield cluster
+        nursery.cancel_scope.cancel()
+
+
+async def _wait_spread(cluster, count):
+    await cluster.wait_for(lambda: _is_spread(cluster, count), timeout_s=60)
+
+
+async def _restart(cluster, number, count):
+    """Stop an instance and start it again. Its many releases make the others compact their logs."""
+    await cluster.stop(number)
+    await _wait_spread(cluster, count)
+    cluster.start(number)
+    await _wait_spread(cluster, count)
+
+
+@pytest.mark.slow
+@virtual_time
+async def test_no_message_grows_with_the_number_of_collections():
+    """The first assignment alone has 90 KB, and the Raft snapshot 240 KB."""
+    largest = Counter()
+
+    def measure(message):
+        size_bytes = len(encode(message, group="0" * 32, stamp=Stamp(size=3, scope="0" * 16)))
+        largest[type(message)] = max(largest[type(message)], size_bytes)
+        return False
+
+    async with _cluster_of(3000, loses=measure) as cluster:
+        await _restart(cluster, 0, 3000)
+        cluster.crash(0)
+        cluster.wipe(0)
+        cluster.start(0)
+        await _wait_spread(cluster, 3000)
+        cluster.wanted = lambda _: frozenset()
+        await _wait_spread(cluster, 0)
+    assert SnapshotChunk in largest
+    assert max(largest.values()) < 32 * 1024
+
+
+@pytest.mark.parametrize("seed", seeds(1, soak=20))
+@pytest.mark.slow
+@virtual_time
+async def test_a_snapshot_arrives_despite_lost_chunks_and_a_new_leader(seed):
+    """The instance with the empty disk takes its share in the end."""
+    rng, chunks = random.Random(seed), []
+
+    def lose(message):
+        if isinstance(message, SnapshotChunk):
+            chunks.append(message)
+            return (message.term == chunks[0].term and len(chunks) > 2) or rng.random() < 0.3
+        return False
+
+    async with _cluster_of(1200, seed=seed) as cluster:
+        await _restart(cluster, 0, 1200)
+        cluster.network.loses = lose
+        cluster.crash(0)
+        cluster.wipe(0)
+        cluster.start(0)
+        await cluster.wait_for(lambda: len(chunks) > 2, timeout_s=10)
+        leader = cluster.leader()
+        cluster.crash(leader)
+        cluster.start(leader)
+        await _wait_spread(cluster, 1200)
+        assert chunks[-1].term > chunks[0].term
+        assert len(cluster.register.records) == 1
+
+
+def _owners(cluster):
+    """Return the nodes that own a collection or are about to, as the leader sees it."""
+    assignments = cluster.processes[cluster.leader()].node.view.state.assignments
+    return {node for it in assignments.values() for node in (it.owner, it.heir) if node}
+
+
+@pytest.mark.slow
+@virtual_time
+async def test_an_instance_that_cannot_get_the_snapshot_gets_no_collections():
+    """It answers heartbeats, like an earlier release for which the snapshot is too large."""
+    async with _cluster_of(9) as cluster:
+        stuck = (cluster.leader() + 1) % 3
+        cluster.network.loses = lambda message: isinstance(message, SnapshotChunk)
+        cluster.crash(stuck)
+        cluster.wanted = lambda shared: _names(min(len(shared) + 1, 300))  # an entry for each
+        await _wait_spread(cluster, 300)
+        assigned = cluster.assigned
+        cluster.start(stuck)
+        await trio.sleep(10)
+        assert cluster.disk(stuck).node not in _owners(cluster)
+        assert cluster.assigned == assigned
+        cluster.network.loses = lambda _: False
+        await _wait_spread(cluster, 300)
+
+
+@virtual_time
+async def test_an_instance_that_gets_no_more_entries_loses_its_collections():
+    """It answers heartbeats, but would never hear of a new collection or of a handover."""
+    async with _cluster_of(9) as cluster:
+        stuck = (cluster.leader() + 1) % 3
+        node = cluster.disk(stuck).node
+        cluster.network.loses = lambda message: (
+            isinstance(message, AppendEntries) and message.receiver == node and message.entries
+        )
+        cluster.wanted = lambda _: _names(12)
+        await cluster.wait_for(lambda: cluster.owned_without(stuck) == _names(12), timeout_s=5)
+        await trio.sleep(10)
+        assert node not in _owners(cluster)
+
+
+@pytest.mark.slow
+@virtual_time
+async def test_the_number_of_raft_snapshots_does_not_grow_with_the_collections():
+    """With a snapshot every 256 entries, a handover would write a quadratic number of bytes."""
+    async with _cluster_of(6000) as cluster:
+        disk, indexes = cluster.disk(1), set()
+        cluster.network.loses = lambda _: indexes.add(disk.persisted.snapshot.index)
+        await _restart(cluster, 0, 6000)
+    assert 2 < len(indexes) < 8
+
+
+@virtual_time
+async def test_a_new_collection_is_assigned_while_releases_are_uncommitted():
+    """An Assign that ignored the commands before it in the log would have no effect."""
+    async with _cluster_of(9) as cluster:
+        await trio.sleep(3)
+        leader, assigns = cluster.leader(), set()
+
+        def note_assigns(message):
+            for entry in getattr(message, "entries", ()):
+                if b'"new"' in entry.payload:
+                    assigns.add(entry.index)
+            return not assigns and isinstance(message, Appended)  # nothing commits until then
+
+        cluster.network.loses = note_assigns
+        cluster.wanted = lambda _: _names(9) | {"new"}
+        cluster.processes[leader].node.release(*next(iter(cluster.owned(leader).items())))
+        await cluster.wait_for(lambda: "new" in cluster.owned_without(-1), timeout_s=5)
+        assert len(assigns) == 1

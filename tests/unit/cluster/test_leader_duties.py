@@ -4,18 +4,26 @@ from collections import Counter
 from itertools import product
 
 import pytest
-from hypothesis import given
+from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from mnc.cluster.leader_duties import (
     GIVEN_UP_AFTER_S,
     FailureDetector,
     Follower,
+    StallDetector,
     Timing,
     next_change,
     rebalance,
 )
-from mnc.cluster.replicated_state import Assignment, ClusterState, Member, apply
+from mnc.cluster.replicated_state import (
+    Assignment,
+    ClusterState,
+    Member,
+    apply,
+    encode_command,
+    split,
+)
 from mnc.model import Epoch
 from mnc.raft import AddLearner, Configuration, NodeId, Promote, Remove
 
@@ -239,3 +247,55 @@ def test_followers_wait_for_as_long_as_the_setting_says(timeout_s):
     assert timing.tick_s * timing.raft.min_election_ticks == pytest.approx(timeout_s)
     assert timing.raft.min_election_ticks >= 8 * timing.raft.heartbeat_ticks
     assert timing.tick_s <= 0.125
+
+
+@given(_states(), _wanted, _lives, _lives, _sole_owners)
+def test_lagging_members_neither_gain_nor_lose_collections(state, wanted, live, slow, sole_owner):
+    """They might not learn of it, and the collection would then have no publisher."""
+    lagging = live & slow
+    command = rebalance(
+        state, collections=wanted, live=live, lagging=lagging, sole_owner=sole_owner
+    )
+    moved = {**command.grants, **command.handovers} if command else {}
+    assert lagging.isdisjoint(moved.values())
+    for name, assignment in state.assignments.items():
+        if assignment.owner in lagging and assignment.heir is None:
+            assert name not in moved
+    if sole_owner is None and (live - lagging) & state.members.keys():
+        after = apply(state, command) if command else state
+        assert {name for name, it in after.assignments.items() if it.owner in live} == wanted
+
+
+@pytest.mark.parametrize(("members", "portion"), [((_A, _B), 500), ((_B,), 3000)])
+def test_a_member_hands_over_a_portion_at_a_time_unless_it_has_left(members, portion):
+    """Ending thousands of lanes at once would make it miss its heartbeats."""
+    assignments = {f"c{number}": Assignment(owner=_A, epoch=Epoch(1)) for number in range(3000)}
+    state = ClusterState(
+        generation=1, next_epoch=2, members=dict.fromkeys(members, _MEMBER), assignments=assignments
+    )
+    for _ in range(2):
+        state = _placed(state, collections=assignments.keys(), live={_A, _B})
+        assert sum(it.heir == _B for it in state.assignments.values()) == portion
+
+
+@given(_states(), _wanted, _lives, st.integers(110, 150))
+def test_the_parts_of_a_split_command_have_the_same_effect(state, wanted, live, max_bytes):
+    """Each part fits into a message. Only the order of the new epochs may differ."""
+    command = rebalance(state, collections=wanted, live=live)
+    assume(command is not None)
+    parts = list(split(command, max_bytes=max_bytes))
+    assert all(len(encode_command(part)) <= max_bytes for part in parts)
+    whole, in_parts = apply(state, command), apply(state, *parts)
+    assert in_parts.revision == state.revision + len(parts)
+    assert in_parts.next_epoch == whole.next_epoch
+    assert {name: (it.owner, it.heir) for name, it in in_parts.assignments.items()} == {
+        name: (it.owner, it.heir) for name, it in whole.assignments.items()
+    }
+
+
+def test_a_follower_is_stalled_while_it_is_behind_and_stores_nothing():
+    """A follower that is merely slow isn't stalled, even if it never catches up."""
+    stalls = StallDetector()
+    for turn in range(10):
+        stalls.note({_A: 20, _B: 3, _C: turn}, commit_index=20, turn=turn)
+    assert [stalls.stalled_turns(node, 9) for node in (_A, _B, _C)] == [0, 9, 0]
