@@ -1,6 +1,13 @@
 """A large status is split into messages that fit the server's limit."""
 
-from mnc.cluster.status_exchange import in_parts
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+
+import pytest
+import trio
+from tests.fakes.virtual_time import virtual_time
+
+from mnc.cluster.status_exchange import StatusExchange, in_parts
 
 
 def test_parts_are_as_large_as_they_may_be():
@@ -8,3 +15,43 @@ def test_parts_are_as_large_as_they_may_be():
     items = [b"11", b"2", b"3", b"4444444", b"5"]
     assert list(in_parts(items, max_bytes=6)) == [b"11,2,3", b"5"]
     assert list(in_parts([], max_bytes=4)) == []
+
+
+class SlowReply:
+    """A session on which the node `b` replies with a message every `pause_s`."""
+
+    def __init__(self, *, parts, pause_s):
+        self._messages = [*[b"{}"] * parts, b""]
+        self._pause_s = pause_s
+
+    @asynccontextmanager
+    async def subscription(self, _subject, receive):
+        async def reply():
+            for data in self._messages:
+                await trio.sleep(self._pause_s)
+                receive(SimpleNamespace(subject="inbox.b", data=data))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(reply)
+            yield
+            nursery.cancel_scope.cancel()
+
+    def encode(self, *_arguments, **_options):
+        return b""
+
+    def send_now(self, _messages):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("parts", "pause_s", "is_complete", "waited_s"),
+    [(9, 0.25, True, 2.5), (1, 1.5, False, 1.0), (99, 0.25, False, 3.0)],
+)
+@virtual_time
+async def test_a_long_reply_is_awaited_while_it_continues(parts, pause_s, is_complete, waited_s):
+    """The collections of a busy instance aren't `unknown` just because there are thousands."""
+    session = SlowReply(parts=parts, pause_s=pause_s)
+    exchange = StatusExchange(session, subject="status", node="a", collections=list)
+    began = trio.current_time()
+    assert await exchange.ask({"b"}) == ({"b": [{}] * parts} if is_complete else {})
+    assert trio.current_time() - began == pytest.approx(waited_s)

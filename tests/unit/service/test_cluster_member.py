@@ -5,15 +5,59 @@ from mnc.cluster.status import ClusterView
 from mnc.config import Selections
 from mnc.model import Epoch, GroupId
 from mnc.raft import Configuration, NodeId, Role, SoftState
-from mnc.service.cluster_member import other_collections, watched_collections
+from mnc.service.cluster_member import WatchedCollections, other_collections
 
 _SELECTIONS = Selections.of(["users", "orders_*", "!orders_old"], home="shop")
 
 
+class FakeDiscovery:
+    """Counts how often it lists or checks collections."""
+
+    selections = _SELECTIONS
+
+    def __init__(self, known, released=()):
+        self.found = known
+        self.listed = self.checked = 0
+        self._released = released
+
+    @property
+    def known(self):
+        self.listed += 1
+        return set(self.found)
+
+    def is_released(self, name):
+        self.checked += 1
+        return name in self._released
+
+
 def test_a_new_leader_keeps_collections_that_still_match():
     """It hasn't found anything itself yet, so it relies on its predecessor."""
-    shared = {"users", "orders_1", "orders_old", "movies"}
-    assert watched_collections(_SELECTIONS, known={"users"}, shared=shared) == {"users", "orders_1"}
+    watched = WatchedCollections(FakeDiscovery({"users"}, released={"orders_2"}))
+    shared = {"users", "orders_1", "orders_2", "orders_old", "movies"}
+    assert watched.given(shared) == {"users", "orders_1"}
+
+
+def test_collections_are_only_listed_after_a_change():
+    """Listing 20,000 at each of the leader's polls would take 5 % of a core."""
+    discovery = FakeDiscovery({"users"})
+    watched = WatchedCollections(discovery)
+    assert watched.given(set()) == watched.given({"users"}) == {"users"}
+    assert discovery.listed == 1
+    discovery.found = {"users", "orders_1"}
+    watched.note_change()
+    assert watched.given({"users"}) == {"users", "orders_1"}
+
+
+def test_thousands_of_undiscovered_collections_are_checked_in_portions():
+    """A failover doesn't wait for the checks, yet each released collection is found."""
+    names = [f"orders_{number}" for number in range(5000)]
+    discovery = FakeDiscovery(set(), released=set(names[::2]))
+    watched = WatchedCollections(discovery)
+    shared = watched.given(set(names))
+    assert discovery.checked == 1000
+    for _ in range(4):
+        shared = watched.given(shared)
+    assert shared == set(names[1::2])
 
 
 A, B, C = map(NodeId, "abc")
