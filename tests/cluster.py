@@ -1,9 +1,12 @@
 """A cluster under test: several connectors of one deployment that elect who works."""
 
 import shutil
+from contextlib import closing
 
 import httpx
 from tests.waiting import wait_until
+
+from mnc.cluster.storage import Storage
 
 SIZE = 3
 
@@ -120,6 +123,11 @@ class Cluster:
     def groups_entered(self):
         """Return the groups that any process has ever entered, each once."""
         return sorted({line["group"] for run in self.runs for line in run.log("cluster.entered")})
+
+    def snapshot_bytes(self, number):
+        """Return the size of the Raft snapshot on the disk of an instance that doesn't run."""
+        with closing(Storage.open(self._path(number))) as storage:
+            return len(storage.load().snapshot.data)
 
     def _path(self, number):
         return self._folder / f"{self.deployment.stream}-raft-{number}"

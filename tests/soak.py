@@ -19,6 +19,7 @@ def seeds(count, *, soak):
 
 
 _PROPERTY = "soak"
+_MEASUREMENT = "soak measurement"
 _ROUNDS = "rounds"
 """The parameter that says how often a test does what it does: a number, or one thing a round."""
 
@@ -50,6 +51,11 @@ def note_figures(item, reports):
     item.user_properties.append((_PROPERTY, [f"{figure:,}" for figure in figures]))
 
 
+def note_measurement(item, text):
+    """Add a measurement, such as "failover 1.2 s", to a test's outcome in the soak's report."""
+    item.user_properties.append((_MEASUREMENT, text))
+
+
 class SoakReport:
     """A pytest plugin that prints a line a fault, and writes them to a file at the end."""
 
@@ -75,6 +81,8 @@ class SoakReport:
         properties = dict(report.user_properties)
         cells = properties.get(_PROPERTY, [""] * len(_FIGURES))
         outcome = "FAILED" if name in self._failed else "exact"
+        measured = [text for key, text in report.user_properties if key == _MEASUREMENT]
+        outcome = "; ".join([outcome, *measured])
         line = f"| {' | '.join([_shown(name), *cells, str(self._seconds[name]), outcome])} |"
         self._lines.append(line)
         assert self._terminal is not None

@@ -1,0 +1,147 @@
+"""A collection for each customer, of which one in a hundred is busy, in a cluster of three."""
+
+import json
+import time
+from contextlib import contextmanager
+from uuid import uuid4
+
+import pytest
+from tests.cluster import SIZE, Cluster
+from tests.released import LAST_RELEASE, released_version
+from tests.soak import SOAK, note_measurement
+from tests.waiting import wait_until
+
+_PREFIX = "invoices_of_customer_"
+
+_WOKEN = 6
+"""How many of the quiet collections get one event at each fault."""
+
+_FEW_OPEN_FILES = (
+    *("--setParameter", "wiredTigerFileHandleCloseIdleTime=2"),
+    *("--setParameter", "wiredTigerFileHandleCloseScanInterval=1"),
+)
+"""A collection has two files, and by default mongod keeps them open for ten minutes or more."""
+
+
+def _share(instance):
+    """Return how many collections an instance owns. `/status` would take it too long to poll."""
+    lines = reversed(instance.said().split("\n")[:-1])  # the last line may be half written
+    line = next((line for line in lines if '"cluster.assigned"' in line), None)
+    return 0 if line is None else len(json.loads(line)["collections"])
+
+
+def _wait_spread(cluster, count):
+    """Wait until the running instances capture equal shares of all collections."""
+    instances = cluster.instances.values()
+
+    def is_spread():
+        shares = [_share(instance) for instance in instances]
+        is_even = sum(shares) == count and max(shares) - min(shares) <= 1
+        return is_even and not any(instance.reasons() for instance in instances)
+
+    wait_until(is_spread, timeout_s=60 + count / 40, what="equal shares of the collections")
+
+
+@pytest.fixture
+def patient_http(monkeypatch):
+    """Wait longer for `/status`, which has megabytes with 20,000 collections."""
+    monkeypatch.setattr("tests.connector._HTTP.timeout", 60)
+
+
+@pytest.mark.usefixtures("patient_http")
+@pytest.mark.parametrize(
+    ("count", "max_payload_bytes", "election_timeout_s"),
+    [
+        pytest.param(800, 32 * 1024, 5, marks=pytest.mark.slow),
+        pytest.param(20_000, 1024 * 1024, 1, marks=SOAK),
+    ],
+)
+def test_a_failover_and_an_empty_volume_leave_the_stream_exact(  # noqa: PLR0917
+    request,
+    deploy,
+    start_own_mongod,
+    start_own_nats,
+    tmp_path,
+    count,
+    max_payload_bytes,
+    election_timeout_s,
+):
+    """Neither the list of all owners nor the first assignment would fit into one NATS message.
+
+    The small run shares its machine with other tests, so it has a long election timeout. The full
+    run has the default, and reports its elections, of which three are needed.
+    """
+    names = [f"{_PREFIX}{uuid4().hex}" for _ in range(count)]
+    busy, woken = names[: count // 100], names[-_WOKEN:]
+    deployment = deploy(
+        mongod=start_own_mongod(oplog_size_mb=2048, extra_args=_FEW_OPEN_FILES),
+        nats_server=start_own_nats(extra_config=f"max_payload: {max_payload_bytes}"),
+        collections=[*busy, *woken],
+        MONGO_WATCH_COLLECTIONS=f"{_PREFIX}*",
+        RAFT_ELECTION_TIMEOUT_S=str(election_timeout_s),
+    )
+    for name in names:
+        deployment.db.command("create", name, writeConcern={"w": 1})
+    deployment.expect_from_now()
+    cluster = Cluster(deployment, folder=tmp_path, instances=0)
+
+    @contextmanager
+    def step(what):
+        began = time.monotonic()
+        yield
+        _wait_spread(cluster, count)
+        note_measurement(request.node, f"{what} {time.monotonic() - began:.1f} s")
+
+    def wake():
+        for name in woken:
+            deployment.db[name].insert_one({})
+
+    with step("start"):
+        for number in range(SIZE):
+            cluster.start(number)
+    with deployment.writer(seed=1, collections=busy) as writer:
+        writer.wait_for_events(2 * len(busy))
+        leader = cluster.leader()
+        with step("failover"):
+            cluster.kill(leader)
+            wake()
+        with step("restart"):  # its handovers fill the Raft log, which is then compacted
+            cluster.start(leader)
+        leader = cluster.leader()
+        with step("second failover"):
+            cluster.kill(leader)
+        assert cluster.snapshot_bytes(leader) > max_payload_bytes
+        cluster.wipe(leader)
+        with step("restart with an empty volume"):
+            cluster.start(leader)
+            wake()
+        writer.wait_for_events(2 * len(busy))
+    assert cluster.owners().keys() == set(names)
+    assert len(cluster.groups_entered()) == 1
+    assert [line for run in cluster.runs for line in run.log("cluster.message_too_large")] == []
+    terms = {line["term"] for run in cluster.runs for line in run.log("cluster.leader_elected")}
+    note_measurement(request.node, f"{len(terms)} elections")
+    stalls_s = [it.get("/status").json()["loop"]["longest_s"] for it in cluster.instances.values()]
+    note_measurement(request.node, f"longest stall {max(stalls_s):.2f} s")
+    deployment.finish(writer.events + 2 * _WOKEN)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("newcomer_is_older", [True, False])
+def test_a_raft_snapshot_passes_between_releases(deploy, tmp_path, newcomer_is_older):
+    """The last release only sends and accepts whole snapshots, which an empty volume needs."""
+    released = released_version(LAST_RELEASE)
+    members, newcomer = ({}, released) if newcomer_is_older else (released, {})
+    deployment = deploy(collections=("users", "movies", "orders"))
+    assert deployment.start_ready(**released).terminate() == 0  # completes the stream
+    cluster = Cluster(deployment, folder=tmp_path, instances=0)
+    for number in range(SIZE):
+        cluster.start(number, **members)
+    cluster.wait_working()
+    with deployment.writer(seed=1) as writer:
+        cluster.kill(0)
+        cluster.wipe(0)
+        cluster.start(0, **newcomer)
+        wait_until(lambda: 0 in cluster.owners().values(), timeout_s=60, what="its share")
+    assert [line for run in cluster.runs for line in run.log("cluster.stranger")] == []
+    deployment.finish(writer.events)
