@@ -23,7 +23,7 @@ from mnc.cli.signals import run_until_signal
 from mnc.config import NO_PIPELINE, CollectionSettings, Settings
 from mnc.encode.payloads import VALUE
 from mnc.encode.subject import SubjectTemplate
-from mnc.errors import PausedError, SinkRefusedError
+from mnc.errors import SinkRefusedError
 from mnc.json_text import to_json
 from mnc.lane.settings import LaneSettings
 from mnc.model import WRITES, Namespace, StreamSeq
@@ -48,7 +48,7 @@ from mnc.verification.bucket import BucketMessages, BucketReader
 from mnc.verification.expiry import expiring_limits, find_horizon
 from mnc.verification.message_reader import MessageReader
 from mnc.verification.state import DEAD_LETTER, EXPIRED, Difference, Result, VerificationState
-from mnc.verification.verify import Verification
+from mnc.verification.verify import NotVerifiableError, Verification
 
 _EXIT_CODES = {"different": 1, "unknown": 3, "equal": 0}
 """The exit code for each result, in order of precedence."""
@@ -251,7 +251,7 @@ class _Comparison:
             try:
                 await verification.run()
                 outcome = self._print(collection, state, own, config)
-            except PausedError as error:
+            except NotVerifiableError as error:
                 outcome = Outcome(reason=str(error))
             state.remove()
             return outcome

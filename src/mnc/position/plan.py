@@ -234,6 +234,11 @@ class Run:
 
 
 @dataclass(frozen=True)
+class StayPaused:
+    """Run no lane. `mnc resume` causes another start."""
+
+
+@dataclass(frozen=True)
 class PlanAgain:
     """Call `plan_start` again, with the checkpoint that `CreateCheckpoint` has returned."""
 
@@ -247,4 +252,4 @@ class Plan(NamedTuple):
     """The steps of a start, and its outcome. An error as the outcome is raised after the steps."""
 
     steps: tuple[Step, ...]
-    outcome: Run | PlanAgain | ReadAgain | MncError
+    outcome: Run | StayPaused | PlanAgain | ReadAgain | MncError

@@ -47,6 +47,7 @@ from mnc.encode.snapshot import with_token
 from mnc.encode.subject import SubjectTemplate
 from mnc.errors import (
     MncError,
+    Recovery,
     SinkRefusedError,
     SinkUnavailableError,
     SourceUnavailableError,
@@ -69,8 +70,8 @@ from mnc.nats.position_markers import LastPositions
 from mnc.nats.stream_api import StreamMessage
 from mnc.nats.tail import MessageSource
 from mnc.position.model import Position
-from mnc.position.requests import paused_error
 from mnc.position.resume import resume_from
+from mnc.quoting import collection_argument
 from mnc.verification.bucket import BucketMessages
 from mnc.verification.message_reader import GONE, Content, MessageReader
 from mnc.verification.state import EXPIRED, Difference, Result, Stored, Suspect, VerificationState
@@ -97,6 +98,10 @@ _UNENCODABLE: Final = "it can't be encoded"
 _DUPLICATE_ID: Final = "several documents have its _id, on different shards"
 _KEEPS_CHANGING: Final = "it changes all the time"
 _UNREADABLE: Final = "its id can't be read from its subject"
+
+
+class NotVerifiableError(MncError, kind="not_verifiable", recovery=Recovery.WAIT):
+    """The collection is paused, so its stream won't catch up with MongoDB."""
 
 
 class _Behind(NamedTuple):
@@ -457,14 +462,15 @@ class Verification:
             await trio.sleep(_BACKOFF.longest_s(attempt))
 
     async def _position(self) -> Position:
-        """Return the collection's current position. Raises PausedError if it is paused."""
+        """Return the collection's current position. Raises NotVerifiableError if it is paused."""
         in_stream = (await self.in_stream()).fenced_by_marker
         released_until = await self.released_until()  # BEFORE the checkpoint, which may appear
         stored, requests = await self.checkpoints.inspect(self.namespace)
         if stored is None and released_until is not None:
             return Position(token=released_until)
         if requests.must_pause:
-            raise paused_error(self.namespace)
+            remedy = f"`mnc resume {collection_argument(self.namespace)}` lets it continue"
+            raise NotVerifiableError("it is paused", remedy=remedy)
         reached = resume_from(in_stream, stored)
         if reached is None:
             raise SinkRefusedError(

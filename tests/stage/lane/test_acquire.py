@@ -15,7 +15,6 @@ from mnc.errors import (
     FenceLostError,
     ForeignPositionError,
     OutcomeUnknownError,
-    PausedError,
     SinkUnavailableError,
     SourceUnavailableError,
     StreamMissingError,
@@ -23,6 +22,7 @@ from mnc.errors import (
 from mnc.model import NO_MESSAGE, ClusterTime
 from mnc.nats.writers import Batch
 from mnc.position.model import LaneProgress, Marker, Position
+from mnc.position.plan import StayPaused
 
 _AWAY = CheckpointUnavailableError("no primary")
 
@@ -86,8 +86,7 @@ async def test_a_marker_names_the_checkpoint_collection_that_knows_its_pause():
     world.checkpoints.drop()
     await world.store.create(NAMESPACE, begun.progress)
     world.checkpoints.ask("users", pause="pause")
-    with pytest.raises(PausedError):
-        await world.acquire()
+    assert await world.acquire() == StayPaused()
     assert world.stream.marker("users").checkpoints_id == await world.store.identity()
 
 

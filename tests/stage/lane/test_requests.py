@@ -9,11 +9,12 @@ from tests.stage.lane.lane_world import make_world
 from tests.stage.process import OWN_STREAM, Process, World
 from trio_util import run_and_cancelling
 
-from mnc.errors import PausedError, SinkRefusedError, SourceRefusedError
+from mnc.errors import SinkRefusedError, SourceRefusedError
 from mnc.lifecycle import Capturing, Copying, Paused, Starting
 from mnc.model import StreamSeq
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker, Position
+from mnc.position.plan import StayPaused
 
 
 def _reads(world):
@@ -201,12 +202,10 @@ async def test_a_pause_outlives_another_database_in_mongo_uri():
     world = await make_world(home=NAMESPACE.database)
     first = await world.acquire()
     world.checkpoints.ask(NAMESPACE.collection, pause="pause")
-    with pytest.raises(PausedError):
-        await world.acquire()
+    assert await world.acquire() == StayPaused()
     world.checkpoints.drop()
     for _ in range(2):
-        with pytest.raises(PausedError):
-            await world.acquire(collection="test.users")
+        assert await world.acquire(collection="test.users") == StayPaused()
     world.checkpoints.ask(NAMESPACE.collection, pause="resume")
     for _ in range(2):
         found = await world.acquire(collection="test.users")

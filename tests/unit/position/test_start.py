@@ -15,7 +15,6 @@ from mnc.errors import (
     ForeignPositionError,
     MncError,
     NotOwnerError,
-    PausedError,
     PositionLostError,
     RewindLostError,
     SinkRefusedError,
@@ -53,6 +52,7 @@ from mnc.position.plan import (
     Run,
     SaveCheckpoint,
     StartOver,
+    StayPaused,
     SuspectDataLoss,
     WriteMarker,
 )
@@ -151,7 +151,7 @@ def _resets(checkpoint, position, *reports, fence=_FENCE, is_first=False, genera
 
 def _pauses(position, **fields):
     write = WriteMarker(_marker(position, is_paused=True, **fields), _FENCE)
-    return [write, _CONFIRM_PAUSE], PausedError
+    return [write, _CONFIRM_PAUSE], StayPaused()
 
 
 class _Row(NamedTuple):
@@ -519,7 +519,7 @@ _DATA_LOSS = {
                 ReportLostRewind(RewindLostError),
                 *_pauses(_with_snapshot(_REWINDING.end_backfill()))[0],
             ],
-            PausedError,
+            StayPaused(),
         ),
     ),
     "a previous owner resets the checkpoint, but doesn't take over": _Row(
@@ -534,7 +534,7 @@ _DATA_LOSS = {
     ),
     "a pause doesn't delay the reset": _Row(
         Stored(_stream(_at(3)), _saved(_at(5)), Requests(pause="pause")),
-        ([*_resets(_saved(_at(5)), _at(3))[0], *_pauses(_at(3))[0]], PausedError),
+        ([*_resets(_saved(_at(5)), _at(3))[0], *_pauses(_at(3))[0]], StayPaused()),
     ),
 }
 
@@ -699,7 +699,7 @@ _OTHER_STREAMS = {
                 WriteMarker(_marker(_at(8), is_paused=True, **_SAME_NAME), 0, is_first=True),
                 _CONFIRM_PAUSE,
             ],
-            PausedError,
+            StayPaused(),
         ),
         {**_found(_LEFT_PAUSED), **_history(5, loss=_LOST)},
         _SAME_NAME,
@@ -769,7 +769,7 @@ _REQUESTS = {
     ),
     "a stored pause is only confirmed": _Row(
         Stored(_stream(_at(5), is_paused=True), _saved(_at(5)), Requests(pause="paused")),
-        ([_CONFIRM_PAUSE], PausedError),
+        ([_CONFIRM_PAUSE], StayPaused()),
     ),
     "resuming rewrites the marker before it removes the pause": _Row(
         Stored(_stream(_at(5), is_paused=True), _saved(_at(5)), Requests(pause="resume")),
