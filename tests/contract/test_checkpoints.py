@@ -10,7 +10,7 @@ from tests.fakes.tokens import high_water_mark
 from tests.fakes.values import NAMESPACE, checkpoint, marked, saved
 from trio_util import run_and_cancelling
 
-from mnc.errors import CheckpointError
+from mnc.errors import CheckpointError, CheckpointRefusedError
 from mnc.model import NO_MESSAGE, ClusterTime, Epoch, Namespace, ResumeToken, Snapshot, StreamSeq
 from mnc.nats.position_markers import encode_marker
 from mnc.position.model import BucketGeneration, LaneProgress, Position
@@ -115,26 +115,32 @@ async def test_large_numbers_of_a_checkpoint_document_fit_into_a_marker(mongo_st
     assert encode_marker(marked(loaded.progress).marker).count(str(2**40).encode()) == 2
 
 
-async def test_a_collection_is_found_in_other_streams(mongo_store):
-    """The latest position counts."""
+async def _positions_elsewhere(store):
+    return {it.stream: it.position for it in await store.other_checkpoints(NAMESPACE)}
+
+
+async def test_a_collection_is_found_in_all_other_streams(mongo_store):
+    """Relocation chooses among them, so the store must not."""
     await mongo_store.store("cs").save(NAMESPACE, checkpoint(9, stream_seq=1))
-    assert await mongo_store.store("cs").elsewhere(NAMESPACE) is None
-    for number in (3, 5, 4):
-        await mongo_store.store(f"old{number}").save(NAMESPACE, checkpoint(number, stream_seq=1))
-    found = await mongo_store.store("cs").elsewhere(NAMESPACE)
-    assert found == checkpoint(5, stream_seq=1).position
+    assert await _positions_elsewhere(mongo_store.store("cs")) == {}
+    saved = {f"old{number}": checkpoint(number, stream_seq=1) for number in (3, 5, 4)}
+    for stream, progress in saved.items():
+        await mongo_store.store(stream).save(NAMESPACE, progress)
+    found = await _positions_elsewhere(mongo_store.store("cs"))
+    assert found == {stream: it.position for stream, it in saved.items()}
 
 
-async def test_a_damaged_checkpoint_of_another_stream_is_skipped(
+async def test_a_damaged_checkpoint_of_another_stream_raises_no_error(
     mongo_store, mongo_client, database
 ):
-    """Every start reads these checkpoints, and this one isn't the collection's position."""
-    for stream, number in (("damaged", 5), ("old", 3)):
-        await mongo_store.store(stream).save(NAMESPACE, checkpoint(number, stream_seq=1))
+    """Every start reads these checkpoints, and few need their positions."""
     tokens = mongo_client[database][TOKENS_COLLECTION]
-    tokens.update_one({"_id.stream": "damaged"}, {"$unset": {"token": ""}})
-    found = await mongo_store.store("cs").elsewhere(NAMESPACE)
-    assert found == checkpoint(3, stream_seq=1).position
+    for field in ("token", "epoch"):
+        await mongo_store.store(f"no_{field}").save(NAMESPACE, checkpoint(5, stream_seq=1))
+        tokens.update_one({"_id.stream": f"no_{field}"}, {"$unset": {field: ""}})
+    (found,) = await mongo_store.store("cs").other_checkpoints(NAMESPACE)
+    assert (found.stream, found.token) == ("no_epoch", checkpoint(5, stream_seq=1).position.token)
+    assert isinstance(found.position, CheckpointRefusedError)
 
 
 @pytest.mark.parametrize("number", [1, 5])
@@ -180,10 +186,8 @@ async def test_collections_are_listed_by_an_index(mongo_store):
     store = mongo_store.store()
     await store.save(NAMESPACE, checkpoint(1, stream_seq=0))
     assert list(await store.watched(NAMESPACE.database)) == [NAMESPACE.collection]
-    assert (
-        await mongo_store.store("other").elsewhere(NAMESPACE)
-        == checkpoint(1, stream_seq=0).position
-    )
+    found = await _positions_elsewhere(mongo_store.store("other"))
+    assert [*found.values()] == [checkpoint(1, stream_seq=0).position]
 
 
 @pytest.mark.parametrize("steps", range(4))
@@ -248,7 +252,7 @@ async def test_calls_at_the_same_time_share_commands(mongo_store, mongo_client):
     names = [Namespace(database="test", collection=f"c{number}") for number in range(50)]
     for call in (
         store.load,
-        store.elsewhere,
+        store.other_checkpoints,
         partial(store.create, progress=checkpoint(4, stream_seq=7)),
         partial(store.save, progress=checkpoint(5, stream_seq=7)),
     ):

@@ -14,8 +14,8 @@ from mnc.model import SINGLE_INSTANCE, Epoch, StreamSeq
 from mnc.nats.position_markers import newest_epoch
 from mnc.nats.stream_api import StreamApi
 from mnc.nats.writers import Batch
+from mnc.position.inputs import Policy
 from mnc.position.model import Marker
-from mnc.position.start import Policy
 
 
 class _Collection:

@@ -23,8 +23,11 @@ from mnc.model import ClusterTime, Namespace, Rewind, Snapshot, StreamSeq
 from mnc.mongo.change_stream import MongoChangeSource
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.requests import MongoRequests
+from mnc.position.inputs import Policy, Stored
 from mnc.position.model import LaneProgress, PartialSnapshot
-from mnc.position.pauses import Adoption
+from mnc.position.plan import Adoption
+from mnc.position.relocation.choice import choose
+from mnc.position.relocation.records import Elsewhere
 from mnc.position.requests import NO_REQUESTS, Requests
 
 
@@ -243,16 +246,20 @@ async def test_a_pause_in_another_stream_is_found_until_a_later_command(
         await store.save(users, checkpoint(1, stream_seq=0))
         return store, MongoRequests(mongo_connection, **place)
 
+    async def inherited_pause():
+        elsewhere = Elsewhere(await store.other_checkpoints(users))
+        return choose(Stored(), elsewhere, Policy(namespace=users, connector="ours")).pause
+
     (_, first), (_, second) = await connect("first"), await connect("second")
     _, foreign = await connect("reports", connector="theirs")
     store, _ = await connect("cs")
     await foreign.pause(users)
-    assert await store.pause_elsewhere(users) is None
+    assert await inherited_pause() is None
     await first.pause(users)
-    assert (await store.pause_elsewhere(users)).stream == "first"
+    assert await inherited_pause() == Adoption(stream="first")
     await trio.sleep(0.002)  # commands are ordered by their time in milliseconds
     await end(second, users)
-    assert await store.pause_elsewhere(users) is None
+    assert await inherited_pause() is None
 
 
 async def test_partial_snapshots_outlast_later_checkpoints(store, users):

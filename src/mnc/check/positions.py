@@ -9,9 +9,9 @@ from mnc.config import Settings
 from mnc.errors import CheckpointError, MncError, Recovery, SinkError, SinkRefusedError
 from mnc.formatting import format_duration, format_names
 from mnc.model import ClusterTime, Namespace
+from mnc.position.foreign import check_database
 from mnc.position.model import StreamPosition
 from mnc.position.resume import resume_from
-from mnc.position.start import check_database
 from mnc.quoting import collection_argument
 
 _FUTURE_SLACK_S = 10

@@ -10,7 +10,6 @@ share one command each, because thousands of lanes may start or stop together.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from operator import itemgetter
 from secrets import token_hex
 from typing import Any, Final
 
@@ -68,8 +67,9 @@ from mnc.position.format import (
     write_partial_snapshots,
 )
 from mnc.position.model import Extension, LaneProgress, PartialSnapshot, Position, SavedCheckpoint
-from mnc.position.pauses import Adoption, PauseElsewhere
+from mnc.position.plan import Adoption
 from mnc.position.release import ReleaseRecord
+from mnc.position.relocation.records import OtherCheckpoint, Search
 from mnc.position.requests import NO_REQUESTS, Requests
 
 _DUPLICATE_KEY = 11000
@@ -234,41 +234,30 @@ class MongoCheckpointStore:
         if not result.matched_count:
             raise CheckpointUnavailableError("the checkpoint has changed while the lane started")
 
-    async def elsewhere(
-        self, namespace: Namespace, *, after: ResumeToken | None = None
-    ) -> Position | None:
-        """Return the latest position of a collection in another stream, or None.
+    async def other_checkpoints(self, namespace: Namespace) -> Sequence[OtherCheckpoint]:
+        """Return a collection's checkpoints for all other streams, except those without a token.
 
-        With `after`, return the position only if it is later than `after` and this connector saved
-        it. Raises CheckpointError.
+        Raises CheckpointError.
         """
-        latest = await self._latest_elsewhere(namespace)
-        if latest is None or (
-            after and not (self._is_own(latest) and after.data < latest["token"])
-        ):
-            return None
-        return read_checkpoint(latest).position
+        own, streams = self._stream_of(namespace), await self._all_streams()
+        keys = [own_documents.document_key(name, namespace) for name in streams if name != own]
+        return [
+            OtherCheckpoint(
+                stream=it["_id"]["stream"],
+                connector=_connector_in(it),
+                token=token,
+                position=_position_in(it),
+                is_paused=(pause := pause_in(it)) is not None and not pause["isResumed"],
+                pause_changed_at=own_documents.pause_changed_at(it),
+            )
+            for it in (await self._find(keys) if keys else ())
+            if (token := token_in(it, "token")) is not None
+        ]
 
-    async def pause_elsewhere(self, namespace: Namespace) -> PauseElsewhere | None:
-        """Return a collection's pause in another stream, if that was the last command there.
+    async def searches_for(self, namespace: Namespace) -> Sequence[Search]:
+        """Return how far each discovery of any stream has searched for a collection.
 
-        Only this connector's checkpoints are considered. Raises CheckpointError.
-        """
-
-        def changed_at(document: CheckpointDocument) -> int:
-            return own_documents.pause_changed_at(document) or 0
-
-        own = filter(self._is_own, await self._all_elsewhere(namespace))
-        latest = max(own, key=lambda it: (changed_at(it), it["token"]), default=None)
-        if latest is None or (pause := pause_in(latest)) is None or pause["isResumed"]:
-            return None
-        return PauseElsewhere(latest["_id"]["stream"], changed_at(latest))
-
-    async def searched_until(self, namespace: Namespace) -> Position | None:
-        """Return the position up to which discovery has searched for a collection, or None.
-
-        If the settings replace a glob by the collection's name before discovery has found the
-        collection, the lane starts at this position. Raises CheckpointError.
+        Raises CheckpointError.
         """
         streams, own = await self._all_streams(), self._stream_of(namespace)
         keys = [
@@ -276,32 +265,12 @@ class MongoCheckpointStore:
             for stream in streams
             for database in (namespace.database, ALL_DATABASES)
         ]
-        tokens = [
-            own_documents.searched_until(it, namespace.name_in(it["_id"]["database"]))
-            for it in (await self._find(keys) if keys else ())
-            if it["_id"]["stream"] == own or self._is_own(it)
-        ]
-        newest = max(filter(None, tokens), default=None)
-        return None if newest is None else Position(token=newest)
-
-    async def _latest_elsewhere(self, namespace: Namespace) -> CheckpointDocument | None:
-        """Return a collection's latest checkpoint for another stream, preferably this connector's.
-
-        Another connector may publish the same collection, and be further ahead.
-        """
-        found = await self._all_elsewhere(namespace)
-        preferred = list(filter(self._is_own, found))
-        return max(preferred or found, key=itemgetter("token"), default=None)
-
-    async def _all_elsewhere(self, namespace: Namespace) -> Sequence[CheckpointDocument]:
-        """Return a collection's checkpoints for all other streams, except those without a token."""
-        own, streams = self._stream_of(namespace), await self._all_streams()
-        keys = [own_documents.document_key(name, namespace) for name in streams if name != own]
-        found = await self._find(keys) if keys else ()
-        return [it for it in found if token_in(it, "token") is not None]
-
-    def _is_own(self, document: CheckpointDocument) -> bool:
-        return self._connector is not None and document.get("connector") == self._connector
+        found = list[Search]()
+        for document in await self._find(keys) if keys else ():
+            database, is_here = document["_id"]["database"], document["_id"]["stream"] == own
+            if until := own_documents.searched_until(document, namespace.name_in(database)):
+                found.append(Search(database, _connector_in(document), is_here, until))
+        return found
 
     def _with_connector(self, fields: CheckpointDocument) -> CheckpointDocument:
         return fields | {"connector": self._connector}
@@ -482,19 +451,15 @@ class MongoCheckpointStore:
                     fields[EARLIER_SEARCH] = earlier | {"token": document["token"]}
                 await self._apply(UpdateOne({"_id": document["_id"]}, {"$set": fields}))
 
-    async def discovery_positions(self) -> Collection[ResumeToken]:
-        """Return the positions of this connector's discoveries.
-
-        If it has none, return those of other connectors' discoveries over all databases.
-        """
-        found = await self._search({"_id.collection": DISCOVERY_NAME})
-        own = [
-            it
-            for it in found
-            if self._is_own(it) or own_documents.watched_namespace(it["_id"], self._stream_of)
-        ]
-        wide = [it for it in found if it["_id"].get("database") == ALL_DATABASES]
-        return [read_checkpoint(it).position.token for it in own or wide]
+    async def all_searches(self) -> Sequence[Search]:
+        """Return the positions of all discoveries, for any stream and any database."""
+        found = list[Search]()
+        for document in await self._search({"_id.collection": DISCOVERY_NAME}):
+            key, position = document["_id"], _position_in(document)
+            is_here = own_documents.watched_namespace(key, self._stream_of) is not None
+            until = position.token if isinstance(position, Position) else position
+            found.append(Search(key.get("database"), _connector_in(document), is_here, until))
+        return found
 
     async def load_release(self, discovery: Namespace) -> ReleaseRecord | None:
         """Return the last release record of a discovery, if one is in force."""
@@ -653,6 +618,19 @@ class MongoCheckpointStore:
 
     def _key(self, namespace: Namespace) -> _Key:
         return own_documents.document_key(self._stream_of(namespace), namespace)
+
+
+def _connector_in(document: CheckpointDocument) -> str | None:
+    name = document.get("connector")
+    return name if isinstance(name, str) else None
+
+
+def _position_in(document: CheckpointDocument) -> Position | CheckpointError:
+    """Return the position in a checkpoint, or the error if the checkpoint is damaged."""
+    try:
+        return read_checkpoint(document).position
+    except CheckpointError as error:
+        return error
 
 
 def _earlier_than(position: Position, *, fence: StreamSeq) -> Mapping[str, object]:

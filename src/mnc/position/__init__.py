@@ -126,15 +126,17 @@ An example
 A process published the changes up to second 30, and died while its checkpoint was at second 20.
 
 >>> from mnc.model import Namespace, ResumeToken
+>>> from mnc.position.inputs import Policy, Stored
 >>> from mnc.position.model import Marker, Position, SavedCheckpoint, StreamPosition
->>> from mnc.position.start import Policy, Stored, plan_start
+>>> from mnc.position.questions import decide
+>>> from mnc.position.start import plan_start
 >>> def at(second):
 ...     return Position(token=ResumeToken.before(second))
 >>> def start(*, marker, checkpoint, answers={}):
 ...     marked = Marker(position=marker, database="shop", checkpoints_id="a1")
 ...     saved = SavedCheckpoint(position=checkpoint, stream_seq=5, checkpoints_id="a1")
 ...     policy = Policy(namespace=Namespace(database="shop", collection="orders"))
-...     return plan_start(Stored(StreamPosition.at(marked, 9), saved), policy, answers)
+...     return decide(plan_start, Stored(StreamPosition.at(marked, 9), saved), policy, answers)
 >>> start(marker=at(30), checkpoint=at(20)).outcome.marker.position == at(30)
 True
 

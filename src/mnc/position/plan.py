@@ -1,4 +1,4 @@
-"""The result of `plan_start`: steps to perform in order, and what follows them.
+"""The result of either phase of a start: steps to perform in order, and what follows them.
 
 A crash may end a plan after any step. Each step says why the next start is still correct then.
 """
@@ -9,10 +9,18 @@ from typing import NamedTuple
 from mnc.errors import MncError
 from mnc.model import ResumeToken, StreamSeq
 from mnc.position.model import LaneProgress, Marker, PartialSnapshot, Position, SavedCheckpoint
-from mnc.position.pauses import Adoption
 from mnc.position.requests import Requests
 
 # --- writes --------------------------------------------------------------------------------------
+
+
+class Adoption(NamedTuple):
+    """A pause to store in a checkpoint, unless an operator's command gets there first."""
+
+    instead_of: int | None = None
+    """The checkpoint's `Requests.pause_changed_at` when it was read."""
+    stream: str | None = None
+    """The stream whose checkpoint has the pause; None if the pause comes from a marker."""
 
 
 @dataclass(frozen=True)
@@ -33,9 +41,10 @@ class CreateCheckpoint:
 class ResetCheckpoint:
     """Move the checkpoint back to `to`, but only if it still equals `instead_of`.
 
-    Only this write and `StartOver` move a checkpoint back. Without this write, no later progress
-    could be saved until the lane had caught up, and the stream may reuse the checkpoint's sequence
-    number for another marker. After a crash before this write, the next start finds the same loss.
+    This follows a loss of messages, or relocation to a marker in another stream; `mnc.position`
+    lists all writes that move a checkpoint back. Without this write, no later progress could be
+    saved until the lane had caught up, and the stream may reuse the checkpoint's sequence number
+    for another marker. After a crash before this write, the next start finds the same situation.
     After a crash that follows the write, the new `to.generation` still causes the bucket to be
     rebuilt.
     """
@@ -227,6 +236,11 @@ Step = (
 
 
 @dataclass(frozen=True)
+class Settled:
+    """Relocation has nothing left to store, so `plan_start` follows with the same inputs."""
+
+
+@dataclass(frozen=True)
 class Run:
     """Run the lane from this marker's position. The lane's markers repeat its other fields."""
 
@@ -240,7 +254,7 @@ class StayPaused:
 
 @dataclass(frozen=True)
 class PlanAgain:
-    """Call `plan_start` again, with the checkpoint that `CreateCheckpoint` has returned."""
+    """Plan relocation again, with the checkpoint that `CreateCheckpoint` has returned."""
 
 
 @dataclass(frozen=True)
@@ -248,8 +262,11 @@ class ReadAgain:
     """Begin again by reading the stream's position."""
 
 
+Outcome = Settled | Run | StayPaused | PlanAgain | ReadAgain
+
+
 class Plan(NamedTuple):
     """The steps of a start, and its outcome. An error as the outcome is raised after the steps."""
 
     steps: tuple[Step, ...]
-    outcome: Run | StayPaused | PlanAgain | ReadAgain | MncError
+    outcome: Outcome | MncError

@@ -21,8 +21,8 @@ from mnc.lane.acquire import Acquisition
 from mnc.lane.build import LaneBuilder
 from mnc.model import Epoch, StreamSeq
 from mnc.nats.writers import Batch
+from mnc.position.inputs import Policy
 from mnc.position.model import Marker, Position
-from mnc.position.start import Policy
 
 INTERVAL_S = 1.0
 _ZERO = marked(checkpoint(0, stream_seq=0))

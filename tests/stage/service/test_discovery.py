@@ -24,7 +24,7 @@ from mnc.errors import (
     SourceUnavailableError,
 )
 from mnc.model import DISCOVERY_NAME, ClusterTime, Namespace
-from mnc.position.model import Marker, Position
+from mnc.position.model import LaneProgress, Marker, Position
 from mnc.service.discovery import Discovery
 from mnc.service.progress_watch import ProgressWatch
 
@@ -232,6 +232,24 @@ async def test_after_a_dropped_database_the_markers_say_where_to_begin(has_neigh
         )
     await world.run_for(2)
     assert world.positions["orders_1"] < first
+
+
+@pytest.mark.parametrize("lost", [0, 1, 37, 99, 100])
+@virtual_time
+async def test_moved_collections_need_few_probes_of_the_oplog(lost):
+    """A probe takes up to half a second, and thousands of collections may have moved."""
+    world, probes = _World(), []
+    stood = {f"orders_{number}": world.oplog.write(f"orders_{number}") for number in range(100)}
+    for name, token in stood.items():
+        progress = LaneProgress(position=Position(token=token), stream_seq=0)
+        namespace = Namespace(database=DATABASE, collection=name)
+        await world.checkpoints.store("old").save(namespace, progress)
+    world.oplog.forget(before=None if lost == 100 else stood[f"orders_{lost}"].cluster_time)
+    world.oplog.open_faults = lambda: probes.append(None)
+    await world.run_for(2)
+    assert list(world.observer.late) == list(stood)[:lost]
+    assert [name for name in stood if world.positions[name] == stood[name]] == list(stood)[lost:]
+    assert len(probes) < 25  # includes discovery's other calls to MongoDB
 
 
 @virtual_time

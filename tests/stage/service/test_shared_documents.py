@@ -16,7 +16,7 @@ from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.heartbeats import MongoHeartbeats, Usage, conflicts
 from mnc.mongo.requests import MongoRequests
 from mnc.position.model import LaneProgress, Position
-from mnc.position.pauses import Adoption
+from mnc.position.plan import Adoption
 from mnc.service.shared_checkpoints import SharedCheckpointsWatch
 
 _USERS = Usage(["users"], None)

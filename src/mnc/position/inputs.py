@@ -1,0 +1,77 @@
+"""The inputs of both phases of a start. Everything else has to be asked for; see `questions`."""
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from mnc.errors import CheckpointUnavailableError, MncError
+from mnc.model import SINGLE_INSTANCE, Epoch, LostHistory, Namespace
+from mnc.position.model import SavedCheckpoint, StreamPosition
+from mnc.position.release import ReleaseRecord
+from mnc.position.requests import NO_REQUESTS, Requests
+
+
+class Stored(NamedTuple):
+    """A collection's records for its present stream, to be read in the order of these fields.
+
+    A previous owner may publish and save a checkpoint between the reads, which looks as if the
+    stream had lost messages. That is safe: the checkpoint is moved back, which invariant 4 allows,
+    and at worst a bucket is rebuilt. A release stores its record before it deletes the checkpoint,
+    so if a release has deleted the checkpoint, the later read finds the record.
+    """
+
+    in_stream: StreamPosition | None = None
+    checkpoint: SavedCheckpoint | None = None
+    requests: Requests = NO_REQUESTS
+    release: ReleaseRecord | None = None
+    is_removed: bool = False
+    """Whether retention has removed the messages up to the checkpoint. The start derives this."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Policy:
+    """The inputs of a start that aren't stored: identity, settings, and the previous error."""
+
+    namespace: Namespace
+    connector: str | None = None
+    """RAFT_CLUSTER_NAME, by which a connector recognises its own markers in other streams."""
+    epoch: Epoch = SINGLE_INSTANCE
+    """A single instance has epoch 0. It can take over from any owner, and any owner from it."""
+    takes_snapshots: bool = False
+    """Whether a new collection begins with a snapshot."""
+    lost_history: LostHistory = "stop"
+    """What to do if the position is no longer in the oplog: "stop", continue "now", or continue now
+    with a "snapshot". "when_needed" is like "snapshot", but never takes over a marker that another
+    MongoDB's connector wrote.
+
+    An ordinary start doesn't check the oplog. The lane fails first, and the next start gets that
+    error in `after` and applies this setting.
+    """
+    has_versions: bool = True
+    """Whether a document can have several messages. False if only inserts are published, as for a
+    transactional outbox."""
+    bucket_digest: str | None = None
+    """A digest of the settings that shape events; None without a key-value bucket."""
+    searched_in: str | None = None
+    """The database whose discovery may release the collection; None if the settings list the
+    collection by name."""
+    after: MncError | None = None
+    """The error that ended the collection's previous lane in this process."""
+    follows_data_loss: bool = False
+    """Whether an earlier plan of this start contained `SuspectDataLoss`."""
+
+
+def is_released(stored: Stored, policy: Policy) -> bool:
+    """Return whether the release record makes the checkpoint obsolete, or explains its absence."""
+    if stored.release is None or policy.searched_in is None:
+        return False
+    found_after = None if stored.checkpoint is None else stored.checkpoint.found_after
+    return stored.release.is_obsolete(policy.namespace.name_in(policy.searched_in), found_after)
+
+
+def check_not_released(stored: Stored, policy: Policy) -> None:
+    """Raise CheckpointUnavailableError if the collection `is_released`."""
+    if is_released(stored, policy):
+        raise CheckpointUnavailableError(
+            "the collection was dropped and released, or its checkpoint was deleted",
+            remedy="if the collection exists and this error persists, restart mnc",
+        )

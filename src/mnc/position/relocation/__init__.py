@@ -1,0 +1,82 @@
+"""Find a collection's position and pause after its stream, checkpoints or globs have changed.
+
+A marker belongs to one stream, and a checkpoint to one stream and one checkpoint collection. After
+a change of the settings, a collection therefore looks new. If it began now, it would skip the
+changes since its last position, and would be published although an operator has paused it.
+
+*Relocation* is the first phase of every start. It copies what the collection *inherits* from its
+other records into its checkpoint, and then that checkpoint is *settled*. The second phase,
+`mnc.position.start`, sees only this stream. Relocation never changes the records that it reads.
+
+| What has changed | The position comes from | The pause comes from |
+| --- | --- | --- |
+| the stream | the checkpoint for the previous stream | the same checkpoint |
+| the checkpoint collection, or it was dropped | the marker | the marker |
+| both | the marker in the previous stream | the same marker |
+| a glob was replaced by the collection's name | discovery's checkpoint | nowhere |
+| nothing, because the collection is new | MongoDB's current time | nowhere |
+
+A collection inherits no position from elsewhere if it has one in this stream, or if it begins with
+a snapshot. If the inherited position has left the oplog, the collection begins now, and the gap is
+logged and counted. It inherits its pause in all of these cases. Snapshots and rewinds stay behind.
+
+A connector recognises its own records by its name, RAFT_CLUSTER_NAME. Another connector's pause is
+never inherited, and its marker is only logged. Its checkpoint supplies a position if this connector
+has none.
+
+These are all the rules that there should be. If another combination of changed settings goes wrong,
+stop the collection with an error that has a remedy.
+
+Pauses
+------
+
+`mnc pause` and `mnc resume` write to one checkpoint: the one that the present settings select. Both
+store MongoDB's time, and a pause isn't inherited if the checkpoint has a later command. `mnc
+resume` stores its time even if the checkpoint has no pause, because one may be about to arrive.
+
+In doubt, the collection is paused: an operator can resume it, whereas published events can't be
+withdrawn. So a marker's pause without a time is inherited unless a request to resume or to forget
+is pending. A resume is never inherited, so a collection that returns to an old pause is paused
+again.
+
+An example: the stream's name changes while a collection is paused
+------------------------------------------------------------------
+
+`orders` was paused at second 20 in the stream `old`, and the connector restarts with the stream
+`new`. There, `orders` has neither a marker nor a checkpoint. Its checkpoint for `old` is in the
+same checkpoint collection, and the oplog still reaches back to second 20.
+
+>>> from mnc.model import Namespace, ResumeToken
+>>> from mnc.position.inputs import Policy, Stored
+>>> from mnc.position.model import Position
+>>> from mnc.position.questions import HistoryLoss, decide
+>>> from mnc.position.relocation.planner import plan_relocation
+>>> from mnc.position.relocation.records import OtherCheckpoint, OtherCheckpoints
+>>> at_20 = Position(token=ResumeToken.before(20))
+>>> old = OtherCheckpoint("old", "eu", at_20.token, at_20, is_paused=True, pause_changed_at=20_500)
+>>> policy = Policy(namespace=Namespace(database="shop", collection="orders"), connector="eu")
+>>> answers = {OtherCheckpoints(): [old], HistoryLoss(at_20.token.cluster_time): None}
+>>> (create,), outcome = decide(plan_relocation, Stored(), policy, answers)
+>>> create.first.position == at_20, create.pause, outcome
+(True, Adoption(instead_of=None, stream='old'), PlanAgain())
+
+1. One write creates the checkpoint for `new`, with the position and a request to pause. A crash
+   can't separate the two. For a collection that a glob matches, discovery calls `choose` and stores
+   the position, and the collection's first start adds the pause before anything is published.
+2. Relocation plans again. The checkpoint has never recorded a marker, so the other streams are
+   searched. The marker in `old` has the id of the present checkpoint collection, and adds nothing.
+3. `plan_start` finds the request, writes a paused marker to `new`, and confirms the pause. No lane
+   runs, and the position stays at second 20.
+4. After `mnc resume`, the changes since second 20 are published to `new`. If they have left the
+   oplog by then, MONGO_ON_HISTORY_LOST applies, as after any long pause.
+
+The checkpoint and the marker for `old` stay paused. A checkpoint may lag behind its marker, so the
+last events in `old` may appear in `new` as well: the guarantee holds for each stream on its own.
+
+| Module | Contents |
+| --- | --- |
+| `records` | what the drivers find elsewhere |
+| `choice` | `choose`, the only function that ranks a collection's records |
+| `planner` | `plan_relocation`, which turns the choice into writes and reports |
+| `searches` | where a discovery itself begins |
+"""
