@@ -16,6 +16,7 @@ from mnc.nats.stream_api import StreamApi
 from mnc.nats.writers import Batch
 from mnc.position.inputs import Policy
 from mnc.position.model import Marker
+from mnc.telemetry.metrics import Metrics
 
 
 class _Collection:
@@ -37,6 +38,7 @@ class _Collection:
             source=self.source,
             stream=self.harness.port,
             store=self.store,
+            metrics=Metrics(),
             observer=RecordingObserver(),
         )
         return await acquisition.run()

@@ -159,7 +159,14 @@ class _NamedStream:
 
 
 def build_on(
-    world, *, budget_bytes=10**9, snapshot_first=False, lost_history="stop", settings=None, rng
+    world,
+    *,
+    budget_bytes=10**9,
+    snapshot_first=False,
+    lost_history="stop",
+    settings=None,
+    metrics=None,
+    rng,
 ):
     """Return a builder on a world of fakes."""
     broken = {}
@@ -171,6 +178,7 @@ def build_on(
             name: _NamedStream(stream, name, broken) for name, stream in world.streams.items()
         },
         store=world.store,
+        metrics=metrics or Metrics(),
         settings=settings
         or FakeLaneSettings(
             stream=_STREAM, snapshot_first=snapshot_first, lost_history=lost_history
@@ -193,7 +201,7 @@ class Process:
         self.metrics = Metrics()
         self.released = []
         """Each collection that was released, with its epoch."""
-        self.builder = build_on(world, rng=rng, **parts)
+        self.builder = build_on(world, metrics=self.metrics, rng=rng, **parts)
         self._lanes = Lifecycles(self.builder.home)
 
         self.supervisor = Supervisor(

@@ -23,6 +23,7 @@ from mnc.model import Epoch, StreamSeq
 from mnc.nats.writers import Batch
 from mnc.position.inputs import Policy
 from mnc.position.model import Marker, Position
+from mnc.telemetry.metrics import Metrics
 
 INTERVAL_S = 1.0
 _ZERO = marked(checkpoint(0, stream_seq=0))
@@ -54,6 +55,7 @@ class LaneWorld:
             source=self.source,
             stream=self._port,
             store=self.store,
+            metrics=Metrics(),
             observer=self.observer,
         ).run()
         self.source.tick()  # so that the next write comes after the position
@@ -83,6 +85,7 @@ class LaneWorld:
             documents=self.documents,
             streams={self._name: self._port},
             store=self.store,
+            metrics=Metrics(),
             settings=FakeLaneSettings(stream=self._name, options=CaptureOptions(pipeline=pipeline)),
             budget=self.budget,
             checkpoint_interval_s=INTERVAL_S,

@@ -19,6 +19,7 @@ from mnc.model import Namespace
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.requests import MongoRequests
 from mnc.service.discovery import Discovery
+from mnc.telemetry.lane import DiscoveryTelemetry
 
 _ORDERS = Namespace(database=DATABASE, collection="orders")
 
@@ -44,9 +45,12 @@ class _Servers:
         store = MongoCheckpointStore(**self.stored_in(stream), connector="connector")
         world = SimpleNamespace(source=self.source, store=store, streams=self.streams)
         process = Process(world, settings=LaneSettings(settings, None))
+        observer = DiscoveryTelemetry(DATABASE, process.metrics)
         discovery = Discovery(
             AsyncValue(settings.selections),
-            lambda *selected: discover(*selected, oplog=self.source, store=store),
+            lambda *selected: discover(
+                *selected, oplog=self.source, store=store, observer=observer
+            ),
         )
 
         def assign():
@@ -75,6 +79,40 @@ async def test_a_collection_that_is_created_during_the_restart_is_complete(later
     async with servers.connector(later, stream):
         servers.source.write("orders")
     assert servers.published(stream) == servers.source.tokens("orders")
+
+
+@pytest.mark.parametrize("watched", ["orders", "ord*"])
+@virtual_time
+async def test_a_gap_after_a_move_to_another_stream_is_counted(watched):
+    """The alert on skipped changes must fire whether a name or a glob selects the collection."""
+    servers = _Servers()
+    async with servers.connector(watched):
+        servers.source.write("orders")
+    servers.source.write("orders")
+    servers.source.forget()
+    async with servers.connector(watched, "other") as process:
+        assert _gaps(process) == 1
+    assert not servers.published("other")
+
+
+@virtual_time
+async def test_a_gap_is_counted_before_the_collection_has_an_owner():
+    """In a cluster, the first checkpoint is stored before any lane starts."""
+    servers = _Servers()
+    async with servers.connector("orders"):
+        pass
+    servers.source.forget()
+    store = MongoCheckpointStore(**servers.stored_in("other"))
+    streams = {"cs": FakeStream()}  # the name in the settings of a plain `Process`
+    process = Process(SimpleNamespace(source=servers.source, store=store, streams=streams))
+    await process.builder.begin("orders")
+    assert _gaps(process) == 1
+
+
+def _gaps(process):
+    lines = b"".join(process.metrics.exposition()).decode().splitlines()
+    counters = [it for it in lines if it.startswith("mnc_positions_renewed_total")]
+    return sum(float(it.split()[-1]) for it in counters if 'collection="orders"' in it)
 
 
 @virtual_time
