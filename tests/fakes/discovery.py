@@ -47,6 +47,9 @@ class FakeDiscoverySource:
     async def current_token(self):
         return await self._oplog.current_token()
 
+    async def check_start(self, since):
+        await self._oplog.check_start(since)
+
     async def existing(self, *, among=None):
         # As long as a question to the server takes, with its faults.
         await self._oplog.current_token()

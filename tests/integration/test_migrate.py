@@ -146,7 +146,8 @@ def test_refusal_of_one_collection_changes_none(deployment, earlier):
     write(deployment, "users")
     earlier.publish(1)
     before = state(deployment)
-    with failing(deployment.client, "getMore", code=_HISTORY_LOST, app="mnc migrate"):
+    change_streams = {"namespace": f"{deployment.db.name}.$cmd.aggregate", "app": "mnc migrate"}
+    with failing(deployment.client, "aggregate", code=_HISTORY_LOST, **change_streams):
         migrated = migrate(deployment, "--apply")
     assert (migrated.code, verbs(migrated)) == (2, ["refuse"] * 3)
     assert "docs/deployment.md" in migrated.decisions["quiet"][2]

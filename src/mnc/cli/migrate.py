@@ -11,8 +11,8 @@ There are two sources for this position:
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
@@ -37,7 +37,7 @@ from mnc.errors import (
 )
 from mnc.json_text import from_json
 from mnc.model import NO_MESSAGE, Namespace, Operation, ResumeToken
-from mnc.mongo.change_stream import MongoChangeSource, StartAt
+from mnc.mongo.change_stream import MongoChangeSource
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.connection import MongoConnection
 from mnc.mongo.other_connector_tokens import EarlierTokens, earlier_tokens
@@ -292,16 +292,15 @@ async def lost_positions(source: MongoChangeSource, positions: Sequence[KnownPos
 
     Raises SourceError if MongoDB fails for any other reason.
     """
-    collections = [known.collection for known in positions]
     ascending = sorted(candidates(positions))
     lost = {}
     for token in ascending:
-        error = await _loss(source, collections, token)
+        error = await _loss(source, token)
         if error is None:
             break  # the oplog also reaches back to the later tokens
         lost[token] = error
     # A token from another cluster may be in the future.
-    if ascending and (error := await _loss(source, collections, ascending[-1])):
+    if ascending and (error := await _loss(source, ascending[-1])):
         lost[ascending[-1]] = error
     return lost
 
@@ -331,15 +330,10 @@ async def take_over(
     await store.save(Namespace.of(name, home=database), reached)
 
 
-async def _loss(
-    source: MongoChangeSource, collections: Collection[str], token: ResumeToken
-) -> SourceError | None:
+async def _loss(source: MongoChangeSource, token: ResumeToken) -> SourceError | None:
     """Return why MongoDB can't resume from `token`, or None if it can."""
-    start = StartAt(token.cluster_time)
     try:
-        async with aclosing(await source.open(collections, start=start)) as stream:
-            # Opening always succeeds. Only the first reply shows whether the position is lost.
-            await stream.next_reply(batch_size=1)
+        await source.check_start(token.cluster_time)
     except (ForeignPositionError, PositionLostError) as error:
         return error
     return None

@@ -214,6 +214,11 @@ class MongoChangeSource:
         await self._read_once(probe)
         await self._check_shards(since)
 
+    async def check_start(self, since: ClusterTime) -> None:
+        """Like `check_history`, but also raise ForeignPositionError if `since` is in the future."""
+        await self.check_history(since)
+        _check_not_in_future(since, now=(await self.current_token()).cluster_time)
+
     async def _check_shards(self, since: ClusterTime) -> None:
         """Raise PositionLostError if a shard was removed after `since`. Raises SourceError."""
         if await self._was_shard_removed(since):
@@ -282,6 +287,16 @@ class MongoChangeSource:
             await stream.aclose()
             raise
         return stream
+
+
+def _check_not_in_future(start: ClusterTime, *, now: ClusterTime) -> None:
+    """Raise ForeignPositionError for a start until which MongoDB would silently deliver nothing."""
+    if start.seconds > now.seconds + _FUTURE_SLACK_S:
+        raise ForeignPositionError(
+            "the position to resume from lies in the future of this MongoDB cluster",
+            remedy="check that MONGO_URI names the cluster that the stream was filled from; "
+            "after a restore of MongoDB, run `mnc forget` for the collection",
+        )
 
 
 class _Split(NamedTuple):
@@ -370,14 +385,8 @@ class MongoChangeStream:
         now = await self._in_thread(partial(self._open_first, where), opening=True)
         if now is not None:
             self.opening_time = ClusterTime(now.time, now.inc)
-        latest_s = inf if now is None else now.time + _FUTURE_SLACK_S
-        if isinstance(start, StartAt) and start.cluster_time.seconds > latest_s:
-            # MongoDB accepts a future start, and would silently deliver nothing until then.
-            raise ForeignPositionError(
-                "the position to resume from lies in the future of this MongoDB cluster",
-                remedy="check that MONGO_URI names the cluster that the stream was filled from; "
-                "after a restore of MongoDB, run `mnc forget` for the collection",
-            )
+            if isinstance(start, StartAt):
+                _check_not_in_future(start.cluster_time, now=self.opening_time)
         return _token(self._after)
 
     async def next_reply(self, *, batch_size: int) -> Reply:

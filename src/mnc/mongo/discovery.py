@@ -60,10 +60,15 @@ class MongoDiscoverySource:
         # Only names matter here, so no documents are looked up. Expanded events are needed so that
         # a collection is discovered by its `create` event, which may itself have to be published.
         self._options = CaptureOptions(database=database, full_document="off", expanded_events=True)
+        self._changes = MongoChangeSource(connection, options=self._options)
 
     async def current_token(self) -> ResumeToken:
         """Return a token after everything that is committed. Raises SourceError."""
-        return await MongoChangeSource(self._connection, options=self._options).current_token()
+        return await self._changes.current_token()
+
+    async def check_start(self, since: ClusterTime) -> None:
+        """See `MongoChangeSource.check_start`."""
+        await self._changes.check_start(since)
 
     async def existing(self, *, among: AbstractSet[str] | None = None) -> Collection[str]:
         """Return the names of the existing collections that match the globs.

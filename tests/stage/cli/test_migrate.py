@@ -60,7 +60,6 @@ async def test_oplog_decides_what_is_lost():
     future = event_token(ClusterTime(source.now.seconds + 3600, 1))
     lost = await lost_positions(source, [known(future, event=new)])
     assert set(lost) == {future}
-    assert all(stream.is_closed for stream in source.streams)
 
 
 @virtual_time
@@ -68,7 +67,7 @@ async def test_an_unavailable_mongodb_is_no_lost_position():
     """Only MongoDB's own word makes a position lost."""
     source = FakeSource()
     token = source.write("users")
-    source.reply_faults = Script(SourceUnavailableError("away"))
+    source.open_faults = Script(SourceUnavailableError("away"))
     with pytest.raises(SourceUnavailableError):
         await lost_positions(source, [known(token)])
 

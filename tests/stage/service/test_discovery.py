@@ -23,7 +23,7 @@ from mnc.errors import (
     SourceRefusedError,
     SourceUnavailableError,
 )
-from mnc.model import DISCOVERY_NAME, ClusterTime, Namespace
+from mnc.model import DISCOVERY_NAME, ClusterTime, Namespace, ResumeToken
 from mnc.position.model import LaneProgress, Marker, Position
 from mnc.service.discovery import Discovery
 from mnc.service.progress_watch import ProgressWatch
@@ -325,6 +325,18 @@ async def test_a_position_of_another_cluster_is_never_given_up():
     assert "MONGO_URI" in reason
     assert len(world.oplog.streams) == opened
     assert not world.observer.renewals
+
+
+@virtual_time
+async def test_a_marker_from_the_future_gives_no_collection_a_position():
+    """A checkpoint in the future would outlast the correction of MONGO_URI."""
+    world = _World()
+    world.write("orders_1")
+    future = Position(token=ResumeToken.before(world.oplog.now.seconds + 3600))
+    world.marked = [Marker(position=future, database=DATABASE, checkpoints_id="another")]
+    await world.run_for(2)
+    assert "in the future" in world.discovery.not_ready_because()
+    assert not world.positions
 
 
 @pytest.mark.parametrize("error", [_AWAY, KeyError()])
