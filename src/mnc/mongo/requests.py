@@ -5,7 +5,7 @@ request survives a change of the owner.
 
 A released collection has no checkpoint, so a request restores one. That checkpoint is obsolete from
 the start, like one that a release hasn't deleted yet. Discovery sees the request in it, chooses the
-position, and gives the collection a lane again; see `mnc.service.release`.
+position, and gives the collection a lane again; see `mnc.position.release`.
 """
 
 import json

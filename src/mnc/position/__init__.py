@@ -8,11 +8,15 @@ resume token up to which every event is stored. Tokens sort in commit order, and
 same events in the same order each time. So the whole problem is to know the true position, and to
 let only one writer advance it.
 
-More terms: a *start* decides where a new lane continues, and stores that decision. A collection's
-*owner* is the instance that runs its lane. *Discovery* finds the collections that match a glob. A
-*key-value bucket* is an optional NATS bucket that mirrors a collection, and is filled from the
-stream. A dropped collection is *released* when its marker and checkpoint are given up (see
-`release`).
+More terms: a collection's *owner* is the instance that runs its lane. *Discovery* finds the
+collections that match a glob. A *key-value bucket* is an optional NATS bucket that mirrors a
+collection, and is filled from the stream. A dropped collection is *released* when its marker and
+checkpoint are given up (see `release`).
+
+A *start* decides where a new lane continues, and stores that decision. It has two phases. First,
+`relocation` makes sure that the collection has a checkpoint, with any position and pause from
+before a change of the stream, the checkpoint collection or the globs. Then `start` looks only at
+this stream, and ends with a running lane, a paused collection or an error.
 
 What is stored where
 --------------------
@@ -20,7 +24,7 @@ What is stored where
 | Record | Where | Written | Purpose |
 | --- | --- | --- | --- |
 | marker | the stream, one for each collection | with each batch | the true position |
-| checkpoint | MongoDB, one for each collection | later, in the background | see below |
+| checkpoint | MongoDB, one for each collection and stream | later, in the background | see below |
 | requests | the checkpoint's document | by operators | snapshot, rewind, cancel, pause, forget |
 | release record | MongoDB, one for each discovery | after a drop | replaces marker and checkpoint |
 
@@ -40,7 +44,7 @@ Invariants
 
 1. **The stream knows its position.** A collection's events are stored in order, and its marker is
    stored with them or after them. So the later of the marker and the last event is exactly the
-   collection's position (`fence.fenced_by_marker`).
+   collection's position (`fence.fenced_by_marker`), provided that the last event is found.
 2. **One writer at a time.** Each stored marker invalidates all earlier fences. Of two writers with
    the same fence, one succeeds, and the other has to read the position again. Raft only decides
    who *should* write, by an *epoch* that grows with each new owner; safety doesn't depend on it.
@@ -62,6 +66,12 @@ Only records that mnc recognises as its own take part. Messages of other applica
 collection's subjects, and their fields in a checkpoint, are ignored. If one of mnc's own records is
 damaged, the collection stops with an error that names the record.
 
+The guarantee holds for each stream on its own, and rests on these properties of the servers.
+JetStream checks a fence and stores the message in one step, and stores an event of a batch only if
+it has stored the previous one. MongoDB delivers only changes that a majority has committed, and
+checkpoints are read and written with majority concerns. The invariants need no synchronised clocks:
+times only order pauses, and help to interpret a loss of data.
+
 The only gaps are those that an operator causes:
 
 - A position that has left the oplog is replaced if MONGO_ON_HISTORY_LOST or MONGO_SNAPSHOT says so.
@@ -69,6 +79,61 @@ The only gaps are those that an operator causes:
   record of its position can be found.
 - A forgotten collection starts over.
 - The events of a purged or replaced stream aren't published again.
+
+Finding the last event
+----------------------
+
+Events can be ahead of the marker: a batch that isn't atomic may break before its marker, and a full
+stream may reject the marker. If a start missed such an event, it would publish the event again. So
+`mnc.nats.position_markers` reads the marker, and then searches the collection's subjects. Three
+fields of the stored marker direct that search. The driver maintains them, so `Marker` lacks them.
+
+| Field | Meaning | If it is absent |
+| --- | --- | --- |
+| `covers` | no event up to this sequence number is ahead of the marker | see below |
+| `events` | the subject filter of the events after the marker | the default filter |
+| `earlier` | the filters from before NATS_SUBJECT was changed | there are none |
+
+**Where to search.** Only the messages after `covers` are searched, and usually there is no event
+among them. A marker that ends a batch of events covers everything before it, which its headers
+show. A marker that is written alone can't claim that, because a previous owner may have stored
+events since the writer read the position. Its `covers` is the sequence number of the collection's
+last message that its writer has read or stored. If a marker claims nothing, the last event is
+looked up wherever it is. `mnc forget` claims everything, on purpose (`supersedes_events`).
+
+**Which subjects.** The search uses the present filter, the default filter and `events`. So it finds
+a batch that was interrupted just before NATS_SUBJECT was changed. Events with new subjects always
+follow a marker that names their filter (invariant 3). Each marker passes `earlier` on, and a
+process also searches the earlier filters that it has seen, in case the stream loses the marker.
+
+**The search is bounded.** After a change of NATS_SUBJECT, an old filter may match other
+collections' events, which then hide this collection's last one. There may be millions, so only two
+places are searched: the 256 messages before the last match, where a rolling restart leaves an
+interrupted batch, and, by bisection, the end of the collection's own events before all others,
+where a restart of all instances leaves it. An interrupted batch anywhere else is missed. Its events
+are then published again, unless JetStream's duplicate window still has their ids.
+
+Writes that move a checkpoint back
+----------------------------------
+
+Saving a checkpoint normally requires a higher token, so a stalled instance's late write has no
+effect. These are all the exceptions:
+
+| Write | Purpose | Condition |
+| --- | --- | --- |
+| `ResetCheckpoint` | the stream lost acknowledged messages | token and fence are unchanged |
+| `ResetCheckpoint` | relocation found a marker in the previous stream | likewise |
+| `StartOver` | `mnc forget`, if the old position is in the future | the request is still pending |
+| a save during a backfill | see below | the stored epoch is lower |
+| discovery's first checkpoint | a released name was created again | the stored one is obsolete |
+
+A previous owner may keep extending a quiet interval after its successor has begun a snapshot or a
+rewind at an earlier token. Only the checkpoint has a snapshot's query, so the successor's save
+replaces that interval, and the previous owner's saves can't replace the backfill. Single instances
+have no epochs, and a later fence protects the backfill instead.
+
+A save also inserts a checkpoint that is missing, so after a deletion, a stalled instance may bring
+back an old one. None of this breaks invariant 4, which lets a checkpoint lag by any amount.
 
 A crash at each step
 --------------------
@@ -98,15 +163,11 @@ When a server loses data
 | retention removed the last messages | no event up to the checkpoint's | at the checkpoint |
 | the stream was purged or replaced | no marker, and no older messages | at the checkpoint |
 | the checkpoints were dropped | the marker names another checkpoint collection | at the marker |
-| ... and the stream was changed | a marker in another stream | see below |
+| ... and the stream was changed | a marker in another stream | there; see `relocation` |
 | one checkpoint was deleted | the marker names this checkpoint collection | as a new collection |
 
 "Older" means stored before the checkpoint's quiet interval began. So a restore from the backup of
 an empty stream is indistinguishable from a purge, and the lost events aren't published again.
-
-If the stream and the checkpoint collection both change, the collection continues at this
-connector's marker in the previous stream, unless it begins with a snapshot or MongoDB can't
-continue from that marker. A marker with another connector's name is only logged.
 
 After a restore from a backup with messages, the checkpoint is moved back, and the lost events are
 read from the oplog and published again, so the restored stream has each of them once. If the oplog
@@ -166,9 +227,11 @@ The modules, in reading order
 | `resume` | whether the marker or the checkpoint takes precedence |
 | `lost_snapshots` | how snapshots are repeated after the stream lost them |
 | `requests` | snapshots, rewinds and pauses |
-| `pauses` | how a pause survives a change of the stream or the checkpoints |
 | `release` | dropped collections |
-| `start` | `plan_start`, which combines all of these, with its `questions` and its `plan` |
+| `inputs`, `questions`, `plan` | what both phases of a start receive, may ask, and return |
+| `foreign` | positions of another database, owner or MongoDB |
+| `relocation` | the first phase: positions and pauses after a change of the settings |
+| `start` | the second phase: `plan_start`, which combines all of these |
 | `format` | the stored fields |
 | `legacy` | the conversion of other stored formats |
 
