@@ -34,6 +34,13 @@ async def test_every_way_of_reading_sees_the_extension(stores):
     assert (await store.create(NAMESPACE, checkpoint(20, stream_seq=0)))[0].progress == wanted
 
 
+async def test_relocation_sees_the_extension_of_a_checkpoint_for_another_stream(stores):
+    """The saved token may have left the oplog, or be older than that of a third stream."""
+    await _extended(stores.store(), 9)
+    (found,) = await stores.store("other").other_checkpoints(NAMESPACE)
+    assert (found.token, found.position) == (token(9), idle(3, 9).position)
+
+
 async def test_each_checkpoint_gets_the_token_of_its_own_extension(stores):
     store, rng = stores.store(), random.Random(1)
     wanted, new = {}, []

@@ -241,18 +241,8 @@ class MongoCheckpointStore:
         """
         own, streams = self._stream_of(namespace), await self._all_streams()
         keys = [own_documents.document_key(name, namespace) for name in streams if name != own]
-        return [
-            OtherCheckpoint(
-                stream=it["_id"]["stream"],
-                connector=_connector_in(it),
-                token=token,
-                position=_position_in(it),
-                is_paused=(pause := pause_in(it)) is not None and not pause["isResumed"],
-                pause_changed_at=own_documents.pause_changed_at(it),
-            )
-            for it in (await self._find(keys) if keys else ())
-            if (token := token_in(it, "token")) is not None
-        ]
+        found = await self._find(keys) if keys else ()
+        return [other for it in found if (other := _other_checkpoint(it)) is not None]
 
     async def searches_for(self, namespace: Namespace) -> Sequence[Search]:
         """Return how far each discovery of any stream has searched for a collection.
@@ -618,6 +608,20 @@ class MongoCheckpointStore:
 
     def _key(self, namespace: Namespace) -> _Key:
         return own_documents.document_key(self._stream_of(namespace), namespace)
+
+
+def _other_checkpoint(document: CheckpointDocument) -> OtherCheckpoint | None:
+    if (saved_token := token_in(document, "token")) is None:
+        return None
+    position, pause = _position_in(document), pause_in(document)
+    return OtherCheckpoint(
+        stream=document["_id"]["stream"],
+        connector=_connector_in(document),
+        token=position.token if isinstance(position, Position) else saved_token,
+        position=position,
+        is_paused=pause is not None and not pause["isResumed"],
+        pause_changed_at=own_documents.pause_changed_at(document),
+    )
 
 
 def _connector_in(document: CheckpointDocument) -> str | None:
