@@ -39,6 +39,41 @@ async def test_discovery_cannot_advance_past_a_release_that_it_does_not_know(mon
     assert await store.load_release(_DISCOVERY) == record
 
 
+async def test_the_names_in_a_release_record_are_read_once(mongo_store):
+    """Each of 20,000 lanes that start needs the record, which lists all of them."""
+    store, other, record = mongo_store.store(), mongo_store.store(), _record(5)
+    await other.save_discovery(_DISCOVERY, token(4), last=None)
+    assert await other.save_release(_DISCOVERY, record, last=None)
+    first = await store.load_release(_DISCOVERY)
+    assert await other.save_discovery(_DISCOVERY, token(6), last=record)
+    assert await store.load_release(_DISCOVERY) is first
+    assert await other.save_release(_DISCOVERY, _record(8), last=record)
+    assert await store.load_release(_DISCOVERY) == _record(8)
+
+
+@pytest.mark.parametrize("end", ["advanced", "dropped", "recreated"])
+async def test_a_release_record_that_was_read_does_not_outlast_its_document(
+    mongo_store, mongo_client, database, end
+):
+    """An outdated record would stop collections that have been found since."""
+    store, tokens = mongo_store.store(), mongo_client[database][TOKENS_COLLECTION]
+
+    async def release(record):
+        await store.create(_DISCOVERY, checkpoint(4, stream_seq=0))
+        assert await store.save_release(_DISCOVERY, record, last=None)
+
+    await release(_record(5))
+    assert await store.load_release(_DISCOVERY) == _record(5)
+    expected = None
+    if end == "advanced":  # by a version that doesn't maintain release records
+        tokens.update_one({"_id.collection": DISCOVERY_NAME}, {"$set": {"token": token(6).data}})
+    else:
+        tokens.delete_many({})
+    if end == "recreated":
+        await release(expected := replace(_record(5), kept=frozenset("ab")))
+    assert await store.load_release(_DISCOVERY) == expected
+
+
 async def test_a_late_removal_spares_the_checkpoint_of_a_recreated_collection(mongo_store):
     store, record = mongo_store.store(), _record(5)
     await store.check_removal()

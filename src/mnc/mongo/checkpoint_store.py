@@ -104,6 +104,8 @@ class MongoCheckpointStore:
         the write is skipped: it would change nothing, and `_write_all` would send it twice."""
         self._fences: dict[Namespace, StreamSeq] = {}
         """The highest fence in any checkpoint that each lane has loaded or saved."""
+        self._releases: dict[Namespace, tuple[ReleaseRecord, str | None]] = {}
+        """The last record that was read of each discovery, and the checkpoint collection's id."""
         self._uncopied_id: str | None = None
         """The checkpoint collection's id, if the document that holds it lacks the field ID_COPY.
         The next `save` adds that field."""
@@ -457,16 +459,35 @@ class MongoCheckpointStore:
 
     async def _find_releases(self, calls: Sequence[Namespace]) -> Sequence[ReleaseRecord | None]:
         """Read each record once, because thousands of lanes may start together."""
-        records = dict.fromkeys(calls, None) | {
-            discovery: await self._read_release(document)
+        records = {
+            discovery: await self._unchanged_release(discovery)
+            or await self._read_release(discovery)
             for discovery in set(calls)
-            for document in await self._find([self._key(discovery)])
         }
         return [records[discovery] for discovery in calls]
 
-    async def _read_release(self, document: CheckpointDocument) -> ReleaseRecord | None:
-        record = own_documents.read_release(document)
-        if record is None or legacy.has_current_record(document):
+    async def _unchanged_release(self, discovery: Namespace) -> ReleaseRecord | None:
+        """Return the record that was read last if it is still in force, without reading its names.
+
+        A record lists all watched collections, and each of their starts needs it.
+        """
+        if (last := self._releases.get(discovery)) is None:
+            return None
+        (record, checkpoints_id), keys = last, [self._key(discovery), STORE_KEY]
+        found = await self._search({"_id": {"$in": keys}}, ["token", "record", *_IDS])
+        for document in found if checkpoints_id_in(found) == checkpoints_id else ():
+            match document:
+                case {"token": _, "record": {"releasedAt": record.token.data}}:
+                    return record if legacy.has_current_record(document) else None
+        return None
+
+    async def _read_release(self, discovery: Namespace) -> ReleaseRecord | None:
+        self._releases.pop(discovery, None)
+        document, checkpoints_id = await self._find_with_id(discovery)
+        if document is None or (record := own_documents.read_release(document)) is None:
+            return None
+        if legacy.has_current_record(document):
+            self._releases[discovery] = record, checkpoints_id
             return record
         # The release record is stale, because `token` has advanced without the field `record`.
         unchanged = {"_id": document["_id"], "token": document["token"]}

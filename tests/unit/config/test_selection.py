@@ -309,3 +309,20 @@ def test_each_collection_that_globs_match_has_one_discovery():
     assert everywhere.names == ("shop.b_named",)
     found = [selections.searched_in(key) for key in ("a_1", "b_1", "crm.b_1", "b_named", "c")]
     assert found == ["shop", "", "", None, None]
+
+
+def test_a_name_is_not_compared_with_each_listed_name():
+    """Discovery asks about every collection, and thousands may be listed beside a glob."""
+    compared = []
+
+    class Name(str):
+        __slots__ = ()
+        __hash__ = str.__hash__
+
+        def __eq__(self, other):
+            compared.append(other)
+            return super().__eq__(other)
+
+    selection = Selection.of([*(f"listed_{number}" for number in range(100)), "orders_*"])
+    assert selection.wants(Name("orders_1"))
+    assert not compared
