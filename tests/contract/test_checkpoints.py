@@ -12,7 +12,7 @@ from trio_util import run_and_cancelling
 
 from mnc.errors import CheckpointError, CheckpointRefusedError
 from mnc.model import NO_MESSAGE, ClusterTime, Epoch, Namespace, ResumeToken, Snapshot, StreamSeq
-from mnc.nats.position_markers import encode_marker
+from mnc.nats.marker_format import MarkerContent
 from mnc.position.model import BucketGeneration, LaneProgress, Position
 from mnc.position.requests import NO_REQUESTS
 
@@ -112,7 +112,7 @@ async def test_large_numbers_of_a_checkpoint_document_fit_into_a_marker(mongo_st
         ),
     )
     loaded = await mongo_store.store().load(NAMESPACE)
-    assert encode_marker(marked(loaded.progress).marker).count(str(2**40).encode()) == 2
+    assert MarkerContent(marked(loaded.progress).marker).encode().count(str(2**40).encode()) == 2
 
 
 async def _positions_elsewhere(store):

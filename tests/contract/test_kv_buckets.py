@@ -12,7 +12,7 @@ from tests.jetstream import ask_jetstream, change_stream, read_messages
 from mnc.errors import SinkRefusedError, SinkUnavailableError, StreamFullError
 from mnc.nats.bucket_config import WantedBucket
 from mnc.nats.kv_bucket import KvBucket
-from mnc.nats.position_markers import encode_marker
+from mnc.nats.marker_format import MarkerContent
 from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi
 from mnc.position.model import BucketGeneration, Marker, Position
@@ -46,7 +46,7 @@ class _Server:
     async def mark(self, generation):
         """Store the collection's marker, as its owner does when it starts."""
         marker = Marker(position=Position(token=token(1)), generation=generation)
-        await self._api.store("cs_position.users", encode_marker(marker))
+        await self._api.store("cs_position.users", MarkerContent(marker).encode())
 
     async def wait_copied(self, seq):
         while await self.bucket.last_copied() < seq:  # noqa: ASYNC110 - it is on a server

@@ -40,7 +40,8 @@ from mnc.nats.bucket_config import BOUNDARY_KEYS, BucketPlan, StreamInfo, Wanted
 from mnc.nats.failures import INVALID_JSON, SUBJECTS_OVERLAP
 from mnc.nats.large_payloads import Bucket
 from mnc.nats.lookup import MessageLookup
-from mnc.nats.position_markers import position_in, read_event, read_marker
+from mnc.nats.marker_format import StoredMarker
+from mnc.nats.position_markers import position_in, read_event
 from mnc.nats.publishing_mode import all_have
 from mnc.nats.retention import of_bucket
 from mnc.nats.retention_keeper import RetentionKeeper
@@ -256,7 +257,7 @@ class KvBucket:
         asked_at = trio.current_time()
         subject = marker_subject(self._wanted.stream, self._wanted.collection)
         (message,) = await self._events.last_messages([subject])
-        is_current = message is None or read_marker(message).generation == generation
+        is_current = message is None or StoredMarker.decode(message).marker.generation == generation
         if not (is_current and is_recent(asked_at)):
             raise SinkUnavailableError(
                 f"the bucket {self._wanted.name} may belong to a later owner of its collection"

@@ -19,13 +19,10 @@ deal with both:
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple, Self
 
-from mnc.json_text import from_json, to_json
 from mnc.model import StreamSeq
-from mnc.nats import links
-from mnc.nats.position_markers import RENEWS, fence_of
+from mnc.nats.marker_format import StoredMarker
 from mnc.nats.publishing_mode import keeps_markers
 from mnc.nats.retention import retention_in
-from mnc.nats.stream_api import StreamMessage
 from mnc.nats.stream_gauge import Place, StreamGauge
 
 ROLLUP: Final = "Nats-Rollup"
@@ -41,17 +38,16 @@ _RENEWALS_PER_MAX_AGE: Final = 4
 class PlacedMarker(NamedTuple):
     """The last marker of a subject, without its content."""
 
-    subject: str
     fence: StreamSeq
     """The sequence number of the marker, or of the original that it renews."""
     place: Place
     is_appended: bool
 
     @classmethod
-    def of(cls, message: StreamMessage, gauge: StreamGauge) -> Self:
+    def of(cls, stored: StoredMarker, gauge: StreamGauge) -> Self:
         """Describe a marker that was read from the stream."""
-        is_appended = ROLLUP not in message.headers
-        return cls(message.subject, fence_of(message), gauge.place_of(message), is_appended)
+        is_appended = ROLLUP not in stored.message.headers
+        return cls(stored.fence, gauge.place_of(stored.message), is_appended)
 
 
 def headers_after(marker: PlacedMarker | None, gauge: StreamGauge) -> Mapping[str, str]:
@@ -76,17 +72,6 @@ def _allows_appending(config: Mapping[str, Any]) -> bool:
     """Return False if superseded markers would pile up, be rejected, or take up memory."""
     has_subject_limit = config.get("max_msgs_per_subject", 0) > 0
     return keeps_markers(config) and not has_subject_limit and config.get("storage") == "file"
-
-
-def copy_of(marker: StreamMessage, **changes: object) -> bytes:
-    """Return the payload that renews a marker, with `changes` to its fields; None removes one.
-
-    Unknown fields are preserved.
-    """
-    fields = from_json(marker.payload)
-    fields["previous"] = links.resolve(fields.get("previous"), marker.stream_seq)
-    fields |= {RENEWS: fence_of(marker), **changes}
-    return to_json({name: value for name, value in fields.items() if value is not None})
 
 
 def fence_headers(stream: str, stream_seq: StreamSeq) -> Mapping[str, str]:

@@ -17,7 +17,7 @@ from mnc.errors import SinkError
 from mnc.json_text import to_json
 from mnc.model import Namespace
 from mnc.nats.failures import parse_reply
-from mnc.nats.position_markers import read_marker
+from mnc.nats.marker_format import StoredMarker
 from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi
 from mnc.position.model import Marker
@@ -48,7 +48,7 @@ class OtherStreams:
             wanted = [it for name in names if (it := marker_subject(api.stream, name)) in subjects]
             try:
                 messages = await api.last_messages(wanted) if wanted else ()
-                markers = [read_marker(it) for it in messages if it is not None]
+                markers = [StoredMarker.decode(it).marker for it in messages if it is not None]
             except SinkError:
                 self._subjects[api] = ()  # or each collection would wait for the same timeout
                 continue

@@ -1,10 +1,10 @@
-"""Read a collection's position in a stream, from its marker and its last event; encode markers.
+"""Read a collection's position in a stream, from its marker and its last event.
 
 Events are stored in order, so the last event proves that all earlier ones are stored, too. The last
 event takes precedence if there is no marker, or if its position is later than the marker's.
 
 A position is read together with the fence for the next batch. The fence is the sequence number of
-the marker (see `fence_of`), or of the collection's last message in a stream without markers.
+the marker (`StoredMarker.fence`), or of the collection's last message in a stream without markers.
 
 Reading a position costs the same whatever the size of the events. A marker usually *covers* the
 events before it, which means that none of them has a later position. Then it is enough to confirm
@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import cache, partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from mnc.config import CollectionSettings
 from mnc.encode.headers import ID_HEADER, TYPE_HEADER, names_in, names_of
@@ -32,7 +32,7 @@ from mnc.encode.subject import (
     marker_subject,
 )
 from mnc.errors import SinkRefusedError, SinkUnavailableError
-from mnc.json_text import from_json, to_json
+from mnc.json_text import from_json
 from mnc.model import (
     NO_MESSAGE,
     OPERATIONS_OF_COPIES,
@@ -45,9 +45,9 @@ from mnc.model import (
 )
 from mnc.nats import links
 from mnc.nats.lookup import LARGE_BYTES, MessageLookup, omitted_bytes
+from mnc.nats.marker_format import MarkerContent, StoredMarker
 from mnc.nats.stream_api import StreamApi, StreamMessage
 from mnc.position import fence
-from mnc.position import format as stored_format
 from mnc.position.format import TOKEN, read_backfill
 from mnc.position.model import Marker, Position, StreamPosition
 
@@ -58,24 +58,11 @@ In the modes without markers, large events carry this header, so that their posi
 without fetching the payload.
 """
 
-RENEWS: Final = "renews"
-"""The field of a renewed marker with the original's sequence number; see `marker_placement`."""
-
 _MESSAGE_ID: Final = "Nats-Msg-Id"
 """The message id begins with the event's resume token, or `sha256:` if the token is too long."""
 
-_AFTER_EVENTS: Final = ("Nats-Batch-Id", "Nats-Expected-Last-Msg-Id")
-"""The headers of a marker that follows events in an atomic batch or a chain, and covers them."""
-
 _RECENT_MESSAGES: Final = 256
 """How far `_hidden_event` searches back for a batch that was stored recently."""
-
-_DEFAULT_ORDER: Final = "oi"
-"""The default `placeholder_order`, which markers don't store.
-
-A change from the default order is detected from the oldest event's subject. A change back to the
-default is detected from the marker, which has stored the other order.
-"""
 
 
 class Coverage(NamedTuple):
@@ -110,7 +97,7 @@ class LastPositions:
     """Filters for the collection's events from before its subjects changed."""
     last_event_seq: int | None = None
     """What the next event links to; see `mnc.nats.links`."""
-    message: StreamMessage | None = None
+    stored: StoredMarker | None = None
     """The marker as it is stored."""
 
     @property
@@ -124,7 +111,7 @@ class LastPositions:
         found = [it for it in (self.marker, self.event) if it is not None]
         if not found:
             return None
-        seqs = [it.stream_seq for it in (self.message, *found) if it is not None]
+        seqs = [it.stream_seq for it in (self.stored, *found) if it is not None]
         return Coverage(max(seqs), max(it.position.token for it in found))
 
     @property
@@ -167,24 +154,28 @@ async def last_positions(
     # With a custom NATS_SUBJECT, the default filter may also match other collections' events.
     common = common_events(api.stream, collection)
     searched = [*filters, *earlier, common]
-    stored = await api.last_messages([marker_subject(api.stream, name) for name in names])
-    markers = {name: it for name, it in zip(names, stored, strict=True) if it is not None}
+    messages = await api.last_messages([marker_subject(api.stream, name) for name in names])
+    markers = {
+        name: StoredMarker.decode(message)
+        for name, message in zip(names, messages, strict=True)
+        if message is not None
+    }
     name, marker = _last_marker(markers, namespace, present=collection)
     written_with = set[str]()
     linked, covered = None, NO_MESSAGE if search is Search.MARKED and marker is None else None
     if marker is not None:
-        fields = from_json(markers[name].payload)
-        after = fields.get("events", common_events(api.stream, name))
+        stored = markers[name]
+        after = stored.content.events or common_events(api.stream, name)
         if links.scope_of(after, collection) == links.scope_of(filters[0], collection):
-            linked = links.resolve(fields.get("previous"), marker.stream_seq)
+            linked = stored.last_event_seq
         order = placeholder_order(subjects.template_of(collection))
-        earlier = _earlier_filters(fields, after, present=filters[0], order=order)
+        earlier = _earlier_filters(stored.content, after, present=filters[0], order=order)
         if name != collection and after != filters[0]:
             marker = replace(marker, former_name=name)
         searched.append(after)
         written_with = {after, *earlier}
         if search is not Search.EVENT and _is_own(marker, namespace, is_present=name == collection):
-            covered = covered_seq(markers[name])
+            covered = stored.covered_seq
     lookup = lookup or MessageLookup(api)
     searched = list(dict.fromkeys(searched))
     lasts = await lookup.last(
@@ -218,7 +209,7 @@ async def last_positions(
         event=last and StreamPosition(position=position_in(last), stream_seq=last.stream_seq),
         earlier=sorted(earlier),
         last_event_seq=max([*event_seqs, linked or 0]) or linked,
-        message=markers.get(name),
+        stored=markers.get(name),
     )
 
 
@@ -261,18 +252,18 @@ async def _hidden_event(
 
 
 def _earlier_filters(
-    fields: Mapping[str, Any], marked: str, *, present: str, order: str
+    content: MarkerContent, marked: str, *, present: str, order: str
 ) -> Collection[str]:
     """Return the filters for events whose subjects differ from those of the present template.
 
-    `marked` is the filter for the events of the marker with these `fields`. The result includes the
+    `marked` is the filter for the events of the marker with this `content`. The result includes the
     `present` filter itself if the order of the placeholders has changed, because that filter then
     matches subjects of both forms.
     """
-    earlier = set(fields.get("earlier", ()))
+    earlier = set(content.earlier)
     if marked != present:
         return (earlier | {marked}) - {present}
-    return earlier if fields.get("order", order) == order else earlier | {present}
+    return earlier if content.order in (None, order) else earlier | {present}
 
 
 @cache
@@ -283,24 +274,6 @@ def placeholder_order(template: SubjectTemplate) -> str:
     """
     tokens = template.matching("", "db.name", operation="{o}", document_id="{i}").split(".")
     return "".join({"{o}": "o", "{i}": "i", "*": "-"}.get(token, "") for token in tokens)
-
-
-def fence_of(marker: StreamMessage) -> StreamSeq:
-    """Return the sequence number of a readable marker, or of the original that it renews."""
-    fields = from_json(marker.payload)
-    original = fields.get(RENEWS)
-    # A release copies all fields of a marker, and has to invalidate its fence.
-    is_renewed = isinstance(original, int) and not fields.get("released")
-    return StreamSeq(min(original, marker.stream_seq)) if is_renewed else marker.stream_seq
-
-
-def covered_seq(marker: StreamMessage) -> StreamSeq | None:
-    """Return up to which sequence number a marker covers the events, or None if unknown."""
-    if any(name in marker.headers for name in _AFTER_EVENTS):
-        return marker.stream_seq
-    covers = from_json(marker.payload).get("covers")
-    # A stream that lost messages reuses sequence numbers, so `covers` may be too high.
-    return StreamSeq(min(covers, marker.stream_seq)) if isinstance(covers, int) else None
 
 
 async def _is_foreign_when_read(lookup: MessageLookup, message: StreamMessage) -> bool:
@@ -329,14 +302,14 @@ def _is_own(marker: StreamPosition, namespace: Namespace, *, is_present: bool) -
 
 
 def _last_marker(
-    markers: Mapping[str, StreamMessage], namespace: Namespace, *, present: str
+    markers: Mapping[str, StoredMarker], namespace: Namespace, *, present: str
 ) -> tuple[str, StreamPosition | None]:
     """Return the collection's last marker, and its name.
 
     If the only marker belongs to a collection of the same name in another database, return that
     marker, because it occupies the subject.
     """
-    found = {name: StreamPosition.at(read_marker(it), fence_of(it)) for name, it in markers.items()}
+    found = {name: StreamPosition.at(it.marker, it.fence) for name, it in markers.items()}
     own = {
         name: marker
         for name, marker in found.items()
@@ -346,38 +319,6 @@ def _last_marker(
     return name, found.get(name)
 
 
-def encode_marker(
-    marker: Marker,
-    *,
-    events: str | None = None,
-    earlier: Collection[str] = (),
-    order: str | None = None,
-    covers: StreamSeq | None = None,
-    previous: int | None = None,
-    settings: Mapping[str, object] | None = None,
-) -> bytes:
-    """Return a marker's payload.
-
-    The payload is JSON with the fields of `mnc.position.format`, plus each argument that is set.
-
-    `events` is the filter for the events after the marker, unless that is the default filter.
-    `earlier` has the filters for older events with other subjects. `previous` is the link to the
-    collection's last event, and `settings` is from `settings_for_consumers`. Up to the sequence
-    number `covers`, no event has a later position; a marker that ends a batch of events omits it.
-    `order` is from `placeholder_order`.
-    """
-    fields = {
-        **stored_format.write_marker(marker),
-        "events": events,
-        "earlier": earlier or None,
-        "order": None if order == _DEFAULT_ORDER else order,
-        "covers": covers,
-        "previous": previous,
-        "settings": settings,
-    }
-    return to_json({name: value for name, value in fields.items() if value is not None})
-
-
 def settings_for_consumers(settings: CollectionSettings) -> Mapping[str, object]:
     """Return the settings that let a sink check whether it can replicate the collection."""
     return {
@@ -385,27 +326,6 @@ def settings_for_consumers(settings: CollectionSettings) -> Mapping[str, object]
         "fullDocument": settings.mongo_full_document,
         "omits": sorted(OPERATIONS_OF_COPIES - settings.operations),
     }
-
-
-def read_marker(message: StreamMessage) -> Marker:
-    """Return the content of a marker. Raises SinkRefusedError if the message isn't one."""
-    try:
-        fields = from_json(message.payload)
-        _check_filters(fields)
-        return stored_format.read_marker(fields)
-    except (AttributeError, KeyError, TypeError, ValueError) as error:
-        raise SinkRefusedError(
-            f"the last message of {message.subject} isn't a position marker",
-            remedy="if mnc didn't publish it, remove it: mnc continues from its checkpoint",
-        ) from error
-
-
-def _check_filters(fields: Mapping[str, Any]) -> None:
-    """Raise TypeError unless the fields `events` and `earlier` of a marker consist of strings."""
-    if not all(
-        isinstance(it, str) for it in [fields.get("events", ""), *fields.get("earlier", ())]
-    ):
-        raise TypeError("a filter is a string")
 
 
 class StoredEvent(NamedTuple):
@@ -539,7 +459,7 @@ async def read_markers(api: StreamApi) -> Sequence[Marker]:
             for message in await api.last_messages(subjects[start : start + _MARKERS_AT_ONCE]):
                 if message is not None:
                     with suppress(SinkRefusedError):
-                        found.append(read_marker(message))
+                        found.append(StoredMarker.decode(message).marker)
     return found
 
 

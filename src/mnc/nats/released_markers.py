@@ -22,26 +22,19 @@ from mnc.encode.subject import StreamSubjects, marker_subject
 from mnc.errors import FenceLostError, SinkError
 from mnc.model import NO_MESSAGE, ResumeToken, StreamSeq
 from mnc.nats.lookup import MessageLookup
+from mnc.nats.marker_format import MarkerContent, StoredMarker
 from mnc.nats.marker_placement import (
     ROLLUP,
     TTL,
     PlacedMarker,
-    copy_of,
     fence_headers,
     headers_after,
     is_due,
 )
 from mnc.nats.oldest_event import has_removed, reaches_back
-from mnc.nats.position_markers import (
-    RENEWS,
-    LastPositions,
-    covered_seq,
-    encode_marker,
-    last_positions,
-    read_marker,
-)
+from mnc.nats.position_markers import LastPositions, last_positions
 from mnc.nats.publishing_mode import keeps_markers
-from mnc.nats.stream_api import StreamApi, StreamMessage
+from mnc.nats.stream_api import StreamApi
 from mnc.nats.stream_gauge import StreamGauge
 from mnc.position.model import Marker, StreamPosition
 
@@ -101,11 +94,11 @@ class ReleasedMarkers:
         """Store `marker` as its database's release marker if it is newer. Call before `expire`."""
         subject = self._release_subject(marker.database or "")
         while True:
-            (last,) = await self._api.last_messages([subject])
-            if last is not None and read_marker(last).position.token >= marker.position.token:
+            last = await self._read(subject)
+            if last is not None and last.marker.position.token >= marker.position.token:
                 return
             fence = await self._api.delete_marker_seq(subject) if last is None else last.stream_seq
-            payload = encode_marker(replace(marker, is_released=True))
+            payload = MarkerContent(replace(marker, is_released=True)).encode()
             with suppress(FenceLostError):
                 await self._store(subject, payload, fence or NO_MESSAGE, await self._after(last))
                 return
@@ -123,19 +116,23 @@ class ReleasedMarkers:
         """Return the marker as it was found, or None if the next call has to read it again."""
         if known is not None and not is_due(known, self._gauge):
             return known
-        (last,) = await self._api.last_messages([subject])
+        last = await self._read(subject)
         if last is None:
             return None
-        read_marker(last)  # raises if it isn't one
         await self._gauge.read()
         if known is None or known.place.stream_seq != last.stream_seq:
             known = PlacedMarker.of(last, self._gauge)
         if not is_due(known, self._gauge):
             return known
         headers = headers_after(known, self._gauge)
+        payload = last.encode_renewed(covers=last.content.covers)
         with suppress(FenceLostError):
-            await self._store(subject, copy_of(last), last.stream_seq, headers)
+            await self._store(subject, payload, last.stream_seq, headers)
         return None
+
+    async def _read(self, subject: str) -> StoredMarker | None:
+        (message,) = await self._api.last_messages([subject])
+        return None if message is None else StoredMarker.decode(message)
 
     def _release_subject(self, database: str) -> str:
         return marker_subject(self._api.stream, f"{_RELEASE_MARKER}.{database}")
@@ -151,22 +148,23 @@ class ReleasedMarkers:
             return True
         if reached.position.token >= before:
             return False
-        message = last.message
-        assert message is not None  # noqa: S101 - there is a marker
-        covers = message.stream_seq if last.event is None else covered_seq(message)
-        payload = copy_of(message, released=True, covers=covers, **{RENEWS: None})
-        headers = await self._after(message)
+        stored = last.stored
+        assert stored is not None  # noqa: S101 - there is a marker
+        covers = stored.stream_seq if last.event is None else stored.covered_seq
+        payload = stored.encode_released(covers=covers)
+        subject, headers = stored.message.subject, await self._after(stored)
         ttl = _RELEASED_TTL if ROLLUP in headers else "never"
         try:
-            await self._store(message.subject, payload, message.stream_seq, {**headers, TTL: ttl})
+            await self._store(subject, payload, stored.stream_seq, {**headers, TTL: ttl})
         except FenceLostError:
             return False
         return True
 
-    async def _after(self, marker: StreamMessage | None) -> Mapping[str, str]:
+    async def _after(self, marker: StoredMarker | None) -> Mapping[str, str]:
         """Return the headers for the successor of a marker that was just read."""
         await self._gauge.read()
-        return headers_after(marker and PlacedMarker.of(marker, self._gauge), self._gauge)
+        placed = None if marker is None else PlacedMarker.of(marker, self._gauge)
+        return headers_after(placed, self._gauge)
 
     async def _store(
         self, subject: str, payload: bytes, after: StreamSeq, headers: Mapping[str, str]

@@ -1,13 +1,11 @@
-"""How a stored message is recognised as a collection's marker or event."""
+"""How a stored message is recognised as a collection's event."""
 
 import pytest
-from tests.unit.encode.test_event import DATA, change_event, encode
+from tests.unit.encode.test_event import change_event, encode
 
 from mnc.encode.rewind import rewound
-from mnc.errors import SinkRefusedError
-from mnc.json_text import to_json
 from mnc.model import Namespace, Rewind
-from mnc.nats.position_markers import is_about, read_marker
+from mnc.nats.position_markers import is_about
 from mnc.nats.stream_api import StreamMessage
 from mnc.nats.wire_format import event_headers
 
@@ -29,10 +27,3 @@ def test_a_shared_event_belongs_to_the_collection_that_stored_it(change, collect
     names = ("users", "people")
     owners = [it for it in names if is_about(message, Namespace(database="test", collection=it))]
     assert owners == [collection]
-
-
-@pytest.mark.parametrize("damage", [{"earlier": 5}, {"earlier": [5]}, {"events": {}}])
-def test_a_marker_with_a_damaged_filter_is_reported_by_its_subject(damage):
-    payload = to_json({"token": DATA, "epoch": 0, **damage})
-    with pytest.raises(SinkRefusedError, match=r"cs_position\.users"):
-        read_marker(StreamMessage("cs_position.users", 1, 0.0, {}, payload))

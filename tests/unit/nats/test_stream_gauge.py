@@ -3,11 +3,14 @@
 from datetime import UTC, datetime
 
 import trio
+from tests.fakes.values import token
 from tests.fakes.virtual_time import virtual_time
 
+from mnc.nats.marker_format import MarkerContent, StoredMarker
 from mnc.nats.marker_placement import PlacedMarker, headers_after, is_due
 from mnc.nats.stream_api import StreamMessage
 from mnc.nats.stream_gauge import StreamGauge
+from mnc.position.model import Marker, Position
 
 _MB = 10**6
 _DAY_S = 86400
@@ -44,8 +47,9 @@ class _Stream:
     async def found(self, *, behind=0, age_s=3600):
         await self.gauge.read(max_age_s=0)
         seq, stored_at_s = self.state["last_seq"] - behind, trio.current_time() - age_s
-        message = StreamMessage("cs_position.a", seq, stored_at_s, {"Nats-Rollup": "sub"}, b"{}")
-        return PlacedMarker.of(message, self.gauge)
+        payload = MarkerContent(Marker(position=Position(token=token(1)))).encode()
+        message = StreamMessage("cs_position.a", seq, stored_at_s, {"Nats-Rollup": "sub"}, payload)
+        return PlacedMarker.of(StoredMarker.decode(message), self.gauge)
 
     def verdict(self, marker):
         if "Nats-Rollup" not in headers_after(marker, self.gauge):

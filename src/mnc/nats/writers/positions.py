@@ -9,11 +9,11 @@ from mnc.errors import FenceLostError
 from mnc.model import NO_MESSAGE, StreamSeq
 from mnc.nats import links
 from mnc.nats.lookup import MessageLookup
+from mnc.nats.marker_format import MarkerContent
 from mnc.nats.position_markers import (
     Coverage,
     LastPositions,
     Search,
-    encode_marker,
     last_positions,
     placeholder_order,
 )
@@ -102,7 +102,7 @@ class MarkedPositions:
             lookup=lookup,
             search=Search.MARKED,
         )
-        self.renewal.note_found(collection, last.message, before=before)
+        self.renewal.note_found(collection, last.stored, before=before)
         if (coverage := last.coverage) is not None:
             self._note_coverage(collection, coverage)
         return last
@@ -163,9 +163,7 @@ class MarkedPositions:
             return
         self._last_events[collection] = marker_seq, links.resolve(marker_link, marker_seq)
         self.note_newest(collection, marker_seq)
-        self.renewal.note_stored(
-            collection, self.subject_of(collection), marker_seq, marker_headers
-        )
+        self.renewal.note_stored(collection, marker_seq, marker_headers)
         if batch.events:
             self._note_coverage(collection, Coverage(marker_seq, batch.marker.position.token))
 
@@ -190,7 +188,7 @@ class MarkedPositions:
         if supersedes_events:
             covers = UNREACHABLE_SEQ  # readers lower it to the marker's own sequence number
         settings = self._settings_of(collection) if self._settings_of else None
-        return encode_marker(
+        return MarkerContent(
             marker,
             events=events,
             earlier=earlier,
@@ -198,7 +196,7 @@ class MarkedPositions:
             covers=covers,
             previous=link,
             settings=settings,
-        )
+        ).encode()
 
     def _filters(self, collection: str) -> tuple[str, str | None, Collection[str]]:
         if collection not in self._marked:
