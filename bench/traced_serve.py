@@ -24,8 +24,7 @@ from mnc.capture.route import Route
 from mnc.cli import run
 from mnc.mongo.change_stream import MongoChangeStream
 from mnc.nats.session import NatsSession
-from mnc.nats.stream import JetStream
-from mnc.nats.writers import Batch
+from mnc.nats.writers import Batch, CollectionWriter
 
 TRACED_SERVE = (sys.executable, "-m", "bench.traced_serve")
 """The command; the file for its notes follows."""
@@ -117,10 +116,10 @@ def _note_delivery(put: Any) -> Any:
 
 
 def _note_publishing(publish: Any) -> Any:
-    async def wrapped(stream: JetStream, batch: Batch) -> Any:
+    async def wrapped(writer: CollectionWriter, batch: Batch) -> Any:
         _sending.append(len(batch.events))
         _note("taken to publish", len(batch.events))
-        stored = await publish(stream, batch)
+        stored = await publish(writer, batch)
         _note("acknowledged", len(batch.events))
         return stored
 
@@ -147,7 +146,7 @@ def main(notes: Path) -> None:
     _wrap(network_layer, "receive_data", _note_data)
     _wrap(MongoChangeStream, "_next_reply", _note_reply)
     _wrap(Route, "_put", _note_delivery)
-    _wrap(JetStream, "publish", _note_publishing)
+    _wrap(CollectionWriter, "publish", _note_publishing)
     _wrap(NatsSession, "send_now", _note_sending)
     try:
         run(["serve"])

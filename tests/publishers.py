@@ -12,12 +12,11 @@ from mnc.lane.publisher import Publisher
 from mnc.model import Epoch
 
 
-def publisher_of(stream, *, reached=None, epoch=0, **others):
+def publisher_of(stream, *, collection="users", reached=None, epoch=0, **others):
     """Return a publisher that continues at `reached`, or begins the collection."""
     observer = others.get("observer") or RecordingObserver()
     usual = {
         "remedies": STOPPING,
-        "collection": "users",
         "lifecycle": observer.lifecycle,
         "observer": observer,
         "rng": random.Random(1),
@@ -25,6 +24,7 @@ def publisher_of(stream, *, reached=None, epoch=0, **others):
     reached = reached or checkpoint(0, stream_seq=0)
     return Publisher(
         stream=stream,
+        writer=stream.open(collection),
         marker=marked(reached).marker,
         reached=reached,
         epoch=Epoch(epoch),

@@ -8,7 +8,7 @@ from tests.contract.discovery_sources import FakeDiscoveryHarness, MongoDiscover
 from tests.contract.group_registers import FakeRegisterHarness, MongoRegisterHarness
 from tests.contract.sources import FakeSourceHarness, MongoHarness
 from tests.contract.stores import MongoStoreHarness
-from tests.contract.streams import FakeStreamHarness, JetStreamHarness
+from tests.contract.streams import FakeStreamHarness, JetStreamHarness, OwnedStream
 from tests.contract.transports import FakeTransportHarness, NatsTransportHarness
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.servers import DENYING, OLD_SERVERS, login, set_parameter
@@ -20,7 +20,6 @@ from mnc.encode.subject import StreamSubjects, SubjectTemplate
 from mnc.mongo.change_stream import MongoChangeSource
 from mnc.mongo.connection import MongoConnection
 from mnc.nats.session import NatsSession
-from mnc.nats.stream import JetStream
 
 _ACK_TIMEOUT_S = 5.0
 _TEST_TIMEOUT_S = 30.0
@@ -52,7 +51,7 @@ async def nats_session(nats_server, nursery):
 @pytest.fixture
 async def jetstream(nats_server, nats_session, stream_name):
     """Give the driver, with a stream that isn't made yet."""
-    port = JetStream(
+    port = OwnedStream(
         nats_session,
         subjects=StreamSubjects(stream_name),
         ack_timeout_s=_ACK_TIMEOUT_S,
@@ -78,7 +77,7 @@ async def connect(nursery):
         await nursery.start(session.run)
         with trio.fail_after(10):
             await session.wait_connected()
-        return JetStream(
+        return OwnedStream(
             session,
             subjects=subjects_with(stream, template),
             ack_timeout_s=_DENIED_S,

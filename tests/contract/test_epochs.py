@@ -37,6 +37,7 @@ class _Collection:
             policy=policy,
             source=self.source,
             stream=self.harness.port,
+            writer=self.harness.port.open("users"),
             store=self.store,
             metrics=Metrics(),
             observer=RecordingObserver(),

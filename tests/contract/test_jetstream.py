@@ -4,7 +4,7 @@ import json
 
 import pytest
 from structlog.testing import capture_logs
-from tests.contract.batches import batch_of
+from tests.contract.batches import batch_of, marker_of
 from tests.contract.streams import JetStreamHarness
 
 from mnc.errors import (
@@ -142,4 +142,17 @@ async def test_a_forgotten_marker_is_noticed_after_it_was_replaced(jetstream):
     await port._api.ask("STREAM.PURGE")
     assert await port.read_position("users") is None
     await port.publish(batch_of(jetstream, 2))
-    assert [await port._positions.has_lost_markers() for _ in range(2)] == [True, False]
+    assert [await port.has_lost_markers() for _ in range(2)] == [True, False]
+
+
+async def test_the_marker_of_a_closed_writer_may_disappear(jetstream):
+    """A released collection's marker expires, which must not make every lane check its own."""
+    port = jetstream.port
+    await port.ensure()
+    await port.publish(batch_of(jetstream, 1, collection="movies"))
+    await port.publish(batch_of(jetstream, 1))
+    port.open("users").close()
+    await jetstream.ask("STREAM.PURGE", {"filter": marker_of(jetstream)})
+    assert not await port.has_lost_markers()
+    await jetstream.purge()
+    assert await port.has_lost_markers()

@@ -16,6 +16,7 @@ from mnc.nats import stream_gauge
 from mnc.nats.released_markers import ReleasedMarkers
 from mnc.nats.stream_api import StreamApi
 from mnc.position.model import Marker, Position
+from mnc.service.stream_upkeep import keep_renewing_markers, keep_renewing_release_markers
 
 pytestmark = pytest.mark.usefixtures("deadline")
 
@@ -51,8 +52,8 @@ async def _own(harness, port, nursery):
     """Store the events 1 and 2 as the collection's owner, and return the fence."""
     await port.ensure()
     await port.read_position("users")
-    port.keep_marker("users")
-    nursery.start_soon(port.renew_markers)
+    port.open("users").keep_marker()
+    nursery.start_soon(keep_renewing_markers, port)
     return await port.publish(batch_of(harness, 1, 2))
 
 
@@ -88,7 +89,7 @@ async def test_a_former_owner_leaves_its_successors_marker_alone(jetstream, conn
     """`movies` is renewed in the same turn, which shows that the turn has happened."""
     port = jetstream.port
     fence = await _own(jetstream, port, nursery)
-    port.keep_marker("movies")
+    port.open("movies").keep_marker()
     movies = await port.publish(batch_of(jetstream, 1, collection="movies"))
     successor = await connect(jetstream.url, jetstream.name)
     fence = await successor.publish(batch_of(jetstream, 3, fence=fence, epoch=2))
@@ -192,7 +193,7 @@ async def test_the_release_marker_is_renewed(jetstream, nats_session, nursery):
     api = StreamApi(nats_session, stream=jetstream.name)
     markers = ReleasedMarkers(api, StreamSubjects(api.stream))
     await markers.note_release(Marker(position=Position(token=token(5)), database="shop"))
-    nursery.start_soon(markers.renew_release_markers, lambda: ["shop"])
+    nursery.start_soon(keep_renewing_release_markers, markers, lambda: ["shop"])
     await _wait_for_marker_after(jetstream, 1, "%24released%2Eshop")
     (found,) = await jetstream.port.markers()
     assert (found.position.token, found.is_released) == (token(5), True)

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 import trio
+from tests.contract.streams import OwnedStream
 from tests.fakes.values import token
 from tests.injection.faults import Cut, Throttle, Trap
 from tests.injection.proxy import Proxy, nats_url, threaded
@@ -21,7 +22,6 @@ from mnc.json_text import to_json
 from mnc.model import EncodedEvent, StreamSeq
 from mnc.nats.lookup import MessageLookup, omitted_bytes
 from mnc.nats.session import NatsSession
-from mnc.nats.stream import JetStream
 from mnc.nats.stream_api import StreamApi
 from mnc.nats.tail import StreamFollower
 from mnc.nats.writers import Batch
@@ -58,7 +58,7 @@ async def start_stream(start_session):
         template = SubjectTemplate("{stream}.{collection}.{operation}.{id}", home="shop")
         subjects = StreamSubjects("cs", [template], lambda _: template)
         session = await start_session(url, domain)
-        stream = JetStream(session, subjects=subjects, ack_timeout_s=ack_timeout_s)
+        stream = OwnedStream(session, subjects=subjects, ack_timeout_s=ack_timeout_s)
         with trio.fail_after(60):
             while True:  # a leaf node needs a moment to learn the hub's subscriptions
                 try:

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 import trio
 from tests.contract.batches import batch_of, mark_of, numbered, reached_at
-from tests.contract.streams import JetStreamHarness
+from tests.contract.streams import JetStreamHarness, OwnedStream
 from tests.injection.faults import Delay
 from tests.injection.proxy import nats_url, threaded
 from tests.jetstream import read_messages
@@ -19,7 +19,6 @@ from mnc.errors import FenceLostError, SinkError, SinkRefusedError, StreamFullEr
 from mnc.json_text import from_json
 from mnc.nats import links
 from mnc.nats.session import NatsSession
-from mnc.nats.stream import JetStream
 
 pytestmark = pytest.mark.usefixtures("deadline")
 
@@ -170,7 +169,7 @@ def connect_patiently(nursery):
     async def connect(url, *, server_url, name="cs"):
         session = NatsSession([url], name="contract")
         await nursery.start(session.run)
-        port = JetStream(session, subjects=StreamSubjects(name), ack_timeout_s=600)
+        port = OwnedStream(session, subjects=StreamSubjects(name), ack_timeout_s=600)
         return JetStreamHarness(port, url=server_url, name=name)
 
     return connect
@@ -198,6 +197,19 @@ async def test_shared_batches_fit_into_the_limits_of_an_operator(start_own_nats,
         assert await lanes.publish(number) == {}
     assert await lanes.shared(6)
     await lanes.assert_stored(6)
+
+
+async def test_one_collection_learns_the_limit_of_an_operator_for_all(
+    start_own_nats, connect_patiently
+):
+    server = start_own_nats(extra_config="jetstream {limits {batch {max_msgs: 30}}}")
+    harness = await connect_patiently(server.url, server_url=server.url)
+    await harness.port.ensure()
+    await harness.amend({"max_age": 3600 * 10**9})  # so every batch is atomic
+    await harness.port.ensure()
+    await publisher_of(harness.port).publish(batch_of(harness, *range(1, 100)).events)
+    assert harness.port.max_batch_events == 24
+    await harness.port.publish(batch_of(harness, *range(1, 25), collection="movies"))
 
 
 @pytest.fixture

@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 import trio
 from tests.contract.batches import batch_of, numbered, numbers_of, reached_at
+from tests.contract.senders import sequential_writer
 from tests.jetstream import publish_message
 
 from mnc.encode.dead_letter import dead_letter
@@ -17,11 +18,10 @@ from mnc.errors import (
     SinkRefusedError,
     StreamFullError,
 )
+from mnc.nats.lookup import MessageLookup
 from mnc.nats.publishing_mode import PublishingMode
 from mnc.nats.stream_api import StreamApi
 from mnc.nats.stream_config import BATCH_FLAGS
-from mnc.nats.writers.positions import UnmarkedPositions
-from mnc.nats.writers.unmarked import SequentialWriter
 
 _TYPE_BITS = b"\x82\xc0\x1e"
 
@@ -181,8 +181,7 @@ async def sequential(unready):
     """Give the writer for clusters, on single servers, which judge its messages in the same way."""
     await unready.port.ensure()
     api = StreamApi(unready.port._session, stream=unready.name, timeout_s=5)
-    positions = UnmarkedPositions(api, StreamSubjects(api.stream))
-    return SequentialWriter(api, positions)
+    return sequential_writer(MessageLookup(api, is_exclusive=True))
 
 
 async def test_single_messages_are_stored_in_order(unready, sequential):

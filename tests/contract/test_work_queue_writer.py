@@ -5,7 +5,7 @@ from tests.contract.batches import batch_of, marker_of
 from tests.fakes.values import token
 
 from mnc.errors import DuplicateInBatchError, FenceLostError
-from mnc.nats.writers.positions import MarkedPositions
+from mnc.nats.writers.work_queue import WorkQueueState
 
 
 async def _numbers_of(queue):
@@ -77,14 +77,14 @@ async def test_a_writer_that_has_seen_another_writers_marker_gives_up(queue, con
     other = await connect(queue.url, queue.name)
     await other.ensure()
     await other.publish(batch_of(queue, 9, fence=fence, epoch=1))
-    marker_seq = MarkedPositions.marker_seq
+    marker_seq = WorkQueueState.marker_seq
 
     async def read_before_the_worker(*arguments):
         found = await marker_seq(*arguments)
         await queue.ask("STREAM.PURGE", {"filter": marker_of(queue)})
         return found
 
-    monkeypatch.setattr(MarkedPositions, "marker_seq", read_before_the_worker)
+    monkeypatch.setattr(WorkQueueState, "marker_seq", read_before_the_worker)
     with pytest.raises(FenceLostError):
         await queue.port.publish(batch_of(queue, 2, fence=fence))
     assert await _numbers_of(queue) == [1, 9]

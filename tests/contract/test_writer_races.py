@@ -3,17 +3,12 @@
 import pytest
 import trio
 from tests.contract.batches import batch_of, mark_of, numbered, numbers_of, reached_at
+from tests.contract.senders import marked_sender, sequential_writer, with_state
 from tests.jetstream import publish_message
 
-from mnc.encode.subject import StreamSubjects
 from mnc.errors import FenceLostError
 from mnc.nats.lookup import MessageLookup
 from mnc.nats.stream_api import StreamApi
-from mnc.nats.writers.headroom import Headroom
-from mnc.nats.writers.marked import MarkedWriter
-from mnc.nats.writers.positions import MarkedPositions, UnmarkedPositions
-from mnc.nats.writers.sizing import BatchSizer
-from mnc.nats.writers.unmarked import SequentialWriter
 
 pytestmark = pytest.mark.usefixtures("deadline")
 
@@ -36,18 +31,20 @@ async def _store_without_marker(harness, number):
 async def test_a_shared_batch_is_fenced_in_each_of_its_parts(jetstream, nats_session, stale):
     """A former owner would otherwise store old events after those of its successor.
 
-    The test calls the writer directly, because group commit orders the parts at random.
+    The test calls the sender directly, because group commit orders the parts at random.
     """
-    api = StreamApi(nats_session, stream=jetstream.name)
-    positions = MarkedPositions(api, StreamSubjects(api.stream))
-    sizer = BatchSizer(max_inflight_bytes=2**20)
-    former = MarkedWriter(api, positions, sizer, Headroom(nats_session), chains=False)
-    seqs = await former.publish_shared([batch_of(jetstream, 1, collection=it) for it in _SHARING])
+    former = marked_sender(StreamApi(nats_session, stream=jetstream.name), chains=False)
+    seqs = await former.publish_shared(
+        [with_state(former, batch_of(jetstream, 1, collection=it)) for it in _SHARING]
+    )
     fences = dict(zip(_SHARING, seqs, strict=True))
     await jetstream.port.publish(batch_of(jetstream, 9, collection=stale, fence=fences[stale]))
     with pytest.raises(FenceLostError):
         await former.publish_shared(
-            [batch_of(jetstream, 2, collection=it, fence=fences[it]) for it in _SHARING]
+            [
+                with_state(former, batch_of(jetstream, 2, collection=it, fence=fences[it]))
+                for it in _SHARING
+            ]
         )
     assert await numbers_of(jetstream) == [1, 1, 1, 9]
 
@@ -87,7 +84,6 @@ async def test_a_sequential_writer_that_stalls_before_its_lookup_stores_no_dupli
             return await super().last_seqs(subjects)
 
     api = StreamApi(nats_session, stream=jetstream.name)
-    positions = UnmarkedPositions(api, StreamSubjects(api.stream), lookup=StallingLookup(api))
     with pytest.raises(FenceLostError):
-        await SequentialWriter(api, positions).publish(batch_of(jetstream, 1))
+        await sequential_writer(StallingLookup(api)).publish(batch_of(jetstream, 1))
     assert len(await jetstream.stored()) == 1

@@ -19,7 +19,8 @@ from trio_util import AsyncBool
 from mnc import errors
 from mnc.encode.subject import marker_subject
 from mnc.model import EncodedEvent, StreamSeq
-from mnc.nats.writers import MAX_BATCH_BYTES, MAX_BATCH_EVENTS, Batch
+from mnc.nats.writers import MAX_BATCH_BYTES, Batch
+from mnc.nats.writers.batch_limit import BatchLimit
 from mnc.position.fence import fenced_by_marker
 from mnc.position.format import read_backfill, read_marker, write_backfill, write_marker
 from mnc.position.model import Position, StreamPosition
@@ -85,6 +86,33 @@ class _Flight:
     outcome: StreamSeq | errors.SinkError | None = field(default=None, compare=False)
 
 
+@dataclass(frozen=True, slots=True)
+class FakeWriter:
+    """See `CollectionWriter`. The stream does the work, so that a test can replace its methods."""
+
+    stream: "FakeStream"
+    collection: str
+
+    async def read_position(self):
+        return await self.stream.read_position(self.collection)
+
+    async def recheck_position(self):
+        return await self.stream.recheck_position(self.collection)
+
+    async def publish(self, batch):
+        assert batch.collection == self.collection
+        return await self.stream.publish(batch)
+
+    def last_event_seq(self, fence):
+        """Know no links."""
+
+    def keep_marker(self):
+        """Renew nothing: lanes don't notice renewals."""
+
+    def close(self):
+        """Remember nothing that would have to be freed."""
+
+
 class FakeStream:
     """One stream. It doesn't exist until `ensure` creates it."""
 
@@ -101,7 +129,8 @@ class FakeStream:
         """What it says of them."""
         self.allowed_batch_events = None
         """How many events an operator allows in a batch."""
-        self.max_batch_events = MAX_BATCH_EVENTS
+        self._wanted_batch_events = None
+        self._batch_limit = BatchLimit()
         self.max_batch_bytes = MAX_BATCH_BYTES
         self.has_lasting_markers = True
         self.max_messages = None
@@ -125,7 +154,16 @@ class FakeStream:
         self._flights = []
         self._numbers = count()
 
-    # --- the methods of JetStream ----------------------------------------------------------------
+    # --- the methods of JetStream and its writers ------------------------------------------------
+
+    @property
+    def max_batch_events(self):
+        """See `JetStream.max_batch_events`. A test may set it."""
+        return self._wanted_batch_events or self._batch_limit.max_messages - 1
+
+    @max_batch_events.setter
+    def max_batch_events(self, events):
+        self._wanted_batch_events = events
 
     async def prepare(self, failures):
         """Call `ensure`."""
@@ -145,8 +183,12 @@ class FakeStream:
         """Return when there is a connection."""
         await self._connected.wait_value(True)
 
+    def open(self, collection):
+        """See `JetStream.open`."""
+        return FakeWriter(self, collection)
+
     async def read_position(self, collection):
-        """See `JetStream.read_position`."""
+        """See `CollectionWriter.read_position`."""
         self._require_connection()
         fault = self.read_faults()
         await self._answer()
@@ -157,15 +199,6 @@ class FakeStream:
         return self._position(collection)
 
     recheck_position = read_position
-
-    def keep_marker(self, collection):
-        """Renew nothing: lanes don't notice renewals."""
-
-    def last_event_seq(self, collection, fence):
-        """Know no links."""
-
-    def forget_collection(self, collection):
-        """Remember nothing that would have to be freed."""
 
     async def markers(self):
         """See `JetStream.markers`."""
@@ -194,7 +227,7 @@ class FakeStream:
         return stream_seq <= self._removed_seq
 
     async def publish(self, batch, *, marker=None):
-        """See `JetStream.publish`. `marker` has its subject and its payload, if they matter."""
+        """See `CollectionWriter.publish`. `marker` has its subject and payload, if they matter."""
         marker = marker or (marker_subject(self._name, batch.collection), b"")
         self._require_connection()
         if any(len(event.payload) > _MAX_PAYLOAD_BYTES for event in batch.events):
@@ -214,6 +247,7 @@ class FakeStream:
         if fault is not None or flight.outcome is None:
             raise errors.OutcomeUnknownError("no answer in time")
         if isinstance(flight.outcome, errors.SinkError):
+            self._batch_limit.note_failure(flight.outcome, messages=batch.messages)
             raise flight.outcome
         return flight.outcome
 

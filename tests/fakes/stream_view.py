@@ -7,18 +7,22 @@ other settings, other versions, and what these leave out.
 import math
 import re
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from itertools import takewhile
 from types import SimpleNamespace
 
 import trio
 from tests.fakes.source import DATABASE
+from tests.fakes.stream import FakeWriter
 
 from mnc.json_text import from_json, to_json
 from mnc.model import EncodedEvent
+from mnc.nats.lookup import MessageLookup
 from mnc.nats.stream_api import StreamMessage
 from mnc.nats.wire_format import event_headers
-from mnc.nats.writers.positions import MarkedPositions
+from mnc.nats.writers.marked_state import MarkedState, MarkedStream
+from mnc.nats.writers.renewal import MarkerRenewal, TrackedMarker
+from mnc.service.stream_upkeep import watch_for_data_loss
 
 
 class StreamView:
@@ -34,15 +38,22 @@ class StreamView:
         self._subjects = subjects
         self._forgets = forgets
         self._forgot_at = -math.inf
-        self._positions = MarkedPositions(_Api(stream, subjects.stream), subjects)
+        api = _Api(stream, subjects.stream)
+        renewal = MarkerRenewal(MessageLookup(api, is_exclusive=True), subjects)
+        self._marked = MarkedStream(api, subjects, renewal)
+        self._state_of = cache(lambda name: MarkedState(self._marked, TrackedMarker(name)))
 
     def __getattr__(self, name):
         return getattr(self._stream, name)
 
+    def open(self, collection):
+        """See `JetStream.open`."""
+        return FakeWriter(self, collection)
+
     async def read_position(self, collection):
-        """See `JetStream.read_position`."""
+        """See `CollectionWriter.read_position`."""
         await self._stream.read_position(collection)
-        return await self._positions.read(collection)
+        return await self._state_of(collection).read_position()
 
     recheck_position = read_position
 
@@ -54,16 +65,14 @@ class StreamView:
         return {name: it.marker for name, it in found.items() if it is not None}
 
     async def publish(self, batch):
-        """See `JetStream.publish`."""
-        marker = self._positions.encode_marker(
-            batch.collection, batch.marker, supersedes_events=batch.supersedes_events
-        )
-        fields = from_json(marker)
+        """See `CollectionWriter.publish`."""
+        state = self._state_of(batch.collection)
+        # The fake stream stores no batch headers, which would say that a marker covers its events.
+        fields = from_json(state.encode_marker(replace(batch, events=()), None))
         known = {name: it for name, it in fields.items() if name not in self._forgets}
-        subject = self._positions.subject_of(batch.collection)
         named = replace(batch, collection=batch.collection.removeprefix(f"{DATABASE}."))
-        seq = await self._stream.publish(named, marker=(subject, to_json(known)))
-        self._positions.note_newest(batch.collection, seq)
+        seq = await self._stream.publish(named, marker=(state.subject, to_json(known)))
+        self._marked.recent.note_stored(state, seq)
         return seq
 
     @property
@@ -72,11 +81,16 @@ class StreamView:
         return max(self._stream.interrupted_at, self._forgot_at)
 
     async def watch(self):
-        """See `JetStream.watch`."""
-        while True:
-            await trio.sleep(10)
-            if await self._positions.has_lost_markers():
-                self._forgot_at = trio.current_time()
+        """Watch for data loss, as the service does."""
+        await watch_for_data_loss(
+            SimpleNamespace(
+                has_lost_markers=partial(self._marked.recent.are_lost, self._marked.api),
+                suspect_data_loss=self._note_data_loss,
+            )
+        )
+
+    def _note_data_loss(self):
+        self._forgot_at = trio.current_time()
 
 
 class _Api:

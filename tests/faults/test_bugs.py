@@ -11,7 +11,7 @@ from pathlib import Path
 from mnc.encode.subject import SubjectTemplate
 from mnc.mongo.change_stream import MongoChangeSource
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
-from mnc.nats.stream import JetStream
+from mnc.nats.writers import CollectionWriter
 
 DOCUMENT = {document!r}
 
@@ -25,7 +25,7 @@ def break_(owner, name, concerns):
 
 break_(MongoChangeSource, "open", lambda names: "users" in names)
 break_(SubjectTemplate, "write", lambda _, collection, *others: collection == "users")
-break_(JetStream, "publish", lambda batch: batch.collection == "users" and batch.events)
+break_(CollectionWriter, "publish", lambda batch: batch.collection == "users" and batch.events)
 break_(MongoCheckpointStore, "load_with_requests", lambda it: it.collection == "users")
 break_(MongoCheckpointStore, "save", lambda it, _: it.collection == "users")
 """

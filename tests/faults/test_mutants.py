@@ -13,8 +13,8 @@ TIMEOUT_S = 240
 # Each is a program that removes the mechanism, the test that has to fail, and what it has to say.
 NO_FENCE = (
     """
-from mnc.nats.writers.marked import MarkedWriter
-MarkedWriter._fence = lambda self, batch: {}
+from mnc.nats.writers.marked import MarkedSender
+MarkedSender._fence = lambda self, state, batch: {}
 """,
     "test_two_connectors.py::test_stale_writers_cannot_append",
     "duplicated",

@@ -51,7 +51,8 @@ class Connector:
 
     async def store(self, number):
         await self.stream.ensure()
-        marker = await self.stream.read_position("users")
+        writer = self.stream.open("users")
+        marker = await writer.read_position()
         stored = event(number, stream=_STREAM)
         batch = Batch(
             events=[stored],
@@ -59,7 +60,7 @@ class Connector:
             marker=Marker(position=Position(token=stored.token)),
             expected_seq=StreamSeq(0) if marker is None else marker.stream_seq,
         )
-        await self.stream.publish(batch)
+        await writer.publish(batch)
 
     async def reason(self, part):
         """Return why there is no connection, once that has `part` in it."""

@@ -11,7 +11,7 @@ from tests.fakes.documents import FakeDocuments
 from tests.fakes.faults import one_millisecond
 from tests.fakes.lane_settings import FakeLaneSettings
 from tests.fakes.source import DATABASE, FakeSource
-from tests.fakes.stream import FakeStream
+from tests.fakes.stream import FakeStream, FakeWriter
 from tests.fakes.values import saved
 
 from mnc.capture.byte_budget import ByteBudget
@@ -153,6 +153,9 @@ class _NamedStream:
         if self._name in self._broken:
             raise self._broken[self._name]
         await self._stream.prepare(failures)
+
+    def open(self, collection):
+        return FakeWriter(self, collection)
 
     def __getattr__(self, name):
         return getattr(self._stream, name)

@@ -12,7 +12,7 @@ There are two sources for this position:
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
@@ -315,7 +315,8 @@ async def take_over(
 
     Cancellation: the checkpoint may have been written.
     """
-    fence = await stream.read_position(name)
+    with closing(stream.open(name)) as writer:
+        fence = await writer.read_position()
     if fence is not None and fence.position.token > token:
         raise StreamMovedError(
             f"{name}: another event was stored in the meantime",

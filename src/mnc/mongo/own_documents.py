@@ -353,7 +353,11 @@ def checkpoints_id_in(documents: Iterable[CheckpointDocument]) -> str | None:
 
 
 def searched_until(discovery: CheckpointDocument, name: str) -> ResumeToken | None:
-    """Return the token up to which a discovery has searched for `name`; None if it never has."""
+    """Return the token up to which a discovery has searched for `name`.
+
+    A discovery remembers only its present search and one earlier search, so the result is None if
+    the globs of neither match `name`.
+    """
     present = discovery.get(SEARCH)
     present = {**present, "token": discovery.get("token")} if isinstance(present, dict) else None
     for search in (present, discovery.get(EARLIER_SEARCH)):

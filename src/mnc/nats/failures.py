@@ -263,6 +263,9 @@ ID_STORED = 10201
 BATCH_INCOMPLETE = 10176
 """Messages of the batch are missing, or the server couldn't write them to a file."""
 
+BATCH_TOO_LONG = 10199
+"""An atomic batch has more messages than the server's `limits { batch { max_msgs } }`."""
+
 SIZE_DEMANDED = 10113
 """The account has `max_bytes_required`, but the stream has no `max_bytes`."""
 
@@ -301,7 +304,7 @@ _MEANINGS: Mapping[int, type[SinkError]] = {
     10226: SinkUnavailableError,  # the stream's configuration is changing
     # A smaller batch may be accepted
     BATCH_INCOMPLETE: BatchRefusedError,  # it took too long, or the leader changed meanwhile
-    10199: BatchRefusedError,  # more messages than the server's limits { batch { max_msgs } }
+    BATCH_TOO_LONG: BatchRefusedError,
     # No server would store this event
     10054: PayloadTooLargeError,  # over the stream's max_msg_size
     10097: EventRefusedError,  # more than 64 KiB of headers

@@ -16,13 +16,13 @@ deal with both:
    `mnc.position.resume`.
 """
 
+import math
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple, Self
 
 from mnc.model import StreamSeq
 from mnc.nats.marker_format import StoredMarker
 from mnc.nats.publishing_mode import keeps_markers
-from mnc.nats.retention import retention_in
 from mnc.nats.stream_gauge import Place, StreamGauge
 
 ROLLUP: Final = "Nats-Rollup"
@@ -33,6 +33,8 @@ _REPLACING: Final = {ROLLUP: "sub", TTL: "never"}
 
 _RENEWALS_PER_MAX_AGE: Final = 4
 """So a marker survives an outage of NATS that lasts three quarters of the maximum age."""
+
+_SEARCHES_PER_MAX_AGE, _MAX_SEARCH_INTERVAL_S = 100, 600.0
 
 
 class PlacedMarker(NamedTuple):
@@ -57,10 +59,18 @@ def headers_after(marker: PlacedMarker | None, gauge: StreamGauge) -> Mapping[st
 
 def is_due(marker: PlacedMarker, gauge: StreamGauge) -> bool:
     """Return whether a marker should be renewed now."""
-    max_age_s = retention_in(gauge.config).max_age_s
-    if max_age_s and gauge.age_s(marker.place) * _RENEWALS_PER_MAX_AGE > max_age_s:
+    # The marker must not get too old before the next search.
+    if gauge.max_age_s and (
+        gauge.age_s(marker.place) + search_interval_s(gauge)
+        > gauge.max_age_s / _RENEWALS_PER_MAX_AGE
+    ):
         return True
     return not gauge.is_near(marker.place) and not _must_append(marker, gauge)
+
+
+def search_interval_s(gauge: StreamGauge) -> float:
+    """Return how often `is_due` has to be asked again while the stream doesn't grow."""
+    return min(gauge.max_age_s / _SEARCHES_PER_MAX_AGE or math.inf, _MAX_SEARCH_INTERVAL_S)
 
 
 def _must_append(marker: PlacedMarker, gauge: StreamGauge) -> bool:

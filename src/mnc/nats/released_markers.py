@@ -11,15 +11,13 @@ Both kinds of marker follow the rules of `mnc.nats.marker_placement`. If a colle
 appended, the released marker doesn't expire, because an earlier marker would apply again.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-import trio
-
 from mnc.encode.subject import StreamSubjects, marker_subject
-from mnc.errors import FenceLostError, SinkError
+from mnc.errors import FenceLostError
 from mnc.model import NO_MESSAGE, ResumeToken, StreamSeq
 from mnc.nats.lookup import MessageLookup
 from mnc.nats.marker_format import MarkerContent, StoredMarker
@@ -40,8 +38,6 @@ from mnc.position.model import Marker, StreamPosition
 
 _RELEASED_TTL: Final = "10s"
 
-_RENEW_EVERY_S: Final = 5.0
-
 _RELEASE_MARKER: Final = "$released"
 """A release marker is named `$released.<database>`. No collection name contains a `$`."""
 
@@ -59,6 +55,8 @@ class ReleasedMarkers:
         self._subjects = subjects
         self._lookup = MessageLookup(api, is_exclusive=True, gauge=gauge)
         self._gauge = self._lookup.gauge
+        self._placed: dict[str, PlacedMarker | None] = {}
+        """By subject, each release marker as it was last found."""
 
     async def position(self, collection: str) -> StreamPosition | None:
         """Return a collection's position in the stream; None if it has no message there."""
@@ -103,14 +101,10 @@ class ReleasedMarkers:
                 await self._store(subject, payload, fence or NO_MESSAGE, await self._after(last))
                 return
 
-    async def renew_release_markers(self, databases: Callable[[], Iterable[str]]) -> None:
-        """Renew the release markers of the discoveries for `databases`, until cancelled."""
-        known: dict[str, PlacedMarker | None] = {}
-        while True:
-            await trio.sleep(_RENEW_EVERY_S)
-            with suppress(SinkError):  # the next release reports the cause
-                subjects = map(self._release_subject, databases())
-                known = {it: await self._renew_if_due(it, known.get(it)) for it in subjects}
+    async def renew_release_markers(self, databases: Iterable[str]) -> None:
+        """Renew the release markers of the discoveries for `databases`, if they are due."""
+        subjects = map(self._release_subject, databases)
+        self._placed = {it: await self._renew_if_due(it, self._placed.get(it)) for it in subjects}
 
     async def _renew_if_due(self, subject: str, known: PlacedMarker | None) -> PlacedMarker | None:
         """Return the marker as it was found, or None if the next call has to read it again."""

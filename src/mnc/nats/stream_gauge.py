@@ -23,6 +23,7 @@ import trio
 
 from mnc.encode.subject import marker_subject
 from mnc.model import StreamSeq
+from mnc.nats.retention import retention_in
 from mnc.nats.stream_api import StreamApi, StreamMessage
 
 _FILE_BYTES: Final = 8_000_000
@@ -80,6 +81,8 @@ class StreamGauge:
         self._api = api
         self.config: Mapping[str, Any] = {}
         """The stream's configuration at the last `read`."""
+        self.max_age_s = 0
+        """The maximum age in `config`; 0 if there is none."""
         self._samples = deque[_Sample]()
         """The newest sample that is older than `_INDEXED_S`, if any, and all later samples."""
         self._published_bytes = 0
@@ -115,6 +118,7 @@ class StreamGauge:
             if now - last.at > _INDEXED_S:  # what was stored in the gap may be on disk only
                 samples.clear()
         self.config, self._published_bytes = info["config"], 0
+        self.max_age_s = retention_in(self.config).max_age_s or 0
         samples.append(
             _Sample(
                 at=now,
@@ -166,7 +170,7 @@ class StreamGauge:
     def place_of(self, found: StreamMessage) -> Place:
         """Return the place of a message that was read from the stream."""
         place = Place(found.stream_seq, found.stored_at_s)
-        return place._replace(growth_bytes=self.growth_bytes - self._distance_now(place))
+        return place._replace(growth_bytes=self.growth_bytes - self.distance_bytes(place))
 
     def age_s(self, place: Place) -> float:
         """Return for how long a message has been stored."""
@@ -174,7 +178,7 @@ class StreamGauge:
 
     def is_near(self, place: Place) -> bool:
         """Return whether at most `near_bytes` follow a message."""
-        return self._distance_now(place) <= self.near_bytes
+        return self.distance_bytes(place) <= self.near_bytes
 
     def is_far(self, place: Place) -> bool:
         """Return whether the server would read too much from disk to get from a message to the end.
@@ -190,7 +194,8 @@ class StreamGauge:
         """Whether the stream's first message would be far."""
         return bool(self._samples) and self._samples[-1].size_bytes > _FAR_FACTOR * self.near_bytes
 
-    def _distance_now(self, place: Place) -> float:
+    def distance_bytes(self, place: Place) -> float:
+        """Return an estimate of how much the stream has stored after a message."""
         if not self._samples:
             return 0
         last = self._samples[-1]

@@ -54,6 +54,7 @@ class LaneWorld:
             policy=Policy(namespace=NAMESPACE, takes_snapshots=snapshot_first, **policy),
             source=self.source,
             stream=self._port,
+            writer=self._port.open(collection),
             store=self.store,
             metrics=Metrics(),
             observer=self.observer,

@@ -1,9 +1,11 @@
 """Lanes that wait share a batch, and no lane's trouble becomes another's."""
 
 import random
+from collections import defaultdict
 from contextlib import suppress
 from dataclasses import replace
 from itertools import count
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -24,6 +26,7 @@ from mnc.errors import (
 )
 from mnc.model import StreamSeq
 from mnc.nats.writers import Batch
+from mnc.nats.writers.batch_limit import BatchLimit
 from mnc.nats.writers.group_commit import GroupCommit
 from mnc.position.model import Marker
 
@@ -33,6 +36,10 @@ _EMPTY = Batch(
     marker=Marker(position=checkpoint(1, stream_seq=0).position),
     expected_seq=StreamSeq(0),
 )
+
+
+def _writer():
+    return SimpleNamespace(alone_until=None)
 
 
 class _Stream:
@@ -46,22 +53,26 @@ class _Stream:
         self.max_messages = 1000
         self.cannot_share = set()
         self.in_flight = self.most_in_flight = 0
+        self._writers = defaultdict(_writer)
+        self._limit = BatchLimit()
         self.commits = GroupCommit(
             slots=slots,
+            limit=self._limit,
             publish_alone=self._publish_alone,
             publish_shared=self._publish_shared,
-            can_share=lambda batch, _: int(batch.collection) not in self.cannot_share,
+            can_share=lambda _, batch, __: int(batch.collection) not in self.cannot_share,
         )
 
     @property
     def shared(self):
         return [numbers for numbers in self.sent if len(numbers) > 1]
 
-    async def _publish_alone(self, batch):
-        (seq,) = await self._publish_shared([batch])
+    async def _publish_alone(self, writer, batch):
+        (seq,) = await self._publish_shared([(writer, batch)])
         return seq
 
-    async def _publish_shared(self, batches):
+    async def _publish_shared(self, parts):
+        batches = [batch for _, batch in parts]
         numbers = [int(batch.collection) for batch in batches]
         self.sent.append(numbers)
         self.in_flight += 1
@@ -70,15 +81,20 @@ class _Stream:
             await trio.sleep(_ROUND_TRIP_S)
         finally:
             self.in_flight -= 1
-        if len(batches) > 1 and sum(batch.messages for batch in batches) > self.max_messages:
-            raise BatchRefusedError("too many messages", code=10199)
+        messages = sum(batch.messages for batch in batches)
+        if len(batches) > 1 and messages > self.max_messages:
+            error = BatchRefusedError("too many messages", code=10199)
+            self._limit.note_failure(error, messages=messages)
+            raise error
         for number in self.errors.keys() & numbers:
             raise self.errors[number]
         return numbers
 
     async def publish(self, number, *, size=1, max_group_bytes=2**20):
         batch = replace(_EMPTY, collection=str(number), events=events(1, size))
-        return await self.commits.publish(batch, max_group_bytes=max_group_bytes)
+        return await self.commits.publish(
+            self._writers[number], batch, max_group_bytes=max_group_bytes
+        )
 
     async def round(self, numbers, *, scopes=None, **options):
         """Let these collections wait behind collection 0; return each one's number or error."""
@@ -121,12 +137,18 @@ async def test_a_shared_batch_has_each_collection_only_once():
 
 
 def test_a_lone_batch_is_sent_without_a_turn_of_the_event_loop():
-    async def publish_alone(_):
+    async def publish_alone(*_):
         return 7
 
-    commits = GroupCommit(slots=1, publish_alone=publish_alone, publish_shared=None, can_share=None)
+    commits = GroupCommit(
+        slots=1,
+        limit=BatchLimit(),
+        publish_alone=publish_alone,
+        publish_shared=None,
+        can_share=None,
+    )
     with pytest.raises(StopIteration, match="7"):
-        commits.publish(_EMPTY, max_group_bytes=1).send(None)
+        commits.publish(_writer(), _EMPTY, max_group_bytes=1).send(None)
 
 
 @pytest.mark.parametrize(

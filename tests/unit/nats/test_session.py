@@ -12,6 +12,7 @@ import trio
 from nats.aio.client import Client
 from nats.aio.msg import Msg
 from nats.aio.transport import TcpTransport
+from tests.contract.senders import marked_sender, with_state
 from tests.fakes.values import checkpoint, events
 from tests.fakes.virtual_time import virtual_time
 from trio.testing import wait_all_tasks_blocked
@@ -27,6 +28,7 @@ from mnc.errors import (
 )
 from mnc.model import StreamSeq
 from mnc.nats.client import PatchedClient
+from mnc.nats.lookup import MessageLookup
 from mnc.nats.session import NatsSession
 from mnc.nats.stream_api import StreamApi
 from mnc.nats.subscriptions import PendingRequests
@@ -36,11 +38,7 @@ from mnc.nats.wire_format import (
     event_headers,
 )
 from mnc.nats.writers import Batch
-from mnc.nats.writers.headroom import Headroom
-from mnc.nats.writers.marked import MarkedWriter
-from mnc.nats.writers.positions import MarkedPositions, UnmarkedPositions
-from mnc.nats.writers.sizing import BatchSizer
-from mnc.nats.writers.unmarked import UnmarkedWriter
+from mnc.nats.writers.unmarked import ChainedSender
 from mnc.position.model import Marker
 
 MAX_PAYLOAD_BYTES = 1000
@@ -171,22 +169,18 @@ _BATCH = Batch(
 )
 
 
-def _writer(api):
-    sizer = BatchSizer(max_inflight_bytes=2**25)
-    positions = MarkedPositions(api, StreamSubjects("cs"))
-    return MarkedWriter(api, positions, sizer, Headroom(api.session), chains=True)
-
-
 async def _send_atomic(api):
-    await _writer(api).publish_shared([_BATCH])
+    sender = marked_sender(api, chains=True)
+    await sender.publish_shared([with_state(sender, _BATCH)])
 
 
 async def _send_chain(api, *, count):
-    await _writer(api)._send_chain(replace(_BATCH, events=EVENTS[:count]))
+    sender = marked_sender(api, chains=True)
+    await sender._send_chain(*with_state(sender, replace(_BATCH, events=EVENTS[:count])))
 
 
 async def _send_chained(api):
-    await UnmarkedWriter(api, UnmarkedPositions(api, StreamSubjects("cs")))._send(
+    await ChainedSender(MessageLookup(api), StreamSubjects("cs"))._send(
         _BATCH, stream_seq=StreamSeq(0)
     )
 
@@ -212,10 +206,12 @@ async def test_chains_are_long_only_while_the_link_is_quick(autojump_clock):
         await trio.sleep(takes_s)
         return {"seq": 1, "count": 2}  # a batch over the limit is atomic, and doesn't raise it
 
-    writer = _writer(SimpleNamespace(stream="cs", store=store, session=SimpleNamespace(send=store)))
+    api = SimpleNamespace(stream="cs", store=store, session=SimpleNamespace(send=store))
+    sender = marked_sender(api, chains=True)
     for size, takes_s, limit_mb in [(2**21, 0, 1), (10**6, 0.01, 4), (10**5, 1, 4), (10**6, 1, 1)]:
-        await writer.publish(replace(_BATCH, events=[EVENTS[0]._replace(payload=bytes(size))]))
-        assert writer.max_batch_bytes == limit_mb * 2**20, takes_s
+        batch = replace(_BATCH, events=[EVENTS[0]._replace(payload=bytes(size))])
+        await sender.publish(*with_state(sender, batch))
+        assert sender.max_batch_bytes == limit_mb * 2**20, takes_s
 
 
 async def _sent_by_step(send):

@@ -1,21 +1,25 @@
-"""The writers, which store a lane's batch in JetStream, and the order in which batches are sent.
+"""Store each collection's batches in JetStream, in any publishing mode.
 
-`JetStream.publish` states the contract that every writer's `publish` fulfils.
-`mnc.nats.publishing_mode` chooses the safest writer that the stream and its servers allow.
+A lane only uses its `CollectionWriter`, whose `publish` states the contract. Behind it, one
+`Sender` implements the mode that `mnc.nats.publishing_mode` has chosen for the stream.
 
 | Module | Contents |
 | --- | --- |
+| `collection` | a collection's writer, and the checks before a batch is sent |
 | `batch` | a lane's events, next marker and fence |
 | `group_commit` | the limit on batches in flight, and how waiting lanes share one |
-| `marked` | the usual writer: atomic batches, chains or single messages, which end with a marker |
-| `headroom` | whether a storage limit is so close that an atomic batch could break |
+| `sender` | the interface of a publishing mode |
+| `marked` | the usual sender: atomic batches, chains or single messages, which end with a marker |
+| `marked_state` | what that sender remembers about a collection's marker and last event |
+| `work_queue` | the sender for streams whose consumers may remove markers |
+| `unmarked` | the senders for servers and streams without atomic batches |
 | `renewal` | where each marker is, and the copies that keep it near the end of the stream |
 | `sizing` | how large a batch should be, from the round-trip time and the throughput |
-| `work_queue` | the writer for streams whose consumers may remove markers |
-| `unmarked` | the writers for servers and streams without atomic batches |
-| `positions` | what the writers remember about each collection's marker and last event |
+| `batch_limit` | how many messages the server allows in an atomic batch |
+| `headroom` | whether a storage limit is so close that an atomic batch could break |
 """
 
 from mnc.nats.writers.batch import MAX_BATCH_BYTES, MAX_BATCH_EVENTS, Batch
+from mnc.nats.writers.collection import CollectionWriter
 
-__all__ = ["MAX_BATCH_BYTES", "MAX_BATCH_EVENTS", "Batch"]
+__all__ = ["MAX_BATCH_BYTES", "MAX_BATCH_EVENTS", "Batch", "CollectionWriter"]

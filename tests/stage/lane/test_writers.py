@@ -1,0 +1,42 @@
+"""A collection's writer outlives its lanes, but not its time on this instance."""
+
+import pytest
+import trio
+from tests.fakes.faults import Script
+from tests.fakes.stream import FakeWriter
+from tests.fakes.virtual_time import virtual_time
+from tests.stage.process import Process, World
+
+from mnc.errors import SinkRefusedError
+
+
+@pytest.fixture
+def calls(monkeypatch):
+    """Give the calls of `keep_marker` and `close`, as pairs of the method's name and the writer."""
+    calls = []
+    monkeypatch.setattr(FakeWriter, "keep_marker", lambda writer: calls.append(("keep", writer)))
+    monkeypatch.setattr(FakeWriter, "close", lambda writer: calls.append(("close", writer)))
+    return calls
+
+
+@virtual_time
+async def test_lanes_share_one_writer_until_the_collection_is_withdrawn(calls):
+    """A second writer would renew the same marker, and one that stays open would leak."""
+    world = World()
+    async with Process(world, "users") as process:
+        await trio.sleep(1)
+        world.stream.publish_faults = Script(SinkRefusedError("denied"))
+        world.write("users")
+        await trio.sleep(120)
+        assert world.is_exact("users")
+        process.assign()
+        await trio.sleep(10)
+    assert [name for name, _ in calls] == ["keep", "keep", "close"]
+    assert len({id(writer) for _, writer in calls}) == 1
+
+
+@virtual_time
+async def test_storing_a_first_position_leaves_no_writer_open(calls):
+    """The leader does that for every collection, including those that other instances will own."""
+    await Process(World()).builder.begin("users")
+    assert [name for name, _ in calls] == ["close"]

@@ -1,0 +1,137 @@
+"""Markers are renewed in time, although an instance rarely looks at all of them."""
+
+from datetime import UTC, datetime
+from types import SimpleNamespace
+
+import pytest
+import trio
+from tests.fakes.values import token
+from tests.fakes.virtual_time import virtual_time
+
+from mnc.encode.subject import StreamSubjects
+from mnc.errors import SinkError, StreamFullError
+from mnc.nats.lookup import MessageLookup
+from mnc.nats.marker_format import MarkerContent, StoredMarker
+from mnc.nats.marker_placement import ROLLUP, is_due
+from mnc.nats.stream_api import StreamMessage
+from mnc.nats.writers import renewal
+from mnc.nats.writers.renewal import MarkerRenewal, TrackedMarker
+from mnc.position.model import Marker, Position
+
+_HOUR_S = 3600
+_PAYLOAD = MarkerContent(Marker(position=Position(token=token(1)))).encode()
+
+
+class _Stream:
+    """The API of a stream whose collections have only markers. The broker's clock is trio's."""
+
+    stream = "cs"
+    session = None
+
+    def __init__(self, monkeypatch, *, max_age_s=0):
+        self.last_seq = self.size_bytes = 0
+        self.is_full = False
+        self.looks = 0
+        """How often a marker was examined."""
+        self.renewed = []
+        """The collection and the age of each marker that was replaced."""
+        self._config = {"retention": "limits", "storage": "file", "max_age": max_age_s * 10**9}
+        self._markers = {}
+        self.renewal = MarkerRenewal(MessageLookup(self), StreamSubjects("cs"))
+        monkeypatch.setattr(renewal, "is_due", self._is_due)
+        monkeypatch.setattr(renewal, "last_positions", self._last_positions)
+
+    def _is_due(self, *arguments):
+        self.looks += 1
+        return is_due(*arguments)
+
+    async def _last_positions(self, _api, _subjects, collection, **_):
+        return SimpleNamespace(stored=self._markers[collection], event=None)
+
+    async def ask(self, _verb, _body):
+        state = {"last_seq": self.last_seq, "messages": self.last_seq, "bytes": self.size_bytes}
+        now = datetime.fromtimestamp(trio.current_time(), UTC).isoformat()
+        return {"config": self._config, "state": state, "ts": now}
+
+    async def store(self, subject, payload, _headers, **_):
+        if self.is_full:
+            raise StreamFullError("maximum bytes exceeded")
+        age_s = trio.current_time() - self._markers[subject].message.stored_at_s
+        self.renewed.append((subject, age_s))
+        self._put(subject, payload)
+        return {"seq": self.last_seq}
+
+    def _put(self, collection, payload, *, age_s=0):
+        self.last_seq += 1
+        stored_at_s = trio.current_time() - age_s
+        message = StreamMessage(collection, self.last_seq, stored_at_s, {ROLLUP: "sub"}, payload)
+        self._markers[collection] = StoredMarker.decode(message)
+
+    async def own(self, collection, *, age_s=0):
+        await self.renewal.lookup.gauge.read()
+        self._put(collection, _PAYLOAD, age_s=age_s)
+        marker = TrackedMarker(collection)
+        self.renewal.note_found(marker, self._markers[collection], before=None)
+        self.renewal.keep(marker)
+        return marker
+
+    async def run(self, seconds):
+        for _ in range(seconds // 10):
+            await trio.sleep(10)
+            await self.renewal.lookup.gauge.read()
+            await self.renewal.renew_due()
+
+
+@pytest.mark.parametrize("max_age_s", [0, 7 * 24 * _HOUR_S])
+@virtual_time
+async def test_quiet_markers_are_examined_only_every_ten_minutes(monkeypatch, max_age_s):
+    """Examining 20,000 markers stalls the event loop."""
+    stream = _Stream(monkeypatch, max_age_s=max_age_s)
+    for number in range(10):
+        await stream.own(f"c{number}")
+    await stream.run(_HOUR_S)
+    assert (stream.looks, stream.renewed) == (6 * 10, [])
+
+
+@virtual_time
+async def test_no_marker_gets_older_than_a_quarter_of_the_maximum_age(monkeypatch):
+    stream = _Stream(monkeypatch, max_age_s=4 * _HOUR_S)
+    for number in range(10):
+        await stream.own(f"c{number}", age_s=37 * number)
+    await stream.run(_HOUR_S + 10)
+    assert len(stream.renewed) == 10
+    assert all(0.95 * _HOUR_S < age_s <= _HOUR_S + 10 for _, age_s in stream.renewed)
+
+
+@virtual_time
+async def test_growth_causes_a_renewal_at_once_unless_the_writer_is_closed(monkeypatch):
+    stream = _Stream(monkeypatch)
+    await stream.own("users")
+    closed = await stream.own("movies")
+    await stream.run(10)
+    stream.renewal.close(closed)
+    stream.size_bytes += 9_000_000
+    await stream.run(10)
+    assert stream.renewed == [("users", 20)]
+
+
+@virtual_time
+async def test_an_old_marker_of_a_new_collection_is_renewed_at_once(monkeypatch):
+    stream = _Stream(monkeypatch, max_age_s=400 * _HOUR_S)
+    await stream.own("users")
+    await stream.run(10)
+    await stream.own("movies", age_s=399 * _HOUR_S)
+    await stream.run(10)
+    assert [name for name, _ in stream.renewed] == ["movies"]
+
+
+@virtual_time
+async def test_a_rejected_renewal_is_repeated_soon(monkeypatch):
+    stream = _Stream(monkeypatch, max_age_s=400 * _HOUR_S)
+    await stream.own("users", age_s=399 * _HOUR_S)
+    stream.is_full = True
+    with pytest.raises(SinkError):
+        await stream.run(10)
+    stream.is_full = False
+    await stream.run(10)
+    assert [name for name, _ in stream.renewed] == ["users"]
