@@ -2,9 +2,11 @@
 
 import random
 
+from tests.fakes.source import DATABASE
 from tests.fakes.stream import FakeReleasedMarkers, FakeStream
 
 from mnc.config import CollectionSettings
+from mnc.model import ALL_DATABASES
 from mnc.mongo.change_stream import StartAt
 from mnc.service.discovery import DatabaseDiscovery
 from mnc.service.release import Releaser
@@ -20,7 +22,7 @@ def discover(database, selection, known, *, oplog, store, stream=None, empty_buc
             home=database,
             store=store,
             markers_of=lambda _: markers,
-            empty_bucket=empty_bucket or _has_no_bucket,
+            empty_bucket=empty_bucket or has_no_bucket,
         ),
         "rng": random.Random(0),
         "settings_of": lambda _: CollectionSettings(),
@@ -31,7 +33,7 @@ def discover(database, selection, known, *, oplog, store, stream=None, empty_buc
         database=database,
         known=frozenset(known),
         selection=selection,
-        source=FakeDiscoverySource(oplog, selection.wants),
+        source=FakeDiscoverySource(oplog, selection.wants, is_global=database == ALL_DATABASES),
         store=store,
         **usual | parts,
     )
@@ -40,7 +42,9 @@ def discover(database, selection, known, *, oplog, store, stream=None, empty_buc
 class FakeDiscoverySource:
     """What a predicate takes of a fake source's collections."""
 
-    def __init__(self, oplog, wants):
+    def __init__(self, oplog, wants, *, is_global=False):
+        """If the discovery `is_global`, it searches all databases, and its names include them."""
+        self._prefix = f"{DATABASE}." if is_global else ""
         self._oplog = oplog
         self._wants = wants
 
@@ -54,16 +58,16 @@ class FakeDiscoverySource:
         # As long as a question to the server takes, with its faults.
         await self._oplog.current_token()
         wants = self._wants if among is None else among.__contains__
-        return list(filter(wants, self._oplog.collections()))
+        return list(filter(wants, (self._prefix + it for it in self._oplog.collections())))
 
     async def open(self, known, *, since):
         stream = await self._oplog.open((), start=StartAt(since))
-        stream.passes = lambda name: self._wants(name) and name not in known
-        stream.shows_end = self._wants
+        stream.passes = lambda name: stream.shows_end(name) and self._prefix + name not in known
+        stream.shows_end = lambda name: self._wants(self._prefix + name)
         return stream
 
 
-async def _has_no_bucket(*_):
+async def has_no_bucket(*_):
     return True
 
 

@@ -340,6 +340,14 @@ class FakeStream:
         self._removed_seq = self._last_seq
         self._stored_at.clear()
 
+    def expire_markers(self, *, ttl_s):
+        """Remove the markers of collections that were released at least `ttl_s` ago."""
+        for name, it in list(self._markers.items()):
+            age_s = _BEGIN_S + trio.current_time() - self._messages[it.stream_seq].stored_at_s
+            if it.marker.is_released and name != RELEASE_MARKER and age_s >= ttl_s:
+                del self._markers[name], self._messages[it.stream_seq]
+                self._stored = [m for m in self._stored if m.collection != name or not m.payload]
+
     def evict(self):
         """Remove all messages, as a full stream does for a younger one of another collection."""
         self.purge()

@@ -15,12 +15,13 @@ from unittest.mock import patch
 import trio
 from pymongo.errors import ServerSelectionTimeoutError
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
+from tests.fakes.discovery import discover, has_no_bucket
 from tests.fakes.source import DATABASE, FakeSource
-from tests.fakes.stream import FakeStream
+from tests.fakes.stream import FakeReleasedMarkers, FakeStream
 from tests.fakes.stream_view import StreamView
 from tests.stage.operator.steps import (
     HOMES,
-    WATCHED,
+    SELECTIONS,
     Cancel,
     Pause,
     Resume,
@@ -29,16 +30,20 @@ from tests.stage.operator.steps import (
     Snapshot,
 )
 from tests.stage.process import OWN_STREAM, Process
+from trio_util import AsyncValue
 
 from mnc.config import Settings
 from mnc.errors import CheckpointError, CheckpointRefusedError, SourceError, SourceUnavailableError
 from mnc.lane import lane
 from mnc.lane.settings import LaneSettings
 from mnc.lifecycle import Capturing
-from mnc.model import OPERATIONS_OF_COPIES, ClusterTime, Namespace, collection_key
+from mnc.model import OPERATIONS_OF_COPIES, ClusterTime, Namespace
 from mnc.mongo import requests as mongo_requests
 from mnc.mongo.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.requests import MongoRequests
+from mnc.service.discovery import Discovery
+from mnc.service.ownership import Ownership
+from mnc.service.release import Releaser
 from mnc.service.request_polling import watch_requests
 
 _STREAMS = ("cs", OWN_STREAM, "reports")
@@ -77,13 +82,14 @@ def settings_of(start, *, has_decided=False):
     section = {"match": f"{DATABASE}.{start.section}", "nats_stream_name": OWN_STREAM}
     return Settings(
         mongo_uri=f"mongodb://127.0.0.1:27017/{start.home}",
-        mongo_watch_collections=tuple(f"{DATABASE}.{name}" for name in WATCHED),
+        mongo_watch_collections=SELECTIONS[start.selection],
         mongo_watch_operations=tuple(sorted(OPERATIONS_OF_COPIES)),
         mongo_snapshot="when_needed" if start.snapshots else "never",
         mongo_on_history_lost="snapshot" if has_decided else "stop",
         nats_server_url="nats://127.0.0.1:4222",
         nats_stream_name=start.stream,
         nats_payload="document",
+        nats_kv_bucket="kv_{collection}" if start.has_buckets and start.snapshots else None,
         **({"nats_subject": start.subject} if start.subject else {}),
         collections=[section] if start.section else [],
     )
@@ -169,6 +175,24 @@ class _OldStore(MongoCheckpointStore):
         await super()._apply(write)
 
 
+def _discovery(settings, source, store, streams):
+    """Return the real discovery and releaser, connected as `mnc serve` connects them."""
+    released = {name: FakeReleasedMarkers(streams[name]) for name in settings.streams}
+    releaser = Releaser(
+        home=settings.mongo_database,
+        store=store,
+        markers_of=lambda namespace: released[settings.stream_of(namespace)],
+        empty_bucket=has_no_bucket,
+    )
+
+    async def markers():
+        return [it for name in settings.streams for it in await streams[name].markers()]
+
+    parts = {"releaser": releaser, "markers": markers, "settings_of": settings.of_namespace}
+    build = partial(discover, oplog=source, store=store, **parts)
+    return Discovery(AsyncValue(settings.selections), build)
+
+
 class Connector:
     """One run of `mnc serve`."""
 
@@ -190,10 +214,16 @@ class Connector:
         self._home = home = start.home
         self._process = Process(
             SimpleNamespace(source=servers.source, streams=streams, store=self._store, home=home),
-            *(collection_key(DATABASE, name, home=home) for name in WATCHED),
-            epoch=epoch,
             settings=LaneSettings(settings, None),
         )
+        self._epoch = epoch
+        self._discovery = _discovery(settings, servers.source, self._store, streams)
+        self._ownership = Ownership(self._discovery)
+        self._process.supervisor.is_released = self._ownership.is_released
+        self._assign(self._ownership.initial)
+
+    def _assign(self, collections):
+        self._process.assign(*collections, epoch=self._epoch)
 
     async def run(self):
         """Run until `stop`; cancel it to kill the connector."""
@@ -202,9 +232,9 @@ class Connector:
             async with trio.open_nursery() as beside:
                 for stream in self._streams:
                     beside.start_soon(stream.watch)
-                beside.start_soon(
-                    watch_requests, self._store, supervisor, self._servers.source, self._home
-                )
+                beside.start_soon(self._ownership.run, self._assign)
+                source, note = self._servers.source, self._discovery.note_requests
+                beside.start_soon(watch_requests, self._store, supervisor, source, self._home, note)
                 await self._process.run()
                 beside.cancel_scope.cancel()
 
@@ -215,9 +245,16 @@ class Connector:
         self._scope.deadline = trio.current_time() + _SHUTDOWN_S
 
     def states(self):
-        """Return the state of each collection that doesn't capture."""
+        """Return the state of each lane that doesn't capture, and why discovery isn't ready."""
         lanes = self._process.lanes.items()
-        return {name: it.state for name, it in lanes if it.state != Capturing()}
+        states = {name: it.state for name, it in lanes if it.state != Capturing()}
+        reason = self._ownership.not_ready_because()
+        return states if reason is None else states | {"discovery": reason}
+
+    @property
+    def collections(self):
+        """The collections that have a lane."""
+        return set(self._process.lanes)
 
 
 class Operator:
@@ -225,18 +262,18 @@ class Operator:
 
     def __init__(self, servers, start):
         self._source = servers.source
-        self._requests = MongoRequests(**_stored_in(servers, start))
+        self._requests = MongoRequests.of(settings_of(start), servers.tokens[start.home])
 
     async def ask(self, step):
         """Run a command; return whether it was accepted."""
         requests, users = self._requests, Namespace(database=DATABASE, collection=step.collection)
         try:
             before = await requests.state(users)
+            if before is None and await requests.released_until(users) is None:
+                return False
         except CheckpointError:
             return False
-        if before is None:
-            return False
-        self._store, self.was_paused = before.store, before.is_paused
+        self._store, self.was_paused = (before.store, before.is_paused) if before else (None, False)
         match step:
             case Pause():
                 asked = requests.pause(users)

@@ -17,6 +17,11 @@ from mnc.model import ClusterTime, Namespace
 
 _MOST_CALLS_S = 10
 
+_RELEASED_MARKER_TTL_S = 10
+
+_DISCOVERED_S = 15
+"""How long it may take until discovery has found the existing collections."""
+
 _HEALING_S = 120
 """How long it may take in the end until everything is done."""
 
@@ -63,6 +68,12 @@ class _Player:
         """Whether the oplog may have lost what a collection needs."""
         self._homes = set()
         """The databases that MONGO_URI has named. Each knows only its own checkpoints."""
+        self._has_left_checkpoints = False
+        """Whether the checkpoints were dropped or replaced since the last start."""
+        self._moving = set()
+        """The collections that have moved without their checkpoints, and not begun since."""
+        self._places = set()
+        """Each collection, with each stream and database of checkpoints that it has used."""
         self._repeated_pauses = set()
         """The collections whose last `mnc pause` was done at once, because the checkpoint had a
         pause. After a return to earlier checkpoints, the marker may not have that pause yet."""
@@ -76,6 +87,7 @@ class _Player:
     async def play(self, steps, logs):
         # Versions run side by side only in a cluster, where each new owner has a higher epoch.
         is_cluster = any(isinstance(it, do.Upgrade) for it in steps)
+        self._logs = logs
         self._epochs = itertools.count(1) if is_cluster else itertools.repeat(0)
         async with trio.open_nursery() as self._nursery:
             self._nursery.start_soon(self._keep_time)
@@ -97,6 +109,9 @@ class _Player:
             case do.Calls(count):
                 with trio.move_on_after(_MOST_CALLS_S):
                     await self._servers.wait_called(count)
+            case do.Published():
+                with trio.move_on_after(_MOST_CALLS_S):
+                    await self._wait_published()
             case do.Outage(server, seconds, is_noticed):
                 self._servers.disconnect(server)
                 self._back_at[server] = max(self._back_at[server], trio.current_time() + seconds)
@@ -123,8 +138,7 @@ class _Player:
                 await self._forget(name)
             case do.PublishForeign(name, kind):
                 settings, stream = settings_of(self._start), self._stream_of(name)
-                key = Namespace(database=DATABASE, collection=name).key(home=self._start.home)
-                events, _ = settings.subjects_of(stream).of(key)
+                events, _ = settings.subjects_of(stream).of(self._key_of(name))
                 subject = events.replace("*", "other")
                 self._servers.streams[stream].publish_foreign(subject, *do.FOREIGN_MESSAGES[kind])
             case do.Migrate(field):
@@ -134,6 +148,7 @@ class _Player:
             case _:
                 for source in dict.fromkeys(self._sources):
                     self._change_database(source, step)
+                self._note_gone_while_moving()
 
     def _change_database(self, source, step):
         match step:
@@ -217,6 +232,14 @@ class _Player:
                 self._forget_beginnings()
         if not isinstance(step, do.BackUp):
             self.promises.shrink()
+            self._note_lost_messages()
+
+    def _note_lost_messages(self):
+        for name in WATCHED:
+            stream = self._stream_of(name)
+            saved = self._tokens.saved(stream).get(Namespace(database=DATABASE, collection=name))
+            if saved is not None:
+                self.promises.generations.lose_messages(stream, name, saved)
 
     async def _share(self, other):
         """Start a second connector if the first one publishes already."""
@@ -239,7 +262,17 @@ class _Player:
     async def _keep_time(self):
         while True:
             self._tell_time()
+            for stream in self._servers.streams.values():
+                stream.expire_markers(ttl_s=_RELEASED_MARKER_TTL_S)
             await trio.sleep(_NOOP_S)
+
+    async def _wait_published(self):
+        def last_messages():
+            return [it.messages[-1:] for it in self._servers.streams.values()]
+
+        before = last_messages()
+        while last_messages() == before:
+            await self._servers.wait_called(1)
 
     def _tell_time(self):
         """Let MongoDB's time catch up with the clock."""
@@ -260,6 +293,20 @@ class _Player:
     def _tokens(self):
         return self._servers.tokens[self._start.home]
 
+    def _released(self):
+        """Return the collections that were ever released."""
+        logs = [it for it in self._logs if it["event"] == "discovery.released"]
+        return {it["collection"].removeprefix(f"{DATABASE}.") for it in logs}
+
+    def _gone(self):
+        """Return the collections that only a glob selects, and that don't exist."""
+        selections = settings_of(self._start).selections
+        matched = {it for it in WATCHED if selections.searched_in(self._key_of(it)) is not None}
+        return matched.difference(self._source.collections())
+
+    def _key_of(self, name):
+        return Namespace(database=DATABASE, collection=name).key(home=self._start.home)
+
     def _stream_of(self, name):
         return settings_of(self._start).stream_of(Namespace(database=DATABASE, collection=name))
 
@@ -272,10 +319,25 @@ class _Player:
         is_at_home = start.home == self._start.home
         if not is_at_home:
             self._leave_checkpoints()
+        has_other_globs = start.selection != self._start.selection
         self._start = start
-        self._homes.add(start.home)
         self._forget_beginnings()
         moved = {name for name in WATCHED if earlier[name] != self._stream_of(name)}
+        if self._has_left_checkpoints:
+            for name in WATCHED if has_other_globs else moved:
+                self._moving.add(name)
+                found = self._servers.streams[earlier[name]].marker(name)
+                if found is None or found.marker.is_released:
+                    self.promises.move_without_marker(name)
+            self._note_gone_while_moving()
+        self._has_left_checkpoints = False
+        if not is_at_home:
+            self._switch_checkpoints(moved, has_other_globs=has_other_globs)
+        for name in moved & self._released():
+            self.promises.move_after_release(name)
+        self._homes.add(start.home)
+        self._places |= {(name, self._stream_of(name), start.home) for name in WATCHED}
+        self.promises.generations.start(start)
         for command in self.promises.open:
             # Its request stays with the old stream, and in the old database.
             is_in_place = command.stream == self._stream_of(command.step.collection)
@@ -296,10 +358,33 @@ class _Player:
     def _leave_checkpoints(self):
         """Note that only the markers remain."""
         self.promises.drop()
+        self._has_left_checkpoints = True
         for name in self._repeated_pauses:
             found = self._servers.streams[self._stream_of(name)].marker(name)
             if found is None or not found.is_paused:
                 self.promises.forget_pause(name)
+
+    def _note_gone_while_moving(self):
+        """Note the collections that are dropped before discovery has found them after a move."""
+        streams = self._servers.streams
+        for name in sorted(self._moving):
+            if name in self._gone():
+                self.promises.move_without_marker(name)
+            elif streams[self._stream_of(name)].marker(name) is not None and name in (
+                self._tokens.collections(self._stream_of)
+            ):
+                self._moving.remove(name)
+
+    def _switch_checkpoints(self, moved, *, has_other_globs):
+        """Note what collections lose because MONGO_URI names another database."""
+        for name in WATCHED:
+            if name in moved and (name, self._stream_of(name), self._start.home) in self._places:
+                self.promises.forget_pause(name)  # it has the pause that it had then
+            has_moved = len({stream for each, stream, _ in self._places if each == name}) > 1
+            is_misled = has_moved or has_other_globs or self._start.home in self._homes
+            if is_misled and name in self._released():
+                self.promises.lose_release(name)
+                self._back_at["repeated events"] = trio.current_time() + _DUPLICATE_WINDOW_S
 
     def _forget_beginnings(self):
         """Let collections begin that nobody can know."""
@@ -390,23 +475,37 @@ class _Player:
             while self.promises.open_pauses:  # noqa: ASYNC110 - virtual time
                 await trio.sleep(1)
         self.promises.check_pauses()
+        gone = self._gone()
+        if self._start.selection != "names":
+            await trio.sleep(_DISCOVERED_S)
+        unknown = gone - self._connector.collections
+        await self._resume([it for it in WATCHED if it not in unknown])
+        await trio.sleep(_NOTICED_S)
+        if not self._connector.states():
+            self.promises.check_ready(self._stream_of, logs, unknown=unknown)
+            tracked = self._connector.collections | self._tokens.collections(self._stream_of)
+            self.promises.check_released(gone & tracked)
         for name in WATCHED:
+            self._source.write(name, document_id=1000)
+        await trio.sleep(_QUIET_S)
+        if gone:  # only now can such a collection find a pause that it has left elsewhere
+            await self._resume(sorted(gone))
+            await trio.sleep(_QUIET_S)
+        states = self._connector.states()
+        states |= dict.fromkeys({*WATCHED} - self._connector.collections, "it has no lane")
+        self._connector.stop()
+        await self._ended.wait()
+        return states
+
+    async def _resume(self, names):
+        """Resume collections, and wait until all lanes capture and all commands are done."""
+        for name in names:
             with trio.move_on_after(_HEALING_S):
                 while not await self._ask(do.Resume(name)):  # noqa: ASYNC110 - virtual time
                     await trio.sleep(1)
         with trio.move_on_after(_HEALING_S):
             while self._connector.states() or self.promises.open:  # noqa: ASYNC110 - virtual time
                 await trio.sleep(1)
-        await trio.sleep(_NOTICED_S)
-        if not self._connector.states():
-            self.promises.check_ready(self._stream_of, logs)
-        for name in WATCHED:
-            self._source.write(name, document_id=1000)
-        await trio.sleep(_QUIET_S)
-        states = self._connector.states()
-        self._connector.stop()
-        await self._ended.wait()
-        return states
 
 
 def _forget(stream, step):
@@ -422,7 +521,7 @@ def _forget(stream, step):
 
 
 def play(steps, *, note=lambda _: None):
-    """Play a sequence, and return what isn't as promised. `note` hears of all that happens."""
+    """Play a sequence, and return what isn't as promised. `note` gets each step and log."""
 
     def tell(_, __, log):
         note(log)

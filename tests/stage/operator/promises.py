@@ -1,6 +1,6 @@
 """What the manual promises, checked against MongoDB and the streams.
 
-`Promises` hears what operators ask for and what they are told. Whatever isn't true is in `broken`.
+`Promises` records the operators' commands and their results. Violations are collected in `broken`.
 """
 
 from collections import Counter
@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 
 from tests.fakes.source import DATABASE
+from tests.stage.operator.buckets import Generations
 from tests.stage.operator.consumer import copy_of, messages_of
 from tests.stage.operator.steps import WATCHED, Cancel, Pause, Rewind, Snapshot
 from tests.stage.process import OWN_STREAM
@@ -47,12 +48,23 @@ class Command:
 
 
 class Promises:
-    """The judge of one sequence."""
+    """Checks the promises for one sequence."""
 
     def __init__(self, servers):
         self.broken = []
         self._source = servers.source
         self._streams = servers.streams
+        self.generations = Generations(servers.streams)
+        self._may_rebuild = set()
+        """The collections whose buckets may be rebuilt because they were forgotten."""
+        self._may_repeat = set()
+        """The collections that may publish changes again; see `lose_release`."""
+        self._may_skip = set()
+        """The collections that may skip changes; see `move_without_marker`."""
+        self._left_released = set()
+        """The collections that have moved after a release; see `move_after_release`."""
+        self._first_start = None
+        """MongoDB's time when the connector first started. Earlier changes aren't owed."""
         self._commands = []
         self._paused = {}
         """How many messages each paused collection has."""
@@ -76,30 +88,31 @@ class Promises:
     # --- what others do --------------------------------------------------------------------------
 
     def purge(self):
-        """Hear that somebody removes all messages."""
+        """Note that somebody removes all messages."""
         self._is_purged = True
         for name in WATCHED:
             for excused in self._excused.values():
                 excused |= {_token(it).data for it in self._source.changes(name)}
 
     def forget(self, name):
-        """Hear that somebody lets mnc forget a collection, and with it what was asked of it."""
+        """Note that somebody lets mnc forget a collection, and with it what was asked of it."""
         for command in self._commands:
             if command.step.collection == name:
                 command.is_open, command.done = False, None
         for stream in self._streams:
             self._excused[stream] |= {_token(it).data for it in self._source.changes(name)}
         self.forgotten[name] = self._source.now
+        self._may_rebuild.add(name)
         self.forget_pause(name)
 
     def suspect_data_loss(self):
-        """Hear that nothing is left by which mnc could know which collections are forgotten."""
+        """Note that nothing is left by which mnc could know which collections are forgotten."""
         self._suspected |= self.forgotten.keys()
         for unwanted in self._unwanted.values():
             unwanted.clear()
 
     def lose_markers(self, stream_of):
-        """Hear that all markers are gone.
+        """Note that all markers are gone.
 
         A collection's stream looks new if its messages came later than the last change. After a
         database was dropped, the documents don't say where the collection began.
@@ -115,15 +128,17 @@ class Promises:
                 self.purge()
 
     def drop(self):
-        """Hear that the checkpoints are dropped with their database, or left behind in it."""
+        """Note that the checkpoints are dropped with their database, or left behind in it."""
         self.suspect_data_loss()
         self._is_dropped = True
+        self.generations.leave_checkpoints()
         if self.has_harm:
             self._paused.clear()
 
     def start(self, *, takes_snapshots, moved):
-        """Hear how the connector is started, and which collections have another stream now."""
+        """Note how the connector is started, and which collections have another stream now."""
         self._takes_snapshots &= takes_snapshots
+        self._first_start = self._first_start or self._source.now
         for name, since in self.forgotten.items():
             tokens = [_token(it) for it in self._source.changes(name)]
             meanwhile = {it.data for it in tokens if it.cluster_time > since}
@@ -134,8 +149,32 @@ class Promises:
         self.forgotten.clear()
         self._suspected.clear()
 
+    def lose_release(self, name):
+        """Note that a released collection gets checkpoints that don't know of its release.
+
+        Its marker has expired, and another database in MONGO_URI changes its subjects, so its last
+        event isn't found. It continues from an earlier checkpoint or from its marker in an earlier
+        stream, or other globs discover it again.
+        """
+        self._may_repeat.add(name)
+
+    def move_without_marker(self, name):
+        """Note that a collection moves without its checkpoints, and without a usable marker.
+
+        Either the marker has expired after a release, or the collection doesn't exist, so that
+        nothing looks for its marker. The collection begins like a new one.
+        """
+        self._may_skip.add(name)
+
+    def move_after_release(self, name):
+        """Note that a released collection moves.
+
+        If it returns, it is new to its earlier stream, which doesn't get the changes in between.
+        """
+        self._left_released.add(name)
+
     def shrink(self):
-        """Hear that streams have lost messages, or have earlier ones again."""
+        """Note that streams have lost messages, or have earlier ones again."""
         self.has_harm = True
         if self._is_dropped:
             self._paused.clear()
@@ -215,7 +254,7 @@ class Promises:
             self.broken.append(f"{name} published {more} messages while it was paused")
 
     def forget_pause(self, name):
-        """Hear that a collection isn't paused, or not in its present stream."""
+        """Note that a collection isn't paused, or not in its present stream."""
         self._paused.pop(name, None)
 
     def _lacking(self, command):
@@ -285,6 +324,7 @@ class Promises:
         for name in WATCHED:
             if self._takes_snapshots and not self._is_purged:
                 self._check_copy(name, stream_of(name))
+            self._check_generation(name, stream_of(name))
             self._check_moves(name, list(_skipped(name, logs)))
             if published := self._unwanted[name].intersection(
                 it for stream in _OWN for it in self._changes(name, stream)
@@ -296,13 +336,20 @@ class Promises:
                 self._check_enclosed(name, stream)
                 self._check_requested(name, stream)
 
-    def check_ready(self, stream_of, logs):
-        """Check that a quiet collection lacks nothing, because all of it looks ready."""
-        for name in WATCHED:
+    def check_ready(self, stream_of, logs, *, unknown):
+        """Check that a quiet collection lacks nothing, because all of it looks ready.
+
+        The `unknown` collections don't exist, so discovery can't have found them.
+        """
+        for name in sorted({*WATCHED} - unknown):
             stream = stream_of(name)
             owed = self._owed(name, stream, list(_skipped(name, logs)))
             if max(owed, default="") not in {"", *self._changes(name, stream)}:
                 self.broken.append(f"{name} looks ready without its last change")
+
+    def check_released(self, tracked):
+        """Check that no dropped collection of a glob is `tracked` by a lane or a checkpoint."""
+        self.broken += [f"{name} isn't released" for name in sorted(tracked)]
 
     def _owed(self, name, stream, skipped):
         """Return the changes that a stream has to have, from the first position on.
@@ -314,18 +361,27 @@ class Promises:
             token.data
             for change in self._source.changes(name)
             if first is not None
+            and name not in self._may_skip | self._left_released
             and (token := _token(change)) > first.position.token
             and token.data not in self._excused[stream]
             and change["operationType"] != "invalidate"
             and not any(token.cluster_time.seconds in seconds for seconds in skipped)
         }
 
+    def _check_generation(self, name, stream):
+        # Without its checkpoint, a collection can't tell whether the stream has lost messages.
+        has_harm = self.has_harm or self.is_shared
+        may_rebuild = has_harm or self._is_dropped or name in self._may_rebuild
+        self.broken += self.generations.check(
+            stream, name, has_harm=has_harm, may_rebuild=may_rebuild
+        )
+
     def _check_moves(self, name, skipped):
         """Check that without snapshots, no change is missing between two streams.
 
-        Only the checkpoints say where a collection was in another one.
+        The checkpoints say where a collection was in another stream, or else its marker there.
         """
-        if self._takes_snapshots or self.has_harm or self._is_dropped or self.is_shared:
+        if self._takes_snapshots or self.has_harm or self.is_shared or name in self._may_skip:
             return
         own = [self._streams[stream] for stream in _OWN]
         begun = [it.first_markers[name] for it in own if name in it.first_markers]
@@ -335,6 +391,7 @@ class Promises:
             for change in self._source.changes(name)
             if begun
             and (token := _token(change)) > min(it.position.token for it in begun)
+            and token.cluster_time > self._first_start
             and change["operationType"] not in {"drop", "dropDatabase", "invalidate"}
             and not any(token.cluster_time.seconds in seconds for seconds in skipped)
         }
@@ -390,6 +447,8 @@ class Promises:
         last = max(stored, default="")
         owed = {it for it in self._owed(name, stream, skipped) if is_current or it <= last}
         missing, twice = len(owed - set(stored)), len(stored) - len(set(stored))
+        if name in self._may_repeat:
+            stored, twice = sorted(stored), 0
         if foreign := len(set(stored) - {_token(it).data for it in self._source.changes(name)}):
             self.broken.append(f"{stream} has {foreign} changes of another MongoDB")
         if missing or twice:
@@ -415,7 +474,7 @@ class Promises:
         messages = [it for it in self._messages(name, stream) if it.is_rewound]
         for change, times in Counter(it.change for it in messages).items():
             seconds = ResumeToken(change).cluster_time.seconds
-            if times > sum(each <= seconds for each in since_s):
+            if name not in self._may_repeat and times > sum(each <= seconds for each in since_s):
                 self.broken.append(f"a change of {name} was rewound {times} times")
                 break
         # If a stream forgets the end of a rewind, that goes on.

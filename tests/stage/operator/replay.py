@@ -1,6 +1,6 @@
 """Play one sequence again, and print what happens.
 
-python -m tests.stage.operator.replay SEED [--disasters | --neighbours] [--shorten]
+python -m tests.stage.operator.replay SEED [--kind KIND] [--shorten]
 """
 
 import re
@@ -9,7 +9,7 @@ from dataclasses import replace
 import click
 import trio
 from tests.stage.operator.player import play
-from tests.stage.operator.steps import generate, generate_disasters, generate_neighbours
+from tests.stage.operator.steps import GENERATORS
 
 _PLAIN = {"first": 0, "count": 1, "document": None, "documents_per_s": None}
 """The values that say least."""
@@ -51,12 +51,10 @@ def _print(what):
 @click.command()
 @click.argument("seed", type=int)
 @click.option("--shorten", "is_short", is_flag=True, help="Leave out the steps that don't matter.")
-@click.option("--disasters", "has_disasters", is_flag=True, help="Let servers lose something, too.")
-@click.option("--neighbours", "has_neighbours", is_flag=True, help="Let other applications write.")
-def main(seed, *, is_short, has_disasters, has_neighbours):
+@click.option("--kind", type=click.Choice([*GENERATORS]), default="commands", show_default=True)
+def main(seed, *, is_short, kind):
     """Play the sequence of SEED with a trace."""
-    make = generate_neighbours if has_neighbours else generate
-    steps = (generate_disasters if has_disasters else make)(seed)
+    steps = GENERATORS[kind](seed)
     if is_short:
         kinds = {kind_of(it) for it in play(steps)}
         steps = shorten(steps, lambda some: kinds & {kind_of(it) for it in play(some)})

@@ -15,6 +15,14 @@ _UNWATCHED = "staging"
 HOMES = ("test", "office")
 """The databases that MONGO_URI may name. The first one has the collections."""
 
+SELECTIONS = {
+    "names": ("test.users", "test.test"),
+    "one glob": ("test.use*", "test.test"),
+    "globs": ("test.*", "!test.staging"),
+    "all databases": ("tes*.*", "!test.staging"),
+}
+"""Values of MONGO_WATCH_COLLECTIONS, each of which selects the collections in WATCHED."""
+
 
 # --- time ----------------------------------------------------------------------------------------
 
@@ -34,6 +42,14 @@ class Calls:
     """
 
     count: int
+
+
+@dataclass(frozen=True)
+class Published:
+    """Wait until the streams have stored another batch, but for ten seconds at most.
+
+    The next step comes before the connector has recorded that batch in MongoDB.
+    """
 
 
 # --- the database --------------------------------------------------------------------------------
@@ -209,6 +225,10 @@ class Start:
     """Whether MONGO_SNAPSHOT is `when_needed`."""
     home: str = HOMES[0]
     """The database in MONGO_URI, which has the checkpoints."""
+    selection: str = "names"
+    """The key in SELECTIONS of MONGO_WATCH_COLLECTIONS."""
+    has_buckets: bool = False
+    """Whether NATS_KV_BUCKET is set. That has no effect here without `snapshots`."""
 
 
 @dataclass(frozen=True)
@@ -348,7 +368,9 @@ def generate_disasters(seed):
     def start():
         stream, section, home = rng.choice(places)
         subject = rng.choice([_SUBJECTS[0], *_SUBJECTS])
-        return Start(stream, section, subject, snapshots=snapshots, home=home)
+        return Start(
+            stream, section, subject, snapshots=snapshots, home=home, has_buckets=seed % 2 == 0
+        )
 
     kinds = _KINDS | _DISASTERS
     steps = [Write(_some(rng), 0, rng.randrange(1, 60)), start(), Sleep(5)]
@@ -365,6 +387,8 @@ def generate_disasters(seed):
         # A mirror may lack the marker that says how the events look, so the manual wants the same
         # subjects.
         steps = [replace(it, subject="") if isinstance(it, Start) else it for it in steps]
+    if any(isinstance(it, Upgrade) for it in steps):  # the earlier version has no generations
+        steps = [replace(it, has_buckets=False) if isinstance(it, Start) else it for it in steps]
     if any(isinstance(it, Upgrade | Forget) for it in steps):
         # Markers of the last release, and those without a change, fit to either MongoDB.
         steps = [it for it in steps if it != Share("mongodb")]
@@ -400,6 +424,87 @@ def generate_neighbours(seed):
     return steps
 
 
+_SETTINGS_OF_MOVES = {
+    "stream": ("cs", "payments"),
+    "section": ("", "users"),
+    "home": HOMES,
+    "selection": tuple(SELECTIONS),
+    "subject": _SUBJECTS,
+    "has_buckets": (False, True),
+}
+
+_MOVES = {
+    ("home",): 6,
+    ("stream",): 2,
+    ("selection",): 2,
+    ("stream", "home"): 6,
+    ("section", "home"): 1,
+    ("stream", "selection"): 2,
+    ("home", "selection"): 2,
+    ("stream", "home", "selection"): 3,
+    ("subject",): 1,
+    ("has_buckets",): 1,
+}
+"""The settings that change together, with the frequency of each combination."""
+
+
+def generate_moves(seed):
+    """Return a sequence in which the stream, the checkpoint collection and the globs change.
+
+    Several of them often change at once, or change back, while a command is being carried out or
+    after a collection was dropped and released.
+    """
+    rng = random.Random(seed)
+    start = Start(
+        snapshots=rng.random() < 0.35,
+        selection=rng.choice([*SELECTIONS]),
+        has_buckets=rng.random() < 0.7,
+    )
+    steps = [Write(name, 0, rng.randrange(1, 9)) for name in WATCHED if rng.random() < 0.8]
+    steps += [start, Sleep(5), Write("users", 0, 2), Sleep(1)]
+    previous = None
+    for _ in range(rng.randrange(2, 5)):
+        for _ in range(rng.randrange(3)):
+            (make,) = rng.choices(list(_KINDS), list(_KINDS.values()))
+            if not isinstance(step := make(rng), Stop | Kill):
+                steps += [step, *_wait(rng, after=step)]
+        steps += _end_before_move(rng)
+        if rng.random() < 0.8:
+            steps += [Write(name, rng.randrange(9)) for name in rng.choice([WATCHED, ["users"]])]
+        returns = previous is not None and rng.random() < 0.2
+        previous, start = start, previous if returns else _move(rng, start)
+        steps += [start, rng.choice([Sleep(5)] * 3 + [Calls(rng.randrange(1, 60))])]
+        if rng.random() < (0.6 if start.stream == previous.stream else 0.15):  # a rollback
+            previous, start = start, previous
+            steps += [Stop(), start, Sleep(5)]
+    return steps
+
+
+def _end_before_move(rng):
+    """Return steps that end the connector, and leave something for the next start to find."""
+    name, end = _some(rng), rng.choice([Stop(), Kill()])
+    return rng.choice(
+        [
+            [end],
+            [Pause(name), Sleep(5), end],
+            [Resume(name), *_wait(rng, after=Resume(name)), end],
+            [Drop(name), Sleep(rng.choice([1, 17, 22, 45])), end],
+            [Drop(name), Sleep(45), Write(name, 0, 3), *_wait(rng, after=None), end],
+            [Rewind(name, 60), Published(), Kill()],
+            [Rewind("users", 60), Published(), Kill()],
+            [Snapshot(name), Published(), Kill()],
+        ]
+    )
+
+
+def _move(rng, start):
+    (names,) = rng.choices(list(_MOVES), list(_MOVES.values()))
+    for name in names:
+        others = [it for it in _SETTINGS_OF_MOVES[name] if it != getattr(start, name)]
+        start = replace(start, **{name: rng.choice(others)})
+    return start
+
+
 def generate(seed):
     """Return the sequence of a seed."""
     rng = random.Random(seed)
@@ -412,7 +517,16 @@ def generate(seed):
         steps.append(make(rng))
         if isinstance(steps[-1], Stop | Kill) and rng.random() < 0.8:
             steps += [*_wait(rng, after=steps[-1]), _start(rng)]
-    return steps
+    return [replace(it, has_buckets=seed % 2 == 0) if isinstance(it, Start) else it for it in steps]
+
+
+GENERATORS = {
+    "commands": generate,
+    "disasters": generate_disasters,
+    "neighbours": generate_neighbours,
+    "moves": generate_moves,
+}
+"""The kinds of random sequences, by their names in `replay --kind`."""
 
 
 def _start(rng):

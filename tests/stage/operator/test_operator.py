@@ -4,6 +4,7 @@ import pytest
 from tests.soak import seeds
 from tests.stage.operator.player import play
 from tests.stage.operator.steps import (
+    GENERATORS,
     BackUp,
     Calls,
     Cancel,
@@ -28,15 +29,13 @@ from tests.stage.operator.steps import (
     Stop,
     Upgrade,
     Write,
-    generate,
-    generate_disasters,
-    generate_neighbours,
 )
 
 _PLAIN = Start(snapshots=False)
 _BEGIN = (_PLAIN, Sleep(4), Write("users", 0, 3), Sleep(4))
 _RESTART = (Stop(), Sleep(2), Write("users", 5), Sleep(4), _PLAIN, Sleep(5))
 _WITH_SNAPSHOTS = (Start(), Sleep(4), Write("users", 0, 30), Write("staging", 0, 10), Sleep(4))
+_WITH_BUCKETS = (Start(has_buckets=True), Sleep(4), Write("users", 0, 3), Sleep(4))
 _BY_DATABASE = "{stream}.{database}.{collection}.{operation}.{id}"
 _BY_PARTITION = "{stream}.{collection}.{partition:8}.{operation}.{id}"
 
@@ -229,6 +228,20 @@ _SEQUENCES = {
         *(*_BEGIN, Stop(), Start(snapshots=False, home="office"), Sleep(4), Pause("users")),
         *(Sleep(9), Stop(), Sleep(1), _PLAIN),
     ),
+    "a bucket keeps its generation across a pause and a crash": (
+        *(*_WITH_BUCKETS, Pause("users"), Sleep(9), Kill(), Start(has_buckets=True), Sleep(4)),
+    ),
+    "a bucket gets a new generation with other subjects": (
+        *(*_WITH_BUCKETS, Stop(), Start(subject=_BY_PARTITION, has_buckets=True), Sleep(4)),
+    ),
+    "a bucket gets a new generation after its stream is restored": (
+        *(*_WITH_BUCKETS, BackUp(), Write("users", 5, 3), Sleep(40), Restore()),
+    ),
+    "a released collection is recreated while the stream and the globs change": (
+        *(Start(snapshots=False, selection="globs"), Sleep(4), Write("users", 0, 3), Drop("users")),
+        *(Sleep(45), Stop(), Write("users", 0, 3)),
+        Start("payments", snapshots=False, selection="all databases"),
+    ),
     "a collection is forgotten": (
         *(*_BEGIN, Forget("users"), Write("users", 0, 30), _PLAIN, Sleep(9)),
     ),
@@ -244,15 +257,12 @@ def test_nothing_is_lost_or_taken_for_something_else(steps):
 _AT_ONCE = 50
 
 
-@pytest.mark.parametrize(
-    ("make", "option"),
-    [(generate, ""), (generate_disasters, "--disasters "), (generate_neighbours, "--neighbours ")],
-)
+@pytest.mark.parametrize("kind", GENERATORS)
 @pytest.mark.parametrize("part", seeds(1, soak=200))
-def test_random_sequences_keep_every_promise(part, make, option):
+def test_random_sequences_keep_every_promise(part, kind):
     """Copies equal their collections, each change comes once, and every answer was true."""
     broken = {}
     for seed in range(part * _AT_ONCE, (part + 1) * _AT_ONCE):
-        if found := play(make(seed)):
-            broken[f"python -m tests.stage.operator.replay {seed} {option}--shorten"] = found
+        if found := play(GENERATORS[kind](seed)):
+            broken[f"python -m tests.stage.operator.replay {seed} --kind {kind} --shorten"] = found
     assert not broken
