@@ -92,7 +92,7 @@ class AgedStream:
         self.deployment = deployment
         self.nats_server = nats_server
         self.connector = None
-        """The connector that `start` has started last."""
+        """The connector that `start` started last."""
         self._start_nats = start_nats
         self._filled = 0
 
@@ -208,7 +208,7 @@ def aged_stream(
         aged = AgedStream(deployment, start_nats, nats_server)
         cleanup.callback(deployment.client.close)
         cleanup.callback(deployment.client.drop_database, deployment.database)
-        with ExitStack() as connectors:  # they end before the servers that were started later
+        with ExitStack() as connectors:  # stop them before the servers that were started later
             connectors.callback(deployment.kill)
             _fill(aged, markers, size_bytes)
             yield aged

@@ -52,7 +52,7 @@ class Chromium:
         await self._playwright.stop()
 
     async def new_page(self, **options):
-        """Open a page that shares nothing with others."""
+        """Open a page that shares no state with other pages."""
         if not options and self._idle:
             return self._idle.pop()
         context = await self._browser.new_context(**{"timezone_id": "UTC", **options})
@@ -60,7 +60,7 @@ class Chromium:
         return await context.new_page()
 
     async def close_page(self, page, *, keep):
-        """Close a page, or keep it for the next test: a new one takes half a second."""
+        """Close a page, or keep it for the next test, because opening one takes half a second."""
         if self._idle or not keep:
             await page.context.close()
             return
@@ -70,7 +70,7 @@ class Chromium:
 
 
 class Tab:
-    """An open page, which waits for what it is asked. `close` checks that it had no error."""
+    """An open page, whose methods wait for their target. `close` checks that it had no error."""
 
     def __init__(self, chromium, url, **options):
         self._chromium, self._do = chromium, chromium.do
@@ -94,7 +94,7 @@ class Tab:
             self.errors.append(message.text)
 
     def sees(self, text, *, within="body"):
-        """Wait until `text` is visible, in any case, in the part with this selector."""
+        """Wait until `text` is visible within this selector, ignoring case."""
         part = self._chromium.expect(self._page.locator(within))
         self._do(part.to_contain_text(text, **_VISIBLE))
 
@@ -123,7 +123,7 @@ class Tab:
         self._do(self._page.get_by_role("button", name=name, exact=True).click())
 
     def skip(self, seconds):
-        """Let the page's clock jump, so that it soon does what it does after a time."""
+        """Advance the page's clock, so that its timers fire soon."""
         self._do(self._page.clock.fast_forward(int(seconds * 1000)))
 
     def press(self, key):

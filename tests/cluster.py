@@ -1,4 +1,4 @@
-"""A cluster under test: several connectors of one deployment that elect who works."""
+"""A cluster under test: several instances of one deployment, which share the collections."""
 
 import shutil
 from contextlib import closing
@@ -14,13 +14,13 @@ _FORMED_S = 60.0
 
 
 class Cluster:
-    """Instances by number, from 0. `settings` are those of all; `own` adds to them by instance."""
+    """Instances numbered from 0. `settings` apply to all; `own` adds settings per instance."""
 
     def __init__(self, deployment, *, folder, instances=SIZE, own=None):
         self.deployment = deployment
         self.instances = {}
         self.runs = []
-        """Every process of an instance so far."""
+        """Every process that was started so far."""
         self._folder = folder
         self._own = own or {}
         for number in range(instances):
@@ -29,7 +29,7 @@ class Cluster:
     # --- what is done to it ----------------------------------------------------------------------
 
     def start(self, number, **settings):
-        """Start an instance, on the disk that it had before; `settings` are this process's own."""
+        """Start an instance on its previous disk; `settings` apply only to this process."""
         instance = self.deployment.start(
             RAFT_CLUSTER_SIZE=str(SIZE),
             RAFT_CLUSTER_NAME=self.deployment.stream,
@@ -55,7 +55,7 @@ class Cluster:
     # --- what it says ----------------------------------------------------------------------------
 
     def status(self, number):
-        """Return what an instance knows of the cluster; nothing when it doesn't say."""
+        """Return an instance's view of the cluster; empty if it doesn't answer."""
         try:
             status = self.instances[number].get("/status").json()["cluster"]
         except httpx.TransportError:
@@ -63,7 +63,7 @@ class Cluster:
         return status
 
     def leader(self):
-        """Return the number of the leader, as soon as there is one that others know too."""
+        """Wait for a leader that other instances recognise, and return its number."""
         found = []
 
         def elect():
@@ -80,7 +80,7 @@ class Cluster:
         return found[0]
 
     def owners(self):
-        """Return who captures which collection, by what each instance says of itself."""
+        """Return the owner of each collection, as each instance reports for itself."""
         return {
             lane["collection"].partition(".")[2]: number
             for number, instance in self.instances.items()
@@ -105,17 +105,17 @@ class Cluster:
         wait_until(is_working, timeout_s=timeout_s, what="each collection to have one owner")
 
     def assignments(self):
-        """Return how often any process was told of a change of what it has to work on."""
+        """Return how often the assignment of any process has changed."""
         return sum(len(run.log("cluster.assigned")) for run in self.runs)
 
     def voters(self):
-        """Return those who run and vote, as the leader sees it."""
+        """Return the running instances that are voters, according to the leader."""
         members = self.status(self.leader()).get("members", ())
         voting = {member["node"] for member in members if member["votes"]}
         return {number for number in self.instances if self.status(number).get("node") in voting}
 
     def wait_whole(self):
-        """Wait until as many vote who run as the size: from then on any one may be lost."""
+        """Wait for the full number of running voters, so that any one of them may fail."""
         wait_until(
             lambda: len(self.voters()) == SIZE, timeout_s=_FORMED_S, what="all who run to vote"
         )

@@ -1,7 +1,7 @@
-"""Real servers for the tests: one of each for a session, and as many more as a test asks for.
+"""Real servers for the tests: one of each kind per session, and more if a test asks for them.
 
-The fixtures are synchronous, so that they may live longer than a test's event loop. Each worker of
-`pytest -n` has servers of its own. Servers are killed at the end: their data is thrown away.
+The fixtures are synchronous, so that they can outlive a test's event loop. Each worker of `pytest
+-n` has its own servers. At the end, the servers are killed and their data is discarded.
 """
 
 import gc
@@ -50,7 +50,7 @@ put_on_path()
 
 
 def pytest_addoption(parser):
-    """Add `--drop-settings`, and let `.scripts/soak` ask for its report."""
+    """Add `--drop-settings`, and the option with which `.scripts/soak` requests its report."""
     add_option(parser)
     parser.addoption(
         "--soak-report", type=Path, help="print a line a fault, and write them to this file"
@@ -58,7 +58,7 @@ def pytest_addoption(parser):
 
 
 def pytest_report_header():
-    """Say which MongoDB the tests run on, where somebody chose it."""
+    """Report which MongoDB the tests run on, unless it is the default."""
     if not any(name.startswith("MNC_TEST_") for name in os.environ):
         return None
     program = mongodb_program()
@@ -71,7 +71,7 @@ def pytest_report_header():
 
 @pytest.fixture(autouse=True)
 def loggers():
-    """Give each test the loggers that the one before it has found."""
+    """Restore the logging configuration after each test."""
     with unchanged_logging():
         yield
 
@@ -92,7 +92,7 @@ _ON_SERVERS = ("deploy", "faults", "integration")
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    """Mark most faults and seeds as slow, and begin with long tests, for which all would wait."""
+    """Mark most faults and seeds as slow, and run long tests first, to shorten the whole run."""
     for item in items:
         parameters = item.callspec.params if hasattr(item, "callspec") else {}
         is_fault = item.path.parent.name == "faults"
@@ -104,7 +104,7 @@ def pytest_collection_modifyitems(config, items):
     on_servers = [path for path in by_file if path.parent.name in _ON_SERVERS]
     on_servers.sort(key=lambda path: path.name not in _LONGEST)
     others = iter([item for item in items if item.path.parent.name not in _ON_SERVERS])
-    # Each worker gets as many tests in a row, and then takes some of those that others still have.
+    # Each worker gets an equal run of consecutive tests, and then steals from other workers.
     count = getattr(config, "workerinput", {}).get("workercount", 1)
     size = len(items) // count
     ordered = []
@@ -121,7 +121,7 @@ def pytest_collection_finish():
 
 
 def pytest_configure(config):
-    """Make the report in the process that hears of all tests, which is no worker of `-n`."""
+    """Create the soak report in the process that gets all results, which isn't a worker of `-n`."""
     gc.disable()  # until the tests are collected
     worker = getattr(config, "workerinput", None)
     if worker is not None:
@@ -133,7 +133,7 @@ def pytest_configure(config):
 
 
 def _take_own_ports(number, count):
-    """Keep servers off the ports of those that other workers restart at that moment."""
+    """Give each worker its own ports, so that none takes the port of a restarting server."""
     ports = embedded_servers.PORTS[number::count]
     embedded_servers.next_ports = cycle(random.sample(ports, len(ports)))
 
@@ -163,7 +163,7 @@ def _start_mongodb(folder, *, release=RELEASE, extra_args=(), **options):
 
 @pytest.fixture
 def mongod(request, mongods):
-    """Give the session's mongod, of another release where `on_mongod` says so."""
+    """Provide the session's mongod, or one of the release that `on_mongod` selects."""
     return mongods(getattr(request, "param", RELEASE))
 
 
@@ -180,7 +180,7 @@ def nats_server(tmp_path_factory):
 
 @pytest.fixture(scope="session")
 def old_nats(tmp_path_factory):
-    """Serve JetStream without atomic batches: each version that is asked for, from then on."""
+    """Provide nats-servers without atomic batches. Each version starts on first use."""
     with ExitStack() as servers:
 
         @cache
@@ -214,7 +214,7 @@ def database(mongo_client):
 
 @pytest.fixture
 def stream_name():
-    """Name a stream that no other test uses; who creates it deletes it."""
+    """Return a stream name that no other test uses. A test that creates the stream deletes it."""
     return f"cs_{uuid4().hex[:12]}"
 
 

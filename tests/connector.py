@@ -1,4 +1,4 @@
-"""`mnc serve` as a process of its own, which tests may kill, freeze and ask."""
+"""`mnc serve` as a separate process, which tests may kill, freeze and query."""
 
 import json
 import os
@@ -14,28 +14,28 @@ from tests.waiting import wait_until
 from mnc.quoting import printable_json
 
 _INHERITED = ("PATH", "PYTHONPATH", "LOG_LEVEL")
-"""All that a connector gets of the test's own environment, which may hold settings."""
+"""The only variables that a connector inherits, because others may hold settings."""
 
 _START_TIMEOUT_S = 30.0
 _NOTICE_TIMEOUT_S = 60.0
 _HTTP_TIMEOUT_S = 5.0
 _HTTP = httpx.Client(timeout=_HTTP_TIMEOUT_S, limits=httpx.Limits(max_keepalive_connections=0))
-"""One for all questions: each new one reads the system's certificates, 40 ms of work.
+"""Shared by all requests, because a new client needs 40 ms to read the system's certificates.
 
-It keeps no connections, which could have ended when they are used again.
+It keeps no connections alive, because they may be closed by the time they are reused.
 """
 
 _SETTINGS = {"RAFT_CLUSTER_SIZE": "1", "HTTP_HOST": "127.0.0.1", "HTTP_PORT": "0"}
 
 
 class ConnectorProcess:
-    """One run of `mnc serve`. Each way to end it checks for tracebacks, unless it `has_bugs`.
+    """One run of `mnc serve`. Stopping or killing it checks for tracebacks, unless it `has_bugs`.
 
-    Its log and its HTTP answers are searched for leaks.
+    Its log and its HTTP responses are searched for leaks.
     """
 
     def __init__(self, settings, *, log_path, command=None):
-        """Start `command`, or `mnc serve` with resume tokens as newer MongoDBs give them."""
+        """Start `command`, or else `mnc serve` with the resume tokens of newer MongoDB releases."""
         environ = {name: os.environ[name] for name in _INHERITED if name in os.environ}
         self.has_bugs = False
         self._log_path = log_path
@@ -68,7 +68,7 @@ class ConnectorProcess:
 
     def lines(self):
         lines = self.said().splitlines(keepends=True)
-        # The last line may be half written, and an error for the terminal is no JSON.
+        # The last line may be incomplete, and an error for the terminal isn't JSON.
         complete = [line for line in lines if line.startswith("{") and line.endswith("\n")]
         return [json.loads(line) for line in complete]
 
@@ -80,7 +80,7 @@ class ConnectorProcess:
         return [line for line in self.lines() if line["level"] in ("warning", "error")]
 
     def said(self):
-        """Return all that it has said, log lines or not."""
+        """Return its whole output, including lines that aren't log events."""
         return self._log_path.read_text()
 
     def wait_for_log(self, event, *, timeout_s=_START_TIMEOUT_S):
@@ -105,12 +105,12 @@ class ConnectorProcess:
         return reasons
 
     def wait_ready(self, *, timeout_s=_START_TIMEOUT_S):
-        """Wait until `/readyz` answers 200; its start doesn't count."""
+        """Wait until `/readyz` answers 200. The timeout excludes the process's startup."""
         self._wait_started()
         wait_until(lambda: not self.reasons(), timeout_s=timeout_s, what="/readyz to answer 200")
 
     def wait_not_ready(self, reason, *, timeout_s=_NOTICE_TIMEOUT_S):
-        """Wait until `/readyz` answers 503 with `reason` in a reason; the start doesn't count."""
+        """Wait until `/readyz` answers 503 and mentions `reason`. The timeout excludes startup."""
         self._wait_started()
         wait_until(
             lambda: any(reason in found for found in self.reasons()),
@@ -123,7 +123,7 @@ class ConnectorProcess:
         return sum(lane[count] for lane in self.collections())
 
     def wait_for_more(self, events=1, *, count="events_published", timeout_s=20):
-        """Wait until a count of events in `/status` has grown by so many."""
+        """Wait until a counter in `/status` has grown by `events`."""
         enough = self.counted(count) + events
         wait_until(
             lambda: self.counted(count) >= enough,
@@ -143,7 +143,7 @@ class ConnectorProcess:
     # --- what is done to it ----------------------------------------------------------------------
 
     def run_for(self, seconds):
-        """Let it run for a while, in which it must not end."""
+        """Let it run for a while, during which it must not exit."""
         try:
             code = self._popen.wait(seconds)
         except subprocess.TimeoutExpired:
@@ -151,7 +151,7 @@ class ConnectorProcess:
         raise AssertionError(f"it ended with {code}: {self.said()}")
 
     def kill(self):
-        """End it at once, as a crash would. Idempotent."""
+        """Kill it, to simulate a crash. Idempotent."""
         self._popen.kill()
         self._popen.wait()
         self._check_log()

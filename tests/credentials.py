@@ -1,4 +1,4 @@
-"""What tests log in with: nkeys, JWTs of an operator's making, certificates."""
+"""Credentials for tests: nkeys, JWTs signed by an operator, and certificates."""
 
 import base64
 import hashlib
@@ -18,7 +18,7 @@ _STORING = dict.fromkeys(["mem_storage", "disk_storage", "streams", "consumer"],
 
 
 class UserKey:
-    """An nkey, a user's unless another prefix is given."""
+    """An nkey; a user's, unless another prefix is given."""
 
     def __init__(self, prefix=nkeys.PREFIX_BYTE_USER):
         seed = nkeys.encode_seed(os.urandom(32), prefix)
@@ -72,7 +72,7 @@ class Certificates:
     key: Path
 
     def in_one_file(self):
-        """Write both to one file, as MongoDB has it, and return its path."""
+        """Write the key and the certificate to one file, as MongoDB expects; return its path."""
         path = self.cert.with_suffix(".both.pem")
         path.write_text(self.cert.read_text() + self.key.read_text())
         return path

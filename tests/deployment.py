@@ -22,14 +22,14 @@ COLLECTIONS = ("users", "movies")
 TOKENS = "cs_resume_tokens"
 
 DUPLICATE_WINDOW_S = 0.1
-"""So short that the stream's memory of message ids hides no error."""
+"""So short that JetStream's deduplication can't hide a duplicate."""
 
 _COMPLETE_S = 60.0
-"""How long the stream may take to hold what was written; a lane may rest for half of it."""
+"""How long the stream may take to get all writes; a lane's backoff may take half of that."""
 
 
 class Deployment:
-    """A database, a stream, and connectors, one of which has to watch before the first write."""
+    """A database, a stream, and connectors. One connector must be ready before the first write."""
 
     def __init__(self, *, mongo_uri, nats_url, collections, settings, folder):
         name = uuid4().hex[:12]
@@ -48,7 +48,7 @@ class Deployment:
             **settings,
         }
         self.reports = []
-        """What the oracle said at the end, for the soak's figures."""
+        """The oracle's final reports, for the soak test's figures."""
         self._folder = folder
         self._connectors = []
         self.client = MongoClient(mongo_uri)
@@ -59,11 +59,11 @@ class Deployment:
         return self.client[self.database]
 
     def key(self, collection):
-        """Return how settings and subjects call a collection: with a dot, by its database too."""
+        """Return a collection's name in settings and subjects; with a dot, it has the database."""
         return f"{self.database}.{collection}" if "." in collection else collection
 
     def start(self, *, command=None, **settings):
-        """Start a connector; `settings` are its own, by their names."""
+        """Start a connector; `settings` apply only to this process."""
         connector = ConnectorProcess(
             {**self.settings, **settings},
             log_path=self._folder / f"{self.database}-{len(self._connectors)}.log",
@@ -78,11 +78,11 @@ class Deployment:
         return connector
 
     def run(self, *command, timeout_s=60):
-        """Run another command of mnc's with the connectors' settings."""
+        """Run another `mnc` command with the connectors' settings."""
         return run_mnc(*command, env=self.settings, timeout_s=timeout_s)
 
     def writer(self, *, seed, pause_s=0.003, collections=None):
-        """Return a writer to the collections, unless others are named."""
+        """Return a writer for `collections`; by default, for those of the deployment."""
         names = collections or self.collections
         return Writer(self.mongo_uri, self.database, names, seed=seed, pause_s=pause_s)
 
@@ -98,16 +98,15 @@ class Deployment:
         return None if marker is None else str(json.loads(marker.payload)["token"])
 
     def finish(self, events, *, dead_letters=0):
-        """Assert that the stream gets and stays exact with this many events; end the connectors.
+        """Assert that the stream has exactly this many events, and stop the connectors.
 
-        So many of the events have to be dead letters.
-
-        Each connector has to end well, and their checkpoints have to be as far as the stream.
+        `dead_letters` of the events must be dead letters. Each connector must exit cleanly, and the
+        checkpoints must have caught up with the stream.
         """
         report = self.oracle.report(timeout_s=_COMPLETE_S)
         assert report.is_exact, report
         running = [connector for connector in self._connectors if connector.is_alive]
-        if running:  # the last one may just have started, and would end without some of its lanes
+        if running:  # the last one may have just started, and would exit without some of its lanes
             wait_until(
                 lambda: self._have_lanes(running), timeout_s=_COMPLETE_S, what="a lane for each"
             )
@@ -123,7 +122,7 @@ class Deployment:
             assert marker is None or ResumeToken(document["token"]) >= ResumeToken(marker)
 
     def _have_lanes(self, running):
-        """Return whether each collection has a lane in one of these."""
+        """Return whether each collection has a lane in one of the `running` connectors."""
         captured = {
             lane["collection"]
             for connector in running
@@ -133,11 +132,11 @@ class Deployment:
         return captured >= {f"{self.database}.{name}" for name in self.collections}
 
     def expect_from_now(self):
-        """Let the oracle expect what is written from now on, and nothing that was before."""
+        """Make the oracle expect only what is written from now on."""
         self.oracle = self.new_oracle()
 
     def new_oracle(self, **others):
-        """Return an oracle for what is written from now on, perhaps to `others` than its own."""
+        """Return an oracle for what is written from now on; `others` override its arguments."""
         own = {"database": self.database, "collections": self.collections, "stream": self.stream}
         return Oracle(mongo_uri=self.mongo_uri, nats_url=self.nats_url, **own | others)
 
@@ -153,7 +152,7 @@ def deploy(request, tmp_path, start_own_mongod, start_own_nats):
     `settings` are the connectors', by their names. The stream exists already, with a duplicate
     window of DUPLICATE_WINDOW_S, unless `make_stream` is False.
     """
-    del start_own_mongod, start_own_nats  # asked for so that their servers outlive deployments
+    del start_own_mongod, start_own_nats  # requested so that their servers outlive deployments
     deployments = []
     with ExitStack() as cleanup:
 

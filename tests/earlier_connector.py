@@ -1,7 +1,7 @@
-"""An earlier connector, as far as what it leaves behind depends on it: its tokens and messages.
+"""Simulate the tokens and messages that the predecessor of `mnc` leaves behind.
 
-It publishes an event, waits for the acknowledgement, and then inserts the event's token, one after
-the other, as the connectors in Go do that `mnc migrate` takes over from.
+For each event in turn, it publishes the event, waits for the acknowledgement, and inserts the
+event's token. That is how the Go connectors work from which `mnc migrate` takes over.
 """
 
 from typing import Any
@@ -17,7 +17,7 @@ _RELAXED = json_util.JSONOptions(json_mode=json_util.JSONMode.RELAXED)
 
 
 def of_collections(stream):
-    """Return how one names subjects that puts all collections into `stream`."""
+    """Return the subject scheme of a connector that publishes all collections to `stream`."""
 
     def subject(change):
         key = change["documentKey"]["_id"]
@@ -27,7 +27,7 @@ def of_collections(stream):
 
 
 def of_one_collection(stream):
-    """Return how one names subjects that has a stream for each collection."""
+    """Return the subject scheme of a connector that has one stream per collection."""
     return lambda change: f"{stream}.{change['operationType']}"
 
 
@@ -48,8 +48,8 @@ class EarlierConnector:
     def publish(self, events, *, unsaved=0, unpublished=0):
         """Publish the next `events`, the last `unsaved` of them without storing their tokens.
 
-        After them the tokens of `unpublished` events are stored that were not published, as one
-        does whose connection to NATS is closed.
+        Then store the tokens of `unpublished` further events without publishing them, as such a
+        connector does when its NATS connection is closed.
         """
         changes = self._next(events + unpublished)
         run_asyncio(self._send(changes[:events]))

@@ -1,4 +1,4 @@
-"""What `/metrics` shows, as whoever scrapes reads it."""
+"""Parse `/metrics` as a scraper does."""
 
 from prometheus_client.parser import text_string_to_metric_families
 

@@ -1,11 +1,10 @@
 """Start `mnc` without importing it each time, which takes most of the CPU of a short run.
 
-A process with all imports forks itself for each start. The new process is then like any other one:
-it can be killed and frozen, has an environment of its own, and ends as `mnc` does.
+A fork server imports everything once, and forks for each start. The new process behaves like any
+other: it can be killed and frozen, has its own environment, and exits as `mnc` does. The test's
+process adopts it as a subreaper, so that it can wait for its exit. That only works on Linux.
 
-The process that asks adopts the new one, so that it can wait for its end. That works on Linux.
-
-As a program, this file is the process that forks.
+Run as a program, this file is the fork server.
 """
 
 import atexit
@@ -51,7 +50,7 @@ class ForkedProcess:
         return self.returncode
 
     def wait(self, timeout=None):
-        """Wait for the end and return the exit code. Raises subprocess.TimeoutExpired."""
+        """Wait for the process to exit, and return its code. Raises subprocess.TimeoutExpired."""
         if self.poll() is None:
             ended = os.pidfd_open(self.pid)
             try:
@@ -91,7 +90,7 @@ class PipedProcess(ForkedProcess):
 
 
 def run_mnc(*arguments, env, timeout_s=60):
-    """Run a command of `mnc` to its end, with PATH and `env` as its environment.
+    """Run an `mnc` command to completion, with PATH and `env` as its environment.
 
     Its output is searched for leaks.
     """
@@ -121,9 +120,9 @@ def _check_leaks(arguments, env, output, errors):
 
 @cache
 def _server(python_path):
-    """Start the process that forks, which ends with this one; return the socket to it.
+    """Start the fork server, which exits with this process; return the socket to it.
 
-    `python_path` may have another version of `mnc`.
+    `python_path` may point to another version of `mnc`.
     """
     ctypes.CDLL(None, use_errno=True).prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     here, there = socket.socketpair()
@@ -135,12 +134,12 @@ def _server(python_path):
             env=os.environ | ({"PYTHONPATH": python_path} if python_path else {}),
         )
     atexit.register(server.wait)
-    atexit.register(here.close)  # runs first, and ends the server
+    atexit.register(here.close)  # runs first, and makes the server exit
     return here
 
 
 def _serve(asked):
-    """Fork for each request, until the other process has ended."""
+    """Fork for each request, until the test's process has exited."""
     from mnc.__main__ import main  # noqa: PLC0415
 
     for name in _IMPORTED:
@@ -174,7 +173,7 @@ def _serve(asked):
 
 
 def _become(request, outputs):
-    """Turn into the process that was asked for."""
+    """Turn this fork into the requested process."""
     for number, output in enumerate(outputs, 1):
         os.dup2(output, number)
         os.close(output)

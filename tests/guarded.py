@@ -1,4 +1,4 @@
-"""A MongoDB server that wants a login."""
+"""A MongoDB server that requires authentication."""
 
 from contextlib import contextmanager
 from functools import partial
@@ -12,18 +12,18 @@ from mnc.embedded.servers import start_mongod
 DATABASE = "shop"
 
 SECRET = "hunter2"  # noqa: S105 - of servers that live for a test
-"""A part of every password here, which no escaping changes: it must never be shown."""
+"""A part of every password here that no escaping changes. It must never appear in output."""
 
 _SET_NAME = "mnc"
 _START_TIMEOUT_S = 60.0
 
 
 class GuardedMongod:
-    """A replica set of one member with access control.
+    """A single-member replica set with access control.
 
-    In DATABASE it has the users `nobody` with nothing, `reader` and `writer` with the built-in
-    roles, `minimal` with what the connector needs and no more, and `observer` with what `mnc check`
-    can make use of. `root` may do anything.
+    The users in DATABASE are `nobody` without privileges, `reader` and `writer` with the built-in
+    roles, `minimal` with only the privileges that the connector needs, and `observer` with those
+    that `mnc check` can use. `root` has all privileges.
     """
 
     def __init__(self, start, tls):
@@ -34,7 +34,7 @@ class GuardedMongod:
 
     def wait_until_ready(self):
         with MongoClient(f"{self.uri}{self._tls}") as client:
-            # It has a time of its own a moment after it is a primary.
+            # The server has a cluster time only a moment after it becomes the primary.
             wait_until(
                 lambda: "operationTime" in client.admin.command("ping"),
                 timeout_s=_START_TIMEOUT_S,
@@ -60,16 +60,16 @@ class GuardedMongod:
 
 @contextmanager
 def guarded_mongod(data_dir, *args, subjects=(), tls=""):
-    """Run a mongod with these arguments that wants a login.
+    """Run a mongod with these arguments that requires authentication.
 
-    `subjects` are those of client certificates that may do what `writer` may. `tls` is the options
-    of a connection string that a client needs because of the arguments.
+    `subjects` are those of the client certificates that get the privileges of `writer`. `tls` has
+    the connection string options that clients need because of the arguments.
     """
     key = data_dir / "key"
     data_dir.mkdir(parents=True)
     key.write_text("c2VjcmV0" * 2)
     key.chmod(0o400)
-    # Initiated and given its users before it starts to ask for a login.
+    # Initiate the replica set and create its users before enabling authentication.
     open_server = start_mongod(data_dir, repl_set=_SET_NAME, program=mongodb_program())
     try:
         _create_users(open_server.uri, subjects)

@@ -1,4 +1,4 @@
-"""A stand-in for somebody else's HTTP server."""
+"""A stand-in for a third party's HTTP server."""
 
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -19,7 +19,7 @@ def http_server(answer):
         do_POST = do_GET  # noqa: N815 - its name in the base class
 
         def log_message(self, *_):
-            """Say nothing."""
+            """Log nothing."""
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()

@@ -1,6 +1,6 @@
-"""What tests ask of JetStream, without any code of mnc's and without an event loop to keep.
+"""Synchronous JetStream requests for tests, which use none of mnc's code.
 
-A `url` is what a client connects to: one server's, or several with commas between them.
+A `url` is that of one server, or a comma-separated list.
 """
 
 import base64
@@ -29,9 +29,9 @@ def bucket_keys(url, bucket):
 
 
 def create_stream(url, stream, *, duplicate_window_s=0.1, replicas=1):
-    """Create a stream for mnc that remembers message ids no longer than `duplicate_window_s`.
+    """Create a stream for mnc with a duplicate window of `duplicate_window_s`.
 
-    0.1 is the least that JetStream allows. What mnc's batches need is left to mnc to add.
+    JetStream's minimum is 0.1. The flags for atomic batches are left for mnc to add.
     """
     answer = ask_jetstream(
         url,
@@ -62,7 +62,7 @@ def last_of_subject(url, stream, subject):
 
 
 def publish_message(url, subject, payload=b"", headers=None):
-    """Publish a message as anybody may, and return when the stream has stored it."""
+    """Publish a message as another application would, and wait until the stream has stored it."""
     answer = json.loads(request(url, subject, payload, headers))
     assert "error" not in answer, answer
 
@@ -72,7 +72,7 @@ def read_messages(url, stream):
 
 
 def let_a_day_pass(url, stream):
-    """Correct the time from which a stream may have batches, once mnc has noted it."""
+    """Backdate the time from which a stream may have batches, once mnc has recorded it."""
 
     def note():
         config = ask_jetstream(url, f"STREAM.INFO.{stream}")["config"]

@@ -1,8 +1,8 @@
-"""Search what `mnc` says for what it must never say.
+"""Search the output of `mnc` for secrets and document contents.
 
-Every log and HTTP answer of a `ConnectorProcess`, and the output of every `run_mnc`, passes through
-here. So each error that any test provokes is also a test for leaks. `Writer` puts CANARY into ids
-and documents, and the secrets come from the settings of the process.
+Every log and HTTP response of a `ConnectorProcess`, and the output of every `run_mnc`, passes
+through here. So each error that any test provokes is also a test for leaks. `Writer` puts CANARY
+into ids and documents, and the secrets come from the settings of the process.
 """
 
 import base64

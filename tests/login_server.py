@@ -1,8 +1,8 @@
-"""A MongoDB server that wants a login without a password.
+"""A MongoDB server that requires passwordless authentication.
 
-Only Atlas and MongoDB Enterprise know these logins. So this speaks the server's part of them, by
-the specifications of MongoDB's drivers, and passes all other commands on to a mongod. It can
-also answer `hello` as servers do that only resemble MongoDB.
+Only Atlas and MongoDB Enterprise support these mechanisms. So this proxy implements their server
+side, following the specifications of MongoDB's drivers, and forwards all other commands to a
+mongod. It can also answer `hello` like servers that only emulate MongoDB.
 """
 
 import os
@@ -28,13 +28,13 @@ _STS_HOST = "sts.mnc.test"
 
 
 class RefusedError(Exception):
-    """The login is wrong."""
+    """The credentials are wrong."""
 
 
 Document = dict[str, Any]
 
 Step = Callable[[Document], Document | None]
-"""Answers what a client says in one conversation; None ends it well. Raises RefusedError."""
+"""Answers a client's message in one conversation; None means success. Raises RefusedError."""
 
 
 class LoginServer(ThreadingTCPServer):
@@ -58,9 +58,9 @@ class LoginServer(ThreadingTCPServer):
 
 @contextmanager
 def login_server(mongod_port, begin, *, hello=None):
-    """Run a server before a mongod; `begin` begins a conversation.
+    """Run a proxy in front of a mongod; `begin` starts a conversation.
 
-    If `hello` is given, it is the answer to that command after the first greeting.
+    If `hello` is given, it is the response to that command after the handshake.
     """
     server = LoginServer(mongod_port, begin, hello)
     try:
@@ -103,7 +103,7 @@ class _Client(BaseRequestHandler):
 
 
 def _receive(connected):
-    """Wait for a message. Raises ConnectionError at the end."""
+    """Wait for a message. Raises ConnectionError when the connection is closed."""
     header = connected.recv(_HEADER.size, socket.MSG_WAITALL)
     if len(header) < _HEADER.size:
         raise ConnectionError("the connection has ended")
@@ -112,7 +112,7 @@ def _receive(connected):
 
 
 def _command(message):
-    """Return the command, or a greeting for the form of message in which only greetings come."""
+    """Return the command; for the legacy opcode, which only handshakes use, a handshake."""
     *_, kind = _HEADER.unpack_from(message)
     if kind != _OP_MSG:
         return {"hello": 1}
@@ -135,7 +135,7 @@ def _error(code, text):
 
 
 def token_login(token):
-    """Let clients in that have a token, as OIDC does (MONGODB-OIDC)."""
+    """Accept clients that present a token, as OIDC does (MONGODB-OIDC)."""
 
     def step(said):
         if said.get("jwt") != token:
@@ -145,7 +145,7 @@ def token_login(token):
 
 
 def aws_login(key_id):
-    """Let clients in that have signed a request to AWS with this key (MONGODB-AWS)."""
+    """Accept clients that have signed a request to AWS with this key (MONGODB-AWS)."""
 
     def begin():
         nonce = b""

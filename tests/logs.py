@@ -1,4 +1,4 @@
-"""The process's loggers, which belong to all tests that run in it."""
+"""The logging configuration, which all tests in a process share."""
 
 import logging
 from contextlib import contextmanager
@@ -8,10 +8,10 @@ import structlog
 
 @contextmanager
 def unchanged_logging():
-    """Let who runs meanwhile configure logging, and give back the loggers that there were."""
+    """Let the block configure logging, and restore the previous configuration afterwards."""
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
-    root.handlers.clear()  # who configures logging closes those that it finds
+    root.handlers.clear()  # configuring logging would close the existing handlers
     try:
         yield
     finally:

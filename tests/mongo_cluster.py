@@ -1,9 +1,8 @@
-"""Three mongods that are one replica set, behind links that only the connector uses.
+"""A replica set of three mongods, behind proxies that only the connector uses.
 
-The nodes know each other by their own addresses, and so do the tests' clients. The connector comes
-by TLS to another name, and is told of addresses that are those of the links (MongoDB's split
-horizons). So what happens to a link happens to the connector alone: no node notices, and none is
-elected for it.
+The nodes and the tests' clients use the nodes' real addresses. The connector connects by TLS under
+another host name, for which the nodes advertise the proxies' addresses (MongoDB's split horizons).
+So a fault of a proxy affects only the connector: no node notices it, and there is no election.
 """
 
 from contextlib import ExitStack, contextmanager, suppress
@@ -30,7 +29,7 @@ _ELECT_S = 60.0
 _SETTINGS = {
     "electionTimeoutMillis": 2000,
     "heartbeatIntervalMillis": 500,
-    "chainingAllowed": False,  # or a secondary that gets no writes keeps them from another one
+    "chainingAllowed": False,  # or a secondary that gets no writes would withhold them from another
 }
 
 _STOP_REPLICATION = "stopReplProducer"
@@ -54,7 +53,7 @@ class MongoCluster:
         certificate = authority.issue(_OUTSIDE).in_one_file()
         self._args = (
             *("--replSet", _SET_NAME, *_SMALL, *FAIL_POINTS),
-            # Or a secondary that ends would wait for 15 s, so that drivers can leave it.
+            # Otherwise a secondary waits for 15 s at shutdown, so that drivers can leave it.
             *("--setParameter", "shutdownTimeoutMillisForSignaledShutdown=0"),
             *("--tlsMode", "allowTLS", "--tlsCertificateKeyFile", str(certificate)),
             *("--tlsCAFile", str(authority.path), "--tlsAllowConnectionsWithoutCertificates"),
@@ -68,14 +67,14 @@ class MongoCluster:
         self.links = {
             name: cleanup.enter_context(threaded(self._servers[name].port)) for name in NODES
         }
-        """The connector's ways to the nodes."""
+        """The connector's proxies to the nodes."""
         self._away = set()
         self._initiate()
         self.wait_whole()
 
     @property
     def uri(self):
-        """The tests' own connection string, which doesn't wait long for who is away."""
+        """The tests' own connection string, which gives up quickly on unavailable nodes."""
         hosts = ",".join(f"{_HOST}:{server.port}" for server in self._servers.values())
         patience = "heartbeatFrequencyMS=1000&connectTimeoutMS=3000&serverSelectionTimeoutMS=60000"
         return f"mongodb://{hosts}/?replicaSet={_SET_NAME}&{patience}"
@@ -83,13 +82,13 @@ class MongoCluster:
     def outside_uri(self, database, *, reading="readPreference=primary"):
         """Return the connection string for the connector, with a read preference."""
         hosts = ",".join(f"{_OUTSIDE}:{link.port}" for link in self.links.values())
-        # As applications have it; the connector keeps to majorities and its own times.
+        # Typical options of an application; the connector overrides concerns and timeouts.
         others = f"{reading}&readConcernLevel=local&timeoutMS=100&socketTimeoutMS=100&w=1"
         options = f"replicaSet={_SET_NAME}&tls=true&tlsCAFile={self._ca}&{others}"
         return f"mongodb://{hosts}/{database}?{options}"
 
     def primary(self):
-        """Wait until a node that runs is the primary, and return its name."""
+        """Wait until a running node is the primary, and return its name."""
         return wait_until(self._primary, timeout_s=_ELECT_S, what="a primary")
 
     def secondaries(self):
@@ -97,7 +96,7 @@ class MongoCluster:
         return [name for name in NODES if name != primary]
 
     def wait_whole(self):
-        """Wait until each node has what the primary has, so that any may be lost."""
+        """Wait until every node has caught up with the primary, so that any one may fail."""
 
         def is_whole():
             with self.connected(self.primary()) as client:
@@ -125,7 +124,7 @@ class MongoCluster:
             client.admin.command("replSetReconfig", config)
 
     def set_compatibility(self, release):
-        """Allow what a release can do, or prepare the way back to it."""
+        """Set the feature compatibility version, after an upgrade or before a downgrade."""
         command = {"setFeatureCompatibilityVersion": release}
         if release != "6.0":
             command["confirm"] = True
@@ -135,13 +134,13 @@ class MongoCluster:
     # --- faults -----------------------------------------------------------------------------------
 
     def step_down(self):
-        """Let the primary give up its place, and not stand for election for some seconds."""
+        """Make the primary step down, and not stand for election for some seconds."""
 
         def has_stepped_down():
             with self.connected(self.primary()) as client:
                 try:
                     client.admin.command({"replSetStepDown": 3, "secondaryCatchUpPeriodSecs": 2})
-                except PyMongoError:  # nobody was as far in time, or may stand for election yet
+                except PyMongoError:  # no secondary caught up in time, or none is electable yet
                     return False
             return True
 
@@ -167,7 +166,7 @@ class MongoCluster:
 
     @contextmanager
     def syncing_anew(self, name):
-        """Let a node lose its data, and copy that of the others after this block."""
+        """Erase a node's data. It completes an initial sync after this block."""
         hang = "initialSyncHangBeforeCopyingDatabases"
         self.kill(name)
         server = self._servers[name]
@@ -187,7 +186,7 @@ class MongoCluster:
         freeze(self._servers[name])
 
     def come_back(self, name):
-        """Start a node that was killed, or let a frozen one go on."""
+        """Start a node that was killed, or resume a frozen one."""
         server = self._servers[name]
         if server.is_alive:
             thaw(server)
@@ -197,7 +196,7 @@ class MongoCluster:
 
     @contextmanager
     def replication_stopped(self, *names):
-        """Keep these secondaries, or all, from getting what is written. They go on voting."""
+        """Stop replication to these secondaries, or to all. They keep voting."""
         with ExitStack() as clients:
             secondaries = [
                 clients.enter_context(self.connected(name)) for name in names or self.secondaries()
@@ -223,8 +222,8 @@ class MongoCluster:
     def read_member(self, database):
         """Return the running node whose change stream of the database was read last.
 
-        One that was frozen keeps the cursor of a reader that has left it. A cursor that goes from
-        work to rest while a node lists them is in neither list, so it is looked for again.
+        A node that was frozen keeps the cursor of a reader that has left it. A cursor that becomes
+        idle while a node lists its cursors is in neither list, so the search is repeated.
         """
         return wait_until(
             lambda: self._last_read(database), timeout_s=_ELECT_S, what="a change stream"
@@ -232,7 +231,7 @@ class MongoCluster:
 
     @contextmanager
     def connected(self, name):
-        """Connect to one node, whatever it is in the set."""
+        """Connect directly to one node, whatever its role in the replica set."""
         with MongoClient(
             _HOST,
             self._servers[name].port,
@@ -263,7 +262,7 @@ class MongoCluster:
         return ""
 
     def _last_read(self, database):
-        """Return the node for `read_member`, or nothing if there is none or a node is silent."""
+        """Return the node for `read_member`; nothing if there is none, or a node doesn't answer."""
         cursors = {"$currentOp": {"allUsers": True, "idleCursors": True}}
         streams = {"ns": {"$regex": rf"^{database}\.\$cmd"}, "cursor.tailable": True}
         read_at = {}

@@ -1,4 +1,4 @@
-"""Three nats-servers that keep a replicated stream together."""
+"""A cluster of three nats-servers with a replicated stream."""
 
 import shutil
 
@@ -15,7 +15,7 @@ _START_S = 30.0
 _ELECT_S = 20.0
 """An election takes a few seconds, on a busy machine more."""
 
-# Clients are not told of the other nodes, so that they stay behind the proxies that they know.
+# The nodes don't advertise each other, so that clients keep using their proxies.
 _CONFIG = """
 server_name: {name}
 server_tags: ["{name}"]
@@ -27,7 +27,7 @@ cluster: {{
 
 
 class NatsCluster:
-    """Three nodes that keep their names, ports and data. Those that run are asked."""
+    """Three nodes that keep their names, ports and data. Requests go to the running ones."""
 
     def __init__(self, start, *, versions=(None, None, None), extra_config="", waits=True):
         """`versions` are those of the nodes, each as for `start`. All get `extra_config`.
@@ -52,7 +52,7 @@ class NatsCluster:
 
     @property
     def url(self):
-        """What a client connects to: all nodes."""
+        """The URLs of all nodes, for clients."""
         return ",".join(server.url for server in self._servers.values())
 
     def server(self, name):
@@ -69,9 +69,9 @@ class NatsCluster:
         )
 
     def wait_replicated(self, stream):
-        """Wait until each node has what the leader has, so that any two may be lost in turn.
+        """Wait until every node has caught up with the leader, so that any two may fail in turn.
 
-        JetStream has a leader of its own then too: without one it drops what it is asked for.
+        This also waits for JetStream's meta leader, without which requests are dropped.
         """
         wait_until(
             lambda: self._behind(stream) == [],
@@ -85,11 +85,11 @@ class NatsCluster:
         )
 
     def replace_lost(self, stream):
-        """Wait as `wait_replicated` does; what takes too long begins anew, with an empty disk.
+        """Like `wait_replicated`, but restart a node that takes too long with an empty disk.
 
-        A node of version 2.11 that was killed twice may forget that a stream is its own: it calls
-        the stream orphaned, removes it, and keeps to that when it is started again. One of version
-        2.10 may stop following the leader when that changes among newer nodes.
+        A 2.11 node that was killed twice may forget that it has a replica of a stream: it removes
+        the stream as orphaned, even after a restart. A 2.10 node may stop following the leader when
+        leadership moves between newer nodes.
         """
         try:
             self.wait_replicated(stream)
@@ -143,7 +143,7 @@ class NatsCluster:
         wait_until(has_scaled, timeout_s=_START_S, what=f"{replicas} replicas of {stream}")
 
     def replace(self, name, *, version):
-        """Let a node go on with another version of nats-server, as an upgrade does."""
+        """Restart a node with another version of nats-server, as an upgrade does."""
         assert self._servers[name].is_alive, f"{name} has crashed"
         self.stop(name)
         self._versions[name] = version
@@ -156,7 +156,7 @@ class NatsCluster:
         self._servers[name].kill()
 
     def stop(self, name):
-        """End a node in an orderly way: it hands its leaderships over."""
+        """Shut a node down gracefully, so that it hands over its leaderships."""
         self._away.add(name)
         self._servers[name].stop()
 
@@ -171,7 +171,7 @@ class NatsCluster:
         shutil.copytree(since, data_dir)
 
     def come_back(self, name):
-        """Start a node that ended, or let a frozen one go on."""
+        """Start a node that was stopped or killed, or resume a frozen one."""
         server = self._servers[name]
         if server.is_alive:
             thaw(server)
@@ -203,7 +203,7 @@ class NatsCluster:
         return "" if leader in self._away else leader
 
     def _behind(self, stream):
-        """Return the nodes that lack something of what the leader has; None while none leads."""
+        """Return the nodes that lag behind the leader; None while there is no leader."""
         replicas = self._cluster_info(stream).get("replicas", ())
         if len(replicas) != len(NODES) - 1:
             return None
@@ -213,7 +213,7 @@ class NatsCluster:
         return self._ask(f"STREAM.INFO.{stream}").get("cluster", {})
 
     def _ask(self, verb, body=None):
-        """Return JetStream's answer; nothing while no leader is there to give one."""
+        """Return JetStream's response; empty while there is no leader to answer."""
         there = [self._servers[name].url for name in NODES if name not in self._away]
         try:
             return ask_jetstream(",".join(there), verb, body)
@@ -222,7 +222,7 @@ class NatsCluster:
 
 
 def deploy_replicated(cluster, deploy, *, nats_url=None, duplicate_window_s=DUPLICATE_WINDOW_S):
-    """Make a deployment whose stream each node has; connectors may go to another `nats_url`."""
+    """Make a deployment whose stream has three replicas; connectors may use another `nats_url`."""
     deployment = deploy(
         nats_server=cluster,
         make_stream=False,

@@ -1,4 +1,4 @@
-"""Read a stream over a plain socket, ten times as fast as with nats-py, after each fault."""
+"""Read a stream over a plain socket, which is ten times as fast as with nats-py."""
 
 import json
 import socket
@@ -14,7 +14,7 @@ _READ_TIMEOUT_S = 10
 _BATCH = 50
 """The server disconnects a client that has too many bytes waiting."""
 _TOKENS = 9
-"""In the subject with a message's place: nine tokens, or eleven and more."""
+"""The reply subject with a message's metadata has nine tokens, or eleven and more."""
 _NO_RESPONDERS = "503"
 
 
@@ -44,7 +44,7 @@ class Connection:
         self.inbox = f"_INBOX.{uuid4().hex}"
         try:
             self._log_in(parts.username, parts.password)
-        except OSError:  # the server has ended in this moment
+        except OSError:  # the server has just exited
             self.close()
             raise
 
@@ -112,7 +112,7 @@ def _connect(url, timeout_s):
 
 
 def request(url, subject, payload=b"", headers=None):
-    """Send one message and return the answer. Raises OSError if nobody is there to answer."""
+    """Send a request and return the response. Raises OSError if there is no responder."""
     connection = _connect(url, _REQUEST_TIMEOUT_S)
     try:
         connection.publish(subject, payload, headers)

@@ -1,8 +1,8 @@
-"""The oracle: says whether a stream holds exactly what MongoDB committed, event by event.
+"""The oracle checks that a stream holds exactly what MongoDB committed, event by event.
 
-It reads the change stream a second time with pymongo alone, from a time noted before the first
-write, and the whole JetStream stream in its order, and compares the two by collection. Nothing of
-mnc's own code takes part, so that an error there can't hide itself here.
+It reads the change stream a second time with pymongo, from a time before the first write. It also
+reads the whole JetStream stream in order, and compares the two by collection. It uses none of mnc's
+code, so that a bug there can't hide itself.
 """
 
 import json
@@ -56,7 +56,7 @@ class Report:
     lost: int
     duplicated: int
     misordered: int
-    """Events that stand behind one of their collection that was committed later."""
+    """Events that are stored after a later event of their collection."""
     unexpected: int
     """Stored events that MongoDB never had."""
     differences: tuple[str, ...]
@@ -77,7 +77,7 @@ class Report:
 
 
 def compare(expected, stored):
-    """Compare what MongoDB committed with what a stream holds, both in their order. Pure."""
+    """Compare the committed events with the stored ones; both are in order. Has no I/O."""
     index_of = {event: index for index, event in enumerate(expected)}
     assert len(index_of) == len(expected), "MongoDB gave an event twice"
     differences = {}
@@ -120,7 +120,7 @@ def compare(expected, stored):
 
 
 class Oracle:
-    """Compare a database with a stream: made BEFORE the first write, and asked after the last."""
+    """Compares a database with a stream. Create it BEFORE the first write."""
 
     def __init__(self, *, mongo_uri, database, collections, nats_url, stream):
         self._mongo_uri = mongo_uri
@@ -135,10 +135,10 @@ class Oracle:
         self._since = Timestamp(now.time, now.inc + 1)
 
     def report(self, *, timeout_s=0):
-        """Read both sides and compare.
+        """Read both sides and compare them.
 
-        Waits up to `timeout_s` seconds for events that the stream doesn't hold yet, but never for
-        an event too many to come: ask once more when the writers of the stream have ended.
+        Waits up to `timeout_s` seconds for missing events, but not for surplus ones. To find those,
+        call it again after the stream's publishers have exited.
         """
         expected = self.committed()
         stored = []
@@ -161,7 +161,7 @@ class Oracle:
                 note(message)
             return not missing
 
-        with suppress(AssertionError):  # the report says what is missing, and more
+        with suppress(AssertionError):  # the report has the details
             wait_until(is_complete, timeout_s=timeout_s, what="the stream to be complete")
         return compare(expected, stored)
 
@@ -169,12 +169,12 @@ class Oracle:
         return [message for message in self.everything() if self._is_event(message)]
 
     def everything(self):
-        """Return the stream's messages but for position markers: what snapshots read, too."""
+        """Return the stream's messages except markers, including those of snapshots."""
         stored = read_messages(self._nats_url, self._stream)
         return [it for it in stored if not it.subject.startswith(self._marker_prefix)]
 
     def dead_letters(self):
-        """Return the messages that carry an event to the dead letters, in order."""
+        """Return the dead letters, in order."""
         prefix = self._dead_letter_prefix
         return [message for message in self.messages() if message.subject.startswith(prefix)]
 
@@ -208,38 +208,38 @@ class Oracle:
                         elif change["sentinel"] == last:
                             return events
                 except (AutoReconnect, OperationFailure):
-                    # A reply was too large, as with tokens of megabytes; it may end a connection.
+                    # A reply was too large, as with huge tokens; that may close a connection.
                     if batch_size == 1:
                         raise
                     batch_size = 1
 
     @staticmethod
     def _watch(database, wanted, **options):
-        """Give changes until the stream ends, as a dropped database makes it."""
+        """Yield changes until the change stream ends, as it does when the database is dropped."""
         with database.watch([{"$match": {"$or": wanted}}, _SKETCH], **options) as changes:
             yield from changes
 
     def _is_event(self, message):
-        """Leave out markers, and the documents of snapshots, which are no changes."""
+        """Exclude markers and the documents of snapshots, which aren't changes."""
         return not (message.subject.startswith(self._marker_prefix) or is_read(message))
 
 
 def place_of(token):
-    """Return what a token says in each version of its format; nothing where it is no event's."""
+    """Return what all token formats have in common; nothing if the token isn't an event's."""
     found = _PLACE.match(token)
     return "-".join(found.groups()) if found else ""
 
 
 def event_of(change):
-    """Return which event a change of documents is; one that MongoDB never had is none of its."""
+    """Return the `Event` of a document's change. A fabricated change matches no real event."""
     token = change["_id"]["_data"]
     return Event(change["ns"]["coll"], place_of(token) or token, change["operationType"])
 
 
 def _stored_event(message, change):
-    """Say which event a message is: none that is expected if its subject and its payload differ.
+    """Return the `Event` of a message; an unexpected one if its subject and its payload disagree.
 
-    A dead letter has the subject that it would have had in a header.
+    A dead letter has its original subject in a header.
     """
     event = event_of(change)
     operation = message.headers.get("Mnc-Subject", message.subject).split(".")[2]

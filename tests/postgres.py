@@ -48,7 +48,7 @@ class Postgres:
         )
 
     def crash(self):
-        """End all of its processes without a checkpoint, so that the next start has to recover."""
+        """Kill all of its processes without a checkpoint, so that the next start has to recover."""
         self._server.send_signal(signal.SIGQUIT)
         self._server.wait()
 

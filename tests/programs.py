@@ -1,4 +1,4 @@
-"""Programs that some tests need and that are no Python packages: `.ci/tools` installs them."""
+"""Programs that some tests need and that aren't Python packages; `.ci/tools` installs them."""
 
 import subprocess
 from pathlib import Path
@@ -18,7 +18,7 @@ PACKAGES = (
     "nodejs=24",  # with npm
     "podman=5.8",
 )
-"""Those of conda-forge, with everything that they need."""
+"""The packages from conda-forge, which are installed with their dependencies."""
 
 
 def install_meilisearch():

@@ -33,7 +33,7 @@ def publisher_of(stream, *, collection="users", reached=None, epoch=0, **others)
 
 
 async def stream_with(*faults, **options):
-    """Make a stream whose first publishes meet these faults."""
+    """Make a stream whose first publish calls fail with these faults."""
     stream = FakeStream(**options)
     await stream.ensure()
     stream.publish_faults = Script(*faults)

@@ -1,4 +1,4 @@
-"""The operations with which a connector reads, for administrators who kill and who count."""
+"""Find, kill and profile the MongoDB operations with which a connector reads."""
 
 from itertools import chain
 
@@ -7,14 +7,14 @@ from tests.servers import mongods_of
 from tests.waiting import wait_until
 
 _LOOKS = 100
-"""How often the operation is looked for without a pause: less than a second."""
+"""How often to poll for the operation without a pause, which takes less than a second."""
 
 
 def find_read(deployment):
     """Find the operation that reads the connector's change stream.
 
-    It has its cursor: an operation that begins or ends has none. While events come fast, and on a
-    busy machine, there is one a small part of the time, so it is looked for often.
+    The operation must have a cursor, which it lacks while it begins or ends. With many events or a
+    busy machine, such an operation exists only briefly, so this polls quickly.
     """
 
     def find():
@@ -44,13 +44,13 @@ def kill_operation(deployment, operation):
 
 
 def note_operations(server, database, **options):
-    """Let MongoDB's profiler note operations, all or those of `filter`, up to a megabyte."""
+    """Let MongoDB's profiler record all operations, or those of `filter`, up to a megabyte."""
     for each in _databases(server, database):
         each.command("profile", 2, **options)
 
 
 def noted_operations(server, database):
-    """End what `note_operations` has begun, and return the notes."""
+    """Stop the profiler that `note_operations` has started, and return its records."""
     found = []
     for each in _databases(server, database):
         each.command("profile", 0)
@@ -59,7 +59,7 @@ def noted_operations(server, database):
 
 
 def _databases(server, name):
-    """Give the database on each mongod, because a mongos has no profiler."""
+    """Yield the database on each mongod, because a mongos has no profiler."""
     for mongod in mongods_of(server):
         with MongoClient(mongod.uri) as client:
             yield client[name]

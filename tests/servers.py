@@ -1,4 +1,4 @@
-"""Servers of a test's own: the types of the fixtures that start them, and how they ended."""
+"""Start, configure and inspect the MongoDB and NATS servers of tests."""
 
 import os
 import re
@@ -49,7 +49,7 @@ no_auth_user: operator
 
 @on_any_port
 def start_mongod_alone(data_dir, *args, port=0, release=RELEASE):
-    """Start a mongod as its arguments say, and leave its replica set as it is."""
+    """Start a mongod with these arguments, without initiating its replica set."""
     database_dir = data_dir / "db"
     database_dir.mkdir(parents=True, exist_ok=True)
     server = ServerProcess(
@@ -94,7 +94,7 @@ def set_parameter(server, **parameter):
 
 @contextmanager
 def failing(client, *commands, code, app="mnc", mode="alwaysOn", **more):
-    """Let MongoDB refuse commands of an application, such as "mnc check"."""
+    """Make MongoDB reject commands of an application, such as "mnc check"."""
     data = {"failCommands": commands, "errorCode": code, "appName": app, **more}
     client.admin.command("configureFailPoint", "failCommand", mode=mode, data=data)
     try:
@@ -104,7 +104,7 @@ def failing(client, *commands, code, app="mnc", mode="alwaysOn", **more):
 
 
 def is_sharded():
-    """Say whether the fixtures `mongod` and `start_own_mongod` give sharded clusters."""
+    """Return whether the fixtures `mongod` and `start_own_mongod` provide sharded clusters."""
     return "MNC_TEST_SHARDED" in os.environ
 
 
@@ -115,12 +115,12 @@ def put_together(client, *databases):
 
 
 def skipped_on_mongos(reason):
-    """Mark a test of what only a replica set does, to skip it where `is_sharded`."""
+    """Mark a test that needs a replica set, so that it is skipped if `is_sharded`."""
     return pytest.mark.skipif(is_sharded(), reason=f"behind a mongos, {reason}")
 
 
 def on_mongod(*releases):
-    """Run a test, whose fixtures have `mongod` among them, on each of these releases."""
+    """Run a test that uses the fixture `mongod` on each of these releases."""
     return pytest.mark.parametrize("mongod", dict.fromkeys(releases), indirect=True)
 
 
@@ -129,7 +129,7 @@ def old_nats_server(version):
 
 
 def has_ended(pid):
-    """Say whether a process has ended; one that only waits to be reaped has. Linux only."""
+    """Return whether a process has exited, which includes a zombie. Linux only."""
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except FileNotFoundError:
@@ -138,10 +138,10 @@ def has_ended(pid):
 
 
 def reload(server, config):
-    """Let a server read another `extra_config`; return when it has."""
+    """Make a server reload its configuration with another `extra_config`, and wait for that."""
 
     def times():
-        # All of it: who is refused makes the server say a lot.
+        # Search the whole log, because rejected clients add many lines to it.
         return server.log_path.read_text().count(_RELOADED)
 
     said = times()

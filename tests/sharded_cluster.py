@@ -21,7 +21,7 @@ _DRAIN_S = 120.0
 
 _SHARD = (
     "--shardsvr",
-    # Or documents couldn't come back to a shard for a quarter of an hour.
+    # Otherwise documents couldn't return to a shard for a quarter of an hour.
     *("--setParameter", "orphanCleanupDelaySecs=0"),
 )
 
@@ -38,9 +38,9 @@ class Shard:
         self.server.kill()
 
     def restart(self):
-        """Let the mongod come back after `kill`. Use it in the main thread."""
+        """Restart the mongod after `kill`. Call it in the main thread."""
         self.server = self._start()
-        # This asks all shards, and again if a connection is gone. Some writes aren't repeated.
+        # This contacts all shards and renews broken connections; some writes aren't retried.
         self._cluster.admin.command("listDatabases")
 
 
@@ -75,7 +75,7 @@ class ShardedCluster:
 
         self.port = ports["mongos"]
         self._client = MongoClient(self.uri, connect=False)
-        # A server ends with the thread that has started it.
+        # A server exits with the thread that has started it.
         self._threads = ThreadPoolExecutor(len(_NAMES))
         starting = [
             self._threads.submit(Shard, name, partial(start, name), self._client) for name in _NAMES
@@ -88,7 +88,7 @@ class ShardedCluster:
         )
         self._routers = [self._start_mongos(folder, self.port)]
         self.shards = [shard.result() for shard in starting]
-        """Also those that a test has removed."""
+        """Includes the shards that a test has removed."""
         self._keys = {}
         """The shard keys of collections."""
         for shard in self.shards if is_new else ():
@@ -116,7 +116,7 @@ class ShardedCluster:
             (self.shards[0], MinKey(), split),
             (self.shards[-1], split, MaxKey()),
         ):
-            if shard.name != primary:  # which has all at first
+            if shard.name != primary:  # which starts with all ranges
                 bounds = {"min": {key: begin}, "max": {key: end}}
                 self._client.admin.command("moveRange", name, toShard=shard.name, **bounds)
         self._keys[name] = key

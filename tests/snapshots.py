@@ -1,7 +1,7 @@
-"""The judge of snapshots: says whether a stream tells what its collections hold in the end.
+"""Check that a stream with snapshots reproduces the final state of its collections.
 
-It replays the stream's messages in their order, as a service that keeps a copy would, and compares
-the copy with the collection. Nothing of mnc's own code takes part.
+This replays the stream's messages in order, as a consumer that keeps a replica would, and compares
+the result with the collection. It uses none of mnc's code.
 """
 
 from collections import Counter
@@ -25,14 +25,14 @@ def reads_of(messages, collection):
 
 
 def _looked_up(document, change):
-    """Take the document as MongoDB looked it up; it was gone by then if there is none."""
+    """Return the document that MongoDB looked up; there is none if it was deleted by then."""
     return change["fullDocument"] or document
 
 
 def assert_end_state(messages, database, collection, *, update=_looked_up):
-    """Assert that whoever applies `messages` in order has exactly the collection's documents.
+    """Assert that applying `messages` in order yields exactly the collection's documents.
 
-    Its documents must be small enough to stand in their messages. `update` applies an update.
+    The documents must be small enough to fit into their messages. `update` applies an update.
     """
     copy = _replayed(messages, collection, update)
     true = {_key(document): document for document in database[collection].find()}

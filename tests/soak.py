@@ -1,4 +1,4 @@
-"""The soak: faults many times over, and a line for each of what they led to."""
+"""The soak test repeats faults many times, and reports one line for each fault."""
 
 import os
 from collections import Counter
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 SOAK = (pytest.mark.soak, pytest.mark.timeout(3600))
-"""Leaves a parameter set to `.scripts/soak`, and gives it an hour."""
+"""Restricts a parameter set to `.scripts/soak`, and gives it an hour."""
 
 
 def seeds(count, *, soak):
@@ -21,7 +21,7 @@ def seeds(count, *, soak):
 _PROPERTY = "soak"
 _MEASUREMENT = "soak measurement"
 _ROUNDS = "rounds"
-"""The parameter that says how often a test does what it does: a number, or one thing a round."""
+"""The parameter with a test's rounds: their number, or a list with one item per round."""
 
 _FIGURES = ("Rounds", "Events", "Lost", "Duplicated", "Misordered")
 _HEAD = (
@@ -57,7 +57,7 @@ def note_measurement(item, text):
 
 
 class SoakReport:
-    """A pytest plugin that prints a line a fault, and writes them to a file at the end."""
+    """A pytest plugin that prints one line per fault, and writes the lines to a file at the end."""
 
     def __init__(self, path):
         self._path = path
@@ -71,7 +71,7 @@ class SoakReport:
         self._terminal = terminal
 
     def pytest_runtest_logreport(self, report):
-        """Print what became of a test, once its last phase has ended."""
+        """Print a test's result once its last phase has ended."""
         name = report.nodeid
         self._seconds[name] += round(report.duration)
         if report.failed:
@@ -95,6 +95,6 @@ class SoakReport:
 
 
 def _shown(nodeid):
-    """Name a test as documents do, without its folders."""
+    """Return a test's name without its folders, as in the manual."""
     path, _, name = nodeid.partition("::")
     return f"{Path(path).stem}: {name.removeprefix('test_').replace('|', '/')}"

@@ -1,15 +1,15 @@
-"""Waiting in tests: for a condition and never for a while."""
+"""Tests wait for a condition, never for a fixed time."""
 
 import time
 
 _PAUSES_S = (0.02, 0.25)
-"""Between two looks, at first and later: each look costs who is asked, and others, some work."""
+"""The first and the longest pause between polls. Polling loads the server and the machine."""
 
 _PAUSE_GROWTH = 1.3
 
 
 def wait_until(condition, *, timeout_s=20, what):
-    """Return what `condition` returns once that is true; fail after `timeout_s`, and say `what`."""
+    """Return the result of `condition` once it is true; after `timeout_s`, fail and name `what`."""
     deadline = time.monotonic() + timeout_s
     pause_s, longest_pause_s = _PAUSES_S
     while not (value := condition()):

@@ -1,4 +1,4 @@
-"""A writer: random changes to a few collections, seeded and counted, in a thread of its own."""
+"""Make seeded random changes to a few collections in a thread, and count their events."""
 
 import math
 import random
@@ -23,13 +23,13 @@ Document = dict[str, Any]
 _PAUSE_S = 0.005
 _TRANSACTION_SHARE = 0.07
 _MOST_EVENTS = 5
-"""What one write causes at most."""
+"""The most events that one write causes."""
 
 _REFUSED = {189, 215}
-"""Codes of errors: the primary has stepped down, or the database is being dropped."""
+"""Error codes: the primary has stepped down, or the database is being dropped."""
 
 _ANSWERED_MS = 20_000
-"""How long a write waits for its answer. None comes if the connection outlives the server."""
+"""How long a write waits for its reply, which never comes if the connection outlives the server."""
 
 _BUSY_S = 1.0
 _SLOWER = 12
@@ -39,12 +39,13 @@ _LARGE_CHARACTERS = 20_000
 
 
 class Writer:
-    """Write from entering a `with` block to leaving it, which raises what went wrong meanwhile.
+    """Writes during a `with` block. Leaving the block raises any error of the thread.
 
-    While nobody has waited for events lately, it writes more slowly: most of a fault is waiting.
+    It slows down while no test is waiting for events, because most of a fault test is waiting.
 
     Invariants: `events` is the number of change events of the writes that MongoDB acknowledged;
-    `uncertain` bounds those of the writes that it didn't answer because it was down.
+    `uncertain` is an upper bound for the events of writes that got no reply because MongoDB was
+    down.
     """
 
     def __init__(self, mongo_uri, database, collections, *, seed, pause_s=_PAUSE_S):
@@ -64,11 +65,11 @@ class Writer:
 
     @property
     def possible_events(self):
-        """How many change events there can be; one number unless MongoDB was down."""
+        """The possible numbers of change events; a single number unless MongoDB was down."""
         return range(self.events, self.events + self.uncertain + 1)
 
     def fill(self, documents):
-        """Put so many documents in each collection, before the `with` block. `events` has none."""
+        """Insert `documents` into each collection before the `with` block; `events` omits them."""
         with MongoClient(self._mongo_uri) as client:
             for name, present in self._present.items():
                 ids = [self._next_id(name) for _ in range(documents)]
@@ -128,7 +129,7 @@ class Writer:
                 raise
             self.uncertain += _MOST_EVENTS
             for ids in self._deleted.values():
-                ids.clear()  # some may be there still
+                ids.clear()  # some may still exist
         else:
             self.events += events
 
@@ -156,7 +157,7 @@ class Writer:
         return collection.update_many({"_id": {"$in": chosen}}, _update(self._rng)).modified_count
 
     def _next_id(self, name):
-        """Make an `_id`, or take one again whose document was deleted."""
+        """Make a new `_id`, or reuse that of a deleted document."""
         deleted = self._deleted[name]
         if deleted and self._rng.random() < 0.2:
             return deleted.pop()
@@ -166,10 +167,9 @@ class Writer:
 
 
 def _is_outage(error):
-    """Say whether MongoDB was down; by its labels too, which it gives to interrupted writes.
+    """Return whether an error means that MongoDB was down, by its type, code or labels.
 
-    An interrupted write to many documents has no label, only a code, or a write concern that wasn't
-    met.
+    An interrupted write to many documents has no label, only a code or a write concern error.
     """
     if isinstance(error, OperationFailure) and error.code in _REFUSED:
         return True
@@ -191,8 +191,8 @@ def _content(rng):
 
 
 def _update(rng):
-    """Make an update that changes any document that `_content` made, and leaves it one."""
-    if rng.random() < 0.2:  # only a pipeline shortens an array so that the event says so
+    """Make an update that changes any document from `_content`, and preserves its shape."""
+    if rng.random() < 0.2:  # only a pipeline produces `truncatedArrays` in the event
         return [{"$set": {"stamp": rng.random(), "tags": {"$slice": ["$tags", rng.randint(1, 3)]}}}]
     update = rng.choice(
         (
