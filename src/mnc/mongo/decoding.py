@@ -21,12 +21,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
-from itertools import chain
+from itertools import chain, pairwise
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
 import bson
-from bson.errors import BSONError, InvalidBSON
+from bson.errors import BSONError
 
 from mnc.encode.defects import DecodingDefect, with_defects
 from mnc.encode.raw_events import RawEvents, find_documents, read_events, read_keys, wrap_documents
@@ -90,26 +90,9 @@ class Events:
         """
         self._raw = raw
         self.span = span
-        self._count = 0
         self._sample = _Sample()
-        self._runs = deque[Span]()
-        run_begin = position = span.begin
-        enough = _FEW_EVENTS
-        name_bytes, last_of_length = 1, 10  # an element's name is its index
-        while position < span.end:
-            if self._count == last_of_length:
-                name_bytes, last_of_length = name_bytes + 1, 10 * last_of_length
-            value = position + name_bytes + 2
-            position = value + int.from_bytes(raw[value : value + 4], "little")
-            self._count += 1
-            run_bytes = _LONG_RUN_BYTES if self._count < enough else _EVENT_RUN_BYTES
-            if position - run_begin >= run_bytes:
-                self._runs.append(Span(run_begin, position))
-                run_begin, enough = position, self._count + _FEW_EVENTS
-        if position != span.end:
-            raise InvalidBSON("the length of an event is wrong")
-        if run_begin < position:
-            self._runs.append(Span(run_begin, position))
+        self._bounds = _bounds(raw, span)
+        self._runs = deque(_in_runs(self._bounds, enough_bytes=_EVENT_RUN_BYTES))
 
     @classmethod
     def of(cls, raws: Sequence[bytes]) -> Events:
@@ -122,13 +105,10 @@ class Events:
         """The BSON that contains the events at `span`, until they are iterated over."""
         return self._raw
 
-    def spans(self) -> Iterator[tuple[int, int]]:
-        """Yield the offsets in `raw` at which each event begins and ends."""
-        raw, (end, last) = self._raw, self.span
-        while end < last:
-            begin = raw.index(0, end) + 1  # after the element's type and name
-            end = begin + _INT32.unpack_from(raw, begin)[0]
-            yield begin, end
+    def spans(self) -> Sequence[tuple[int, int]]:
+        """Return the offsets in `raw` at which each event begins and ends."""
+        find = self._raw.index  # an event follows its element's type and name
+        return [(find(0, element) + 1, end) for element, end in pairwise(self._bounds)]
 
     def contain(self, some: bytes) -> bool:
         """Return whether these bytes occur anywhere in the reply. Call it before iterating."""
@@ -140,7 +120,7 @@ class Events:
 
     def __len__(self) -> int:
         """Return how many events the reply had."""
-        return self._count
+        return len(self._bounds) - 1
 
     def __iter__(self) -> Iterator[Mapping[str, Any]]:
         """Yield each event, with its defects for `find_defects`. Raises BSONError."""
@@ -242,7 +222,7 @@ def documents_as_events(
         _, fields = find_container(events, b"fullDocument", event)
         return next(decode_all([events[fields.begin - _INT32.size : fields.end + 1]]))
 
-    for run in _in_runs(raw, span):
+    for run in _in_runs(_bounds(raw, span), enough_bytes=_LONG_RUN_BYTES):
         is_small = run.end - run.begin <= _RAW_BYTES
         events = wrap_documents(raw, *run, shared_fields) if is_small else b""
         found = read_events(events, 0, len(events))
@@ -253,15 +233,23 @@ def documents_as_events(
             yield from decode_all(_values(raw, run))
 
 
-def _in_runs(raw: bytes, span: Span) -> Iterator[Span]:
-    """Split an array of documents into runs, each of which ends once it has _LONG_RUN_BYTES."""
+def _bounds(raw: bytes, span: Span) -> Sequence[int]:
+    """Return the offset of each element of an array, and the array's end. Raises BSONError."""
     offsets = find_documents(raw, *span) or [element for element, _, _ in elements(raw, span)]
-    begin = span.begin
-    while begin < span.end:
-        following = bisect_left(offsets, begin + _LONG_RUN_BYTES)
-        end = offsets[following] if following < len(offsets) else span.end
-        yield Span(begin, end)
-        begin = end
+    return [*offsets, span.end]
+
+
+def _in_runs(bounds: Sequence[int], *, enough_bytes: int) -> Iterator[Span]:
+    """Split an array of documents into runs, given its `_bounds`.
+
+    A run ends once it has both _FEW_EVENTS documents and `enough_bytes`, or _LONG_RUN_BYTES.
+    """
+    first, count = 0, len(bounds) - 1
+    while first < count:
+        begin = bounds[first]
+        enough = max(first + _FEW_EVENTS, bisect_left(bounds, begin + enough_bytes))
+        first = min(enough, bisect_left(bounds, begin + _LONG_RUN_BYTES), count)
+        yield Span(begin, bounds[first])
 
 
 def _values(raw: bytes, span: Span) -> Sequence[bytes]:
