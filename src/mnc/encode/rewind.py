@@ -14,7 +14,8 @@ from mnc.encode.progress_header import (
     progress_line,
     progress_template,
 )
-from mnc.model import EncodedEvent, ResumeToken, Rewind, Snapshot, backfill_token_data
+from mnc.encode.raw_events import backfill_tokens
+from mnc.model import EncodedEvent, ResumeToken, Rewind, Snapshot
 
 
 def rewound(events: Sequence[EncodedEvent], rewind: Rewind) -> list[EncodedEvent]:
@@ -27,14 +28,16 @@ def rewound(events: Sequence[EncodedEvent], rewind: Rewind) -> list[EncodedEvent
     if events and events[-1].token > since:
         events = [event for event in events if event.token <= since]
     before, between, after = progress_template(REWIND_HEADER, rewind)
+    first = rewind.events + 1
+    tokens = backfill_tokens(since, first, [event.token.data for event in events])
     messages = []
-    for count, event in enumerate(events, rewind.events + 1):
+    for count, event in enumerate(events, first):
         # Unpacking and `tuple.__new__` take a fifth of the time of `_replace`.
         replayed, operation, subject, old_id, payload, at_s, short, headers, error, snapshot = event
         if snapshot is not None:
             messages.append(_beginning_snapshot(event, Snapshot(rewind.end)))
             continue
-        token = ResumeToken(backfill_token_data(since, count, replayed.data))
+        token = ResumeToken(tokens[count - first])
         new_id = rewound_message_id(old_id, token)
         headers = f"{headers}{before}{count}{between}{replayed.data}{after}"
         progress = tuple.__new__(Rewind, (since, replayed, count, request))

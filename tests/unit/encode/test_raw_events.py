@@ -37,11 +37,11 @@ from mnc.encode.event import EXISTS, Encoder
 from mnc.encode.hidden_fields import Exclude, Hash, HiddenFields, Redact
 from mnc.encode.payloads import payload_writer
 from mnc.encode.progress_header import with_progress
-from mnc.encode.raw_events import RawEvent, RawEvents, read_keys
+from mnc.encode.raw_events import RawEvent, RawEvents, backfill_tokens, read_keys
 from mnc.encode.snapshot import Document, as_change_event, encode_documents, with_token
 from mnc.encode.subject import SubjectTemplate
 from mnc.errors import MncError
-from mnc.model import Namespace, PayloadForm, ResumeToken, Snapshot
+from mnc.model import Namespace, PayloadForm, ResumeToken, Snapshot, backfill_token_data
 from mnc.mongo import decoding
 from mnc.mongo.decoding import decode_reply, document_keys, documents_as_events
 from mnc.mongo.incremental_decoder import TYPE_NAMES, Span
@@ -603,6 +603,16 @@ def test_the_keys_of_documents_are_those_of_python(ids):
     array, span = _array(raws)
     with _without_compiled_encoder():
         assert read_keys(array, *span) == document_keys(array, span)
+
+
+@pytest.mark.parametrize("first", [1, 0xFFFF_FF80, 16**12 - 300, 16**12 - 299])
+def test_the_tokens_of_a_backfill_are_those_of_python(first):
+    """They are stored and become message ids. The texts end at every place in SHA-256's blocks."""
+    since, text = ResumeToken(_TOKEN["_data"]), "".join(map(chr, range(32, 332)))
+    lasts = [text[:length] for length in range(150)] + ["8" * length for length in range(150)]
+    assert backfill_tokens(since, first, lasts) == [
+        backfill_token_data(since, count, last) for count, last in enumerate(lasts, first)
+    ]
 
 
 def _encode_chunk(changes, encoder, snapshot):
