@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from tests.fakes.values import event
 from tests.unit.encode.bson_values import DECODED_LIKE_CAPTURE, values
 
-from mnc.encode.bson_json import rfc3339, to_plain_json
+from mnc.encode.bson_json import from_millis, rfc3339, to_plain_json
 from mnc.encode.dead_letter import CAUSE_HEADER, ERROR_HEADER, SUBJECT_HEADER, dead_letter
 from mnc.encode.event import EXISTS, Encoder, EventUnencodableError, token_of
 from mnc.encode.headers import decode_headers
@@ -263,6 +263,14 @@ def test_a_document_is_the_message():
         "ce-subject": str(ID),
         "content-type": "application/json",
     }
+
+
+@given(st.integers(0, 2**32 * 1000))
+def test_the_time_in_the_headers_has_the_millisecond_of_the_event(ms):
+    """The encoder passes the time on as a float, which is often just below that millisecond."""
+    wall_time = from_millis(ms)
+    _, headers = in_form(change_event(wallTime=wall_time))
+    assert headers["ce-time"] == rfc3339(wall_time)
 
 
 @pytest.mark.parametrize("operation", ["delete", "update"])
