@@ -7,6 +7,7 @@ from mnc.capture.demultiplex import FIRST_BATCH_SIZE, REPLY_TARGET_BYTES
 from mnc.capture.pace import Pace
 from mnc.model import ResumeToken
 from mnc.mongo.change_stream import Reply
+from mnc.nats.writers.batch import MAX_BATCH_EVENTS
 
 _MIB = 1024 * 1024
 
@@ -56,6 +57,11 @@ def test_a_distant_server_sends_more_than_is_published_in_a_round_trip(each_byte
 def test_a_bulk_lookup_counts_as_another_round_trip():
     without = _in_backlog(round_trip_s=0.02).batch_size
     assert _in_backlog(round_trip_s=0.02, lookup_s=0.02).batch_size == 2 * without
+
+
+def test_small_updates_from_a_nearby_server_fill_exactly_one_batch():
+    """A remainder would cost a second round trip to NATS for each reply."""
+    assert _in_backlog(round_trip_s=0.0, lookup_s=0.0005).batch_size == MAX_BATCH_EVENTS
 
 
 @pytest.mark.parametrize("max_bytes", [_MIB, 4 * _MIB, 1000 * _MIB])
