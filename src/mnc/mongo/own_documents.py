@@ -131,7 +131,7 @@ ID_COPY: Final = "checkpointsId"
 
 ANNOUNCEMENT: Final = "requestAnnouncement"
 """The field of that document which a command changes after a request; see `mnc.mongo.paced_search`.
-It is missing until the first request, and earlier releases neither read nor write it."""
+It is missing until the first request."""
 
 
 def watched_namespace(key: object, stream_of: StreamOf) -> Namespace | None:

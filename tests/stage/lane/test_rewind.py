@@ -107,6 +107,14 @@ async def test_a_rewind_that_is_interrupted_goes_on(moment):
     assert _ids(world.stream.events) == [*range(1, 41), *range(-1, -41, -1)]
 
 
+async def _begin_rewind(world, process, since):
+    """Request a rewind, and wait until its first batch is stored."""
+    before = len(world.stream.events)
+    await process.rewind("users", since)
+    while len(world.stream.events) == before:  # noqa: ASYNC110 - in virtual time
+        await trio.sleep(0.005)
+
+
 async def _cancel(world, process):
     del world
     await process.cancel("users")
@@ -139,8 +147,7 @@ async def test_a_rewind_that_ends_early_leaves_no_old_versions(interrupt):
         _write(world, range(2000))
         _write(world, range(1000))
         await trio.sleep(10)
-        await process.rewind("users", since)
-        await trio.sleep(0.15)
+        await _begin_rewind(world, process, since)
         assert world.latest("users") != world.committed("users")
         await interrupt(world, process)
         await trio.sleep(60)
@@ -165,8 +172,7 @@ async def test_a_rewind_of_inserts_needs_no_snapshot(interrupt):
         since = _next_second(world)
         _write(world, range(1, 10_000))
         await trio.sleep(10)
-        await process.rewind("users", since)
-        await trio.sleep(0.15)
+        await _begin_rewind(world, process, since)
         await interrupt(world, process)
         await trio.sleep(60)
         assert process.lanes["users"].state == Capturing()

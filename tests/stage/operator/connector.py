@@ -8,7 +8,6 @@ import math
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import cache, partial
-from itertools import count
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -34,7 +33,6 @@ from trio_util import AsyncValue
 
 from mnc.config import Settings
 from mnc.errors import CheckpointError, CheckpointRefusedError, SourceError, SourceUnavailableError
-from mnc.lane import lane
 from mnc.lane.settings import LaneSettings
 from mnc.lifecycle import Capturing
 from mnc.model import OPERATIONS_OF_COPIES, ClusterTime, Namespace
@@ -61,15 +59,9 @@ _CALL_S = 0.001
 
 @contextmanager
 def fresh_world():
-    """Make servers, for what mnc's own modules look for, too.
-
-    They also number lanes, and each sequence has to begin with the same number.
-    """
+    """Make servers, for what mnc's own modules look for, too."""
     servers = Servers()
-    with (
-        patch.object(lane, "_lane_numbers", count()),
-        patch.object(mongo_requests, "MongoChangeSource", lambda *_, **__: servers.source),
-    ):
+    with patch.object(mongo_requests, "MongoChangeSource", lambda *_, **__: servers.source):
         yield servers
 
 
@@ -216,6 +208,7 @@ class Connector:
             SimpleNamespace(source=servers.source, streams=streams, store=self._store, home=home),
             settings=LaneSettings(settings, None),
         )
+        self._process.builder.idle_lanes.saves_per_round = 1  # the others are extended
         self._epoch = epoch
         self._discovery = _discovery(settings, servers.source, self._store, streams)
         self._ownership = Ownership(self._discovery)
