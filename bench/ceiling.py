@@ -31,9 +31,9 @@ from bench.servers import STREAM, Servers, fresh_servers
 from mnc.capture.route import first_within
 from mnc.encode.event import Encoder
 from mnc.model import EncodedEvent
-from mnc.mongo.cursor import RAW
-from mnc.mongo.decoding import Events
-from mnc.nats.wire_format import encode_events, encode_request
+from mnc.mongo.decode.decoding import Events
+from mnc.mongo.read.cursor import RAW
+from mnc.nats.connection.wire_format import encode_events, encode_request
 from mnc.nats.writers import MAX_BATCH_BYTES, MAX_BATCH_EVENTS
 
 _COLLECTION = "c0"

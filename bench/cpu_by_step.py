@@ -30,8 +30,8 @@ from mnc.encode.event import Encoder
 from mnc.encode.headers import encode_headers
 from mnc.encode.payloads import payload_writer
 from mnc.model import ResumeToken
-from mnc.mongo.decoding import decode_reply
-from mnc.nats.wire_format import encode_events
+from mnc.mongo.decode.decoding import decode_reply
+from mnc.nats.connection.wire_format import encode_events
 from mnc.position.model import Position
 from mnc.runtime_tuning import collect_less_often
 

@@ -22,8 +22,8 @@ from pymongo import network_layer
 
 from mnc.capture.route import Route
 from mnc.cli import run
-from mnc.mongo.change_stream import MongoChangeStream
-from mnc.nats.session import NatsSession
+from mnc.mongo.read.change_stream import MongoChangeStream
+from mnc.nats.connection.session import NatsSession
 from mnc.nats.writers import Batch, CollectionWriter
 
 TRACED_SERVE = (sys.executable, "-m", "bench.traced_serve")

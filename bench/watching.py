@@ -25,8 +25,8 @@ from bench.processes import cpu_s
 from mnc.config.change_streams import CaptureOptions
 from mnc.embedded.servers import MongodProcess, start_mongod
 from mnc.model import ClusterTime
-from mnc.mongo.change_stream import MongoChangeSource, MongoChangeStream, StartAt
-from mnc.mongo.connection import MongoConnection
+from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.read.change_stream import MongoChangeSource, MongoChangeStream, StartAt
 
 _DATABASE = "bench"
 _TEXT = "." * 400

@@ -28,7 +28,7 @@ from tests.servers import old_nats_server
 from tests.waiting import wait_until
 
 from mnc.embedded.servers import start_nats_server
-from mnc.nats.stream_config import new_config
+from mnc.nats.config.stream_config import new_config
 
 BLOCK_BYTES = 8 * 2**20
 """nats-server reads a whole block to return one of its messages."""

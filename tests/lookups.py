@@ -15,11 +15,11 @@ from pymongo.synchronous.pool import Connection
 from mnc.config import pipeline_stages
 from mnc.config.change_streams import CaptureOptions
 from mnc.model import ClusterTime
-from mnc.mongo import document_lookup, update_lookup
-from mnc.mongo.change_stream import MongoChangeSource, StartAt
-from mnc.mongo.connection import MongoConnection
-from mnc.mongo.cursor import RAW, ChangeCursor
-from mnc.mongo.lookup_choice import LookupChoice, Workload
+from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.read import document_lookup, update_lookup
+from mnc.mongo.read.change_stream import MongoChangeSource, StartAt
+from mnc.mongo.read.cursor import RAW, ChangeCursor
+from mnc.mongo.read.lookup_choice import LookupChoice, Workload
 
 BULK, SERVER = "default", "updateLookup"
 """The option `fullDocument` of a change stream, by who looks up the documents."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from generate.monitoring.queries import growth
-from mnc.nats.stream_usage import WARN_BEFORE_S
+from mnc.nats.config.stream_usage import WARN_BEFORE_S
 
 RUNBOOKS = "docs/operations.md"
 

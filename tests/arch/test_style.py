@@ -36,9 +36,9 @@ _ABOUT_OTHER_VERSIONS = {
     "cluster/messages.py",  # of another instance, whose messages it converts as it reads them
     "cluster/storage.py",  # of a folder
     "embedded/folder.py",  # of MongoDB
-    "mongo/shard_removals.py",  # of MongoDB
-    "nats/retention.py",  # of nats-server
-    "nats/stream_config.py",  # of nats-server
+    "mongo/read/shard_removals.py",  # of MongoDB
+    "nats/config/retention.py",  # of nats-server
+    "nats/config/stream_config.py",  # of nats-server
 }
 
 

@@ -17,9 +17,9 @@ from tests.soak import SOAK
 from mnc.config.change_streams import CaptureOptions
 from mnc.embedded.servers import start_nats_server
 from mnc.encode.subject import StreamSubjects, SubjectTemplate
-from mnc.mongo.change_stream import MongoChangeSource
-from mnc.mongo.connection import MongoConnection
-from mnc.nats.session import NatsSession
+from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.read.change_stream import MongoChangeSource
+from mnc.nats.connection.session import NatsSession
 
 _ACK_TIMEOUT_S = 5.0
 _TEST_TIMEOUT_S = 30.0

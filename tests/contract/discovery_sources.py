@@ -5,7 +5,7 @@ from tests.contract.sources import FakeSourceHarness
 from tests.fakes.discovery import FakeDiscoverySource
 
 from mnc.config import Selection
-from mnc.mongo.discovery import MongoDiscoverySource
+from mnc.mongo.read.discovery import MongoDiscoverySource
 
 
 class FakeDiscoveryHarness:

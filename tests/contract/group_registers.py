@@ -3,7 +3,7 @@
 from tests.contract.stores import TOKENS_COLLECTION
 from tests.fakes.group_register import FakeGroupRegister
 
-from mnc.mongo.group_register import MongoGroupRegister
+from mnc.mongo.checkpoints.group_register import MongoGroupRegister
 
 
 class FakeRegisterHarness:

@@ -4,7 +4,7 @@ from functools import partial
 from types import SimpleNamespace
 
 from mnc.encode.subject import StreamSubjects
-from mnc.nats.lookup import MessageLookup
+from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.writers.batch_limit import BatchLimit
 from mnc.nats.writers.headroom import Headroom
 from mnc.nats.writers.marked import MarkedSender

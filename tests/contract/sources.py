@@ -8,7 +8,7 @@ from pymongo.synchronous.pool import Connection
 from tests.fakes.source import FakeSource
 
 from mnc.encode.event import token_of
-from mnc.mongo.change_stream import StartAfter, StartAt
+from mnc.mongo.read.change_stream import StartAfter, StartAt
 
 
 class FakeSourceHarness:

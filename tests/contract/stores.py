@@ -1,7 +1,7 @@
 """The checkpoint store on a real MongoDB, behind the interface of `FakeCheckpointCollection`."""
 
-from mnc.mongo.checkpoint_store import MongoCheckpointStore
-from mnc.mongo.requests import MongoRequests
+from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
+from mnc.mongo.checkpoints.requests import MongoRequests
 
 TOKENS_COLLECTION = "cs_resume_tokens"
 

@@ -20,9 +20,9 @@ from mnc.config.change_streams import CaptureOptions
 from mnc.encode.event import token_of
 from mnc.errors import PositionLostError
 from mnc.model import TOKEN_LIMIT, ResumeToken
-from mnc.mongo.change_stream import MongoChangeSource, StartAt
-from mnc.mongo.connection import MongoConnection
-from mnc.mongo.cursor import ChangeCursor
+from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.read.change_stream import MongoChangeSource, StartAt
+from mnc.mongo.read.cursor import ChangeCursor
 
 _ON_BOTH = on_mongod(RELEASE, OLD_RELEASE)
 """With tokens of either version."""

@@ -9,7 +9,7 @@ from tests.fakes.values import token
 
 from mnc.errors import SinkRefusedError
 from mnc.json_text import from_json, to_json
-from mnc.nats.position_markers import last_positions
+from mnc.nats.markers.position_markers import last_positions
 
 _COMMON = "{stream}.{collection}.{operation}.{id}"
 _BY_TENANT = "{stream}.{field:tenant}.{collection}.{id}"

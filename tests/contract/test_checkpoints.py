@@ -12,7 +12,7 @@ from trio_util import run_and_cancelling
 
 from mnc.errors import CheckpointError, CheckpointRefusedError
 from mnc.model import NO_MESSAGE, ClusterTime, Epoch, Namespace, ResumeToken, Snapshot, StreamSeq
-from mnc.nats.marker_format import MarkerContent
+from mnc.nats.markers.marker_format import MarkerContent
 from mnc.position.model import BucketGeneration, LaneProgress, Position
 from mnc.position.requests import NO_REQUESTS
 

@@ -15,8 +15,8 @@ from tests.jetstream import ask_jetstream, publish_message
 from mnc.cli.migrate import last_published
 from mnc.encode.headers import decode_headers
 from mnc.errors import FenceLostError
-from mnc.nats.large_payloads import JetStreamPayloadStore
-from mnc.nats.publishing_mode import PublishingMode
+from mnc.nats.buckets.large_payloads import JetStreamPayloadStore
+from mnc.nats.setup.publishing_mode import PublishingMode
 from mnc.resolve import resolve, with_reference
 
 _NS = 10**9

@@ -6,7 +6,7 @@ import trio
 from mnc.config import Selection
 from mnc.errors import ForeignPositionError
 from mnc.model import ALL_DATABASES, ClusterTime
-from mnc.mongo.discovery import MongoDiscoverySource
+from mnc.mongo.read.discovery import MongoDiscoverySource
 
 
 async def _seen(source, known, since, *, count):

@@ -24,8 +24,8 @@ from mnc.config import NO_PIPELINE
 from mnc.encode.defects import Defect, find_defects
 from mnc.errors import PipelineRefusedError, SourceRefusedError, SourceUnavailableError
 from mnc.model import ClusterTime, Namespace
-from mnc.mongo.connection import MongoConnection
-from mnc.mongo.documents import MongoDocuments
+from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.read.documents import MongoDocuments
 
 _EVERY_TYPE = (
     *(None, True, False, 0, 1, 2.5, -7, float("nan"), float("inf"), float("-inf")),
@@ -171,8 +171,8 @@ async def test_a_query_finds_more_ids_than_fit_into_a_reply(users):
 
 async def test_a_slow_query_advances_in_small_steps(users, monkeypatch):
     """A single one over all documents would never come to an end."""
-    monkeypatch.setattr("mnc.mongo.documents._SEARCH_S", 0.6)
-    monkeypatch.setattr("mnc.mongo.documents._FIRST_WINDOW", 64)
+    monkeypatch.setattr("mnc.mongo.read.documents._SEARCH_S", 0.6)
+    monkeypatch.setattr("mnc.mongo.read.documents._FIRST_WINDOW", 64)
     users.collection.insert_many({"_id": number} for number in range(40))
     where = '{"$where": "sleep(30) || this._id % 10 == 0"}'
     found, searches = await users.search_all(where, limit=1000)

@@ -11,7 +11,7 @@ from tests.jetstream import publish_message
 
 from mnc.cli.migrate import last_published
 from mnc.errors import SinkRefusedError, StreamMissingError
-from mnc.mongo.other_connector_tokens import EarlierTokens, earlier_tokens
+from mnc.mongo.checkpoints.other_connector_tokens import EarlierTokens, earlier_tokens
 
 
 async def test_the_newest_token_is_the_greatest(mongo_connection):

@@ -11,8 +11,8 @@ from tests.publishers import publisher_of
 from mnc.errors import FenceLostError, NotOwnerError, PositionLostError
 from mnc.lane.acquire import Acquisition
 from mnc.model import SINGLE_INSTANCE, Epoch, StreamSeq
-from mnc.nats.position_markers import newest_epoch
-from mnc.nats.stream_api import StreamApi
+from mnc.nats.connection.stream_api import StreamApi
+from mnc.nats.markers.position_markers import newest_epoch
 from mnc.nats.writers import Batch
 from mnc.position.inputs import Policy
 from mnc.position.model import Marker

@@ -12,7 +12,7 @@ from trio_util import run_and_cancelling
 
 from mnc.errors import CheckpointError, CheckpointUnavailableError
 from mnc.model import SINGLE_INSTANCE, GroupId, GroupRecord
-from mnc.mongo.connection import MongoConnection
+from mnc.mongo.connection.client import MongoConnection
 from mnc.raft import NodeId
 
 

@@ -4,7 +4,7 @@ import trio
 from tests.contract.stores import TOKENS_COLLECTION
 from tests.servers import skipped_on_mongos
 
-from mnc.mongo.heartbeats import MongoHeartbeats, Usage
+from mnc.mongo.checkpoints.heartbeats import MongoHeartbeats, Usage
 
 
 @skipped_on_mongos("it has no profiler")

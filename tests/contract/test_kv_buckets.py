@@ -10,11 +10,11 @@ from tests.fakes.values import token
 from tests.jetstream import ask_jetstream, change_stream, read_messages
 
 from mnc.errors import SinkRefusedError, SinkUnavailableError, StreamFullError
-from mnc.nats.bucket_config import WantedBucket
-from mnc.nats.kv_bucket import KvBucket
-from mnc.nats.marker_format import MarkerContent
-from mnc.nats.session import NatsSession
-from mnc.nats.stream_api import StreamApi
+from mnc.nats.buckets.kv_bucket import KvBucket
+from mnc.nats.config.bucket_config import WantedBucket
+from mnc.nats.connection.session import NatsSession
+from mnc.nats.connection.stream_api import StreamApi
+from mnc.nats.markers.marker_format import MarkerContent
 from mnc.position.model import BucketGeneration, Marker, Position
 
 _WANTED = WantedBucket(name="users", collection="users", namespace="shop.users", stream="cs")

@@ -9,8 +9,8 @@ import trio
 from tests.contract.batches import batch_of, mark_of, reached_at
 from tests.jetstream import read_messages
 
+from mnc.encode import links
 from mnc.errors import PartialWriteError, PayloadTooLargeError
-from mnc.nats import links
 
 
 async def _chain(harness):

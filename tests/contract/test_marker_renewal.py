@@ -12,9 +12,9 @@ from tests.jetstream import publish_message, read_messages
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import FenceLostError
 from mnc.json_text import from_json
-from mnc.nats import stream_gauge
-from mnc.nats.released_markers import ReleasedMarkers
-from mnc.nats.stream_api import StreamApi
+from mnc.nats.connection.stream_api import StreamApi
+from mnc.nats.markers.released_markers import ReleasedMarkers
+from mnc.nats.read import stream_gauge
 from mnc.position.model import Marker, Position
 from mnc.service.stream_upkeep import keep_renewing_markers, keep_renewing_release_markers
 

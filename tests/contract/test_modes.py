@@ -12,7 +12,7 @@ from tests.jetstream import publish_message, read_messages
 from mnc.encode.dead_letter import dead_letter
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import FenceLostError, PayloadTooLargeError, SinkError, SinkRefusedError
-from mnc.nats.publishing_mode import PublishingMode
+from mnc.nats.setup.publishing_mode import PublishingMode
 
 _TAKEOVERS = 8
 

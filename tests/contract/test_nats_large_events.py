@@ -20,10 +20,10 @@ from mnc.encode.subject import StreamSubjects, SubjectTemplate
 from mnc.errors import PayloadTooLargeError, SinkError
 from mnc.json_text import to_json
 from mnc.model import EncodedEvent, StreamSeq
-from mnc.nats.lookup import MessageLookup, omitted_bytes
-from mnc.nats.session import NatsSession
-from mnc.nats.stream_api import StreamApi
-from mnc.nats.tail import StreamFollower
+from mnc.nats.connection.session import NatsSession
+from mnc.nats.connection.stream_api import StreamApi
+from mnc.nats.read.lookup import MessageLookup, omitted_bytes
+from mnc.nats.read.tail import StreamFollower
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker, Position
 

@@ -14,11 +14,11 @@ from tests.jetstream import read_messages
 from tests.publishers import publisher_of
 from tests.servers import login, reload
 
+from mnc.encode import links
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import FenceLostError, SinkError, SinkRefusedError, StreamFullError
 from mnc.json_text import from_json
-from mnc.nats import links
-from mnc.nats.session import NatsSession
+from mnc.nats.connection.session import NatsSession
 
 pytestmark = pytest.mark.usefixtures("deadline")
 

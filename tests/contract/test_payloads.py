@@ -14,8 +14,9 @@ from tests.jetstream import ask_jetstream, publish_message
 
 from mnc.errors import OutcomeUnknownError, SinkUnavailableError, StreamFullError
 from mnc.model import StreamSeq
-from mnc.nats.large_payloads import Bucket, JetStreamPayloadStore
-from mnc.nats.stream_api import StreamApi
+from mnc.nats.buckets.large_payloads import JetStreamPayloadStore
+from mnc.nats.config.payload_bucket import Bucket
+from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker, Position
 from mnc.resolve import PayloadMismatchError, resolve, with_reference
@@ -214,7 +215,7 @@ async def test_a_payload_is_stored_once(payloads):
 
 async def test_a_payload_that_is_old_is_stored_again(payloads, monkeypatch):
     """Otherwise a sweep might remove it before its message is stored."""
-    monkeypatch.setattr("mnc.nats.large_payloads.REUSED_FOR_S", 0)
+    monkeypatch.setattr("mnc.nats.buckets.large_payloads.REUSED_FOR_S", 0)
     await payloads.store.put("82AB", _PAYLOAD)
     before = await payloads.ask("STREAM.INFO")
     await payloads.store.put("82AB", _PAYLOAD)
@@ -356,7 +357,7 @@ async def test_a_sweep_keeps_the_documents_of_key_value_buckets(payloads):
 @pytest.fixture
 async def entries(payloads, monkeypatch):
     """Create a key-value bucket whose entries keep 20 objects, of which a sweep checks 4."""
-    monkeypatch.setattr("mnc.nats.large_payloads._KEPT_PER_SWEEP", 4)
+    monkeypatch.setattr("mnc.nats.buckets.large_payloads._KEPT_PER_SWEEP", 4)
     name = payloads.harness.name
     values = StreamApi(payloads.session, stream=f"KV_{name}")
     await values.query("STREAM.CREATE", {"name": values.stream, "subjects": [f"$KV.{name}.>"]})

@@ -13,9 +13,9 @@ from tests.jetstream import publish_message
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import FenceLostError
 from mnc.model import ALL_DATABASES, DISCOVERY_NAME, Namespace
-from mnc.mongo.requests import MongoRequests
-from mnc.nats.released_markers import ReleasedMarkers
-from mnc.nats.stream_api import StreamApi
+from mnc.mongo.checkpoints.requests import MongoRequests
+from mnc.nats.connection.stream_api import StreamApi
+from mnc.nats.markers.released_markers import ReleasedMarkers
 from mnc.position.model import Marker, Position
 from mnc.position.release import ReleaseRecord
 

@@ -20,9 +20,9 @@ from mnc.cluster.replicated_state import apply, decode_command, decode_state
 from mnc.cluster.storage import Storage
 from mnc.json_text import from_json, to_json
 from mnc.model import Namespace
-from mnc.mongo.checkpoint_store import MongoCheckpointStore
-from mnc.mongo.connection import MongoConnection
-from mnc.mongo.group_register import MongoGroupRegister
+from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
+from mnc.mongo.checkpoints.group_register import MongoGroupRegister
+from mnc.mongo.connection.client import MongoConnection
 
 _FOLDER = Path(__file__).with_name("released")
 _DOCUMENTS = json_util.loads((_FOLDER / "documents.json").read_text())

@@ -10,11 +10,12 @@ from tests.servers import OLD_SERVERS
 from mnc.config import Retention
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import SinkUnavailableError, StreamFullError
-from mnc.nats.large_payloads import JetStreamPayloadStore, storage_of
-from mnc.nats.retention_keeper import RetentionKeeper
-from mnc.nats.session import NatsSession
+from mnc.nats.buckets.large_payloads import JetStreamPayloadStore
+from mnc.nats.connection.session import NatsSession
+from mnc.nats.connection.stream_api import StreamApi
+from mnc.nats.setup.retention_keeper import RetentionKeeper
+from mnc.nats.setup.shared_storage import storage_of
 from mnc.nats.stream import JetStream
-from mnc.nats.stream_api import StreamApi
 
 _MIB = 2**20
 _PAYLOAD = b"x" * _MIB

@@ -7,8 +7,8 @@ from tests.jetstream import ask_jetstream
 from mnc.config import Retention
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import SinkRefusedError
-from mnc.nats.large_payloads import JetStreamPayloadStore
-from mnc.nats.session import NatsSession
+from mnc.nats.buckets.large_payloads import JetStreamPayloadStore
+from mnc.nats.connection.session import NatsSession
 from mnc.nats.stream import JetStream
 
 _DEMANDING = """

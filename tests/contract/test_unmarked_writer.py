@@ -18,10 +18,10 @@ from mnc.errors import (
     SinkRefusedError,
     StreamFullError,
 )
-from mnc.nats.lookup import MessageLookup
-from mnc.nats.publishing_mode import PublishingMode
-from mnc.nats.stream_api import StreamApi
-from mnc.nats.stream_config import BATCH_FLAGS
+from mnc.nats.config.stream_config import BATCH_FLAGS
+from mnc.nats.connection.stream_api import StreamApi
+from mnc.nats.read.lookup import MessageLookup
+from mnc.nats.setup.publishing_mode import PublishingMode
 
 _TYPE_BITS = b"\x82\xc0\x1e"
 

@@ -16,12 +16,12 @@ from tests.lookups import BULK, IDS, SERVER, now
 from tests.servers import RELEASE, failing, put_together
 
 from mnc.model import ALL_DATABASES, ClusterTime
-from mnc.mongo import document_lookup
-from mnc.mongo.change_stream import StartAt
-from mnc.mongo.cursor import RAW
-from mnc.mongo.document_lookup import DocumentLookup, Target
-from mnc.mongo.incremental_decoder import as_document
-from mnc.mongo.paging import ResultTooLargeError
+from mnc.mongo.decode.incremental_decoder import as_document
+from mnc.mongo.read import document_lookup
+from mnc.mongo.read.change_stream import StartAt
+from mnc.mongo.read.cursor import RAW
+from mnc.mongo.read.document_lookup import DocumentLookup, Target
+from mnc.mongo.read.paging import ResultTooLargeError
 
 _TOUCH = {"$inc": {"version": 1}}
 _IGNORING_CASE = {"locale": "en", "strength": 2}

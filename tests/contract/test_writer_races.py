@@ -7,8 +7,8 @@ from tests.contract.senders import marked_sender, sequential_writer, with_state
 from tests.jetstream import publish_message
 
 from mnc.errors import FenceLostError
-from mnc.nats.lookup import MessageLookup
-from mnc.nats.stream_api import StreamApi
+from mnc.nats.connection.stream_api import StreamApi
+from mnc.nats.read.lookup import MessageLookup
 
 pytestmark = pytest.mark.usefixtures("deadline")
 

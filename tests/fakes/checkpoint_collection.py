@@ -27,10 +27,10 @@ from tests.fakes.source import DATABASE, FakeSource
 
 from mnc.errors import CheckpointError
 from mnc.model import Namespace
-from mnc.mongo.checkpoint_store import MongoCheckpointStore
-from mnc.mongo.connection import MongoConnection
-from mnc.mongo.own_documents import read_checkpoint
-from mnc.mongo.requests import MongoRequests
+from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
+from mnc.mongo.checkpoints.own_documents import read_checkpoint
+from mnc.mongo.checkpoints.requests import MongoRequests
+from mnc.mongo.connection.client import MongoConnection
 
 _DUPLICATE_KEY = 11000
 

@@ -7,7 +7,7 @@ from tests.fakes.stream import FakeReleasedMarkers, FakeStream
 
 from mnc.config import CollectionSettings
 from mnc.model import ALL_DATABASES
-from mnc.mongo.change_stream import StartAt
+from mnc.mongo.read.change_stream import StartAt
 from mnc.service.discovery import DatabaseDiscovery
 from mnc.service.release import Releaser
 from mnc.telemetry.lane import DiscoveryTelemetry

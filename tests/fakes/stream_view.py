@@ -17,9 +17,9 @@ from tests.fakes.stream import FakeWriter
 
 from mnc.json_text import from_json, to_json
 from mnc.model import EncodedEvent
-from mnc.nats.lookup import MessageLookup
-from mnc.nats.stream_api import StreamMessage
-from mnc.nats.wire_format import event_headers
+from mnc.nats.connection.stream_api import StreamMessage
+from mnc.nats.connection.wire_format import event_headers
+from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.writers.marked_state import MarkedState, MarkedStream
 from mnc.nats.writers.renewal import MarkerRenewal, TrackedMarker
 from mnc.service.stream_upkeep import watch_for_data_loss

@@ -9,8 +9,8 @@ _DOCUMENT = "of-the-document"
 _BUGS = """
 from pathlib import Path
 from mnc.encode.subject import SubjectTemplate
-from mnc.mongo.change_stream import MongoChangeSource
-from mnc.mongo.checkpoint_store import MongoCheckpointStore
+from mnc.mongo.read.change_stream import MongoChangeSource
+from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.nats.writers import CollectionWriter
 
 DOCUMENT = {document!r}

@@ -22,9 +22,9 @@ from tests.waiting import wait_until
 from mnc.config import pipeline_stages
 from mnc.config.change_streams import CaptureOptions
 from mnc.model import ALL_DATABASES, ClusterTime, ResumeToken
-from mnc.mongo.change_stream import MongoChangeSource, StartAt
-from mnc.mongo.connection import MongoConnection
-from mnc.mongo.cursor import ChangeCursor, RawDocument
+from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.read.change_stream import MongoChangeSource, StartAt
+from mnc.mongo.read.cursor import ChangeCursor, RawDocument
 
 _WITHOUT_DOCUMENT = (
     [],

@@ -18,12 +18,12 @@ from tests.waiting import wait_until
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import PositionLostError
 from mnc.model import ClusterTime
-from mnc.mongo import shard_removals
-from mnc.mongo.change_stream import MongoChangeSource, StartAt
-from mnc.mongo.connection import MongoConnection
-from mnc.mongo.document_lookup import CannotLookUpError
-from mnc.mongo.shard_removals import ShardRemovals
-from mnc.mongo.update_lookup import UpdateLookup
+from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.read import shard_removals
+from mnc.mongo.read.change_stream import MongoChangeSource, StartAt
+from mnc.mongo.read.document_lookup import CannotLookUpError
+from mnc.mongo.read.shard_removals import ShardRemovals
+from mnc.mongo.read.update_lookup import UpdateLookup
 
 
 @pytest.fixture(scope="module")

@@ -28,8 +28,8 @@ from mnc.encode.raw_events import RawEvents, Stamp, read_events, read_keys, wrap
 from mnc.encode.snapshot import as_change_event
 from mnc.encode.subject import SubjectTemplate
 from mnc.model import Namespace, PayloadForm
-from mnc.mongo.decoding import decode_documents, document_key
-from mnc.mongo.incremental_decoder import Span, elements
+from mnc.mongo.decode.decoding import decode_documents, document_key
+from mnc.mongo.decode.incremental_decoder import Span, elements
 
 _HIDDEN = HiddenFields.of(
     {

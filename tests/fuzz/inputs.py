@@ -14,7 +14,7 @@ from bson.datetime_ms import DatetimeMS
 from bson.errors import BSONError
 from tests.fuzz.comparison import SETTINGS
 
-from mnc.mongo.incremental_decoder import Span, as_document, elements
+from mnc.mongo.decode.incremental_decoder import Span, as_document, elements
 
 _STRING, _DOCUMENT, _ARRAY, _BINARY, _CODE, _SYMBOL = 0x02, 0x03, 0x04, 0x05, 0x0D, 0x0E
 

@@ -13,7 +13,7 @@ import trio
 
 from mnc.cluster.messages import Heard, Hello, Probe, Propose, Stamp, Unreachable, scope
 from mnc.cluster.transport import NatsTransport
-from mnc.nats.session import NatsSession
+from mnc.nats.connection.session import NatsSession
 from mnc.raft import NodeId
 
 _CONNECT_S = 10.0

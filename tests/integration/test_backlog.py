@@ -12,10 +12,10 @@ from tests.servers import OLD_SERVERS, login
 
 from mnc.config import NatsSecurity
 from mnc.model import StreamSeq
-from mnc.nats import stretches
-from mnc.nats.session import NatsSession
-from mnc.nats.stream_config import covers
-from mnc.nats.tail import StreamFollower
+from mnc.nats.config.stream_config import covers
+from mnc.nats.connection.session import NatsSession
+from mnc.nats.read import stretches
+from mnc.nats.read.tail import StreamFollower
 
 _TIMEOUT_S = 60
 _COLLECTIONS = ("busy", "bursts", "rare", "unlinked")

@@ -9,7 +9,7 @@ from tests.servers import login
 
 from mnc.check.cluster import check_instances
 from mnc.cluster.messages import Stamp, scope
-from mnc.nats.session import NatsSession
+from mnc.nats.connection.session import NatsSession
 from mnc.raft import NodeId
 
 _DENYING = """

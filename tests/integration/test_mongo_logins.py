@@ -15,9 +15,9 @@ from tests.login_server import aws_login, login_server, token_login
 
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import ConfigError, SourceRefusedError, SourceUnavailableError
-from mnc.mongo.change_stream import MongoChangeSource
-from mnc.mongo.connection import MongoConnection
-from mnc.mongo.login import explain_login
+from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.connection.login import explain_login
+from mnc.mongo.read.change_stream import MongoChangeSource
 
 _TIMEOUT_S = 30
 

@@ -18,9 +18,9 @@ from mnc.config import load_settings
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import ConfigError, SourceError, SourceUnavailableError
 from mnc.model import Epoch, Namespace, StreamSeq
-from mnc.mongo.change_stream import MongoChangeSource
-from mnc.mongo.checkpoint_store import MongoCheckpointStore
-from mnc.mongo.connection import MongoConnection
+from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
+from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.read.change_stream import MongoChangeSource
 from mnc.position.model import LaneProgress, Position
 
 _TIMEOUT_S = 60

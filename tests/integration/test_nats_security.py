@@ -22,7 +22,7 @@ from mnc.config import load_settings
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import SinkRefusedError
 from mnc.model import StreamSeq
-from mnc.nats.session import NatsSession
+from mnc.nats.connection.session import NatsSession
 from mnc.nats.stream import JetStream
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker, Position

@@ -4,7 +4,7 @@ from functools import partial
 
 import trio
 
-from mnc.nats.session import NatsSession
+from mnc.nats.connection.session import NatsSession
 
 _TEST_TIMEOUT_S = 30.0
 _PIECE = b"x" * 1024 * 1024

@@ -10,9 +10,9 @@ from tests.servers import websocket_url
 
 from mnc.config import NatsSecurity
 from mnc.model import StreamSeq
-from mnc.nats.session import NatsSession
-from mnc.nats.stream_api import StreamApi
-from mnc.nats.tail import StreamFollower
+from mnc.nats.connection.session import NatsSession
+from mnc.nats.connection.stream_api import StreamApi
+from mnc.nats.read.tail import StreamFollower
 
 pytestmark = pytest.mark.slow
 

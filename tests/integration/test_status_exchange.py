@@ -7,7 +7,7 @@ import trio
 from nats.protocol.command import pub_cmd
 
 from mnc.cluster.status_exchange import StatusExchange
-from mnc.nats.session import NatsSession
+from mnc.nats.connection.session import NatsSession
 
 COLLECTIONS = [
     {"collection": f"shop.c{number:04}", "reason": "it failed " * 20} for number in range(1000)

@@ -14,8 +14,8 @@ from tests.servers import OLD_SERVERS
 
 from mnc.errors import SinkError
 from mnc.model import StreamSeq
-from mnc.nats.session import NatsSession
-from mnc.nats.tail import StreamFollower
+from mnc.nats.connection.session import NatsSession
+from mnc.nats.read.tail import StreamFollower
 
 TIMEOUT_S = 30
 FIRST = StreamSeq(1)

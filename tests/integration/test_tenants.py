@@ -10,7 +10,7 @@ from tests.jetstream import ask_jetstream
 from tests.servers import put_together
 from tests.waiting import wait_until
 
-from mnc.nats.bucket_config import bucket_name
+from mnc.nats.config.bucket_config import bucket_name
 
 _ALL = "insert,update,replace,delete,drop,rename,dropDatabase,snapshotBegin,snapshotEnd"
 

@@ -5,8 +5,8 @@ import trio
 from mnc.check.finding import Check, Finding
 from mnc.cluster import messages
 from mnc.cluster.messages import Stamp
-from mnc.nats.session import NatsSession
-from mnc.nats.subscriptions import Msg
+from mnc.nats.connection.session import NatsSession
+from mnc.nats.connection.subscriptions import Msg
 
 _LISTEN_S = 0.7
 """How long to listen, which is long enough to hear every running instance.

@@ -9,7 +9,7 @@ from pymongo.errors import OperationFailure
 from mnc.check.finding import Check, Finding
 from mnc.config import Settings
 from mnc.model import Namespace
-from mnc.mongo.connection import MongoConnection
+from mnc.mongo.connection.client import MongoConnection
 
 _MAX_COLLECTIONS = 20
 

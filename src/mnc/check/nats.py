@@ -18,24 +18,24 @@ from mnc.config import OversizePolicy, Retention, Settings
 from mnc.encode.subject import marker_subject
 from mnc.errors import SinkError, SinkRefusedError, SinkUnavailableError, StreamMissingError
 from mnc.json_text import from_json, to_json
-from mnc.nats import retention, stream_config
-from mnc.nats.account import DEFAULT_REPLICAS, NewStream, Quota, choose_replicas
-from mnc.nats.bucket_config import StreamInfo, WantedBucket, plan_bucket
-from mnc.nats.client import WEBSOCKET_PORTS, PatchedClient
-from mnc.nats.failures import BATCH_INCOMPLETE, error_code, parse_reply, raise_error
-from mnc.nats.large_payloads import Bucket
-from mnc.nats.lookup import MessageLookup
-from mnc.nats.oldest_event import oldest_event_at_s
-from mnc.nats.position_markers import last_positions
-from mnc.nats.publishing_mode import BatchPlan, check_servers, plan_for, possible_holders
-from mnc.nats.remote_stream import check_remote_stream
-from mnc.nats.republishing import check_republishing
-from mnc.nats.session import NatsSession
-from mnc.nats.stream_api import REFUSED, StreamApi
-from mnc.nats.stream_config import BATCH_FLAGS, common, covers, moves, overlap
-from mnc.nats.stream_gauge import broker_time_s
-from mnc.nats.stream_usage import Reading, UsageHistory
-from mnc.nats.subscriptions import Msg
+from mnc.nats.config import retention, stream_config
+from mnc.nats.config.account import DEFAULT_REPLICAS, NewStream, Quota, choose_replicas
+from mnc.nats.config.bucket_config import StreamInfo, WantedBucket, plan_bucket
+from mnc.nats.config.payload_bucket import Bucket
+from mnc.nats.config.stream_config import BATCH_FLAGS, common, covers, moves, overlap
+from mnc.nats.config.stream_usage import Reading, UsageHistory
+from mnc.nats.connection.client import WEBSOCKET_PORTS, PatchedClient
+from mnc.nats.connection.failures import BATCH_INCOMPLETE, error_code, parse_reply, raise_error
+from mnc.nats.connection.session import NatsSession
+from mnc.nats.connection.stream_api import REFUSED, StreamApi
+from mnc.nats.connection.subscriptions import Msg
+from mnc.nats.markers.position_markers import last_positions
+from mnc.nats.read.lookup import MessageLookup
+from mnc.nats.read.oldest_event import oldest_event_at_s
+from mnc.nats.read.stream_gauge import broker_time_s
+from mnc.nats.setup.publishing_mode import BatchPlan, check_servers, plan_for, possible_holders
+from mnc.nats.setup.remote_stream import check_remote_stream
+from mnc.nats.setup.republishing import check_republishing
 from mnc.position.model import BucketGeneration, StreamPosition
 
 _Answer = dict[str, Any]

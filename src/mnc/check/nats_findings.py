@@ -11,10 +11,15 @@ from mnc.check.finding import Check, Finding, Level
 from mnc.config import OversizePolicy
 from mnc.errors import SinkError
 from mnc.formatting import format_bytes, format_duration, format_names, format_version
-from mnc.nats import stream_config, stream_usage
-from mnc.nats.account import Account, NewStream, Quota, shortages
-from mnc.nats.retention import Difference, full_limit_bytes, retention_in
-from mnc.nats.stream_config import RECOMMENDED_NATS, SAFE_COPIES, keep_all_events, more_consumers
+from mnc.nats.config import stream_config, stream_usage
+from mnc.nats.config.account import Account, NewStream, Quota, shortages
+from mnc.nats.config.retention import Difference, full_limit_bytes, retention_in
+from mnc.nats.config.stream_config import (
+    RECOMMENDED_NATS,
+    SAFE_COPIES,
+    keep_all_events,
+    more_consumers,
+)
 from mnc.quoting import shell_word
 from mnc.telemetry.status import StreamStatus
 

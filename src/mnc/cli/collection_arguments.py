@@ -13,9 +13,9 @@ from mnc.cli.command_settings import GLOB_REMEDY, watched
 from mnc.config import Settings
 from mnc.config.selection import is_glob
 from mnc.model import Namespace
-from mnc.mongo.connection import MongoConnection
-from mnc.mongo.documents import collection_kinds
-from mnc.mongo.requests import MongoRequests
+from mnc.mongo.checkpoints.requests import MongoRequests
+from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.read.documents import collection_kinds
 
 
 def named_collections(settings: Settings, names: Sequence[str]) -> Mapping[str, Namespace]:

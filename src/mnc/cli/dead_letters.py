@@ -29,13 +29,19 @@ from mnc.encode.subject import NO_DOCUMENT, dead_letter_subject
 from mnc.errors import MncError, SinkRefusedError
 from mnc.json_text import to_json
 from mnc.model import BRACKETS, DOCUMENT_OPERATIONS, Namespace, StreamSeq
-from mnc.mongo.connection import MongoConnection
-from mnc.mongo.documents import MongoDocuments
-from mnc.nats.history import History, database_of, find_history, last_event_seqs, present_key
-from mnc.nats.lookup import MessageLookup, omitted_bytes
-from mnc.nats.stream_api import StreamApi, StreamMessage, discard_all, is_delete_marker
-from mnc.nats.stretches import is_large, searchable_messages
-from mnc.nats.tail import StreamFollower
+from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.read.documents import MongoDocuments
+from mnc.nats.connection.stream_api import StreamApi, StreamMessage, discard_all, is_delete_marker
+from mnc.nats.markers.history import (
+    History,
+    database_of,
+    find_history,
+    last_event_seqs,
+    present_key,
+)
+from mnc.nats.read.lookup import MessageLookup, omitted_bytes
+from mnc.nats.read.stretches import is_large, searchable_messages
+from mnc.nats.read.tail import StreamFollower
 from mnc.quoting import collection_argument, printable, shell_word
 from mnc.tail.parsing import (
     ReadSubject,

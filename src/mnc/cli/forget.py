@@ -27,7 +27,7 @@ from mnc.cli.requests import (
 from mnc.config import Settings
 from mnc.errors import CheckpointRefusedError
 from mnc.model import Namespace
-from mnc.mongo.requests import MongoRequests, RequestState
+from mnc.mongo.checkpoints.requests import MongoRequests, RequestState
 
 _WAIT_S: Final = 15.0
 """How long to wait for an owner. Owners poll for requests every three seconds."""

@@ -37,15 +37,15 @@ from mnc.errors import (
 )
 from mnc.json_text import from_json
 from mnc.model import NO_MESSAGE, Namespace, Operation, ResumeToken
-from mnc.mongo.change_stream import MongoChangeSource
-from mnc.mongo.checkpoint_store import MongoCheckpointStore
-from mnc.mongo.connection import MongoConnection
-from mnc.mongo.other_connector_tokens import EarlierTokens, earlier_tokens
-from mnc.nats.lookup import MessageLookup
-from mnc.nats.position_markers import Search, last_positions, read_event
-from mnc.nats.session import NatsSession
+from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
+from mnc.mongo.checkpoints.other_connector_tokens import EarlierTokens, earlier_tokens
+from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.read.change_stream import MongoChangeSource
+from mnc.nats.connection.session import NatsSession
+from mnc.nats.connection.stream_api import StreamApi
+from mnc.nats.markers.position_markers import Search, last_positions, read_event
+from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.stream import JetStream
-from mnc.nats.stream_api import StreamApi
 from mnc.position.model import LaneProgress, Position
 from mnc.position.resume import resume_from
 

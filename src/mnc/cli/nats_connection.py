@@ -7,8 +7,8 @@ import trio
 
 from mnc.config import Settings
 from mnc.errors import SinkUnavailableError
-from mnc.nats.session import NatsSession
-from mnc.nats.stream_api import StreamApi
+from mnc.nats.connection.session import NatsSession
+from mnc.nats.connection.stream_api import StreamApi
 
 
 @asynccontextmanager

@@ -5,7 +5,7 @@ import click
 from mnc.cli.command_settings import SETTINGS_HELP
 from mnc.cli.requests import Request, collections_argument, json_option, no_wait_option, submit
 from mnc.errors import CheckpointRefusedError
-from mnc.mongo.requests import MongoRequests, RequestState
+from mnc.mongo.checkpoints.requests import MongoRequests, RequestState
 
 
 @click.command(epilog=SETTINGS_HELP)

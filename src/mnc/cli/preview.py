@@ -20,12 +20,12 @@ from mnc.errors import PositionLostError
 from mnc.json_text import to_json
 from mnc.lane.encoders import CollectionEncoders
 from mnc.model import ClusterTime, EncodedEvent, Namespace, ResumeToken, Snapshot
-from mnc.mongo.change_stream import MongoChangeSource, Reply, Start, StartAfter, StartAt
-from mnc.mongo.connection import MongoConnection
-from mnc.mongo.discovery import watched_collections
-from mnc.mongo.documents import MongoDocuments
-from mnc.mongo.requests import time_of
-from mnc.nats.wire_format import event_headers
+from mnc.mongo.checkpoints.requests import time_of
+from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.read.change_stream import MongoChangeSource, Reply, Start, StartAfter, StartAt
+from mnc.mongo.read.discovery import watched_collections
+from mnc.mongo.read.documents import MongoDocuments
+from mnc.nats.connection.wire_format import event_headers
 from mnc.tail.parsing import parsed
 
 _BEFORE_ALL: Final = ResumeToken.before(0)

@@ -26,8 +26,8 @@ from mnc.config import Settings
 from mnc.errors import CheckpointRefusedError, CheckpointUnavailableError, MncError
 from mnc.json_text import to_json
 from mnc.model import Namespace
-from mnc.mongo.connection import MongoConnection
-from mnc.mongo.requests import MongoRequests, RequestState
+from mnc.mongo.checkpoints.requests import MongoRequests, RequestState
+from mnc.mongo.connection.client import MongoConnection
 
 _POLL_S: Final = 0.5
 

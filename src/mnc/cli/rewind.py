@@ -10,7 +10,7 @@ from mnc.cli.command_settings import SETTINGS_HELP
 from mnc.cli.options import as_duration
 from mnc.cli.requests import Request, collections_argument, json_option, no_wait_option, submit
 from mnc.errors import CheckpointRefusedError
-from mnc.mongo.requests import MongoRequests, RequestState
+from mnc.mongo.checkpoints.requests import MongoRequests, RequestState
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 

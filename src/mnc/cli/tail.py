@@ -24,13 +24,13 @@ from mnc.encode.document_id import ids_written_as
 from mnc.encode.subject import StreamSubjects, all_events
 from mnc.errors import ConfigError, SinkError, StreamMissingError
 from mnc.model import StreamSeq
-from mnc.nats.complete_messages import CompleteMessages
-from mnc.nats.history import History, find_history, find_mixed_histories
-from mnc.nats.lookup import MessageLookup
-from mnc.nats.session import NatsSession
-from mnc.nats.stream_api import StreamApi, StreamMessage
-from mnc.nats.stream_config import disjoint
-from mnc.nats.tail import MessageSource, StreamFollower
+from mnc.nats.buckets.complete_messages import CompleteMessages
+from mnc.nats.config.stream_config import disjoint
+from mnc.nats.connection.session import NatsSession
+from mnc.nats.connection.stream_api import StreamApi, StreamMessage
+from mnc.nats.markers.history import History, find_history, find_mixed_histories
+from mnc.nats.read.lookup import MessageLookup
+from mnc.nats.read.tail import MessageSource, StreamFollower
 from mnc.tail.filters import DocumentMessages, SelectedMessages
 from mnc.tail.follow import next_events
 from mnc.tail.parsing import ShownEvent

@@ -26,8 +26,8 @@ from mnc.embedded.folder import open_data_folder, start_upgraded
 from mnc.embedded.servers import ServerProcess, is_port_taken, start_nats_server
 from mnc.encode.subject import all_events
 from mnc.errors import ConfigError, SinkError
-from mnc.nats.session import NatsSession
-from mnc.nats.tail import StreamFollower
+from mnc.nats.connection.session import NatsSession
+from mnc.nats.read.tail import StreamFollower
 from mnc.service import RunningService, run_service
 from mnc.tail.follow import next_events
 from mnc.telemetry.logging import configure_logging

@@ -27,19 +27,19 @@ from mnc.errors import SinkRefusedError
 from mnc.json_text import to_json
 from mnc.lane.settings import LaneSettings
 from mnc.model import WRITES, Namespace, StreamSeq
-from mnc.mongo.change_stream import MongoChangeSource
-from mnc.mongo.checkpoint_store import MongoCheckpointStore
-from mnc.mongo.connection import MongoConnection
-from mnc.mongo.discovery import watched_collections
-from mnc.mongo.documents import MongoDocuments
-from mnc.mongo.requests import MongoRequests
-from mnc.nats.bucket_config import WantedBucket
-from mnc.nats.complete_messages import CompleteMessages
-from mnc.nats.history import find_history
-from mnc.nats.position_markers import is_foreign, last_positions
-from mnc.nats.session import NatsSession
-from mnc.nats.stream_api import StreamApi
-from mnc.nats.tail import MessageSource, StreamFollower
+from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
+from mnc.mongo.checkpoints.requests import MongoRequests
+from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.read.change_stream import MongoChangeSource
+from mnc.mongo.read.discovery import watched_collections
+from mnc.mongo.read.documents import MongoDocuments
+from mnc.nats.buckets.complete_messages import CompleteMessages
+from mnc.nats.config.bucket_config import WantedBucket
+from mnc.nats.connection.session import NatsSession
+from mnc.nats.connection.stream_api import StreamApi
+from mnc.nats.markers.history import find_history
+from mnc.nats.markers.position_markers import is_foreign, last_positions
+from mnc.nats.read.tail import MessageSource, StreamFollower
 from mnc.quoting import collection_argument, shell_word
 from mnc.runtime_tuning import configure_allocator
 from mnc.tail.filters import SelectedMessages

@@ -23,8 +23,8 @@ from mnc.cluster import messages
 from mnc.cluster.messages import Arrival, ClusterMessage, Hello, Stamp, Unreachable
 from mnc.errors import SinkError
 from mnc.model import GroupId
-from mnc.nats.session import NO_RESPONDERS, NatsSession
-from mnc.nats.subscriptions import Msg
+from mnc.nats.connection.session import NO_RESPONDERS, NatsSession
+from mnc.nats.connection.subscriptions import Msg
 from mnc.raft import NodeId
 
 NOT_STORED: Final = {"Nats-Expected-Stream": "."}

@@ -9,7 +9,7 @@ from mnc.config import OversizePolicy, PoisonPolicy
 from mnc.encode.dead_letter import dead_letter
 from mnc.errors import PayloadTooLargeError, SinkError
 from mnc.model import EncodedEvent
-from mnc.nats.large_payloads import JetStreamPayloadStore
+from mnc.nats.buckets.large_payloads import JetStreamPayloadStore
 from mnc.resolve import with_reference
 
 

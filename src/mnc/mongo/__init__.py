@@ -1,1 +1,11 @@
-"""The MongoDB driver, on pymongo: change streams, documents, checkpoints and server errors."""
+"""The MongoDB driver, on pymongo.
+
+Each part imports only those below it.
+
+| Part | Contents |
+| --- | --- |
+| `checkpoints` | the documents that `mnc` stores: checkpoints, requests and heartbeats |
+| `read` | change streams, the lookup of documents, snapshots, and collection names |
+| `decode` | raw BSON replies |
+| `connection` | the client, its options and logins, and errors |
+"""

@@ -31,7 +31,7 @@ What is stored where
 A batch consists of events followed by the next marker. It carries a *fence*: the sequence number
 that the collection's present marker must have, or JetStream rejects the batch. The driver *renews*
 the marker of a quiet collection by copying it. A copy keeps the fence of its original, so nothing
-in this package sees renewals (`mnc.nats.marker_placement`).
+in this package sees renewals (`mnc.nats.markers.marker_placement`).
 
 The checkpoint is never needed to avoid duplicates after a crash. It has three other jobs. It holds
 the position while the stream has nothing of the collection: before the first marker, and after a
@@ -85,8 +85,9 @@ Finding the last event
 
 Events can be ahead of the marker: a batch that isn't atomic may break before its marker, and a full
 stream may reject the marker. If a start missed such an event, it would publish the event again. So
-`mnc.nats.position_markers` reads the marker, and then searches the collection's subjects. Three
-fields of the stored marker direct that search. The driver maintains them, so `Marker` lacks them.
+`mnc.nats.markers.position_markers` reads the marker, and then searches the collection's subjects.
+Three fields of the stored marker direct that search. The driver maintains them, so `Marker` lacks
+them.
 
 | Field | Meaning | If it is absent |
 | --- | --- | --- |

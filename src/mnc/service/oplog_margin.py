@@ -9,7 +9,7 @@ from mnc.errors import (
     SourceError,
 )
 from mnc.model import ClusterTime, Namespace, ResumeToken
-from mnc.mongo.change_stream import MongoChangeSource
+from mnc.mongo.read.change_stream import MongoChangeSource
 from mnc.position.model import SavedCheckpoint
 
 _LEAST_MARGIN_S: Final = 3600

@@ -14,7 +14,7 @@ from mnc.capture.progress import Progress, Reading, Report, Standstill
 from mnc.concurrency.fan_out import in_turns
 from mnc.errors import MncError, SinkUnavailableError, SourceError, SourceUnavailableError
 from mnc.model import ClusterTime
-from mnc.mongo.connection import MongoConnection
+from mnc.mongo.connection.client import MongoConnection
 
 _INTERVAL_S: Final = 2.0
 

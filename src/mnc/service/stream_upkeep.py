@@ -12,8 +12,8 @@ import structlog
 import trio
 
 from mnc.errors import SinkError, SinkUnavailableError
-from mnc.nats.large_payloads import MAX_REMOVED, JetStreamPayloadStore
-from mnc.nats.released_markers import ReleasedMarkers
+from mnc.nats.buckets.large_payloads import MAX_REMOVED, JetStreamPayloadStore
+from mnc.nats.markers.released_markers import ReleasedMarkers
 from mnc.nats.stream import JetStream
 
 _CHECK_EVERY_S: Final = 10.0

@@ -9,10 +9,10 @@ from mnc.encode.document_id import (
 )
 from mnc.encode.headers import ID_OF_DOCUMENT_HEADER, subject_of
 from mnc.encode.subject import StreamSubjects, SubjectTemplate, dead_letter_subject
-from mnc.nats.history import Documents, History, filters_of_documents
-from mnc.nats.stream_api import StreamMessage
-from mnc.nats.stream_config import disjoint
-from mnc.nats.tail import MessageSource
+from mnc.nats.config.stream_config import disjoint
+from mnc.nats.connection.stream_api import StreamMessage
+from mnc.nats.markers.history import Documents, History, filters_of_documents
+from mnc.nats.read.tail import MessageSource
 from mnc.tail.parsing import id_in_payload, parsed
 
 

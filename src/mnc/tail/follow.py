@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 import trio
 
 from mnc.errors import SinkError, StreamMissingError
-from mnc.nats.tail import MessageSource
+from mnc.nats.read.tail import MessageSource
 from mnc.tail.parsing import (
     ReadSubject,
     ShownEvent,

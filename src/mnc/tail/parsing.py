@@ -18,7 +18,7 @@ from mnc.encode.headers import ID_OF_DOCUMENT_HEADER, KEY_HEADER, names_of
 from mnc.encode.subject import SubjectParts, decode_name
 from mnc.json_text import from_json
 from mnc.model import ChangeEvent, StreamSeq
-from mnc.nats.stream_api import StreamMessage
+from mnc.nats.connection.stream_api import StreamMessage
 from mnc.quoting import printable
 
 UNKNOWN = "-"

@@ -9,11 +9,11 @@ from collections.abc import Mapping, Sequence
 from mnc.encode.document_id import from_key
 from mnc.encode.headers import TYPE_HEADER
 from mnc.model import NO_MESSAGE, StreamSeq
-from mnc.nats.bucket_config import BOUNDARY_KEYS, OF_DOCUMENTS, OWN_KEYS, WantedBucket
-from mnc.nats.kv_bucket import copied_seq, is_deletion
-from mnc.nats.lookup import MessageLookup
-from mnc.nats.stream_api import StreamApi, StreamMessage
-from mnc.nats.tail import MessageSource
+from mnc.nats.buckets.kv_bucket import copied_seq, is_deletion
+from mnc.nats.config.bucket_config import BOUNDARY_KEYS, OF_DOCUMENTS, OWN_KEYS, WantedBucket
+from mnc.nats.connection.stream_api import StreamApi, StreamMessage
+from mnc.nats.read.lookup import MessageLookup
+from mnc.nats.read.tail import MessageSource
 from mnc.verification.message_reader import GONE, MessageReader, Version
 
 

@@ -11,11 +11,11 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from mnc.encode import links
 from mnc.model import StreamSeq
-from mnc.nats import links
-from mnc.nats.stream_api import StreamApi, StreamMessage
-from mnc.nats.stretches import age_s, oldest_after_expiry
-from mnc.nats.tail import StreamFollower
+from mnc.nats.connection.stream_api import StreamApi, StreamMessage
+from mnc.nats.read.stretches import age_s, oldest_after_expiry
+from mnc.nats.read.tail import StreamFollower
 
 
 def expiring_limits(config: Mapping[str, Any], *, has_id: bool) -> Sequence[str]:
@@ -38,7 +38,7 @@ def horizon(info: Mapping[str, Any], *, has_id: bool, first_seq: int, link: int 
 
     `info` is the reply to STREAM.INFO. `first_seq` is the sequence number of the collection's
     oldest event, or the stream's next sequence number if there is no event. `link` is that event's
-    link to its predecessor (see `mnc.nats.links`): 0 if it is the first, and None if unknown.
+    link to its predecessor (see `mnc.encode.links`): 0 if it is the first, and None if unknown.
     """
     limits = expiring_limits(info["config"], has_id=has_id)
     if "max_msgs_per_subject" in limits:

@@ -63,12 +63,12 @@ from mnc.model import (
     Snapshot,
     StreamSeq,
 )
-from mnc.mongo.change_stream import MongoChangeSource, StartAt
-from mnc.mongo.checkpoint_store import MongoCheckpointStore
-from mnc.mongo.documents import Chunk, MongoDocuments
-from mnc.nats.position_markers import LastPositions
-from mnc.nats.stream_api import StreamMessage
-from mnc.nats.tail import MessageSource
+from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
+from mnc.mongo.read.change_stream import MongoChangeSource, StartAt
+from mnc.mongo.read.documents import Chunk, MongoDocuments
+from mnc.nats.connection.stream_api import StreamMessage
+from mnc.nats.markers.position_markers import LastPositions
+from mnc.nats.read.tail import MessageSource
 from mnc.position.model import Position
 from mnc.position.resume import resume_from
 from mnc.quoting import collection_argument

@@ -12,7 +12,7 @@ from tests.fakes.virtual_time import virtual_time
 from mnc.cli.migrate import KnownPositions, StreamMovedError, lost_positions, take_over
 from mnc.errors import SourceUnavailableError
 from mnc.model import ClusterTime, StreamSeq
-from mnc.mongo.other_connector_tokens import EarlierTokens
+from mnc.mongo.checkpoints.other_connector_tokens import EarlierTokens
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker, Position
 from mnc.position.resume import resume_from

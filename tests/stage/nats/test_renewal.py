@@ -10,10 +10,10 @@ from tests.fakes.virtual_time import virtual_time
 
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import SinkError, StreamFullError
-from mnc.nats.lookup import MessageLookup
-from mnc.nats.marker_format import MarkerContent, StoredMarker
-from mnc.nats.marker_placement import ROLLUP, is_due
-from mnc.nats.stream_api import StreamMessage
+from mnc.nats.connection.stream_api import StreamMessage
+from mnc.nats.markers.marker_format import MarkerContent, StoredMarker
+from mnc.nats.markers.marker_placement import ROLLUP, is_due
+from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.writers import renewal
 from mnc.nats.writers.renewal import MarkerRenewal, TrackedMarker
 from mnc.position.model import Marker, Position

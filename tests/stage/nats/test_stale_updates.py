@@ -4,8 +4,8 @@ import trio
 from tests.fakes.virtual_time import virtual_time
 
 from mnc.config import Retention
-from mnc.nats.retention_keeper import RetentionKeeper
-from mnc.nats.stream_config import new_config
+from mnc.nats.config.stream_config import new_config
+from mnc.nats.setup.retention_keeper import RetentionKeeper
 
 _DAY_NS = 86400 * 10**9
 

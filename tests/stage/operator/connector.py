@@ -36,9 +36,9 @@ from mnc.errors import CheckpointError, CheckpointRefusedError, SourceError, Sou
 from mnc.lane.settings import LaneSettings
 from mnc.lifecycle import Capturing
 from mnc.model import OPERATIONS_OF_COPIES, ClusterTime, Namespace
-from mnc.mongo import requests as mongo_requests
-from mnc.mongo.checkpoint_store import MongoCheckpointStore
-from mnc.mongo.requests import MongoRequests
+from mnc.mongo.checkpoints import requests as mongo_requests
+from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
+from mnc.mongo.checkpoints.requests import MongoRequests
 from mnc.service.discovery import Discovery
 from mnc.service.ownership import Ownership
 from mnc.service.release import Releaser

@@ -16,8 +16,8 @@ from trio_util import AsyncValue, run_and_cancelling
 from mnc.config import Settings
 from mnc.lane.settings import LaneSettings
 from mnc.model import Namespace
-from mnc.mongo.checkpoint_store import MongoCheckpointStore
-from mnc.mongo.requests import MongoRequests
+from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
+from mnc.mongo.checkpoints.requests import MongoRequests
 from mnc.service.discovery import Discovery
 from mnc.telemetry.lane import DiscoveryTelemetry
 

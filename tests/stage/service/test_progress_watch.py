@@ -13,7 +13,7 @@ from trio_util import run_and_cancelling
 
 from mnc.capture.progress import BACKPRESSURE_STALL_S, STALL_S
 from mnc.errors import Reason, SourceUnavailableError
-from mnc.mongo.change_stream import Reply
+from mnc.mongo.read.change_stream import Reply
 from mnc.service.progress_watch import ProgressWatch
 
 _NOTICED_S = STALL_S + 15

@@ -27,9 +27,9 @@ from trio_util import AsyncBool, AsyncValue, run_and_cancelling
 from mnc.config import Settings
 from mnc.lane.settings import LaneSettings
 from mnc.model import DISCOVERY_NAME, Namespace
-from mnc.mongo.checkpoint_store import MongoCheckpointStore
-from mnc.mongo.failures import UNAUTHORIZED
-from mnc.mongo.requests import MongoRequests
+from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
+from mnc.mongo.checkpoints.requests import MongoRequests
+from mnc.mongo.connection.failures import UNAUTHORIZED
 from mnc.nats.writers import Batch
 from mnc.position.model import LaneProgress, Marker, Position
 from mnc.service.discovery import Discovery

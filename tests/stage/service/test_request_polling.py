@@ -15,10 +15,10 @@ from tests.stage.process import Process
 from trio_util import run_and_cancelling
 
 from mnc.lifecycle import Capturing, Paused
-from mnc.mongo import paced_search
-from mnc.mongo.checkpoint_store import MongoCheckpointStore
-from mnc.mongo.own_documents import PAUSED, STORE_KEY, document_key, new_pause
-from mnc.mongo.requests import MongoRequests
+from mnc.mongo.checkpoints import paced_search
+from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
+from mnc.mongo.checkpoints.own_documents import PAUSED, STORE_KEY, document_key, new_pause
+from mnc.mongo.checkpoints.requests import MongoRequests
 from mnc.service.request_polling import watch_requests
 from mnc.service.supervisor import OwnedCollection
 

@@ -11,10 +11,10 @@ from tests.fakes.values import NAMESPACE, token
 from tests.fakes.virtual_time import virtual_time
 from trio_util import run_and_cancelling
 
-from mnc.mongo import paced_search
-from mnc.mongo.checkpoint_store import MongoCheckpointStore
-from mnc.mongo.heartbeats import MongoHeartbeats, Usage, conflicts
-from mnc.mongo.requests import MongoRequests
+from mnc.mongo.checkpoints import paced_search
+from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
+from mnc.mongo.checkpoints.heartbeats import MongoHeartbeats, Usage, conflicts
+from mnc.mongo.checkpoints.requests import MongoRequests
 from mnc.position.model import LaneProgress, Position
 from mnc.position.plan import Adoption
 from mnc.service.shared_checkpoints import SharedCheckpointsWatch

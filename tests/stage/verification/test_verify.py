@@ -16,9 +16,9 @@ from mnc.encode.event import Encoder
 from mnc.encode.subject import SubjectTemplate
 from mnc.errors import SinkRefusedError, SinkUnavailableError, SourceUnavailableError
 from mnc.model import ResumeToken, Rewind, Snapshot, StreamSeq
-from mnc.mongo.change_stream import Reply
-from mnc.nats.position_markers import LastPositions
-from mnc.nats.stream_api import StreamMessage
+from mnc.mongo.read.change_stream import Reply
+from mnc.nats.connection.stream_api import StreamMessage
+from mnc.nats.markers.position_markers import LastPositions
 from mnc.position.model import Position, StreamPosition
 from mnc.verification.message_reader import MessageReader
 from mnc.verification.state import EXPIRED, VerificationState

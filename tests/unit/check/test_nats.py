@@ -4,7 +4,7 @@ import pytest
 
 from mnc.check.nats import copies_of, denied_subjects
 from mnc.encode.subject import StreamSubjects
-from mnc.nats.stream_config import lacking
+from mnc.nats.config.stream_config import lacking
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ import pytest
 
 from mnc.check import nats_findings as findings
 from mnc.errors import SinkRefusedError
-from mnc.nats.account import NewStream, Quota
-from mnc.nats.stream_config import new_config
+from mnc.nats.config.account import NewStream, Quota
+from mnc.nats.config.stream_config import new_config
 
 _MIB = 1024 * 1024
 _NS = 1_000_000_000

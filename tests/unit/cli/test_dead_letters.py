@@ -15,7 +15,7 @@ from mnc.encode.payloads import payload_writer
 from mnc.encode.subject import StreamSubjects, SubjectTemplate
 from mnc.errors import SinkRefusedError
 from mnc.model import StreamSeq
-from mnc.nats.stream_api import StreamMessage
+from mnc.nats.connection.stream_api import StreamMessage
 
 _READ = StreamSubjects("cs").read
 

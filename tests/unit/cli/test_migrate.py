@@ -7,7 +7,7 @@ from tests.fakes.values import token
 
 from mnc.cli.migrate import Decision, KnownPositions, candidates, decide
 from mnc.errors import PositionLostError
-from mnc.mongo.other_connector_tokens import EarlierTokens
+from mnc.mongo.checkpoints.other_connector_tokens import EarlierTokens
 
 _numbers = st.none() | st.integers(1, 6)
 

@@ -42,9 +42,9 @@ from mnc.encode.snapshot import Document, as_change_event, encode_documents, wit
 from mnc.encode.subject import SubjectTemplate
 from mnc.errors import MncError
 from mnc.model import Namespace, PayloadForm, ResumeToken, Snapshot, backfill_token_data
-from mnc.mongo import decoding
-from mnc.mongo.decoding import decode_reply, document_keys, documents_as_events
-from mnc.mongo.incremental_decoder import TYPE_NAMES, Span
+from mnc.mongo.decode import decoding
+from mnc.mongo.decode.decoding import decode_reply, document_keys, documents_as_events
+from mnc.mongo.decode.incremental_decoder import TYPE_NAMES, Span
 
 pytest.importorskip("mnc.encode._transcoder", reason="mnc was installed without a compiler")
 

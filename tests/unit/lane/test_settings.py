@@ -9,7 +9,7 @@ from mnc.encode.event import EventUnencodableError
 from mnc.errors import RestartNeededError
 from mnc.lane.settings import LaneSettings
 from mnc.model import ClusterTime
-from mnc.nats.session import NatsSession
+from mnc.nats.connection.session import NatsSession
 
 _POISON = {
     "_id": {"_data": event_token(ClusterTime(1_700_000_000, 1)).data},

@@ -12,11 +12,11 @@ from mnc.encode.subject import StreamSubjects
 from mnc.errors import OutcomeUnknownError, SinkError, SinkUnavailableError, StreamFullError
 from mnc.json_text import to_json
 from mnc.model import StreamSeq
-from mnc.nats.client import PatchedClient
-from mnc.nats.failures import WRONG_STREAM
+from mnc.nats.connection.client import PatchedClient
+from mnc.nats.connection.failures import WRONG_STREAM
+from mnc.nats.connection.stream_api import StreamApi
+from mnc.nats.read.tail import StreamFollower
 from mnc.nats.stream import JetStream
-from mnc.nats.stream_api import StreamApi
-from mnc.nats.tail import StreamFollower
 
 
 class _Session:

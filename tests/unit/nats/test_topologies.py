@@ -2,9 +2,9 @@
 
 import pytest
 
-from mnc.nats.hub_limit import probe_sizes
-from mnc.nats.publishing_mode import Server, possible_holders
-from mnc.nats.republishing import destination_of
+from mnc.nats.connection.hub_limit import probe_sizes
+from mnc.nats.setup.publishing_mode import Server, possible_holders
+from mnc.nats.setup.republishing import destination_of
 
 
 def test_a_stream_can_move_through_gateways_but_not_to_leaf_nodes():

@@ -4,7 +4,7 @@ import json
 
 from mnc.encode.subject import StreamSubjects
 from mnc.model import StreamSeq
-from mnc.nats.stream_api import StreamMessage
+from mnc.nats.connection.stream_api import StreamMessage
 
 READ_SUBJECT = StreamSubjects("cs").read
 

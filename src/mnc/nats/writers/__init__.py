@@ -1,7 +1,7 @@
 """Store each collection's batches in JetStream, in any publishing mode.
 
 A lane only uses its `CollectionWriter`, whose `publish` states the contract. Behind it, one
-`Sender` implements the mode that `mnc.nats.publishing_mode` has chosen for the stream.
+`Sender` implements the mode that `mnc.nats.setup.publishing_mode` has chosen for the stream.
 
 | Module | Contents |
 | --- | --- |
@@ -16,6 +16,7 @@ A lane only uses its `CollectionWriter`, whose `publish` states the contract. Be
 | `renewal` | where each marker is, and the copies that keep it near the end of the stream |
 | `sizing` | how large a batch should be, from the round-trip time and the throughput |
 | `batch_limit` | how many messages the server allows in an atomic batch |
+| `event_limits` | whether an event is too large for the server, the stream or a hub |
 | `headroom` | whether a storage limit is so close that an atomic batch could break |
 """
 

@@ -11,7 +11,7 @@ from typing import Final
 import trio
 
 from mnc.errors import SinkError
-from mnc.nats.failures import BATCH_TOO_LONG
+from mnc.nats.connection.failures import BATCH_TOO_LONG
 from mnc.nats.writers.batch import MAX_BATCH_MESSAGES
 
 _DOUBLES_EVERY_S: Final = 30.0

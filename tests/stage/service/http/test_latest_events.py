@@ -9,7 +9,7 @@ from trio_util import run_and_cancelling
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import SinkUnavailableError
 from mnc.model import StreamSeq
-from mnc.nats.stream_api import StreamMessage
+from mnc.nats.connection.stream_api import StreamMessage
 from mnc.service.http.latest_events import FollowedEvents
 
 

@@ -4,7 +4,7 @@ import trio
 from tests.fakes.virtual_time import virtual_time
 
 from mnc.errors import BatchRefusedError
-from mnc.nats.failures import BATCH_INCOMPLETE, BATCH_TOO_LONG
+from mnc.nats.connection.failures import BATCH_INCOMPLETE, BATCH_TOO_LONG
 from mnc.nats.writers.batch_limit import BatchLimit
 
 _TOO_LONG = BatchRefusedError("too long", code=BATCH_TOO_LONG)

@@ -1,0 +1,13 @@
+"""The documents that `mnc` keeps in MONGO_RESUME_TOKENS_COLLECTION.
+
+| Module | Contents |
+| --- | --- |
+| `own_documents` | the fields of checkpoints, requests and release records |
+| `checkpoint_store` | the reads and writes of lanes and discovery |
+| `extensions` | the one document that advances the checkpoints of quiet collections |
+| `requests` | the writes of commands such as `mnc pause`, and their progress |
+| `paced_search` | polling for requests without scanning all checkpoints |
+| `heartbeats` | how connectors that share the collection find each other |
+| `group_register` | the record of a cluster's Raft group |
+| `other_connector_tokens` | the resume tokens of an earlier connector, for `mnc migrate` |
+"""

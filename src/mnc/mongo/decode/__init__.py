@@ -1,0 +1,7 @@
+"""Decode MongoDB's replies from raw BSON. No I/O.
+
+| Module | Contents |
+| --- | --- |
+| `decoding` | a cursor's fields at once, and its events lazily |
+| `incremental_decoder` | large documents, without holding the GIL for long |
+"""

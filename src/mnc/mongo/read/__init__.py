@@ -1,0 +1,18 @@
+"""Read the application's data: changes, documents, and the names of collections.
+
+| Module | Contents |
+| --- | --- |
+| `change_stream` | change streams; the modules up to `unreadable_events` serve it |
+| `cursor` | a change stream's cursor, one reply at a time |
+| `name_filter` | the server-side filter on collection names |
+| `lookup_choice` | whether MongoDB or `mnc` looks up the documents of updates |
+| `update_lookup` | the documents of a reply's updates, added in bulk |
+| `sharded_events` | corrections for the misleading events of a sharded cluster |
+| `shard_removals` | the detection of a removed shard |
+| `replaced_collections` | the updates of a collection whose name has gone to a view |
+| `unreadable_events` | the events that an ordinary `getMore` fails on |
+| `documents` | a collection's documents in chunks, for a snapshot |
+| `document_lookup` | many documents by `_id` |
+| `paging` | all pages of a query's result |
+| `discovery` | the collections that the settings match or name |
+"""

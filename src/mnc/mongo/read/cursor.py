@@ -1,0 +1,209 @@
+"""The cursor of a change stream, read one reply at a time. Blocking, so use it in a thread.
+
+This module sends the commands `aggregate` and `getMore` itself, because pymongo's iterator hides a
+reply's size and its post-batch resume token, and can't change the batch size between replies.
+Replies stay raw BSON, and their events are decoded later (`mnc.mongo.decode.decoding`).
+"""
+
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
+from threading import Lock
+from typing import Any, cast
+
+import bson
+import pymongo
+from bson.codec_options import CodecOptions, DatetimeConversion
+from bson.raw_bson import RawBSONDocument
+from bson.timestamp import Timestamp
+from pymongo.client_session import ClientSession
+from pymongo.errors import ConfigurationError, ExecutionTimeout, PyMongoError
+from pymongo.read_preferences import ReadPreference
+
+from mnc.model import ALL_DATABASES
+from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.connection.read_member import ReadMember
+from mnc.mongo.decode.decoding import Document, Events, decode, decode_reply
+
+_AWAIT_MS = 500
+"""How long the server waits for an event by default, before it sends an empty reply."""
+
+_CLOSE_S = 1.0
+"""The deadline for closing a cursor. It is short, because a server that is down has no cursors."""
+
+
+class RawDocument(RawBSONDocument):
+    """A raw BSON document whose `raw` is always bytes. pymongo uses a memoryview from 4 KB on."""
+
+    @property
+    def raw(self) -> bytes:
+        """The BSON, copied each time if the document is part of another one."""
+        return bytes(super().raw)
+
+
+RAW: CodecOptions[RawDocument] = CodecOptions(
+    document_class=RawDocument,
+    datetime_conversion=DatetimeConversion.DATETIME_AUTO,
+    unicode_decode_error_handler="replace",
+)
+"""Codec options that keep documents as BSON. Reading any field of such a document decodes all of
+its top-level fields, so the options must accept dates outside the years 1 to 9999, and invalid
+UTF-8."""
+
+Stage = Mapping[str, object]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CursorReply:
+    """The server's reply to `getMore`."""
+
+    events: Events | Sequence[Mapping[str, Any]]
+    token: Document
+    """The post-batch resume token, in MongoDB's own form."""
+    size_bytes: int
+    is_last: bool
+    """Whether the server has closed the cursor."""
+    lookup_s: float = 0.0
+    """The estimated fixed cost of the bulk lookup that added the documents, if there was one."""
+
+
+class ChangeCursor:
+    """A session with at most one open cursor. Reading and opening raise PyMongoError."""
+
+    def __init__(
+        self,
+        connection: MongoConnection,
+        *,
+        database: str | None,
+        member: ReadMember | None = None,
+    ) -> None:
+        """`database` is a name, ALL_DATABASES, or None for the database that MONGO_URI names.
+
+        Several cursors may share a `member`. None reads from the primary.
+        """
+        self._connection = connection
+        self._member = member or ReadMember(ReadPreference.PRIMARY)
+        self._host = self._member
+        """The member that has the open cursor. `_member` may have moved on to another one."""
+        self._client = connection.client
+        """The connection's client when the session began."""
+        self._has_all_databases = database == ALL_DATABASES
+        self._database = connection.database.name if database is None else database or "admin"
+        self._session: ClientSession | None = None
+        self._ending = Lock()
+        """Acquired, and never released, by the thread that ends the session. If two threads end a
+        session at once, pymongo fails, or later hands the same session to two cursors."""
+        self._id = 0
+        self._collection = ""
+        self._quickest_s = inf
+        """The duration of the quickest command so far."""
+
+    @property
+    def round_trip_s(self) -> float:
+        """The network's round-trip time to the server of an open cursor. Never blocks."""
+        # A command's duration includes the server's work, so it is only an upper bound. But it is
+        # the only measurement behind a load balancer, where pymongo sends no heartbeats.
+        return min(self._quickest_s, self._host.round_trip_s(self._client.topology_description))
+
+    def open(self, pipeline: Sequence[Stage]) -> tuple[Document, Timestamp | None]:
+        """Open the cursor; return its first resume token, and the current cluster time."""
+        reply = self._aggregate(pipeline, batch_size=0)
+        # On a lagging secondary, `operationTime` alone would be too early.
+        known = reply.get("$clusterTime", {}).get("clusterTime"), reply.get("operationTime")
+        return reply["cursor"]["postBatchResumeToken"], max(filter(None, known), default=None)
+
+    def probe(self, pipeline: Sequence[Stage]) -> None:
+        """Open the cursor and let the server search for an event for half a second.
+
+        A mongos starts searching only at `getMore`, and gets half a second to hear from its shards.
+        """
+        with suppress(ExecutionTimeout):
+            self._aggregate(pipeline, batch_size=1, maxTimeMS=_AWAIT_MS)
+            if self._connection.is_sharded:
+                self.get_more(1)
+
+    def get_more(self, batch_size: int, *, await_ms: int = _AWAIT_MS) -> CursorReply:
+        """Wait up to `await_ms` for events, and return at most `batch_size`."""
+        reply = self._command(
+            {
+                "getMore": bson.Int64(self._id),
+                "collection": self._collection,
+                "batchSize": batch_size,
+                "maxTimeMS": await_ms,
+            }
+        )
+        raw = reply.raw
+        cursor, events = decode_reply(raw)
+        self._id = cursor["id"]
+        return CursorReply(
+            events=events,
+            token=cursor["postBatchResumeToken"],
+            size_bytes=len(raw),
+            is_last=self._id == 0,
+        )
+
+    def leave(self) -> None:
+        """Close the cursor if the server can be reached, and keep the session."""
+        if not self._id or self._session is None:
+            return
+        # The server never times out a cursor while its session lives, and pymongo reuses sessions.
+        with suppress(PyMongoError), pymongo.timeout(_CLOSE_S):
+            # Sent outside the cursor's session, which another thread may be using.
+            self._session.client[self._database].command(
+                {"killCursors": self._collection, "cursors": [bson.Int64(self._id)]},
+                read_preference=self._host,
+            )
+        self._id = 0
+
+    def close(self) -> None:
+        """Close the cursor if the server can be reached, and end the session. Never raises.
+
+        Another thread may still be waiting in `get_more`. That call fails at the next oplog entry
+        or when its wait ends, and the thread must then call `close` as well.
+        """
+        if self._session is not None:
+            self.leave()
+            if self._ending.acquire(blocking=False):
+                self._connection.end_session(self._session)
+
+    def _aggregate(
+        self, pipeline: Sequence[Stage], *, batch_size: int, **options: object
+    ) -> Document:
+        """Open the cursor in place of the previous one, and return the whole reply."""
+        self.leave()
+        if self._has_all_databases:
+            first, *others = pipeline
+            of_stream = cast(Stage, first["$changeStream"])
+            pipeline = [{"$changeStream": {**of_stream, "allChangesForCluster": True}}, *others]
+        command = {
+            "aggregate": 1,
+            "pipeline": pipeline,
+            "cursor": {"batchSize": batch_size},
+            "readConcern": {"level": "majority"},
+        }
+        reply = decode(self._command(command | options).raw)
+        self._host = self._member.pinned()
+        self._id = reply["cursor"]["id"]
+        self._collection = reply["cursor"]["ns"].partition(".")[2]
+        return reply
+
+    def _command(self, command: Document) -> RawDocument:
+        # pymongo would end an implicit session after `aggregate`, and the server would then reject
+        # `getMore`.
+        try:
+            if self._session is None:
+                self._client = self._connection.client
+            with self._connection.explaining(self._client):
+                if self._session is None:
+                    self._session = self._connection.start_session()
+                began_at = time.monotonic()
+                reply = self._session.client[self._database].command(
+                    command, codec_options=RAW, session=self._session, read_preference=self._member
+                )
+                self._quickest_s = min(self._quickest_s, time.monotonic() - began_at)
+                return reply
+        except ConfigurationError:  # the connection lacks sessions; see `renew_connections`
+            self._connection.renew_connections()
+            raise

@@ -1,0 +1,12 @@
+"""What the streams and buckets of `mnc` must look like, and what their state means. No I/O.
+
+| Module | Contents |
+| --- | --- |
+| `stream_config` | the stream's subjects and flags, and the server versions that they need |
+| `retention` | how a stream differs from the retention settings, and what may be changed |
+| `subject_transform` | subjects before and after a stream's `subject_transform` |
+| `bucket_config` | the stream behind a key-value bucket |
+| `payload_bucket` | the names and formats of the bucket for large payloads |
+| `account` | what a NATS account has room for |
+| `stream_usage` | how much a stream holds, and when it will be full |
+"""

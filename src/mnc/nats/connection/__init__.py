@@ -1,0 +1,15 @@
+"""The connection to NATS, and requests to JetStream over it. asyncio is confined to this package.
+
+| Module | Contents |
+| --- | --- |
+| `session` | the connection as the rest of `mnc` sees it, which survives reconnects |
+| `stream_api` | requests to JetStream's API about one stream |
+| `failures` | the errors of nats-py and JetStream, translated into `mnc.errors` |
+| `security` | authentication and TLS |
+| `subscriptions` | subscriptions, and requests that wait for an answer |
+| `liveness` | whether a connection is slow or dead |
+| `hub_limit` | the message size that the hub behind a leaf node allows |
+| `wire_format` | NATS's wire protocol, and the subjects of JetStream's API |
+| `client` | nats-py's client, with workarounds that override its private methods |
+| `python314` | trio-asyncio, with the patches for Python 3.14 |
+"""

@@ -1,0 +1,13 @@
+"""Read and maintain the markers, which hold the collections' positions in a stream.
+
+`mnc.position` explains what a marker means. `mnc.nats.writers` stores one with each batch.
+
+| Module | Contents |
+| --- | --- |
+| `marker_format` | a marker's message |
+| `position_markers` | a collection's position, from its marker and its last event |
+| `marker_placement` | when to renew a marker, and whether to roll up its predecessor |
+| `released_markers` | the expiry of the markers of released collections |
+| `other_streams` | a collection's markers in the account's other streams |
+| `history` | a collection's events, under whichever subjects they were published |
+"""

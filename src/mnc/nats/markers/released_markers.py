@@ -1,0 +1,167 @@
+"""Let the position markers of released collections expire.
+
+A marker is replaced by a copy with a short time to live. Unlike a purge, that write is fenced, so
+it can't remove a marker that an owner has written since, and it needs no further permission.
+
+Without its marker, only the release record in MongoDB prevents a collection from being published
+again, and that record is lost if somebody drops the database in MONGO_URI. So the stream also keeps
+the position of the last release, in one *release marker* for each discovery.
+
+Both kinds of marker follow the rules of `mnc.nats.markers.marker_placement`. If a collection's
+marker is appended, the released marker doesn't expire, because an earlier marker would apply again.
+"""
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+from mnc.encode.subject import StreamSubjects, marker_subject
+from mnc.errors import FenceLostError
+from mnc.model import NO_MESSAGE, ResumeToken, StreamSeq
+from mnc.nats.connection.stream_api import StreamApi
+from mnc.nats.markers.marker_format import MarkerContent, StoredMarker
+from mnc.nats.markers.marker_placement import (
+    ROLLUP,
+    TTL,
+    PlacedMarker,
+    fence_headers,
+    headers_after,
+    is_due,
+)
+from mnc.nats.markers.position_markers import LastPositions, last_positions
+from mnc.nats.read.lookup import MessageLookup
+from mnc.nats.read.oldest_event import has_removed, reaches_back
+from mnc.nats.read.stream_gauge import StreamGauge
+from mnc.nats.setup.publishing_mode import keeps_markers
+from mnc.position.model import Marker, StreamPosition
+
+_RELEASED_TTL: Final = "10s"
+
+_RELEASE_MARKER: Final = "$released"
+"""A release marker is named `$released.<database>`. No collection name contains a `$`."""
+
+
+class ReleasedMarkers:
+    """Expires the markers of released collections in one stream. The methods raise SinkError.
+
+    Cancellation: a marker may have been replaced. Every method can safely be repeated.
+    """
+
+    def __init__(
+        self, api: StreamApi, subjects: StreamSubjects, *, gauge: StreamGauge | None = None
+    ) -> None:
+        self._api = api
+        self._subjects = subjects
+        self._lookup = MessageLookup(api, is_exclusive=True, gauge=gauge)
+        self._gauge = self._lookup.gauge
+        self._placed: dict[str, PlacedMarker | None] = {}
+        """By subject, each release marker as it was last found."""
+
+    async def position(self, collection: str) -> StreamPosition | None:
+        """Return a collection's position in the stream; None if it has no message there."""
+        return (await self._last_positions(collection)).fenced_by_marker
+
+    async def _last_positions(self, collection: str) -> LastPositions:
+        return await last_positions(self._api, self._subjects, collection, lookup=self._lookup)
+
+    async def has_lost(self, stream_seq: StreamSeq, *, not_before_s: int) -> bool:
+        """Return whether a missing message was lost, rather than removed by retention or a purge.
+
+        The message was stored at the Unix time `not_before_s` or later.
+        """
+        return await reaches_back(self._api, not_before_s) and not await has_removed(
+            self._lookup, stream_seq, not_before_s=not_before_s
+        )
+
+    async def can_expire(self) -> bool:
+        """Return whether markers can expire safely in this stream.
+
+        In a work queue, a publisher assumes that a consumer has removed a missing marker, and
+        continues without a fence. So the markers of a work queue must not expire.
+        """
+        info = await self._api.info()
+        if info is None:
+            return False
+        config = info["config"]
+        return keeps_markers(config) and all(
+            config.get(flag) for flag in ("allow_msg_ttl", "allow_rollup_hdrs", "allow_atomic")
+        )
+
+    async def note_release(self, marker: Marker) -> None:
+        """Store `marker` as its database's release marker if it is newer. Call before `expire`."""
+        subject = self._release_subject(marker.database or "")
+        while True:
+            last = await self._read(subject)
+            if last is not None and last.marker.position.token >= marker.position.token:
+                return
+            fence = await self._api.delete_marker_seq(subject) if last is None else last.stream_seq
+            payload = MarkerContent(replace(marker, is_released=True)).encode()
+            with suppress(FenceLostError):
+                await self._store(subject, payload, fence or NO_MESSAGE, await self._after(last))
+                return
+
+    async def renew_release_markers(self, databases: Iterable[str]) -> None:
+        """Renew the release markers of the discoveries for `databases`, if they are due."""
+        subjects = map(self._release_subject, databases)
+        self._placed = {it: await self._renew_if_due(it, self._placed.get(it)) for it in subjects}
+
+    async def _renew_if_due(self, subject: str, known: PlacedMarker | None) -> PlacedMarker | None:
+        """Return the marker as it was found, or None if the next call has to read it again."""
+        if known is not None and not is_due(known, self._gauge):
+            return known
+        last = await self._read(subject)
+        if last is None:
+            return None
+        await self._gauge.read()
+        if known is None or known.place.stream_seq != last.stream_seq:
+            known = PlacedMarker.of(last, self._gauge)
+        if not is_due(known, self._gauge):
+            return known
+        headers = headers_after(known, self._gauge)
+        payload = last.encode_renewed(covers=last.content.covers)
+        with suppress(FenceLostError):
+            await self._store(subject, payload, last.stream_seq, headers)
+        return None
+
+    async def _read(self, subject: str) -> StoredMarker | None:
+        (message,) = await self._api.last_messages([subject])
+        return None if message is None else StoredMarker.decode(message)
+
+    def _release_subject(self, database: str) -> str:
+        return marker_subject(self._api.stream, f"{_RELEASE_MARKER}.{database}")
+
+    async def expire(self, collection: str, *, before: ResumeToken) -> bool:
+        """Let a collection's marker expire if its position is `before` the release.
+
+        Returns False if the marker has to stay, because an owner has advanced or replaced it.
+        """
+        last = await self._last_positions(collection)
+        reached = last.fenced_by_marker
+        if reached is None or reached.marker is None or reached.marker.is_released:
+            return True
+        if reached.position.token >= before:
+            return False
+        stored = last.stored
+        assert stored is not None  # noqa: S101 - there is a marker
+        covers = stored.stream_seq if last.event is None else stored.covered_seq
+        payload = stored.encode_released(covers=covers)
+        subject, headers = stored.message.subject, await self._after(stored)
+        ttl = _RELEASED_TTL if ROLLUP in headers else "never"
+        try:
+            await self._store(subject, payload, stored.stream_seq, {**headers, TTL: ttl})
+        except FenceLostError:
+            return False
+        return True
+
+    async def _after(self, marker: StoredMarker | None) -> Mapping[str, str]:
+        """Return the headers for the successor of a marker that was just read."""
+        await self._gauge.read()
+        placed = None if marker is None else PlacedMarker.of(marker, self._gauge)
+        return headers_after(placed, self._gauge)
+
+    async def _store(
+        self, subject: str, payload: bytes, after: StreamSeq, headers: Mapping[str, str]
+    ) -> None:
+        fence = fence_headers(self._api.stream, after)
+        await self._api.store(subject, payload, {**fence, **headers})

@@ -1,0 +1,13 @@
+"""Read messages from a stream, without making the server scan all of it.
+
+| Module | Contents |
+| --- | --- |
+| `lookup` | single messages, without their large payloads |
+| `oldest_event` | how far retention has got |
+| `stream_gauge` | how many bytes a stream has stored after a message |
+| `tail` | all messages in order, across broken connections |
+| `stretches` | the parts of a large stream that have the messages of a filter |
+| `backlog` | those parts, read and merged in order |
+| `consumer` | batches from an ephemeral consumer |
+| `pull` | pull requests, and the messages that they deliver |
+"""

@@ -1,0 +1,214 @@
+"""Estimate how many bytes a stream has stored after a message: the message's *distance*.
+
+nats-server keeps a stream in files of 8 MB, and its subject index only knows a subject's first and
+last file. So a rollup, or a search for the next message of a subject, visits every file between the
+old message and the end of the stream, while the stream accepts no writes. A file that was written
+in the last two minutes is still indexed in memory. Any other file is read from disk.
+
+JetStream doesn't report a distance, so the gauge takes the larger of two estimates:
+
+- The stream's growth since the message was noted. It misses what other processes have published
+  while just as much expired.
+- The number of later messages, times the stream's average message size. It is wrong if the later
+  messages are unusually large or small, but it also works for a message that was only just found.
+"""
+
+import math
+from collections import deque
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Any, Final, NamedTuple
+
+import trio
+
+from mnc.encode.subject import marker_subject
+from mnc.model import StreamSeq
+from mnc.nats.config.retention import retention_in
+from mnc.nats.connection.stream_api import StreamApi, StreamMessage
+
+_FILE_BYTES: Final = 8_000_000
+
+_BYTES_PER_MARKER: Final = 4096
+"""With thousands of markers, each is renewed once per this many bytes of events, not per file."""
+
+_FAR_FACTOR: Final = 4
+"""A distance is far at this multiple of `near_bytes`, which leaves time to renew a marker."""
+
+_INDEXED_S: Final = 90.0
+"""For how long a written file counts as indexed; the server drops the index after two minutes."""
+
+_YOUNG_S: Final = 30.0
+"""A younger message is never far. This covers a process that restarts during a backlog, and so has
+no earlier samples."""
+
+_READ_EVERY_S: Final = 10.0
+
+_COUNT_EVERY_S: Final = 60.0
+"""How often the markers are counted, which takes the server 10 ms for 20,000 of them."""
+
+_AFTER_ALL_SUBJECTS: Final = 2**30
+"""An offset for which STREAM.INFO counts the matching subjects, but lists none."""
+
+
+class Place(NamedTuple):
+    """Where and when a message was stored."""
+
+    stream_seq: StreamSeq
+    stored_at_s: float = -math.inf
+    """Unix time on the broker's clock."""
+    growth_bytes: float = math.inf
+    """The stream's total growth, as the gauge had counted it then; infinite if unknown."""
+
+
+class _Sample(NamedTuple):
+    """The stream's state at one moment."""
+
+    at: float
+    """The time on trio's clock."""
+    broker_time_s: float
+    last_seq: StreamSeq
+    messages: int
+    size_bytes: int
+    growth_bytes: float
+    """The sum of all increases of the stream's size since the first sample."""
+
+
+class StreamGauge:
+    """Follows the growth of one stream. Before the first `read`, every message is near."""
+
+    def __init__(self, api: StreamApi, *, counts_markers: bool = False) -> None:
+        """With `counts_markers`, the limits for distances grow with the number of collections."""
+        self._api = api
+        self.config: Mapping[str, Any] = {}
+        """The stream's configuration at the last `read`."""
+        self.max_age_s = 0
+        """The maximum age in `config`; 0 if there is none."""
+        self._samples = deque[_Sample]()
+        """The newest sample that is older than `_INDEXED_S`, if any, and all later samples."""
+        self._published_bytes = 0
+        """What this process has published since the last sample."""
+        self._markers = 0
+        self._count_at = -math.inf if counts_markers else math.inf
+        self._lock = trio.Lock()
+
+    async def read(self, *, max_age_s: float = _READ_EVERY_S) -> None:
+        """Read the stream's state, unless the last reading is recent enough. Raises SinkError."""
+        oldest = trio.current_time() - max_age_s
+        async with self._lock:
+            if self.read_at > oldest:
+                return
+            now, body = trio.current_time(), None
+            if now >= self._count_at:
+                markers = marker_subject(self._api.stream)
+                body = {"subjects_filter": markers, "offset": _AFTER_ALL_SUBJECTS}
+            info = await self._api.ask("STREAM.INFO", body)
+            if body is not None:
+                self._markers = info.get("total", 0)
+                # The first count may precede the collections' first markers.
+                self._count_at = now + (_COUNT_EVERY_S if self._samples else 0)
+            self._add(info, now)
+
+    def _add(self, info: Mapping[str, Any], now: float) -> None:
+        state, samples, growth_bytes = info["state"], self._samples, 0.0
+        if samples:
+            last = samples[-1]
+            growth_bytes = last.growth_bytes + max(
+                self._published_bytes, state["bytes"] - last.size_bytes
+            )
+            if now - last.at > _INDEXED_S:  # what was stored in the gap may be on disk only
+                samples.clear()
+        self.config, self._published_bytes = info["config"], 0
+        self.max_age_s = retention_in(self.config).max_age_s or 0
+        samples.append(
+            _Sample(
+                at=now,
+                broker_time_s=broker_time_s(info),
+                last_seq=state["last_seq"],
+                messages=state["messages"],
+                size_bytes=state["bytes"],
+                growth_bytes=growth_bytes,
+            )
+        )
+        while len(samples) > 1 and samples[1].at <= now - _INDEXED_S:
+            samples.popleft()
+
+    def note_published(self, size_bytes: int) -> None:
+        """Count bytes that this process has stored, which the next `read` would show too late."""
+        self._published_bytes += size_bytes
+
+    @property
+    def growth_bytes(self) -> float:
+        """How much the stream has stored since the first `read`."""
+        return self._samples[-1].growth_bytes + self._published_bytes if self._samples else 0
+
+    @property
+    def read_at(self) -> float:
+        """When the state was last read, on trio's clock."""
+        return self._samples[-1].at if self._samples else -math.inf
+
+    @property
+    def last_seq(self) -> StreamSeq:
+        """The stream's last sequence number at the last `read`, which must have happened."""
+        return self._samples[-1].last_seq
+
+    @property
+    def near_bytes(self) -> int:
+        """The distance up to which a marker needs no renewal."""
+        return max(_FILE_BYTES, self._markers * _BYTES_PER_MARKER)
+
+    @property
+    def _now_s(self) -> float:
+        """The present Unix time on the broker's clock; 0 before the first `read`."""
+        if not self._samples:
+            return 0
+        return self._samples[-1].broker_time_s + trio.current_time() - self._samples[-1].at
+
+    def place_of_new(self, stream_seq: StreamSeq) -> Place:
+        """Return the place of a message that was just stored."""
+        return Place(stream_seq, self._now_s, self.growth_bytes)
+
+    def place_of(self, found: StreamMessage) -> Place:
+        """Return the place of a message that was read from the stream."""
+        place = Place(found.stream_seq, found.stored_at_s)
+        return place._replace(growth_bytes=self.growth_bytes - self.distance_bytes(place))
+
+    def age_s(self, place: Place) -> float:
+        """Return for how long a message has been stored."""
+        return self._now_s - place.stored_at_s
+
+    def is_near(self, place: Place) -> bool:
+        """Return whether at most `near_bytes` follow a message."""
+        return self.distance_bytes(place) <= self.near_bytes
+
+    def is_far(self, place: Place) -> bool:
+        """Return whether the server would read too much from disk to get from a message to the end.
+
+        A message that is neither near nor far is followed by a few files, or only by recent ones.
+        """
+        if not self._samples or self.age_s(place) < _YOUNG_S:
+            return False
+        return self._distance(place, self._samples[0]) > _FAR_FACTOR * self.near_bytes
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the stream's first message would be far."""
+        return bool(self._samples) and self._samples[-1].size_bytes > _FAR_FACTOR * self.near_bytes
+
+    def distance_bytes(self, place: Place) -> float:
+        """Return an estimate of how much the stream has stored after a message."""
+        if not self._samples:
+            return 0
+        last = self._samples[-1]
+        return self._distance(place, last, more_bytes=self._published_bytes)
+
+    def _distance(self, place: Place, to: _Sample, *, more_bytes: int = 0) -> float:
+        # Renewing all markers uses up sequence numbers, but must not make another renewal due.
+        later = to.last_seq - place.stream_seq - self._markers
+        by_count = later * to.size_bytes / max(to.messages, 1)
+        by_growth = to.growth_bytes + more_bytes - place.growth_bytes
+        return min(max(by_count, by_growth, 0), to.size_bytes + more_bytes)
+
+
+def broker_time_s(info: Mapping[str, Any]) -> float:
+    """Return the broker's Unix time in a STREAM.INFO answer, which may differ from this clock's."""
+    return datetime.fromisoformat(info["ts"]).timestamp()

@@ -1,0 +1,45 @@
+"""Each event links to the previous one that a consumer of its collection receives."""
+
+import pytest
+from tests.fakes.values import event
+
+from mnc.encode import links
+from mnc.errors import SinkRefusedError
+
+
+def _events(kinds):
+    """Return an event for each `e`, and a dead letter for each `d`."""
+    errors = {"e": None, "d": SinkRefusedError("refused")}
+    return [event(n)._replace(dead_letter=errors[kind]) for n, kind in enumerate(kinds, 1)]
+
+
+@pytest.mark.parametrize(
+    ("kinds", "previous", "of_events", "of_marker"),
+    [
+        ("eee", 7, [7, -1, -1], -1),
+        ("ee", None, [None, -1], -1),
+        ("e", 0, [0], -1),
+        ("eddeed", 7, [7, None, None, -3, -1, None], -2),
+        ("de", 7, [None, 7], -1),
+        ("dd", 7, [None, None], 7),
+    ],
+)
+def test_links_skip_dead_letters(kinds, previous, of_events, of_marker):
+    """Otherwise a consumer would report a loss after every dead letter."""
+    lines = ["" if link is None else f"Mnc-Previous: {link}\r\n" for link in of_events]
+    assert links.headers_of(_events(kinds), previous, "") == lines
+    assert links.after(_events(kinds), previous) == of_marker
+
+
+@pytest.mark.parametrize(
+    ("events", "scope"),
+    [
+        ("cs.users.*.all", ""),
+        ("cs.*.users.*", "cs.*.users.*"),
+        ("cs.shop.users.*.*", "cs.shop.users.*.*"),
+        ("cs.users", "cs.users"),
+    ],
+)
+def test_a_link_names_its_filter_unless_the_collection_comes_first(events, scope):
+    """A consumer with a narrower filter doesn't receive the event that a link refers to."""
+    assert links.scope_of(events, "users") == scope

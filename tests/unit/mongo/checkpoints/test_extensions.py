@@ -1,0 +1,91 @@
+"""The document of extensions stays small, and survives late writes and damage."""
+
+import random
+
+import bson
+import pytest
+from tests.fakes.checkpoint_collection import FakeCheckpointCollection
+from tests.fakes.source import FakeSource
+from tests.fakes.values import token
+
+from mnc.mongo.checkpoints.extensions import KEY, Extensions, ExtensionWriter
+from mnc.position.model import Extension
+
+
+class _Document:
+    """The stored document."""
+
+    def __init__(self):
+        self._collection = FakeCheckpointCollection(FakeSource())
+
+    @property
+    def fields(self):
+        return self._collection.find_one({"_id": KEY})
+
+    def plan(self, writer, serials, until, *, stored=None):
+        new = [Extension(serial, token(until)) for serial in serials]
+        return writer.writes(new, stored=Extensions(self.fields), serials=stored or {*serials})
+
+    def write(self, writes):
+        for write in writes:
+            self._collection.update_one(write._filter, write._doc, upsert=self.fields is None)
+
+    def until(self, serial):
+        return (
+            Extensions(self.fields).apply({"record": {"serial": serial}})["record"].get("extension")
+        )
+
+
+@pytest.mark.parametrize(("saves", "max_bytes"), [(20_000, 600), (1_000_000, 32_000)])
+def test_twenty_thousand_collections_take_little_room(saves, max_bytes):
+    document, writer = _Document(), ExtensionWriter()
+    process = writer.new_serial().partition(":")[0]
+    serials = [f"{process}:{it}" for it in random.Random(1).sample(range(saves), 20_000)]
+    document.write(document.plan(writer, serials, 9))
+    assert len(bson.encode(document.fields)) < max_bytes
+    assert {document.until(it) for it in serials[::100]} == {token(9)}
+
+
+def test_a_late_write_moves_nothing_back():
+    document, writer = _Document(), ExtensionWriter()
+    serial = writer.new_serial()
+    late = document.plan(writer, [serial], 5)
+    document.write(document.plan(writer, [serial], 9))
+    document.write(late)
+    assert document.until(serial) == token(9)
+
+
+def test_what_no_checkpoint_needs_is_removed():
+    document, crashed, writer = _Document(), ExtensionWriter(), ExtensionWriter()
+    obsolete = [crashed.new_serial(), writer.new_serial()]
+    document.write(document.plan(crashed, obsolete[:1], 5))
+    document.write(document.plan(writer, obsolete[1:], 5, stored={*obsolete}))
+    assert [document.until(it) for it in obsolete] == [token(5)] * 2
+    document.write(document.plan(writer, [writer.new_serial()], 9))
+    assert [document.until(it) for it in obsolete] == [None] * 2
+    assert len(Extensions(document.fields).versions) == 1
+
+
+def test_a_late_removal_spares_an_entry_that_was_written_since():
+    document, owner, frozen = _Document(), ExtensionWriter(), ExtensionWriter()
+    document.write(document.plan(owner, [owner.new_serial()], 5))
+    late = document.plan(frozen, [frozen.new_serial()], 5)
+    serial = owner.new_serial()
+    document.write(document.plan(owner, [serial], 9))
+    document.write(late)
+    assert document.until(serial) == token(9)
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [
+        "migrated",
+        {"a": None},
+        {"a": {"until": [7]}},
+        {"a": {"until": [{"token": "no token", "typeBits": None, "numbers": b""}]}},
+        {"a": {"until": [{"token": token(9).data, "typeBits": None, "numbers": b"not zlib"}]}},
+    ],
+)
+def test_damage_leaves_the_checkpoint_as_it_was_saved(entries):
+    checkpoint = {"record": {"serial": "a:1"}}
+    assert Extensions({"extensionsByProcess": entries}).apply(checkpoint) == checkpoint

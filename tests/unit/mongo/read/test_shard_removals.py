@@ -1,0 +1,52 @@
+"""A cursor is reopened for another kind of lookup only if no removed shard has unread events."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from mnc.errors import PositionLostError
+from mnc.model import ClusterTime
+from mnc.mongo.connection import failures
+from mnc.mongo.read import shard_removals
+from mnc.mongo.read.shard_removals import ShardRemovals
+
+
+def _at(seconds):
+    return ClusterTime(seconds, 0)
+
+
+@pytest.fixture
+def removals_with(monkeypatch):
+    """Return a function that makes a watcher, which gets these answers when it lists the shards."""
+    monkeypatch.setattr(shard_removals, "_POLL_S", 0)
+
+    def make(*listings):
+        answers = iter([it and (frozenset(it[0]), _at(it[1])) for it in listings])
+        monkeypatch.setattr(ShardRemovals, "_list", lambda _: next(answers))
+        return ShardRemovals(SimpleNamespace(is_sharded=True), "shop", None)
+
+    return make
+
+
+def test_a_shard_that_was_added_and_removed_between_two_switches_is_noticed(removals_with):
+    """The first and the last listing are equal, but the third shard may have unread events."""
+    removals = removals_with(("ab", 10), ("abc", 20), ("ab", 30), ("ab", 40))
+    assert removals.may_reopen_at(_at(10))
+    removals.poll()
+    assert not removals.may_reopen_at(_at(25))
+    assert removals.has_removal_after(_at(25))
+    assert removals.may_reopen_at(_at(30))
+
+
+def test_a_failed_listing_neither_allows_reopening_nor_ends_the_watch(removals_with):
+    """One timeout at the start must not turn the protection off for good."""
+    removals = removals_with(None, ("ab", 20), ("a", 30))
+    assert not removals.may_reopen_at(_at(10))
+    assert not removals.has_removal_after(_at(10))
+    assert removals.may_reopen_at(_at(10))
+    assert not removals.may_reopen_at(_at(10))
+
+
+def test_giving_up_the_cursor_of_a_removed_shard_is_a_lost_position():
+    """A retry would silently omit that shard's events on MongoDB 6.0 and 7.0."""
+    assert isinstance(failures.source_error(failures.RemovedShardError()), PositionLostError)

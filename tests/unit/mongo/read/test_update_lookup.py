@@ -1,0 +1,102 @@
+"""The compiled code and Python find the same updates and ids, and so look up the same documents."""
+
+from unittest.mock import patch
+
+import bson
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from tests.lookups import IDS
+from tests.unit.encode.bson_values import damaged
+
+from mnc.encode.raw_events import find_updates, read_id
+from mnc.mongo.decode.decoding import Events
+from mnc.mongo.read import document_lookup
+from mnc.mongo.read.document_lookup import CannotLookUpError, id_of
+from mnc.mongo.read.update_lookup import search_updates
+
+pytest.importorskip("mnc.encode._transcoder", reason="mnc was installed without a compiler")
+
+_PLACEHOLDER = bytes(range(16))
+_FIELD = bson.encode({"fullDocument": _PLACEHOLDER})[4:-1]
+_UUIDS = ("A1" * 16, "B2" * 16)
+
+
+def _token(*, version="04", index="29", uuid=_UUIDS[0]):
+    return {"_data": f"826B243889000000012B{version}2C0100{index}6E5A1004{uuid}46645F69640004"}
+
+
+def _update(**fields):
+    usual = {
+        "_id": _token(),
+        "operationType": "update",
+        "fullDocument": _PLACEHOLDER,
+        "ns": {"db": "shop", "coll": "orders"},
+        "documentKey": {"_id": 1},
+        "updateDescription": {"updatedFields": {"ns": {"db": "other", "coll": "other"}}},
+    }
+    return bson.encode(usual | fields)
+
+
+def _compiled(events):
+    return find_updates(events.raw, *events.span, _FIELD)
+
+
+_EVENTS = st.builds(
+    _update,
+    _id=st.builds(
+        _token,
+        version=st.sampled_from(["02", "04"]),
+        index=st.sampled_from(["29", "2B02", "2C0200", "2D020000"]),
+        uuid=st.sampled_from(_UUIDS),
+    ),
+    fullDocument=st.sampled_from([_PLACEHOLDER, bytes(16), None, {"_id": 1}]),
+    ns=st.builds(dict, db=st.sampled_from(["a", "b"]), coll=st.sampled_from(["a", "ü"])),
+    documentKey=st.sampled_from(
+        [key for it in IDS for key in ({"_id": it}, {"region": it, "_id": it})]
+    ),
+)
+
+
+@given(st.lists(_EVENTS, max_size=6))
+def test_the_same_updates_are_found(raws):
+    """Neighbours may differ in only their database, their collection or its UUID."""
+    events = Events.of(raws)
+    assert _compiled(events) == search_updates(events, _FIELD)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"_id": _token(version="06")},
+        {"_id": _token(index="2E02000000")},
+        {"ns": "shop.orders"},
+        {"ns": {"db": "shop", "coll": "orders", "more": 1}},
+        {"documentKey": {"region": 1}},
+        {"documentKey": None},
+    ],
+)
+def test_an_update_with_an_unknown_layout_is_left_to_the_server(fields):
+    events = Events.of([_update(), _update(**fields)])
+    assert _compiled(events) is None
+    with pytest.raises(CannotLookUpError):
+        search_updates(events, _FIELD)
+
+
+def test_a_token_that_ends_within_its_uuid_is_declined():
+    assert _compiled(Events.of([_update(_id={"_data": _token()["_data"][:50]})])) is None
+
+
+@given(st.randoms(use_true_random=False), _EVENTS)
+def test_damage_never_moves_a_placeholder(rng, raw):
+    """Under the sanitizers, this also shows that nothing outside of the reply is read."""
+    array = b"\x030\x00" + damaged(raw, rng)
+    for begin, at, end, *_ in find_updates(array, 0, len(array), _FIELD) or ():
+        assert array[begin:end].startswith(_FIELD, at - begin)
+
+
+@given(st.dictionaries(st.sampled_from(["a", "_id", "_idx", "z"]), st.sampled_from(IDS)))
+def test_the_same_id_is_found(document):
+    raw = bson.encode({"": document})[6:-1]  # at the top level, bson would move `_id` first
+    with patch.object(document_lookup, "read_id", lambda _: b""):
+        assert read_id(raw) == id_of(raw)

@@ -1,0 +1,311 @@
+"""What a stream needs, how it is published to, and where it puts its messages."""
+
+from datetime import UTC, datetime, timedelta
+from itertools import product
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from mnc.encode.subject import StreamSubjects
+from mnc.nats.config.stream_config import (
+    BATCH_FLAGS,
+    amended_config,
+    covers,
+    disjoint,
+    moves,
+    new_config,
+    obstacle,
+    with_note,
+)
+from mnc.nats.config.subject_transform import SubjectTransform
+from mnc.nats.connection.wire_format import ApiSubjects
+from mnc.nats.setup.publishing_mode import BatchPlan, plan_batches, takes_chains
+
+_SUBJECTS = StreamSubjects("cs").stored
+_BESIDE = ("cs_position.*", "cs_deadletter.*")
+_LETTERS = "ab"
+_LONGEST = 5
+
+_patterns = st.builds(
+    lambda tokens, tail: ".".join([*tokens, *tail]),
+    st.lists(st.sampled_from([*_LETTERS, "*"]), min_size=0, max_size=3),
+    st.sampled_from([[">"], ["*"], ["a"]]),
+)
+
+
+def _matches(pattern, subject):
+    """Say whether a pattern matches a subject, as defined in NATS's documentation."""
+    match pattern, subject:
+        case [], []:
+            return True
+        case [">"], [_, *_]:
+            return True
+        case [first, *pattern_rest], [token, *subject_rest] if first in ("*", token):
+            return _matches(pattern_rest, subject_rest)
+        case _:
+            return False
+
+
+_ALL_SUBJECTS = [
+    list(tokens) for length in range(1, _LONGEST + 1) for tokens in product("abc", repeat=length)
+]
+"""Longer than any pattern, and with a token that no pattern names: a sample that decides."""
+
+
+def _reach(pattern):
+    tokens = pattern.split(".")
+    return {number for number, it in enumerate(_ALL_SUBJECTS) if _matches(tokens, it)}
+
+
+@given(_patterns, _patterns)
+def test_a_pattern_covers_another_when_it_matches_all_of_it(wide, narrow):
+    """`covers` agrees with trying all subjects."""
+    assert covers(wide, narrow) == (_reach(narrow) <= _reach(wide))
+
+
+@given(
+    st.lists(
+        st.sampled_from(
+            ["cs.>", "cs.*.*.*", "cs.users.*.*", "cs_position.*", "cs_position.>", "other.a", ">"]
+        ),
+        unique=True,
+    ),
+    st.dictionaries(st.sampled_from(BATCH_FLAGS), st.booleans()),
+    st.dictionaries(
+        st.sampled_from(["max_age", "max_bytes", "discard", "num_replicas", "description"]),
+        st.integers() | st.text(),
+    ),
+)
+def test_an_amendment_adds_what_is_missing_and_keeps_the_rest(subjects, flags, chosen):
+    """An amended stream has all it needs, loses no subject, and keeps every other setting.
+
+    Amending it once more changes nothing.
+    """
+    config = {"name": "cs", "subjects": subjects, **flags, **chosen}
+    amended = amended_config(config, _SUBJECTS) or config
+    assert all(amended[flag] for flag in BATCH_FLAGS)
+    held = amended["subjects"]
+    assert isinstance(held, list)
+    for subject in (*_SUBJECTS, *subjects):
+        assert any(covers(pattern, subject) for pattern in held)
+    assert {name: amended[name] for name in chosen} == chosen
+    assert amended_config(amended, _SUBJECTS) is None
+
+
+@pytest.mark.parametrize(
+    ("held", "expected"),
+    [
+        ([], ["cs.*.*.*", *_BESIDE]),
+        (["cs.>"], ["cs.>", *_BESIDE]),
+        ([">"], [">"]),
+        (["cs.users.*.*", "cs.movies.insert.1"], ["cs.*.*.*", *_BESIDE]),
+        (["other", "cs.*.*.*"], ["other", "cs.*.*.*", *_BESIDE]),
+    ],
+)
+def test_a_wider_subject_replaces_what_it_covers(held, expected):
+    """Subjects of a stream must not overlap."""
+    amended = amended_config({"subjects": held, **dict.fromkeys(BATCH_FLAGS, True)}, _SUBJECTS)
+    assert (amended or {"subjects": held})["subjects"] == expected
+
+
+@pytest.mark.parametrize(
+    ("chosen", "said"),
+    [
+        ({"mirror": {"name": "other"}}, "mirror"),
+        ({"sealed": True}, "sealed"),
+        ({"deny_purge": True}, "deny_purge"),
+        ({"persist_mode": "async"}, "async"),
+        ({"no_ack": True}, "--ack"),
+        ({"subject_transform": {"src": ">", "dest": "x.>"}}, "cs_position.>"),
+        ({"subject_transform": {"dest": "x.>"}}, "cs_position.>"),
+        ({"subject_transform": {"src": "cs_position.users", "dest": "x"}}, "cs_position.>"),
+    ],
+)
+def test_a_stream_that_would_lose_events_is_an_obstacle(chosen, said):
+    """There is a remedy for each such setting."""
+    found = obstacle({**new_config("cs", ["cs.*.*.*"]), **chosen})
+    assert said in "; ".join(found)
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("cs.>", True),
+        ("cs.users.>", True),
+        ("cs.*.delete.*", True),
+        ("cs.users", False),
+        ("other.>", False),
+    ],
+)
+def test_a_transform_moves_what_it_begins_with(source, expected):
+    """Both subjects may have wildcards."""
+    config = {"subject_transform": {"src": source, "dest": "x"}}
+    assert moves(config, ["cs.*.*.*", "cs_deadletter.*"]) is expected
+
+
+@pytest.mark.parametrize(
+    ("setting", "expected"),
+    [
+        ({}, True),
+        ({"storage": "memory"}, False),
+        ({"retention": "workqueue"}, False),
+        ({"max_age": 10**9}, False),
+    ],
+    ids=str,
+)
+def test_chains_are_for_streams_that_keep_batches_on_a_disk(setting, expected):
+    """In a NATS cluster, in memory, or where events are removed, each is an atomic batch."""
+    config = {"storage": "file", "retention": "limits"}
+    assert takes_chains({**config, **setting}, in_cluster=False) is expected
+    assert not takes_chains(config, in_cluster=True)
+
+
+_NOW = datetime(2026, 5, 4, 12, tzinfo=UTC)
+_NEW, _OLD = (2, 15, 1), (2, 11, 11)
+_FLAGS = dict.fromkeys(BATCH_FLAGS, True)
+
+
+def _plan(versions, *, note=None, now=_NOW, is_urgent=False, **config):
+    subjects = ["cs.*.*.*", "cs_position.*"]
+    config = with_note({"name": "cs", "subjects": subjects, **config}, note)
+    return plan_batches(config, versions, subjects=subjects, now=now, is_urgent=is_urgent)
+
+
+@pytest.mark.parametrize(
+    ("versions", "config", "said"),
+    [
+        ([_NEW, _NEW], {}, None),
+        ([_NEW, _OLD], {}, "2.11.11 has no atomic batches"),
+        ([(2, 10), _NEW], {}, "2.10 has no atomic batches"),
+        ([(2, 12, 0)], _FLAGS, "2.12.0 has no atomic batches with message ids"),
+        ([_NEW, None], {}, "hasn't reported its version"),
+        ([_NEW, None], _FLAGS, None),
+        ([_OLD, None], {}, "2.11.11 has no atomic batches"),
+    ],
+)
+def test_batches_need_every_server_that_can_hold_the_stream(versions, config, said):
+    """A server that doesn't know a flag of the stream can't read it; an unknown one may be old."""
+    refusal = _plan(versions, **config).refusal
+    assert (refusal is None) if said is None else (said in str(refusal))
+
+
+def test_a_stream_can_go_back_for_a_day_after_an_upgrade():
+    """Its new flags would be in the way. Whoever can't wait finds the command in the error."""
+    before = _plan([_NEW, _OLD])
+    after = _plan([_NEW, _NEW], note=before.note)
+    assert "--allow-batch" in after.refusal.remedy
+    assert _plan([_NEW, None], note=after.note).refusal.message == after.refusal.message
+    assert _plan([_NEW, _NEW], note=after.note, now=_NOW + timedelta(hours=23)).refusal
+    a_day_later = _NOW + timedelta(hours=24)
+    assert _plan([_NEW, _NEW], note=after.note, now=a_day_later) == BatchPlan()
+    assert _plan([_NEW, _OLD], note=after.note, now=a_day_later).note == before.note
+
+
+def test_nothing_is_published_meanwhile_so_batches_come_at_once():
+    """With NATS_REQUIRE_FENCING, for example, an old server took no events."""
+    before = _plan([_OLD])
+    assert _plan([_NEW], note=before.note, is_urgent=True) == BatchPlan()
+    waiting = _plan([_NEW], note=before.note)
+    assert _plan([_NEW], note=waiting.note, is_urgent=True) == BatchPlan()
+
+
+@pytest.mark.parametrize(
+    ("source", "destination", "sent_to", "stored_at"),
+    [
+        ("cs.>", "events.>", "cs.users.insert.1", "events.users.insert.1"),
+        ("", "all.>", "cs.users.insert.1", "all.cs.users.insert.1"),
+        ("cs.*.*.*", "x.$2.$1.of.$3", "cs.users.insert.1", "x.insert.users.of.1"),
+        (
+            "cs.*.>",
+            "x.{{wildcard(1)}}.{{ Wildcard( 1 ) }}.>",
+            "cs.users.insert.1",
+            "x.users.users.insert.1",
+        ),
+        ("cs.users.>", "cs.people.>", "cs.users.insert.1", "cs.people.insert.1"),
+        ("cs.>", "events.>", "cs_deadletter.users", "cs_deadletter.users"),
+    ],
+)
+def test_a_moved_event_tells_where_it_was_sent(source, destination, sent_to, stored_at):
+    """So it is read like any other. What the transform doesn't match stays where it is."""
+    transform = SubjectTransform.of(
+        {"subject_transform": {"src": source, "dest": destination}}, ["cs.>"]
+    )
+    assert transform.is_reversible
+    assert transform.sent_to(stored_at) == sent_to
+    assert stored_at in transform.stored_at([sent_to])
+
+
+@pytest.mark.parametrize(
+    ("source", "destination", "filters", "expected"),
+    [
+        (
+            "cs.>",
+            "x.>",
+            ["cs.users.*.*", "cs_dead.*"],
+            ["cs.users.*.*", "cs_dead.*", "x.users.*.*"],
+        ),
+        ("cs.*.*.*", "x.$3", ["cs.>"], ["cs.>", "x.*"]),
+        ("cs.users.>", "cs.people.>", ["cs.>"], ["cs.>"]),
+    ],
+)
+def test_filters_find_events_from_before_and_after_the_transform(
+    source, destination, filters, expected
+):
+    """Filters of a consumer must not overlap."""
+    assert set(SubjectTransform(source, destination).stored_at(filters)) == set(expected)
+
+
+@pytest.mark.parametrize(
+    ("source", "destination"),
+    [
+        ("cs.*.*.*", "x.{{partition(3,1)}}.$1.$2.$3"),
+        ("cs.*.*.*", "x.$1.$2"),
+        ("cs.*.>", "x.{{split(1,-)}}.>"),
+    ],
+)
+def test_a_transform_may_hide_where_events_were_sent(source, destination):
+    """Then an error says so."""
+    assert not SubjectTransform(source, destination).is_reversible
+
+
+@pytest.mark.parametrize(
+    "transform", [{}, {"src": "other.>", "dest": "x.>"}, {"src": "cs.>", "dest": "cs.>"}]
+)
+def test_most_streams_move_nothing(transform):
+    """Their messages are returned as they are."""
+    assert SubjectTransform.of({"subject_transform": transform}, ["cs.>"]) is None
+
+
+@pytest.mark.parametrize(
+    ("subject", "sent"),
+    [
+        ("$JS.API.INFO", "$JS.hub.API.INFO"),
+        ("$JS.API.STREAM.INFO.cs", "$JS.hub.API.STREAM.INFO.cs"),
+        ("$KV.users.1", "$JS.hub.API.$KV.users.1"),
+        ("$O.cs_payloads.C.1", "$O.cs_payloads.C.1"),
+        ("$JS.FC.OBJ_cs_payloads.1", "$JS.FC.OBJ_cs_payloads.1"),
+        ("cs.users.insert.1", "cs.users.insert.1"),
+    ],
+)
+def test_only_the_api_and_keys_move(subject, sent):
+    """As nats-server maps them, and as every client sends them."""
+    there = ApiSubjects("$JS.hub.API")
+    assert there.sent(subject) == sent
+    assert there.meant(sent) == subject
+    assert ApiSubjects().sent(subject) == ApiSubjects().meant(subject) == subject
+
+
+@pytest.mark.parametrize(
+    ("filters", "expected"),
+    [
+        (["cs.*.drop", "cs.*.drop"], ["cs.*.drop"]),
+        (["cs.users.*", "cs.orders.*"], ["cs.orders.*", "cs.users.*"]),
+        (["cs.*.*.42", "cs.*.*.*", "x.*"], ["cs.*.*.*", "x.*"]),
+        (["cs.a.*.1", "cs.*.b.1", "cs.c.c.1"], ["cs.*.*.1"]),
+        (["cs.>", "cs.users.*"], ["cs.>"]),
+    ],
+)
+def test_filters_of_a_consumer_do_not_overlap(filters, expected):
+    """Or nats-server refuses it. What is selected in addition has to be left out later."""
+    assert disjoint(filters) == expected

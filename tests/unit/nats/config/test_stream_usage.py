@@ -1,0 +1,81 @@
+"""The forecast of when a stream will be full."""
+
+import pytest
+
+from mnc.nats.config.account import Quota
+from mnc.nats.config.retention import with_share
+from mnc.nats.config.stream_usage import Reading, UsageHistory, filling_up
+
+_GB, _HOUR_S, _DAY_S = 10**9, 3600, 86400
+
+
+def _info(gigabytes, *, limit=0, age_days=0, **changes):
+    config = {"name": "cs", "discard": "new", "max_bytes": limit * _GB or -1}
+    config |= {"max_age": age_days * _DAY_S * 10**9, **changes}
+    return {"config": config, "state": {"bytes": round(gigabytes * _GB), "messages": 1000}}
+
+
+def _days(usage):
+    return None if usage["full_in_s"] is None else round(usage["full_in_s"] / _DAY_S, 1)
+
+
+def _at_once(events, oldest_days, **others):
+    reading = Reading(events=events, oldest_event_age_s=oldest_days * _DAY_S, **others)
+    return UsageHistory().add(reading, now_s=0)
+
+
+@pytest.mark.parametrize(
+    ("events", "oldest_days", "days"),
+    [
+        (_info(3), 3, None),
+        (_info(3, limit=10), 3, 7),
+        (_info(3, limit=10, age_days=7), 3, None),  # it levels off at 7 GB
+        (_info(3, limit=5, age_days=7), 3, 2),
+        (_info(7, limit=8, age_days=7), 7, None),
+        (_info(3, limit=10, discard="old"), 3, None),
+        (_info(3, max_msgs=2000), 3, 3),
+        (_info(9.999, limit=10, age_days=7), 7, 0),  # full, which is why it doesn't grow
+    ],
+)
+def test_one_reading_extrapolates_the_streams_own_history(events, oldest_days, days):
+    """That is all that `mnc check` has, and `mnc serve` at its start."""
+    assert _days(_at_once(events, oldest_days)) == days
+
+
+def test_the_earliest_limit_is_reported():
+    """Large payloads count towards the size, and their bucket or the account may fill up first."""
+    events, payloads = _info(1, limit=10), _info(5, limit=10)
+    usage = _at_once(events, 1, payloads=payloads)
+    assert (usage["bytes"], usage["payload_bytes"], _days(usage)) == (6 * _GB, 5 * _GB, 1)
+    quota = Quota.of({"storage": 18 * _GB, "limits": {"max_storage": 27 * _GB}}, 3)
+    assert _days(_at_once(events, 1, payloads=payloads, quota=quota)) == 0.5
+
+
+def test_a_bucket_that_can_grow_is_not_full():
+    """It shares the storage with its stream, so only their sum matters."""
+    payloads = _info(1)
+    payloads["config"] = with_share(payloads["config"], _GB, of=9 * _GB)
+    assert _days(_at_once(_info(1, limit=9), 1, payloads=payloads)) == 4
+
+
+def _after(hours, *, gigabytes_a_day, start, oldest_days, **limits):
+    history = UsageHistory()
+    for now_s in range(0, round(hours * _HOUR_S) + 1, 60):
+        events = _info(start + gigabytes_a_day * now_s / _DAY_S, **limits)
+        reading = Reading(events=events, oldest_event_age_s=oldest_days * _DAY_S)
+        usage = history.add(reading, now_s)
+    return usage
+
+
+def test_the_forecast_follows_the_current_rate():
+    """A stream that was quiet for a year is warned about within an hour of getting busy."""
+    busy = _after(1, gigabytes_a_day=24, start=1, oldest_days=365, limit=50)
+    assert _days(busy) == 2
+    assert "full in 2 days at the current rate" in filling_up(busy)
+    assert filling_up(_after(1, gigabytes_a_day=0, start=40, oldest_days=1, limit=50)) is None
+
+
+def test_expiry_delays_a_stream_that_has_got_busier():
+    """It gains 10 GB in the day until events expire, and 9 GB a day from then on."""
+    usage = _after(1, gigabytes_a_day=10, start=5.6, oldest_days=6, limit=34, age_days=7)
+    assert _days(usage) == 3

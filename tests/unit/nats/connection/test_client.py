@@ -1,0 +1,276 @@
+"""The client reconnects with one task at a time, and gives messages to their receivers."""
+
+import asyncio
+import gc
+import random
+import socket
+from contextlib import suppress
+from functools import partial
+from itertools import pairwise
+from urllib.parse import urlparse
+
+import nats.errors
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+from nats.aio.client import Client
+from nats.aio.transport import TcpTransport
+from tests.asyncio_loop import run_asyncio
+
+from mnc.nats.connection.client import DirectTransport, PatchedClient, pass_on
+from mnc.nats.connection.python314 import trio_asyncio
+from mnc.nats.connection.subscriptions import Subscriptions
+
+_INFO = b'INFO {"server_id":"x","version":"2.10.0","proto":1,"max_payload":1048576}\r\n'
+_CLIENTS = 20
+_RNG = random.Random(5)
+
+
+class _Connection(asyncio.Protocol):
+    """Answers some pings, and breaks."""
+
+    def connection_made(self, transport):
+        self._transport = transport
+        self._pings = _RNG.randint(0, 3)
+        transport.write(_INFO)
+
+    def data_received(self, data):
+        if b"PING" not in data:
+            return
+        self._pings -= 1
+        if self._pings >= 0:
+            self._transport.write(b"PONG\r\n")
+        if self._pings <= 0:
+            delay_s = _RNG.choice([0, 0.001, 0.002])
+            asyncio.get_running_loop().call_later(delay_s, self._transport.abort)
+
+
+async def _flush(client):
+    with suppress(nats.errors.Error, TimeoutError):
+        await client.flush(3)
+
+
+async def _ignore(_):
+    pass
+
+
+async def _live(url):
+    client = PatchedClient()
+    await client.connect(
+        [url],
+        max_reconnect_attempts=-1,
+        reconnect_time_wait=0.001,
+        error_cb=_ignore,
+        reconnected_cb=partial(_flush, client),
+    )
+    await asyncio.sleep(_RNG.uniform(0, 1))
+    await client.close()
+
+
+@pytest.mark.slow
+def test_connections_that_break_at_any_moment_leave_no_task():
+    """Nor does a task end with an error, which would end the session."""
+    errors = []
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        loop.set_exception_handler(lambda _, context: errors.append(context))
+        server = await loop.create_server(_Connection, "127.0.0.1", 0)
+        url = "nats://{}:{}".format(*server.sockets[0].getsockname())
+        async with server, asyncio.timeout(30):
+            await asyncio.gather(*(_live(url) for _ in range(_CLIENTS)))
+        assert len(asyncio.all_tasks()) == 1
+        gc.collect()
+
+    trio_asyncio.run(trio_asyncio.aio_as_trio(main))
+    assert errors == []
+
+
+def test_closing_after_a_refused_login_leaves_no_connection():
+    """nats-py marks the client as closed before it closes the connection, and may be cancelled."""
+    has_gone = asyncio.Event()
+
+    async def refuse(reader, writer):
+        writer.write(_INFO)
+        await reader.readline()
+        writer.write(b"-ERR 'Authorization Violation'\r\n")
+        await reader.read()
+        has_gone.set()
+        writer.close()
+
+    async def main():
+        server = await asyncio.start_server(refuse, "127.0.0.1", 0)
+        url = "nats://{}:{}".format(*server.sockets[0].getsockname())
+
+        async def cancel(_):
+            connecting.cancel()
+
+        async with server, asyncio.timeout(5):
+            client = PatchedClient()
+            connecting = asyncio.create_task(client.connect([url], error_cb=cancel))
+            await asyncio.wait({connecting})
+            await client.close()
+            await has_gone.wait()
+
+    trio_asyncio.run(trio_asyncio.aio_as_trio(main))
+
+
+_HEADERS = b"NATS/1.0\r\nKind: x\r\n\r\n"
+_OTHERS = [b"+OK\r\n", b"PONG\r\n", b"MSG s 77 1\r\nx\r\n"]
+"""What isn't a message, and a message for nobody."""
+
+
+class _Client(PatchedClient):
+    """A client without a connection, which notes what nats-py has to parse."""
+
+    def __init__(self):
+        super().__init__()
+        self._status = Client.CONNECTED
+        self.parsed = self._begun = b""
+
+    async def _send_subscribe(self, *_):
+        """Do nothing."""
+
+    async def receive(self, data):
+        rest, self._begun = pass_on(self, self._begun + data)
+        self.parsed += rest
+        await self._ps.parse(rest)
+
+
+async def _received(pieces):
+    came = []
+    subscriptions, client = Subscriptions(), _Client()
+    subscriptions.wanted[">"] = came.append
+    await subscriptions.apply(client)
+    for piece in pieces:
+        await client.receive(piece)
+    return [(each.subject, each.reply, each.data, each.headers) for each in came], client.parsed
+
+
+_MESSAGES = st.tuples(
+    st.sampled_from([b"", b"\r\n", b"MSG s 1 3\r\nabc\r\n", b"x"]),
+    st.sampled_from([b"", b"back"]),
+    st.booleans(),
+)
+
+
+def _written(number, payload, reply, has_headers):
+    headers = _HEADERS if has_headers else b""
+    sizes = [str(len(headers))] if has_headers else []
+    words = ["HMSG" if has_headers else "MSG", f"s.{number}", "1", *filter(None, [reply.decode()])]
+    line = " ".join([*words, *sizes, str(len(headers) + len(payload))])
+    return b"%b\r\n%b%b\r\n" % (line.encode(), headers, payload)
+
+
+@example(parts=[(b"MSG s 1 3\r\nabc\r\n", b"", False)], cuts=[len(b"MSG s.0 1 16\r\n")])
+@given(parts=st.lists(_MESSAGES | st.sampled_from(_OTHERS)), cuts=st.lists(st.integers(0, 400)))
+def test_every_message_arrives_once_and_in_order(parts, cuts):
+    """Also with headers, and between other things, which only nats-py understands."""
+    data, wanted = b"", []
+    for number, part in enumerate(parts):
+        if isinstance(part, bytes):
+            data += part
+            continue
+        payload, reply, has_headers = part
+        data += _written(number, payload, reply, has_headers)
+        headers = {"Kind": "x"} if has_headers else None
+        wanted.append((f"s.{number}", reply.decode(), payload, headers))
+    places = sorted({0, len(data), *(cut for cut in cuts if cut < len(data))})
+
+    came, _ = run_asyncio(_received([data[begin:end] for begin, end in pairwise(places)]))
+
+    assert came == wanted
+
+
+def test_nats_py_parses_no_message_for_a_receiver():
+    """It would take longer than waking the receiver."""
+    messages = _written(1, b"a", b"", has_headers=False) + _written(2, b"b", b"", has_headers=True)
+    for cut in range(len(messages)):
+        came, parsed = run_asyncio(_received([messages + messages[:cut], messages[cut:] + b"PI"]))
+        assert len(came) == 4
+        assert parsed == b"PI"
+
+
+def test_nats_py_makes_a_header_of_a_status():
+    """It says why there is no message."""
+    status = b"NATS/1.0 404 No Messages\r\n\r\n"
+    line = b"HMSG s 1 %d %d\r\n" % (len(status), len(status))
+    came, _ = run_asyncio(_received([line + status + b"\r\n"]))
+    assert came == [("s", "", b"", {"Status": "404", "Description": "No Messages"})]
+
+
+def test_a_receiver_that_fails_does_not_stop_reading():
+    """The error is reported, and the next message arrives."""
+    errors, came = [], []
+
+    def receive(message):
+        came.append(int(message.data))
+
+    async def read():
+        loop = asyncio.get_running_loop()
+        loop.set_exception_handler(lambda _, context: errors.append(context["exception"]))
+        subscriptions, client = Subscriptions(), _Client()
+        subscriptions.wanted[">"] = receive
+        await subscriptions.apply(client)
+        await client.receive(b"MSG s 1 1\r\n1\r\nMSG s 1 1\r\nx\r\nMSG s 1 1\r\n2\r\n")
+
+    run_asyncio(read())
+    assert came == [1, 2]
+    assert [type(error) for error in errors] == [ValueError]
+
+
+async def _read_after_asyncio():
+    """Return what arrives of two messages, of which asyncio has read the first one."""
+    is_paused = asyncio.Event()
+
+    async def serve(_, writer):
+        await is_paused.wait()
+        writer.write(b"MSG s 1 1\r\nb\r\nPING\r\n")
+        writer.close()
+        await writer.wait_closed()
+
+    came = []
+    subscriptions, client = Subscriptions(), _Client()
+    subscriptions.wanted[">"] = came.append
+    await subscriptions.apply(client)
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        connected = TcpTransport()
+        host, port = server.sockets[0].getsockname()
+        await connected.connect(urlparse(f"nats://{host}:{port}"), 1024, 5)
+        connected._io_writer.transport.pause_reading()
+        connected._io_reader.feed_data(b"MSG s 1 1\r\na\r\n")
+        transport = DirectTransport(connected, client)
+        is_paused.set()
+        async with asyncio.timeout(5):
+            while not await transport.read(1024):
+                assert not transport.at_eof()
+        transport.close()
+    return [each.data for each in came]
+
+
+def test_reading_goes_on_after_what_asyncio_has_read():
+    """From then on asyncio reads nothing, so waiting for it would never end."""
+    assert trio_asyncio.run(trio_asyncio.aio_as_trio(_read_after_asyncio)) == [b"a", b"b"]
+
+
+async def _send_to_slow_reader(batches):
+    """Return what arrives at a socket that is read only a little after each batch."""
+    ours, theirs = socket.socketpair()
+    connected = TcpTransport()
+    connected._io_reader, connected._io_writer = await asyncio.open_connection(sock=ours)
+    transport, came = DirectTransport(connected, _Client()), b""
+    with theirs:
+        for pieces in batches:
+            transport.write(b"".join(transport.send_some(pieces)))
+            came += theirs.recv(50_000)  # so there is room, while asyncio still has a rest
+        transport.close()
+        while data := await asyncio.to_thread(theirs.recv, 50_000):
+            came += data
+    return came
+
+
+@pytest.mark.parametrize(("count", "size_bytes"), [(3, 9), (3, 300_000), (2000, 9), (2000, 999)])
+def test_pieces_arrive_whole_and_in_order_whatever_the_socket_takes(count, size_bytes):
+    rng = random.Random(1)
+    batches = [[rng.randbytes(size_bytes) for _ in range(count)] for _ in range(3)]
+    assert run_asyncio(_send_to_slow_reader(batches)) == b"".join(map(b"".join, batches))

@@ -1,0 +1,333 @@
+"""Requests of a session end with an answer or an error, and are written like nats-py's."""
+
+import asyncio
+import itertools
+import re
+from dataclasses import replace
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+import trio
+from nats.aio.client import Client
+from nats.aio.msg import Msg
+from nats.aio.transport import TcpTransport
+from tests.contract.senders import marked_sender, with_state
+from tests.fakes.values import checkpoint, events
+from tests.fakes.virtual_time import virtual_time
+from trio.testing import wait_all_tasks_blocked
+from trio_util import run_and_cancelling
+
+from mnc.encode.headers import encode_headers
+from mnc.encode.subject import StreamSubjects
+from mnc.errors import (
+    OutcomeUnknownError,
+    PayloadTooLargeError,
+    SinkUnavailableError,
+    StreamFullError,
+)
+from mnc.model import StreamSeq
+from mnc.nats.connection.client import PatchedClient
+from mnc.nats.connection.session import NatsSession
+from mnc.nats.connection.stream_api import StreamApi
+from mnc.nats.connection.subscriptions import PendingRequests
+from mnc.nats.connection.wire_format import (
+    encode_events,
+    encode_request,
+    event_headers,
+)
+from mnc.nats.read.lookup import MessageLookup
+from mnc.nats.writers import Batch
+from mnc.nats.writers.unmarked import ChainedSender
+from mnc.position.model import Marker
+
+MAX_PAYLOAD_BYTES = 1000
+
+
+class _Client(PatchedClient):
+    def __init__(self):
+        super().__init__()
+        self._max_payload = MAX_PAYLOAD_BYTES
+        self.sent = []
+
+    def send(self, messages):
+        self.sent += re.split(rb"(?<=\r\n)(?=H?PUB )", b"".join(messages))
+
+
+class ConnectedSession(NatsSession):
+    """A session that has sent `client.sent`."""
+
+    def __init__(self):
+        super().__init__(["nats://127.0.0.1:4222"], name="test")
+        self.client = self._client = _Client()
+        self._connected.value = True
+
+
+class _Session(ConnectedSession):
+    """A session that the test answers."""
+
+    def answer(self, *, status=None):
+        inbox = self.client.sent[-1].split()[2].decode()
+        headers = None if status is None else {"Status": status}
+        answer = Msg(self.client, subject=inbox, headers=headers)
+        self._pending.receive(answer)
+        return answer
+
+    def lose(self):
+        self._pending.fail()
+
+
+async def _while_a_request_waits(session, act):
+    """Call `act` while a request waits, and return the answer."""
+
+    async def act_later():
+        await wait_all_tasks_blocked()
+        act()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(act_later)
+        try:
+            return await session.request("a", b"", timeout_s=60)
+        except (OutcomeUnknownError, SinkUnavailableError) as error:
+            failure = error
+    raise failure
+
+
+async def test_a_request_gets_its_answer():
+    """Answers to earlier requests are ignored."""
+    session = _Session()
+    early = []
+    with trio.move_on_after(0):
+        await session.request("given up", b"", timeout_s=60)
+    assert session.client.sent == []
+    answer = await _while_a_request_waits(session, lambda: early.append(session.answer()))
+    assert [answer] == early
+    session.answer()  # once more, and too late
+    answer = await _while_a_request_waits(session, lambda: early.append(session.answer()))
+    assert answer is early[1]
+
+
+async def test_a_request_fails_with_its_connection():
+    """It doesn't wait for its time-out."""
+    session = _Session()
+    with pytest.raises(OutcomeUnknownError):
+        await _while_a_request_waits(session, session.lose)
+
+
+@pytest.mark.parametrize("comes_meanwhile", [False, True])
+async def test_a_late_answer_is_explained(autojump_clock, comes_meanwhile):
+    """The explanation is raised early, unless the answer comes after all."""
+    session = _Session()
+
+    async def explain():
+        if comes_meanwhile:
+            session.answer()
+        return StreamFullError("the disk is full")
+
+    if comes_meanwhile:
+        assert isinstance(await session.request("a", b"", timeout_s=5, explain=explain), Msg)
+    else:
+        with pytest.raises(StreamFullError):
+            await session.request("a", b"", timeout_s=5, explain=explain)
+    assert trio.current_time() == pytest.approx(2, abs=0.1)
+    assert autojump_clock.autojump_threshold == 0
+
+
+async def test_a_request_to_nobody_may_be_sent_again():
+    """If there are no responders, it had no effect."""
+    session = _Session()
+    with pytest.raises(SinkUnavailableError):
+        await _while_a_request_waits(session, lambda: session.answer(status="503"))
+
+
+async def test_a_request_over_the_limit_is_not_sent():
+    """The server would close the connection."""
+    session = _Session()
+    with pytest.raises(PayloadTooLargeError):
+        await session.request("a", b"x" * (MAX_PAYLOAD_BYTES + 1), timeout_s=60)
+    assert session.client.sent == []
+
+
+EVENTS = events(1, 999)
+
+
+class _Steps(trio.abc.Instrument):
+    def __init__(self, sent):
+        self._messages = sent
+        self.sent = [0]
+
+    def after_task_step(self, _):
+        self.sent.append(len(self._messages))
+
+
+_BATCH = Batch(
+    events=EVENTS,
+    collection="users",
+    marker=Marker(position=checkpoint(999, stream_seq=0).position),
+    expected_seq=StreamSeq(0),
+    headers={"traceparent": "00-1-2-01"},
+)
+
+
+async def _send_atomic(api):
+    sender = marked_sender(api, chains=True)
+    await sender.publish_shared([with_state(sender, _BATCH)])
+
+
+async def _send_chain(api, *, count):
+    sender = marked_sender(api, chains=True)
+    await sender._send_chain(*with_state(sender, replace(_BATCH, events=EVENTS[:count])))
+
+
+async def _send_chained(api):
+    await ChainedSender(MessageLookup(api), StreamSubjects("cs"))._send(
+        _BATCH, stream_seq=StreamSeq(0)
+    )
+
+
+@pytest.mark.parametrize("send", [_send_atomic, _send_chained])
+async def test_other_tasks_have_turns_while_a_batch_is_sent(send):
+    """At most 512 messages, and the last, are sent at once."""
+    sent = await _sent_by_step(send)
+    assert sent[-1] == len(EVENTS) + (send is _send_atomic)  # with the marker
+    assert max(after - before for before, after in itertools.pairwise(sent)) <= 513
+
+
+async def test_other_tasks_have_turns_while_a_chain_is_encoded():
+    """It is sent at once, so that nothing comes between its messages."""
+    short, long = [await _sent_by_step(partial(_send_chain, count=count)) for count in (512, 999)]
+    assert set(short) == {0, 513}
+    assert set(long) == {0, 1000}
+    assert long.count(0) == short.count(0) + 1
+
+
+async def test_chains_are_long_only_while_the_link_is_quick(autojump_clock):
+    async def store(*_, **__):
+        await trio.sleep(takes_s)
+        return {"seq": 1, "count": 2}  # a batch over the limit is atomic, and doesn't raise it
+
+    api = SimpleNamespace(stream="cs", store=store, session=SimpleNamespace(send=store))
+    sender = marked_sender(api, chains=True)
+    for size, takes_s, limit_mb in [(2**21, 0, 1), (10**6, 0.01, 4), (10**5, 1, 4), (10**6, 1, 1)]:
+        batch = replace(_BATCH, events=[EVENTS[0]._replace(payload=bytes(size))])
+        await sender.publish(*with_state(sender, batch))
+        assert sender.max_batch_bytes == limit_mb * 2**20, takes_s
+
+
+async def _sent_by_step(send):
+    session = ConnectedSession()
+    steps = _Steps(session.client.sent)
+    trio.lowlevel.add_instrument(steps)
+    async with run_and_cancelling(send, StreamApi(session, stream="cs", timeout_s=60)):
+        await wait_all_tasks_blocked()
+    trio.lowlevel.remove_instrument(steps)
+    return steps.sent
+
+
+def test_large_messages_are_written_a_few_at_once():
+    """Only half a megabyte, or one message, is in memory twice."""
+    for size, counts in {600: [512, 488], 100_000: [5, 5, 2], 1_000_000: [1, 1]}.items():
+        events = [EVENTS[0]._replace(payload=b"x" * size)] * sum(counts)
+        groups = encode_events(events, [""] * len(events))
+        assert [b"".join(group).count(b"HPUB ") for group in groups] == counts
+
+
+def test_a_message_is_written_as_nats_py_writes_it():
+    """The bytes are the same for all headers and payloads."""
+    extra = {"Nats-Batch-Id": "abc", "Nats-Batch-Sequence": "12"}
+    plain, empty = EVENTS[0], EVENTS[0]._replace(payload=b"")
+    dead = plain._replace(headers="Mnc-Error: too large: 3 MB\r\nMnc-Subject: cs.a.b.1\r\n")
+    binary = plain._replace(payload="größer\r\n".encode())
+    non_ascii = plain._replace(subject="änderungen.a.b.1", headers="Mnc-Subject: 変更.a.b.1\r\n")
+    for event in (plain, empty, dead, binary, non_ascii):
+        expected = asyncio.run(
+            _as_nats_py(event.subject, event.payload, event_headers(event, extra))
+        )
+        (pieces,) = encode_events([event], [encode_headers(extra.items())])
+        assert b"".join(pieces) == expected
+
+
+def test_a_request_is_written_as_nats_py_writes_it():
+    """With headers or without."""
+    for headers in ({"Nats-Rollup": "sub", "Nats-TTL": "never"}, None):
+        expected = asyncio.run(_as_nats_py("cs_position.a", b"{}", headers, reply="_INBOX.1"))
+        assert encode_request("cs_position.a", b"{}", headers, inbox="_INBOX.1") == expected
+
+
+async def _as_nats_py(subject, payload, headers, *, reply=""):
+    """Return nats-py's bytes. Without a reply subject it writes a second space, which is cut."""
+    client = Client()
+    client._status = Client.CONNECTED
+    client._max_payload = len(payload)
+    await client.publish(subject, payload, reply=reply, headers=headers)
+    (sent,) = client._pending
+    return sent.replace(f"{subject}  ".encode(), f"{subject} ".encode(), 1)
+
+
+class _Connection(TcpTransport):
+    def __init__(self):
+        super().__init__()  # type: ignore[no-untyped-call] # nats-py's has no types
+        self.taken = b""
+
+    def write(self, payload):
+        self.taken += payload
+
+
+def test_messages_go_behind_what_was_to_be_sent_before():
+    """A subscription must reach the server before the request that needs it."""
+    client, connection = PatchedClient(), _Connection()
+    client._status = Client.CONNECTED
+    client._transport = connection
+    client._pending = [b"SUB "]
+    client.send([b"HPUB a ", b"HPUB b "])
+    client.send([b"HPUB c "])
+    assert connection.taken == b"SUB HPUB a HPUB b HPUB c "
+
+
+@pytest.mark.parametrize("status", [Client.RECONNECTING, Client.CLOSED])
+def test_nothing_is_sent_without_a_connection(status):
+    """Messages fail at once, so they aren't sent late."""
+    client, connection = PatchedClient(), _Connection()
+    client._status = status
+    client._transport = connection
+    with pytest.raises(SinkUnavailableError):
+        client.send([b"HPUB"])
+    assert connection.taken == b""
+
+
+async def _answer(pending, inboxes, *, every_s):
+    for inbox in inboxes:
+        await trio.sleep(every_s)
+        pending.receive(Msg(None, subject=inbox))
+
+
+@virtual_time
+async def test_large_answers_may_take_long_together():
+    """On a slow link, each one has the whole time-out; otherwise all would be asked for again."""
+    pending = PendingRequests("_INBOX")
+    inboxes = [pending.new_inbox() for _ in range(20)]
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(lambda: _answer(pending, inboxes, every_s=4))
+        answers = await pending.wait_all(inboxes, timeout_s=5)
+    assert [answer.subject for answer in answers] == inboxes
+
+
+@virtual_time
+async def test_a_missing_answer_ends_the_wait():
+    """After one time-out, however many answers were there before."""
+    pending = PendingRequests("_INBOX")
+    inboxes = [pending.new_inbox() for _ in range(20)]
+    began_at = trio.current_time()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(lambda: _answer(pending, inboxes[:-1], every_s=0.1))
+        with pytest.raises(trio.TooSlowError):
+            await pending.wait_all(inboxes, timeout_s=5)
+    assert trio.current_time() - began_at == pytest.approx(19 * 0.1 + 5)
+
+
+async def test_a_request_that_nobody_answers_ends(autojump_clock):
+    """Its outcome is unknown."""
+    with pytest.raises(OutcomeUnknownError):
+        await _Session().request("a", b"", timeout_s=60)
+    assert trio.current_time() == pytest.approx(60, abs=1)
+    assert autojump_clock.autojump_threshold == 0

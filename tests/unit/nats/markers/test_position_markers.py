@@ -1,0 +1,29 @@
+"""How a stored message is recognised as a collection's event."""
+
+import pytest
+from tests.unit.encode.test_event import change_event, encode
+
+from mnc.encode.rewind import rewound
+from mnc.model import Namespace, Rewind
+from mnc.nats.connection.stream_api import StreamMessage
+from mnc.nats.connection.wire_format import event_headers
+from mnc.nats.markers.position_markers import is_about
+
+_CHANGES = {
+    "rename": change_event("rename", documentKey=None, to={"db": "test", "coll": "people"}),
+    "dropDatabase": change_event("dropDatabase", documentKey=None, ns={"db": "test"}),
+}
+
+
+@pytest.mark.parametrize("is_rewound", [False, True])
+@pytest.mark.parametrize("collection", ["users", "people"])
+@pytest.mark.parametrize("change", _CHANGES.values(), ids=_CHANGES)
+def test_a_shared_event_belongs_to_the_collection_that_stored_it(change, collection, is_rewound):
+    """Otherwise a collection misses its last event, or takes another's for its position."""
+    event = encode(change, collection)
+    if is_rewound:
+        (event,) = rewound([event], Rewind(since=event.token, replayed=event.token))
+    message = StreamMessage(event.subject, 1, 0.0, event_headers(event, {}), event.payload)
+    names = ("users", "people")
+    owners = [it for it in names if is_about(message, Namespace(database="test", collection=it))]
+    assert owners == [collection]
