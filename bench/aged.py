@@ -20,11 +20,11 @@ from contextlib import contextmanager
 from typing import Final
 
 import click
-from tests.aged import BLOCK_BYTES, SUBJECTS, Reads, create_quickly_aging_stream
-from tests.cluster import Cluster
-from tests.deployment import Deployment
-from tests.jetstream import ask_jetstream, last_of_subject
-from tests.waiting import wait_until
+from tests.support.aged import BLOCK_BYTES, SUBJECTS, Reads, create_quickly_aging_stream
+from tests.support.cluster import Cluster
+from tests.support.deployment import Deployment
+from tests.support.jetstream import ask_jetstream, last_of_subject
+from tests.support.waiting import wait_until
 
 from bench.figures import print_table
 from bench.servers import Servers, fresh_servers

@@ -15,8 +15,8 @@ from bson.raw_bson import RawBSONDocument
 from bson.timestamp import Timestamp
 from pymongo import WriteConcern
 from pymongo.database import Database
-from tests.connector import ConnectorProcess
-from tests.waiting import wait_until
+from tests.support.connector import ConnectorProcess
+from tests.support.waiting import wait_until
 
 from bench.documents import Make, order
 from bench.figures import per_event_us

@@ -20,8 +20,8 @@ from uuid import uuid4
 import click
 import nats
 from nats.aio.client import Client
-from tests.jetstream import ask_jetstream
-from tests.nats_cluster import NODES, NatsCluster
+from tests.support.jetstream import ask_jetstream
+from tests.support.nats_cluster import NODES, NatsCluster
 
 from bench.figures import per_event_us, print_table
 from bench.processes import CpuMeter, rss_mb

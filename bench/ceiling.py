@@ -21,7 +21,7 @@ from statistics import median
 import bson
 import click
 from bson.timestamp import Timestamp
-from tests.jetstream import ask_jetstream
+from tests.support.jetstream import ask_jetstream
 
 from bench.backlog import insert, now, read_raw
 from bench.documents import DOCUMENTS

@@ -18,7 +18,7 @@ from pathlib import Path
 import click
 import nats
 from nats.js import JetStreamContext
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from bench.backlog import insert
 from bench.figures import per_event_us, print_table

@@ -24,7 +24,7 @@ from functools import partial
 from statistics import mean, median
 
 import click
-from tests.jetstream import ask_jetstream
+from tests.support.jetstream import ask_jetstream
 
 from bench.backlog import Drain, drain, insert, now, read_raw, store_positions
 from bench.documents import DOCUMENTS, Make

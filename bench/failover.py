@@ -23,11 +23,11 @@ from typing import Any, Final
 
 import click
 from pymongo import MongoClient
-from tests.cluster import SIZE, Cluster
-from tests.connector import ConnectorProcess
-from tests.deployment import Deployment
-from tests.jetstream import ask_jetstream
-from tests.waiting import wait_until
+from tests.support.cluster import SIZE, Cluster
+from tests.support.connector import ConnectorProcess
+from tests.support.deployment import Deployment
+from tests.support.jetstream import ask_jetstream
+from tests.support.waiting import wait_until
 
 from bench.figures import percentile, print_table
 from bench.servers import fresh_servers

@@ -19,9 +19,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import click
-from tests.connector import ConnectorProcess
-from tests.jetstream import ask_jetstream
-from tests.waiting import wait_until
+from tests.support.connector import ConnectorProcess
+from tests.support.jetstream import ask_jetstream
+from tests.support.waiting import wait_until
 
 from bench.child_processes import Child, begin_together
 from bench.figures import per_event_us, percentile, print_table

@@ -15,8 +15,8 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 
 import click
-from tests.connector import ConnectorProcess
-from tests.waiting import wait_until
+from tests.support.connector import ConnectorProcess
+from tests.support.waiting import wait_until
 
 from bench.backlog import insert, store_positions
 from bench.documents import flat

@@ -17,7 +17,7 @@ import click
 import trio
 from bson import json_util
 from pymongo import MongoClient
-from tests.jetstream import ask_jetstream
+from tests.support.jetstream import ask_jetstream
 
 _AWAIT_MS = 1000
 

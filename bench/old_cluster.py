@@ -12,7 +12,7 @@ from __future__ import annotations
 from functools import partial
 
 import click
-from tests.servers import old_nats_server
+from tests.support.servers import old_nats_server
 
 from bench.backlog import drain, insert, store_positions
 from bench.figures import print_table

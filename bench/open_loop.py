@@ -23,8 +23,8 @@ from bson import json_util
 from bson.codec_options import CodecOptions
 from bson.raw_bson import RawBSONDocument
 from pymongo import MongoClient
-from tests.jetstream import ask_jetstream
-from tests.nats_reader import Connection
+from tests.support.jetstream import ask_jetstream
+from tests.support.nats_reader import Connection
 
 from bench.child_processes import Ready
 from bench.documents import number_of, order

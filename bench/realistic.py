@@ -29,8 +29,8 @@ from typing import Any
 import click
 from bson.timestamp import Timestamp
 from pymongo import MongoClient
-from tests.connector import ConnectorProcess
-from tests.waiting import wait_until
+from tests.support.connector import ConnectorProcess
+from tests.support.waiting import wait_until
 
 from bench.backlog import drain, now, read_raw, store_positions
 from bench.child_processes import Child, begin_together

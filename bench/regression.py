@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 
 import click
-from tests.jetstream import ask_jetstream
+from tests.support.jetstream import ask_jetstream
 
 from bench.backlog import drain, insert, store_positions
 from bench.figures import percentile, print_medians

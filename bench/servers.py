@@ -11,9 +11,9 @@ from typing import Any
 
 from pymongo import MongoClient
 from pymongo.database import Database
-from tests.connector import ConnectorProcess
-from tests.jetstream import ask_jetstream, create_stream
-from tests.nats_cluster import NODES, NatsCluster
+from tests.support.connector import ConnectorProcess
+from tests.support.jetstream import ask_jetstream, create_stream
+from tests.support.nats_cluster import NODES, NatsCluster
 
 from bench.distance import distant_port
 from bench.processes import CpuMeter

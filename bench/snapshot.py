@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from statistics import median
 
 import click
-from tests.connector import ConnectorProcess
+from tests.support.connector import ConnectorProcess
 
 from bench.backlog import Drain, drain, insert, store_positions
 from bench.figures import print_table

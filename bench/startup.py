@@ -16,8 +16,8 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
 
 import click
-from tests.connector import ConnectorProcess
-from tests.waiting import wait_until
+from tests.support.connector import ConnectorProcess
+from tests.support.waiting import wait_until
 
 from bench.figures import print_table
 from bench.processes import cpu_s, rss_mb

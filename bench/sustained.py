@@ -16,7 +16,7 @@ from typing import Any
 
 import click
 from pymongo import MongoClient
-from tests.connector import ConnectorProcess
+from tests.support.connector import ConnectorProcess
 
 from bench.documents import order
 from bench.figures import per_event_us, print_table

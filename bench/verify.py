@@ -13,7 +13,7 @@ import sys
 import time
 
 import click
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from bench.backlog import insert
 from bench.figures import per_event_us, print_table

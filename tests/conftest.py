@@ -20,18 +20,18 @@ import pytest
 from generate.programs import put_on_path
 from hypothesis import HealthCheck, settings
 from pymongo import MongoClient
-from tests.browser import browser, open_tab
-from tests.logs import unchanged_logging
-from tests.servers import (
+from tests.support.browser import browser, open_tab
+from tests.support.logs import unchanged_logging
+from tests.support.servers import (
     FAIL_POINTS,
     RELEASE,
     is_sharded,
     mongodb_program,
     old_nats_server,
 )
-from tests.setting_coverage import add_option, declared_settings, pytest_generate_tests
-from tests.sharded_cluster import ShardedCluster
-from tests.soak import SoakReport
+from tests.support.setting_coverage import add_option, declared_settings, pytest_generate_tests
+from tests.support.sharded_cluster import ShardedCluster
+from tests.support.soak import SoakReport
 
 from mnc.embedded import servers as embedded_servers
 from mnc.embedded.servers import start_mongod, start_nats_server

@@ -8,7 +8,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
-from tests.servers import OLD_SERVERS
+from tests.support.servers import OLD_SERVERS
 
 from mnc.embedded.programs import RELEASES
 

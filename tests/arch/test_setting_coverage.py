@@ -1,4 +1,4 @@
-"""Every setting is tested on real servers; see `tests/setting_coverage.py`."""
+"""Every setting is tested on real servers; see `tests/support/setting_coverage.py`."""
 
 import ast
 from pathlib import Path

@@ -22,7 +22,7 @@ import tempfile
 from pathlib import Path
 
 from tests.compatibility import wording
-from tests.released import LAST_RELEASE
+from tests.support.released import LAST_RELEASE
 
 _ROOT = Path(__file__).parents[2]
 

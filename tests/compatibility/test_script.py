@@ -8,7 +8,7 @@ import xml.etree.ElementTree as ET
 
 import pytest
 from tests.deploy.checkout import ROOT, output_of
-from tests.released import LAST_RELEASE, released_version
+from tests.support.released import LAST_RELEASE, released_version
 
 pytestmark = pytest.mark.slow
 

@@ -24,9 +24,9 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from tests.consumers import CLIENT_PACKAGES, CLIENT_VERSION, require_current_node, run_tool
-from tests.jetstream import publish_message
-from tests.waiting import wait_until
+from tests.support.consumers import CLIENT_PACKAGES, CLIENT_VERSION, require_current_node, run_tool
+from tests.support.jetstream import publish_message
+from tests.support.waiting import wait_until
 
 _HERE = Path(__file__).parent
 _ROOT = _HERE.parents[1]

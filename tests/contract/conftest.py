@@ -11,8 +11,8 @@ from tests.contract.stores import MongoStoreHarness
 from tests.contract.streams import FakeStreamHarness, JetStreamHarness, OwnedStream
 from tests.contract.transports import FakeTransportHarness, NatsTransportHarness
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
-from tests.servers import DENYING, OLD_SERVERS, login, set_parameter
-from tests.soak import SOAK
+from tests.support.servers import DENYING, OLD_SERVERS, login, set_parameter
+from tests.support.soak import SOAK
 
 from mnc.config.change_streams import CaptureOptions
 from mnc.embedded.servers import start_nats_server

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import trio
 from tests.fakes.stream import FakeStream
-from tests.jetstream import ask_jetstream, read_messages
+from tests.support.jetstream import ask_jetstream, read_messages
 
 from mnc.model import EncodedEvent
 from mnc.nats.stream import JetStream

@@ -14,7 +14,7 @@ from pymongo import MongoClient
 from pymongo.client_session import ClientSession
 from tests.contract.sources import opened, read_after, resume_exactly
 from tests.injection.processes import freeze, thaw
-from tests.servers import OLD_RELEASE, RELEASE, on_mongod
+from tests.support.servers import OLD_RELEASE, RELEASE, on_mongod
 
 from mnc.config.change_streams import CaptureOptions
 from mnc.encode.event import token_of

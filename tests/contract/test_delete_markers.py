@@ -10,7 +10,7 @@ from nats.js import JetStreamContext
 from nats.js.errors import NotFoundError
 from tests.contract.batches import batch_of, mark_of, marker_of, reached_at
 from tests.contract.streams import JetStreamHarness
-from tests.jetstream import ask_jetstream, publish_message
+from tests.support.jetstream import ask_jetstream, publish_message
 
 from mnc.cli.migrate import last_published
 from mnc.encode.headers import decode_headers

@@ -16,8 +16,8 @@ from pymongo import MongoClient
 from pymongo.collation import Collation
 from tests.contract.sources import FakeSourceHarness
 from tests.fakes.documents import FakeDocuments
-from tests.reads import note_operations, noted_operations
-from tests.sharded_cluster import ShardedCluster
+from tests.support.reads import note_operations, noted_operations
+from tests.support.sharded_cluster import ShardedCluster
 from tests.unit.encode.bson_values import raw_int, raw_old_binary, raw_string
 
 from mnc.config import NO_PIPELINE

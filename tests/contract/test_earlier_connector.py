@@ -7,7 +7,7 @@ import pytest
 import trio
 from bson import ObjectId
 from tests.fakes.values import token
-from tests.jetstream import publish_message
+from tests.support.jetstream import publish_message
 
 from mnc.cli.migrate import last_published
 from mnc.errors import SinkRefusedError, StreamMissingError

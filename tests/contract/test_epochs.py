@@ -6,7 +6,7 @@ from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.observer import RecordingObserver
 from tests.fakes.source import FakeSource
 from tests.fakes.values import NAMESPACE, checkpoint, event
-from tests.publishers import publisher_of
+from tests.support.publishers import publisher_of
 
 from mnc.errors import FenceLostError, NotOwnerError, PositionLostError
 from mnc.lane.acquire import Acquisition

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 import trio
 from tests.contract.batches import batch_of, mark_of, numbered, numbers_of, reached_at
-from tests.jetstream import publish_message, read_messages
-from tests.publishers import publisher_of
-from tests.soak import SOAK
+from tests.support.jetstream import publish_message, read_messages
+from tests.support.publishers import publisher_of
+from tests.support.soak import SOAK
 from trio_util import run_and_cancelling
 
 from mnc.errors import FenceLostError, PartialWriteError, SinkError, StreamFullError

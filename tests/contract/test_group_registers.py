@@ -7,7 +7,7 @@ import trio
 from tests.contract.group_registers import MongoRegisterHarness
 from tests.contract.stores import TOKENS_COLLECTION
 from tests.fakes.values import NAMESPACE, checkpoint
-from tests.reads import note_operations, noted_operations
+from tests.support.reads import note_operations, noted_operations
 from trio_util import run_and_cancelling
 
 from mnc.errors import CheckpointError, CheckpointUnavailableError

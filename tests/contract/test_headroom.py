@@ -6,8 +6,8 @@ import pytest
 import trio
 from tests.contract.batches import batch_of, mark_of, numbered, numbers_of, reached_at
 from tests.contract.streams import JetStreamHarness
-from tests.jetstream import read_messages
-from tests.servers import login
+from tests.support.jetstream import read_messages
+from tests.support.servers import login
 
 from mnc.encode.dead_letter import dead_letter
 from mnc.encode.subject import StreamSubjects, dead_letter_subject

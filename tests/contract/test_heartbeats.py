@@ -2,7 +2,7 @@
 
 import trio
 from tests.contract.stores import TOKENS_COLLECTION
-from tests.servers import skipped_on_mongos
+from tests.support.servers import skipped_on_mongos
 
 from mnc.mongo.checkpoints.heartbeats import MongoHeartbeats, Usage
 

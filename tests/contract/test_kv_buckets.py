@@ -7,7 +7,7 @@ import pytest
 import trio
 from tests.contract.conftest import OLD
 from tests.fakes.values import token
-from tests.jetstream import ask_jetstream, change_stream, read_messages
+from tests.support.jetstream import ask_jetstream, change_stream, read_messages
 
 from mnc.errors import SinkRefusedError, SinkUnavailableError, StreamFullError
 from mnc.nats.buckets.kv_bucket import KvBucket

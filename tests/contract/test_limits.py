@@ -7,8 +7,8 @@ import trio
 from tests.contract.batches import batch_of, numbers_of
 from tests.contract.conftest import OLD
 from tests.contract.streams import JetStreamHarness
-from tests.publishers import publisher_of
-from tests.servers import login, reload
+from tests.support.publishers import publisher_of
+from tests.support.servers import login, reload
 
 from mnc.errors import OutcomeUnknownError, PartialWriteError, PayloadTooLargeError
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 from tests.contract.batches import batch_of, mark_of, reached_at
-from tests.jetstream import read_messages
+from tests.support.jetstream import read_messages
 
 from mnc.encode import links
 from mnc.errors import PartialWriteError, PayloadTooLargeError

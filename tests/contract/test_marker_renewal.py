@@ -7,7 +7,7 @@ import pytest
 import trio
 from tests.contract.batches import batch_of, mark_of, marker_of, numbered, reached_at
 from tests.fakes.values import token
-from tests.jetstream import publish_message, read_messages
+from tests.support.jetstream import publish_message, read_messages
 
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import FenceLostError

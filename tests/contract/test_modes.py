@@ -7,7 +7,7 @@ import pytest
 import trio
 from tests.contract.batches import batch_of, mark_of, numbered, numbers_of, reached_at
 from tests.contract.streams import JetStreamHarness
-from tests.jetstream import publish_message, read_messages
+from tests.support.jetstream import publish_message, read_messages
 
 from mnc.encode.dead_letter import dead_letter
 from mnc.encode.subject import StreamSubjects

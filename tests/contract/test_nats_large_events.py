@@ -10,9 +10,9 @@ from tests.contract.streams import OwnedStream
 from tests.fakes.values import token
 from tests.injection.faults import Cut, Throttle, Trap
 from tests.injection.proxy import Proxy, nats_url, threaded
-from tests.jetstream import change_stream, create_stream, publish_message
-from tests.leaf_node import LeafNode, leaf_port
-from tests.nats_cluster import NatsCluster
+from tests.support.jetstream import change_stream, create_stream, publish_message
+from tests.support.leaf_node import LeafNode, leaf_port
+from tests.support.nats_cluster import NatsCluster
 from trio.to_thread import run_sync
 
 from mnc.config import NatsSecurity

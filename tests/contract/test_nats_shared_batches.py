@@ -10,9 +10,9 @@ from tests.contract.batches import batch_of, mark_of, numbered, reached_at
 from tests.contract.streams import JetStreamHarness, OwnedStream
 from tests.injection.faults import Delay
 from tests.injection.proxy import nats_url, threaded
-from tests.jetstream import read_messages
-from tests.publishers import publisher_of
-from tests.servers import login, reload
+from tests.support.jetstream import read_messages
+from tests.support.publishers import publisher_of
+from tests.support.servers import login, reload
 
 from mnc.encode import links
 from mnc.encode.subject import StreamSubjects

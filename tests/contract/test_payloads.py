@@ -10,7 +10,7 @@ from tests.contract.batches import mark_of, reached_at
 from tests.contract.conftest import either
 from tests.fakes.payloads import FakePayloadStore
 from tests.fakes.values import event
-from tests.jetstream import ask_jetstream, publish_message
+from tests.support.jetstream import ask_jetstream, publish_message
 
 from mnc.errors import OutcomeUnknownError, SinkUnavailableError, StreamFullError
 from mnc.model import StreamSeq

@@ -8,7 +8,7 @@ import trio
 from tests.contract.batches import batch_of, mark_of, reached_at
 from tests.contract.stores import TOKENS_COLLECTION
 from tests.fakes.values import NAMESPACE, checkpoint, token
-from tests.jetstream import publish_message
+from tests.support.jetstream import publish_message
 
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import FenceLostError

@@ -13,7 +13,7 @@ from typing import get_args
 import pytest
 import trio
 from bson import json_util
-from tests.jetstream import publish_message
+from tests.support.jetstream import publish_message
 
 from mnc.cluster.messages import ClusterMessage, Stamp, decode, encode
 from mnc.cluster.replicated_state import apply, decode_command, decode_state

@@ -4,8 +4,8 @@ import json
 from contextlib import nullcontext
 
 import pytest
-from tests import lookups
 from tests.contract.sources import after_invalidate, opened, read_after, read_until_invalidated
+from tests.support import lookups
 
 from mnc.mongo.read.change_stream import StartAt
 

@@ -11,7 +11,7 @@ from pymongo.collection import Collection
 from pymongo.errors import BulkWriteError
 from tests.contract.stores import TOKENS_COLLECTION
 from tests.fakes.values import checkpoint, token
-from tests.servers import skipped_on_mongos
+from tests.support.servers import skipped_on_mongos
 
 from mnc.errors import (
     CheckpointRefusedError,

@@ -4,8 +4,8 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 import trio
-from tests.nats_cluster import NatsCluster
-from tests.servers import OLD_SERVERS
+from tests.support.nats_cluster import NatsCluster
+from tests.support.servers import OLD_SERVERS
 
 from mnc.config import Retention
 from mnc.encode.subject import StreamSubjects

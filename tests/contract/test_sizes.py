@@ -2,7 +2,7 @@
 
 import pytest
 import trio
-from tests.jetstream import ask_jetstream
+from tests.support.jetstream import ask_jetstream
 
 from mnc.config import Retention
 from mnc.encode.subject import StreamSubjects

@@ -7,7 +7,7 @@ import pytest
 import trio
 from tests.contract.batches import batch_of, numbered, numbers_of, reached_at
 from tests.contract.senders import sequential_writer
-from tests.jetstream import publish_message
+from tests.support.jetstream import publish_message
 
 from mnc.encode.dead_letter import dead_letter
 from mnc.encode.subject import StreamSubjects, dead_letter_subject

@@ -10,10 +10,10 @@ import trio
 from bson import Decimal128, Int64
 from bson.datetime_ms import DatetimeMS
 from bson.raw_bson import RawBSONDocument
-from tests import lookups
 from tests.contract.sources import opened, read_after
-from tests.lookups import BULK, IDS, SERVER, now
-from tests.servers import RELEASE, failing, put_together
+from tests.support import lookups
+from tests.support.lookups import BULK, IDS, SERVER, now
+from tests.support.servers import RELEASE, failing, put_together
 
 from mnc.model import ALL_DATABASES, ClusterTime
 from mnc.mongo.decode.incremental_decoder import as_document

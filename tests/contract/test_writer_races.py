@@ -4,7 +4,7 @@ import pytest
 import trio
 from tests.contract.batches import batch_of, mark_of, numbered, numbers_of, reached_at
 from tests.contract.senders import marked_sender, sequential_writer, with_state
-from tests.jetstream import publish_message
+from tests.support.jetstream import publish_message
 
 from mnc.errors import FenceLostError
 from mnc.nats.connection.stream_api import StreamApi

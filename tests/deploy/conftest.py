@@ -1,6 +1,6 @@
 """Fixtures of the deployment tests."""
 
 from tests.deploy.sinks import sink_servers
-from tests.deployment import deploy
+from tests.support.deployment import deploy
 
 __all__ = ["deploy", "sink_servers"]

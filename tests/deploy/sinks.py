@@ -5,8 +5,8 @@ from contextlib import contextmanager, suppress
 
 import httpx
 import pytest
-from tests.postgres import running_postgres
-from tests.waiting import wait_until
+from tests.support.postgres import running_postgres
+from tests.support.waiting import wait_until
 
 from mnc.embedded.servers import free_port
 

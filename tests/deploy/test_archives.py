@@ -13,8 +13,8 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from tests.connector import ConnectorProcess
 from tests.deploy.checkout import ROOT
+from tests.support.connector import ConnectorProcess
 
 from mnc import __version__
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import yaml
 from tests.integration.checking import run_check
-from tests.jetstream import ask_jetstream
+from tests.support.jetstream import ask_jetstream
 
 _FOLDER = Path(__file__).parents[2] / "examples" / "stream"
 

@@ -12,7 +12,7 @@ from tests.deploy.charts import chart_without_sink
 from tests.deploy.checkout import dockerfile, output_of
 from tests.deploy.kubernetes import serve_kubernetes
 from tests.deploy.manifests import INSTANCE_LABELS, rendered, the
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from mnc import __version__
 from mnc.config import Settings, load_settings, setting_descriptions

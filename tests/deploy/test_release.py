@@ -10,8 +10,8 @@ import tarfile
 import pytest
 import yaml
 from packaging.utils import canonicalize_name
-from tests.consumers import CLIENT_PACKAGES
 from tests.deploy.checkout import ROOT
+from tests.support.consumers import CLIENT_PACKAGES
 
 from mnc import __version__
 

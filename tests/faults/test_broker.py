@@ -5,8 +5,8 @@ import shutil
 
 import pytest
 from tests.injection.processes import freeze, thaw
-from tests.soak import SOAK
-from tests.waiting import wait_until
+from tests.support.soak import SOAK
+from tests.support.waiting import wait_until
 
 
 def test_outages_are_reported_and_waited_for(deploy, start_own_nats):

@@ -7,13 +7,13 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 
 import pytest
-from tests.connector import ConnectorProcess
-from tests.deployment import Deployment
 from tests.injection.faults import Cut, Heal, Trap
 from tests.injection.proxy import nats_url, threaded
-from tests.nats_cluster import NODES, NatsCluster, deploy_replicated
-from tests.soak import SOAK
-from tests.waiting import wait_until
+from tests.support.connector import ConnectorProcess
+from tests.support.deployment import Deployment
+from tests.support.nats_cluster import NODES, NatsCluster, deploy_replicated
+from tests.support.soak import SOAK
+from tests.support.waiting import wait_until
 
 LEADERLESS_S = 25
 """nats-server notices a lost majority after 10 to 20 s."""

@@ -5,7 +5,7 @@ import random
 
 import pytest
 from tests.injection.disk import slow_disk
-from tests.soak import SOAK
+from tests.support.soak import SOAK
 
 from mnc.embedded.servers import find_nats_server
 

@@ -1,11 +1,11 @@
 """A stream stays exact while it reaches a storage limit, its events expire, and NATS is killed."""
 
 import pytest
-from tests.jetstream import ask_jetstream, last_of_subject
-from tests.live_consumer import LiveConsumer
-from tests.nats_cluster import NODES, NatsCluster
-from tests.servers import reload
-from tests.waiting import wait_until
+from tests.support.jetstream import ask_jetstream, last_of_subject
+from tests.support.live_consumer import LiveConsumer
+from tests.support.nats_cluster import NODES, NatsCluster
+from tests.support.servers import reload
+from tests.support.waiting import wait_until
 
 _LIMIT_BYTES = 2**20
 _COLLECTIONS = ["users", "movies", "orders"]

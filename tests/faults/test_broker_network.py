@@ -17,9 +17,9 @@ from tests.injection.faults import (
 )
 from tests.injection.proxy import nats_url, threaded
 from tests.injection.script import FaultKind, play
-from tests.jetstream import ask_jetstream
-from tests.soak import SOAK
-from tests.waiting import wait_until
+from tests.support.jetstream import ask_jetstream
+from tests.support.soak import SOAK
+from tests.support.waiting import wait_until
 
 BULK = 200
 TEXT_BYTES = 700

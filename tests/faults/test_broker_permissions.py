@@ -5,8 +5,8 @@ from typing import NamedTuple
 
 import pytest
 from tests.injection.processes import freeze, thaw
-from tests.servers import reload
-from tests.soak import SOAK
+from tests.support.servers import reload
+from tests.support.soak import SOAK
 
 NOTICED_S = 15
 """After how long at most the connector isn't ready and says why."""

@@ -5,13 +5,13 @@ from functools import partial
 from itertools import cycle
 
 import pytest
-from tests.cluster import Cluster
-from tests.deployment import TOKENS
-from tests.jetstream import ask_jetstream
-from tests.live_consumer import LiveConsumer
-from tests.nats_cluster import NatsCluster
-from tests.soak import SOAK
-from tests.waiting import wait_until
+from tests.support.cluster import Cluster
+from tests.support.deployment import TOKENS
+from tests.support.jetstream import ask_jetstream
+from tests.support.live_consumer import LiveConsumer
+from tests.support.nats_cluster import NatsCluster
+from tests.support.soak import SOAK
+from tests.support.waiting import wait_until
 
 
 def test_a_full_stream_whose_events_expire_repeats_nothing(deploy, start_own_nats):

@@ -9,14 +9,14 @@ from collections import defaultdict
 from contextlib import ExitStack
 
 import pytest
-from tests.deployment import DUPLICATE_WINDOW_S
 from tests.injection.faults import Cut, Heal, Trap
 from tests.injection.proxy import nats_url, threaded
-from tests.jetstream import create_stream
-from tests.nats_cluster import NODES, NatsCluster
-from tests.released import released_version
-from tests.soak import SOAK
-from tests.waiting import wait_until
+from tests.support.deployment import DUPLICATE_WINDOW_S
+from tests.support.jetstream import create_stream
+from tests.support.nats_cluster import NODES, NatsCluster
+from tests.support.released import released_version
+from tests.support.soak import SOAK
+from tests.support.waiting import wait_until
 
 _COLLECTIONS = tuple(f"c{number}" for number in range(30))
 

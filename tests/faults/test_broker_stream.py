@@ -6,12 +6,12 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 import pytest
-from tests.deployment import DUPLICATE_WINDOW_S
-from tests.jetstream import ask_jetstream, change_stream, create_stream
-from tests.oracle import compare, event_of, place_of
-from tests.servers import DENYING, login
-from tests.soak import SOAK
-from tests.waiting import wait_until
+from tests.support.deployment import DUPLICATE_WINDOW_S
+from tests.support.jetstream import ask_jetstream, change_stream, create_stream
+from tests.support.oracle import compare, event_of, place_of
+from tests.support.servers import DENYING, login
+from tests.support.soak import SOAK
+from tests.support.waiting import wait_until
 
 RETRY_S = 30
 """A refused lane tries again after 15 to 30 s."""

@@ -3,11 +3,11 @@
 import random
 
 import pytest
-from tests.jetstream import change_stream, let_a_day_pass
-from tests.nats_cluster import NODES, NatsCluster, deploy_replicated
-from tests.servers import OLD_SERVERS
-from tests.soak import SOAK
-from tests.waiting import wait_until
+from tests.support.jetstream import change_stream, let_a_day_pass
+from tests.support.nats_cluster import NODES, NatsCluster, deploy_replicated
+from tests.support.servers import OLD_SERVERS
+from tests.support.soak import SOAK
+from tests.support.waiting import wait_until
 
 _WINDOW_S = 120
 """nats-server's default. Old versions take what they have refused for a duplicate that long."""

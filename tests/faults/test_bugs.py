@@ -1,7 +1,7 @@
 """A bug of mnc, or of a library, ends only the collection in which it shows."""
 
 import pytest
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 _DOCUMENT = "of-the-document"
 

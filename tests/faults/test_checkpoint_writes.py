@@ -2,9 +2,9 @@
 
 import time
 
-from tests.deployment import DUPLICATE_WINDOW_S
-from tests.servers import failing
-from tests.waiting import wait_until
+from tests.support.deployment import DUPLICATE_WINDOW_S
+from tests.support.servers import failing
+from tests.support.waiting import wait_until
 
 OUT_OF_DISK_SPACE = 14031
 """A code that drivers don't take for a server that shuts down."""

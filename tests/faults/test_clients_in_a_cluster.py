@@ -18,11 +18,11 @@ from tests.conformance.harness import (
     nats_config,
     store_payload,
 )
-from tests.jetstream import ask_jetstream, publish_message
-from tests.nats_cluster import NODES, NatsCluster
-from tests.nats_reader import Connection, request
-from tests.soak import seeds
-from tests.waiting import wait_until
+from tests.support.jetstream import ask_jetstream, publish_message
+from tests.support.nats_cluster import NODES, NatsCluster
+from tests.support.nats_reader import Connection, request
+from tests.support.soak import seeds
+from tests.support.waiting import wait_until
 
 __all__ = ["client_packages", "consume", "drivers"]
 

@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 from bson import Decimal128, ObjectId
-from tests.postgres import running_postgres
-from tests.sinks import TIMEOUT_S
-from tests.waiting import wait_until
+from tests.support.postgres import running_postgres
+from tests.support.sinks import TIMEOUT_S
+from tests.support.waiting import wait_until
 
 _OTHERS = [f"stock_{number}" for number in range(18)]
 

@@ -3,7 +3,6 @@
 import random
 
 import pytest
-from tests.cluster import SIZE, Cluster
 from tests.injection.cluster_faults import (
     CLUSTER_FAULTS,
     COLLECTIONS,
@@ -16,8 +15,9 @@ from tests.injection.cluster_faults import (
     set_scene,
     wipe_one,
 )
-from tests.jetstream import ask_jetstream, read_messages
-from tests.soak import SOAK
+from tests.support.cluster import SIZE, Cluster
+from tests.support.jetstream import ask_jetstream, read_messages
+from tests.support.soak import SOAK
 
 READY_S = 60
 """An instance has to find its cluster first."""

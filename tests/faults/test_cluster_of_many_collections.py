@@ -6,10 +6,10 @@ from contextlib import contextmanager
 from uuid import uuid4
 
 import pytest
-from tests.cluster import SIZE, Cluster
-from tests.released import LAST_RELEASE, released_version
-from tests.soak import SOAK, note_measurement
-from tests.waiting import wait_until
+from tests.support.cluster import SIZE, Cluster
+from tests.support.released import LAST_RELEASE, released_version
+from tests.support.soak import SOAK, note_measurement
+from tests.support.waiting import wait_until
 
 _PREFIX = "invoices_of_customer_"
 
@@ -45,7 +45,7 @@ def _wait_spread(cluster, count):
 @pytest.fixture
 def patient_http(monkeypatch):
     """Wait longer for `/status`, which has megabytes with 20,000 collections."""
-    monkeypatch.setattr("tests.connector._HTTP.timeout", 60)
+    monkeypatch.setattr("tests.support.connector._HTTP.timeout", 60)
 
 
 @pytest.mark.usefixtures("patient_http")

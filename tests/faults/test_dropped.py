@@ -1,8 +1,8 @@
 """Dropped and re-created collections and databases: the change stream ends, the lanes don't."""
 
 import pytest
-from tests.soak import SOAK
-from tests.waiting import wait_until
+from tests.support.soak import SOAK
+from tests.support.waiting import wait_until
 
 
 def insert(deployment, count):

@@ -6,8 +6,8 @@ from functools import partial
 import pytest
 from tests.injection.faults import Throttle
 from tests.injection.proxy import nats_url, threaded
-from tests.soak import SOAK
-from tests.waiting import wait_until
+from tests.support.soak import SOAK
+from tests.support.waiting import wait_until
 
 SEVERAL_BATCHES = 2500
 """JetStream takes 1,000 messages in an atomic batch."""

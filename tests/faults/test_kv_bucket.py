@@ -9,17 +9,17 @@ from contextlib import suppress
 import nats
 import pytest
 from nats.js.errors import KeyDeletedError, KeyNotFoundError, NotFoundError
-from tests.asyncio_loop import run_asyncio
-from tests.jetstream import (
+from tests.support.asyncio_loop import run_asyncio
+from tests.support.jetstream import (
     ask_jetstream,
     change_stream,
     publish_message,
     read_messages,
 )
-from tests.released import released_version
-from tests.servers import is_sharded
-from tests.soak import SOAK
-from tests.waiting import wait_until
+from tests.support.released import released_version
+from tests.support.servers import is_sharded
+from tests.support.soak import SOAK
+from tests.support.waiting import wait_until
 
 _SETTINGS = {
     "NATS_PAYLOAD": "document",

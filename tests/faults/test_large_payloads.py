@@ -6,8 +6,8 @@ import random
 
 import nats
 import pytest
-from tests.asyncio_loop import run_asyncio
-from tests.soak import SOAK
+from tests.support.asyncio_loop import run_asyncio
+from tests.support.soak import SOAK
 
 MIB = 1024 * 1024
 ALMOST_16_MIB = 16 * MIB - 4096

@@ -3,8 +3,8 @@
 import pytest
 from pymongo import MongoClient
 from pymongo.errors import OperationFailure
-from tests.snapshots import assert_end_state
-from tests.waiting import wait_until
+from tests.support.snapshots import assert_end_state
+from tests.support.waiting import wait_until
 
 _OPLOG_MB = 8
 _CHANGE_STREAM_HISTORY_LOST = 286

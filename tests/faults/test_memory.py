@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import pytest
 from tests.injection.faults import Heal, Hold, Throttle
 from tests.injection.proxy import nats_url, threaded
-from tests.soak import SOAK
+from tests.support.soak import SOAK
 
 MAX_RSS_BYTES = 200 * 1000 * 1000
 

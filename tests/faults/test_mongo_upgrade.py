@@ -4,10 +4,10 @@ import json
 import random
 
 import pytest
-from tests.mongo_cluster import NODES, mongo_cluster
-from tests.servers import OLD_RELEASE, skipped_on_mongos
-from tests.soak import SOAK
-from tests.waiting import wait_until
+from tests.support.mongo_cluster import NODES, mongo_cluster
+from tests.support.servers import OLD_RELEASE, skipped_on_mongos
+from tests.support.soak import SOAK
+from tests.support.waiting import wait_until
 
 _READY_S = 60
 """Elections, and a lane's longest rest."""

@@ -5,13 +5,13 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from tests.deployment import Deployment
 from tests.injection.faults import Strand
 from tests.injection.proxy import mongo_uri, threaded
-from tests.reads import find_read, kill_cursor, kill_operation
-from tests.servers import failing
-from tests.soak import SOAK
-from tests.waiting import wait_until
+from tests.support.deployment import Deployment
+from tests.support.reads import find_read, kill_cursor, kill_operation
+from tests.support.servers import failing
+from tests.support.soak import SOAK
+from tests.support.waiting import wait_until
 
 Kill = Callable[[Deployment, dict[str, Any]], object]
 

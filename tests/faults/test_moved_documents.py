@@ -5,14 +5,14 @@ import random
 
 import bson
 import pytest
-from tests import lookups
 from tests.faults.test_kv_bucket import wait_equal
 from tests.injection.proxy import threaded
-from tests.jetstream import read_messages
-from tests.lookups import BULK, SERVER
-from tests.sharded_cluster import ShardedCluster
-from tests.soak import SOAK
-from tests.waiting import wait_until
+from tests.support import lookups
+from tests.support.jetstream import read_messages
+from tests.support.lookups import BULK, SERVER
+from tests.support.sharded_cluster import ShardedCluster
+from tests.support.soak import SOAK
+from tests.support.waiting import wait_until
 
 from mnc.model import ALL_DATABASES
 

@@ -9,10 +9,10 @@ from tests.injection.faults import Cut, Freeze, Hold, Kill, Refuse, Start, Thaw
 from tests.injection.processes import ServerTarget
 from tests.injection.proxy import nats_url, threaded
 from tests.injection.script import FaultKind, play
-from tests.jetstream import let_a_day_pass
-from tests.nats_cluster import NODES, NatsCluster, deploy_replicated
-from tests.servers import OLD_SERVERS
-from tests.soak import SOAK
+from tests.support.jetstream import let_a_day_pass
+from tests.support.nats_cluster import NODES, NatsCluster, deploy_replicated
+from tests.support.servers import OLD_SERVERS
+from tests.support.soak import SOAK
 
 BATCH_BYTES = 50_000
 RARELY_S = "60"

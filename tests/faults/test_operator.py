@@ -12,13 +12,13 @@ from dataclasses import replace
 
 import pytest
 from pymongo import ReplaceOne
-from tests.deployment import TOKENS
 from tests.faults.test_kv_bucket import wait_equal
-from tests.nats_reader import request
-from tests.released import released_version
-from tests.soak import SOAK
 from tests.stage.operator import steps as do
 from tests.stage.operator.steps import WATCHED, generate, generate_disasters, generate_neighbours
+from tests.support.deployment import TOKENS
+from tests.support.nats_reader import request
+from tests.support.released import released_version
+from tests.support.soak import SOAK
 
 from mnc.encode.subject import SubjectTemplate
 

@@ -2,7 +2,7 @@
 
 import shutil
 
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def stored(deployment):

@@ -1,6 +1,6 @@
 """A collection that stops at an event that the broker refuses waits alone, and says why."""
 
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 MIB = 1024 * 1024
 

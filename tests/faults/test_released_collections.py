@@ -3,10 +3,10 @@
 import json
 
 import pytest
-from tests.cluster import Cluster
-from tests.deployment import TOKENS
-from tests.jetstream import ask_jetstream, read_messages
-from tests.waiting import wait_until
+from tests.support.cluster import Cluster
+from tests.support.deployment import TOKENS
+from tests.support.jetstream import ask_jetstream, read_messages
+from tests.support.waiting import wait_until
 
 _RELEASED_S = 120
 

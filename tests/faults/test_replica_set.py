@@ -9,8 +9,6 @@ from dataclasses import dataclass, field
 
 import pytest
 from pymongo.write_concern import WriteConcern
-from tests.connector import ConnectorProcess
-from tests.deployment import TOKENS, Deployment
 from tests.injection.faults import (
     BOTH_WAYS,
     ONE_WAY,
@@ -21,11 +19,13 @@ from tests.injection.faults import (
     Swallow,
     Throttle,
 )
-from tests.mongo_cluster import NODES, MongoCluster, mongo_cluster
-from tests.servers import failing
-from tests.snapshots import assert_end_state
-from tests.soak import SOAK
-from tests.waiting import wait_until
+from tests.support.connector import ConnectorProcess
+from tests.support.deployment import TOKENS, Deployment
+from tests.support.mongo_cluster import NODES, MongoCluster, mongo_cluster
+from tests.support.servers import failing
+from tests.support.snapshots import assert_end_state
+from tests.support.soak import SOAK
+from tests.support.waiting import wait_until
 
 READY_S = 60
 """Elections, and a lane's longest rest."""

@@ -11,13 +11,13 @@ import trio
 from bson import Timestamp
 from pymongo import MongoClient
 from pymongo.errors import PyMongoError
-from tests import lookups
 from tests.contract.sources import opened
-from tests.lookups import BULK, SERVER
-from tests.mongo_cluster import NODES, mongo_cluster
-from tests.soak import seeds
-from tests.tenants import Tenants
-from tests.waiting import wait_until
+from tests.support import lookups
+from tests.support.lookups import BULK, SERVER
+from tests.support.mongo_cluster import NODES, mongo_cluster
+from tests.support.soak import seeds
+from tests.support.tenants import Tenants
+from tests.support.waiting import wait_until
 
 from mnc.config import pipeline_stages
 from mnc.config.change_streams import CaptureOptions

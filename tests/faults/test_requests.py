@@ -4,9 +4,9 @@ import json
 import time
 from datetime import UTC, datetime
 
-from tests.cluster import Cluster
-from tests.jetstream import last_of_subject, read_messages
-from tests.waiting import wait_until
+from tests.support.cluster import Cluster
+from tests.support.jetstream import last_of_subject, read_messages
+from tests.support.waiting import wait_until
 
 _EVENTS = 6000
 

@@ -7,13 +7,13 @@ from unittest.mock import Mock
 
 import pytest
 import trio
-from tests import lookups
 from tests.contract.sources import opened
 from tests.injection.processes import freeze, thaw
-from tests.lookups import BULK, SERVER
-from tests.servers import failing, skipped_on_mongos
-from tests.sharded_cluster import ShardedCluster
-from tests.waiting import wait_until
+from tests.support import lookups
+from tests.support.lookups import BULK, SERVER
+from tests.support.servers import failing, skipped_on_mongos
+from tests.support.sharded_cluster import ShardedCluster
+from tests.support.waiting import wait_until
 
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import PositionLostError

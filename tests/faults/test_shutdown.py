@@ -1,7 +1,7 @@
 """SIGTERM ends the connector in an orderly way, whatever it has in hand."""
 
 import pytest
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 BACKLOG = 5_000
 

@@ -1,10 +1,10 @@
 """A snapshot of collections that are written to: killed at any moment, it ends with the truth."""
 
 import pytest
-from tests.mongo_cluster import mongo_cluster
-from tests.snapshots import reads_of
-from tests.soak import SOAK
-from tests.waiting import wait_until
+from tests.support.mongo_cluster import mongo_cluster
+from tests.support.snapshots import reads_of
+from tests.support.soak import SOAK
+from tests.support.waiting import wait_until
 
 
 def test_a_snapshot_goes_past_documents_with_long_ids(deploy):

@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from tests.soak import SOAK
+from tests.support.soak import SOAK
 
 
 @pytest.mark.sample

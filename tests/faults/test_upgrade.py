@@ -6,11 +6,11 @@ import time
 from datetime import UTC, datetime
 
 import pytest
-from tests.cluster import SIZE, Cluster
-from tests.jetstream import ask_jetstream, read_messages
-from tests.released import LAST_RELEASE, released_version
-from tests.soak import SOAK
-from tests.waiting import wait_until
+from tests.support.cluster import SIZE, Cluster
+from tests.support.jetstream import ask_jetstream, read_messages
+from tests.support.released import LAST_RELEASE, released_version
+from tests.support.soak import SOAK
+from tests.support.waiting import wait_until
 
 _RELEASE_BEFORE = "a24e598"
 """The release before the last, from which a rolling upgrade is still supported."""

@@ -15,7 +15,7 @@ from random import Random
 import atheris
 from tests.fuzz.comparison import compare
 from tests.fuzz.inputs import mutate, seed_corpus
-from tests.sanitizers import require_sanitizers
+from tests.support.sanitizers import require_sanitizers
 
 
 def _mutate_bytes(data):

@@ -18,7 +18,7 @@ from typing import NamedTuple, get_args
 from unittest.mock import patch
 
 import bson
-from tests.sanitizers import require_sanitizers
+from tests.support.sanitizers import require_sanitizers
 
 from mnc.encode.defects import find_defects, missing_documents, with_defects
 from mnc.encode.event import Encoder

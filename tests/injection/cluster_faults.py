@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
-from tests.cluster import SIZE, Cluster
 from tests.injection.faults import (
     BOTH_WAYS,
     ONE_WAY,
@@ -19,7 +18,8 @@ from tests.injection.faults import (
 )
 from tests.injection.processes import ServerTarget
 from tests.injection.proxy import ThreadedProxy, nats_url, threaded
-from tests.servers import reload
+from tests.support.cluster import SIZE, Cluster
+from tests.support.servers import reload
 
 COLLECTIONS = ("users", "movies", "orders", "films")
 

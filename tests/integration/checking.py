@@ -7,9 +7,9 @@ from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import dataclass
 
 import pytest
-from tests.guarded import SECRET
-from tests.jetstream import ask_jetstream
-from tests.logs import unchanged_logging
+from tests.support.guarded import SECRET
+from tests.support.jetstream import ask_jetstream
+from tests.support.logs import unchanged_logging
 
 from mnc.cli import run
 

@@ -1,7 +1,7 @@
 """Read what a deployment has published."""
 
-from tests.jetstream import read_messages
-from tests.waiting import wait_until
+from tests.support.jetstream import read_messages
+from tests.support.waiting import wait_until
 
 
 def stored_events(deployment):

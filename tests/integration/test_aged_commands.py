@@ -4,9 +4,9 @@ import json
 from contextlib import contextmanager
 
 import pytest
-from tests.aged import BLOCK_BYTES, BUSY, EMPTY, QUIET, SPARSE, Markers, aged_stream
-from tests.jetstream import ask_jetstream, change_stream, publish_message
-from tests.servers import RELEASE
+from tests.support.aged import BLOCK_BYTES, BUSY, EMPTY, QUIET, SPARSE, Markers, aged_stream
+from tests.support.jetstream import ask_jetstream, change_stream, publish_message
+from tests.support.servers import RELEASE
 
 pytestmark = pytest.mark.slow
 

@@ -3,9 +3,9 @@
 from datetime import UTC, datetime
 
 import pytest
-from tests.aged import BLOCK_BYTES, BUSY, COLLECTIONS, EMPTY, QUIET, Markers, aged_stream
-from tests.jetstream import last_of_subject
-from tests.waiting import wait_until
+from tests.support.aged import BLOCK_BYTES, BUSY, COLLECTIONS, EMPTY, QUIET, Markers, aged_stream
+from tests.support.jetstream import last_of_subject
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -5,10 +5,10 @@ from contextlib import closing
 
 import pytest
 import trio
-from tests.jetstream import ask_jetstream, create_stream, publish_message, read_messages
-from tests.leaf_node import LeafNode
-from tests.nats_reader import Connection
-from tests.servers import OLD_SERVERS, login
+from tests.support.jetstream import ask_jetstream, create_stream, publish_message, read_messages
+from tests.support.leaf_node import LeafNode
+from tests.support.nats_reader import Connection
+from tests.support.servers import OLD_SERVERS, login
 
 from mnc.config import NatsSecurity
 from mnc.model import StreamSeq

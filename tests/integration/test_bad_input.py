@@ -1,10 +1,10 @@
 """`mnc serve` with wrong settings, which end it, and with missing servers, which it waits for."""
 
 import pytest
-from tests.forked import run_mnc
-from tests.guarded import SECRET
-from tests.servers import start_mongod_alone
-from tests.waiting import wait_until
+from tests.support.forked import run_mnc
+from tests.support.guarded import SECRET
+from tests.support.servers import start_mongod_alone
+from tests.support.waiting import wait_until
 
 from mnc.embedded.servers import free_port
 

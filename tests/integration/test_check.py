@@ -5,15 +5,15 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from pymongo import MongoClient
-from tests.guarded import DATABASE
 from tests.injection.faults import Heal, Hold, Trap
 from tests.injection.proxy import mongo_uri, nats_url, threaded
 from tests.integration.checking import create_stream, run_check
-from tests.jetstream import ask_jetstream
-from tests.login_server import login_server, token_login
-from tests.servers import failing, is_sharded, skipped_on_mongos, start_mongod_alone
-from tests.soak import SOAK
-from tests.waiting import wait_until
+from tests.support.guarded import DATABASE
+from tests.support.jetstream import ask_jetstream
+from tests.support.login_server import login_server, token_login
+from tests.support.servers import failing, is_sharded, skipped_on_mongos, start_mongod_alone
+from tests.support.soak import SOAK
+from tests.support.waiting import wait_until
 
 _NOWHERE = {"MONGO_URI": "mongodb://127.0.0.1:1/shop", "NATS_SERVER_URL": "nats://127.0.0.1:1"}
 _PATIENT = "&serverSelectionTimeoutMS=60000&connectTimeoutMS=60000"

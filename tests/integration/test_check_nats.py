@@ -4,10 +4,10 @@ import json
 import re
 
 import pytest
-from tests.guarded import SECRET
 from tests.integration.checking import create_stream, run_check
-from tests.jetstream import ask_jetstream
-from tests.servers import DENYING, OLD_SERVERS, login
+from tests.support.guarded import SECRET
+from tests.support.jetstream import ask_jetstream
+from tests.support.servers import DENYING, OLD_SERVERS, login
 
 
 def test_a_server_without_jetstream_is_a_problem(settings, start_own_nats):

@@ -13,10 +13,10 @@ from generate.client_vectors import FILE, files
 from mnc_client import ChangesLostError, _classify, follow, read, to_id, to_key, to_token
 from nats.aio.client import Client
 from nats.js import JetStreamContext
-from tests.consumers import copy_clients, install_example, run_tool
 from tests.injection.processes import freeze, thaw
-from tests.jetstream import ask_jetstream, publish_message
-from tests.waiting import wait_until
+from tests.support.consumers import copy_clients, install_example, run_tool
+from tests.support.jetstream import ask_jetstream, publish_message
+from tests.support.waiting import wait_until
 
 _VECTORS = json.loads(FILE.read_text())
 

@@ -26,22 +26,22 @@ from tests.conformance.harness import (
     manual_permissions,
     nats_config,
 )
-from tests.consumers import CLIENT_PACKAGES, CLIENT_VERSION, copy_clients, run_tool
-from tests.credentials import Operator
 from tests.injection.faults import Throttle
 from tests.injection.processes import freeze, thaw
 from tests.injection.proxy import nats_url, threaded
-from tests.jetstream import (
+from tests.support.consumers import CLIENT_PACKAGES, CLIENT_VERSION, copy_clients, run_tool
+from tests.support.credentials import Operator
+from tests.support.jetstream import (
     ask_jetstream,
     change_stream,
     create_stream,
     publish_message,
     read_messages,
 )
-from tests.nats_cluster import NatsCluster
-from tests.nats_reader import request
-from tests.servers import OLD_SERVERS
-from tests.waiting import wait_until
+from tests.support.nats_cluster import NatsCluster
+from tests.support.nats_reader import request
+from tests.support.servers import OLD_SERVERS
+from tests.support.waiting import wait_until
 
 from mnc.encode.document_id import encode_document_id
 

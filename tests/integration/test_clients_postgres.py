@@ -14,12 +14,12 @@ import psycopg
 import pytest
 from bson import Decimal128, ObjectId
 from pymongo import MongoClient
-from tests.consumers import copy_clients, run_tool
-from tests.guarded import DATABASE, guarded_mongod
-from tests.jetstream import ask_jetstream
-from tests.postgres import running_postgres
-from tests.sinks import OPERATIONS, TIMEOUT_S, wait_until_equal
-from tests.waiting import wait_until
+from tests.support.consumers import copy_clients, run_tool
+from tests.support.guarded import DATABASE, guarded_mongod
+from tests.support.jetstream import ask_jetstream
+from tests.support.postgres import running_postgres
+from tests.support.sinks import OPERATIONS, TIMEOUT_S, wait_until_equal
+from tests.support.waiting import wait_until
 
 from mnc.encode.document_id import encode_document_id, to_key
 

@@ -4,11 +4,11 @@ import signal
 
 import psycopg
 import pytest
-from tests.credentials import Operator
-from tests.jetstream import ask_jetstream
-from tests.released import LAST_RELEASE, released_version
-from tests.sinks import CLIENT_PATH, SINK, TIMEOUT_S
-from tests.waiting import wait_until
+from tests.support.credentials import Operator
+from tests.support.jetstream import ask_jetstream
+from tests.support.released import LAST_RELEASE, released_version
+from tests.support.sinks import CLIENT_PATH, SINK, TIMEOUT_S
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ import bson
 import psycopg
 import pytest
 from bson import Binary, Decimal128, Int64, ObjectId, json_util
-from tests.sinks import CLIENT_PATH, SINK
+from tests.support.sinks import CLIENT_PATH, SINK
 
 from mnc.encode.bson_json import to_plain_json
 

@@ -17,9 +17,9 @@ from tests.conformance.harness import (
     nats_config,
     store_payload,
 )
-from tests.consumers import copy_clients, run_tool
-from tests.jetstream import ask_jetstream, change_stream, publish_message
-from tests.servers import login
+from tests.support.consumers import copy_clients, run_tool
+from tests.support.jetstream import ask_jetstream, change_stream, publish_message
+from tests.support.servers import login
 
 _EVENT = {"_id": {"_data": "82"}, "operationType": "insert"}
 _LINK = {"Mnc-Previous": "0"}

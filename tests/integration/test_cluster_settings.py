@@ -1,9 +1,9 @@
-"""The settings for the cluster have their effect; see `tests/setting_coverage.py`."""
+"""The settings for the cluster have their effect; see `tests/support/setting_coverage.py`."""
 
 import time
 
 import pytest
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ from functools import partial
 
 import trio
 from structlog.testing import capture_logs
-from tests.servers import failing
+from tests.support.servers import failing
 
 from mnc.embedded.demo import write_demo
 

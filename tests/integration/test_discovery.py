@@ -3,10 +3,10 @@
 from collections import defaultdict
 
 import pytest
-from tests.deployment import TOKENS
-from tests.jetstream import read_messages
-from tests.servers import is_sharded, put_together
-from tests.waiting import wait_until
+from tests.support.deployment import TOKENS
+from tests.support.jetstream import read_messages
+from tests.support.servers import is_sharded, put_together
+from tests.support.waiting import wait_until
 
 _GLOBS = "*,!audit_*,!oracle_*"
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from tests.injection.processes import freeze
-from tests.servers import mongodb_program
+from tests.support.servers import mongodb_program
 
 from mnc.embedded import programs
 from mnc.embedded.programs import ServerNotFoundError, find_mongod, find_nats_server

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 import pytest
 from pymongo import MongoClient
 from pymongo.errors import OperationFailure
-from tests.servers import FAIL_POINTS
+from tests.support.servers import FAIL_POINTS
 
 from mnc.embedded import folder
 from mnc.embedded.folder import UpgradeError, start_upgraded

@@ -4,8 +4,8 @@ import json
 
 import pytest
 from jsonschema import Draft202012Validator
-from tests.jetstream import read_messages
-from tests.waiting import wait_until
+from tests.support.jetstream import read_messages
+from tests.support.waiting import wait_until
 
 _OPERATIONS = "insert,update,replace,delete,drop,snapshotBegin,snapshotEnd"
 

@@ -3,7 +3,7 @@
 import json
 from typing import get_args
 
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from mnc.model import Operation
 

@@ -10,10 +10,10 @@ from pathlib import Path
 import psycopg
 import pytest
 from bson import Binary, Code, DBRef, Decimal128, Int64, MaxKey, MinKey, ObjectId, Regex, Timestamp
-from tests.consumers import install_example
-from tests.jetstream import ask_jetstream
-from tests.postgres import running_postgres
-from tests.waiting import wait_until
+from tests.support.consumers import install_example
+from tests.support.jetstream import ask_jetstream
+from tests.support.postgres import running_postgres
+from tests.support.waiting import wait_until
 
 from mnc.encode.bson_json import to_plain_json
 from mnc.encode.document_id import encode_document_id, to_key

@@ -14,11 +14,11 @@ import httpx
 import pytest
 from bson import ObjectId
 from tests.conformance.harness import nats_config
-from tests.consumers import copy_clients, require_current_node, run_tool
-from tests.jetstream import ask_jetstream, publish_message
-from tests.programs import install_meilisearch
-from tests.servers import login
-from tests.waiting import wait_until
+from tests.support.consumers import copy_clients, require_current_node, run_tool
+from tests.support.jetstream import ask_jetstream, publish_message
+from tests.support.programs import install_meilisearch
+from tests.support.servers import login
+from tests.support.waiting import wait_until
 
 from mnc.embedded.servers import ServerProcess, free_port
 from mnc.encode.bson_json import to_plain_json

@@ -3,9 +3,9 @@
 import json
 
 import pytest
-from tests.credentials import Operator
-from tests.mongo_cluster import mongo_cluster
-from tests.waiting import wait_until
+from tests.support.credentials import Operator
+from tests.support.mongo_cluster import mongo_cluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -1,9 +1,9 @@
 """What other applications write into mnc's stream and checkpoint collection does no harm."""
 
 import pytest
-from tests.deployment import TOKENS
-from tests.jetstream import publish_message, read_messages
-from tests.waiting import wait_until
+from tests.support.deployment import TOKENS
+from tests.support.jetstream import publish_message, read_messages
+from tests.support.waiting import wait_until
 
 _FOREIGN = (
     (b"{}", {"ce-type": "com.shop.welcomed", "ce-id": "9b1deb4d3b7d4bad9bdd2b0d7b3dcb6d"}),

@@ -4,8 +4,8 @@ import json
 import time
 
 import pytest
-from tests.jetstream import publish_message, read_messages
-from tests.waiting import wait_until
+from tests.support.jetstream import publish_message, read_messages
+from tests.support.waiting import wait_until
 
 
 def _wait_for_inserts(deployment, *ids):

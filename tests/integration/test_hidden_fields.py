@@ -4,9 +4,9 @@ import json
 from typing import get_args
 
 from bson import Code, DBRef
-from tests.deployment import TOKENS
-from tests.jetstream import read_messages
-from tests.waiting import wait_until
+from tests.support.deployment import TOKENS
+from tests.support.jetstream import read_messages
+from tests.support.waiting import wait_until
 
 from mnc.model import Operation
 

@@ -4,8 +4,8 @@ import json
 from functools import partial
 
 import pytest
-from tests.jetstream import ask_jetstream
-from tests.waiting import wait_until
+from tests.support.jetstream import ask_jetstream
+from tests.support.waiting import wait_until
 
 _DEFAULT = "{stream}.{collection}.{operation}.{id}"
 

@@ -2,10 +2,10 @@
 
 import pytest
 import trio
-from tests.cluster import SIZE
 from tests.integration.checking import run_check
 from tests.integration.instances import Instance
-from tests.servers import login
+from tests.support.cluster import SIZE
+from tests.support.servers import login
 
 from mnc.check.cluster import check_instances
 from mnc.cluster.messages import Stamp, scope

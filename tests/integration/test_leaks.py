@@ -1,17 +1,17 @@
 """Errors about events with the canary in their ids and values, and about a hostile name.
 
-`tests/leaks.py` searches all that the connectors and commands say. These tests provoke the errors
-that have an event, a subject or a name at hand, and look into the stream for hidden values.
+`tests/support/leaks.py` searches all that the connectors and commands say. These tests provoke the
+errors that have an event, a subject or a name at hand, and look into the stream for hidden values.
 """
 
 import re
 import subprocess
 
 import pytest
-from tests.deployment import TOKENS
-from tests.jetstream import publish_message, read_messages
-from tests.leaks import CANARY, encodings
-from tests.waiting import wait_until
+from tests.support.deployment import TOKENS
+from tests.support.jetstream import publish_message, read_messages
+from tests.support.leaks import CANARY, encodings
+from tests.support.waiting import wait_until
 
 _PASSWORD = "a-unique-password"  # noqa: S105 - of a server that lives for one test
 _SECRETS = {

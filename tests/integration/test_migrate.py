@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from functools import partial
 
 import pytest
-from tests.deployment import TOKENS
-from tests.earlier_connector import EarlierConnector, of_collections, of_one_collection
-from tests.forked import run_mnc
-from tests.jetstream import ask_jetstream, read_messages
-from tests.oracle import compare, event_of
-from tests.servers import failing
-from tests.waiting import wait_until
+from tests.support.deployment import TOKENS
+from tests.support.earlier_connector import EarlierConnector, of_collections, of_one_collection
+from tests.support.forked import run_mnc
+from tests.support.jetstream import ask_jetstream, read_messages
+from tests.support.oracle import compare, event_of
+from tests.support.servers import failing
+from tests.support.waiting import wait_until
 
 _COLLECTIONS = ("users", "movies", "quiet")
 _HISTORY_LOST = 286

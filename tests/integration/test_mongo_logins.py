@@ -1,7 +1,8 @@
 """Logins to MongoDB without a password: AWS IAM, and OIDC in Azure, Google Cloud and Kubernetes.
 
-The server's part is `tests.login_server`, and AWS is a server on this machine. Azure and Google
-Cloud give their tokens only to their own machines, so there the tests end at pymongo's settings.
+The server's part is `tests.support.login_server`, and AWS is a server on this machine. Azure and
+Google Cloud give their tokens only to their own machines, so there the tests end at pymongo's
+settings.
 """
 
 import json
@@ -9,9 +10,9 @@ import sys
 
 import pytest
 import trio
-from tests.http_server import http_server
 from tests.integration.checking import run_check
-from tests.login_server import aws_login, login_server, token_login
+from tests.support.http_server import http_server
+from tests.support.login_server import aws_login, login_server, token_login
 
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import ConfigError, SourceRefusedError, SourceUnavailableError

@@ -8,11 +8,11 @@ import pytest
 import trio
 from cryptography.x509 import load_pem_x509_certificate
 from pymongo import MongoClient
-from tests import lookups
-from tests.credentials import Authority, Certificates
-from tests.guarded import DATABASE, SECRET, GuardedMongod, guarded_mongod
 from tests.integration.checking import run_check
-from tests.waiting import wait_until
+from tests.support import lookups
+from tests.support.credentials import Authority, Certificates
+from tests.support.guarded import DATABASE, SECRET, GuardedMongod, guarded_mongod
+from tests.support.waiting import wait_until
 
 from mnc.config import load_settings
 from mnc.config.change_streams import CaptureOptions

@@ -4,8 +4,8 @@ import re
 import shlex
 
 import pytest
-from tests.jetstream import read_messages
-from tests.waiting import wait_until
+from tests.support.jetstream import read_messages
+from tests.support.waiting import wait_until
 
 
 def _stopped(deploy, start_own_nats, *, is_paused):

@@ -8,18 +8,18 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from tests.credentials import Operator
 from tests.integration.checking import create_stream, run_check
-from tests.jetstream import (
+from tests.support.credentials import Operator
+from tests.support.jetstream import (
     ask_jetstream,
     bucket_keys,
     change_stream,
     publish_message,
     read_messages,
 )
-from tests.nats_cluster import NatsCluster
-from tests.servers import DENYING, OLD_SERVERS, login
-from tests.waiting import wait_until
+from tests.support.nats_cluster import NatsCluster
+from tests.support.servers import DENYING, OLD_SERVERS, login
+from tests.support.waiting import wait_until
 
 _MIB, _NS = 2**20, 10**9
 _BUCKETS = {"NATS_PAYLOAD": "document", "NATS_KV_BUCKET": "{collection}"}

@@ -13,9 +13,9 @@ from uuid import uuid4
 import pytest
 import trio
 from structlog.testing import capture_logs
-from tests.credentials import Authority, Operator, UserKey
 from tests.fakes.values import event
-from tests.servers import reload, websocket_url
+from tests.support.credentials import Authority, Operator, UserKey
+from tests.support.servers import reload, websocket_url
 from trio_util import run_and_cancelling
 
 from mnc.config import load_settings

@@ -1,4 +1,4 @@
-"""The settings for NATS have their effect on `mnc serve`; see `tests/setting_coverage.py`.
+"""The settings for NATS have their effect on `mnc serve`; see `tests/support/setting_coverage.py`.
 
 `test_nats_security.py` has the details of logins and TLS, for a session without the service.
 """
@@ -7,11 +7,11 @@ import json
 import re
 
 import pytest
-from tests.credentials import Authority, Operator, UserKey
 from tests.injection.faults import Delay, Heal, Hold
 from tests.injection.proxy import nats_url, threaded
 from tests.integration.published import stored_events
-from tests.waiting import wait_until
+from tests.support.credentials import Authority, Operator, UserKey
+from tests.support.waiting import wait_until
 
 _TOKEN_LOGIN = 'authorization { token: "tøken" }'  # noqa: S105 - for tests
 

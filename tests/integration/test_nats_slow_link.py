@@ -2,11 +2,11 @@
 
 import pytest
 import trio
-from tests.credentials import Authority
 from tests.injection.faults import Throttle
 from tests.injection.proxy import THIN_BUFFER_BYTES, Proxy, nats_url
-from tests.jetstream import create_stream, publish_message
-from tests.servers import websocket_url
+from tests.support.credentials import Authority
+from tests.support.jetstream import create_stream, publish_message
+from tests.support.servers import websocket_url
 
 from mnc.config import NatsSecurity
 from mnc.model import StreamSeq

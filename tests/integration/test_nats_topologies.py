@@ -2,9 +2,9 @@
 
 import pytest
 from tests.integration.checking import run_check
-from tests.jetstream import ask_jetstream, change_stream
-from tests.leaf_node import leaf_port
-from tests.nats_cluster import NODES, NatsCluster
+from tests.support.jetstream import ask_jetstream, change_stream
+from tests.support.leaf_node import leaf_port
+from tests.support.nats_cluster import NODES, NatsCluster
 
 pytestmark = pytest.mark.slow
 

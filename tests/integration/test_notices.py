@@ -6,11 +6,11 @@ import time
 from pathlib import Path
 
 import pytest
-from tests.cluster import Cluster
-from tests.http_server import http_server
 from tests.integration.test_examples import running
-from tests.jetstream import ask_jetstream, read_messages
-from tests.waiting import wait_until
+from tests.support.cluster import Cluster
+from tests.support.http_server import http_server
+from tests.support.jetstream import ask_jetstream, read_messages
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -5,10 +5,10 @@ import re
 from pathlib import Path
 
 import pytest
-from tests.cluster import SIZE, Cluster
-from tests.jetstream import ask_jetstream, bucket_keys
-from tests.servers import reload
-from tests.waiting import wait_until
+from tests.support.cluster import SIZE, Cluster
+from tests.support.jetstream import ask_jetstream, bucket_keys
+from tests.support.servers import reload
+from tests.support.waiting import wait_until
 
 _MANUAL = (Path(__file__).parents[2] / "docs/settings.md").read_text()
 

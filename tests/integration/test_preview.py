@@ -4,10 +4,10 @@ import json
 
 import pytest
 from pymongo import MongoClient
-from tests.forked import run_mnc
 from tests.integration.checking import run_check
-from tests.jetstream import ask_jetstream
-from tests.servers import skipped_on_mongos
+from tests.support.forked import run_mnc
+from tests.support.jetstream import ask_jetstream
+from tests.support.servers import skipped_on_mongos
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from tests.fakes.raft_values import entry, ready
 from tests.injection.raft_saves import GROUP, make_saves, states
-from tests.soak import SOAK
+from tests.support.soak import SOAK
 
 from mnc.cluster.storage import Storage
 from mnc.errors import ClusterError, ConfigError

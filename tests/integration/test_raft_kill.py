@@ -10,7 +10,7 @@ import pytest
 from tests.fakes.raft_values import ready
 from tests.injection.disk import slow_disk
 from tests.injection.raft_saves import GROUP, command, states
-from tests.soak import SOAK
+from tests.support.soak import SOAK
 
 from mnc.cluster.storage import Storage
 from mnc.errors import ClusterError, ConfigError

@@ -6,9 +6,9 @@ from pathlib import Path
 import nats
 import pytest
 from nats.js.api import ConsumerConfig
-from tests.asyncio_loop import run_asyncio
-from tests.jetstream import ask_jetstream, read_messages
-from tests.waiting import wait_until
+from tests.support.asyncio_loop import run_asyncio
+from tests.support.jetstream import ask_jetstream, read_messages
+from tests.support.waiting import wait_until
 
 _MANUAL = Path(__file__).parents[2] / "docs" / "consumers.md"
 

@@ -2,8 +2,8 @@
 
 import json
 
-from tests.jetstream import read_messages
-from tests.waiting import wait_until
+from tests.support.jetstream import read_messages
+from tests.support.waiting import wait_until
 
 
 def _documents(deployment):

@@ -6,9 +6,9 @@ import re
 import pytest
 from tests.integration.checking import create_stream
 from tests.integration.published import wait_for_events
-from tests.jetstream import ask_jetstream, bucket_keys, read_messages
-from tests.servers import reload
-from tests.waiting import wait_until
+from tests.support.jetstream import ask_jetstream, bucket_keys, read_messages
+from tests.support.servers import reload
+from tests.support.waiting import wait_until
 
 from mnc.encode.subject import StreamSubjects
 

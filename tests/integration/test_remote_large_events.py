@@ -3,9 +3,9 @@
 import json
 
 import pytest
-from tests.jetstream import bucket_keys, publish_message, read_messages
-from tests.leaf_node import LeafNode
-from tests.waiting import wait_until
+from tests.support.jetstream import bucket_keys, publish_message, read_messages
+from tests.support.leaf_node import LeafNode
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

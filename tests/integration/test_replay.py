@@ -1,7 +1,7 @@
 """A reader of the stream alone can rebuild the collections: that is what the stream is for."""
 
 import pytest
-from tests.snapshots import assert_end_state
+from tests.support.snapshots import assert_end_state
 
 COLLECTIONS = ("users", "movies.2024", "Žluté kočky > 3")
 

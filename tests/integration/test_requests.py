@@ -4,11 +4,11 @@ import json
 from datetime import UTC, datetime
 
 import pytest
-from tests.deployment import TOKENS
 from tests.faults.test_checkpoint_writes import OUT_OF_DISK_SPACE
-from tests.jetstream import change_stream, read_messages
-from tests.servers import failing
-from tests.waiting import wait_until
+from tests.support.deployment import TOKENS
+from tests.support.jetstream import change_stream, read_messages
+from tests.support.servers import failing
+from tests.support.waiting import wait_until
 
 _REQUESTED = [{name: {"$exists": True}} for name in ("paused", "snapshotRequestedAt", "rewindTo")]
 """What the checkpoint of a collection has after a request."""

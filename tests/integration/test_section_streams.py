@@ -4,12 +4,12 @@ import json
 from typing import NamedTuple
 
 import pytest
-from tests.deployment import DUPLICATE_WINDOW_S, TOKENS, Deployment
 from tests.integration.checking import run_check
-from tests.jetstream import ask_jetstream, create_stream
-from tests.nats_cluster import NODES, NatsCluster
-from tests.oracle import Oracle
-from tests.waiting import wait_until
+from tests.support.deployment import DUPLICATE_WINDOW_S, TOKENS, Deployment
+from tests.support.jetstream import ask_jetstream, create_stream
+from tests.support.nats_cluster import NODES, NatsCluster
+from tests.support.oracle import Oracle
+from tests.support.waiting import wait_until
 
 _LARGE_BYTES = 2_000_000
 """Over the server's max_payload."""

@@ -2,7 +2,7 @@
 
 import json
 
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 _TOML = """
 mongo_exclude_fields = ["ssn"]

@@ -2,8 +2,8 @@
 
 import json
 
-from tests.jetstream import ask_jetstream
-from tests.waiting import wait_until
+from tests.support.jetstream import ask_jetstream
+from tests.support.waiting import wait_until
 
 
 def _stored(deployment):

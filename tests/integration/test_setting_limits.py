@@ -6,8 +6,8 @@ from urllib.parse import quote
 import httpx
 import pytest
 from tests.integration.published import stored_events, wait_for_events
-from tests.jetstream import ask_jetstream, bucket_keys, read_messages
-from tests.waiting import wait_until
+from tests.support.jetstream import ask_jetstream, bucket_keys, read_messages
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

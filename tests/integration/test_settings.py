@@ -1,4 +1,4 @@
-"""Each setting has its documented effect on `mnc serve`; see `tests/setting_coverage.py`.
+"""Each setting has its documented effect on `mnc serve`; see `tests/support/setting_coverage.py`.
 
 The settings for the connection to NATS and for the cluster have files of their own.
 """
@@ -11,10 +11,10 @@ from pathlib import Path
 
 import httpx
 import pytest
-from tests.deployment import TOKENS
 from tests.integration.published import stored_events, wait_for_events
-from tests.jetstream import ask_jetstream, bucket_keys
-from tests.waiting import wait_until
+from tests.support.deployment import TOKENS
+from tests.support.jetstream import ask_jetstream, bucket_keys
+from tests.support.waiting import wait_until
 
 _IMAGES = {"changeStreamPreAndPostImages": {"enabled": True}}
 _SECRET = "sixteen characters or more"  # noqa: S105 - for tests

@@ -5,10 +5,10 @@ import subprocess
 from collections import defaultdict
 
 import pytest
-from tests.consumers import install_example
 from tests.integration.test_examples import IDS
-from tests.soak import SOAK
-from tests.waiting import wait_until
+from tests.support.consumers import install_example
+from tests.support.soak import SOAK
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 

@@ -6,8 +6,8 @@ import threading
 from contextlib import ExitStack
 
 import pytest
-from tests.forked import run_mnc
-from tests.waiting import wait_until
+from tests.support.forked import run_mnc
+from tests.support.waiting import wait_until
 
 from mnc.cli import run
 

@@ -7,9 +7,9 @@ from datetime import datetime
 
 import nats
 import pytest
-from tests.asyncio_loop import run_asyncio
-from tests.forked import run_mnc
-from tests.jetstream import ask_jetstream, publish_message
+from tests.support.asyncio_loop import run_asyncio
+from tests.support.forked import run_mnc
+from tests.support.jetstream import ask_jetstream, publish_message
 
 from mnc.encode.dead_letter import dead_letter
 from mnc.encode.event import Encoder

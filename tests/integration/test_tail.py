@@ -8,9 +8,9 @@ from contextlib import closing, contextmanager
 
 import pytest
 import trio
-from tests.forked import PipedProcess, run_mnc
-from tests.jetstream import ask_jetstream, change_stream, create_stream, publish_message
-from tests.servers import OLD_SERVERS
+from tests.support.forked import PipedProcess, run_mnc
+from tests.support.jetstream import ask_jetstream, change_stream, create_stream, publish_message
+from tests.support.servers import OLD_SERVERS
 
 from mnc.errors import SinkError
 from mnc.model import StreamSeq

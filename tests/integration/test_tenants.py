@@ -4,11 +4,11 @@ import json
 from collections import defaultdict
 
 import pytest
-from tests.cluster import Cluster
-from tests.deployment import TOKENS
-from tests.jetstream import ask_jetstream
-from tests.servers import put_together
-from tests.waiting import wait_until
+from tests.support.cluster import Cluster
+from tests.support.deployment import TOKENS
+from tests.support.jetstream import ask_jetstream
+from tests.support.servers import put_together
+from tests.support.waiting import wait_until
 
 from mnc.nats.config.bucket_config import bucket_name
 

@@ -1,7 +1,7 @@
 """Traces of `mnc serve`: a collector gets the spans, and messages carry their context."""
 
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
-from tests.http_server import http_server
+from tests.support.http_server import http_server
 
 
 class _Collector:

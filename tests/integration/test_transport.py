@@ -7,7 +7,7 @@ import trio
 from structlog.testing import capture_logs
 from tests.injection.processes import freeze, thaw
 from tests.integration.instances import Instance, start_child
-from tests.servers import reload
+from tests.support.servers import reload
 
 from mnc.cluster.messages import Heard, Hello
 from mnc.raft import NodeId

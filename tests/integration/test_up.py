@@ -10,10 +10,10 @@ from contextlib import closing, contextmanager, suppress
 import httpx
 import pytest
 from pymongo import MongoClient
-from tests.forked import ForkedProcess, PipedProcess, run_mnc
-from tests.jetstream import ask_jetstream
-from tests.servers import has_ended
-from tests.waiting import wait_until
+from tests.support.forked import ForkedProcess, PipedProcess, run_mnc
+from tests.support.jetstream import ask_jetstream
+from tests.support.servers import has_ended
+from tests.support.waiting import wait_until
 
 from mnc.embedded.programs import CURRENT, install
 from mnc.embedded.servers import start_mongod

@@ -5,9 +5,9 @@ import os
 
 import bson
 import pytest
-from tests.forked import ForkedProcess
-from tests.jetstream import ask_jetstream, bucket_keys, change_stream, read_messages
-from tests.waiting import wait_until
+from tests.support.forked import ForkedProcess
+from tests.support.jetstream import ask_jetstream, bucket_keys, change_stream, read_messages
+from tests.support.waiting import wait_until
 
 
 def _lose(deployment, subject):

@@ -1,7 +1,7 @@
 """What the web UI of a running connector asks for; test_web_ui_in_browser.py has what it shows."""
 
 import httpx
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 _KEY = "a token for tests"
 

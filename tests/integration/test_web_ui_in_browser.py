@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 from tests.stage.service.http.serving import FakeProbes, collection, start_server, stuck
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from mnc.concurrency.cached_answer import CachedAnswer
 from mnc.errors import (

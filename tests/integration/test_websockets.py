@@ -1,7 +1,7 @@
 """Behind a proxy that passes only HTTP, NATS is reached through WebSockets."""
 
 import pytest
-from tests.servers import websocket_url
+from tests.support.servers import websocket_url
 
 pytestmark = pytest.mark.slow
 

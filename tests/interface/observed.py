@@ -13,10 +13,10 @@ from contextlib import closing
 
 import httpx
 from prometheus_client.parser import text_string_to_metric_families
-from tests.forked import PipedProcess, run_mnc
 from tests.interface.record import Interface
-from tests.jetstream import change_stream
-from tests.waiting import wait_until
+from tests.support.forked import PipedProcess, run_mnc
+from tests.support.jetstream import change_stream
+from tests.support.waiting import wait_until
 
 PREFIXES = ("exit ", "http ", "json ", "logged ", "metric ", "piped ")
 

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 from tests.raft.profiles import CHANGING, PROFILES, REPORTED
 from tests.raft.simulator import Simulation, simulate
-from tests.soak import SOAK
+from tests.support.soak import SOAK
 
 SCHEDULES = 60
 """Of each profile; test_mutants.py shows that they are enough."""

@@ -3,7 +3,7 @@
 import base64
 
 import pytest
-from tests.leaks import CANARY, leaks_in
+from tests.support.leaks import CANARY, leaks_in
 
 _SETTINGS = {
     "MONGO_URI": "mongodb://ada:open%40sesame@h/shop?tlsCertificateKeyFilePassword=of-the-key",

@@ -1,7 +1,7 @@
 """The oracle sees every kind of error: it would be worth nothing otherwise."""
 
 import pytest
-from tests.oracle import Event, compare
+from tests.support.oracle import Event, compare
 
 COMMITTED = [Event(f"c{n % 2}", f"{n:08X}", "insert") for n in range(20)]
 

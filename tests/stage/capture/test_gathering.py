@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 import trio
 from tests.fakes.virtual_time import virtual_time
-from tests.soak import seeds
 from tests.stage.capture.reading import Reading
+from tests.support.soak import seeds
 from trio_util import run_and_cancelling
 
 from mnc.capture.demultiplex import FIRST_BATCH_SIZE

@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 from tests.fakes.virtual_time import run_in_virtual_time, virtual_time
-from tests.soak import seeds
 from tests.stage.cluster.virtual_cluster import VirtualCluster
+from tests.support.soak import seeds
 
 from mnc.cluster.messages import Stamp, encode
 from mnc.raft import Appended, AppendEntries, SnapshotChunk

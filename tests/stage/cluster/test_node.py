@@ -8,8 +8,8 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 from tests.fakes.virtual_time import virtual_time
-from tests.soak import seeds
 from tests.stage.cluster.virtual_cluster import COLLECTIONS, TIMING, VirtualCluster, working_cluster
+from tests.support.soak import seeds
 
 from mnc.cluster.leader_duties import GIVEN_UP_AFTER_S
 from mnc.cluster.messages import Probe

@@ -5,7 +5,7 @@ from tests.fakes.observer import RecordingObserver
 from tests.fakes.stream import NEVER_STORED
 from tests.fakes.values import event, events
 from tests.fakes.virtual_time import virtual_time
-from tests.publishers import publisher_of, stream_with
+from tests.support.publishers import publisher_of, stream_with
 
 from mnc.errors import BatchRefusedError
 

@@ -15,8 +15,8 @@ import trio
 from tests.fakes.checkpoint_collection import Unacknowledged
 from tests.fakes.stream import LOST_ACK, NEVER_STORED, broken_after, stored_after
 from tests.fakes.virtual_time import run_in_virtual_time
-from tests.soak import seeds
 from tests.stage.process import Process, World
+from tests.support.soak import seeds
 
 from mnc.errors import (
     CheckpointUnavailableError,

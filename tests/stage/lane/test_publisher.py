@@ -9,8 +9,8 @@ from tests.fakes.observer import RecordingObserver
 from tests.fakes.stream import LOST_ACK, NEVER_STORED, FakeStream, broken_after, stored_after
 from tests.fakes.values import checkpoint, event, events
 from tests.fakes.virtual_time import virtual_time
-from tests.publishers import publisher_of, stream_with
-from tests.soak import seeds
+from tests.support.publishers import publisher_of, stream_with
+from tests.support.soak import seeds
 
 from mnc.errors import (
     DuplicateInBatchError,

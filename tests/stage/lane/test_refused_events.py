@@ -10,7 +10,7 @@ from tests.fakes.payloads import FakePayloadStore
 from tests.fakes.stream import LOST_ACK, NEVER_STORED, FakeStream
 from tests.fakes.values import event, events
 from tests.fakes.virtual_time import virtual_time
-from tests.publishers import publisher_of
+from tests.support.publishers import publisher_of
 
 from mnc.encode.dead_letter import CAUSE_HEADER, ERROR_HEADER, SUBJECT_HEADER
 from mnc.encode.headers import decode_headers

@@ -9,8 +9,8 @@ from tests.fakes.faults import Script
 from tests.fakes.lane_settings import settings_for
 from tests.fakes.stream import LOST_ACK, stored_after
 from tests.fakes.virtual_time import virtual_time
-from tests.soak import seeds
 from tests.stage.process import Process, World
+from tests.support.soak import seeds
 
 from mnc.encode.progress_header import REWIND_HEADER
 from mnc.errors import ImageMissingError, SourceUnavailableError

@@ -11,9 +11,9 @@ from tests.fakes.faults import Script
 from tests.fakes.stream import LOST_ACK, broken_after, stored_after
 from tests.fakes.values import events
 from tests.fakes.virtual_time import virtual_time
-from tests.soak import seeds
 from tests.stage.lane.lane_world import make_world
 from tests.stage.process import Process, World
+from tests.support.soak import seeds
 from trio_util import run_and_cancelling
 
 from mnc.errors import FenceLostError, OutcomeUnknownError, SourceUnavailableError, StreamFullError

@@ -11,7 +11,7 @@ import pytest
 import trio
 from tests.fakes.values import checkpoint, events
 from tests.fakes.virtual_time import virtual_time
-from tests.soak import seeds
+from tests.support.soak import seeds
 
 from mnc.errors import (
     BatchRefusedError,

@@ -1,7 +1,6 @@
 """An operator who never sleeps: whatever is asked for, and whatever breaks meanwhile."""
 
 import pytest
-from tests.soak import seeds
 from tests.stage.operator.player import play
 from tests.stage.operator.steps import (
     GENERATORS,
@@ -30,6 +29,7 @@ from tests.stage.operator.steps import (
     Upgrade,
     Write,
 )
+from tests.support.soak import seeds
 
 _PLAIN = Start(snapshots=False)
 _BEGIN = (_PLAIN, Sleep(4), Write("users", 0, 3), Sleep(4))

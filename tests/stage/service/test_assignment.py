@@ -7,8 +7,8 @@ import pytest
 import trio
 from tests.fakes.faults import Script
 from tests.fakes.virtual_time import virtual_time
-from tests.soak import seeds
 from tests.stage.process import Process, World
+from tests.support.soak import seeds
 from trio_util import run_and_cancelling
 
 from mnc.errors import PositionLostError

@@ -13,7 +13,7 @@ from tests.fakes.faults import Script
 from tests.fakes.lane_settings import settings_for
 from tests.fakes.source import DATABASE, FakeChangeStream, FakeSource
 from tests.fakes.virtual_time import run_in_virtual_time, virtual_time
-from tests.soak import seeds
+from tests.support.soak import seeds
 from trio_util import AsyncValue, run_and_cancelling
 
 from mnc.config import LostHistory, Selection, Selections

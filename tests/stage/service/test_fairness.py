@@ -8,8 +8,8 @@ from structlog.testing import capture_logs
 from tests.fakes.faults import Script
 from tests.fakes.stream import FakeStream
 from tests.fakes.virtual_time import virtual_time
-from tests.soak import seeds
 from tests.stage.process import Process, World
+from tests.support.soak import seeds
 
 from mnc.errors import SourceUnavailableError, StreamFullError
 from mnc.lifecycle import Capturing

@@ -20,8 +20,8 @@ from tests.fakes.source import DATABASE, FakeSource
 from tests.fakes.stream import RELEASE_MARKER, FakeStream
 from tests.fakes.values import idle, token
 from tests.fakes.virtual_time import run_in_virtual_time, virtual_time
-from tests.soak import SOAK, seeds
 from tests.stage.process import Process
+from tests.support.soak import SOAK, seeds
 from trio_util import AsyncBool, AsyncValue, run_and_cancelling
 
 from mnc.config import Settings

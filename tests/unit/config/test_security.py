@@ -10,7 +10,7 @@ import nkeys
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.credentials import Operator, UserKey
+from tests.support.credentials import Operator, UserKey
 
 from mnc.config import load_settings, mask_credentials
 from mnc.config.credentials import mask_uri, mongo_database, nats_servers, split_nats_login

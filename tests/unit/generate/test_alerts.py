@@ -12,9 +12,9 @@ import yaml
 from generate.monitoring.alerts import ALERTS, RUNBOOKS, groups
 from generate.monitoring.dashboard import dashboard
 from generate.monitoring.files import FOLDER
-from tests.exposed import exposed
 from tests.fakes.reporting import Instance
 from tests.fakes.virtual_time import virtual_time
+from tests.support.exposed import exposed
 
 from mnc.cluster.status import ClusterTelemetry
 from mnc.telemetry.metrics import Metrics

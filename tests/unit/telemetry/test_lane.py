@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 import trio
 from structlog.testing import capture_logs
-from tests.exposed import exposed, exposed_value
 from tests.fakes.tokens import high_water_mark
 from tests.fakes.values import NAMESPACE, event, token
 from tests.fakes.virtual_time import virtual_time
+from tests.support.exposed import exposed, exposed_value
 
 from mnc.encode.dead_letter import dead_letter
 from mnc.errors import (

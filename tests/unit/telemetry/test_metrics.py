@@ -5,8 +5,8 @@ import re
 import prometheus_client as client
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
-from tests.exposed import exposed, exposed_value
 from tests.fakes.values import NAMESPACE, event, events
+from tests.support.exposed import exposed, exposed_value
 
 from mnc.cluster.status import ClusterTelemetry
 from mnc.encode.dead_letter import dead_letter

@@ -9,9 +9,9 @@ from itertools import islice
 import pytest
 import trio
 from prometheus_client.parser import text_string_to_metric_families
-from tests.exposed import exposed
 from tests.fakes.reporting import Instance
 from tests.fakes.virtual_time import virtual_time
+from tests.support.exposed import exposed
 
 from mnc.telemetry.lane import DiscoveryTelemetry
 from mnc.telemetry.metrics import KEPT_S

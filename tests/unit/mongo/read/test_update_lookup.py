@@ -6,7 +6,7 @@ import bson
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.lookups import IDS
+from tests.support.lookups import IDS
 from tests.unit.encode.bson_values import damaged
 
 from mnc.encode.raw_events import find_updates, read_id

@@ -15,7 +15,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from nats.aio.client import Client
 from nats.aio.transport import TcpTransport
-from tests.asyncio_loop import run_asyncio
+from tests.support.asyncio_loop import run_asyncio
 
 from mnc.nats.connection.client import DirectTransport, PatchedClient, pass_on
 from mnc.nats.connection.python314 import trio_asyncio

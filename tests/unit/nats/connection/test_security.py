@@ -3,7 +3,7 @@
 import pytest
 from cryptography.hazmat.primitives import serialization
 from pydantic import SecretStr
-from tests.credentials import Authority, Certificates, Operator
+from tests.support.credentials import Authority, Certificates, Operator
 
 from mnc.config import NatsSecurity
 from mnc.errors import ConfigError

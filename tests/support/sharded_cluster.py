@@ -7,8 +7,8 @@ from functools import partial
 from bson.max_key import MaxKey
 from bson.min_key import MinKey
 from pymongo import MongoClient
-from tests.servers import FAIL_POINTS, RELEASE, mongodb_program, start_mongod_alone
-from tests.waiting import wait_until
+from tests.support.servers import FAIL_POINTS, RELEASE, mongodb_program, start_mongod_alone
+from tests.support.waiting import wait_until
 
 from mnc.embedded.servers import ServerProcess, free_port, start_mongod
 

@@ -9,7 +9,7 @@ from typing import Any
 import nats
 from bson import json_util
 from pymongo.collection import Collection
-from tests.asyncio_loop import run_asyncio
+from tests.support.asyncio_loop import run_asyncio
 
 Document = dict[str, Any]
 

@@ -7,8 +7,8 @@ import base64
 import json
 from datetime import UTC, datetime, timedelta
 
-from tests.nats_reader import StoredMessage, read_stream, request
-from tests.waiting import wait_until
+from tests.support.nats_reader import StoredMessage, read_stream, request
+from tests.support.waiting import wait_until
 
 
 def ask_jetstream(url, verb, body=None):

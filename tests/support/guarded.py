@@ -4,8 +4,8 @@ from contextlib import contextmanager
 from functools import partial
 
 from pymongo import MongoClient
-from tests.servers import mongodb_program, start_mongod_alone
-from tests.waiting import wait_until
+from tests.support.servers import mongodb_program, start_mongod_alone
+from tests.support.waiting import wait_until
 
 from mnc.embedded.servers import start_mongod
 

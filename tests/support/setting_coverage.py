@@ -14,7 +14,7 @@ Three checks keep these declarations true:
 from contextlib import suppress
 
 import pytest
-from tests.connector import ConnectorProcess
+from tests.support.connector import ConnectorProcess
 
 from mnc.config import Settings, load_settings
 from mnc.errors import ConfigError

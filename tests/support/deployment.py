@@ -7,13 +7,13 @@ from uuid import uuid4
 
 import pytest
 from pymongo import MongoClient
-from tests.connector import ConnectorProcess
-from tests.forked import run_mnc
-from tests.jetstream import ask_jetstream, create_stream, delete_buckets, last_of_subject
-from tests.oracle import Oracle
-from tests.soak import note_figures
-from tests.waiting import wait_until
-from tests.writer import Writer
+from tests.support.connector import ConnectorProcess
+from tests.support.forked import run_mnc
+from tests.support.jetstream import ask_jetstream, create_stream, delete_buckets, last_of_subject
+from tests.support.oracle import Oracle
+from tests.support.soak import note_figures
+from tests.support.waiting import wait_until
+from tests.support.writer import Writer
 
 from mnc.model import ResumeToken
 

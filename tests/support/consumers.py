@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-_ROOT = Path(__file__).parents[1]
+_ROOT = Path(__file__).parents[2]
 _TIMEOUT_S = 240
 """The first build in Go also compiles the standard library, with a minute of CPU."""
 

@@ -11,15 +11,15 @@ from uuid import uuid4
 import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
-from tests.jetstream import ask_jetstream
-from tests.postgres import running_postgres
-from tests.waiting import wait_until
+from tests.support.jetstream import ask_jetstream
+from tests.support.postgres import running_postgres
+from tests.support.waiting import wait_until
 
 from mnc.embedded.servers import free_port
 from mnc.encode.bson_json import to_plain_json
 from mnc.encode.document_id import encode_document_id
 
-_ROOT = Path(__file__).parents[1]
+_ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 90
 
 SINK = (sys.executable, "-B", "-m", "mnc_postgres")

@@ -18,7 +18,7 @@ def released_version(commit):
     """Return the environment for a commit's connector and sink; skip without that history."""
     archive = subprocess.run(
         ["git", "archive", commit],
-        cwd=Path(__file__).parents[1],
+        cwd=Path(__file__).parents[2],
         capture_output=True,
         check=False,
     )

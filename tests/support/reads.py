@@ -3,8 +3,8 @@
 from itertools import chain
 
 from pymongo import MongoClient
-from tests.servers import mongods_of
-from tests.waiting import wait_until
+from tests.support.servers import mongods_of
+from tests.support.waiting import wait_until
 
 _LOOKS = 100
 """How often to poll for the operation without a pause, which takes less than a second."""

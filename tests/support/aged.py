@@ -20,12 +20,12 @@ from contextlib import ExitStack, closing, contextmanager
 from enum import Enum, auto
 from pathlib import Path
 
-from tests.deployment import DUPLICATE_WINDOW_S, Deployment
-from tests.jetstream import ask_jetstream, change_stream, create_stream, last_of_subject
-from tests.nats_reader import Connection
-from tests.released import released_version
-from tests.servers import old_nats_server
-from tests.waiting import wait_until
+from tests.support.deployment import DUPLICATE_WINDOW_S, Deployment
+from tests.support.jetstream import ask_jetstream, change_stream, create_stream, last_of_subject
+from tests.support.nats_reader import Connection
+from tests.support.released import released_version
+from tests.support.servers import old_nats_server
+from tests.support.waiting import wait_until
 
 from mnc.embedded.servers import start_nats_server
 from mnc.nats.config.stream_config import new_config

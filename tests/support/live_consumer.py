@@ -5,10 +5,10 @@ import hashlib
 import json
 import threading
 
-from tests.jetstream import ask_jetstream
-from tests.nats_reader import read_stream
-from tests.oracle import compare, event_of
-from tests.waiting import wait_until
+from tests.support.jetstream import ask_jetstream
+from tests.support.nats_reader import read_stream
+from tests.support.oracle import compare, event_of
+from tests.support.waiting import wait_until
 
 _PAUSE_S = 0.3
 

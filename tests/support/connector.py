@@ -6,10 +6,10 @@ import subprocess
 from pathlib import Path
 
 import httpx
-from tests.forked import ForkedProcess
 from tests.injection.processes import freeze, thaw
-from tests.leaks import leaks_in
-from tests.waiting import wait_until
+from tests.support.forked import ForkedProcess
+from tests.support.leaks import leaks_in
+from tests.support.waiting import wait_until
 
 from mnc.quoting import printable_json
 

@@ -15,8 +15,8 @@ from pymongo.errors import (
     PyMongoError,
     WriteConcernError,
 )
-from tests.leaks import CANARY
-from tests.waiting import wait_until
+from tests.support.leaks import CANARY
+from tests.support.waiting import wait_until
 
 Document = dict[str, Any]
 

@@ -16,10 +16,10 @@ from uuid import uuid4
 from bson.timestamp import Timestamp
 from pymongo import MongoClient
 from pymongo.errors import AutoReconnect, OperationFailure
-from tests.jetstream import ask_jetstream, read_messages
-from tests.nats_reader import read_stream
-from tests.snapshots import is_read
-from tests.waiting import wait_until
+from tests.support.jetstream import ask_jetstream, read_messages
+from tests.support.nats_reader import read_stream
+from tests.support.snapshots import is_read
+from tests.support.waiting import wait_until
 
 _OPERATIONS = frozenset({"insert", "update", "replace", "delete"})
 _SENTINEL = "oracle_sentinel"

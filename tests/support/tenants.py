@@ -10,7 +10,7 @@ from typing import NamedTuple
 from bson import Int64, ObjectId
 from pymongo import UpdateOne
 from pymongo.write_concern import WriteConcern
-from tests.lookups import IDS
+from tests.support.lookups import IDS
 
 _COLLECTIONS = (230, 30, 15)
 """How many collections each database has. One command of a bulk lookup covers fewer than 200."""

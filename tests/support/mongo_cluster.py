@@ -11,11 +11,11 @@ from typing import Any
 
 from pymongo import MongoClient
 from pymongo.errors import PyMongoError
-from tests.credentials import Authority
 from tests.injection.processes import freeze, thaw
 from tests.injection.proxy import threaded
-from tests.servers import FAIL_POINTS, RELEASE, start_mongod_alone
-from tests.waiting import wait_until
+from tests.support.credentials import Authority
+from tests.support.servers import FAIL_POINTS, RELEASE, start_mongod_alone
+from tests.support.waiting import wait_until
 
 NODES = ("n1", "n2", "n3")
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from mnc.embedded.servers import free_port
 

@@ -2,10 +2,10 @@
 
 import shutil
 
-from tests.deployment import DUPLICATE_WINDOW_S
 from tests.injection.processes import freeze, thaw
-from tests.jetstream import ask_jetstream, create_stream
-from tests.waiting import wait_until
+from tests.support.deployment import DUPLICATE_WINDOW_S
+from tests.support.jetstream import ask_jetstream, create_stream
+from tests.support.waiting import wait_until
 
 from mnc.embedded.servers import free_port
 

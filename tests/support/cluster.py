@@ -4,7 +4,7 @@ import shutil
 from contextlib import closing
 
 import httpx
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 from mnc.cluster.storage import Storage
 

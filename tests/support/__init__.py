@@ -1,0 +1,59 @@
+"""Helpers for tests and benchmarks on real servers. The fakes are in `tests.fakes`.
+
+| Servers | |
+| --- | --- |
+| `servers` | single MongoDB and NATS servers |
+| `mongo_cluster` | a replica set of three, behind proxies |
+| `sharded_cluster` | a sharded cluster |
+| `guarded` | a MongoDB that requires authentication |
+| `login_server` | a MongoDB that requires a passwordless login |
+| `nats_cluster` | a cluster of three nats-servers |
+| `leaf_node` | a hub with a leaf node |
+| `aged` | a stream that behaves like one that is months old |
+| `postgres` | a Postgres server |
+| `http_server` | a stand-in for a third party's HTTP server |
+| `credentials` | nkeys, JWTs and certificates |
+
+| Programs under test | |
+| --- | --- |
+| `connector` | `mnc serve` as a process |
+| `deployment` | a database, a stream, and the connectors between them |
+| `cluster` | several instances of one deployment |
+| `forked` | a quick start of `mnc` for short commands |
+| `released` | earlier versions of `mnc` |
+| `earlier_connector` | what the predecessor of `mnc` leaves behind |
+| `sinks` | `mnc-postgres` as a process |
+| `consumers` | the clients and examples, installed as a user does |
+| `publishers` | publishers for a real or a fake stream |
+
+| Workloads | |
+| --- | --- |
+| `writer` | seeded random changes to a few collections |
+| `tenants` | seeded changes to databases with the same collection names |
+| `live_consumer` | a consumer that keeps up with an expiring stream |
+
+| Checks | |
+| --- | --- |
+| `oracle` | that a stream holds exactly what MongoDB committed |
+| `snapshots` | that a stream with snapshots reproduces its collections |
+| `lookups` | that the bulk lookup equals `updateLookup` |
+| `leaks` | that no output contains secrets or documents |
+
+| Observing | |
+| --- | --- |
+| `jetstream` | JetStream requests without the code of `mnc` |
+| `nats_reader` | reading a large stream quickly |
+| `reads` | the MongoDB operations of a connector |
+| `exposed` | parsing `/metrics` |
+| `browser` | a real browser |
+| `waiting` | waiting for a condition |
+
+| Running tests | |
+| --- | --- |
+| `programs` | the programs that tests need besides Python packages |
+| `soak` | the soak test's marker and report |
+| `sanitizers` | the pytest plugin of `.scripts/sanitize` |
+| `setting_coverage` | the marker `setting` |
+| `logs` | the logging configuration |
+| `asyncio_loop` | asyncio's event loop, for nats-py without `mnc` |
+"""
