@@ -20,14 +20,15 @@ from tests.support.connector import ConnectorProcess
 from tests.support.waiting import wait_until
 
 from bench.figures import print_table
-from bench.processes import cpu_s, rss_mb
+from bench.processes import CpuMeter, cpu_s, rss_mb
 from bench.servers import Servers, fresh_servers
 
 _START_S = 600.0
 _LOOK_S = 1.0
 """Reading the long logs more often would disturb the measurement."""
 
-_SETTLE_S = 5.0
+_SETTLE_S = 15.0
+"""Each lane saves its checkpoint within about ten seconds of its start."""
 
 
 @click.command()
@@ -56,7 +57,7 @@ _SETTLE_S = 5.0
     show_default=True,
     help="Spread the collections over this many databases, which a glob matches; 0 names them.",
 )
-@click.option("--rest", "rest_s", default=20.0, show_default=True, help="Seconds at rest.")
+@click.option("--rest", "rest_s", default=60.0, show_default=True, help="Seconds at rest.")
 def main(*, counts: Sequence[int], sizes: Sequence[int], databases: int, rest_s: float) -> None:
     """Print the cost of many collections for an instance and for a cluster."""
     rows: list[Sequence[str]] = []
@@ -72,9 +73,11 @@ def main(*, counts: Sequence[int], sizes: Sequence[int], databases: int, rest_s:
                 for instance in first:
                     instance.terminate()
                 again, more_cells = _start(servers, entries, size, count)
-                rows.append((f"{size}: {count}", *cells, *more_cells, *_run(again, rest_s)))
+                rows.append(
+                    (f"{size}: {count}", *cells, *more_cells, *_run(servers, again, rest_s))
+                )
     starts = ("first s", "all s", "CPU s")
-    costs = ("longest stall s", "rest CPU %", "RSS MB")
+    costs = ("longest stall s", "rest CPU %", "mongod %", "RSS MB")
     print_table(
         "New collections, the same again, and what they cost then",
         ("instances: collections", *starts, *starts, *costs),
@@ -135,16 +138,15 @@ def _start(
     return instances, [f"{seconds:.1f}" for seconds in (*times_s, spent_s)]
 
 
-def _run(instances: Sequence[ConnectorProcess], rest_s: float) -> Sequence[str]:
+def _run(servers: Servers, instances: Sequence[ConnectorProcess], rest_s: float) -> Sequence[str]:
     """Return the cells for the longest stall and the cost at rest."""
     time.sleep(_SETTLE_S)
     stalls_s = [instance.get("/status").json()["loop"]["longest_s"] for instance in instances]
-    before_s = sum(cpu_s(instance.pid) for instance in instances)
+    meter = CpuMeter({"mnc": [it.pid for it in instances], "mongod": [servers.mongod.pid]})
     time.sleep(rest_s)
-    rested_s = sum(cpu_s(instance.pid) for instance in instances) - before_s
     return (
         f"{max(stalls_s):.3f}",
-        f"{100 * rested_s / rest_s:.1f}",
+        *(f"{100 * spent_s / rest_s:.1f}" for spent_s in meter.spent_s().values()),
         f"{max(rss_mb(instance.pid) for instance in instances):.0f}",
     )
 
