@@ -103,7 +103,7 @@ def _measure(reply: bytes, rounds: int) -> Sequence[Sequence[str]]:
                 )
                 await route.deliver(encoded)
                 events = await route.take(max_events=_EVENTS, max_bytes=2**30)
-                route.release(events)
+                route.free(events)
             with measured("write messages"):
                 for messages in encode_events(events, [_PLACE] * len(events)):
                     b"".join(messages)

@@ -202,8 +202,8 @@ class Process:
         rng = random.Random(seed)
         self._world = world
         self.metrics = Metrics()
-        self.released = []
-        """Each collection that was released, with its epoch."""
+        self.relinquished = []
+        """Each collection that was relinquished, with its epoch."""
         self.builder = build_on(world, metrics=self.metrics, rng=rng, **parts)
         self._lanes = Lifecycles(self.builder.home)
 
@@ -212,7 +212,7 @@ class Process:
             telemetries=LaneTelemetries(self.metrics),
             builder=self.builder,
             rng=rng,
-            released=lambda name, epoch: self.released.append((name, epoch)),
+            relinquished=lambda name, epoch: self.relinquished.append((name, epoch)),
         )
         self.assign(*collections, epoch=epoch)
 

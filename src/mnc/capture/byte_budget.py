@@ -7,7 +7,7 @@ So a single busy lane gets half of the budget, two get a third each, and an idle
 room. An empty account has no quota: it may take whatever fits.
 
 A reservation waits for one of two reasons. If it would exceed its account's quota, it waits for
-that account's own releases, and delays no other account. If an empty account waits for free space,
+that account to free bytes, and delays no other account. If an empty account waits for free space,
 all later reservations queue behind it, because large events would starve otherwise.
 """
 
@@ -139,12 +139,12 @@ class Account:
             if waiting.pop(self, None):
                 self.budget.admit()
             else:
-                self.release(size_bytes)
+                self.free(size_bytes)
             raise
         if self.is_closed:
             raise trio.ClosedResourceError("the account was closed while waiting for the budget")
 
-    def release(self, size_bytes: int) -> None:
+    def free(self, size_bytes: int) -> None:
         """Give back reserved bytes. Does nothing on a closed account."""
         if self.is_closed:
             return
@@ -158,7 +158,7 @@ class Account:
         """Give back everything and wake the task that waits on this account. Idempotent."""
         if request := self.budget.waiting.pop(self, None):
             request.done.set()
-        self.release(self.held_bytes)
+        self.free(self.held_bytes)
         self.is_closed = True
 
 

@@ -187,7 +187,7 @@ class Metrics:
         self.owned[collection] = now_s = int(time.time())
         self._counting.setdefault(collection, now_s)
 
-    def forget_later(self, collection: CollectionLabels) -> None:
+    def evict_later(self, collection: CollectionLabels) -> None:
         """Remove the gauges of a collection that has moved away, and its counters after a while."""
         del self.owned[collection]
         self._remove(collection, (it for it in self.by_collection if it.kind == "gauge"))
@@ -201,7 +201,7 @@ class Metrics:
         if raised:
             self._note_left(collection)
             if len(self._left_at) > _MAX_KEPT:
-                self._forget(next(iter(self._left_at)))
+                self._evict(next(iter(self._left_at)))
 
     def _has_counted(self, family: Family, collection: CollectionLabels) -> bool:
         if self._reduced is not None and self._reduced.has_counted(family, collection):
@@ -212,7 +212,7 @@ class Metrics:
         self._left_at[collection] = self._clock()
         self._remove_expired()
 
-    def _forget(self, collection: CollectionLabels) -> None:
+    def _evict(self, collection: CollectionLabels) -> None:
         """Remove all series of a collection that has left."""
         del self._left_at[collection]
         self._counting.pop(collection, None)
@@ -240,4 +240,4 @@ class Metrics:
         for collection, left_at in list(islice(self._left_at.items(), _MAX_REMOVALS_PER_CALL)):
             if left_at >= before:
                 break
-            self._forget(collection)
+            self._evict(collection)

@@ -30,7 +30,7 @@ def take_all(route):
     """Take and release everything that the route holds."""
     taken = list(route._buffer)
     route._buffer.clear()
-    route.release(taken)
+    route.free(taken)
     return taken
 
 

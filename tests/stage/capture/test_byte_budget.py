@@ -32,7 +32,7 @@ async def test_an_account_closed_as_it_is_admitted_holds_nothing():
     async with trio.open_nursery() as nursery:
         nursery.start_soon(wait_in_vain)
         await wait_all_tasks_blocked()
-        holder.release(100)
+        holder.free(100)
         assert closed.held_bytes == 50
         closed.close()
     assert (budget.used_bytes, len(budget.waiting)) == (0, 0)
@@ -49,7 +49,7 @@ async def test_a_reservation_cancelled_as_it_is_admitted_holds_nothing():
             nursery.start_soon(cancelled.reserve, 100)
             await wait_all_tasks_blocked()
             scope.cancel()
-            holder.release(100)
+            holder.free(100)
             assert cancelled.held_bytes in (0, 100)
     assert cancelled.held_bytes == 0
     assert (budget.used_bytes, len(budget.waiting)) == (0, 0)
@@ -113,7 +113,7 @@ class _Machine:
                     self._waiting[number] = size_bytes, trio.CancelScope()
                     self._nursery.start_soon(self._reserve, number)
             case _Release(percent=percent):
-                account.release(account.held_bytes * percent // 100)
+                account.free(account.held_bytes * percent // 100)
             case _Cancel(number):
                 if number in self._waiting:
                     self._waiting[number][1].cancel()
@@ -190,10 +190,10 @@ async def test_a_reservation_at_once_overtakes_nobody_and_keeps_to_the_quota():
         nursery.start_soon(other.reserve, 70)
         await trio.testing.wait_all_tasks_blocked()
         assert not budget.open_account().reserve_now(10)
-        one.release(40)
+        one.free(40)
     assert other.held_bytes == 70
     with pytest.raises(ValueError, match="at most what it holds"):
-        one.release(1)
+        one.free(1)
 
 
 _ROOMY = 10**9
@@ -230,7 +230,7 @@ async def test_closing_drops_everything():
     await route.deliver(events(1, 3))
     taken = await route.take(max_events=1, max_bytes=_ROOMY)
     route.close()
-    route.release(taken)  # too late to count
+    route.free(taken)  # too late to count
     assert budget.used_bytes == 0
     assert await route.take(max_events=1, max_bytes=_ROOMY) == ()
 
@@ -243,6 +243,6 @@ async def test_an_idle_lane_does_not_exceed_a_full_budget():
     await others.reserve(budget.limit_bytes - _EVENT_BYTES + 1)
     assert not route.deliver_now(events(1, 1))
     assert not route.has_news
-    others.release(1)
+    others.free(1)
     assert route.deliver_now(events(1, 1))
     assert budget.used_bytes == budget.limit_bytes

@@ -48,7 +48,7 @@ class _Lanes:
         while events := await route.take(max_events=999, max_bytes=10**7):
             self.batches.append((trio.current_time(), len(events)))
             self.stored[route.collection] += [it.token for it in events]
-            route.release(events)
+            route.free(events)
 
     async def _read(self):
         with suppress(SourceUnavailableError):

@@ -69,7 +69,7 @@ def test_the_cost_of_handovers_grows_linearly():
 
 @pytest.mark.slow
 def test_a_thousand_releases_leave_room_for_heartbeats():
-    """Even if all collections are released at once, the leader's inbox doesn't overflow."""
+    """Even if all collections are relinquished at once, the leader's inbox doesn't overflow."""
     _, dropped = _hand_over(3000, drain_s=0.0, counts_calls=False)
     assert dropped == 0
 
@@ -246,6 +246,6 @@ async def test_a_new_collection_is_assigned_while_releases_are_uncommitted():
 
         cluster.network.loses = note_assigns
         cluster.wanted = lambda _: _names(9) | {"new"}
-        cluster.processes[leader].node.release(*next(iter(cluster.owned(leader).items())))
+        cluster.processes[leader].node.relinquish(*next(iter(cluster.owned(leader).items())))
         await cluster.wait_for(lambda: "new" in cluster.owned_without(-1), timeout_s=5)
         assert len(assigns) == 1

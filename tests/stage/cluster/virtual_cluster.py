@@ -182,7 +182,7 @@ class VirtualCluster:
     async def _drain(self, process, name, epoch):
         await trio.sleep(self.drain_s)
         if process in self.processes.values():
-            process.node.release(name, epoch)
+            process.node.relinquish(name, epoch)
 
 
 async def _at_once(write):

@@ -356,7 +356,7 @@ async def test_a_withdrawn_snapshot_goes_on_elsewhere():
         first.assign()
         second.assign("users", epoch=2)
         await trio.sleep(10)
-        assert first.released == [("users", 1)]
+        assert first.relinquished == [("users", 1)]
         assert second.lanes["users"].state == Capturing()
         first.stop()
         second.stop()

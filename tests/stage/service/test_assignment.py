@@ -1,4 +1,4 @@
-"""Collections come and go, and a process ends: each assignment has its lane, and its release."""
+"""Collections come and go, and a process ends: each assignment has a lane, and is relinquished."""
 
 import random
 from collections import Counter
@@ -38,7 +38,7 @@ async def test_new_collections_start_at_once_together():
 
 
 @virtual_time
-async def test_a_withdrawn_collection_is_stored_before_it_is_released():
+async def test_a_withdrawn_collection_is_stored_before_it_is_relinquished():
     """What was captured of it is in the stream and in its checkpoint; the others don't notice."""
     world = World()
     async with Process(world, *_NAMES, epoch=1) as process:
@@ -49,21 +49,21 @@ async def test_a_withdrawn_collection_is_stored_before_it_is_released():
         process.assign("movies", "orders", epoch=1)
         assert process.lanes["users"].state == Draining()
         await trio.sleep(1)
-        assert process.released == []
+        assert process.relinquished == []
         world.stream.connect()
         await trio.sleep(2)
-        assert process.released == [("users", 1)]
+        assert process.relinquished == [("users", 1)]
         assert world.is_exact(*_NAMES)
         assert world.checkpoint("users").stream_seq == world.marker("users").stream_seq
         world.write(*_NAMES)
         await trio.sleep(1)
         assert world.is_exact("movies", "orders")
         assert len(world.stored("users")) == 3
-    assert sorted(process.released) == [("movies", 1), ("orders", 1), ("users", 1)]
+    assert sorted(process.relinquished) == [("movies", 1), ("orders", 1), ("users", 1)]
 
 
 @virtual_time
-async def test_a_collection_that_is_idle_is_released_at_once():
+async def test_a_collection_that_is_idle_is_relinquished_at_once():
     """The next owner doesn't wait until the change stream's wait for an event is over."""
     world = World()
     process = Process(world, *_NAMES, epoch=1)
@@ -72,10 +72,10 @@ async def test_a_collection_that_is_idle_is_released_at_once():
         await trio.sleep(1.7)
         process.assign("users", "movies", epoch=1)
         await trio.sleep(0.01)
-        assert process.released == [("orders", 1)]
+        assert process.relinquished == [("orders", 1)]
         process.stop()
         await trio.sleep(0.01)
-        assert sorted(process.released) == [("movies", 1), ("orders", 1), ("users", 1)]
+        assert sorted(process.relinquished) == [("movies", 1), ("orders", 1), ("users", 1)]
 
 
 @virtual_time
@@ -89,9 +89,9 @@ async def test_a_drain_has_a_deadline():
         await trio.sleep(1)
         process.assign()
         await trio.sleep(4.9)
-        assert process.released == []
+        assert process.relinquished == []
         await trio.sleep(0.2 + 2)
-        assert process.released == [("users", 1)]
+        assert process.relinquished == [("users", 1)]
         assert process.builder.budget.used_bytes == 0
         world.stream.connect()
         process.assign("users", epoch=2)
@@ -101,25 +101,25 @@ async def test_a_drain_has_a_deadline():
 
 @pytest.mark.parametrize("at_ms", range(1, 30, 2))
 @virtual_time
-async def test_a_collection_is_released_once_whenever_it_goes(at_ms):
-    """Withdrawn at any moment of a start, it is released soon, once, and leaves nothing behind."""
+async def test_a_collection_is_relinquished_once_whenever_it_goes(at_ms):
+    """Withdrawn at any moment of a start, it is relinquished soon, once, and leaves nothing."""
     world = World()
     async with Process(world, *_NAMES, epoch=1) as process:
         await trio.sleep(at_ms * 0.0005)
         process.assign("movies", epoch=1)
         await trio.sleep(0.5)
-        assert sorted(process.released) == [("orders", 1), ("users", 1)]
+        assert sorted(process.relinquished) == [("orders", 1), ("users", 1)]
         world.write(*_NAMES)
         await trio.sleep(1)
         assert world.is_exact("movies")
         assert world.stored("users") == world.stored("orders") == []
-    assert len(process.released) == 3
+    assert len(process.relinquished) == 3
     assert process.builder.budget.used_bytes == 0
     assert all(stream.is_closed for stream in world.source.streams)
 
 
 @virtual_time
-async def test_a_collection_that_stays_down_is_released():
+async def test_a_collection_that_stays_down_is_relinquished():
     """One that waits for a person can go to another instance like any other."""
     world = World()
     async with Process(world, "users", epoch=1) as process:
@@ -128,13 +128,13 @@ async def test_a_collection_that_stays_down_is_released():
         await trio.sleep(60)
         assert isinstance(process.lanes["users"].state, Stopped)
         process.assign()
-        assert process.released == [("users", 1)]
-    assert process.released == [("users", 1)]
+        assert process.relinquished == [("users", 1)]
+    assert process.relinquished == [("users", 1)]
 
 
 @virtual_time
 async def test_a_collection_that_comes_back_waits_for_its_old_lane():
-    """While the old lane drains there is no second one; an epoch in between is released, too."""
+    """While the old lane drains there is no second one; an epoch in between is relinquished."""
     world = World()
     async with Process(world, "users", epoch=1) as process:
         await trio.sleep(1)
@@ -145,7 +145,7 @@ async def test_a_collection_that_comes_back_waits_for_its_old_lane():
         process.assign("users", epoch=2)
         await trio.sleep(1)
         process.assign("users", epoch=3)
-        assert process.released == [("users", 2)]
+        assert process.relinquished == [("users", 2)]
         await trio.sleep(1)
         assert len(process.builder.readers) == 1
         states = [process.lanes["users"].state]
@@ -153,7 +153,7 @@ async def test_a_collection_that_comes_back_waits_for_its_old_lane():
         await trio.sleep(2)
         states.append(process.lanes["users"].state)
         assert states == [Draining(), Capturing()]
-        assert process.released == [("users", 2), ("users", 1)]
+        assert process.relinquished == [("users", 2), ("users", 1)]
         assert world.is_exact("users")
 
 
@@ -162,7 +162,7 @@ async def test_a_collection_that_comes_back_waits_for_its_old_lane():
 async def test_any_assignments_leave_the_stream_exact(seed):
     """Two instances, to which collections come and go as they like, store everything once.
 
-    Each assignment is released once, and nothing is left of it.
+    Each assignment is relinquished once, and nothing is left of it.
     """
     rng = random.Random(seed)
     world = World(latency=lambda: rng.uniform(0.0005, 0.003))
@@ -197,7 +197,7 @@ async def test_any_assignments_leave_the_stream_exact(seed):
         processes[1].stop()
     assigned[0].update((name, 100) for name in _NAMES)
     for process, expected in zip(processes, assigned, strict=True):
-        assert Counter(process.released) == expected
+        assert Counter(process.relinquished) == expected
         assert process.builder.budget.used_bytes == 0
 
 

@@ -253,7 +253,7 @@ def test_a_new_leader_gets_the_commands_at_once():
     """Commands for the previous leader may be lost."""
     proposals, state = _proposals(), ClusterState(generation=1, next_epoch=1)
     assert proposals.due(state, 0) == [_JOIN]
-    proposals.forget()
+    proposals.repeat_all()
     assert proposals.due(state, 1) == [_JOIN]
 
 
@@ -263,7 +263,7 @@ def test_many_releases_are_sent_in_portions():
     proposals, state = _proposals(), _owner_of(*names)
     proposals.note_published(proposals.owned(state))
     for name, assignment in state.assignments.items():
-        proposals.release(name, assignment.epoch)
+        proposals.relinquish(name, assignment.epoch)
     portions = []
     while state.assignments:
         due = proposals.due(state, 0)
