@@ -25,6 +25,7 @@ What is stored where
 | --- | --- | --- | --- |
 | marker | the stream, one for each collection | with each batch | the true position |
 | checkpoint | MongoDB, one for each collection and stream | later, in the background | see below |
+| extensions | MongoDB, one document for all | every 30 seconds | advance quiet checkpoints |
 | requests | the checkpoint's document | by operators | snapshot, rewind, cancel, pause, forget |
 | release record | MongoDB, one for each discovery | after a drop | replaces marker and checkpoint |
 
@@ -38,6 +39,11 @@ the position while the stream has nothing of the collection: before the first ma
 purge or retention has removed the marker. It records a *quiet interval*, in which the collection
 had no changes, so that the position of an idle collection doesn't fall out of the oplog. And it
 reveals that the stream lost messages.
+
+Quiet collections are all at the position of their change stream, so one write advances many of
+them. Each save of a checkpoint has a unique *serial*, and an `Extension` says that the save with
+this serial is quiet up to a later token. The driver applies it whenever it reads the checkpoint, so
+the rules in this package see only the longer quiet interval.
 
 Invariants
 ----------
@@ -61,6 +67,10 @@ Invariants
    number. So a request is neither lost nor carried out twice (`requests`).
 7. **A marker is removed only after a release record covers it.** No lane starts from a checkpoint
    that the record has made obsolete (`release`).
+8. **An extension belongs to one save.** It is written only while the lane has stored every event
+   that it has read, and that save has all of them. So it never spans a change, however late it is
+   written, and any other write of the checkpoint ends it. It is kept until then, because the
+   checkpoint's own token may have left the oplog. A lane that ends saves its position in full.
 
 Only records that mnc recognises as its own take part. Messages of other applications on a
 collection's subjects, and their fields in a checkpoint, are ignored. If one of mnc's own records is
@@ -134,7 +144,9 @@ replaces that interval, and the previous owner's saves can't replace the backfil
 have no epochs, and a later fence protects the backfill instead.
 
 A save also inserts a checkpoint that is missing, so after a deletion, a stalled instance may bring
-back an old one. None of this breaks invariant 4, which lets a checkpoint lag by any amount.
+back an old one. And a late save is compared with the checkpoint's own token, so it may end an
+extension that reached further; the owner notices that within 30 seconds, and saves again. None of
+this breaks invariant 4, which lets a checkpoint lag by any amount.
 
 A crash at each step
 --------------------
