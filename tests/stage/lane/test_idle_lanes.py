@@ -140,3 +140,17 @@ async def test_a_shutdown_saves_each_checkpoint_in_full_even_if_that_takes_long(
         recent = await _pass_rounds(world, 2)
         world.checkpoints.latency = lambda: 0.0105  # more than two seconds for all of them
     assert all(it.saved_token.cluster_time >= recent for it in await _checkpoints(world, names))
+
+
+@virtual_time
+async def test_quiet_collections_survive_a_restart_long_after_their_checkpoints_were_dropped():
+    """Their markers name the dropped collection and have left the oplog, but aren't foreign."""
+    world = World()
+    async with run_and_cancelling(Process(world, *_NAMES).run):
+        await trio.sleep(5)
+        world.write(*_NAMES[::2])
+        await _pass_rounds(world, 1)
+        world.checkpoints.drop()
+        world.write(*_NAMES[::3])
+        recent = await _pass_rounds(world, 3)
+    await _assert_continues_exactly(world, oplog_from=recent)
