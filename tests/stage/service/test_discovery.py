@@ -525,3 +525,13 @@ async def test_a_stalled_discovery_is_not_ready(monkeypatch):
         world.oplog.tick(seconds=1)
         await trio.sleep(40)
         assert world.discovery.not_ready_because() == "new collections can't be found: stalled"
+
+
+@virtual_time
+async def test_a_process_that_crashes_soon_after_each_start_keeps_its_position_in_the_oplog():
+    world = _World()
+    for _ in range(3):
+        elsewhere = world.oplog.write("movies")
+        await world.run_for(2)
+        assert world.position.cluster_time >= elsewhere.cluster_time
+        world.restart()
