@@ -1,8 +1,10 @@
 """Documents that are looked up in bulk make the same events as MongoDB's own `updateLookup`."""
 
+import itertools
 import json
 from collections import Counter
 from functools import partial
+from unittest.mock import patch
 
 import bson
 import pytest
@@ -19,8 +21,8 @@ from mnc.model import ALL_DATABASES, ClusterTime
 from mnc.mongo.decode.incremental_decoder import as_document
 from mnc.mongo.read import document_lookup
 from mnc.mongo.read.change_stream import StartAt
-from mnc.mongo.read.cursor import RAW
-from mnc.mongo.read.document_lookup import DocumentLookup, Target
+from mnc.mongo.read.cursor import RAW, ChangeCursor
+from mnc.mongo.read.document_lookup import CannotLookUpError, DocumentLookup, Target
 from mnc.mongo.read.paging import ResultTooLargeError
 
 _TOUCH = {"$inc": {"version": 1}}
@@ -317,6 +319,27 @@ async def test_an_event_over_16_mib_ends_a_backlog_in_order(mongo_with, db):
     assert [it["fullDocument"]["_id"] for it in found] == [*range(700), "large", 0]
     assert found[-2]["fullDocument"]["text"] == "b" * size
     assert found[-2]["fullDocumentBeforeChange"]["text"] == "a" * size
+
+
+async def test_a_prefetched_reply_is_neither_skipped_nor_repeated(db, compare, monkeypatch):
+    """The lookup of the third reply fails, while the fourth reply is already on its way."""
+    db.users.insert_many({"_id": number} for number in range(2000))
+    start = now(db)
+    db.users.update_many({}, _TOUCH)
+    find, calls = DocumentLookup.find, itertools.count(1)
+
+    def fail_once(*args, **kwargs):
+        if next(calls) == 3:
+            raise CannotLookUpError
+        return find(*args, **kwargs)
+
+    monkeypatch.setattr(DocumentLookup, "find", fail_once)
+    with patch.object(
+        ChangeCursor, "prefetch", autospec=True, side_effect=ChangeCursor.prefetch
+    ) as prefetch:
+        reading = await compare(["users"], start, count=2000)
+    assert reading.lookups[:2] == [BULK, SERVER]
+    assert prefetch.called != db.client.is_mongos
 
 
 async def test_a_rejected_query_loses_nothing(db, compare):

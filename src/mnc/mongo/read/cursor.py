@@ -7,10 +7,11 @@ Replies stay raw BSON, and their events are decoded later (`mnc.mongo.decode.dec
 
 import time
 from collections.abc import Mapping, Sequence
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
-from threading import Lock
+from threading import Lock, Thread
 from typing import Any, cast
 
 import bson
@@ -97,6 +98,7 @@ class ChangeCursor:
         session at once, pymongo fails, or later hands the same session to two cursors."""
         self._id = 0
         self._collection = ""
+        self._prefetched: Future[CursorReply] | None = None
         self._quickest_s = inf
         """The duration of the quickest command so far."""
 
@@ -125,7 +127,27 @@ class ChangeCursor:
                 self.get_more(1)
 
     def get_more(self, batch_size: int, *, await_ms: int = _AWAIT_MS) -> CursorReply:
-        """Wait up to `await_ms` for events, and return at most `batch_size`."""
+        """Wait up to `await_ms` for events, and return at most `batch_size`.
+
+        After `prefetch`, this returns the result of that call instead, whatever the arguments.
+        """
+        prefetched, self._prefetched = self._prefetched, None
+        return prefetched.result() if prefetched else self._get_more(batch_size, await_ms)
+
+    def prefetch(self, batch_size: int) -> None:
+        """Send the next `getMore` from another thread. Opening the cursor again discards it."""
+        prefetched = self._prefetched = Future[CursorReply]()
+
+        def fetch() -> None:
+            try:
+                prefetched.set_result(self._get_more(batch_size, _AWAIT_MS))
+            except Exception as error:  # noqa: BLE001 - `get_more` raises it
+                prefetched.set_exception(error)
+
+        # Not an executor, whose threads would keep the process from exiting while MongoDB hangs.
+        Thread(target=fetch, name="prefetch", daemon=True).start()
+
+    def _get_more(self, batch_size: int, await_ms: int) -> CursorReply:
         reply = self._command(
             {
                 "getMore": bson.Int64(self._id),
@@ -172,6 +194,9 @@ class ChangeCursor:
         self, pipeline: Sequence[Stage], *, batch_size: int, **options: object
     ) -> Document:
         """Open the cursor in place of the previous one, and return the whole reply."""
+        if (prefetched := self._prefetched) is not None:
+            self._prefetched = None
+            wait([prefetched])  # a session allows one command at a time
         self.leave()
         if self._has_all_databases:
             first, *others = pipeline
