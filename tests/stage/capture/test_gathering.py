@@ -211,7 +211,7 @@ async def test_every_event_arrives_once_and_in_order_with_any_budget(seed):
 
 
 @virtual_time
-async def test_held_events_leave_half_of_the_budget_free():
+async def test_held_events_leave_a_quarter_of_the_budget_free():
     """The lanes of other change streams need room, too."""
     lanes = _Lanes(200, events=4500, budget_bytes=3_000_000)
     used_bytes = []
@@ -219,7 +219,7 @@ async def test_held_events_leave_half_of_the_budget_free():
         while lanes.captured < 4500:
             await lanes.until_captured(lanes.captured + 1)
             used_bytes.append(lanes.reading.budget.used_bytes)
-    assert 1_000_000 < max(used_bytes) <= 1_500_000
+    assert 1_500_000 < max(used_bytes) <= 2_250_000
 
 
 @virtual_time

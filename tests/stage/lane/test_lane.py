@@ -385,3 +385,20 @@ async def test_a_position_does_not_pass_an_event_that_arrives_during_a_check(mon
         assert lane.route.frontier == token(9)
         assert world.stream.events == []
         assert world.checkpoints.saved() == {NAMESPACE: checkpoint(0, stream_seq=0)}
+
+
+@virtual_time
+async def test_a_lane_takes_its_fence_while_its_first_events_are_held():
+    """Later, the server would have to search through the backlog of all other collections."""
+    world = await make_world()
+    lane = world.lane()
+    async with run_and_cancelling(lane.run):
+        assert lane.route.hold()
+        await trio.sleep(0.1)
+        assert world.stream.marker("users") is None, "a quiet collection writes nothing"
+        await lane.route.deliver(events(1, 2))
+        await trio.sleep(0.1)
+        assert (world.stream.marker("users") is None, world.stream.events) == (False, [])
+        lane.route.resume()
+        await trio.sleep(0.1)
+    assert world.stream.events == events(1, 2)

@@ -434,3 +434,19 @@ async def test_an_owner_that_was_replaced_stands_down():
         nursery.cancel_scope.deadline = trio.current_time() + 5
     assert epochs == sorted(epochs)
     assert set(epochs) == {0, 1, 2}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("backlog", "openings"), [(0, 3), (3, 2)])
+@virtual_time
+async def test_lanes_join_a_backlog_together_and_otherwise_in_groups(backlog, openings):
+    """Each group would read the backlog again. Without one, no lane should wait for the last."""
+    world, names = World(latency=lambda: 0.02), [f"c{number}" for number in range(1000)]
+    async with Process(world, *names):
+        await trio.sleep(30)
+    world.write(*names, count=backlog)
+    before = len(world.source.streams)
+    async with Process(world, *names):
+        await trio.sleep(30)
+    assert len([it for it in world.source.streams[before:] if it.collections]) == openings
+    assert len(world.stream.events) == backlog * len(names)
