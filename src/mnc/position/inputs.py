@@ -39,9 +39,11 @@ class Policy:
     takes_snapshots: bool = False
     """Whether a new collection begins with a snapshot."""
     lost_history: LostHistory = "stop"
-    """What to do if the position is no longer in the oplog: "stop", continue "now", or continue now
-    with a "snapshot". "when_needed" is like "snapshot", but never takes over a marker that another
-    MongoDB's connector wrote.
+    """What to do if the position has left the oplog.
+
+    "stop" stops the collection. "now" skips the gap, and "snapshot" also takes a snapshot.
+    "when_needed" is like "snapshot", but never takes over a marker that another MongoDB's connector
+    wrote.
 
     An ordinary start doesn't check the oplog. The lane fails first, and the next start gets that
     error in `after` and applies this setting.

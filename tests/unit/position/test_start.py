@@ -195,6 +195,16 @@ _OWNERS = {
         history(5, event_loss=LOST),
         {"lost_history": "when_needed"},
     ),
+    "the same fence alone doesn't make a marker this MongoDB's": Row(
+        Stored(stream_at(at(5), checkpoints_id="another"), saved_at(at(2), stream_seq=FENCE)),
+        ([], SinkRefusedError),
+        history(5, event_loss=LOST),
+    ),
+    "a checkpoint that was only copied from a marker doesn't make it this MongoDB's": Row(
+        Stored(stream_at(at(5), checkpoints_id="another"), saved_at(at(5), stream_seq=0)),
+        ([], SinkRefusedError),
+        history(5, event_loss=LOST),
+    ),
     "MONGO_ON_HISTORY_LOST takes over another MongoDB's marker": Row(
         Stored(stream_at(at(5), checkpoints_id="another"), saved_at(at(2))),
         _marks(at(5)),
