@@ -15,6 +15,7 @@ from tests.fakes.virtual_time import virtual_time
 from tests.stage.lane.lane_world import INTERVAL_S, make_world
 from trio_util import run_and_cancelling
 
+from mnc.capture.route import SharedFrontier
 from mnc.errors import (
     CheckpointError,
     CheckpointUnavailableError,
@@ -31,6 +32,12 @@ _CATCH_UP_S = 10.0
 
 _AWAY = CheckpointUnavailableError("no primary")
 _OVERLOADED = CheckpointUnavailableError("overloaded", backoff_s=4.0)
+
+
+def _advance(route, to):
+    """Move a route's frontier, as a reply without events does."""
+    route.follow(shared := SharedFrontier(route.frontier))
+    shared.advance(to)
 
 
 async def _run_with_rounds(lane):
@@ -134,11 +141,11 @@ async def test_a_quiet_collections_position_moves_on():
     lane = world.lane(marked(checkpoint(3, stream_seq=7)))
     async with run_and_cancelling(_run_with_rounds, lane):
         await trio.sleep(2)
-        lane.route.advance(token(5))
+        _advance(lane.route, token(5))
         await trio.sleep(_CATCH_UP_S)
         assert world.checkpoints.saved()[NAMESPACE] == idle(3, 5, stream_seq=7)
-        lane.route.advance(token(7))
-        lane.route.advance(token(9))
+        _advance(lane.route, token(7))
+        _advance(lane.route, token(9))
         await trio.sleep(_IDLE_PROGRESS_S - _CATCH_UP_S - 3)
         assert world.checkpoints.saved()[NAMESPACE] == idle(3, 5, stream_seq=7)
         await trio.sleep(2)
@@ -155,7 +162,7 @@ async def test_a_position_does_not_move_past_what_is_not_stored():
     world.stream.disconnect()
     async with run_and_cancelling(_run_with_rounds, lane):
         await lane.route.deliver(events(1, 1))
-        lane.route.advance(token(9))
+        _advance(lane.route, token(9))
         await trio.sleep(10 * _IDLE_PROGRESS_S)
         assert world.checkpoints.saved() == {NAMESPACE: checkpoint(0, stream_seq=0)}
         world.stream.connect()
@@ -202,7 +209,7 @@ async def test_publishing_goes_on_after_idle_progress():
         nursery.start_soon(_run_with_rounds, lane)
         await lane.route.deliver(events(1, 2))
         await trio.sleep(1)
-        lane.route.advance(token(9))
+        _advance(lane.route, token(9))
         await trio.sleep(2 * _IDLE_PROGRESS_S)
         await lane.route.deliver(events(11, 12))
         await trio.sleep(2 * _IDLE_PROGRESS_S)
@@ -377,7 +384,7 @@ async def test_a_position_does_not_pass_an_event_that_arrives_during_a_check(mon
         await check(publisher)
         world.stream.disconnect()
         await lane.route.deliver(events(1, 1))
-        lane.route.advance(token(9))
+        _advance(lane.route, token(9))
 
     monkeypatch.setattr(type(lane.publisher), "check", check_while_an_event_arrives)
     async with run_and_cancelling(_run_with_rounds, lane):
