@@ -3,8 +3,9 @@
     python -m bench.realistic [--rounds 3] [--only current]
 
 `bench.workload` describes the writes. The stream has three replicas, and the connectors are 2 ms
-away from both MongoDB and NATS. The run compares the working tree, an earlier commit, and the plain
-connector in Go (`bench/peer`, skipped without Go). It takes about five minutes on two cores.
+away from both MongoDB and NATS. The run compares the working tree with the plain connector in Go
+(`bench/peer`, skipped without Go), and with the commit in `--against`. It takes about four minutes
+on two cores.
 
 First, each connector publishes the same backlog. Its throughput is divided by that of a client at
 the same distance that only reads a raw change stream with `updateLookup`. Then each connector
@@ -38,7 +39,7 @@ from bench.figures import per_event_us, percentile, print_medians
 from bench.open_loop import Load, receive
 from bench.peer_build import build_peer
 from bench.processes import CpuMeter
-from bench.release_build import CURRENT, against_option, build_versions
+from bench.release_build import CURRENT, build_versions
 from bench.servers import ReplicatedServers, replicated_servers
 from bench.workload import (
     COLLECTIONS,
@@ -136,7 +137,7 @@ class _Run:
     show_default=True,
     help="The distance to both servers.",
 )
-@against_option
+@click.option("--against", help="Also measure this commit.")
 @click.option(
     "--only", multiple=True, help=f"Measure only {CURRENT}, {_GO} or the commit. Can be repeated."
 )
@@ -147,18 +148,18 @@ def main(
     rate: int,
     seconds: float,
     round_trip_ms: float,
-    against: str,
+    against: str | None,
     only: Sequence[str],
 ) -> None:
     """Print throughput, latency and CPU per event on a realistic workload."""
     if unknown := set(only) - {against, CURRENT, _GO}:
-        raise click.UsageError(f"--only takes {CURRENT}, {_GO} or {against}, not {min(unknown)}")
+        raise click.UsageError(f"--only takes {CURRENT}, {_GO} or the commit, not {min(unknown)}")
     events -= events % WRITES_PER_REQUEST
     with (
         tempfile.TemporaryDirectory(prefix="mnc-bench-") as folder,
         replicated_servers(round_trip_s=round_trip_ms / 1000) as servers,
     ):
-        versions = build_versions(against, Path(folder))
+        versions = build_versions(against, Path(folder)) if against else {CURRENT: {}}
         peer = build_peer(Path(folder)) if not only or _GO in only else None
 
         def runs(phase: str) -> Sequence[_Run]:

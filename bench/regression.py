@@ -1,6 +1,6 @@
 """Compare inserts, the latency of a lone event, and memory with an earlier commit.
 
-    python -m bench.regression [--against a24e598] [--rounds 3]
+    python -m bench.regression [--against COMMIT] [--rounds 3]
 
 These are the simple cases, which tuning for other workloads must not make worse: one collection,
 and one MongoDB and one nats-server on the same machine. The versions alternate, and the tables show
@@ -18,13 +18,14 @@ from pathlib import Path
 
 import click
 from tests.support.jetstream import ask_jetstream
+from tests.support.released import LAST_RELEASE
 
 from bench.backlog import drain, insert, store_positions
 from bench.figures import percentile, print_medians
 from bench.latency import measure_connector
 from bench.memory import SCENARIOS, measure_memory
 from bench.open_loop import Load
-from bench.release_build import against_option, build_versions
+from bench.release_build import build_versions
 from bench.servers import fresh_servers
 
 _Versions = Mapping[str, Mapping[str, str]]
@@ -44,7 +45,9 @@ _INSERT_COLUMNS = {
 
 
 @click.command()
-@against_option
+@click.option(
+    "--against", default=LAST_RELEASE, show_default=True, help="The commit to compare with."
+)
 @click.option("--rounds", default=3, type=click.IntRange(min=1), show_default=True)
 @click.option("--events", default=60_000, show_default=True, help="Inserts in the backlog.")
 def main(*, against: str, rounds: int, events: int) -> None:

@@ -12,10 +12,6 @@ import click
 CURRENT = "current"
 """The name of the working tree in tables."""
 
-against_option = click.option(
-    "--against", default="a24e598", show_default=True, help="The commit to compare with."
-)
-
 _ROOT = Path(__file__).parents[1]
 
 
