@@ -37,6 +37,8 @@ _LARGE_BYTES: Final = 100_000
 _INSERT_BYTES: Final = 10_000_000
 _SMALL_AT_ONCE: Final = 10_000
 _SETTLE_S: Final = 5.0
+_NOTICED_S: Final = 10.0
+"""How long an instance takes to notice what others have published, and so to renew its markers."""
 _TIMEOUT_S: Final = 300.0
 
 _FLOOR_BYTES: Final = 2 * BLOCK_BYTES
@@ -115,7 +117,7 @@ class _Stream:
         while (missing_bytes := size_bytes - self._size_bytes()) > _LARGE_BYTES:
             count = min(missing_bytes, _INSERT_BYTES) // _LARGE_BYTES
             self.insert(_BUSY, count=count, size_bytes=_LARGE_BYTES)
-        time.sleep(_SETTLE_S)
+        time.sleep(_NOTICED_S + _SETTLE_S)
 
     def insert(self, collection: str, *, count: int = 1, size_bytes: int = 10) -> None:
         """Insert documents, and wait until the stream has the last one."""
