@@ -23,7 +23,7 @@ from mnc.mongo.connection.failures import DENIED
 from mnc.mongo.read.documents import replaced_among
 
 _BYTES_PER_SUBJECT: Final = (240, 680)
-"""The range that was measured on nats-server 2.15, as in docs/production.md."""
+"""The range that was measured on nats-server 2.15, as in docs/performance.md."""
 
 _WARN_FROM_BYTES: Final = 2**30
 
