@@ -10,7 +10,8 @@ that carries it, because the sequence numbers of a batch are only known once the
 and a batch is always contiguous. For example, three events after one at sequence number 70 have the
 links 70, -1 and -1.
 
-0 means that the collection has had no event. If the previous event is unknown, there is no link.
+0 means that the collection has had no event. If the previous event is unknown, there is no link,
+and an event or a marker without a link proves nothing about its predecessor.
 Links skip dead letters, which consumers of events don't receive.
 """
 

@@ -1,21 +1,13 @@
 """Convert what earlier releases stored. No other module knows about earlier releases.
 
-Everything that any release stored is still read. Running side by side with a release, and rolling
-back to it, is supported only for the last two releases. The markers of the older one,
-`a24e598`, lack `connector`, and its pauses lack a time; it stores none of the other forms below.
+Everything that any release stored is still read. The module that decodes a record says what an
+absent field means. This module has the forms that need code of their own:
 
 | An earlier release stored | It is read as |
 | --- | --- |
 | a checkpoint without a current `record` | a `CheckpointWithoutRecord` |
-| checkpoints without an id of their collection | `checkpoints_id` None; relocation adds the id |
-| a checkpoint without `first`, `copied` or `lastEvent` | None; rules that need it are skipped |
-| a checkpoint without `record.previous` | None; after a removed marker, an event has no link |
-| a marker without `database` | a marker that belongs to any database |
 | a marker without `store` | a marker whose bucket is adopted; see `adopted_generation_id` |
-| a marker without `connector` | see `connector_of_pause` |
-| a checkpoint's pause without `pauseChangedAt` | a pause that is older than any command |
-| a paused marker without `pausedAt` | a pause of unknown age; see `relocation` |
-| a rewind without `request` | a rewind that answers no request |
+| a marker with `pausedBy` instead of `connector` | see `connector_of_pause` |
 | a bucket without metadata or without a generation | the functions at the end of this module |
 
 Two details of the current format exist for earlier releases. A rewind has the fields of a snapshot,

@@ -16,15 +16,31 @@ streams may share the MongoDB collection.
 A request is identified by its *number*: the time in its field, in milliseconds since 1970.
 `inheritedFrom` is the stream from whose checkpoint the pause was copied, and `pauseChangedAt` stays
 after the pause has ended, as `rewindRequestedAt` does after the rewind. `published` is the number
-of documents in the last snapshot; it is missing if that snapshot was cancelled or another one was
-requested.
+of documents in the last snapshot.
 
-Discovery's own document has the last `ReleaseRecord` in `release`, which is `{included, excluded,
-kept}`, with its token in `record.releasedAt`. `foundAfter` in a collection's document is the token
-of the release record that was in force when discovery found the collection.
+Discovery's own document is a checkpoint with an empty `collection`, and also an empty `database` if
+it searches all databases. It has the last `ReleaseRecord` in `release`, which is `{included,
+excluded, kept}`, with its token in `record.releasedAt`. `foundAfter` in a collection's document is
+the token of the release record that was in force when discovery found the collection.
 
 Discovery's `search` is `{included, excluded}`, the expressions for the names that it looks for.
 `earlierSearch` has the previous ones, with the `token` up to which they were in force.
+
+Any of these fields may be absent:
+
+| A document without | Means |
+| --- | --- |
+| the fields of a request | no such request is pending; without `paused`, there is no pause |
+| `connector` | its owner is unknown, so no other stream inherits its pause |
+| `rewindError` | no rewind is known to have ended early |
+| `rewindRequestedAt` | a pending rewind is identified by `rewindTo` alone |
+| `pauseChangedAt` | its pause is older than any command |
+| `paused.inheritedFrom` | its pause isn't known to come from another stream's checkpoint |
+| `published` | the number is unknown, or the snapshot was cancelled, or another was requested |
+| `record.releasedAt` | discovery has released nothing, and `release` is ignored |
+| `search`, `earlierSearch` | discovery isn't known to have searched for any name with them |
+| `checkpointsId` (under STORE_KEY) | `id` applies; without either, the next start stores a new id |
+| `requestAnnouncement` (likewise) | nobody has announced a request; periodic scans find them |
 
 `mnc.mongo.checkpoints.extensions` adds the extensions of quiet intervals.
 `mnc.mongo.checkpoints.heartbeats` adds the heartbeats of connectors, and

@@ -55,7 +55,7 @@ NAMESPACE_HEADER: Final = "Mnc-Source"
 """The header with an event's database and collection, formatted like `ce-source`.
 
 In the modes without markers, large events carry this header, so that their position can be read
-without fetching the payload.
+without fetching the payload. Without this header or those of CloudEvents, the payload is fetched.
 """
 
 _MESSAGE_ID: Final = "Nats-Msg-Id"

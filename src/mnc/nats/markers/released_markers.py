@@ -5,7 +5,8 @@ it can't remove a marker that an owner has written since, and it needs no furthe
 
 Without its marker, only the release record in MongoDB prevents a collection from being published
 again, and that record is lost if somebody drops the database in MONGO_URI. So the stream also keeps
-the position of the last release, in one *release marker* for each discovery.
+the position of the last release, in one *release marker* for each discovery. Without a release
+marker, the stream records no release, and only the other markers say where discovery begins.
 
 Both kinds of marker follow the rules of `mnc.nats.markers.marker_placement`. If a collection's
 marker is appended, the released marker doesn't expire, because an earlier marker would apply again.
