@@ -78,6 +78,22 @@ def test_what_a_page_names_exists(page):
         assert any((place / path).exists() for place in places), path
 
 
+_COMMIT = re.compile(r"(?<![\w-])(?=\d*[a-f])(?=[a-f]*\d)[0-9a-f]{7,8}(?![\w-])")
+"""An abbreviated commit id. Ids of documents and digests are longer."""
+
+_MAY_NAME_COMMITS = {"upgrading.md", "architecture.md", "releasing.md", "CONTRIBUTING.md"}
+
+
+@pytest.mark.parametrize(
+    "page", [it for it in _PAGES if it.name not in _MAY_NAME_COMMITS], ids=lambda page: page.name
+)
+def test_a_page_for_users_names_no_commit(page):
+    """Pages describe the present product. What concerns an old version is in upgrading.md."""
+    text = page.read_text()
+    assert _COMMIT.findall(text) == []
+    assert re.findall(r"\b(?:earlier|older|previous) commits?\b", text, re.IGNORECASE) == []
+
+
 @_each
 def test_commands_have_the_options_that_a_page_gives_them(page):
     """`mnc` takes each command and each option that the page has in a block for the shell."""
