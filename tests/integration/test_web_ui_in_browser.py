@@ -109,6 +109,23 @@ def test_a_healthy_instance_is_shown(open_tab):
         assert tab.texts("#stored details") == []
 
 
+def test_a_healthy_connector_fills_every_panel(open_tab):
+    """The README's picture has the verdict, the collections, the stream and the latest events."""
+    lags_s = {"carts": 0.007, "customers": 0.009, "orders": 0.012, "stock": 0.008}
+    lanes = [collection(f"shop.{name}", lag_s=lag_s) for name, lag_s in lags_s.items()]
+    usage = {"bytes": 2**31, "payload_bytes": 0, "replicas": 3, "subjects": 184_302}
+    stream = {"stream": "cs", "oldest_event_age_s": 7 * 86400, "full_in_s": None, **usage}
+    with serving(FakeProbes(lanes=lanes, state={"streams": [stream]}), events=FakeEvents()) as url:
+        tab = open_tab(url, viewport={"width": 1000, "height": 548})
+        tab.sees("4 collections, no problems", within="#health")
+        tab.sees("cs 2 GiB", within="#usage")
+        tab.sees("shop.orders", within="#stored")
+        assert tab.texts("tbody .state") == ["capturing"] * 4
+        assert tab.overflowing("html") == []
+        if "MNC_SCREENSHOTS" in os.environ:
+            tab.screenshot(_PICTURES / "web-ui.png")
+
+
 def test_documents_are_shown_if_asked_for(open_tab):
     """With HTTP_SHOW_DOCUMENTS, an event has its id and payload, which stay text."""
     events = FakeEvents(document_id="<b>7</b>", payload='{"name":"<script>"}')
@@ -155,15 +172,23 @@ def test_trouble_comes_first(open_tab):
         ]
     )
     with serving(probes, events=FakeEvents()) as url:
-        tab = open_tab(url, viewport={"width": 1000, "height": 600})
+        tab = open_tab(url)
         tab.sees("1 of 4 collections can't publish")
         tab.sees("set MONGO_ON_HISTORY_LOST to snapshot", within="#troubles li:first-child")
         tab.sees("41,200 of 120,000", within="tbody tr:nth-child(2)")
         if "MNC_SCREENSHOTS" in os.environ:
-            tab.screenshot(_PICTURES / "web-ui.png")
             phone = open_tab(url, viewport={"width": 390, "height": 740}, color_scheme="dark")
             phone.sees("shop.carts")
             phone.screenshot(_PICTURES / "web-ui-phone.png")
+
+
+@pytest.mark.parametrize("state", ["is stopped", "failed, next try in 0.4 s"])
+def test_lost_changes_are_not_called_recoverable(open_tab, state):
+    """A lane that has lost its position stops or restarts, depending on MONGO_ON_HISTORY_LOST."""
+    with serving(FakeProbes(lanes=[stuck("shop.orders", LOST, state)])) as url:
+        tab = open_tab(url)
+        tab.sees("the events since then are lost", within="#health")
+        tab.misses("recover", within="#health")
 
 
 def test_a_cluster_shows_its_instances(open_tab):

@@ -44,12 +44,9 @@ function size(bytes) {
 
 function verdict({ levels, paused, troubles, total }) {
   const worst = troubles[0]?.level ?? "well";
+  // Only a problem's own remedy can say whether the pending changes are safe or lost.
   if (levels.error)
-    return [
-      "error",
-      `${numbers.format(levels.error)} of ${count(total, "collection")} can't publish`,
-      "Pending changes can be recovered for as long as they are in MongoDB's oplog.",
-    ];
+    return ["error", `${numbers.format(levels.error)} of ${count(total, "collection")} can't publish`, ""];
   if (worst === "error") return ["error", "This instance isn't ready", ""];
   if (worst === "warning") return ["warning", "Running with warnings", ""];
   if (levels.starting) return ["starting", `${count(levels.starting, "collection")} starting`, ""];
