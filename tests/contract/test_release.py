@@ -186,6 +186,16 @@ async def test_the_release_marker_never_goes_back(jetstream, nats_session):
     )
 
 
+async def test_a_lane_finds_the_release_markers_that_may_cover_it(jetstream, nats_session):
+    """They are the only trace of a release by other checkpoints."""
+    await jetstream.port.ensure()
+    for database in ("shop", "north", ALL_DATABASES):
+        marker = Marker(position=Position(token=token(5)), database=database)
+        await _markers(nats_session, jetstream.name).note_release(marker)
+    found = await jetstream.port.release_markers("shop", in_all_streams=False)
+    assert [it.database for it in found] == ["shop", ALL_DATABASES]
+
+
 async def test_markers_stay_in_a_work_queue(jetstream, nats_session):
     """A stale owner would take a missing marker for one that a consumer has removed."""
     config = {"name": jetstream.name, "subjects": [f"{jetstream.name}.>"], "retention": "workqueue"}

@@ -28,6 +28,7 @@ def discover(database, selection, known, *, oplog, store, stream=None, empty_buc
         "settings_of": lambda _: CollectionSettings(),
         "observer": DiscoveryTelemetry(database, Metrics()),
         "markers": _no_markers,
+        "other_markers": _no_markers,
     }
     return DatabaseDiscovery(
         database=database,

@@ -210,6 +210,12 @@ class FakeStream:
         del namespace
         return {}
 
+    async def release_markers(self, database, *, in_all_streams):
+        """See `JetStream.release_markers`, which usually answers from its cache."""
+        del database, in_all_streams
+        found = self.marker(RELEASE_MARKER)
+        return [] if found is None else [found.marker]
+
     async def last_seq(self):
         """See `JetStream.last_seq`."""
         await self._answer()

@@ -64,6 +64,20 @@ class StreamView:
         found = {name: it.marker(namespace.collection) for name, it in others.items()}
         return {name: it.marker for name, it in found.items() if it is not None}
 
+    async def other_markers(self):
+        """See `JetStream.other_markers`."""
+        others = [it for it in self._account.values() if it is not self._stream]
+        return [marker for it in others for marker in await it.markers()]
+
+    async def release_markers(self, database, *, in_all_streams):
+        """See `JetStream.release_markers`."""
+        others = [it for it in self._account.values() if in_all_streams and it is not self._stream]
+        return [
+            marker
+            for it in (self._stream, *others)
+            for marker in await it.release_markers(database, in_all_streams=False)
+        ]
+
     async def publish(self, batch):
         """See `CollectionWriter.publish`."""
         state = self._state_of(batch.collection)

@@ -25,10 +25,10 @@ def run_in_virtual_time(function, *args, **kwargs):
 
     async def bounded():
         with trio.fail_after(_TIMEOUT_S):
-            await function(*args, **kwargs)
+            return await function(*args, **kwargs)
 
     with in_order, patch.object(offload, "_INLINE_BYTES", sys.maxsize):
-        trio.run(bounded, clock=MockClock(autojump_threshold=0))
+        return trio.run(bounded, clock=MockClock(autojump_threshold=0))
 
 
 def virtual_time(test):

@@ -68,3 +68,50 @@ def test_another_name_is_reported_with_the_command_that_closes_the_gap(paused):
     (command,) = re.findall("`mnc (rewind .*?)`", warning["remedy"])
     assert paused.run(*shlex.split(command)).returncode == 0
     _wait_for_the_change(paused)
+
+
+@pytest.mark.slow
+def test_a_discovery_that_starts_over_reports_the_command_that_closes_the_gap(
+    deploy, start_own_nats
+):
+    """A collection that was created during the move has no marker in the previous stream."""
+    deployment = deploy(collections=["u*"], nats_server=start_own_nats(), make_stream=False)
+    deployment.db.uploads.insert_one({})
+    connector = deployment.start_ready()
+    assert connector.terminate() == 0
+    assert not connector.log("discovery.uncertain")
+    deployment.db.users.insert_one({"_id": "waiting"})
+    deployment.settings |= {"NATS_STREAM_NAME": "moved", "MONGO_RESUME_TOKENS_COLLECTION": "other"}
+    (warning,) = deployment.start_ready().log("discovery.uncertain")
+    (command,) = re.findall("`mnc (rewind .*?)`", warning["remedy"])
+    assert deployment.run(*shlex.split(command.replace("NAME", "users"))).returncode == 0
+    _wait_for_the_change(deployment)
+
+
+@pytest.mark.slow
+def test_a_release_in_the_previous_stream_is_reported_with_the_command_that_closes_the_gap(
+    deploy, start_own_nats
+):
+    """Without a marker, `users` looks the same as a collection that was released."""
+    deployment = deploy(collections=["u*"], nats_server=start_own_nats(), make_stream=False)
+    deployment.db.uploads.insert_one({})
+    connector = deployment.start_ready()
+    deployment.db.uploads.drop()
+
+    def has_release_marker():
+        return any(
+            "released" in it.subject for it in read_messages(deployment.nats_url, deployment.stream)
+        )
+
+    wait_until(has_release_marker, what="the release marker", timeout_s=90)
+    assert connector.terminate() == 0
+    deployment.db.users.insert_one({"_id": "waiting"})
+    deployment.settings |= {
+        "NATS_STREAM_NAME": "moved",
+        "MONGO_RESUME_TOKENS_COLLECTION": "other",
+        "MONGO_WATCH_COLLECTIONS": "users",
+    }
+    (warning,) = deployment.start_ready().log("position.uncertain")
+    (command,) = re.findall("`mnc (rewind .*?)`", warning["remedy"])
+    assert deployment.run(*shlex.split(command)).returncode == 0
+    _wait_for_the_change(deployment)

@@ -212,6 +212,18 @@ class ReportMarkerElsewhere:
     marker: Marker
 
 
+@dataclass(frozen=True)
+class ReportUnknownRelease:
+    """The collection has no marker, and may be among those that other checkpoints have released.
+
+    If it is, the changes between the two tokens are skipped, or published again if `start` is the
+    earlier one. See `mnc.position.relocation.uncertainty`.
+    """
+
+    release: ResumeToken
+    start: ResumeToken
+
+
 Step = (
     CreateCheckpoint
     | ResetCheckpoint
@@ -230,6 +242,7 @@ Step = (
     | ReportLostSnapshot
     | ReportAdoption
     | ReportMarkerElsewhere
+    | ReportUnknownRelease
 )
 
 # --- outcomes ------------------------------------------------------------------------------------

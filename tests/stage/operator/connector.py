@@ -181,6 +181,7 @@ def _discovery(settings, source, store, streams):
         return [it for name in settings.streams for it in await streams[name].markers()]
 
     parts = {"releaser": releaser, "markers": markers, "settings_of": settings.of_namespace}
+    parts["other_markers"] = streams[settings.nats_stream_name].other_markers
     build = partial(discover, oplog=source, store=store, **parts)
     return Discovery(AsyncValue(settings.selections), build)
 

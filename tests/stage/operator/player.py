@@ -2,6 +2,7 @@
 
 import itertools
 from dataclasses import replace
+from typing import NamedTuple
 
 import trio
 from structlog.testing import capture_logs
@@ -9,6 +10,7 @@ from tests.fakes.source import DATABASE
 from tests.fakes.virtual_time import run_in_virtual_time
 from tests.stage.operator import steps as do
 from tests.stage.operator.connector import Connector, Operator, fresh_world, settings_of
+from tests.stage.operator.consumer import messages_of
 from tests.stage.operator.promises import Promises
 from tests.stage.operator.steps import WATCHED
 
@@ -98,6 +100,8 @@ class _Player:
             states = await self._settle(logs)
             self._nursery.cancel_scope.cancel()
         self.promises.check_end(states, self._stream_of, logs)
+        streams = self._servers.streams
+        return {(it, name): messages_of(streams[it], name) for it in streams for name in WATCHED}
 
     # --- steps -----------------------------------------------------------------------------------
 
@@ -369,7 +373,7 @@ class _Player:
         streams = self._servers.streams
         for name in sorted(self._moving):
             if name in self._gone():
-                self.promises.move_without_marker(name)
+                self.promises.drop_while_moving(name)
             elif streams[self._stream_of(name)].marker(name) is not None and name in (
                 self._tokens.collections(self._stream_of)
             ):
@@ -520,8 +524,23 @@ def _forget(stream, step):
         stream.forget(last)
 
 
+class Outcome(NamedTuple):
+    """What a sequence leaves behind."""
+
+    broken: list
+    """What isn't as promised."""
+    logs: list
+    messages: dict
+    """By stream and collection."""
+
+
 def play(steps, *, note=lambda _: None):
     """Play a sequence, and return what isn't as promised. `note` gets each step and log."""
+    return run(steps, note=note).broken
+
+
+def run(steps, *, note=lambda _: None):
+    """Like `play`, but return the whole `Outcome`."""
 
     def tell(_, __, log):
         note(log)
@@ -529,5 +548,5 @@ def play(steps, *, note=lambda _: None):
 
     with fresh_world() as servers, capture_logs(processors=[tell]) as logs:
         player = _Player(servers, note)
-        run_in_virtual_time(player.play, steps, logs)
-    return player.promises.broken
+        messages = run_in_virtual_time(player.play, steps, logs)
+    return Outcome(player.promises.broken, logs, messages)

@@ -58,9 +58,10 @@ class Promises:
         self._may_rebuild = set()
         """The collections whose buckets may be rebuilt because they were forgotten."""
         self._may_repeat = set()
-        """The collections that may publish changes again; see `lose_release`."""
+        """The collections that may repeat changes after a warning; see `lose_release`."""
         self._may_skip = set()
-        """The collections that may skip changes; see `move_without_marker`."""
+        """The collections that may skip changes after a warning; see `move_without_marker`."""
+        self._dropped_while_moving = set()
         self._left_released = set()
         """The collections that have moved after a release; see `move_after_release`."""
         self._first_start = None
@@ -154,17 +155,26 @@ class Promises:
 
         Its marker has expired, and another database in MONGO_URI changes its subjects, so its last
         event isn't found. It continues from an earlier checkpoint or from its marker in an earlier
-        stream, or other globs discover it again.
+        stream, or other globs discover it again. It may repeat the changes of a period that
+        `position.uncertain` names.
         """
         self._may_repeat.add(name)
 
     def move_without_marker(self, name):
         """Note that a collection moves without its checkpoints, and without a usable marker.
 
-        Either the marker has expired after a release, or the collection doesn't exist, so that
-        nothing looks for its marker. The collection begins like a new one.
+        The marker has expired after a release, or was never written. The collection begins like a
+        new one, and may skip the changes of a period that a warning names.
         """
         self._may_skip.add(name)
+
+    def drop_while_moving(self, name):
+        """Note that a collection is gone before discovery with other checkpoints has found it.
+
+        Nothing looks for its marker. It may skip all changes before `discovery.uncertain`, whose
+        remedy publishes them however old they are.
+        """
+        self._dropped_while_moving.add(name)
 
     def move_after_release(self, name):
         """Note that a released collection moves.
@@ -325,16 +335,17 @@ class Promises:
             if self._takes_snapshots and not self._is_purged:
                 self._check_copy(name, stream_of(name))
             self._check_generation(name, stream_of(name))
-            self._check_moves(name, list(_skipped(name, logs)))
+            self._check_moves(name, self._skipped(name, logs))
             if published := self._unwanted[name].intersection(
                 it for stream in _OWN for it in self._changes(name, stream)
             ):
                 self.broken.append(f"{len(published)} changes of {name} came, which was forgotten")
+            skipped, repeated = self._skipped(name, logs), self._repeated(name, logs)
             for stream in self._streams:
-                skipped = list(_skipped(name, logs))
-                self._check_changes(name, stream, skipped, is_current=stream == stream_of(name))
+                is_current = stream == stream_of(name)
+                self._check_changes(name, stream, skipped, repeated, is_current=is_current)
                 self._check_enclosed(name, stream)
-                self._check_requested(name, stream)
+                self._check_requested(name, stream, repeated)
 
     def check_ready(self, stream_of, logs, *, unknown):
         """Check that a quiet collection lacks nothing, because all of it looks ready.
@@ -343,7 +354,7 @@ class Promises:
         """
         for name in sorted({*WATCHED} - unknown):
             stream = stream_of(name)
-            owed = self._owed(name, stream, list(_skipped(name, logs)))
+            owed = self._owed(name, stream, self._skipped(name, logs))
             if max(owed, default="") not in {"", *self._changes(name, stream)}:
                 self.broken.append(f"{name} looks ready without its last change")
 
@@ -351,17 +362,31 @@ class Promises:
         """Check that no dropped collection of a glob is `tracked` by a lane or a checkpoint."""
         self.broken += [f"{name} isn't released" for name in sorted(tracked)]
 
+    def _skipped(self, name, logs):
+        """Return the periods, in seconds, whose changes may be missing because the log says so."""
+        periods, searches = list(_renewed(name, logs)), _periods(logs, "discovery.uncertain")
+        if name in self._may_skip:
+            periods += searches + _periods(logs, "position.uncertain", name, effect="skipped")
+        if name in self._dropped_while_moving:
+            periods += [range(it.stop) for it in searches]
+        return periods
+
+    def _repeated(self, name, logs):
+        """Return the periods whose changes may be published twice because the log says so."""
+        periods = _periods(logs, "position.uncertain", name, effect="published again")
+        return periods if name in self._may_repeat else []
+
     def _owed(self, name, stream, skipped):
         """Return the changes that a stream has to have, from the first position on.
 
-        `skipped` are the seconds whose changes the oplog has lost.
+        `skipped` is the result of `_skipped`.
         """
         first = self._streams[stream].first_markers.get(name)
         return {
             token.data
             for change in self._source.changes(name)
             if first is not None
-            and name not in self._may_skip | self._left_released
+            and name not in self._left_released
             and (token := _token(change)) > first.position.token
             and token.data not in self._excused[stream]
             and change["operationType"] != "invalidate"
@@ -381,7 +406,7 @@ class Promises:
 
         The checkpoints say where a collection was in another stream, or else its marker there.
         """
-        if self._takes_snapshots or self.has_harm or self.is_shared or name in self._may_skip:
+        if self._takes_snapshots or self.has_harm or self.is_shared:
             return
         own = [self._streams[stream] for stream in _OWN]
         begun = [it.first_markers[name] for it in own if name in it.first_markers]
@@ -436,7 +461,7 @@ class Promises:
         published = set(self._changes(name, stream))
         return {number for number, token in last.items() if token in published}
 
-    def _check_changes(self, name, stream, skipped, *, is_current):
+    def _check_changes(self, name, stream, skipped, repeated, *, is_current):
         """Check that each change is published once and in order, from the first position on.
 
         Streams that aren't current end somewhere.
@@ -446,9 +471,12 @@ class Promises:
         stored = self._changes(name, stream)
         last = max(stored, default="")
         owed = {it for it in self._owed(name, stream, skipped) if is_current or it <= last}
+        stored = [
+            it
+            for index, it in enumerate(stored)
+            if not (_is_in(repeated, it) and it in stored[:index])
+        ]
         missing, twice = len(owed - set(stored)), len(stored) - len(set(stored))
-        if name in self._may_repeat:
-            stored, twice = sorted(stored), 0
         if foreign := len(set(stored) - {_token(it).data for it in self._source.changes(name)}):
             self.broken.append(f"{stream} has {foreign} changes of another MongoDB")
         if missing or twice:
@@ -467,14 +495,14 @@ class Promises:
             if it.operation in {"snapshotBegin", "snapshotEnd"}:
                 is_open = it.operation == "snapshotBegin"
 
-    def _check_requested(self, name, stream):
+    def _check_requested(self, name, stream, repeated):
         """Check that changes are published again as often as somebody has asked for it."""
         rewinds = self._of(Rewind, name, stream)
         since_s = [it.began_at.seconds - it.step.ago_s for it in rewinds]
         messages = [it for it in self._messages(name, stream) if it.is_rewound]
         for change, times in Counter(it.change for it in messages).items():
             seconds = ResumeToken(change).cluster_time.seconds
-            if name not in self._may_repeat and times > sum(each <= seconds for each in since_s):
+            if not _is_in(repeated, change) and times > sum(each <= seconds for each in since_s):
                 self.broken.append(f"a change of {name} was rewound {times} times")
                 break
         # If a stream forgets the end of a rewind, that goes on.
@@ -510,9 +538,28 @@ def _token(change):
     return ResumeToken(change["_id"]["_data"])
 
 
-def _skipped(name, logs):
+def _is_in(periods, change):
+    return any(ResumeToken(change).cluster_time.seconds in it for it in periods)
+
+
+def _periods(logs, event, name=None, *, effect=""):
+    """Return the seconds that each warning names; `effect` is the end of its reason."""
+    return [
+        range(_seconds(log["since"]), _seconds(log["until"]) + 1)
+        for log in logs
+        if log["event"] == event
+        and log.get("collection") == (name and f"{DATABASE}.{name}")
+        and log["reason"].endswith(effect)
+    ]
+
+
+def _seconds(time):
+    return int(datetime.fromisoformat(time).timestamp())
+
+
+def _renewed(name, logs):
     """Yield the times, in seconds, whose changes the oplog has lost, as the log says."""
     for log in logs:
         if log["event"] == "position.renewed" and log["collection"] == f"{DATABASE}.{name}":
-            since_s = int(datetime.fromisoformat(log["since"]).timestamp())
+            since_s = _seconds(log["since"])
             yield range(since_s, since_s + log["skipped_s"] + 1)

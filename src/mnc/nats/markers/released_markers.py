@@ -12,14 +12,15 @@ Both kinds of marker follow the rules of `mnc.nats.markers.marker_placement`. If
 marker is appended, the released marker doesn't expire, because an earlier marker would apply again.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
+from mnc.concurrency.batched_calls import BatchedCalls
 from mnc.encode.subject import StreamSubjects, marker_subject
-from mnc.errors import FenceLostError
-from mnc.model import NO_MESSAGE, ResumeToken, StreamSeq
+from mnc.errors import FenceLostError, SinkRefusedError
+from mnc.model import ALL_DATABASES, NO_MESSAGE, ResumeToken, StreamSeq
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.markers.marker_format import MarkerContent, StoredMarker
 from mnc.nats.markers.marker_placement import (
@@ -41,6 +42,46 @@ _RELEASED_TTL: Final = "10s"
 
 _RELEASE_MARKER: Final = "$released"
 """A release marker is named `$released.<database>`. No collection name contains a `$`."""
+
+
+def _release_subject(stream: str, database: str) -> str:
+    """Return the subject of the release marker of the discovery for `database`."""
+    return marker_subject(stream, f"{_RELEASE_MARKER}.{database}")
+
+
+def release_subjects(stream: str, database: str) -> Sequence[str]:
+    """Return the subjects of the release markers that may cover a collection of `database`."""
+    return [_release_subject(stream, it) for it in (database, ALL_DATABASES)]
+
+
+class ReleaseMarkerReader:
+    """Reads a stream's release markers for the starts of lanes.
+
+    Each is read once, because thousands of lanes may start together, and only need the releases
+    from before this process started.
+    """
+
+    def __init__(self, api: StreamApi) -> None:
+        self._api = api
+        self._found: dict[str, Marker | None] = {}
+        """By subject; None if there is no marker, or if it is damaged."""
+        self._read = BatchedCalls(self._read_all)
+
+    async def read(self, database: str) -> Sequence[Marker]:
+        """Return the markers on the `release_subjects` of `database`. Raises SinkError."""
+        subjects = release_subjects(self._api.stream, database)
+        if not all(it in self._found for it in subjects):
+            await self._read(subjects)
+        return [marker for it in subjects if (marker := self._found[it]) is not None]
+
+    async def _read_all(self, calls: Sequence[Sequence[str]]) -> Sequence[None]:
+        unread = list({it for subjects in calls for it in subjects if it not in self._found})
+        messages = await self._api.last_messages(unread) if unread else ()
+        for subject, message in zip(unread, messages, strict=True):
+            self._found[subject] = None
+            with suppress(SinkRefusedError):
+                self._found[subject] = message and StoredMarker.decode(message).marker
+        return [None] * len(calls)
 
 
 class ReleasedMarkers:
@@ -130,7 +171,7 @@ class ReleasedMarkers:
         return None if message is None else StoredMarker.decode(message)
 
     def _release_subject(self, database: str) -> str:
-        return marker_subject(self._api.stream, f"{_RELEASE_MARKER}.{database}")
+        return _release_subject(self._api.stream, database)
 
     async def expire(self, collection: str, *, before: ResumeToken) -> bool:
         """Let a collection's marker expire if its position is `before` the release.

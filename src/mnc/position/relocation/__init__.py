@@ -27,6 +27,21 @@ has none.
 These are all the rules that there should be. If another combination of changed settings goes wrong,
 stop the collection with an error that has a remedy.
 
+What can't be inherited
+-----------------------
+
+Discovery's position and its release record stay behind with the checkpoints, and a released
+collection has no marker. So a move of the checkpoints can go wrong in three ways:
+
+| The collection | With the checkpoints, these change | Its changes |
+| --- | --- | --- |
+| is created or recreated during the move | the stream or the globs | are skipped |
+| is dropped during the move | the stream | are skipped |
+| was released, and has an older record | its subjects (the default database) | are repeated |
+
+The streams show that such a move has happened, but not whether a collection was affected. An error
+would also stop the moves that lose nothing, so `uncertainty` reports the period in a warning.
+
 Pauses
 ------
 
@@ -79,4 +94,5 @@ last events in `old` may appear in `new` as well: the guarantee holds for each s
 | `choice` | `choose`, the only function that ranks a collection's records |
 | `planner` | `plan_relocation`, which turns the choice into writes and reports |
 | `searches` | where a discovery itself begins |
+| `uncertainty` | the warnings about what can't be inherited |
 """

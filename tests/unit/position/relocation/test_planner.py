@@ -25,7 +25,7 @@ import mnc.position.relocation
 from mnc.errors import CheckpointRefusedError, CheckpointUnavailableError, SinkRefusedError
 from mnc.model import UNKNOWN_QUERY
 from mnc.position.inputs import Stored
-from mnc.position.model import Position
+from mnc.position.model import Position, StreamPosition
 from mnc.position.plan import (
     Adoption,
     CreateCheckpoint,
@@ -34,6 +34,7 @@ from mnc.position.plan import (
     ReportAdoption,
     ReportGap,
     ReportMarkerElsewhere,
+    ReportUnknownRelease,
     ResetCheckpoint,
     Settled,
 )
@@ -44,6 +45,7 @@ from mnc.position.relocation.records import (
     OtherCheckpoint,
     OtherCheckpoints,
     OtherMarkers,
+    ReleaseMarkers,
     Search,
     Searches,
 )
@@ -419,13 +421,53 @@ _OTHER_STREAMS = {
     ),
 }
 
+_RELEASES_HERE, _ALL_RELEASES = ReleaseMarkers(False), ReleaseMarkers(True)
+_RELEASED = marker_at(at(5), checkpoints_id="earlier", is_released=True)
+_BEFORE_RELEASE = Stored(None, saved_at(at(3)))
+
+_RELEASES = {
+    "a named collection that begins after an unknown release may skip changes": Row(
+        _NEW,
+        _settles(ReportUnknownRelease(token(5), token(8))),
+        {OtherMarkers(): {}, _ALL_RELEASES: [_RELEASED]},
+    ),
+    "discovery reports that for the collections of globs": Row(
+        _NEW, _settles(), {OtherMarkers(): {}, _RELEASES_HERE: [_RELEASED]}, _GLOB
+    ),
+    "a snapshot leaves no gap after a release": Row(
+        Stored(None, saved_at(with_snapshot(at(8)), stream_seq=0)),
+        _settles(),
+        {OtherMarkers(): {}, _ALL_RELEASES: [_RELEASED]},
+    ),
+    "another connector's release isn't reported": Row(
+        _NEW,
+        _settles(),
+        {OtherMarkers(): {}, _ALL_RELEASES: [replace(_RELEASED, connector="other")]},
+        _SAME_NAME,
+    ),
+    "a collection that continues before an unknown release may repeat changes": Row(
+        _BEFORE_RELEASE,
+        _settles(ReportUnknownRelease(token(5), token(3))),
+        {_RELEASES_HERE: [_RELEASED]},
+    ),
+    "a release with the present checkpoints is in the release record": Row(
+        _BEFORE_RELEASE, _settles(), {_RELEASES_HERE: [replace(_RELEASED, checkpoints_id=ID)]}
+    ),
+    "nothing is repeated after a last event that follows the release": Row(
+        _BEFORE_RELEASE._replace(in_stream=StreamPosition(position=at(6), stream_seq=0)),
+        _settles(),
+        {_RELEASES_HERE: [_RELEASED]},
+    ),
+}
+
 _CHECKPOINTS = _NEW_OR_MOVED | _MISSING_CHECKPOINTS | _PAUSES
-_ROWS = _CHECKPOINTS | _OTHER_STREAMS
+_ROWS = _CHECKPOINTS | _OTHER_STREAMS | _RELEASES
 
 
 def _planned(planner, row):
-    """Unless the row says otherwise, the collection has no other checkpoints."""
-    return planned(planner, row, {} if OtherCheckpoints() in row.answers else _others())
+    """Unless the row says otherwise, there are no other checkpoints and no release markers."""
+    usual = _others() | {_RELEASES_HERE: (), _ALL_RELEASES: ()}
+    return planned(planner, row, {key: it for key, it in usual.items() if key not in row.answers})
 
 
 @pytest.mark.parametrize("row", _ROWS.values(), ids=_ROWS)

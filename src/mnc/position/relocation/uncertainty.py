@@ -1,0 +1,101 @@
+"""Recognise the moves that may skip or repeat changes, so that they are reported.
+
+A collection's marker leads it to other checkpoints, but two things have no such record. Discovery's
+position is only in its checkpoint, and so is the release record, which replaces the markers of
+released collections. Other checkpoints leave only traces in the streams: the markers of their
+collections, and a release marker with the time of their last release.
+
+| The trace | Changes may be | But aren't if |
+| --- | --- | --- |
+| any marker, for a discovery that begins now | skipped | no collection was created or dropped |
+| a release, for a named collection that begins now | skipped | the collection was never watched |
+| a release after a collection's position | repeated | only other collections were released |
+
+The traces contain neither the previous globs nor the released names, so they can't rule out the
+last column, which is the common case. Nor do they tell a move from a second connector with the
+same name. That is why these moves are warnings and not errors. Nothing here changes a position.
+"""
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from mnc.model import ALL_DATABASES, ResumeToken
+from mnc.position.inputs import Policy, Stored
+from mnc.position.model import Marker, SavedCheckpoint
+from mnc.position.plan import ReportUnknownRelease
+from mnc.position.questions import Ask
+from mnc.position.relocation.choice import has_gap
+from mnc.position.relocation.records import Elsewhere, ReleaseMarkers
+from mnc.position.relocation.searches import before_markers
+
+
+def unsearched_since(
+    markers: Iterable[Marker], *, database: str, connector: str | None, checkpoints_id: str | None
+) -> ResumeToken | None:
+    """Return since when a discovery that begins now may have missed collections.
+
+    `markers` are those of all streams. None means that they show no earlier run of this connector
+    in `database` with other checkpoints.
+    """
+    traces = [
+        replace(it, database=database)
+        for it in _of_other_checkpoints(markers, database, checkpoints_id)
+        if it.connector in {None, connector}
+    ]
+    return before_markers(traces, database=database, checkpoints_id=checkpoints_id)
+
+
+def report_earlier_release(
+    stored: Stored, checkpoint: SavedCheckpoint, elsewhere: Elsewhere, policy: Policy, ask: Ask
+) -> tuple[ReportUnknownRelease, ...]:
+    """Return the report if a named collection begins now, and may have been released before.
+
+    For a collection that a glob matches, discovery reports the gap; see `unsearched_since`.
+    """
+    has_marker = any(not it.is_released for it in elsewhere.markers.values())
+    if policy.searched_in is not None or stored.in_stream or elsewhere.checkpoints or has_marker:
+        return ()
+    markers, first = ask(ReleaseMarkers(in_all_streams=True)), checkpoint.position
+    releases = [
+        it.position.token
+        for it in _of_other_checkpoints(
+            markers, policy.namespace.database, checkpoint.checkpoints_id
+        )
+        if it.connector in {None, policy.connector} and has_gap(it.position, first)
+    ]
+    return (ReportUnknownRelease(max(releases), first.token),) if releases else ()
+
+
+def report_later_release(
+    stored: Stored, checkpoint: SavedCheckpoint, policy: Policy, ask: Ask
+) -> tuple[ReportUnknownRelease, ...]:
+    """Return the report if a collection without a marker continues before a release in its stream.
+
+    The collection's last event prevents duplicates only if it is found, and the expired marker was
+    the only record of the subjects that the events had.
+    """
+    own, reached = stored.in_stream, checkpoint.position.token
+    if stored.requests.forget is not None or (own is not None and own.marker is not None):
+        return ()
+    reached = reached if own is None else max(reached, own.position.token)
+    markers = ask(ReleaseMarkers(in_all_streams=False))
+    releases = [
+        it.position.token
+        for it in _of_other_checkpoints(
+            markers, policy.namespace.database, checkpoint.checkpoints_id
+        )
+        if reached < it.position.token
+    ]
+    return (ReportUnknownRelease(max(releases), reached),) if releases else ()
+
+
+def _of_other_checkpoints(
+    markers: Iterable[Marker], database: str, checkpoints_id: str | None
+) -> list[Marker]:
+    """Return the markers that concern `database`, and have another checkpoint collection's id."""
+    return [
+        it
+        for it in markers
+        if it.checkpoints_id not in {None, checkpoints_id}
+        and (it.database == database or ALL_DATABASES in {it.database, database})
+    ]
