@@ -214,9 +214,9 @@ class ReportMarkerElsewhere:
 
 @dataclass(frozen=True)
 class ReportUnknownRelease:
-    """The collection has no marker, and may be among those that other checkpoints have released.
+    """The collection may have been released, and has no record of what was published up to then.
 
-    If it is, the changes between the two tokens are skipped, or published again if `start` is the
+    If it was, the changes between the two tokens are skipped, or published again if `start` is the
     earlier one. See `mnc.position.relocation.uncertainty`.
     """
 

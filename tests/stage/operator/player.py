@@ -11,7 +11,7 @@ from tests.fakes.virtual_time import run_in_virtual_time
 from tests.stage.operator import steps as do
 from tests.stage.operator.connector import Connector, Operator, fresh_world, settings_of
 from tests.stage.operator.consumer import messages_of
-from tests.stage.operator.promises import Promises
+from tests.stage.operator.promises import Promises, released
 from tests.stage.operator.steps import WATCHED
 
 from mnc.errors import CheckpointRefusedError
@@ -297,11 +297,6 @@ class _Player:
     def _tokens(self):
         return self._servers.tokens[self._start.home]
 
-    def _released(self):
-        """Return the collections that were ever released."""
-        logs = [it for it in self._logs if it["event"] == "discovery.released"]
-        return {it["collection"].removeprefix(f"{DATABASE}.") for it in logs}
-
     def _gone(self):
         """Return the collections that only a glob selects, and that don't exist."""
         selections = settings_of(self._start).selections
@@ -336,10 +331,12 @@ class _Player:
             self._note_gone_while_moving()
         self._has_left_checkpoints = False
         if not is_at_home:
-            self._switch_checkpoints(moved, has_other_globs=has_other_globs)
-        for name in moved & self._released():
+            self._switch_checkpoints(moved)
+        for name in moved & released(self._logs):
             self.promises.move_after_release(name)
         self._homes.add(start.home)
+        if len(self._homes) > 1 and released(self._logs):  # until then, JetStream rejects them
+            self._back_at["repeated events"] = trio.current_time() + _DUPLICATE_WINDOW_S
         self._places |= {(name, self._stream_of(name), start.home) for name in WATCHED}
         self.promises.generations.start(start)
         for command in self.promises.open:
@@ -379,16 +376,11 @@ class _Player:
             ):
                 self._moving.remove(name)
 
-    def _switch_checkpoints(self, moved, *, has_other_globs):
+    def _switch_checkpoints(self, moved):
         """Note what collections lose because MONGO_URI names another database."""
         for name in WATCHED:
             if name in moved and (name, self._stream_of(name), self._start.home) in self._places:
                 self.promises.forget_pause(name)  # it has the pause that it had then
-            has_moved = len({stream for each, stream, _ in self._places if each == name}) > 1
-            is_misled = has_moved or has_other_globs or self._start.home in self._homes
-            if is_misled and name in self._released():
-                self.promises.lose_release(name)
-                self._back_at["repeated events"] = trio.current_time() + _DUPLICATE_WINDOW_S
 
     def _forget_beginnings(self):
         """Let collections begin that nobody can know."""

@@ -57,8 +57,6 @@ class Promises:
         self.generations = Generations(servers.streams)
         self._may_rebuild = set()
         """The collections whose buckets may be rebuilt because they were forgotten."""
-        self._may_repeat = set()
-        """The collections that may repeat changes after a warning; see `lose_release`."""
         self._may_skip = set()
         """The collections that may skip changes after a warning; see `move_without_marker`."""
         self._dropped_while_moving = set()
@@ -149,16 +147,6 @@ class Promises:
                 self._excused[stream] |= meanwhile
         self.forgotten.clear()
         self._suspected.clear()
-
-    def lose_release(self, name):
-        """Note that a released collection gets checkpoints that don't know of its release.
-
-        Its marker has expired, and another database in MONGO_URI changes its subjects, so its last
-        event isn't found. It continues from an earlier checkpoint or from its marker in an earlier
-        stream, or other globs discover it again. It may repeat the changes of a period that
-        `position.uncertain` names.
-        """
-        self._may_repeat.add(name)
 
     def move_without_marker(self, name):
         """Note that a collection moves without its checkpoints, and without a usable marker.
@@ -340,12 +328,12 @@ class Promises:
                 it for stream in _OWN for it in self._changes(name, stream)
             ):
                 self.broken.append(f"{len(published)} changes of {name} came, which was forgotten")
-            skipped, repeated = self._skipped(name, logs), self._repeated(name, logs)
+            skipped, repeated = self._skipped(name, logs), _repeated(name, logs)
             for stream in self._streams:
                 is_current = stream == stream_of(name)
                 self._check_changes(name, stream, skipped, repeated, is_current=is_current)
                 self._check_enclosed(name, stream)
-                self._check_requested(name, stream, repeated)
+                self._check_requested(name, stream, is_released=name in released(logs))
 
     def check_ready(self, stream_of, logs, *, unknown):
         """Check that a quiet collection lacks nothing, because all of it looks ready.
@@ -363,18 +351,22 @@ class Promises:
         self.broken += [f"{name} isn't released" for name in sorted(tracked)]
 
     def _skipped(self, name, logs):
-        """Return the periods, in seconds, whose changes may be missing because the log says so."""
+        """Return the periods, in seconds, whose changes may be missing.
+
+        A warning names each of them, unless a snapshot has taken the place of the changes.
+        """
         periods, searches = list(_renewed(name, logs)), _periods(logs, "discovery.uncertain")
+        if name in self._may_skip or name in released(logs):
+            periods += _periods(logs, "position.uncertain", name, effect="skipped")
         if name in self._may_skip:
-            periods += searches + _periods(logs, "position.uncertain", name, effect="skipped")
+            periods += searches
+        if name in self._may_skip and self._takes_snapshots:
+            messages = [it for stream in _OWN for it in self._messages(name, stream)]
+            begun = [it.change for it in messages if it.operation == "snapshotBegin"]
+            periods += [range(ResumeToken(it).cluster_time.seconds + 1) for it in begun]
         if name in self._dropped_while_moving:
             periods += [range(it.stop) for it in searches]
         return periods
-
-    def _repeated(self, name, logs):
-        """Return the periods whose changes may be published twice because the log says so."""
-        periods = _periods(logs, "position.uncertain", name, effect="published again")
-        return periods if name in self._may_repeat else []
 
     def _owed(self, name, stream, skipped):
         """Return the changes that a stream has to have, from the first position on.
@@ -471,17 +463,13 @@ class Promises:
         stored = self._changes(name, stream)
         last = max(stored, default="")
         owed = {it for it in self._owed(name, stream, skipped) if is_current or it <= last}
-        stored = [
-            it
-            for index, it in enumerate(stored)
-            if not (_is_in(repeated, it) and it in stored[:index])
-        ]
-        missing, twice = len(owed - set(stored)), len(stored) - len(set(stored))
+        once = [it for it in stored if not _is_in(repeated, it)]
+        missing, twice = len(owed - set(stored)), len(once) - len(set(once))
         if foreign := len(set(stored) - {_token(it).data for it in self._source.changes(name)}):
             self.broken.append(f"{stream} has {foreign} changes of another MongoDB")
         if missing or twice:
             self.broken.append(f"{stream} lacks {missing} changes of {name}, and has {twice} twice")
-        if stored != sorted(stored):
+        if once != sorted(once):
             self.broken.append(f"{stream} has the changes of {name} in another order")
 
     def _check_enclosed(self, name, stream):
@@ -495,14 +483,19 @@ class Promises:
             if it.operation in {"snapshotBegin", "snapshotEnd"}:
                 is_open = it.operation == "snapshotBegin"
 
-    def _check_requested(self, name, stream, repeated):
-        """Check that changes are published again as often as somebody has asked for it."""
+    def _check_requested(self, name, stream, *, is_released):
+        """Check that changes are published again as often as somebody has asked for it.
+
+        A rewind whose request was left behind in other checkpoints may run there once more if the
+        collection `is_released`, because only its marker said that the rewind was completed.
+        """
         rewinds = self._of(Rewind, name, stream)
-        since_s = [it.began_at.seconds - it.step.ago_s for it in rewinds]
+        again = [it for it in rewinds if it.is_left_behind and is_released]
+        since_s = [it.began_at.seconds - it.step.ago_s for it in rewinds + again]
         messages = [it for it in self._messages(name, stream) if it.is_rewound]
         for change, times in Counter(it.change for it in messages).items():
             seconds = ResumeToken(change).cluster_time.seconds
-            if not _is_in(repeated, change) and times > sum(each <= seconds for each in since_s):
+            if times > sum(each <= seconds for each in since_s):
                 self.broken.append(f"a change of {name} was rewound {times} times")
                 break
         # If a stream forgets the end of a rewind, that goes on.
@@ -536,6 +529,18 @@ class Promises:
 
 def _token(change):
     return ResumeToken(change["_id"]["_data"])
+
+
+def released(logs):
+    """Return the collections that were ever released."""
+    releases = [it for it in logs if it["event"] == "discovery.released"]
+    return {it["collection"].removeprefix(f"{DATABASE}.") for it in releases}
+
+
+def _repeated(name, logs):
+    """Return the periods that a released collection may publish once more, as a warning says."""
+    periods = _periods(logs, "position.uncertain", name, effect="published again")
+    return periods if name in released(logs) else []
 
 
 def _is_in(periods, change):

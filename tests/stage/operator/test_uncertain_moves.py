@@ -14,12 +14,21 @@ _MOVED = replace(_GLOBS, stream="payments", home="office")
 _STOP = (Stop(), Sleep(2))
 _PUBLISH = (Sleep(4), Write("users", 0), Sleep(4))
 _RELEASE = (*_PUBLISH, Drop("users"), Sleep(45))
+_RECENT_RELEASE = (*_PUBLISH, Drop("users"), Sleep(18))
+"""Ends before the collection's marker has expired."""
 _WAITING = 7
 """The id of the document that is written while the connector is down."""
 
 
 def _warnings(outcome, event=".uncertain"):
     return [it for it in outcome.logs if it["event"].endswith(event)]
+
+
+def _rewind_for(warning):
+    """Return the command in a warning's remedy, for five seconds after the warning."""
+    assert f"--to {warning['since']}`" in warning["remedy"]
+    since, until = (datetime.fromisoformat(warning[it]) for it in ("since", "until"))
+    return Rewind("users", (until - since).seconds + 5)
 
 
 def _inserts(outcome, start, document):
@@ -48,12 +57,20 @@ def test_a_rewind_publishes_what_a_recreated_collection_has_skipped(before, afte
     assert not outcome.broken
     assert not _inserts(outcome, after, _WAITING)
     (warning,) = [it for it in _warnings(outcome, event) if it.get("collection") != "test.test"]
-    assert f"--to {warning['since']}`" in warning["remedy"]
-
-    since, until = (datetime.fromisoformat(warning[it]) for it in ("since", "until"))
-    repaired = run([*steps, Rewind("users", (until - since).seconds + 5), Sleep(9)])
+    repaired = run([*steps, _rewind_for(warning), Sleep(9)])
     assert not repaired.broken
     assert len(_inserts(repaired, after, _WAITING)) == 1
+
+
+def test_a_collection_that_is_named_before_its_released_marker_expires_is_reported():
+    """Without its checkpoint, it looks like a collection that was forgotten."""
+    steps = [_GLOBS, *_RECENT_RELEASE, *_STOP, Write("users", _WAITING), _NAMES, Sleep(5)]
+    outcome = run(steps)
+    assert not outcome.broken
+    assert not _inserts(outcome, _NAMES, _WAITING)
+    (warning,) = _warnings(outcome)
+    repaired = run([*steps, _rewind_for(warning), Sleep(9)])
+    assert len(_inserts(repaired, _NAMES, _WAITING)) == 1
 
 
 def test_a_collection_that_was_dropped_during_a_move_is_published_when_it_is_named():

@@ -8,7 +8,7 @@ collections, and a release marker with the time of their last release.
 | The trace | Changes may be | But aren't if |
 | --- | --- | --- |
 | any marker, for a discovery that begins now | skipped | no collection was created or dropped |
-| a release, for a named collection that begins now | skipped | the collection was never watched |
+| a release, for a named collection that begins now | skipped | the collection wasn't recreated |
 | a release after a collection's position | repeated | only other collections were released |
 
 The traces contain neither the previous globs nor the released names, so they can't rule out the
@@ -21,7 +21,7 @@ from dataclasses import replace
 
 from mnc.model import ALL_DATABASES, ResumeToken
 from mnc.position.inputs import Policy, Stored
-from mnc.position.model import Marker, SavedCheckpoint
+from mnc.position.model import Marker, SavedCheckpoint, StreamPosition
 from mnc.position.plan import ReportUnknownRelease
 from mnc.position.questions import Ask
 from mnc.position.relocation.choice import has_gap
@@ -64,6 +64,19 @@ def report_earlier_release(
         if it.connector in {None, policy.connector} and has_gap(it.position, first)
     ]
     return (ReportUnknownRelease(max(releases), first.token),) if releases else ()
+
+
+def report_own_release(
+    in_stream: StreamPosition | None, now: ResumeToken, policy: Policy
+) -> tuple[ReportUnknownRelease, ...]:
+    """Return the report if a collection begins `now`, although its released marker is still there.
+
+    The settings list the collection by name, and it may have been recreated since its release.
+    """
+    marker = None if in_stream is None else in_stream.marker
+    if marker is None or not marker.is_released or policy.takes_snapshots:
+        return ()
+    return (ReportUnknownRelease(marker.position.token, now),)
 
 
 def report_later_release(
