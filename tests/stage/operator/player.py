@@ -73,7 +73,7 @@ class _Player:
         self._has_left_checkpoints = False
         """Whether the checkpoints were dropped or replaced since the last start."""
         self._moving = set()
-        """The collections that have moved without their checkpoints, and not begun since."""
+        """The collections that have moved, and not begun since."""
         self._places = set()
         """Each collection, with each stream and database of checkpoints that it has used."""
         self._repeated_pauses = set()
@@ -328,7 +328,8 @@ class _Player:
                 found = self._servers.streams[earlier[name]].marker(name)
                 if found is None or found.marker.is_released:
                     self.promises.move_without_marker(name)
-            self._note_gone_while_moving()
+        self._moving |= moved
+        self._note_gone_while_moving()
         self._has_left_checkpoints = False
         if not is_at_home:
             self._switch_checkpoints(moved)

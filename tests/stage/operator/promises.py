@@ -157,7 +157,7 @@ class Promises:
         self._may_skip.add(name)
 
     def drop_while_moving(self, name):
-        """Note that a collection is gone before discovery with other checkpoints has found it.
+        """Note that a collection is gone before discovery has found it after a move.
 
         Nothing looks for its marker. It may skip all changes before `discovery.uncertain`, whose
         remedy publishes them however old they are.

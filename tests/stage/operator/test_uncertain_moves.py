@@ -5,7 +5,7 @@ from datetime import datetime
 
 import pytest
 from tests.stage.operator.player import run
-from tests.stage.operator.steps import Drop, Rewind, Sleep, Start, Stop, Write
+from tests.stage.operator.steps import Drop, Pause, Resume, Rewind, Sleep, Start, Stop, Write
 
 _NAMES = Start(snapshots=False)
 _GLOBS = replace(_NAMES, selection="globs")
@@ -87,6 +87,21 @@ def test_a_collection_that_was_dropped_during_a_move_is_published_when_it_is_nam
     repaired = run([*steps, *_STOP, replace(_MOVED, selection="names"), Sleep(5)])
     assert not repaired.broken
     assert len(_inserts(repaired, _MOVED, _WAITING)) == 1
+
+
+def test_a_dropped_collection_that_moves_before_its_release_is_published_when_it_is_named():
+    """Its pending changes precede discovery's position, so discovery doesn't find it."""
+    moved = replace(_GLOBS, stream="payments")
+    steps = [_GLOBS, *_PUBLISH, Pause("users"), Sleep(5), Write("users", _WAITING), Drop("users")]
+    steps += [Sleep(15), *_STOP, moved, Sleep(5)]
+    outcome = run(steps)
+    assert not outcome.broken
+    assert not _inserts(outcome, moved, _WAITING)
+    assert [it["event"] for it in _warnings(outcome)] == ["discovery.uncertain"]
+
+    repaired = run([*steps, *_STOP, replace(moved, selection="names"), Sleep(5), Resume("users")])
+    assert not repaired.broken
+    assert len(_inserts(repaired, moved, _WAITING)) == 1
 
 
 @pytest.mark.parametrize("earlier", [_GLOBS, replace(_GLOBS, stream="payments")])

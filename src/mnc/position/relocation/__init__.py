@@ -41,8 +41,9 @@ collection has no marker. So a move of the checkpoints can go wrong in three way
 
 The streams show that such a move has happened, but not whether a collection was affected. An error
 would also stop the moves that lose nothing, so `uncertainty` reports the period in a warning.
-It also warns if a collection is listed by name while its released marker is still in the stream,
-because such a collection begins now, like a forgotten one.
+It also warns of two cases with unchanged checkpoints. Discovery inherits no position for a dropped
+collection that changes its stream before it is released. And a collection that is listed by name
+while its released marker is still in the stream begins now, like a forgotten one.
 
 Pauses
 ------

@@ -8,15 +8,16 @@ collections, and a release marker with the time of their last release.
 | The trace | Changes may be | But aren't if |
 | --- | --- | --- |
 | any marker, for a discovery that begins now | skipped | no collection was created or dropped |
+| a dropped collection's checkpoint for another stream | skipped | it had caught up |
 | a release, for a named collection that begins now | skipped | the collection wasn't recreated |
 | a release after a collection's position | repeated | only other collections were released |
 
-The traces contain neither the previous globs nor the released names, so they can't rule out the
-last column, which is the common case. Nor do they tell a move from a second connector with the
-same name. That is why these moves are warnings and not errors. Nothing here changes a position.
+The traces contain neither the previous globs, nor the released names, nor what was pending, so they
+can't rule out the last column, which is the common case. Nor do they tell a move from a second
+connector with the same name. So these moves get warnings, not errors, and no position changes.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from mnc.model import ALL_DATABASES, ResumeToken
@@ -24,25 +25,33 @@ from mnc.position.inputs import Policy, Stored
 from mnc.position.model import Marker, SavedCheckpoint, StreamPosition
 from mnc.position.plan import ReportUnknownRelease
 from mnc.position.questions import Ask
-from mnc.position.relocation.choice import has_gap
-from mnc.position.relocation.records import Elsewhere, ReleaseMarkers
+from mnc.position.relocation.choice import has_gap, latest_checkpoint
+from mnc.position.relocation.records import Elsewhere, OtherCheckpoint, ReleaseMarkers, is_own
 from mnc.position.relocation.searches import before_markers
 
 
 def unsearched_since(
-    markers: Iterable[Marker], *, database: str, connector: str | None, checkpoints_id: str | None
+    markers: Iterable[Marker],
+    dropped: Iterable[Sequence[OtherCheckpoint]] = (),
+    *,
+    database: str,
+    connector: str | None,
+    checkpoints_id: str | None,
 ) -> ResumeToken | None:
-    """Return since when a discovery that begins now may have missed collections.
+    """Return since when a discovery without a checkpoint may miss changes; None if it misses none.
 
-    `markers` are those of all streams. None means that they show no earlier run of this connector
-    in `database` with other checkpoints.
+    `markers` are those of all streams if the discovery begins now, and otherwise empty. `dropped`
+    has the checkpoints of each collection that is gone, and is known only for other streams.
     """
     traces = [
         replace(it, database=database)
         for it in _of_other_checkpoints(markers, database, checkpoints_id)
         if it.connector in {None, connector}
     ]
-    return before_markers(traces, database=database, checkpoints_id=checkpoints_id)
+    marked = before_markers(traces, database=database, checkpoints_id=checkpoints_id)
+    latest = [latest_checkpoint(checkpoints, connector) for checkpoints in dropped]
+    pending = [it.token for it in latest if it is not None and is_own(it, connector)]
+    return min(pending if marked is None else [marked, *pending], default=None)
 
 
 def report_earlier_release(
