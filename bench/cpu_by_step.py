@@ -14,6 +14,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from functools import partial
 
 import bson
 import click
@@ -29,14 +30,15 @@ from mnc.capture.route import Route
 from mnc.encode.event import Encoder
 from mnc.encode.headers import encode_headers
 from mnc.encode.payloads import payload_writer
-from mnc.model import ResumeToken
+from mnc.encode.raw_events import RawEvents, Stamp
+from mnc.model import ChangeEvent, EncodedEvent, Namespace, ResumeToken
 from mnc.mongo.decode.decoding import decode_reply
 from mnc.nats.connection.wire_format import encode_events
 from mnc.position.model import Position
 from mnc.runtime_tuning import collect_less_often
 
 _EVENTS = 1000
-_COLLECTION = "orders"
+_NAMESPACE = Namespace("bench", "orders")
 _DIGITS = "826B243889{:08X}2B022C0100296E5A100498BCA2B642474D4A9FD50C06D8396E4A461E5F696400290004"
 _PLACE = encode_headers([("Nats-Batch-Id", "x" * 22), ("Nats-Batch-Sequence", "500")])
 
@@ -87,15 +89,14 @@ def _measure(reply: bytes, rounds: int) -> Sequence[Sequence[str]]:
             with measured("encode JSON, subject, message id"):
                 encoded = demultiplex(
                     changes,
-                    frontiers={_COLLECTION: ResumeToken("00")},
-                    home="bench",
+                    frontiers={_NAMESPACE: ResumeToken("00")},
                     operations=lambda _: ("insert",),
-                    encode=encoder.encode,
-                    encode_run=encoder.encode_run,
-                )[_COLLECTION].events
+                    encode=partial(_encode, encoder),
+                    encode_run=partial(_encode_run, encoder),
+                )[_NAMESPACE].events
             with measured("pass the byte budget"):
                 route = Route(
-                    collection=_COLLECTION,
+                    namespace=_NAMESPACE,
                     reached=Position(token=ResumeToken("00")),
                     account=budget.open_account(),
                     lifecycle=(observer := RecordingObserver()).lifecycle,
@@ -113,6 +114,20 @@ def _measure(reply: bytes, rounds: int) -> Sequence[Sequence[str]]:
     rows = [(part, *(_us(shortest_s[part, payload]) for payload in _ENCODERS)) for part in parts]
     sums = [sum(shortest_s[part, payload] for part in parts) for payload in _ENCODERS]
     return [*rows, ("together", *map(_us, sums))]
+
+
+def _encode(encoder: Encoder, change: ChangeEvent, namespace: Namespace) -> EncodedEvent:
+    return encoder.encode(change, namespace.collection)
+
+
+def _encode_run(
+    encoder: Encoder,
+    run: RawEvents,
+    indexes: Sequence[int],
+    namespace: Namespace,
+    stamp: Stamp | None,
+) -> Iterator[EncodedEvent | None]:
+    return encoder.encode_run(run, indexes, namespace.collection, stamp)
 
 
 def _us(spent_s: float) -> str:
@@ -137,7 +152,7 @@ def _insert(number: int, document: Mapping[str, object]) -> Mapping[str, object]
         "clusterTime": Timestamp(1_797_535_881, number + 1),
         "wallTime": datetime(2026, 12, 17, 19, 31, 21, tzinfo=UTC),
         "fullDocument": document,
-        "ns": {"db": "bench", "coll": _COLLECTION},
+        "ns": {"db": _NAMESPACE.database, "coll": _NAMESPACE.collection},
         "documentKey": {"_id": document["_id"]},
     }
 

@@ -24,7 +24,7 @@ from bench.figures import print_table
 from bench.processes import cpu_s
 from mnc.config.change_streams import CaptureOptions
 from mnc.embedded.servers import MongodProcess, start_mongod
-from mnc.model import ClusterTime
+from mnc.model import ClusterTime, Namespace
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.read.change_stream import MongoChangeSource, MongoChangeStream, StartAt
 
@@ -48,7 +48,8 @@ async def _shared(
     connection: MongoConnection, names: Sequence[str], since: ClusterTime
 ) -> list[MongoChangeStream]:
     source = MongoChangeSource(connection, options=CaptureOptions())
-    return [await source.open(names, start=StartAt(since))]
+    namespaces = [Namespace(_DATABASE, name) for name in names]
+    return [await source.open(namespaces, start=StartAt(since))]
 
 
 async def _three(

@@ -100,11 +100,21 @@ ChangeEvent = Mapping[str, object]
 """A decoded change event. The order of its fields depends on MongoDB's version."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Namespace:
-    """A database name and a collection name.
+class Namespace(NamedTuple):
+    """The identity of a collection: the name of its database, and its own name.
 
-    Invariant: `Namespace.of(namespace.key(home=home), home=home) == namespace`.
+    Everything that looks up or compares collections uses this type, because it doesn't depend on
+    the settings. Text has two shorter forms, which are converted where text is read and written:
+
+    | Form | Relative to | Appears in |
+    | --- | --- | --- |
+    | `key` | the default database | settings, subjects, Raft messages, commands |
+    | `name_in` | the database of a change stream | patterns for globs, MongoDB's filters |
+
+    Never compare keys: `users` and `shop.users` may be the same collection, and a stored key may be
+    from a time with another default database.
+
+    This is a NamedTuple because it is hashed for every event, which a dataclass does in Python.
     """
 
     database: str
@@ -112,45 +122,42 @@ class Namespace:
 
     @classmethod
     def of(cls, key: str, *, home: str) -> Self:
-        """Parse a collection key; see `collection_key`."""
+        """Parse a key, or a name with its database. This is the inverse of `key`."""
         database, dot, collection = key.partition(".")
-        if not dot:
-            return cls(database=home, collection=key)
-        return cls(database=database, collection=collection)
+        return cls(database, collection) if dot else cls(home, key)
 
     def key(self, *, home: str) -> str:
-        """Return the collection's key; see `collection_key`."""
-        return collection_key(self.database, self.collection, home=home)
+        """Return the shortest name that is unambiguous if `home` is the default database.
+
+        With `home="shop"`:
+
+            shop.users     has the key  users
+            shop.fs.files  has the key  shop.fs.files
+            crm.users      has the key  crm.users
+
+        The first dot ends the database's name, which can't contain a dot.
+        """
+        if self.database == home and "." not in self.collection:
+            return self.collection
+        return str(self)
 
     @classmethod
     def within(cls, database: str, name: str) -> Self:
         """Parse a name that is relative to `database`. This is the inverse of `name_in`."""
         if database == ALL_DATABASES:
             database, _, name = name.partition(".")
-        return cls(database=database, collection=name)
+        return cls(database, name)
 
     def name_in(self, database: str) -> str:
         """Return the collection name, or `database.collection` if `database` is ALL_DATABASES."""
         return str(self) if database == ALL_DATABASES else self.collection
 
+    def is_in(self, database: str) -> bool:
+        """Return whether a change stream of `database` (or ALL_DATABASES) covers the collection."""
+        return database in (self.database, ALL_DATABASES)
+
     def __str__(self) -> str:
         return f"{self.database}.{self.collection}"
-
-
-def collection_key(database: str, collection: str, *, home: str) -> str:
-    """Return the key that identifies a collection in subjects, logs and the cluster.
-
-    `home` is the default database, from MONGO_DATABASE or MONGO_URI. With `home="shop"`:
-
-        shop.users     has the key  users
-        shop.fs.files  has the key  shop.fs.files
-        crm.users      has the key  crm.users
-
-    Keys are unambiguous, because a database name can't contain a dot.
-    """
-    if database == home and "." not in collection:
-        return collection
-    return f"{database}.{collection}"
 
 
 # --- backfills: snapshots and rewinds ------------------------------------------------------------

@@ -3,8 +3,10 @@
 import trio
 from tests.contract.sources import FakeSourceHarness
 from tests.fakes.discovery import FakeDiscoverySource
+from tests.fakes.values import DATABASE
 
 from mnc.config import Selection
+from mnc.model import Namespace
 from mnc.mongo.read.discovery import MongoDiscoverySource
 
 
@@ -13,7 +15,11 @@ class FakeDiscoveryHarness:
         self._changes = FakeSourceHarness()
 
     def source(self, *entries):
-        return FakeDiscoverySource(self._changes.source, Selection.of(entries).wants)
+        selection = Selection.of(entries, database=DATABASE)
+        return FakeDiscoverySource(self._changes.source, selection.wants)
+
+    def namespaces(self, *names):
+        return {Namespace(DATABASE, name) for name in names}
 
     async def insert(self, collection):
         await self._changes.insert(collection, 1)
@@ -28,9 +34,11 @@ class MongoDiscoveryHarness:
         self._connection = connection
 
     def source(self, *entries):
-        return MongoDiscoverySource(
-            self._connection, Selection.of(entries), database=self._connection.database.name
-        )
+        selection = Selection.of(entries, database=self._connection.database.name)
+        return MongoDiscoverySource(self._connection, selection)
+
+    def namespaces(self, *names):
+        return {Namespace(self._connection.database.name, name) for name in names}
 
     async def insert(self, collection):
         await trio.to_thread.run_sync(self.changes.database[collection].insert_one, {})

@@ -6,8 +6,10 @@ from dataclasses import replace
 import trio
 from pymongo.synchronous.pool import Connection
 from tests.fakes.source import FakeSource
+from tests.fakes.values import DATABASE
 
 from mnc.encode.event import token_of
+from mnc.model import Namespace
 from mnc.mongo.read.change_stream import StartAfter, StartAt
 
 
@@ -84,9 +86,15 @@ class MongoHarness:
         return noted
 
 
+def namespaces_in(source, collections):
+    """Return the collections with these keys, relative to the default database of a source."""
+    home = DATABASE if isinstance(source, FakeSource) else source._connection.database.name
+    return [Namespace.of(key, home=home) for key in collections]
+
+
 @asynccontextmanager
 async def opened(source, collections, start):
-    stream = await source.open(collections, start=start)
+    stream = await source.open(namespaces_in(source, collections), start=start)
     try:
         yield stream
     finally:

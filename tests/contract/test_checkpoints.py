@@ -171,13 +171,13 @@ async def test_collections_and_streams_are_kept_apart(stores):
 
 async def test_collections_with_a_checkpoint_can_be_listed(stores):
     """The list has only those of one database and one stream."""
-    assert list(await stores.store().watched(NAMESPACE.database)) == []
+    assert list(await stores.store().watched_since(NAMESPACE.database)) == []
     await stores.store().save(NAMESPACE, checkpoint(1, stream_seq=0))
     await stores.store().create(_OTHER, checkpoint(1, stream_seq=0))
     elsewhere = Namespace(database="elsewhere", collection="users")
     await stores.store().save(elsewhere, checkpoint(1, stream_seq=0))
     await stores.store("other").save(NAMESPACE, checkpoint(1, stream_seq=0))
-    assert set(await stores.store().watched(NAMESPACE.database)) == {"users", "movies"}
+    assert set(await stores.store().watched_since(NAMESPACE.database)) == {NAMESPACE, _OTHER}
 
 
 @pytest.mark.usefixtures("no_table_scans")
@@ -185,7 +185,7 @@ async def test_collections_are_listed_by_an_index(mongo_store):
     """Some servers refuse other queries, and then nobody would find what globs match."""
     store = mongo_store.store()
     await store.save(NAMESPACE, checkpoint(1, stream_seq=0))
-    assert list(await store.watched(NAMESPACE.database)) == [NAMESPACE.collection]
+    assert list(await store.watched_since(NAMESPACE.database)) == [NAMESPACE]
     found = await _positions_elsewhere(mongo_store.store("other"))
     assert [*found.values()] == [checkpoint(1, stream_seq=0).position]
 

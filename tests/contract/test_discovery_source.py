@@ -5,7 +5,7 @@ import trio
 
 from mnc.config import Selection
 from mnc.errors import ForeignPositionError
-from mnc.model import ALL_DATABASES, ClusterTime
+from mnc.model import ALL_DATABASES, ClusterTime, Namespace
 from mnc.mongo.read.discovery import MongoDiscoverySource
 
 
@@ -29,19 +29,19 @@ async def test_existing_collections_are_listed(discovery):
     for name in ("orders_1", "orders_2", "orders_old", "users"):
         await discovery.insert(name)
     source = discovery.source("orders_*", "!orders_old")
-    assert set(await source.existing()) == {"orders_1", "orders_2"}
+    assert set(await source.existing()) == discovery.namespaces("orders_1", "orders_2")
 
 
 async def test_the_collections_of_many_databases_are_listed(mongo_client, mongo_connection):
     """They are asked for some databases at a time, and none is left out."""
     home = mongo_connection.database.name
     names = {f"{home}_{number}" for number in range(40)}
-    selection = Selection.of([f"{home}_*.orders"])
-    source = MongoDiscoverySource(mongo_connection, selection, database=ALL_DATABASES)
+    selection = Selection.of([f"{home}_*.orders"], database=ALL_DATABASES)
+    source = MongoDiscoverySource(mongo_connection, selection)
     try:
         for name in names:
             await trio.to_thread.run_sync(mongo_client[name].create_collection, "orders")
-        assert set(await source.existing()) == {f"{name}.orders" for name in names}
+        assert set(await source.existing()) == {Namespace(name, "orders") for name in names}
     finally:
         for name in names:
             await trio.to_thread.run_sync(mongo_client.drop_database, name)
@@ -56,9 +56,10 @@ async def test_new_collections_are_found(discovery):
         await discovery.insert(name)
     since = start.cluster_time
     assert await _seen(source, (), since, count=2) == ["orders_1", "orders_2"]
-    assert await _seen(source, ["orders_1"], since, count=1) == ["orders_2"]
+    assert await _seen(source, discovery.namespaces("orders_1"), since, count=1) == ["orders_2"]
     await discovery.insert("orders_3")
-    assert await _seen(source, ["orders_1", "orders_2"], since, count=1) == ["orders_3"]
+    known = discovery.namespaces("orders_1", "orders_2")
+    assert await _seen(source, known, since, count=1) == ["orders_3"]
 
 
 async def test_of_many_known_collections_none_is_found_again(discovery):
@@ -67,7 +68,7 @@ async def test_of_many_known_collections_none_is_found_again(discovery):
     start = await source.current_token()
     for name in names:
         await discovery.insert(name)
-    known = [name for name in names if name != "orders_7"]
+    known = discovery.namespaces(*names) - discovery.namespaces("orders_7")
     assert await _seen(source, known, start.cluster_time, count=1) == ["orders_7"]
 
 
@@ -79,20 +80,23 @@ async def test_a_rename_shows_both_names(mongo_discovery):
     await trio.to_thread.run_sync(mongo_discovery.changes.database["users"].rename, "orders_1")
     assert await _seen(source, (), start.cluster_time, count=1) == ["users"]
     await mongo_discovery.insert("orders_2")
-    assert await _seen(source, ["orders_1"], start.cluster_time, count=1) == ["orders_2"]
+    known = mongo_discovery.namespaces("orders_1")
+    assert await _seen(source, known, start.cluster_time, count=1) == ["orders_2"]
 
 
 async def test_the_end_of_a_known_collection_is_shown(mongo_discovery):
     """Discovery releases a collection after its drop or rename."""
-    known, database = ["orders_1", "orders_2", "orders_3"], mongo_discovery.changes.database
+    names, database = ["orders_1", "orders_2", "orders_3"], mongo_discovery.changes.database
+    known = mongo_discovery.namespaces(*names)
     source = mongo_discovery.source("orders_*")
     start = await source.current_token()
-    for name in known:
+    for name in names:
         await mongo_discovery.insert(name)
     await trio.to_thread.run_sync(database["orders_2"].drop)
     await trio.to_thread.run_sync(database["orders_3"].rename, "archive")
     assert await _seen(source, known, start.cluster_time, count=2) == ["orders_2", "orders_3"]
-    assert await source.existing(among={"orders_1", "orders_2"}) == ["orders_1"]
+    among = mongo_discovery.namespaces("orders_1", "orders_2")
+    assert await source.existing(among=among) == [Namespace(database.name, "orders_1")]
 
 
 async def test_a_dropped_database_ends_the_stream_once(discovery):
@@ -101,14 +105,15 @@ async def test_a_dropped_database_ends_the_stream_once(discovery):
     start = await source.current_token()
     await discovery.insert("orders_1")
     await discovery.drop_database()
-    stream = await source.open(["orders_1"], since=start.cluster_time)
+    known = discovery.namespaces("orders_1")
+    stream = await source.open(known, since=start.cluster_time)
     while not (reply := await stream.next_reply(batch_size=100)).invalidated:
         pass
     await stream.aclose()
     await discovery.insert("orders_2")
     ended = reply.token.cluster_time
     since = ClusterTime(ended.seconds, ended.increment + 1)
-    assert await _seen(source, ["orders_1"], since, count=1) == ["orders_2"]
+    assert await _seen(source, known, since, count=1) == ["orders_2"]
 
 
 async def test_a_time_in_the_future_is_refused(discovery):
@@ -137,8 +142,8 @@ async def test_views_and_time_series_are_ignored(mongo_discovery):
         mongo_discovery.changes.database.create_collection("last")
 
     await trio.to_thread.run_sync(create)
-    assert set(await source.existing()) == {"plain", "copied", "last"}
-    seen = await _seen(source, ["copied"], start.cluster_time, count=2)
+    assert set(await source.existing()) == mongo_discovery.namespaces("plain", "copied", "last")
+    seen = await _seen(source, mongo_discovery.namespaces("copied"), start.cluster_time, count=2)
     assert seen == ["plain", "last"]
 
 
@@ -171,6 +176,7 @@ async def test_the_server_matches_as_python_does(mongo_discovery):
     start = await source.current_token()
     for name in names:
         await mongo_discovery.insert(name)
-    wanted = [name for name in names if Selection.of(entries).wants(name)]
+    selection = Selection.of(entries, database="shop")
+    wanted = [name for name in names if selection.wants(Namespace("shop", name))]
     assert 0 < len(wanted) < len(names)
     assert await _seen(source, (), start.cluster_time, count=len(wanted)) == wanted

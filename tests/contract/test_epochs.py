@@ -33,7 +33,6 @@ class _Collection:
             after=PositionLostError("lost"),
         )
         acquisition = Acquisition(
-            collection="users",
             policy=policy,
             source=self.source,
             stream=self.harness.port,

@@ -7,7 +7,7 @@ import pytest
 import trio
 from tests.contract.batches import batch_of, mark_of, reached_at
 from tests.contract.stores import TOKENS_COLLECTION
-from tests.fakes.values import NAMESPACE, checkpoint, token
+from tests.fakes.values import NAMESPACE, checkpoint, ns, token
 from tests.support.jetstream import publish_message
 
 from mnc.encode.subject import StreamSubjects
@@ -23,7 +23,13 @@ _DISCOVERY = Namespace(database=NAMESPACE.database, collection=DISCOVERY_NAME)
 
 
 def _record(number):
-    return ReleaseRecord(token=token(number), included=(".*",), excluded=(), kept=frozenset("a"))
+    return ReleaseRecord(
+        database=NAMESPACE.database,
+        token=token(number),
+        included=(".*",),
+        excluded=(),
+        kept=frozenset([ns("a")]),
+    )
 
 
 async def test_discovery_cannot_advance_past_a_release_that_it_does_not_know(mongo_store):
@@ -70,7 +76,7 @@ async def test_a_release_record_that_was_read_does_not_outlast_its_document(
     else:
         tokens.delete_many({})
     if end == "recreated":
-        await release(expected := replace(_record(5), kept=frozenset("ab")))
+        await release(expected := replace(_record(5), kept=frozenset([ns("a"), ns("b")])))
     assert await store.load_release(_DISCOVERY) == expected
 
 
@@ -94,7 +100,7 @@ async def test_a_late_removal_spares_a_collection_that_the_settings_list_by_now(
     store, outdated = mongo_store.store(), _record(5)
     await store.save_discovery(_DISCOVERY, token(4), last=None)
     assert await store.save_release(_DISCOVERY, outdated, last=None)
-    current = replace(_record(8), kept=frozenset([NAMESPACE.collection]))
+    current = replace(_record(8), kept=frozenset([NAMESPACE]))
     assert await store.save_release(_DISCOVERY, current, last=outdated)
     await store.create(NAMESPACE, checkpoint(9, stream_seq=0))
     await store.remove_obsolete(NAMESPACE, outdated)

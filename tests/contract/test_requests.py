@@ -61,7 +61,7 @@ async def test_a_request_stays_until_it_is_answered(store, requests, users):
     assert found.progress == checkpoint(2, stream_seq=7)
     assert second.snapshot.number > first.snapshot.number
     assert second.snapshot.documents_per_s == 7
-    assert await store.all_requests() == {"users": second}
+    assert await store.all_requests() == {users: second}
     await store.finish(users, second)
     assert await store.load_with_requests(users) == (found, NO_REQUESTS)
 
@@ -93,7 +93,7 @@ async def test_forget_replaces_a_damaged_request(store, requests, users, mongo_c
     assert not await store.all_requests()
     assert await requests.forget(users)
     assert (await requests.state(users)).is_forgetting
-    assert (await store.all_requests())["users"].forget is not None
+    assert (await store.all_requests())[users].forget is not None
 
 
 async def test_a_damaged_request_is_an_error_of_its_collection(
@@ -107,7 +107,7 @@ async def test_a_damaged_request_is_an_error_of_its_collection(
     damage = {"$set": {"snapshotRequestedAt": "now"}}
     documents = mongo_client[database][TOKENS_COLLECTION]
     await trio.to_thread.run_sync(documents.update_one, {"_id.collection": "users"}, damage)
-    assert (await store.all_requests()).keys() == {"orders"}
+    assert (await store.all_requests()).keys() == {orders}
     with pytest.raises(CheckpointRefusedError, match="users"):
         await store.load_with_requests(users)
 
@@ -136,24 +136,22 @@ async def test_each_collection_has_its_own_stream(
         mongo_connection, collection=TOKENS_COLLECTION, stream_of=stream_of
     )
     requests = MongoRequests(mongo_connection, collection=TOKENS_COLLECTION, stream_of=stream_of)
-    assert list(await store.watched(database)) == ["users"]
-    assert list(await store.all_requests()) == ["users"]
+    assert list(await store.watched_since(database)) == [users]
+    assert list(await store.all_requests()) == [users]
     assert await store.load(orders) is None
     await store.save(orders, checkpoint(2, stream_seq=0))
     assert await requests.snapshot(orders)
-    assert set(await store.watched(database)) == {"users", "orders"}
-    assert set(await store.all_requests()) == {"users", "orders"}
+    assert set(await store.watched_since(database)) == {users, orders}
+    assert set(await store.all_requests()) == {users, orders}
     assert (await mongo_store.store("own").load(orders)).progress == checkpoint(2, stream_seq=0)
 
 
 async def test_requests_are_of_any_database(store, requests, database):
-    """They are listed by the keys of their collections."""
-    for other, name in (("crm", "users"), (database, "a.b"), ("crm", "a.b")):
-        namespace = Namespace(database=other, collection=name)
+    namespaces = {Namespace("crm", "users"), Namespace(database, "a.b"), Namespace("crm", "a.b")}
+    for namespace in namespaces:
         await store.create(namespace, checkpoint(1, stream_seq=0))
         assert await requests.snapshot(namespace)
-    keys = {"crm.users", f"{database}.a.b", "crm.a.b"}
-    assert set(await store.all_requests()) == keys
+    assert set(await store.all_requests()) == namespaces
 
 
 async def test_a_pause_lasts_until_it_is_lifted(store, requests, users):
@@ -325,7 +323,7 @@ async def test_requests_are_found_by_an_index(store, requests, users):
     """Some servers refuse other queries."""
     assert await requests.pause(users)
     assert await requests.snapshot(users, where='{"name": "Zoe"}')
-    assert list(await store.all_requests()) == ["users"]
+    assert list(await store.all_requests()) == [users]
 
 
 async def test_an_older_checkpoint_that_is_inserted_meanwhile_is_replaced(

@@ -23,7 +23,8 @@ from bson import MaxKey, Timestamp
 from pymongo import DeleteOne
 from pymongo.errors import BulkWriteError, PyMongoError
 from tests.fakes.faults import Script, one_millisecond
-from tests.fakes.source import DATABASE, FakeSource
+from tests.fakes.source import FakeSource
+from tests.fakes.values import DATABASE
 
 from mnc.errors import CheckpointError
 from mnc.model import Namespace

@@ -1,12 +1,13 @@
 """Discovery over the fake oplog."""
 
 import random
+from functools import partial
 
-from tests.fakes.source import DATABASE
 from tests.fakes.stream import FakeReleasedMarkers, FakeStream
+from tests.fakes.values import DATABASE
 
 from mnc.config import CollectionSettings
-from mnc.model import ALL_DATABASES
+from mnc.model import Namespace
 from mnc.mongo.read.change_stream import StartAt
 from mnc.service.discovery import DatabaseDiscovery
 from mnc.service.release import Releaser
@@ -14,27 +15,26 @@ from mnc.telemetry.lane import DiscoveryTelemetry
 from mnc.telemetry.metrics import Metrics
 
 
-def discover(database, selection, known, *, oplog, store, stream=None, empty_bucket=None, **parts):
+def discover(selection, known, *, oplog, store, stream=None, empty_bucket=None, **parts):
     """Build the discovery of a database; `parts` are others than the defaults."""
     markers = FakeReleasedMarkers(stream or FakeStream())
     usual = {
         "releaser": Releaser(
-            home=database,
+            key_of=lambda it: it.key(home=DATABASE),
             store=store,
             markers_of=lambda _: markers,
             empty_bucket=empty_bucket or has_no_bucket,
         ),
         "rng": random.Random(0),
         "settings_of": lambda _: CollectionSettings(),
-        "observer": DiscoveryTelemetry(database, Metrics()),
+        "observer": DiscoveryTelemetry(selection.database, Metrics()),
         "markers": _no_markers,
         "other_markers": _no_markers,
     }
     return DatabaseDiscovery(
-        database=database,
         known=frozenset(known),
         selection=selection,
-        source=FakeDiscoverySource(oplog, selection.wants, is_global=database == ALL_DATABASES),
+        source=FakeDiscoverySource(oplog, selection.wants),
         store=store,
         **usual | parts,
     )
@@ -43,11 +43,10 @@ def discover(database, selection, known, *, oplog, store, stream=None, empty_buc
 class FakeDiscoverySource:
     """What a predicate takes of a fake source's collections."""
 
-    def __init__(self, oplog, wants, *, is_global=False):
-        """If the discovery `is_global`, it searches all databases, and its names include them."""
-        self._prefix = f"{DATABASE}." if is_global else ""
+    def __init__(self, oplog, wants):
         self._oplog = oplog
         self._wants = wants
+        self._namespace = partial(Namespace, oplog.database)
 
     async def current_token(self):
         return await self._oplog.current_token()
@@ -59,12 +58,12 @@ class FakeDiscoverySource:
         # As long as a question to the server takes, with its faults.
         await self._oplog.current_token()
         wants = self._wants if among is None else among.__contains__
-        return list(filter(wants, (self._prefix + it for it in self._oplog.collections())))
+        return list(filter(wants, map(self._namespace, self._oplog.collections())))
 
     async def open(self, known, *, since):
         stream = await self._oplog.open((), start=StartAt(since))
-        stream.passes = lambda name: stream.shows_end(name) and self._prefix + name not in known
-        stream.shows_end = lambda name: self._wants(self._prefix + name)
+        stream.passes = lambda name: stream.shows_end(name) and self._namespace(name) not in known
+        stream.shows_end = lambda name: self._wants(self._namespace(name))
         return stream
 
 

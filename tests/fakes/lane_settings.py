@@ -4,6 +4,7 @@ from functools import cache
 from typing import get_args
 
 from tests.fakes.payloads import STOPPING
+from tests.fakes.values import DATABASE
 
 from mnc.config import CollectionSettings
 from mnc.config.change_streams import CaptureOptions
@@ -33,8 +34,7 @@ class FakeLaneSettings:
         self._stream = stream
         self._options = options
         self._settings_of = cache(lambda name: settings_for(nats_stream_name=name, **effects))
-        self.encode = Encoder(stream=stream).encode
-        self.encode_run = Encoder(stream=stream).encode_run
+        self._encoder = Encoder(stream=stream)
 
     def tell_everything(self):
         """Publish all that a copy of a collection needs."""
@@ -44,22 +44,31 @@ class FakeLaneSettings:
             mongo_watch_operations=get_args(Operation),
         )
         self._settings_of = lambda _: everything
-        self.encode = Encoder(stream=self._stream, has_needed_snapshots=True).encode
+        self._encoder = Encoder(stream=self._stream, has_needed_snapshots=True)
 
-    def check(self, collection):
+    def key_of(self, namespace):
+        return namespace.key(home=DATABASE)
+
+    def encode(self, change, namespace):
+        return self._encoder.encode(change, self.key_of(namespace))
+
+    def encode_run(self, run, indexes, namespace, stamp):
+        return self._encoder.encode_run(run, indexes, self.key_of(namespace), stamp)
+
+    def check(self, namespace):
         """Know them all."""
 
-    def form(self, collection):
+    def form(self, namespace):
         """Have no buckets."""
 
-    def searched_in(self, collection):
+    def searched_in(self, namespace):
         """Name them all."""
 
-    def of(self, collection):
-        return self._settings_of(self.own_streams.get(collection, self._stream))
+    def of(self, namespace):
+        return self._settings_of(self.own_streams.get(namespace.collection, self._stream))
 
-    def options(self, collection):
-        return self.own_options.get(collection, self._options)
+    def options(self, namespace):
+        return self.own_options.get(namespace.collection, self._options)
 
-    def remedies(self, collection):
+    def remedies(self, namespace):
         return STOPPING

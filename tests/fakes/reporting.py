@@ -8,6 +8,7 @@ from tests.fakes.values import event
 from mnc.encode.dead_letter import dead_letter
 from mnc.errors import CheckpointError, PayloadTooLargeError, SinkUnavailableError
 from mnc.lifecycle import Capturing, Lifecycles, Paused, Restarting
+from mnc.model import Namespace
 from mnc.telemetry.lane import LaneTelemetries
 from mnc.telemetry.metrics import Metrics
 
@@ -17,7 +18,7 @@ _EVENT = event(1)
 class Instance:
     def __init__(self, *, is_reduced):
         self.metrics = Metrics(is_reduced=is_reduced, clock=trio.current_time)
-        self.lifecycles = Lifecycles("shop")
+        self.lifecycles = Lifecycles()
         self.telemetries = LaneTelemetries(self.metrics)
 
     def open(self, name):
@@ -29,7 +30,7 @@ class _Lane:
     def __init__(self, instance, name):
         self._instance = instance
         self.held_bytes = 0
-        self.lifecycle = instance.lifecycles.open(name)
+        self.lifecycle = instance.lifecycles.open(Namespace.of(name, home="shop"))
         self.telemetry = instance.telemetries.open(self.lifecycle)
         self.telemetry.watch_inflight(lambda: self.held_bytes)
         self.lifecycle.enter(Capturing())
@@ -51,5 +52,5 @@ class _Lane:
         self.lifecycle.enter(Paused())
 
     def close(self, *, is_released):
-        self._instance.lifecycles.close(self.lifecycle.namespace.collection)
+        self._instance.lifecycles.close(self.lifecycle.namespace)
         self._instance.telemetries.close(self.lifecycle.namespace, is_released=is_released)

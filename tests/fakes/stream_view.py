@@ -12,8 +12,8 @@ from itertools import takewhile
 from types import SimpleNamespace
 
 import trio
-from tests.fakes.source import DATABASE
 from tests.fakes.stream import FakeWriter
+from tests.fakes.values import DATABASE
 
 from mnc.json_text import from_json, to_json
 from mnc.model import EncodedEvent

@@ -9,7 +9,15 @@ from mnc.encode.payloads import SHORTENED_FROM_BYTES
 from mnc.model import ClusterTime, EncodedEvent, Epoch, Namespace, StreamSeq
 from mnc.position.model import LaneProgress, Marker, Position, SavedCheckpoint, StreamPosition
 
-NAMESPACE = Namespace(database="test", collection="users")
+DATABASE = "test"
+
+
+def ns(name):
+    """Return the collection with this name in DATABASE, or the one that `database.name` names."""
+    return Namespace.of(name, home=DATABASE)
+
+
+NAMESPACE = ns("users")
 
 
 class Highest(random.Random):

@@ -18,6 +18,7 @@ from tests.injection.cluster_faults import (
 from tests.support.cluster import SIZE, Cluster
 from tests.support.jetstream import ask_jetstream, read_messages
 from tests.support.soak import SOAK
+from tests.support.writer import Writer
 
 READY_S = 60
 """An instance has to find its cluster first."""
@@ -76,6 +77,42 @@ def test_a_rollout_of_another_collection_misses_nothing(deploy, tmp_path):
             cluster.start(number).wait_ready(timeout_s=READY_S)
             deployment.db[new].insert_one({})
     deployment.finish(writer.events + SIZE)
+
+
+def test_a_rollout_of_another_default_database_leaves_the_stream_exact(
+    deploy, start_own_mongod, tmp_path
+):
+    """The Raft log outlives the change, and still has the collections' previous keys."""
+    deployment = deploy(mongod=start_own_mongod(), collections=("orders", "leads"))
+    deployment.settings |= {"MONGO_DATABASE": "shop", "MONGO_WATCH_COLLECTIONS": "orders,crm.leads"}
+    watched = {"shop": ["orders"], "crm": ["leads"]}
+    oracles = [deployment.new_oracle(database=it, collections=watched[it]) for it in watched]
+    writers = [Writer(deployment.mongo_uri, it, watched[it], seed=1) for it in watched]
+    cluster = Cluster(deployment, folder=tmp_path)
+    cluster.wait_working()
+    cluster.wait_whole()
+    deployment.settings |= {"MONGO_DATABASE": "crm", "MONGO_WATCH_COLLECTIONS": "shop.orders,leads"}
+    with writers[0], writers[1]:
+        for number in range(SIZE):
+            cluster.stop(number)
+            instance = cluster.start(number)
+            if number == 0:  # it has no majority yet
+                instance.wait_for_log("cluster.stranger")
+            else:
+                instance.wait_ready(timeout_s=READY_S)
+        cluster.wait_working()
+        for writer in writers:
+            writer.wait_for_events(20)
+    for oracle in oracles:
+        report = oracle.report(timeout_s=READY_S)
+        assert report.is_exact, report
+    cluster.wait_working()
+    for number in range(SIZE):
+        cluster.stop(number)
+    for oracle, writer in zip(oracles, writers, strict=True):
+        report = oracle.report()
+        assert report.is_exact, report
+        assert report.expected == writer.events
 
 
 def test_one_instance_completes_the_stream(deploy, start_own_nats, tmp_path):

@@ -19,6 +19,7 @@ from mnc.errors import (
     SinkUnavailableError,
     SourceUnavailableError,
 )
+from mnc.model import Namespace
 from mnc.service.http.admin import Admin, Login
 from mnc.service.http.app import build_app
 from mnc.service.http.latest_events import StoredEvent
@@ -245,6 +246,10 @@ def test_a_thousand_collections_can_be_searched(open_tab):
         assert len(tab.texts("tbody tr")) == 10
 
 
+def _namespace_of(name):
+    return Namespace.of(name, home="shop")
+
+
 class FakeRequests:
     """Remembers what was asked for. The owner of a collection does it seconds later."""
 
@@ -276,7 +281,7 @@ def test_a_collection_can_be_paused_resumed_and_rewound(open_tab):
     """After a login, each click asks for what the button says, and an error is shown."""
     probes = FakeProbes(lanes=[collection("shop.orders")])
     requests = FakeRequests(probes)
-    with serving(probes, admin=Admin(requests, Login(KEY), home="shop")) as url:
+    with serving(probes, admin=Admin(requests, Login(KEY), namespace_of=_namespace_of)) as url:
         tab = open_tab(url, timezone_id="Europe/Berlin")
         tab.sees("Healthy")
         tab.misses("Actions")
@@ -339,7 +344,9 @@ def test_everything_has_room_on_a_phone(open_tab):
             collection("shop.stock", "restarting", lag_s=0),
         ]
     )
-    with serving(probes, admin=Admin(FakeRequests(probes), Login(KEY), home="shop")) as url:
+    with serving(
+        probes, admin=Admin(FakeRequests(probes), Login(KEY), namespace_of=_namespace_of)
+    ) as url:
         tab = open_tab(f"{url}#{KEY}", viewport={"width": 360, "height": 740})
         tab.sees("Actions", within="tbody tr:first-child")
         assert tab.texts("tbody .rate")[0] == "123.5k/s"

@@ -10,14 +10,14 @@ from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.documents import FakeDocuments
 from tests.fakes.faults import one_millisecond
 from tests.fakes.lane_settings import FakeLaneSettings
-from tests.fakes.source import DATABASE, FakeSource
+from tests.fakes.source import FakeSource
 from tests.fakes.stream import FakeStream, FakeWriter
-from tests.fakes.values import saved
+from tests.fakes.values import ns, saved
 
 from mnc.capture.byte_budget import ByteBudget
 from mnc.lane.build import LaneBuilder
 from mnc.lifecycle import Lifecycles
-from mnc.model import Epoch, Namespace
+from mnc.model import Epoch
 from mnc.position.requests import SnapshotRequest
 from mnc.service.supervisor import Supervisor
 from mnc.telemetry.lane import LaneTelemetries
@@ -92,8 +92,7 @@ class World:
         return self.stream.position(collection)
 
     def checkpoint(self, collection):
-        namespace = Namespace(database=DATABASE, collection=collection)
-        progress = self.checkpoints.saved().get(namespace)
+        progress = self.checkpoints.saved().get(ns(collection))
         return progress and saved(progress)
 
     def is_exact(self, *collections):
@@ -133,10 +132,10 @@ class RecordingBuilder(LaneBuilder):
     silent: dict = field(default_factory=dict)
     """The errors of streams that can be prepared but don't answer lanes, by name."""
 
-    async def acquire_lane(self, collection, epoch, observer, **wishes):
-        if (stream := self.settings.of(collection).nats_stream_name) in self.silent:
+    async def acquire_lane(self, namespace, epoch, observer, **wishes):
+        if (stream := self.settings.of(namespace).nats_stream_name) in self.silent:
             raise self.silent[stream]
-        return await super().acquire_lane(collection, epoch, observer, **wishes)
+        return await super().acquire_lane(namespace, epoch, observer, **wishes)
 
     def build_reader(self, routes, **callbacks):
         self.readers.append(super().build_reader(routes, **callbacks))
@@ -174,7 +173,6 @@ def build_on(
     """Return a builder on a world of fakes."""
     broken = {}
     return RecordingBuilder(
-        home=getattr(world, "home", DATABASE),
         source=lambda _: world.source,
         documents=FakeDocuments(world.source),
         streams={
@@ -205,14 +203,14 @@ class Process:
         self.relinquished = []
         """Each collection that was relinquished, with its epoch."""
         self.builder = build_on(world, metrics=self.metrics, rng=rng, **parts)
-        self._lanes = Lifecycles(self.builder.home)
+        self._lanes = Lifecycles()
 
         self.supervisor = Supervisor(
             lanes=self._lanes,
             telemetries=LaneTelemetries(self.metrics),
             builder=self.builder,
             rng=rng,
-            relinquished=lambda name, epoch: self.relinquished.append((name, epoch)),
+            relinquished=lambda it, epoch: self.relinquished.append((it.collection, epoch)),
         )
         self.assign(*collections, epoch=epoch)
 
@@ -243,7 +241,7 @@ class Process:
 
     def assign_epochs(self, wanted):
         """Give it the collections of `wanted`, each with its epoch, and no others."""
-        self.supervisor.assign({name: Epoch(epoch) for name, epoch in wanted.items()})
+        self.supervisor.assign({ns(name): Epoch(epoch) for name, epoch in wanted.items()})
 
     @property
     def is_ready(self):
@@ -270,8 +268,8 @@ class Process:
 
     async def apply_requests(self):
         """Notice what operators ask; return the paused collections."""
-        requests = await self._world.store.all_requests(also=self.supervisor.paused().values())
-        return self.supervisor.apply_requests(requests)
+        requests = await self._world.store.all_requests(also=self.supervisor.paused())
+        return [it.collection for it in self.supervisor.apply_requests(requests)]
 
     def stop(self):
         self.supervisor.stop()

@@ -14,7 +14,7 @@ from pymongo.synchronous.pool import Connection
 
 from mnc.config import pipeline_stages
 from mnc.config.change_streams import CaptureOptions
-from mnc.model import ClusterTime
+from mnc.model import ClusterTime, Namespace
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.read import document_lookup, update_lookup
 from mnc.mongo.read.change_stream import MongoChangeSource, StartAt
@@ -106,6 +106,7 @@ async def read(uri, collections, start, *, count, is_forced=True, batch_size=300
 
     connection = MongoConnection(uri, app_name="lookups")
     source = MongoChangeSource(connection, options=CaptureOptions(**options))
+    namespaces = [Namespace.of(key, home=connection.database.name) for key in collections]
     with (
         trio.fail_after(_TIMEOUT_S),
         nearby(),
@@ -115,7 +116,7 @@ async def read(uri, collections, start, *, count, is_forced=True, batch_size=300
     ):
         at = StartAt(ClusterTime(start.time, start.inc))
         try:
-            async with aclosing(await source.open(collections, start=at)) as stream:
+            async with aclosing(await source.open(namespaces, start=at)) as stream:
                 while len(reading.events) < count:
                     reply = await stream.next_reply(batch_size=batch_size)
                     reading.events += reply.events.raws() if reply.events else ()

@@ -63,7 +63,8 @@ def _has(connection: MongoConnection, namespace: Namespace, path: str) -> bool |
         return None
 
 
-def hidden_fields(settings: Settings, keys: Sequence[str]) -> Mapping[Namespace, Sequence[str]]:
+def hidden_fields(
+    settings: Settings, namespaces: Sequence[Namespace]
+) -> Mapping[Namespace, Sequence[str]]:
     """Return the paths that are excluded or masked, by collection."""
-    home = settings.mongo_database
-    return {Namespace.of(it, home=home): settings.for_collection(it).hidden_fields for it in keys}
+    return {it: settings.for_collection(it).hidden_fields for it in namespaces}

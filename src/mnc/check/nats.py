@@ -18,6 +18,7 @@ from mnc.config import OversizePolicy, Retention, Settings
 from mnc.encode.subject import marker_subject
 from mnc.errors import SinkError, SinkRefusedError, SinkUnavailableError, StreamMissingError
 from mnc.json_text import from_json, to_json
+from mnc.model import Namespace
 from mnc.nats.config import retention, stream_config
 from mnc.nats.config.account import DEFAULT_REPLICAS, NewStream, Quota, choose_replicas
 from mnc.nats.config.bucket_config import StreamInfo, WantedBucket, plan_bucket
@@ -40,8 +41,8 @@ from mnc.position.model import BucketGeneration, StreamPosition
 
 _Answer = dict[str, Any]
 
-Markers = Mapping[str, StreamPosition | SinkError]
-"""By collection key, the position in the stream or the error from reading it.
+Markers = Mapping[Namespace, StreamPosition | SinkError]
+"""By collection, the position in the stream or the error from reading it.
 
 Collections without a position are omitted.
 """
@@ -56,12 +57,11 @@ _RISKS: tuple[OversizePolicy, ...] = ("stop", "deadletter", "objectstore")
 
 
 async def check_nats(
-    session: NatsSession, settings: Settings, watched: Sequence[str], *, timeout_s: float
+    session: NatsSession, settings: Settings, watched: Sequence[Namespace], *, timeout_s: float
 ) -> tuple[list[Finding], Markers | None]:
     """Check NATS and each stream, within `timeout_s` seconds or a little more.
 
-    `watched` are the keys of the collections. The session must be running. The markers are None if
-    JetStream doesn't answer.
+    The session must be running. The markers are None if JetStream doesn't answer.
     """
     deadline = trio.current_time() + timeout_s
     with trio.move_on_at(deadline) as scope:
@@ -72,8 +72,8 @@ async def check_nats(
         error = SinkUnavailableError(f"NATS can't be reached: {reason}", remedy=remedy)
         return [findings.problem("reachable", error)], None
     streams = {name: _StreamChecks(session, settings, name, deadline) for name in settings.streams}
-    for key in watched:
-        streams[settings.for_collection(key).nats_stream_name].watched.append(key)
+    for namespace in watched:
+        streams[settings.stream_of(namespace)].watched.append(namespace)
     # Read these before sending requests, because unanswered requests may make the session
     # reconnect.
     found, max_payload_bytes = await session.call(_server), session.max_payload_bytes
@@ -101,7 +101,7 @@ async def check_nats(
     found += findings.server_storage(needed, known)
     if len(answered) < len(streams):
         return found, None
-    markers: dict[str, StreamPosition | SinkError] = {}
+    markers: dict[Namespace, StreamPosition | SinkError] = {}
     for checks in answered.values():
         markers.update(checks.markers or {})
     return found, markers
@@ -122,7 +122,7 @@ class _StreamChecks:
         oversizes = {it.nats_oversize for it in sections if it.nats_stream_name == stream}
         self.oversize = min(oversizes, key=_RISKS.index)
         self.keeps_payloads = "objectstore" in oversizes
-        self.watched: list[str] = []
+        self.watched: list[Namespace] = []
         self.findings: list[Finding] = []
         self.markers: Markers | None = None
         """None if JetStream doesn't answer."""
@@ -429,7 +429,9 @@ class _StreamChecks:
         read.
         """
         not_read = SinkUnavailableError("JetStream didn't answer in time")
-        found: dict[str, StreamPosition | SinkError | None] = dict.fromkeys(self.watched, not_read)
+        found: dict[Namespace, StreamPosition | SinkError | None] = dict.fromkeys(
+            self.watched, not_read
+        )
         timeout_s = self._left_s()
         api = StreamApi(self._session, stream=self._stream, timeout_s=timeout_s)
         # A running connector may publish to these subjects, but a single read is unlikely to race
@@ -437,21 +439,21 @@ class _StreamChecks:
         lookup = MessageLookup(api, is_exclusive=True)
         limiter = trio.CapacityLimiter(100)  # JetStream drops requests beyond 10,000
 
-        async def read(name: str) -> None:
+        async def read(namespace: Namespace) -> None:
             async with limiter:
-                asked_at = trio.current_time()
+                asked_at, key = trio.current_time(), self._settings.key_of(namespace)
                 try:
-                    last = await last_positions(api, self._subjects, name, lookup=lookup)
-                    found[name] = last.fenced_by_last_message
+                    last = await last_positions(api, self._subjects, key, lookup=lookup)
+                    found[namespace] = last.fenced_by_last_message
                 except SinkError as error:
-                    found[name] = error
+                    found[namespace] = error
                     if trio.current_time() - asked_at >= timeout_s:
                         nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
-            for name in self.watched:
-                nursery.start_soon(read, name)
-        return {name: position for name, position in found.items() if position is not None}
+            for namespace in self.watched:
+                nursery.start_soon(read, namespace)
+        return {it: position for it, position in found.items() if position is not None}
 
     async def _has_full_disk(self) -> bool:
         """Return whether the server fails to stage an atomic batch on its disk.
@@ -459,7 +461,7 @@ class _StreamChecks:
         The test batch is never stored, because its `REFUSED` headers state an expectation that no
         stream meets.
         """
-        subject = marker_subject(self._stream, next(iter(self.watched), ""))
+        subject = marker_subject(self._stream, next(map(self._settings.key_of, self.watched), ""))
         if self._denied([subject]):
             return False
         batch = {"Nats-Batch-Id": "mnc check", "Nats-Batch-Sequence": "1", "Nats-Batch-Commit": "1"}
@@ -488,10 +490,11 @@ class _StreamChecks:
             verbs.append("CREATE")
         elif not stream_config.takes(config, self._subjects.wildcards):
             verbs.append("UPDATE")
-        markers = [marker_subject(self._stream, name) for name in self.watched]
+        keys = [self._settings.key_of(it) for it in self.watched]
+        markers = [marker_subject(self._stream, key) for key in keys]
         return [
             *(f"$JS.API.STREAM.{verb}.{self._stream}" for verb in verbs),
-            *(self._subjects.of(name)[0] for name in self.watched),
+            *(self._subjects.of(key)[0] for key in keys),
             *(markers if has_markers else ()),
         ]
 

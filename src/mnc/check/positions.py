@@ -24,7 +24,7 @@ _positions = Check("MongoDB", "positions")
 
 
 def position_findings(
-    settings: Settings, watched: Sequence[str], markers: Markers, in_mongo: KnownPositions
+    settings: Settings, watched: Sequence[Namespace], markers: Markers, in_mongo: KnownPositions
 ) -> Iterator[Finding]:
     """Compare the positions of the `watched` collections with the oplog.
 
@@ -35,54 +35,59 @@ def position_findings(
     stored, now, oldest = in_mongo.stored, in_mongo.now, in_mongo.oldest
     if stored is None or now is None:
         return
-    reached: dict[str, ClusterTime] = {}
-    errors: dict[str, MncError] = {}
-    foreign: dict[str, SinkRefusedError] = {}
-    for name in watched:
-        marker, document = markers.get(name), stored.get(name)
+
+    def names(namespaces: Sequence[Namespace]) -> str:
+        return format_names([settings.key_of(it) for it in namespaces])
+
+    reached: dict[Namespace, ClusterTime] = {}
+    errors: dict[Namespace, MncError] = {}
+    foreign: dict[Namespace, SinkRefusedError] = {}
+    for namespace in watched:
+        marker, document = markers.get(namespace), stored.get(namespace)
         if isinstance(marker, StreamPosition):
             try:
-                check_database(marker, Namespace.of(name, home=settings.mongo_database))
+                check_database(marker, namespace)
             except SinkRefusedError as error:
-                foreign[name] = error
+                foreign[namespace] = error
                 continue
         if isinstance(marker, SinkError):
-            errors[name] = marker
+            errors[namespace] = marker
         elif isinstance(document, CheckpointError):
-            errors[name] = document
+            errors[namespace] = document
         elif checkpoint := resume_from(marker, document):
-            reached[name] = checkpoint.position.token.cluster_time
+            reached[namespace] = checkpoint.position.token.cluster_time
     if errors:
-        yield _unreadable(errors)
+        yield _unreadable({settings.key_of(it): error for it, error in errors.items()})
     yield from (_positions.problem(it.message, it.remedy) for it in foreign.values())
-    ahead = [name for name, time in reached.items() if time.seconds > now.seconds + _FUTURE_SLACK_S]
-    lost = [name for name, time in reached.items() if oldest is not None and time < oldest]
+    ahead = [it for it, time in reached.items() if time.seconds > now.seconds + _FUTURE_SLACK_S]
+    lost = [it for it, time in reached.items() if oldest is not None and time < oldest]
     gone, found = {*ahead, *lost}, {*reached, *errors, *foreign}
-    known = [name for name in reached if name not in gone]
+    known = [it for it in reached if it not in gone]
     if ahead:
         yield _positions.problem(
-            f"the positions of {format_names(ahead)} are in the future, according to this "
+            f"the positions of {names(ahead)} are in the future, according to this "
             "MongoDB's cluster time",
             "check that MONGO_URI names the cluster whose events are in NATS_STREAM_NAME",
         )
     if lost:
         yield _positions.problem(
-            f"the oplog no longer reaches back to the positions of {format_names(lost)}",
+            f"the oplog no longer reaches back to the positions of {names(lost)}",
             "check that MONGO_URI names the cluster whose events are in NATS_STREAM_NAME; "
             "if it does, events are lost, and MONGO_ON_HISTORY_LOST decides how to continue",
         )
     if known:
-        example = next((it for it in known if settings.for_collection(it).takes_snapshots), None)
-        age_s = max(now.seconds - min(reached[name].seconds for name in known), 0)
+        with_snapshots = (it for it in known if settings.for_collection(it).takes_snapshots)
+        example = next(map(settings.key_of, with_snapshots), None)
+        age_s = max(now.seconds - min(reached[it].seconds for it in known), 0)
         yield _positions.ok(
-            f"{format_names(known)}: the oldest position is from {format_duration(age_s)} ago",
+            f"{names(known)}: the oldest position is from {format_duration(age_s)} ago",
             f"MONGO_SNAPSHOT only applies to new collections; to snapshot {example}, "
             f"run mnc snapshot {collection_argument(example)}"
             if example
             else "",
         )
-    if new := [name for name in watched if name not in found]:
-        yield _positions.ok(f"{format_names(new)}: none yet; mnc serve stores one at its start")
+    if new := [it for it in watched if it not in found]:
+        yield _positions.ok(f"{names(new)}: none yet; mnc serve stores one at its start")
 
 
 def _unreadable(errors: Mapping[str, MncError]) -> Finding:

@@ -35,41 +35,41 @@ query."""
 class SubjectMemory:
     """Counts the documents of the collections whose subjects contain the document's id."""
 
-    def __init__(self, settings: Settings, watched: Sequence[str]) -> None:
-        """`watched` are the keys of the collections."""
+    def __init__(self, settings: Settings, watched: Sequence[Namespace]) -> None:
         self._settings = settings
         self._with_ids = [
-            key for key in watched if settings.template_of(settings.for_collection(key)).has_id
+            it for it in watched if settings.template_of(settings.for_collection(it)).has_id
         ]
-        self._counts: dict[str, int | None] = {}
-        """The number of documents by key; None if the user may not count them."""
+        self._counts: dict[Namespace, int | None] = {}
+        """The number of documents; None if the user may not count them."""
 
     async def count(self, connection: MongoConnection) -> None:
         """Ask MongoDB for the sizes, which it reads from its metadata.
 
         Cancellation: `finding` covers the collections that were counted so far.
         """
-        keys = self._with_ids
+        namespaces = self._with_ids
 
         async def count_from(begin: int) -> None:
-            part = keys[begin : begin + _COUNTED_TOGETHER]
+            part = namespaces[begin : begin + _COUNTED_TOGETHER]
             self._counts.update(await connection.ask_source(self._count, connection, part))
 
         with suppress(SourceError):  # the other checks report it
-            await for_each(range(0, len(keys), _COUNTED_TOGETHER), count_from, at_once=4)
+            await for_each(range(0, len(namespaces), _COUNTED_TOGETHER), count_from, at_once=4)
 
-    def _count(self, connection: MongoConnection, keys: Sequence[str]) -> Mapping[str, int | None]:
-        by_database = defaultdict[str, dict[str, str]](dict)
-        for key in keys:
-            namespace = Namespace.of(key, home=self._settings.mongo_database)
-            by_database[namespace.database][namespace.collection] = key
-        counts: dict[str, int | None] = {}
-        for database, by_name in by_database.items():
+    def _count(
+        self, connection: MongoConnection, namespaces: Sequence[Namespace]
+    ) -> Mapping[Namespace, int | None]:
+        by_database = defaultdict[str, list[str]](list)
+        for namespace in namespaces:
+            by_database[namespace.database].append(namespace.collection)
+        counts: dict[Namespace, int | None] = {}
+        for database, names in by_database.items():
             # A view has no events, and counting it would run its whole pipeline.
-            views = replaced_among(connection.client, database, by_name)
-            for name, key in by_name.items():
-                namespace = Namespace(database=database, collection=name)
-                counts[key] = 0 if name in views else _size_of(namespace, connection)
+            views = replaced_among(connection.client, database, names)
+            for name in names:
+                namespace = Namespace(database, name)
+                counts[namespace] = 0 if name in views else _size_of(namespace, connection)
         return counts
 
     def finding(self) -> Finding:
@@ -87,7 +87,7 @@ def _size_of(namespace: Namespace, connection: MongoConnection) -> int | None:
 
 
 def estimate(
-    settings: Settings, with_ids: Sequence[str], counts: Mapping[str, int | None]
+    settings: Settings, with_ids: Sequence[Namespace], counts: Mapping[Namespace, int | None]
 ) -> Finding:
     """Warn if the subjects of the collections `with_ids` may need much memory. Pure.
 
@@ -96,8 +96,8 @@ def estimate(
     check = Check("NATS", "subject memory")
     if not with_ids:
         return check.ok("no collection has a subject per document")
-    denied = [key for key in with_ids if key in counts and counts[key] is None]
-    late = [key for key in with_ids if key not in counts]
+    denied = [settings.key_of(it) for it in with_ids if it in counts and counts[it] is None]
+    late = [settings.key_of(it) for it in with_ids if it not in counts]
     gaps, remedies = [], []
     if denied:
         gaps.append(f"this user lacks the privilege to count {format_names(denied)}")
@@ -105,10 +105,10 @@ def estimate(
     if late:
         gaps.append(f"MongoDB didn't count {format_names(late)} in time")
         remedies.append("raise --timeout")
-    with_buckets = {key for key in counts if settings.for_collection(key).nats_kv_bucket}
-    documents = {key: count for key, count in counts.items() if count}
+    with_buckets = {it for it in counts if settings.for_collection(it).nats_kv_bucket}
+    documents = {it: count for it, count in counts.items() if count}
     # In a key-value bucket, each key is another subject.
-    subjects = Counter({key: n * (1 + (key in with_buckets)) for key, n in documents.items()})
+    subjects = Counter({it: n * (1 + (it in with_buckets)) for it, n in documents.items()})
     least, most = (subjects.total() * each for each in _BYTES_PER_SUBJECT)
     found = "each document will have its own subject, and the collections are empty"
     if documents:
@@ -118,7 +118,7 @@ def estimate(
             "holds them"
         )
     if most >= _WARN_FROM_BYTES:
-        largest = [key for key, _ in subjects.most_common(3)]
+        largest = [settings.key_of(it) for it, _ in subjects.most_common(3)]
         found += f"; the most are in {format_names(largest)}"
         remedy = (
             "give the servers that much memory; or, if no consumer filters by document, replace "

@@ -4,7 +4,7 @@ Commands take names, not globs. But MongoDB allows `*` and `?` in a name, so onl
 tell whether `faq?` is a collection or a glob that was passed by mistake.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 
 import click
 import trio
@@ -18,32 +18,33 @@ from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.read.documents import collection_kinds
 
 
-def named_collections(settings: Settings, names: Sequence[str]) -> Mapping[str, Namespace]:
-    """Return the named collections by the keys that commands print.
+def named_collections(settings: Settings, names: Sequence[str]) -> Sequence[Namespace]:
+    """Return the collections with these names, each once.
 
     MongoDB is asked only about names that contain a wildcard. Raises ConfigError for a collection
     that isn't watched, UsageError for a glob, and SourceError or CheckpointError.
     """
     namespaces = watched(settings, names)
-    ambiguous = {key: namespace for key, namespace in namespaces.items() if is_glob(key)}
-    for key, namespace in ambiguous.items():
+    ambiguous = [it for it in namespaces if is_glob(settings.key_of(it))]
+    for namespace in ambiguous:
+        key = settings.key_of(namespace)
         if is_glob(namespace.database) and key in settings.mongo_watch_collections:
             raise _glob_error(key)  # a glob for databases, copied from the settings
-    if ambiguous and (globs := trio.run(_unknown, settings, ambiguous.items())):
-        raise _glob_error(globs[0])
+    if ambiguous and (globs := trio.run(_unknown, settings, ambiguous)):
+        raise _glob_error(settings.key_of(globs[0]))
     return namespaces
 
 
-async def _unknown(settings: Settings, named: Iterable[tuple[str, Namespace]]) -> Sequence[str]:
-    """Return the keys that have neither a collection nor a checkpoint.
+async def _unknown(settings: Settings, named: Iterable[Namespace]) -> Sequence[Namespace]:
+    """Return the collections that neither exist nor have a checkpoint.
 
     The checkpoint is checked too, because a dropped collection may still have one.
     """
     mongo = MongoConnection.of(settings, app_name="mnc")
     checkpoints = MongoRequests.of(settings, mongo)
     unknown = [
-        key
-        for key, it in named
+        it
+        for it in named
         if await checkpoints.state(it) is None
         and not await mongo.ask_source(collection_kinds, mongo.client, it.database, [it.collection])
     ]

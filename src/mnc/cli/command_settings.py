@@ -69,22 +69,20 @@ def nats_settings(environ: Mapping[str, str]) -> Settings:
     return settings_without_mongo(environ, "NATS_", *needed)
 
 
-def watched(settings: Settings, collections: Sequence[str]) -> Mapping[str, Namespace]:
-    """Map each collection's display name to its namespace. Raises ConfigError if unwatched."""
-    for name in collections:
-        if not settings.selections.wants(name):
+def watched(settings: Settings, names: Sequence[str]) -> Sequence[Namespace]:
+    """Return the collections with these names, each once. Raises ConfigError if unwatched."""
+    for name in names:
+        if not settings.selections.wants(settings.namespace_of(name)):
             if is_glob(name):
                 raise ConfigError(
                     "MONGO_WATCH_COLLECTIONS",
                     f"{name!r} is a glob, not the name of a watched collection",
                     remedy=GLOB_REMEDY,
                 )
-            close = get_close_matches(name, settings.selections.names, n=1)
+            close = get_close_matches(name, map(settings.key_of, settings.selections.names), n=1)
             raise ConfigError(
                 "MONGO_WATCH_COLLECTIONS",
                 f"{name!r} is not a watched collection",
                 remedy=f"did you mean {close[0]!r}?" if close else "",
             )
-    home = settings.mongo_database
-    namespaces = (Namespace.of(name, home=home) for name in collections)
-    return {it.key(home=home): it for it in namespaces}
+    return list(dict.fromkeys(map(settings.namespace_of, names)))

@@ -45,8 +45,8 @@ def config(*, as_json: bool, schema: bool, events: str | None) -> None:
         return
     if events is not None:
         settings = load_settings(os.environ)
-        (key,) = watched(settings, [events])
-        print_json(json.dumps(event_schema(settings.for_collection(key)), indent=2))
+        (namespace,) = watched(settings, [events])
+        print_json(json.dumps(event_schema(settings.for_collection(namespace)), indent=2))
         return
     in_force = settings_in_force(os.environ)
     for warning in find_setting_warnings(os.environ, load_settings(os.environ)):

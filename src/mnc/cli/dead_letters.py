@@ -28,7 +28,7 @@ from mnc.encode.document_id import Digest, decode_document_id, encode_document_i
 from mnc.encode.subject import NO_DOCUMENT, dead_letter_subject
 from mnc.errors import MncError, SinkRefusedError
 from mnc.json_text import to_json
-from mnc.model import BRACKETS, DOCUMENT_OPERATIONS, Namespace, StreamSeq
+from mnc.model import BRACKETS, DOCUMENT_OPERATIONS, StreamSeq
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.read.documents import MongoDocuments
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage, discard_all, is_delete_marker
@@ -426,7 +426,7 @@ async def _publish(settings: Settings, letters: Sequence[_Letter]) -> set[Stream
     mongo = MongoConnection.of(settings, app_name="mnc")
     queries, existing = {}, set[tuple[str, str]]()
     for name, of_collection in ids.items():
-        namespace = Namespace.of(name, home=settings.mongo_database)
+        namespace = settings.namespace_of(name)
         queries[namespace] = to_extended_json({"_id": {"$in": [*of_collection.values()]}}).decode()
         found = await MongoDocuments(mongo).ids(namespace, where=queries[namespace])
         existing |= {(name, encode_document_id(document_id)) for document_id in found}
@@ -438,7 +438,8 @@ async def _publish(settings: Settings, letters: Sequence[_Letter]) -> set[Stream
             ),
             needs_idle=True,
         )
-        await carry_out(settings, sorted({name for name, _ in existing}), request)
+        names = sorted({name for name, _ in existing})
+        await carry_out(settings, [*map(settings.namespace_of, names)], request)
     return {it.stream_seq for it in letters if (it.collection, it.token) in existing}
 
 
@@ -506,7 +507,7 @@ async def _purge(api: StreamApi, subject: str, last: StreamSeq) -> None:
 
 def _why_kept(collection: str, settings: Settings) -> str:
     """Return why the dead letter of a deleted document is kept, and what to do."""
-    has_brackets = settings.for_collection(collection).operations >= BRACKETS
+    has_brackets = settings.for_collection(settings.namespace_of(collection)).operations >= BRACKETS
     snapshot = f"`mnc snapshot {collection_argument(collection)}`"
     remedy = (
         f"run {snapshot}, which makes them remove it"

@@ -5,7 +5,7 @@ other request, so no instance has to stop and no event has to be removed from th
 """
 
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
@@ -51,17 +51,17 @@ def forget(
     moment starts over when a connector next watches it.
     """
     settings = command_settings()
-    home = settings.mongo_database
-    names = {it: it.key(home=home) for it in (Namespace.of(it, home=home) for it in collections)}
-    for name, state in trio.run(_states, settings, names).items():
-        for loss in _losses(settings, name, state):
-            tell(f"{name}: {loss}")
+    namespaces = list(dict.fromkeys(map(settings.namespace_of, collections)))
+    for namespace, state in trio.run(_states, settings, namespaces).items():
+        for loss in _losses(settings, namespace, state):
+            tell(f"{settings.key_of(namespace)}: {loss}")
     if not is_confirmed:
         _confirm()
-    outcomes = trio.run(_request, settings, names, 0.0 if no_wait else _WAIT_S)
-    for namespace, name in names.items():
-        print_outcome(namespace, outcomes[namespace], None, home=home, as_json=as_json)
+    outcomes = trio.run(_request, settings, namespaces, 0.0 if no_wait else _WAIT_S)
+    for namespace in namespaces:
+        print_outcome(settings, namespace, outcomes[namespace], None, as_json=as_json)
         if outcomes[namespace] == REQUESTED and not no_wait:
+            name = settings.key_of(namespace)
             tell(f"{name} starts over as soon as `mnc serve` watches it; the request is stored")
 
 
@@ -74,9 +74,9 @@ def _confirm() -> None:
         raise click.ClickException(f"nothing was forgotten{hint}")
 
 
-def _losses(settings: Settings, name: str, state: RequestState) -> Iterator[str]:
+def _losses(settings: Settings, namespace: Namespace, state: RequestState) -> Iterator[str]:
     """Yield the consequences of forgetting a collection, one sentence each."""
-    own = settings.for_collection(name)
+    own = settings.for_collection(namespace)
     since = "its position"
     if state.reached is not None:
         since += f", {datetime.fromtimestamp(state.reached.seconds, UTC):%Y-%m-%dT%H:%M:%SZ},"
@@ -92,20 +92,22 @@ def _losses(settings: Settings, name: str, state: RequestState) -> Iterator[str]
     yield f"its published events stay in stream {own.nats_stream_name}"
 
 
-async def _states(settings: Settings, names: Mapping[Namespace, str]) -> Mapping[str, RequestState]:
+async def _states(
+    settings: Settings, namespaces: Sequence[Namespace]
+) -> Mapping[Namespace, RequestState]:
     """Return each collection's state. Raises CheckpointError, also for a missing checkpoint."""
     states = {}
     async with open_requests(settings) as requests:
-        for namespace, name in names.items():
+        for namespace in namespaces:
             state = await requests.state(namespace)
             if state is None:
-                raise _no_checkpoint(name, settings.stream_of(namespace))
-            states[name] = state
+                raise _no_checkpoint(settings.key_of(namespace), settings.stream_of(namespace))
+            states[namespace] = state
     return states
 
 
 async def _request(
-    settings: Settings, names: Mapping[Namespace, str], wait_s: float
+    settings: Settings, namespaces: Sequence[Namespace], wait_s: float
 ) -> Mapping[Namespace, str]:
     """Store the requests, and return each collection's outcome after at most `wait_s`."""
     request = Request(
@@ -122,7 +124,7 @@ async def _request(
         outcomes[namespace] = outcome
 
     async with open_requests(settings) as requests:
-        await store_and_wait(settings, requests, names, request, wait_s=wait_s, report=note)
+        await store_and_wait(settings, requests, namespaces, request, wait_s=wait_s, report=note)
     return outcomes
 
 

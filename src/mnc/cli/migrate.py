@@ -36,7 +36,7 @@ from mnc.errors import (
     StreamMissingError,
 )
 from mnc.json_text import from_json
-from mnc.model import NO_MESSAGE, Namespace, Operation, ResumeToken
+from mnc.model import NO_MESSAGE, Operation, ResumeToken
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.checkpoints.other_connector_tokens import EarlierTokens, earlier_tokens
 from mnc.mongo.connection.client import MongoConnection
@@ -139,7 +139,9 @@ async def _migrate(
     )
     database = settings.mongo_database
     place = place or f"{database}.{settings.mongo_resume_tokens_collection}"
-    places = {name: place.replace("*", name) for name in settings.selections.names}
+    places = {
+        name: place.replace("*", name) for name in map(settings.key_of, settings.selections.names)
+    }
     async with connected_stream(settings, "mnc migrate", timeout_s) as api:
         await mongo.check()  # the calls below may wait much longer for a server
         earlier = {it: await earlier_tokens(mongo, it) for it in dict.fromkeys(places.values())}
@@ -157,7 +159,7 @@ async def _migrate(
             await stream.ensure()
             for name, decision in plan.items():
                 if decision.token is not None:
-                    await take_over(name, decision.token, database, stream=stream, store=store)
+                    await take_over(settings, name, decision.token, stream=stream, store=store)
     await mongo.close()
     return plan
 
@@ -166,7 +168,7 @@ async def _positions(
     settings: Settings, collection: str, *, api: StreamApi, store: MongoCheckpointStore
 ) -> tuple[ResumeToken | None, ResumeToken | None]:
     """Return the tokens for `KnownPositions.event` and `KnownPositions.own`."""
-    document = await store.load(Namespace.of(collection, home=settings.mongo_database))
+    document = await store.load(settings.namespace_of(collection))
     event, own = None, resume_from(None, document)
     with suppress(StreamMissingError):
         last = await last_positions(
@@ -306,7 +308,12 @@ async def lost_positions(source: MongoChangeSource, positions: Sequence[KnownPos
 
 
 async def take_over(
-    name: str, token: ResumeToken, database: str, *, stream: JetStream, store: MongoCheckpointStore
+    settings: Settings,
+    name: str,
+    token: ResumeToken,
+    *,
+    stream: JetStream,
+    store: MongoCheckpointStore,
 ) -> None:
     """Store the token from which the next `mnc serve` continues. Safe to repeat.
 
@@ -328,7 +335,7 @@ async def take_over(
         reached = LaneProgress(position=Position(token=token), stream_seq=NO_MESSAGE)
     else:
         reached = replace(fence.progress, position=fence.position.advance(token))
-    await store.save(Namespace.of(name, home=database), reached)
+    await store.save(settings.namespace_of(name), reached)
 
 
 async def _loss(source: MongoChangeSource, token: ResumeToken) -> SourceError | None:

@@ -13,7 +13,6 @@ import click
 from mnc.cli.command_settings import PLACEHOLDER_COLLECTIONS
 from mnc.config import load_settings
 from mnc.errors import ConfigError
-from mnc.model import Namespace
 
 
 def _as_key(_: click.Context, __: click.Parameter, name: str | None) -> str | None:
@@ -24,10 +23,10 @@ def _as_key(_: click.Context, __: click.Parameter, name: str | None) -> str | No
     if name is None:
         return None
     try:
-        home = load_settings({**PLACEHOLDER_COLLECTIONS, **os.environ}).mongo_database
+        settings = load_settings({**PLACEHOLDER_COLLECTIONS, **os.environ})
     except ConfigError:
         return name
-    return Namespace.of(name, home=home).key(home=home)
+    return settings.key_of(settings.namespace_of(name))
 
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])

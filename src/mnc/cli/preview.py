@@ -60,8 +60,8 @@ def preview(
     has, because a misspelt field hides nothing.
     """
     settings = command_settings()
-    keys = list(named_collections(settings, collections))
-    trio.run(_Preview(settings, count).run, keys, ago, as_json)
+    namespaces = named_collections(settings, collections)
+    trio.run(_Preview(settings, count).run, namespaces, ago, as_json)
 
 
 class _Preview:
@@ -71,15 +71,18 @@ class _Preview:
         self._mongo = MongoConnection.of(settings, app_name="mnc preview")
         self._encoders = CollectionEncoders(settings)
 
-    async def run(self, keys: Sequence[str], ago: timedelta | None, as_json: bool) -> None:
-        """Print messages of the collections `keys`, or of all watched ones. Raises SourceError."""
+    async def run(
+        self, namespaces: Sequence[Namespace], ago: timedelta | None, as_json: bool
+    ) -> None:
+        """Print messages of these collections, or of all watched ones. Raises SourceError."""
         await self._mongo.check()  # the calls below may wait much longer for a server
-        keys = keys or await watched_collections(self._mongo, self._settings.selections)
-        for name in keys:
+        namespaces = namespaces or await watched_collections(self._mongo, self._settings.selections)
+        for namespace in namespaces:
+            name = self._settings.key_of(namespace)
             if ago is None:
-                events, what = await self._of_documents(name), "documents"
+                events, what = await self._of_documents(namespace), "documents"
             else:
-                events, what = await self._of_changes(name, ago), "changes since then"
+                events, what = await self._of_changes(namespace, ago), "changes since then"
             for event in events[: self._count]:
                 if as_json:
                     print_json(_json_line(name, event))
@@ -87,31 +90,33 @@ class _Preview:
                     _print_message(event)
             if not events:
                 tell(f"{name} has no {what}")
-        hidden = hidden_fields(self._settings, keys)
+        hidden = hidden_fields(self._settings, namespaces)
         for finding in await find_absent_fields(self._mongo, hidden):
             tell(f"{finding.found}; {finding.remedy}")
         await self._mongo.close()
 
-    async def _of_documents(self, name: str) -> Sequence[EncodedEvent]:
+    async def _of_documents(self, namespace: Namespace) -> Sequence[EncodedEvent]:
         """Return the events of the first documents, as in a snapshot."""
         chunk = await MongoDocuments(self._mongo).read(
-            Namespace.of(name, home=self._settings.mongo_database),
+            namespace,
             after="",
             since=ClusterTime(1, 1),
             limit=self._count,
-            pipeline=self._settings.for_collection(name).mongo_pipeline,
+            pipeline=self._settings.for_collection(namespace).mongo_pipeline,
         )
         now, snapshot = datetime.now(UTC).replace(tzinfo=None), Snapshot(_BEFORE_ALL)
         return [
-            self._encoders.encode(with_token(it.change, snapshot, read_at=now), name)
+            self._encoders.encode(with_token(it.change, snapshot, read_at=now), namespace)
             for it in chunk.documents
             if it.change is not None
         ]
 
-    async def _of_changes(self, name: str, ago: timedelta) -> Sequence[EncodedEvent]:
+    async def _of_changes(self, namespace: Namespace, ago: timedelta) -> Sequence[EncodedEvent]:
         """Return the events of the first changes since an earlier time."""
         settings = self._settings
-        options = CaptureOptions.of(name, settings.for_collection(name), settings.selections)
+        options = CaptureOptions.of(
+            namespace, settings.for_collection(namespace), settings.selections
+        )
         source = MongoChangeSource(self._mongo, options=options)
         now = (await source.current_token()).cluster_time
         # The current token is one tick after the last change. Stop at that change instead, because
@@ -122,12 +127,12 @@ class _Preview:
         events: list[EncodedEvent] = []
         is_complete = False
         while not is_complete:
-            stream = await source.open((name,), start=start)
+            stream = await source.open((namespace,), start=start)
             try:
                 invalidated = False
                 while not (is_complete or invalidated):
                     reply = await stream.next_reply(batch_size=FIRST_BATCH_SIZE)
-                    events += self._encode(name, reply)
+                    events += self._encode(namespace, reply)
                     is_complete = len(events) >= self._count or reply.token.cluster_time >= end
                     invalidated, start = reply.invalidated, StartAfter(reply.token)
             except PositionLostError as error:
@@ -139,14 +144,13 @@ class _Preview:
                 await stream.aclose()
         return events
 
-    def _encode(self, name: str, reply: Reply) -> Sequence[EncodedEvent]:
+    def _encode(self, namespace: Namespace, reply: Reply) -> Sequence[EncodedEvent]:
         found = demultiplex(
             reply.events,
-            frontiers={name: _BEFORE_ALL},
-            home=self._settings.mongo_database,
-            operations=lambda key: self._settings.for_collection(key).operations,
+            frontiers={namespace: _BEFORE_ALL},
+            operations=lambda it: self._settings.for_collection(it).operations,
             encode=self._encoders.encode,
-        ).get(name, CollectionEvents())
+        ).get(namespace, CollectionEvents())
         if found.error is not None:
             raise found.error
         return found.events

@@ -8,7 +8,7 @@ exit, a failover and a restart. Progress is shown as a bar on a terminal, and as
 import math
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
@@ -19,7 +19,7 @@ import trio
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from mnc.cli.collection_arguments import named_collections
-from mnc.cli.command_settings import command_settings, watched
+from mnc.cli.command_settings import command_settings
 from mnc.cli.console import EscapingConsole
 from mnc.cli.output import print_json, print_line, tell
 from mnc.config import Settings
@@ -81,14 +81,13 @@ class Request:
 def submit(collections: Sequence[str], request: Request, *, no_wait: bool, as_json: bool) -> None:
     """Submit a request for each of `collections`, and print the outcomes."""
     settings = command_settings()
-    keys = list(named_collections(settings, collections))
-
-    report = partial(print_outcome, home=settings.mongo_database, as_json=as_json)
-    trio.run(partial(carry_out, settings, keys, request, no_wait=no_wait, report=report))
+    namespaces = named_collections(settings, collections)
+    report = partial(print_outcome, settings, as_json=as_json)
+    trio.run(partial(carry_out, settings, namespaces, request, no_wait=no_wait, report=report))
 
 
 def print_outcome(
-    namespace: Namespace, state: str, documents: int | None, *, home: str, as_json: bool
+    settings: Settings, namespace: Namespace, state: str, documents: int | None, *, as_json: bool
 ) -> None:
     """Print the outcome of a collection's request. Scripts parse this text."""
     found: dict[str, object] = {"collection": str(namespace), "state": state}
@@ -98,29 +97,27 @@ def print_outcome(
     if as_json:
         print_json(to_json(found))
     else:
-        print_line(f"{namespace.key(home=home)}: {state}")
+        print_line(f"{settings.key_of(namespace)}: {state}")
 
 
 async def carry_out(
     settings: Settings,
-    collections: Sequence[str],
+    namespaces: Sequence[Namespace],
     request: Request,
     *,
     no_wait: bool = False,
     report: Callable[[Namespace, str, int | None], None] = lambda *_: None,
 ) -> None:
-    """Store a request for each of `collections`, and wait until all are done.
+    """Store a request for each of these watched collections, and wait until all are done.
 
     The preconditions of all collections are checked first; if any fails, nothing is requested.
     `report` is called with each collection's outcome, even after an error, unless no request was
     stored at all.
 
-    Raises ConfigError if a collection isn't among the watched ones, and CheckpointError or an
-    ExceptionGroup of them.
+    Raises CheckpointError, or an ExceptionGroup of them.
     """
-    names = {namespace: key for key, namespace in watched(settings, collections).items()}
     async with open_requests(settings) as requests:
-        store = await _check_preconditions(requests, names, request, settings)
+        store = await _check_preconditions(requests, namespaces, request, settings)
 
         def is_done(state: RequestState) -> bool:
             if store not in {None, state.store}:
@@ -128,26 +125,27 @@ async def carry_out(
             return request.is_done(state)
 
         checked, wait_s = replace(request, is_done=is_done), 0.0 if no_wait else math.inf
-        await store_and_wait(settings, requests, names, checked, wait_s=wait_s, report=report)
+        await store_and_wait(settings, requests, namespaces, checked, wait_s=wait_s, report=report)
 
 
 async def store_and_wait(
     settings: Settings,
     requests: MongoRequests,
-    names: Mapping[Namespace, str],
+    namespaces: Sequence[Namespace],
     request: Request,
     *,
     wait_s: float,
     report: Callable[[Namespace, str, int | None], None],
 ) -> None:
-    """Store a request for each collection in `names`, and wait up to `wait_s` for all of them.
+    """Store a request for each collection, and wait up to `wait_s` for all of them.
 
     This doesn't wait for a collection that isn't watched, because it has no owner. `report` is as
     for `carry_out`; the outcome of a pending request is REQUESTED. Raises CheckpointError.
     """
-    states = dict.fromkeys(names, _NOT_REQUESTED)  # removed once reported
+    states = dict.fromkeys(namespaces, _NOT_REQUESTED)  # removed once reported
     try:
-        for namespace, name in names.items():
+        for namespace in namespaces:
+            name = settings.key_of(namespace)
             try:
                 is_stored = await request.store(requests, namespace)
             except CheckpointUnavailableError:
@@ -156,13 +154,15 @@ async def store_and_wait(
             if not is_stored:
                 raise request.no_checkpoint(name, settings.stream_of(namespace))
             states[namespace] = REQUESTED
-        for namespace, name in names.items():
+        for namespace in namespaces:
+            name = settings.key_of(namespace)
             state = await requests.state(namespace)
             if state is not None and state.is_paused and not request.is_done(state):
                 tell(f"{name} is paused, so this waits for `mnc resume`")
         deadline = trio.current_time() + wait_s
-        for namespace, name in names.items():
-            if wait_s and settings.selections.wants(name):
+        for namespace in namespaces:
+            name = settings.key_of(namespace)
+            if wait_s and settings.selections.wants(namespace):
                 report(namespace, *await _wait(requests, namespace, name, request, deadline))
             else:
                 report(namespace, REQUESTED, None)
@@ -175,7 +175,7 @@ async def store_and_wait(
 
 
 async def _check_preconditions(
-    requests: MongoRequests, names: Mapping[Namespace, str], request: Request, settings: Settings
+    requests: MongoRequests, namespaces: Sequence[Namespace], request: Request, settings: Settings
 ) -> str | None:
     """Check that each collection can take the request; return the checkpoint collection's id.
 
@@ -183,7 +183,8 @@ async def _check_preconditions(
     ExceptionGroup with an error for each failed precondition.
     """
     rejections, store = [], None
-    for namespace, name in names.items():
+    for namespace in namespaces:
+        name = settings.key_of(namespace)
         state = await requests.state(namespace)
         if state is None:
             if await requests.released_until(namespace) is None:
@@ -197,7 +198,7 @@ async def _check_preconditions(
             remedy = "wait until it has ended; `mnc status` shows its progress"
             rejections.append(CheckpointRefusedError(problem, remedy=remedy))
     if rejections:
-        if len(names) > 1:
+        if len(namespaces) > 1:
             tell("nothing was requested")
         raise ExceptionGroup("nothing was requested", rejections)
     return store

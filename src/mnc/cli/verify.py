@@ -98,16 +98,16 @@ def verify(
     """
     configure_allocator()
     settings = command_settings()
-    keys = list(named_collections(settings, collections))
+    named = named_collections(settings, collections)
     results = set[str]()
 
     async def compare_all() -> None:
         mongo = MongoConnection.of(settings, app_name="mnc verify")
         async with connected_stream(settings, "mnc verify", timeout_s) as api:
             comparison = _Comparison(settings, mongo, api.session, state_dir, timeout_s, as_json)
-            for collection in keys or await watched_collections(mongo, settings.selections):
-                outcome = await comparison.compare(collection)
-                outcome.print(collection, as_json=as_json)
+            for namespace in named or await watched_collections(mongo, settings.selections):
+                outcome = await comparison.compare(namespace)
+                outcome.print(settings.key_of(namespace), as_json=as_json)
                 results.add(outcome.result)
         await mongo.close()
 
@@ -168,9 +168,9 @@ class _Comparison:
         self._silence_s = _FIRST_REPORT_S
         self._report_at_s = time.monotonic() + self._silence_s
 
-    async def compare(self, collection: str) -> Outcome:
-        settings, own = self._settings, self._settings.for_collection(collection)
-        namespace = Namespace.of(collection, home=settings.mongo_database)
+    async def compare(self, namespace: Namespace) -> Outcome:
+        settings, own = self._settings, self._settings.for_collection(namespace)
+        collection = settings.key_of(namespace)
         api = StreamApi(self._session, stream=own.nats_stream_name, timeout_s=_ANSWER_S)
         info = await api.ask("STREAM.INFO")
         config = info["config"]
@@ -195,7 +195,7 @@ class _Comparison:
         requests = MongoRequests.of(settings, self._mongo)
         if await requests.state(namespace) is None and await requests.released_until(namespace):
             tell(f"{collection} was dropped or doesn't exist yet, so it has no documents")
-        wanted = await self._bucket_of(collection, horizon)
+        wanted = await self._bucket_of(namespace, horizon)
         name = hashlib.sha256(f"{own.nats_stream_name} {namespace}".encode()).hexdigest()[:16]
         # Saved state is valid only for the same stream and the same settings (as `repr`, because
         # JSON can't express them all). A bucket's verification is never resumed, because its delete
@@ -240,7 +240,7 @@ class _Comparison:
                 ),
                 released_until=partial(requests.released_until, namespace),
                 changes=MongoChangeSource(
-                    self._mongo, options=self._lane_settings.options(collection)
+                    self._mongo, options=self._lane_settings.options(namespace)
                 ),
                 documents=MongoDocuments(self._mongo),
                 encode=self._lane_settings.encode,
@@ -257,15 +257,15 @@ class _Comparison:
             return outcome
 
     async def _bucket_of(
-        self, collection: str, horizon: Callable[[], Awaitable[float]]
+        self, namespace: Namespace, horizon: Callable[[], Awaitable[float]]
     ) -> WantedBucket | None:
         """Return the key-value bucket to compare, if there is one and events have expired."""
-        wanted = WantedBucket.of(self._settings, collection)
+        wanted = WantedBucket.of(self._settings, namespace)
         if wanted is None or not await horizon():
             return None
         with suppress(SinkRefusedError):  # the user may lack the permission to read the bucket
             if await StreamApi(self._session, stream=wanted.bucket_stream).info() is not None:
-                tell(f"{collection}: events have expired, so its bucket is compared")
+                tell(f"{wanted.collection}: events have expired, so its bucket is compared")
                 return wanted
         return None
 

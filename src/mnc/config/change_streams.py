@@ -35,9 +35,9 @@ class CaptureOptions:
     """The user's pipeline as text, because options must be hashable."""
 
     @classmethod
-    def of(cls, collection: str, settings: CollectionSettings, selections: Selections) -> Self:
-        """Return the options for the collection with the key `collection`."""
-        database = selections.streaming_database(collection)
+    def of(cls, namespace: Namespace, settings: CollectionSettings, selections: Selections) -> Self:
+        """Return the options for a collection."""
+        database = selections.streaming_database(namespace)
         return cls(
             database=None if database == selections.home else database,
             full_document=settings.mongo_full_document,
@@ -62,7 +62,7 @@ class ChangeStreamNeeds:
         return sum(self.at_rest.values())
 
 
-def change_stream_needs(settings: Settings, watched: Sequence[str]) -> ChangeStreamNeeds:
+def change_stream_needs(settings: Settings, watched: Sequence[Namespace]) -> ChangeStreamNeeds:
     """Count the change streams for the collections `watched`, and any that globs may match.
 
     An instance opens one change stream per set of options among the collections that it owns, and
@@ -72,17 +72,19 @@ def change_stream_needs(settings: Settings, watched: Sequence[str]) -> ChangeStr
     """
     selections = settings.selections
 
-    def options_of(key: str) -> CaptureOptions:
-        return CaptureOptions.of(key, settings.for_collection(key), selections)
+    def options_of(namespace: Namespace) -> CaptureOptions:
+        return CaptureOptions.of(namespace, settings.for_collection(namespace), selections)
 
     collections = Counter(map(options_of, watched))
     # If no known collection has a pattern's options, assume that one collection will match it.
     globs = [
-        Namespace.within(database, glob).key(home=selections.home)
+        Namespace.within(database, glob)
         for database, selection in selections.databases.items()
         for glob in selection.globs
     ]
-    section_patterns = (entry for section in settings.collections for entry in section.match)
+    section_patterns = (
+        settings.namespace_of(entry) for section in settings.collections for entry in section.match
+    )
     for pattern in (*globs, *filter(selections.wants, section_patterns)):
         collections.setdefault(options_of(pattern), 1)
     instances = 1 if settings.raft_assignment == "leader" else settings.raft_cluster_size

@@ -67,7 +67,7 @@ def is_released(stored: Stored, policy: Policy) -> bool:
     if stored.release is None or policy.searched_in is None:
         return False
     found_after = None if stored.checkpoint is None else stored.checkpoint.found_after
-    return stored.release.is_obsolete(policy.namespace.name_in(policy.searched_in), found_after)
+    return stored.release.is_obsolete(policy.namespace, found_after)
 
 
 def check_not_released(stored: Stored, policy: Policy) -> None:

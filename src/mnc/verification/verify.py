@@ -118,7 +118,7 @@ class Verification:
     """The verification of one collection. If it fails with an MncError, the next run resumes."""
 
     collection: str
-    """The collection's key; see `mnc.model.collection_key`."""
+    """The collection's name in error messages."""
     namespace: Namespace
     settings: CollectionSettings
     template: SubjectTemplate
@@ -298,7 +298,7 @@ class Verification:
         """Return a document's id as a subject token, and the content its message would have."""
         change = with_token(change, _DUMMY_POSITION, read_at=datetime.now(UTC).replace(tzinfo=None))
         try:
-            event = self.encode(change, self.collection)
+            event = self.encode(change, self.namespace)
         except MncError:
             return encode_document_id(_id(change)), _UNENCODABLE
         version = self.reader.read(event.subject, decode_headers(event.headers), event.payload)
@@ -490,7 +490,7 @@ class Verification:
         start, token = StartAt(position.token.cluster_time), position.token
         limit_s = max(self.timeout_s, _IDLE_S)
         with trio.move_on_after(limit_s) as stall:
-            async with aclosing(await self.changes.open([self.collection], start=start)) as stream:
+            async with aclosing(await self.changes.open([self.namespace], start=start)) as stream:
                 while True:
                     reply = await stream.next_reply(batch_size=FIRST_BATCH_SIZE)
                     if any(self._is_missing(change, position) for change in reply.events):

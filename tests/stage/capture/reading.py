@@ -4,15 +4,15 @@ from collections import defaultdict
 from contextlib import asynccontextmanager
 
 import trio
-from tests.fakes.lane_settings import OPERATIONS
+from tests.fakes.lane_settings import OPERATIONS, FakeLaneSettings
 from tests.fakes.observer import RecordingObserver
-from tests.fakes.source import DATABASE, FakeSource
+from tests.fakes.source import FakeSource
 from tests.fakes.tokens import high_water_mark
+from tests.fakes.values import ns
 
 from mnc.capture.byte_budget import ByteBudget
 from mnc.capture.reader import Reader
 from mnc.capture.route import Route
-from mnc.encode.event import Encoder
 from mnc.position.model import Position
 
 
@@ -47,7 +47,7 @@ class Reading:
     def route(self, collection, frontier=None):
         """Return a new route, by default from the beginning."""
         return Route(
-            collection=collection,
+            namespace=ns(collection),
             reached=Position(token=frontier or self.beginning),
             account=self.budget.open_account(),
             lifecycle=self.observers[collection].lifecycle,
@@ -55,11 +55,11 @@ class Reading:
         )
 
     def reader(self, *routes, merge=never_merge, detach=never_detach, encode=None):
+        settings = FakeLaneSettings()
         return Reader(
             source=self.source,
-            encode=encode or Encoder(stream="cs").encode,
-            encode_run=Encoder(stream="cs").encode_run,
-            home=DATABASE,
+            encode=encode or settings.encode,
+            encode_run=settings.encode_run,
             operations=lambda _: OPERATIONS,
             routes=routes,
             merge=merge,

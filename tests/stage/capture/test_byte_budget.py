@@ -7,7 +7,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.fakes.observer import RecordingObserver
-from tests.fakes.values import event, events, token
+from tests.fakes.values import event, events, ns, token
 from tests.fakes.virtual_time import run_in_virtual_time, virtual_time
 from trio.testing import wait_all_tasks_blocked
 
@@ -202,7 +202,7 @@ _EVENT_BYTES = event(1).size_bytes
 
 def _route(budget):
     return Route(
-        collection="users",
+        namespace=ns("users"),
         reached=Position(token=token(0)),
         account=budget.open_account(),
         lifecycle=(observer := RecordingObserver()).lifecycle,

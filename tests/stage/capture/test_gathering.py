@@ -32,7 +32,7 @@ class _Lanes:
 
     def write(self, events, *, padding_bytes=0):
         for number in range(events):
-            name = self.routes[number % len(self.routes)].collection
+            name = self.routes[number % len(self.routes)].namespace.collection
             self.written[name].append(self.source.write(name, padding_bytes=padding_bytes))
 
     @property
@@ -47,7 +47,7 @@ class _Lanes:
     async def _store(self, route):
         while events := await route.take(max_events=999, max_bytes=10**7):
             self.batches.append((trio.current_time(), len(events)))
-            self.stored[route.collection] += [it.token for it in events]
+            self.stored[route.namespace.collection] += [it.token for it in events]
             route.free(events)
 
     async def _read(self):

@@ -39,7 +39,7 @@ def _quiet_routes(reading, count):
 async def _work_for_lone_events(reading, route):
     with _executed_lines() as lines:
         for _ in range(20):
-            token = reading.source.write(route.collection)
+            token = reading.source.write(route.namespace.collection)
             await trio.sleep(0.1)
             assert [it.token for it in take_all(route)] == [token]
     return len(lines)

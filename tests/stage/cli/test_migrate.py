@@ -3,19 +3,24 @@
 import pytest
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.faults import Script
-from tests.fakes.source import DATABASE, FakeSource
+from tests.fakes.source import FakeSource
 from tests.fakes.stream import FakeStream
 from tests.fakes.tokens import event_token
-from tests.fakes.values import NAMESPACE
+from tests.fakes.values import DATABASE, NAMESPACE
 from tests.fakes.virtual_time import virtual_time
 
 from mnc.cli.migrate import KnownPositions, StreamMovedError, lost_positions, take_over
+from mnc.config import load_settings
 from mnc.errors import SourceUnavailableError
 from mnc.model import ClusterTime, StreamSeq
 from mnc.mongo.checkpoints.other_connector_tokens import EarlierTokens
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker, Position
 from mnc.position.resume import resume_from
+
+_SETTINGS = load_settings(
+    {"MONGO_URI": f"mongodb://127.0.0.1/{DATABASE}", "MONGO_WATCH_COLLECTIONS": "users"}
+)
 
 
 def known(newest, *, event=None):
@@ -32,7 +37,7 @@ def known(newest, *, event=None):
 
 async def apply(stream, store, start):
     """Take `users` over, to go on after `start`."""
-    await take_over("users", start, DATABASE, stream=stream, store=store)
+    await take_over(_SETTINGS, "users", start, stream=stream, store=store)
 
 
 async def mark(stream, position):

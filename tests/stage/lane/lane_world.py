@@ -50,7 +50,6 @@ class LaneWorld:
         if policy.get("lost_history", "stop") != "stop":
             policy.setdefault("after", PositionLostError("lost"))
         acquired = await Acquisition(
-            collection=collection,
             policy=Policy(namespace=NAMESPACE, takes_snapshots=snapshot_first, **policy),
             source=self.source,
             stream=self._port,
@@ -81,7 +80,6 @@ class LaneWorld:
     def lane(self, reached=_ZERO, *, documents_per_s=0, pipeline=NO_PIPELINE):
         """Build the lane that continues at `reached`."""
         return LaneBuilder(
-            home=NAMESPACE.database,
             source=lambda _: self.source,
             documents=self.documents,
             streams={self._name: self._port},
@@ -92,7 +90,7 @@ class LaneWorld:
             checkpoint_interval_s=INTERVAL_S,
             documents_per_s=documents_per_s,
             rng=random.Random(1),
-        ).build_lane("users", reached, Epoch(0), self.observer, lifecycle=self.observer.lifecycle)
+        ).build_lane(NAMESPACE, reached, Epoch(0), self.observer, lifecycle=self.observer.lifecycle)
 
     async def copy(self, reached, **options):
         """Run the lane that continues at `reached` until its snapshot is complete."""

@@ -75,7 +75,7 @@ async def test_a_pause_right_after_a_resume_is_answered():
         for _ in range(2):
             await process.ask("users", pause="pause")
             await trio.sleep(1)
-            assert (await world.store.all_requests())["users"].pause == "paused"
+            assert (await world.store.all_requests())[NAMESPACE].pause == "paused"
 
 
 @pytest.mark.parametrize("is_resumed", [False, True])

@@ -4,6 +4,7 @@ import pytest
 import trio
 from tests.fakes.faults import Script
 from tests.fakes.stream import FakeWriter
+from tests.fakes.values import ns
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import Process, World
 
@@ -38,5 +39,5 @@ async def test_lanes_share_one_writer_until_the_collection_is_withdrawn(calls):
 @virtual_time
 async def test_storing_a_first_position_leaves_no_writer_open(calls):
     """The leader does that for every collection, including those that other instances will own."""
-    await Process(World()).builder.begin("users")
+    await Process(World()).builder.begin(ns("users"))
     assert [name for name, _ in calls] == ["close"]

@@ -15,9 +15,10 @@ import trio
 from pymongo.errors import ServerSelectionTimeoutError
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.discovery import discover, has_no_bucket
-from tests.fakes.source import DATABASE, FakeSource
+from tests.fakes.source import FakeSource
 from tests.fakes.stream import FakeReleasedMarkers, FakeStream
 from tests.fakes.stream_view import StreamView
+from tests.fakes.values import DATABASE
 from tests.stage.operator.steps import (
     HOMES,
     SELECTIONS,
@@ -171,7 +172,7 @@ def _discovery(settings, source, store, streams):
     """Return the real discovery and releaser, connected as `mnc serve` connects them."""
     released = {name: FakeReleasedMarkers(streams[name]) for name in settings.streams}
     releaser = Releaser(
-        home=settings.mongo_database,
+        key_of=settings.key_of,
         store=store,
         markers_of=lambda namespace: released[settings.stream_of(namespace)],
         empty_bucket=has_no_bucket,
@@ -180,7 +181,7 @@ def _discovery(settings, source, store, streams):
     async def markers():
         return [it for name in settings.streams for it in await streams[name].markers()]
 
-    parts = {"releaser": releaser, "markers": markers, "settings_of": settings.of_namespace}
+    parts = {"releaser": releaser, "markers": markers, "settings_of": settings.for_collection}
     parts["other_markers"] = streams[settings.nats_stream_name].other_markers
     build = partial(discover, oplog=source, store=store, **parts)
     return Discovery(AsyncValue(settings.selections), build)
@@ -204,9 +205,8 @@ class Connector:
         }
         self._streams = streams.values()
         self._store = store(**_stored_in(servers, start), connector=cluster)
-        self._home = home = start.home
         self._process = Process(
-            SimpleNamespace(source=servers.source, streams=streams, store=self._store, home=home),
+            SimpleNamespace(source=servers.source, streams=streams, store=self._store),
             settings=LaneSettings(settings, None),
         )
         self._process.builder.idle_lanes.saves_per_round = 1  # the others are extended
@@ -217,7 +217,7 @@ class Connector:
         self._assign(self._ownership.initial)
 
     def _assign(self, collections):
-        self._process.assign(*collections, epoch=self._epoch)
+        self._process.assign(*map(str, collections), epoch=self._epoch)
 
     async def run(self):
         """Run until `stop`; cancel it to kill the connector."""
@@ -228,7 +228,7 @@ class Connector:
                     beside.start_soon(stream.watch)
                 beside.start_soon(self._ownership.run, self._assign)
                 source, note = self._servers.source, self._discovery.note_requests
-                beside.start_soon(watch_requests, self._store, supervisor, source, self._home, note)
+                beside.start_soon(watch_requests, self._store, supervisor, source, note)
                 await self._process.run()
                 beside.cancel_scope.cancel()
 

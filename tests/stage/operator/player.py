@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import trio
 from structlog.testing import capture_logs
-from tests.fakes.source import DATABASE
+from tests.fakes.values import DATABASE, ns
 from tests.fakes.virtual_time import run_in_virtual_time
 from tests.stage.operator import steps as do
 from tests.stage.operator.connector import Connector, Operator, fresh_world, settings_of
@@ -300,7 +300,7 @@ class _Player:
     def _gone(self):
         """Return the collections that only a glob selects, and that don't exist."""
         selections = settings_of(self._start).selections
-        matched = {it for it in WATCHED if selections.searched_in(self._key_of(it)) is not None}
+        matched = {it for it in WATCHED if selections.searched_in(ns(it)) is not None}
         return matched.difference(self._source.collections())
 
     def _key_of(self, name):

@@ -7,7 +7,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from datetime import datetime
 
-from tests.fakes.source import DATABASE
+from tests.fakes.values import DATABASE
 from tests.stage.operator.buckets import Generations
 from tests.stage.operator.consumer import copy_of, messages_of
 from tests.stage.operator.steps import WATCHED, Cancel, Pause, Rewind, Snapshot

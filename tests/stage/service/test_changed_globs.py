@@ -7,8 +7,9 @@ import pytest
 import trio
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.discovery import discover
-from tests.fakes.source import DATABASE, FakeSource
+from tests.fakes.source import FakeSource
 from tests.fakes.stream import FakeStream
+from tests.fakes.values import DATABASE
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import Process
 from trio_util import AsyncValue, run_and_cancelling
@@ -54,7 +55,7 @@ class _Servers:
         )
 
         def assign():
-            process.assign(*discovery.known)
+            process.assign(*map(str, discovery.known))
 
         assign()
         async with process, run_and_cancelling(discovery.run, assign):
@@ -105,7 +106,7 @@ async def test_a_gap_is_counted_before_the_collection_has_an_owner():
     store = MongoCheckpointStore(**servers.stored_in("other"))
     streams = {"cs": FakeStream()}  # the name in the settings of a plain `Process`
     process = Process(SimpleNamespace(source=servers.source, store=store, streams=streams))
-    await process.builder.begin("orders")
+    await process.builder.begin(_ORDERS)
     assert _gaps(process) == 1
 
 

@@ -11,7 +11,8 @@ from tests.fakes.checkpoint_collection import FakeCheckpointCollection, Unacknow
 from tests.fakes.discovery import discover
 from tests.fakes.faults import Script
 from tests.fakes.lane_settings import settings_for
-from tests.fakes.source import DATABASE, FakeChangeStream, FakeSource
+from tests.fakes.source import FakeChangeStream, FakeSource
+from tests.fakes.values import DATABASE
 from tests.fakes.virtual_time import run_in_virtual_time, virtual_time
 from tests.support.soak import seeds
 from trio_util import AsyncValue, run_and_cancelling
@@ -65,10 +66,9 @@ class _World:
         self.restart()
 
     def restart(self):
-        selection = Selection.of(self.entries)
+        selection = Selection.of(self.entries, database=DATABASE)
         self.heard = frozenset()
         self.discovery = discover(
-            DATABASE,
             selection,
             selection.names,
             oplog=self.oplog,
@@ -94,8 +94,9 @@ class _World:
         """Discover for a while; `during` is called in the middle of it."""
 
         def hear():
-            assert self.discovery.known >= self.heard
-            self.heard = self.discovery.known
+            known = {it.key(home=DATABASE) for it in self.discovery.known}
+            assert known >= self.heard
+            self.heard = known
 
         with trio.move_on_after(seconds):
             async with trio.open_nursery() as nursery:
@@ -417,23 +418,28 @@ def _select(*entries):
     return Selections.of(entries, home="shop")
 
 
+def _known(discoveries):
+    return {it.key(home="shop") for it in discoveries.known}
+
+
 def _discoveries(store, oplogs, selections):
-    def build(database, *selected):
-        return discover(database, *selected, oplog=oplogs[database], store=store)
+    def build(selection, known):
+        return discover(selection, known, oplog=oplogs[selection.database], store=store)
 
     return Discovery(AsyncValue(selections), build)
 
 
 @virtual_time
 async def test_each_database_is_looked_through():
-    """What is found goes by its key, is told at once, and has its document under its database."""
-    checkpoints, oplogs = FakeCheckpointCollection(), {"shop": FakeSource(), "crm": FakeSource()}
+    """What is found is told at once, and has its document under its database."""
+    checkpoints = FakeCheckpointCollection()
+    oplogs = {it: FakeSource(database=it) for it in ("shop", "crm")}
     selections = _select("users", "orders_*", "crm.lead_*", "crm.boss")
     discoveries = _discoveries(checkpoints.store(), oplogs, selections)
     heard = []
     reason = discoveries.not_ready_because()
     assert reason == "database shop: collection discovery is in progress"
-    async with run_and_cancelling(discoveries.run, lambda: heard.append(discoveries.known)):
+    async with run_and_cancelling(discoveries.run, lambda: heard.append(_known(discoveries))):
         await trio.sleep(2)
         assert discoveries.not_ready_because() is None
         assert heard[-1] == {"users", "crm.boss"}
@@ -456,14 +462,14 @@ async def test_each_database_is_looked_through():
 @virtual_time
 async def test_the_selection_can_change():
     """What is still watched stays so without a gap, and what was there already is found."""
-    oplogs = {"shop": FakeSource()}
+    oplogs = {"shop": FakeSource(database="shop")}
     for name in ("orders_1", "bills_1"):
         oplogs["shop"].write(name)
     discoveries = _discoveries(
         FakeCheckpointCollection().store(), oplogs, _select("users", "orders_*")
     )
     heard = []
-    async with run_and_cancelling(discoveries.run, lambda: heard.append(discoveries.known)):
+    async with run_and_cancelling(discoveries.run, lambda: heard.append(_known(discoveries))):
         await trio.sleep(2)
         assert heard[-1] == {"users", "orders_1"}
         heard.clear()

@@ -9,7 +9,7 @@ import pytest
 import trio
 from tests.fakes.discovery import discover
 from tests.fakes.faults import Script
-from tests.fakes.source import DATABASE
+from tests.fakes.values import DATABASE, ns
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import Process, World
 from trio_util import AsyncValue, run_and_cancelling
@@ -52,9 +52,9 @@ class _Instance:
     def begun(self):
         return {each.collection for each in self.world.checkpoints.saved()}
 
-    def _discovery(self, database, *selected):
+    def _discovery(self, *selected):
         world = self.world
-        return discover(database, *selected, oplog=world.source, store=world.store)
+        return discover(*selected, oplog=world.source, store=world.store)
 
 
 @virtual_time
@@ -144,4 +144,4 @@ async def test_warnings_end_when_the_file_is_right_again(file, autojump_clock):
             file(text)
             await trio.sleep(5)
             assert [warning in it for it in followed.warnings()] == ([True] if warning else [])
-        assert selections.value.names == ("orders",)
+        assert selections.value.names == (ns("shop.orders"),)

@@ -73,7 +73,7 @@ class _Store:
         return dict.fromkeys(namespaces, self._checkpoint)
 
     async def all_requests(self, *, also):
-        return {"users": Requests(pause="pause")}
+        return {NAMESPACE: Requests(pause="pause")}
 
 
 @pytest.fixture
@@ -85,8 +85,8 @@ class _Instance:
     """An owner of one collection, from its start on."""
 
     def __init__(self, nursery, stream, *, source=None, since=None):
-        lanes = Lifecycles(NAMESPACE.database)
-        self.lane = lanes.open(NAMESPACE.collection)
+        lanes = Lifecycles()
+        self.lane = lanes.open(NAMESPACE)
         self.lane.enter(Capturing())
         if source is None:
             source = FakeSource()
@@ -216,7 +216,7 @@ async def test_a_position_that_the_oplog_soon_loses_is_told_once(stream, state, 
 
 class _Lanes:
     def paused(self):
-        return {}
+        return ()
 
     def apply_requests(self, requests):
         return list(requests)
@@ -234,7 +234,7 @@ async def test_a_long_pause_is_warned_of(paused_h, oplog_h, warns):
     source.oldest = ClusterTime(int(now - oplog_h * _HOUR), 0)
     store = _Store(ClusterTime(now - paused_h * _HOUR, 1))
     with capture_logs() as logs, trio.move_on_after(90):
-        await watch_requests(store, _Lanes(), source, "test")
+        await watch_requests(store, _Lanes(), source)
     assert [it["event"] for it in logs] == ["pause.too_long"] * 2 * warns
 
 

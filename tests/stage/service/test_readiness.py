@@ -5,6 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 import trio
+from tests.fakes.values import ns
 from tests.fakes.virtual_time import virtual_time
 
 from mnc.errors import SinkUnavailableError, SourceRefusedError
@@ -29,9 +30,9 @@ async def test_a_probe_asks_only_the_failing_collections_and_lists_all_of_them(
     failing, monkeypatch
 ):
     """Kubernetes probes every few seconds, also during an outage."""
-    lanes, problem, calls = Lifecycles("shop"), Lifecycle.problem, []
+    lanes, problem, calls = Lifecycles(), Lifecycle.problem, []
     for number in range(1000):
-        (lane := lanes.open(f"tenant_{number}")).opened()
+        (lane := lanes.open(ns(f"tenant_{number}"))).opened()
         if number < failing:
             lane.capture_stalled(_AWAY)
     monkeypatch.setattr(Lifecycle, "problem", lambda it: calls.append(it) or problem(it))
@@ -57,14 +58,14 @@ async def test_a_probe_finds_the_problem_after_any_sequence_of_reports():
         Lifecycle.current,
         Lifecycle.caught_up,
     ]
-    lanes = Lifecycles("shop")
-    lane, probes = lanes.open("users"), _probes(lanes)
+    lanes = Lifecycles()
+    lane, probes = lanes.open(ns("users")), _probes(lanes)
     for report in random.Random(0).choices(reports, k=1000):
         report(lane)
         await trio.sleep(6)
         reason = lane.not_ready_because()
         assert probes.readiness() == ([reason] if reason else [])
         assert list(lanes.unwell()) == ([lane] if reason else [])
-    lanes.close("users")
+    lanes.close(ns("users"))
     lane.capture_stalled(_AWAY)
     assert probes.readiness() == []

@@ -16,9 +16,9 @@ from pymongo.errors import OperationFailure
 from structlog.testing import capture_logs
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.discovery import discover
-from tests.fakes.source import DATABASE, FakeSource
+from tests.fakes.source import FakeSource
 from tests.fakes.stream import RELEASE_MARKER, FakeStream
-from tests.fakes.values import idle, token
+from tests.fakes.values import DATABASE, idle, ns, token
 from tests.fakes.virtual_time import run_in_virtual_time, virtual_time
 from tests.stage.process import Process
 from tests.support.soak import SOAK, seeds
@@ -26,7 +26,7 @@ from trio_util import AsyncBool, AsyncValue, run_and_cancelling
 
 from mnc.config import Settings
 from mnc.lane.settings import LaneSettings
-from mnc.model import DISCOVERY_NAME, Namespace
+from mnc.model import DISCOVERY_NAME
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.checkpoints.requests import MongoRequests
 from mnc.mongo.connection.failures import UNAUTHORIZED
@@ -156,9 +156,7 @@ class _Instance:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._process.run)
             note = self._discovery.note_requests
-            nursery.start_soon(
-                watch_requests, self._store, supervisor, self._source, DATABASE, note
-            )
+            nursery.start_soon(watch_requests, self._store, supervisor, self._source, note)
             await self._discovery.run(self._assign)
 
     def stall_discovery(self):
@@ -171,7 +169,7 @@ class _Instance:
         stream.next_reply = no_reply
 
     def _assign(self):
-        self._process.assign(*self._discovery.known, epoch=self._epoch)
+        self._process.assign(*map(str, self._discovery.known), epoch=self._epoch)
 
     async def _stall(self):
         self.steps_left -= 1
@@ -179,10 +177,6 @@ class _Instance:
             self.is_stalled.value = True
         if self.is_stalled.value:
             await self.is_stalled.wait_value(False)
-
-
-def _namespace(name):
-    return Namespace(database=DATABASE, collection=name)
 
 
 async def _live_and_drop(servers, name="tenant_1"):
@@ -404,7 +398,7 @@ async def test_a_release_keeps_a_checkpoint_that_discovery_has_not_seen():
     async with servers.instance():
         await trio.sleep(1)
         store = servers.store()
-        await store.save(_namespace("tenant_2"), LaneProgress(position=begun, stream_seq=0))
+        await store.save(ns("tenant_2"), LaneProgress(position=begun, stream_seq=0))
         await _live_and_drop(servers)
         await trio.sleep(_SETTLED_S)
     servers.assert_exact("tenant_1", "tenant_2")
@@ -434,7 +428,7 @@ async def test_two_releases_never_have_the_same_position():
 
 async def _may_release(*, marker, before):
     """Return whether a collection whose last event is 5 may be released at event `before`."""
-    servers, namespace = _Servers(), _namespace("tenant_1")
+    servers, namespace = _Servers(), ns("tenant_1")
     store = servers.store()
     await servers.stream.ensure()
     fence = await servers.stream.publish(
@@ -442,7 +436,7 @@ async def _may_release(*, marker, before):
     )
     await store.save(namespace, idle(5, 9, stream_seq=fence))
     drivers = {"oplog": servers.source, "store": store, "stream": servers.stream}
-    discovery = discover(DATABASE, _SETTINGS.selections.searched(DATABASE), (), **drivers)
+    discovery = discover(_SETTINGS.selections.searched(DATABASE), (), **drivers)
     finished, error = await discovery.releaser.finished({namespace: token(2)}, before=token(before))
     assert error is None
     return namespace in finished
@@ -466,7 +460,7 @@ async def test_a_pause_that_only_the_marker_has_delays_the_release():
 @virtual_time
 async def test_a_paused_collection_is_released_after_it_is_resumed():
     """A pause outlives a drop, so that a recreated collection waits, too."""
-    servers, namespace = _Servers(), _namespace("tenant_1")
+    servers, namespace = _Servers(), ns("tenant_1")
     async with servers.instance() as instance:
         await trio.sleep(1)
         await _live_and_drop(servers)
@@ -480,7 +474,7 @@ async def test_a_paused_collection_is_released_after_it_is_resumed():
 
 @virtual_time
 async def test_a_pause_during_the_release_is_not_lost():
-    servers, namespace = _Servers(), _namespace("tenant_1")
+    servers, namespace = _Servers(), ns("tenant_1")
     async with servers.instance() as instance:
         await trio.sleep(1)
         await _live_and_drop(servers)
@@ -496,7 +490,7 @@ async def test_a_pause_during_the_release_is_not_lost():
 @virtual_time
 async def test_a_released_collection_can_be_paused(has_expired, recreates_after_s):
     """A nightly job drops a collection, pauses it, loads it again, and resumes it."""
-    servers, namespace = _Servers(), _namespace("tenant_1")
+    servers, namespace = _Servers(), ns("tenant_1")
     async with servers.instance():
         await trio.sleep(1)
         await _live_and_drop(servers)
@@ -520,7 +514,7 @@ async def test_a_released_collection_can_be_paused(has_expired, recreates_after_
 @virtual_time
 async def test_a_released_collection_is_released_again_after_a_request(command):
     """The request is answered within seconds, and no earlier event is published twice."""
-    servers, namespace = _Servers(), _namespace("tenant_1")
+    servers, namespace = _Servers(), ns("tenant_1")
     async with servers.instance() as instance:
         await trio.sleep(1)
         await _live_and_drop(servers)
@@ -543,10 +537,10 @@ async def test_a_request_restores_no_checkpoint_for_a_name_that_no_release_cover
     servers = _Servers()
     async with servers.instance():
         await trio.sleep(1)
-        assert not await servers.requests.pause(_namespace("tenant_1"))
+        assert not await servers.requests.pause(ns("tenant_1"))
         await _live_and_drop(servers)
         await trio.sleep(_SETTLED_S)
-        assert not await servers.requests.pause(_namespace("other"))
+        assert not await servers.requests.pause(ns("other"))
         assert servers.checkpoints == {"tenant_named"}
 
 
@@ -561,8 +555,8 @@ async def test_only_a_released_collection_counts_as_published_up_to_discoverys_p
         await trio.sleep(_SETTLED_S)
         now = await servers.source.current_token()
         await trio.sleep(_SETTLED_S)
-        assert await servers.requests.released_until(_namespace("tenant_1")) >= now
-        assert await servers.requests.released_until(_namespace("tenant_2")) is None
+        assert await servers.requests.released_until(ns("tenant_1")) >= now
+        assert await servers.requests.released_until(ns("tenant_2")) is None
 
 
 @virtual_time
@@ -575,13 +569,13 @@ async def test_a_record_that_an_earlier_version_has_passed_restores_no_checkpoin
         await trio.sleep(_SETTLED_S)
     servers.source.tick(seconds=60)
     servers.documents.set_everywhere("token", (await servers.source.current_token()).data)
-    assert not await servers.requests.pause(_namespace("tenant_1"))
+    assert not await servers.requests.pause(ns("tenant_1"))
 
 
 @virtual_time
 async def test_a_request_long_after_the_release_needs_no_old_history():
     """The oplog may no longer reach back to the position of the release record."""
-    servers, namespace = _Servers(), _namespace("tenant_1")
+    servers, namespace = _Servers(), ns("tenant_1")
     async with servers.instance():
         await trio.sleep(1)
         await _live_and_drop(servers)
@@ -601,7 +595,7 @@ async def test_a_request_long_after_the_release_needs_no_old_history():
 @virtual_time
 async def test_a_command_that_stalls_leaves_a_recreated_collections_checkpoint_alone():
     """The command has seen no checkpoint, and one from it would be obsolete."""
-    servers, namespace = _Servers(), _namespace("tenant_1")
+    servers, namespace = _Servers(), ns("tenant_1")
     documents = servers.documents
 
     class StallingConnection:
@@ -651,10 +645,10 @@ async def test_what_an_earlier_version_has_found_since_a_release_is_kept():
         await _live_and_drop(servers)
         await trio.sleep(_SETTLED_S)
     earlier = servers.store()
-    own = _namespace(DISCOVERY_NAME)
+    own = ns(DISCOVERY_NAME)
     before = await earlier.load(own)
     servers.source.insert("tenant_2", 3)
-    await earlier.create(_namespace("tenant_2"), before.progress)
+    await earlier.create(ns("tenant_2"), before.progress)
     now = before.position.advance(await servers.source.current_token())
     await earlier.save(own, type(before)(position=now, stream_seq=0))
     async with servers.instance():

@@ -50,7 +50,7 @@ class _Connector:
 
     @property
     def lane(self):
-        return self.process.supervisor.lanes.open("users")
+        return self.process.supervisor.lanes.open(NAMESPACE)
 
     def edit(self, update):
         """Change the checkpoint as an earlier release does, without an announcement."""
@@ -58,7 +58,7 @@ class _Connector:
 
     @asynccontextmanager
     async def running(self):
-        polled = self._world.store, self.process.supervisor, self._world.source, "test"
+        polled = self._world.store, self.process.supervisor, self._world.source
         async with self.process, run_and_cancelling(watch_requests, *polled):
             await trio.sleep(10)
             assert self.lane.state == Capturing()
@@ -120,7 +120,7 @@ async def test_a_pause_that_a_lane_finds_first_stays_in_force():
         it.edit({"$set": {PAUSED: new_pause()}})
         it.process.supervisor.assign({})
         await trio.sleep(1)
-        it.process.supervisor.assign({"users": 0})
+        it.process.supervisor.assign({NAMESPACE: 0})
         await trio.sleep(0.5)
         paused = it.lane.state
         assert paused == Paused()

@@ -4,6 +4,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
+from tests.fakes.values import ns
 from tests.fakes.virtual_time import virtual_time
 from trio_util import AsyncValue, run_and_cancelling
 
@@ -37,9 +38,9 @@ async def _checking(watched, owned):
         nats_server_url="nats://127.0.0.1:4222",
         nats_stream_name="cs",
     )
-    mongo, lanes = _Mongo(), Lifecycles("test")
+    mongo, lanes = _Mongo(), Lifecycles()
     for name in owned:
-        lanes.open(name)
+        lanes.open(ns(name))
     check = SelectionCheck(mongo, AsyncValue(settings.selections), lanes)
     async with run_and_cancelling(check.run):
         yield mongo, check

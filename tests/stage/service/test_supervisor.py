@@ -7,6 +7,7 @@ import trio
 from tests.fakes.faults import Script
 from tests.fakes.lane_settings import settings_for
 from tests.fakes.source import FakeSource
+from tests.fakes.values import ns
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import OWN_STREAM, Process, World
 
@@ -38,10 +39,10 @@ class _Picky(FakeSource):
         self.error = error
         self.refused = []
 
-    async def open(self, collections, *, start):
-        stream = await super().open(collections, start=start)
-        if self.collection in collections and self.error is not None:
-            self.refused.append(collections)
+    async def open(self, namespaces, *, start):
+        stream = await super().open(namespaces, start=start)
+        if ns(self.collection) in namespaces and self.error is not None:
+            self.refused.append(namespaces)
             raise self.error
         return stream
 
@@ -168,7 +169,7 @@ async def test_one_collections_lasting_error_leaves_the_others_running(error):
         assert isinstance(state, Restarting | Stopped)
         assert state.error is error
         assert error.remedy.endswith(" test.users")
-        assert source.refused[1:] == [("users",)]
+        assert source.refused[1:] == [(ns("users"),)]
 
 
 @pytest.mark.parametrize("others", [1, 2])
@@ -222,7 +223,10 @@ def _open_readers(world, process):
     """Return what the readers that run read, by their options; each is the only one."""
     readers = [reader for reader in process.builder.readers if reader.routes]
     assert sum(not stream.is_closed for stream in world.source.streams) == len(readers)
-    found = {reader.options: {route.collection for route in reader.routes} for reader in readers}
+    found = {
+        reader.options: {route.namespace.collection for route in reader.routes}
+        for reader in readers
+    }
     assert len(found) == len(readers)
     return found
 
@@ -358,7 +362,7 @@ async def test_each_collection_has_its_own_choice():
     world.source.forget()
     process = Process(world, "users", "outbox")
     policies = {"users": "when_needed", "outbox": "stop"}
-    process.builder.settings.of = lambda name: settings_for(lost_history=policies[name])
+    process.builder.settings.of = lambda it: settings_for(lost_history=policies[it.collection])
     async with process:
         await trio.sleep(60)
         assert isinstance(process.lanes["users"].state, Capturing)

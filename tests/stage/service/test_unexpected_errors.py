@@ -6,6 +6,7 @@ from itertools import pairwise
 import pytest
 import trio
 from structlog.testing import capture_logs
+from tests.fakes.values import ns
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import Process, World
 
@@ -67,9 +68,9 @@ def _has_users(batch):
         lambda world, _: _broken(world.stream, "read_position", "users".__eq__),
         lambda world, _: _broken(world.store, "load_with_requests", _is_users),
         lambda world, _: _unanswerable(world),
-        lambda world, _: _broken(world.source, "open", lambda names, **_: "users" in names),
+        lambda world, _: _broken(world.source, "open", lambda opened, **_: ns("users") in opened),
         lambda world, _: _unreadable(world.source),
-        lambda _, settings: _broken(settings, "encode", lambda _, name: name == "users"),
+        lambda _, settings: _broken(settings, "encode", lambda _, it: _is_users(it)),
         lambda world, _: _broken(world.stream, "publish", _has_users),
     ],
     ids=[

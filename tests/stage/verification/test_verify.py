@@ -7,6 +7,7 @@ import pytest
 import trio
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.documents import FakeDocuments
+from tests.fakes.lane_settings import FakeLaneSettings
 from tests.fakes.source import FakeSource
 from tests.fakes.values import NAMESPACE
 from tests.fakes.virtual_time import virtual_time
@@ -25,7 +26,7 @@ from mnc.verification.state import EXPIRED, VerificationState
 from mnc.verification.verify import Verification
 
 _ENVIRON = {"MONGO_URI": "mongodb://127.0.0.1/test", "MONGO_WATCH_COLLECTIONS": "users"}
-_SETTINGS = load_settings(_ENVIRON).for_collection("users")
+_SETTINGS = load_settings(_ENVIRON).for_collection(NAMESPACE)
 
 _QUIET_S = 10.0
 
@@ -66,12 +67,12 @@ class _QuietCluster(FakeSource):
         self._encoder = Encoder(stream="cs")
         self._published = 0
 
-    async def open(self, collections, *, start):
+    async def open(self, namespaces, *, start):
         self.waits += 1
         await trio.sleep(_QUIET_S)
         self.while_waiting()
         self.publish()
-        return await super().open(collections, start=start)
+        return await super().open(namespaces, start=start)
 
     def publish(self, *, lost=()):
         """Store all changes, except for those of `lost` documents."""
@@ -124,7 +125,7 @@ async def _verify(cluster, state, *, twins=(), before_read=lambda: None):
         released_until=_never_released,
         changes=cluster,
         documents=documents,
-        encode=Encoder(stream="cs").encode,
+        encode=FakeLaneSettings().encode,
         state=state,
         timeout_s=60.0,
         report=lambda _: None,

@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.fakes.values import event, token
+from tests.fakes.values import DATABASE, event, ns, token
 
 from mnc.capture.demultiplex import (
     FIRST_BATCH_SIZE,
@@ -32,13 +32,14 @@ def _change(number, collection, operation="insert"):
 
 
 def _demultiplex(changes, frontiers):
-    return demultiplex(
+    """Return the events of each collection, which is given by its key."""
+    found = demultiplex(
         changes,
-        frontiers={name: token(number) for name, number in frontiers.items()},
-        home="test",
+        frontiers={ns(name): token(number) for name, number in frontiers.items()},
         operations=lambda _: _OPERATIONS,
         encode=_encode,
     )
+    return {it.key(home=DATABASE): own for it, own in found.items()}
 
 
 def _split(changes, frontiers):
@@ -78,8 +79,8 @@ def test_a_dropped_database_concerns_no_other():
     assert _split([dropped], {"a": 0, "crm.a": 0, "test.b.c": 0, "log.a": 0}) == {"crm.a": [1]}
 
 
-def test_collections_are_found_by_their_keys():
-    """The database precedes a name with a dot, and any name of another database."""
+def test_collections_are_found_by_their_namespaces():
+    """A name with a dot isn't taken for a collection of another database."""
     rename = {**_change(2, "b.c", "rename"), "to": {"db": "test", "coll": "d"}}
     assert _split([_change(1, "a"), rename], {"a": 0, "test.b.c": 0, "d": 0, "b.c": 0}) == {
         "a": [1],

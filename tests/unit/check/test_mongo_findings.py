@@ -175,7 +175,9 @@ def _settings(*collections, **others):
 def test_one_is_needed_for_each_database_and_kind(*, collections, found, others, at_rest, at_most):
     """Each instance has its own, slow collections have another, and globs need one to search."""
     settings = _settings(*collections, **others)
-    needs = change_stream_needs(settings, [*settings.selections.names, *found])
+    needs = change_stream_needs(
+        settings, [*settings.selections.names, *map(settings.namespace_of, found)]
+    )
     assert (needs.total, needs.at_most) == (at_rest, at_most)
 
 
@@ -183,7 +185,7 @@ def test_later_matches_of_globs_are_counted():
     """Their change stream can be tried before the first collection exists."""
     section = {"match": ["log_*"], "mongo_full_document": "off"}
     settings = _settings("*", collections=[section])
-    needs = change_stream_needs(settings, ["users"])
+    needs = change_stream_needs(settings, [settings.namespace_of("users")])
     assert set(needs.at_rest) == {
         CaptureOptions(),
         CaptureOptions(full_document="off"),

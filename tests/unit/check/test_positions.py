@@ -29,10 +29,12 @@ def _marker(progress, database):
 def _judge(stored=(), markers=(), oldest=_WEEK_AGO, **environ):
     settings = load_settings({"MONGO_URI": "mongodb://127.0.0.1/shop", **_WATCHED, **environ})
     stored = {
-        name: saved(it) if isinstance(it, LaneProgress) else it for name, it in dict(stored).items()
+        settings.namespace_of(name): saved(it) if isinstance(it, LaneProgress) else it
+        for name, it in dict(stored).items()
     }
+    markers = {settings.namespace_of(name): it for name, it in dict(markers).items()}
     in_mongo = KnownPositions(now=_NOW, oldest=oldest, stored=stored)
-    return list(position_findings(settings, ["users", "movies"], dict(markers), in_mongo))
+    return list(position_findings(settings, settings.selections.names, markers, in_mongo))
 
 
 @pytest.mark.parametrize(

@@ -2,8 +2,10 @@
 
 from mnc.check.subject_memory import SubjectMemory, estimate
 from mnc.config import Settings
+from mnc.model import Namespace
 
 _WITHOUT_ID = "{stream}.{collection}.{operation}.all"
+_USERS, _CLICKS = Namespace("shop", "users"), Namespace("shop", "clicks")
 
 
 def _settings(**others):
@@ -13,7 +15,8 @@ def _settings(**others):
 
 
 def _estimate(counts, **settings):
-    return estimate(_settings(**settings), ["users", "clicks"], counts)
+    counts = {Namespace("shop", name): count for name, count in counts.items()}
+    return estimate(_settings(**settings), [_USERS, _CLICKS], counts)
 
 
 def test_many_documents_get_a_warning_with_the_memory_and_a_remedy():
@@ -43,4 +46,4 @@ def test_a_collection_that_was_not_counted_is_not_taken_for_empty():
 
 
 def test_without_ids_in_subjects_nothing_has_to_be_counted():
-    assert SubjectMemory(_settings(nats_subject=_WITHOUT_ID), ["users"]).finding().level == "ok"
+    assert SubjectMemory(_settings(nats_subject=_WITHOUT_ID), [_USERS]).finding().level == "ok"

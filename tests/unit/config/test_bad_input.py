@@ -4,6 +4,7 @@ import pytest
 
 from mnc.config import load_settings, setting_descriptions, settings_in_force
 from mnc.errors import ConfigError
+from mnc.model import Namespace
 
 _ENOUGH = {"MONGO_URI": "mongodb://127.0.0.1:27017/shop", "MONGO_WATCH_COLLECTIONS": "users"}
 _SECRETS = [row.field for row in setting_descriptions() if row.is_secret]
@@ -102,7 +103,9 @@ def test_a_path_as_in_an_update_hides_the_field_in_all_elements(path):
         "MONGO_EXCLUDE_FIELDS": f"{path},cards.number,owner.$id",
         "MONGO_MASK_FIELDS": f"old.{path}:redact",
     }
-    hidden = load_settings(_ENOUGH | variables).for_collection("users").hidden_fields
+    hidden = (
+        load_settings(_ENOUGH | variables).for_collection(Namespace("shop", "users")).hidden_fields
+    )
     assert hidden == ("cards.number", "owner.$id", "old.cards.number")
     shown = {it.name: it.value for it in settings_in_force(_ENOUGH | variables)}
     assert shown["MONGO_MASK_FIELDS"] == "old.cards.number:redact"

@@ -10,6 +10,7 @@ from bson.datetime_ms import DatetimeMS
 from mnc.config import NO_PIPELINE, load_settings, parse_query, pipeline_stages
 from mnc.config.aggregation_pipeline import check_pipeline
 from mnc.errors import ConfigError
+from mnc.model import Namespace
 
 _ENOUGH = {"MONGO_URI": "mongodb://127.0.0.1:27017/shop", "MONGO_WATCH_COLLECTIONS": "users"}
 _FILTER = '[{"$match": {"fullDocument.status": "paid"}}]'
@@ -151,7 +152,7 @@ def test_a_toml_array_equals_the_same_pipeline_in_json(tmp_path):
     """
     settings = _from_toml(tmp_path, text)
     assert settings.mongo_pipeline == check_pipeline(_FILTER)
-    assert settings.for_collection("users").mongo_pipeline == NO_PIPELINE
+    assert settings.for_collection(Namespace("shop", "users")).mongo_pipeline == NO_PIPELINE
 
 
 @pytest.mark.parametrize(

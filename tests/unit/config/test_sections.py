@@ -57,18 +57,19 @@ def test_a_section_matches_collections_of_any_database(toml):
     section = '[[collections]]\nmatch = ["crm.*", "shop.orders", "a"]\nnats_oversize = "stop"'
     settings = load_settings(toml(section))
     keys = ("a", "orders", "crm.a", "crm.a.b", "users", "shop.a.b", "hr.a")
-    matched = [key for key in keys if settings.for_collection(key).nats_oversize == "stop"]
-    assert matched == list(keys[:4])
+    namespaces = [settings.namespace_of(key) for key in keys]
+    matched = [it for it in namespaces if settings.for_collection(it).nats_oversize == "stop"]
+    assert matched == namespaces[:4]
 
 
 def test_the_first_section_that_matches_counts(toml):
     """A collection inherits what this section doesn't set, but nothing from other sections."""
     settings = load_settings(toml(_SECTIONS))
-    plain = settings.for_collection("users")
+    plain = settings.for_collection(Namespace("shop", "users"))
     assert (plain.operations, plain.mongo_full_document) == ({"insert", "update"}, "off")
     assert plain.hidden_fields == ("ssn", "email")
     assert plain.mongo_pipeline == '[{"$unset":"fullDocument.a"}]'
-    first = settings.for_collection("orders_1")
+    first = settings.for_collection(Namespace("shop", "orders_1"))
     assert first == plain.model_copy(
         update={
             "mongo_watch_operations": ("insert", "delete"),
@@ -79,7 +80,7 @@ def test_the_first_section_that_matches_counts(toml):
             "nats_subject": "{stream}.{collection}.{operation}.all",
         }
     )
-    second = settings.for_collection("orders_old")
+    second = settings.for_collection(Namespace("shop", "orders_old"))
     assert second == plain.model_copy(
         update={
             "mongo_full_document": "whenAvailable",
@@ -113,8 +114,8 @@ def test_a_section_may_name_the_default(toml):
     text = 'nats_oversize = "stop"\n[[collections]]\nmatch = "users"\n'
     inherits = load_settings(toml(text))
     names = load_settings(toml(text + 'nats_oversize = "objectstore"'))
-    assert inherits.for_collection("users").nats_oversize == "stop"
-    assert names.for_collection("users").nats_oversize == "objectstore"
+    assert inherits.for_collection(Namespace("shop", "users")).nats_oversize == "stop"
+    assert names.for_collection(Namespace("shop", "users")).nats_oversize == "objectstore"
     assert inherits.collections != names.collections
 
 
@@ -122,8 +123,8 @@ def test_variables_do_not_override_sections(toml):
     """They only override the file's settings for all collections."""
     environ = toml(_SECTIONS) | {"MONGO_WATCH_OPERATIONS": "replace", "COLLECTIONS": "x"}
     settings = load_settings(environ)
-    assert settings.for_collection("users").operations == {"replace"}
-    assert settings.for_collection("orders_1").operations == {"insert", "delete"}
+    assert settings.for_collection(Namespace("shop", "users")).operations == {"replace"}
+    assert settings.for_collection(Namespace("shop", "orders_1")).operations == {"insert", "delete"}
 
 
 def test_sections_are_among_the_settings_in_force(toml):
@@ -239,7 +240,7 @@ def test_a_bucket_needs_all_documents(setting, value, problem):
         "NATS_PAYLOAD": "document",
         "MONGO_SNAPSHOT": "when_needed",
     }
-    own = load_settings(environ).for_collection("users")
+    own = load_settings(environ).for_collection(Namespace("test", "users"))
     assert {"insert", "drop", "rename", "snapshotEnd"} <= own.operations
     with pytest.raises(ConfigError, match=problem):
         load_settings(environ | {setting: value})

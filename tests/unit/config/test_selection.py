@@ -17,11 +17,15 @@ from mnc.config.selection import (
     check_database,
     check_entry,
 )
-from mnc.model import ALL_DATABASES
+from mnc.model import ALL_DATABASES, Namespace
+
+
+def _ns(key):
+    return Namespace.of(key, home="shop")
 
 
 def _select(*entries):
-    return Selection.of(entries, reserved=["tokens"])
+    return Selection.of(entries, database="shop", reserved=["tokens"])
 
 
 def _all(*entries):
@@ -47,7 +51,14 @@ def _all(*entries):
 )
 def test_globs_never_match_internal_collections(name):
     """Neither those of MongoDB nor the connector's own."""
-    assert not _select("*").wants(name)
+    assert not _select("*").wants(Namespace("shop", name))
+
+
+@pytest.mark.parametrize("entry", ["users", "u*", "*"])
+def test_a_selection_does_not_match_in_another_database(entry):
+    """Its globs are matched against the collection's name alone, which is the same there."""
+    assert _select(entry).wants(Namespace("shop", "users"))
+    assert not _select(entry).wants(Namespace("crm", "users"))
 
 
 @pytest.mark.parametrize(
@@ -67,8 +78,9 @@ def test_exclusions_must_leave_something(entries):
 )
 def test_globs_work_like_those_of_a_shell(glob, left_out, name):
     """The result equals that of `fnmatch`."""
-    chosen = Selection.of([glob + "*", f"!{left_out}"])
-    assert chosen.wants(name) == (fnmatchcase(name, glob + "*") and not fnmatchcase(name, left_out))
+    chosen = Selection.of([glob + "*", f"!{left_out}"], database="shop")
+    expected = fnmatchcase(name, glob + "*") and not fnmatchcase(name, left_out)
+    assert chosen.wants(Namespace("shop", name)) == expected
 
 
 @pytest.mark.parametrize(
@@ -116,14 +128,14 @@ def test_globs_work_like_those_of_a_shell(glob, left_out, name):
 def test_collections_of_several_databases_are_selected(entries, wanted, unwanted):
     """The part before the first dot is the database."""
     for chosen in (_all(*entries), _all(*reversed(entries))):
-        assert [key for key in wanted if not chosen.wants(key)] == []
-        assert [key for key in unwanted if chosen.wants(key)] == []
+        assert [key for key in wanted if not chosen.wants(_ns(key))] == []
+        assert [key for key in unwanted if chosen.wants(_ns(key))] == []
 
 
-def test_a_collection_has_one_key():
+def test_a_collection_has_one_identity():
     """It may be written with or without the database in MONGO_URI."""
     chosen = _all("orders", "shop.orders", "shop.users", "shop.a.b", "crm.users", "crm.*")
-    assert chosen.names == ("orders", "users", "shop.a.b", "crm.users")
+    assert chosen.names == tuple(map(_ns, ["orders", "users", "shop.a.b", "crm.users"]))
 
 
 def test_a_database_without_watched_collections_is_left_out():
@@ -137,7 +149,7 @@ def test_databases_that_a_glob_matches_share_a_change_stream():
     chosen = _all("orders", "crm.users", "crm.*", "t_*.users", "s*.a")
     assert chosen.named_databases == ("shop", "crm")
     assert {
-        key: chosen.streaming_database(key) for key in ("orders", "a", "crm.a", "t_1.users")
+        key: chosen.streaming_database(_ns(key)) for key in ("orders", "a", "crm.a", "t_1.users")
     } == {
         "orders": "shop",
         "a": ALL_DATABASES,
@@ -305,9 +317,10 @@ def test_each_collection_that_globs_match_has_one_discovery():
     """With two, one would release a collection that the other still takes for known."""
     selections = Selections.of(["a_*", "b_*", "b_named", "*.b_*"], home="shop")
     own, everywhere = selections.searched("shop"), selections.searched("")
-    assert (own.wants("a_1"), own.wants("b_1"), everywhere.wants("shop.b_1")) == (True, False, True)
-    assert everywhere.names == ("shop.b_named",)
-    found = [selections.searched_in(key) for key in ("a_1", "b_1", "crm.b_1", "b_named", "c")]
+    a_1, b_1 = _ns("a_1"), _ns("b_1")
+    assert (own.wants(a_1), own.wants(b_1), everywhere.wants(b_1)) == (True, False, True)
+    assert everywhere.names == (_ns("b_named"),)
+    found = [selections.searched_in(_ns(key)) for key in ("a_1", "b_1", "crm.b_1", "b_named", "c")]
     assert found == ["shop", "", "", None, None]
 
 
@@ -323,6 +336,6 @@ def test_a_name_is_not_compared_with_each_listed_name():
             compared.append(other)
             return super().__eq__(other)
 
-    selection = Selection.of([*(f"listed_{number}" for number in range(100)), "orders_*"])
-    assert selection.wants(Name("orders_1"))
+    selection = _select(*(f"listed_{number}" for number in range(100)), "orders_*")
+    assert selection.wants(Namespace("shop", Name("orders_1")))
     assert not compared

@@ -7,6 +7,7 @@ import pytest
 from mnc.cli.command_settings import command_settings, nats_settings
 from mnc.config import find_setting_warnings, load_settings, setting_descriptions
 from mnc.errors import ConfigError
+from mnc.model import Namespace
 
 _SECRET = "a-secret-of-16-characters"  # noqa: S105 - for tests
 
@@ -43,7 +44,7 @@ def test_variables_are_replaced_in_strings_arrays_and_sections(environ_with):
     assert settings.mongo_uri.get_secret_value() == "mongodb://mnc:${KEY}@db/shop"
     assert settings.mongo_mask_key.get_secret_value() == _SECRET
     assert settings.http_port == 80
-    assert settings.for_collection("users").nats_stream_name == "users_events"
+    assert settings.for_collection(Namespace("shop", "users")).nats_stream_name == "users_events"
     assert _warnings(environ) == []
 
 

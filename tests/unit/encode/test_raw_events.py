@@ -16,6 +16,7 @@ from bson.errors import BSONError
 from bson.raw_bson import RawBSONDocument
 from hypothesis import example, given
 from hypothesis import strategies as st
+from tests.fakes.values import ns
 from tests.unit.encode.bson_values import (
     binaries,
     damaged,
@@ -166,16 +167,25 @@ _ODD = (
 )
 
 
+def _by_namespace(encoder):
+    """Return the arguments `encode` and `encode_run` for collections of the default database."""
+    return {
+        "encode": lambda change, it: encoder.encode(change, it.collection),
+        "encode_run": lambda run, indexes, it, stamp: encoder.encode_run(
+            run, indexes, it.collection, stamp
+        ),
+    }
+
+
 def _split(events, encoder, **changed):
     """Return the outcome for two collections, with a text for an error."""
     found = demultiplex(
         decode_reply(_reply(*events)).events,
-        frontiers={"orders": ResumeToken.before(0, 0), "users": ResumeToken.before(0, 4)},
-        home="test",
+        frontiers={ns("orders"): ResumeToken.before(0, 0), ns("users"): ResumeToken.before(0, 4)},
         operations=lambda _: {"insert", "delete", "drop"},
-        **{"encode": encoder.encode, "encode_run": encoder.encode_run, **changed},
+        **_by_namespace(encoder) | changed,
     )
-    return {name: replace(own, error=str(own.error)) for name, own in found.items()}
+    return {it.collection: replace(own, error=str(own.error)) for it, own in found.items()}
 
 
 @pytest.mark.parametrize("encoder", [*_ENCODERS[:9:4], _ENCODERS[1], _BY_FIELD, _WITH_INDEX])
@@ -507,9 +517,9 @@ def test_an_unusual_event_costs_only_itself(odd):
     events = [*events, _event({}) | odd, *events]
     encoder, in_python = _ENCODERS[0], []
 
-    def encode(change, collection):
+    def encode(change, namespace):
         in_python.append(change)
-        return encoder.encode(change, collection)
+        return encoder.encode(change, namespace.collection)
 
     with patch.object(decoding, "decode_run", wraps=decoding.decode_run) as decode_run:
         assert len(_split(events, encoder, encode=encode)["orders"].events) == len(events)
@@ -619,10 +629,9 @@ def _encode_chunk(changes, encoder, snapshot):
     return encode_documents(
         [Document(change, str(number)) for number, change in enumerate(changes)],
         snapshot,
-        "b",
+        _NAMESPACE,
         read_at=_READ_AT,
-        encode=encoder.encode,
-        encode_run=encoder.encode_run,
+        **_by_namespace(encoder),
     ).events
 
 

@@ -2,10 +2,10 @@
 
 from datetime import datetime
 
+from tests.fakes.lane_settings import FakeLaneSettings
 from tests.fakes.values import NAMESPACE, token
 
 from mnc.encode.defects import Defect
-from mnc.encode.event import Encoder
 from mnc.encode.headers import decode_headers
 from mnc.encode.progress_header import SNAPSHOT_HEADER
 from mnc.encode.snapshot import Document, as_change_event, encode_documents
@@ -18,17 +18,17 @@ _SNAPSHOT = Snapshot(token(1), documents=10, after="0", documents_per_s=5, reque
 
 def _encode(keys):
     """Encode a document for each letter; the pipeline drops those with an upper-case one."""
-    encoder = Encoder(stream="cs")
+    settings = FakeLaneSettings()
     return encode_documents(
         [
             Document(None if key.isupper() else as_change_event(NAMESPACE, {"_id": key}), key)
             for key in keys
         ],
         _SNAPSHOT,
-        "users",
+        NAMESPACE,
         read_at=datetime(2026, 1, 2, 3, 4, 5, 678_901),  # noqa: DTZ001 - as bson decodes dates
-        encode=encoder.encode,
-        encode_run=encoder.encode_run,
+        encode=settings.encode,
+        encode_run=settings.encode_run,
     )
 
 

@@ -8,7 +8,7 @@ from mnc.config import Settings, load_settings
 from mnc.encode.event import EventUnencodableError
 from mnc.errors import RestartNeededError
 from mnc.lane.settings import LaneSettings
-from mnc.model import ClusterTime
+from mnc.model import ClusterTime, Namespace
 from mnc.nats.connection.session import NatsSession
 
 _POISON = {
@@ -18,6 +18,8 @@ _POISON = {
     "documentKey": {"_id": object()},
 }
 """An event with an `_id` that no BSON has."""
+
+_USERS = Namespace("shop", "users")
 
 
 def _settings(**variables):
@@ -34,12 +36,12 @@ def _lane_settings(**variables):
 def test_poison_is_handled_as_the_setting_says(value):
     """PUBLISH_ON_POISON counts for what JetStream refuses and for what can't be encoded."""
     settings = _lane_settings(PUBLISH_ON_POISON=value)
-    assert settings.remedies("users").poison == value
+    assert settings.remedies(_USERS).poison == value
     if value == "stop":
         with pytest.raises(EventUnencodableError):
-            settings.encode(_POISON, "users")
+            settings.encode(_POISON, _USERS)
     else:
-        assert settings.encode(_POISON, "users").dead_letter is not None
+        assert settings.encode(_POISON, _USERS).dead_letter is not None
 
 
 def test_events_go_to_the_stream_of_their_section(tmp_path):
@@ -47,12 +49,10 @@ def test_events_go_to_the_stream_of_their_section(tmp_path):
     path = tmp_path / "mnc.toml"
     path.write_text('[[collections]]\nmatch = "users"\nnats_stream_name = "own"\n')
     settings = _lane_settings(MNC_CONFIG=str(path), MONGO_WATCH_COLLECTIONS="users,movies")
-    found = {name: settings.encode(_POISON, name).subject for name in ("users", "movies")}
-    assert found == {"users": "own_deadletter.users", "movies": "cs_deadletter.movies"}
-    assert {name: settings.of(name).nats_stream_name for name in found} == {
-        "users": "own",
-        "movies": "cs",
-    }
+    both = _USERS, Namespace("shop", "movies")
+    subjects = [settings.encode(_POISON, it).subject for it in both]
+    assert subjects == ["own_deadletter.users", "cs_deadletter.movies"]
+    assert [settings.of(it).nats_stream_name for it in both] == ["own", "cs"]
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ def test_events_go_to_the_stream_of_their_section(tmp_path):
 def test_lost_history_is_handled_as_the_settings_say(snapshot, history, expected):
     """MONGO_SNAPSHOT=when_needed replaces `stop`, and nothing else does."""
     settings = _settings(MONGO_SNAPSHOT=snapshot, MONGO_ON_HISTORY_LOST=history)
-    assert settings.for_collection("users").lost_history == expected
+    assert settings.for_collection(_USERS).lost_history == expected
 
 
 @pytest.mark.parametrize("other", [{"MONGO_MASK_KEY": "l" * 16}, {"MONGO_EXCLUDE_FIELDS": "ssn"}])
@@ -78,7 +78,7 @@ def test_what_changes_documents_changes_their_form(other):
     usual = {"NATS_KV_BUCKET": "{collection}", "NATS_PAYLOAD": "document"}
     usual |= {"MONGO_SNAPSHOT": "when_needed", "MONGO_MASK_FIELDS": "a:hash"}
     usual |= {"MONGO_MASK_KEY": "k" * 16}
-    forms = [_lane_settings(**it).form("users") for it in (usual, usual, usual | other)]
+    forms = [_lane_settings(**it).form(_USERS) for it in (usual, usual, usual | other)]
     assert forms[0] == forms[1] != forms[2]
 
 
@@ -97,7 +97,7 @@ def test_an_added_collection_waits_for_its_section():
     )
     selections.value = after.selections
     for name in ("users", "orders"):
-        lane_settings.check(name)
+        lane_settings.check(Namespace("shop", name))
     for name in ("customers", "unwatched"):
         with pytest.raises(RestartNeededError):
-            lane_settings.check(name)
+            lane_settings.check(Namespace("shop", name))

@@ -114,7 +114,9 @@ def _pauses(position, **fields):
 _CONFIRM_PAUSE = FinishRequests(Requests(pause="pause"))
 _HAS_REMOVED = StreamHasRemoved(30, 1_700_000_000)
 _QUIET = at(5).advance(token(9))
-_RELEASE = ReleaseRecord(token=token(7), included=(".*",), excluded=(), kept=frozenset())
+_RELEASE = ReleaseRecord(
+    database=NAMESPACE.database, token=token(7), included=(".*",), excluded=(), kept=frozenset()
+)
 _GLOB = {"searched_in": NAMESPACE.database}
 _BUCKET = {"bucket_digest": "digest"}
 _NEW_GENERATION = {LastStreamSeq(): 77, RandomId(): "new"}
@@ -265,7 +267,7 @@ _RELEASES = {
         policy=_GLOB,
     ),
     "a collection that the record keeps continues": Row(
-        _BOTH_AT_5._replace(release=replace(_RELEASE, kept=frozenset({"users"}))),
+        _BOTH_AT_5._replace(release=replace(_RELEASE, kept=frozenset({NAMESPACE}))),
         _continues(at(5)),
         policy=_GLOB,
     ),

@@ -1,21 +1,31 @@
 """Which collections a leader assigns, what is known of all, and when a lane starts again."""
 
+import pytest
+
 from mnc.cluster.replicated_state import Assignment, ClusterState, Member
 from mnc.cluster.status import ClusterView
-from mnc.config import Selections
-from mnc.model import Epoch, GroupId
+from mnc.config import Selections, Settings
+from mnc.model import Epoch, GroupId, Namespace
 from mnc.raft import Configuration, NodeId, Role, SoftState
-from mnc.service.cluster_member import WatchedCollections, other_collections
+from mnc.service.cluster_member import AssignedKeys, WatchedCollections, other_collections
 
 _SELECTIONS = Selections.of(["users", "orders_*", "!orders_old"], home="shop")
 
 
+def _settings(database, collections):
+    return Settings(
+        mongo_uri=f"mongodb://127.0.0.1/{database}", mongo_watch_collections=collections
+    )
+
+
+_KEYS = AssignedKeys(_settings("shop", "users"))
+
+
 class FakeDiscovery:
-    """Counts how often it lists or checks collections."""
+    """Counts how often it lists or checks collections. It is given their keys."""
 
-    selections = _SELECTIONS
-
-    def __init__(self, known, released=()):
+    def __init__(self, known, released=(), selections=_SELECTIONS):
+        self.selections = selections
         self.found = known
         self.listed = self.checked = 0
         self._released = released
@@ -23,16 +33,16 @@ class FakeDiscovery:
     @property
     def known(self):
         self.listed += 1
-        return set(self.found)
+        return {Namespace.of(key, home=self.selections.home) for key in self.found}
 
-    def is_released(self, name):
+    def is_released(self, namespace):
         self.checked += 1
-        return name in self._released
+        return namespace.key(home=self.selections.home) in self._released
 
 
 def test_a_new_leader_keeps_collections_that_still_match():
     """It hasn't found anything itself yet, so it relies on its predecessor."""
-    watched = WatchedCollections(FakeDiscovery({"users"}, released={"orders_2"}))
+    watched = WatchedCollections(FakeDiscovery({"users"}, released={"orders_2"}), _KEYS)
     shared = {"users", "orders_1", "orders_2", "orders_old", "movies"}
     assert watched.given(shared) == {"users", "orders_1"}
 
@@ -40,7 +50,7 @@ def test_a_new_leader_keeps_collections_that_still_match():
 def test_collections_are_only_listed_after_a_change():
     """Listing 20,000 at each of the leader's polls would take 5 % of a core."""
     discovery = FakeDiscovery({"users"})
-    watched = WatchedCollections(discovery)
+    watched = WatchedCollections(discovery, _KEYS)
     assert watched.given(set()) == watched.given({"users"}) == {"users"}
     assert discovery.listed == 1
     discovery.found = {"users", "orders_1"}
@@ -52,12 +62,44 @@ def test_thousands_of_undiscovered_collections_are_checked_in_portions():
     """A failover doesn't wait for the checks, yet each released collection is found."""
     names = [f"orders_{number}" for number in range(5000)]
     discovery = FakeDiscovery(set(), released=set(names[::2]))
-    watched = WatchedCollections(discovery)
+    watched = WatchedCollections(discovery, _KEYS)
     shared = watched.given(set(names))
     assert discovery.checked == 1000
     for _ in range(4):
         shared = watched.given(shared)
     assert shared == set(names[1::2])
+
+
+def test_a_key_from_before_a_change_of_the_default_database_gets_no_lane():
+    """The collection would have two owners, one for each of its keys."""
+    keys = AssignedKeys(_settings("crm", "leads,crm.fs.files,shop.leads"))
+    assert keys.owned({"crm.leads": Epoch(1)}) == {}
+    epochs = {"leads": 2, "crm.leads": 1, "crm.fs.files": 3, "shop.leads": 4}
+    assert keys.owned(epochs) == {
+        Namespace("crm", "leads"): 2,
+        Namespace("crm", "fs.files"): 3,
+        Namespace("shop", "leads"): 4,
+    }
+
+
+@pytest.mark.parametrize(
+    ("collections", "known", "wanted"),
+    [
+        pytest.param("crm.leads", {"leads"}, {"leads"}, id="named"),
+        pytest.param("crm.*", {"leads"}, {"leads"}, id="discovered"),
+        pytest.param("crm.*", set(), set(), id="not yet discovered"),
+        pytest.param("*.leads", set(), set(), id="not yet discovered in all databases"),
+    ],
+)
+def test_the_leader_withdraws_a_key_from_before_a_change_of_the_default_database(
+    collections, known, wanted
+):
+    """The settings still match the collection, which is assigned by its present key instead."""
+    settings = _settings("crm", collections)
+    discovery = FakeDiscovery(known, selections=settings.selections)
+    watched = WatchedCollections(discovery, AssignedKeys(settings))
+    assert watched.given({"crm.leads"}) == wanted
+    assert watched.given({"crm.leads", "leads"}) == {"leads"}
 
 
 A, B, C = map(NodeId, "abc")
@@ -84,7 +126,7 @@ def known_to_a(**owners):
 
 def merged(view, answers):
     """Return the status of the other instances' collections by name."""
-    return {it["collection"]: it for it in other_collections(view, answers, home="shop")}
+    return {it["collection"]: it for it in other_collections(view, answers, _KEYS)}
 
 
 def status(name, **other):
@@ -114,3 +156,10 @@ def test_a_new_owner_is_starting():
     """It has answered before it heard of the collection."""
     (found,) = merged(known_to_a(users=B), {B: []}).values()
     assert (found["state"], found["reason"]) == ("starting", "shop.users is starting")
+
+
+def test_a_key_from_before_a_change_of_the_default_database_is_not_listed():
+    """Its owner has no lane for it, and the collection would be listed twice."""
+    view, keys = known_to_a(crm__leads=B, leads=C), AssignedKeys(_settings("crm", "leads"))
+    found = other_collections(view, {B: [], C: [status("crm.leads")]}, keys)
+    assert list(found) == [status("crm.leads", owner="c")]

@@ -8,7 +8,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 from tests.fakes.tokens import high_water_mark
-from tests.fakes.values import NAMESPACE, event, token
+from tests.fakes.values import NAMESPACE, event, ns, token
 from tests.fakes.virtual_time import virtual_time
 from tests.support.exposed import exposed, exposed_value
 
@@ -279,12 +279,12 @@ def test_a_late_report_does_not_recreate_a_removed_series():
 
 def test_a_quiet_collection_takes_less_than_4_kb():
     """An instance with 20,000 collections has 25 KB for each, most of it for the lane itself."""
-    lifecycles, lanes = Lifecycles("test"), LaneTelemetries(Metrics())
+    lifecycles, lanes = Lifecycles(), LaneTelemetries(Metrics())
     with capture_logs() as lines:
         tracemalloc.start()
         try:
             for number in range(500):
-                lane = lanes.open(lifecycle := lifecycles.open(f"tenant_{number}"))
+                lane = lanes.open(lifecycle := lifecycles.open(ns(f"tenant_{number}")))
                 lifecycle.enter(Starting())
                 lane.watch_inflight(float)
                 lifecycle.opened()

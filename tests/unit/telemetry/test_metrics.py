@@ -5,7 +5,7 @@ import re
 import prometheus_client as client
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
-from tests.fakes.values import NAMESPACE, event, events
+from tests.fakes.values import NAMESPACE, event, events, ns
 from tests.support.exposed import exposed, exposed_value
 
 from mnc.cluster.status import ClusterTelemetry
@@ -152,9 +152,9 @@ def test_the_publishing_mode_and_the_byte_budget_are_shown():
 def test_a_scrape_has_no_long_step():
     """With a thousand collections, other tasks can run every few hundred lines."""
     metrics = Metrics()
-    lanes, telemetries = Lifecycles("test"), LaneTelemetries(metrics)
+    lanes, telemetries = Lifecycles(), LaneTelemetries(metrics)
     for number in range(1000):
-        telemetries.open(lifecycle := lanes.open(f"collection_{number}"))
+        telemetries.open(lifecycle := lanes.open(ns(f"collection_{number}")))
         lifecycle.enter(Starting())
     lines = [piece.count(b"\n") for piece in metrics.exposition()]
     assert sum(lines) > 50_000

@@ -7,6 +7,7 @@ from datetime import datetime
 import pytest
 from bson import Decimal128, Int64
 from bson.datetime_ms import DatetimeMS
+from tests.fakes.values import NAMESPACE
 
 from mnc.config import load_settings
 from mnc.encode.event import Encoder
@@ -40,7 +41,7 @@ def _read(operation, settings, *, rewrite=lambda payload: payload, **fields):
     `rewrite` makes another payload of it.
     """
     loaded = load_settings({**_ENVIRON, **settings})
-    own = loaded.for_collection("users")
+    own = loaded.for_collection(NAMESPACE)
     encoder = Encoder(
         stream="cs",
         subject=loaded.template_of(own),
@@ -119,7 +120,7 @@ def test_what_is_not_known_is_no_document():
 @pytest.mark.parametrize("payload", [b"", b"hello", b"[1]", b"{}"])
 def test_a_foreign_message_is_no_document(payload):
     """Whatever somebody publishes, the verification goes on."""
-    own = load_settings(_ENVIRON).for_collection("users")
+    own = load_settings(_ENVIRON).for_collection(NAMESPACE)
     version = MessageReader(own, SubjectTemplate()).read("cs.users.insert.1", {}, payload)
     assert version.key == "1"
     assert isinstance(version.content, str)

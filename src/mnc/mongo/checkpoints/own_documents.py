@@ -192,7 +192,8 @@ def read_checkpoint(
 
 def release_fields(record: ReleaseRecord) -> CheckpointDocument:
     """Return the value of RELEASE, which has all fields of a record except its token."""
-    return {"included": record.included, "excluded": record.excluded, "kept": sorted(record.kept)}
+    kept = sorted(it.name_in(record.database) for it in record.kept)
+    return {"included": record.included, "excluded": record.excluded, "kept": kept}
 
 
 def read_release(document: CheckpointDocument) -> ReleaseRecord | None:
@@ -201,23 +202,24 @@ def read_release(document: CheckpointDocument) -> ReleaseRecord | None:
         token = (document.get("record") or {}).get("releasedAt")
         if token is None:
             return None
-        fields = document[RELEASE]
+        fields, database = document[RELEASE], document["_id"]["database"]
         return ReleaseRecord(
+            database=database,
             token=ResumeToken(token),
             included=tuple(fields["included"]),
             excluded=tuple(fields["excluded"]),
-            kept=frozenset(fields["kept"]),
+            kept=frozenset(Namespace.within(database, name) for name in fields["kept"]),
         )
 
 
-def released_until(discovery: CheckpointDocument, name: str) -> ResumeToken | None:
-    """Return discovery's position if its release record covers `name`; otherwise None.
+def released_until(discovery: CheckpointDocument, namespace: Namespace) -> ResumeToken | None:
+    """Return discovery's position if its release record covers a collection; otherwise None.
 
     Unless the collection has a checkpoint, all of its events up to that position are published.
     Raises like `read_checkpoint`.
     """
     record = read_release(discovery)
-    if record is None or not legacy.has_current_record(discovery) or not record.covers(name):
+    if record is None or not legacy.has_current_record(discovery) or not record.covers(namespace):
         return None
     return read_checkpoint(discovery).position.token
 
@@ -369,11 +371,11 @@ def checkpoints_id_in(documents: Iterable[CheckpointDocument]) -> str | None:
     return next((it for it in found if isinstance(it, str)), None)
 
 
-def searched_until(discovery: CheckpointDocument, name: str) -> ResumeToken | None:
-    """Return the token up to which a discovery has searched for `name`.
+def searched_until(discovery: CheckpointDocument, namespace: Namespace) -> ResumeToken | None:
+    """Return the token up to which a discovery has searched for a collection.
 
     A discovery remembers only its present search and one earlier search, so the result is None if
-    the globs of neither match `name`.
+    the globs of neither match the collection.
     """
     present = discovery.get(SEARCH)
     present = {**present, "token": discovery.get("token")} if isinstance(present, dict) else None
@@ -381,9 +383,13 @@ def searched_until(discovery: CheckpointDocument, name: str) -> ResumeToken | No
         match search:
             case {"included": list(included), "excluded": list(excluded), "token": str(token)}:
                 selection = Selection(
-                    names=(), globs=(), included=(*included,), excluded=(*excluded,)
+                    database=discovery["_id"]["database"],
+                    names=(),
+                    globs=(),
+                    included=(*included,),
+                    excluded=(*excluded,),
                 )
-                if selection.wants(name):
+                if selection.wants(namespace):
                     return ResumeToken(token)
     return None
 

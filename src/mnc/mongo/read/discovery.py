@@ -28,35 +28,31 @@ _LISTED_TOGETHER = 16
 """How many databases one thread lists. A thread per database would cost more than the query."""
 
 
-async def existing_collections(
+async def watched_collections(
     connection: MongoConnection, selections: Selections
-) -> Sequence[str]:
-    """Return the keys of the existing collections that globs match. Raises SourceError."""
+) -> Sequence[Namespace]:
+    """Return the named collections, even if missing, and then those that globs match.
+
+    Raises SourceError.
+    """
     found: list[Namespace] = []
 
-    async def find(database: str) -> None:
-        selection = selections.databases[database]
+    async def find(selection: Selection) -> None:
         if selection.globs:
-            source = MongoDiscoverySource(connection, selection, database=database)
-            found.extend(Namespace.within(database, name) for name in await source.existing())
+            found.extend(await MongoDiscoverySource(connection, selection).existing())
 
-    await for_each(selections.databases, find)
-    return sorted(namespace.key(home=selections.home) for namespace in found)
-
-
-async def watched_collections(connection: MongoConnection, selections: Selections) -> Sequence[str]:
-    """Return the keys of all watched collections, including missing ones. Raises SourceError."""
-    found = await existing_collections(connection, selections)
+    await for_each(selections.databases.values(), find)
+    found.sort(key=lambda it: it.key(home=selections.home))  # as commands print them
     return list(dict.fromkeys([*selections.names, *found]))
 
 
 class MongoDiscoverySource:
     """Finds the collections that match a selection's globs, in one database or in all of them."""
 
-    def __init__(self, connection: MongoConnection, selection: Selection, *, database: str) -> None:
+    def __init__(self, connection: MongoConnection, selection: Selection) -> None:
         self._connection = connection
         self._selection = selection
-        self._database = database
+        database = selection.database
         # Only names matter here, so no documents are looked up. Expanded events are needed so that
         # a collection is discovered by its `create` event, which may itself have to be published.
         self._options = CaptureOptions(database=database, full_document="off", expanded_events=True)
@@ -70,35 +66,35 @@ class MongoDiscoverySource:
         """See `MongoChangeSource.check_start`."""
         await self._changes.check_start(since)
 
-    async def existing(self, *, among: AbstractSet[str] | None = None) -> Collection[str]:
-        """Return the names of the existing collections that match the globs.
+    async def existing(
+        self, *, among: AbstractSet[Namespace] | None = None
+    ) -> Collection[Namespace]:
+        """Return the existing collections that match the globs.
 
-        With `among`, ignore the globs and return the names in `among` that exist. Raises
-        SourceError.
+        With `among`, ignore the globs and return those of `among` that exist. Raises SourceError.
         """
         found: list[Namespace] = []
 
         async def find(databases: Sequence[str]) -> None:
             found.extend(await self._connection.ask_source(self._list, databases))
 
-        databases: Sequence[str] = [self._database]
+        databases: Sequence[str] = [self._selection.database]
         if among is not None:
-            databases = list({Namespace.within(self._database, name).database for name in among})
-        elif self._database == ALL_DATABASES:
+            databases = list({it.database for it in among})
+        elif self._selection.database == ALL_DATABASES:
             databases = await self._connection.ask_source(_databases, self._connection.client)
         parts = range(0, len(databases), _LISTED_TOGETHER)
         await for_each([databases[at : at + _LISTED_TOGETHER] for at in parts], find)
-        names = (namespace.name_in(self._database) for namespace in found)
-        return list(filter(self._selection.wants if among is None else among.__contains__, names))
+        return list(filter(self._selection.wants if among is None else among.__contains__, found))
 
-    async def open(self, known: Collection[str], *, since: ClusterTime) -> MongoChangeStream:
+    async def open(self, known: Collection[Namespace], *, since: ClusterTime) -> MongoChangeStream:
         """Open a change stream of the matching collections, except for those in `known`.
 
         Drops and renames of known collections are included. The events carry no documents. Raises
         ForeignPositionError if `since` is in the future, and other SourceErrors. If `since` has
         left the oplog, either this call or the first reply raises PositionLostError.
         """
-        is_new = _filter(self._selection, known, database=self._database)
+        is_new = _filter(self._selection, known)
         stages: list[Stage] = [
             {"$match": {"$expr": is_new}},
             # This keeps events small: they can't be too large, and a busy collection costs little.
@@ -133,14 +129,16 @@ def _matches_any(expressions: Iterable[str]) -> Mapping[str, object]:
     return {"$or": [{"$regexMatch": {"input": NAME, "regex": each}} for each in expressions]}
 
 
-def _filter(selection: Selection, known: Collection[str], *, database: str) -> Mapping[str, object]:
+def _filter(selection: Selection, known: Collection[Namespace]) -> Mapping[str, object]:
     """Return an expression for names that the globs select and that aren't in `known`.
 
     Known names pass, too, when their collection is dropped or renamed.
     """
+    database = selection.database
+    is_known = is_among([it.name_in(database) for it in known])
     is_ending = {"$in": ["$operationType", ["drop", "rename"]]}
     stays = {"$not": [{"$and": [is_ending, {"$eq": [NAME, name_in("ns", database=database)]}]}]}
-    is_ruled_out = {"$or": [{"$and": [stays, is_among(known)]}, _matches_any(selection.excluded)]}
+    is_ruled_out = {"$or": [{"$and": [stays, is_known]}, _matches_any(selection.excluded)]}
     is_new = {"$and": [_matches_any(selection.included), {"$not": [is_ruled_out]}]}
     # Views and time series have no UUID. They only appear among expanded events.
     has_uuid = {"$ne": [{"$type": "$collectionUUID"}, "missing"]}

@@ -147,7 +147,7 @@ class WantedBucket:
 
     name: str
     collection: str
-    """The collection's key, as in subjects; see `collection_key`."""
+    """The collection's key, as in subjects; see `Namespace.key`."""
     namespace: str
     """The collection's full name, `database.collection`."""
     stream: str
@@ -158,15 +158,15 @@ class WantedBucket:
     """The retention of the event stream, which the bucket follows except for the maximum age."""
 
     @classmethod
-    def of(cls, settings: Settings, collection: str) -> Self | None:
-        """Return the bucket of a collection with this key; None if it should have none."""
-        own = settings.for_collection(collection)
+    def of(cls, settings: Settings, namespace: Namespace) -> Self | None:
+        """Return the bucket of a collection; None if it should have none."""
+        own, collection = settings.for_collection(namespace), settings.key_of(namespace)
         if not own.nats_kv_bucket:
             return None
         return cls(
             name=bucket_name(own.nats_kv_bucket, collection),
             collection=collection,
-            namespace=str(Namespace.of(collection, home=settings.mongo_database)),
+            namespace=str(namespace),
             stream=own.nats_stream_name,
             template=settings.template_of(own),
             retention=settings.retention_of(own.nats_stream_name),

@@ -153,7 +153,7 @@ async def find_history(
     marker = last.marker and last.marker.marker
     # A command for NATS may run without MONGO_URI, and then only the marker knows the database.
     database = history.namespace.database or (marker and marker.database) or ""
-    namespace = replace(history.namespace, database=database)
+    namespace = history.namespace._replace(database=database)
     return replace(history, namespace=namespace, earlier=sorted(earlier))
 
 

@@ -17,6 +17,7 @@ from tests.stage.service.http.serving import (
 )
 
 from mnc.concurrency.cached_answer import CachedAnswer
+from mnc.model import Namespace
 from mnc.service.http.admin import Admin, Login
 from mnc.service.http.app import ask_servers, build_app, in_pieces
 
@@ -351,7 +352,11 @@ def actions():
 @pytest.fixture
 async def client(actions, nursery):
     port = await start_server(
-        nursery, build_app(FakeProbes(), admin=Admin(actions, Login(KEY), home="shop"))
+        nursery,
+        build_app(
+            FakeProbes(),
+            admin=Admin(actions, Login(KEY), namespace_of=partial(Namespace.of, home="shop")),
+        ),
     )
     with trio.fail_after(20):
         async with httpx.AsyncClient(

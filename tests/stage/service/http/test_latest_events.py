@@ -1,6 +1,7 @@
 """The web UI's latest events cost nothing while nobody looks, and little on a busy stream."""
 
 from contextlib import asynccontextmanager
+from functools import partial
 
 import trio
 from tests.fakes.virtual_time import virtual_time
@@ -8,7 +9,7 @@ from trio_util import run_and_cancelling
 
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import SinkUnavailableError
-from mnc.model import StreamSeq
+from mnc.model import Namespace, StreamSeq
 from mnc.nats.connection.stream_api import StreamMessage
 from mnc.service.http.latest_events import FollowedEvents
 
@@ -48,7 +49,7 @@ async def following(stream, *, shows_documents=False):
     events = FollowedEvents(
         [stream.follow],
         read_subject=StreamSubjects("cs").read,
-        home="shop",
+        namespace_of=partial(Namespace.of, home="shop"),
         shows_documents=shows_documents,
     )
     async with run_and_cancelling(events.run):

@@ -59,7 +59,9 @@ _COPYING = with_snapshot(at(5), documents=3, after="key", request=100)
 _PARTIAL = with_snapshot(at(5), where=UNKNOWN_QUERY, request=100)
 _PAUSED_BY_OTHERS = stream_at(at(5), is_paused=True, pause_changed_at=200, checkpoints_id="another")
 _BOTH_AT_5 = Stored(stream_at(at(5)), saved_at(at(5)))
-_RELEASE = ReleaseRecord(token=token(7), included=(".*",), excluded=(), kept=frozenset())
+_RELEASE = ReleaseRecord(
+    database=NAMESPACE.database, token=token(7), included=(".*",), excluded=(), kept=frozenset()
+)
 _GLOB = {"searched_in": NAMESPACE.database}
 _DAMAGED = OtherCheckpoint("old", "connector", token(5), CheckpointRefusedError("damaged"))
 
