@@ -74,7 +74,6 @@ class _Player:
         """Whether the checkpoints were dropped or replaced since the last start."""
         self._moving = set()
         """The collections that have moved, and not begun since."""
-        self._places = set()
         """Each collection, with each stream and database of checkpoints that it has used."""
         self._repeated_pauses = set()
         """The collections whose last `mnc pause` was done at once, because the checkpoint had a
@@ -169,12 +168,7 @@ class _Player:
                 if name in source.collections():
                     source.drop(name)
             case do.DropDatabase():
-                self._must_decide |= self._has_expired
-                self._has_decided = True
-                self._leave_checkpoints()
-                source.drop_database()
-                self._servers.tokens[DATABASE].drop()
-                self._forget_beginnings()
+                self._drop_database()
             case do.Rename(name, target):
                 if name in source.collections():
                     source.rename(name, target)
@@ -185,6 +179,17 @@ class _Player:
                 source.forget(before=max(before, source.oldest))
             case _:
                 raise NotImplementedError(step)
+
+    def _drop_database(self):
+        self._must_decide |= self._has_expired
+        self._has_decided = True
+        self._leave_checkpoints()
+        untracked = self._gone() - self._tokens.collections(self._stream_of)
+        self._source.drop_database()
+        for name in untracked & released(self._logs):
+            self.promises.drop_database_after_release(name)
+        self._servers.tokens[DATABASE].drop()
+        self._forget_beginnings()
 
     async def _do_harm(self, step):
         has_no_marker = isinstance(step, do.Purge) or getattr(step, "has_markers", True) is False
@@ -338,7 +343,6 @@ class _Player:
         self._homes.add(start.home)
         if len(self._homes) > 1 and released(self._logs):  # until then, JetStream rejects them
             self._back_at["repeated events"] = trio.current_time() + _DUPLICATE_WINDOW_S
-        self._places |= {(name, self._stream_of(name), start.home) for name in WATCHED}
         self.promises.generations.start(start)
         for command in self.promises.open:
             # Its request stays with the old stream, and in the old database.
@@ -379,9 +383,8 @@ class _Player:
 
     def _switch_checkpoints(self, moved):
         """Note what collections lose because MONGO_URI names another database."""
-        for name in WATCHED:
-            if name in moved and (name, self._stream_of(name), self._start.home) in self._places:
-                self.promises.forget_pause(name)  # it has the pause that it had then
+        for name in moved if self._start.home in self._homes else ():
+            self.promises.forget_pause(name)  # it may have the pause that it had then
 
     def _forget_beginnings(self):
         """Let collections begin that nobody can know."""

@@ -164,6 +164,12 @@ class Promises:
         """
         self._dropped_while_moving.add(name)
 
+    def drop_database_after_release(self, name):
+        """Note that the database was just dropped, which a released collection doesn't publish."""
+        *_, dropped, _invalidate = self._source.changes(name)
+        for excused in self._excused.values():
+            excused.add(_token(dropped).data)
+
     def move_after_release(self, name):
         """Note that a released collection moves.
 
@@ -273,6 +279,17 @@ class Promises:
                 } - published
         return set()
 
+    def _was_early(self, command, logs):
+        """Return whether a command said that it was done before it had published everything.
+
+        A stream may have lost messages just before the answer. And changes that a collection
+        repeats after a warning follow by themselves, like those that were never published.
+        """
+        repeated = _repeated(command.step.collection, logs)
+        is_rewind = isinstance(command.step, Rewind)
+        lacking = [it for it in command.lacking if not (is_rewind and _is_in(repeated, it))]
+        return bool(lacking) and not self.has_harm
+
     def _has_forgotten(self, command, stream_of):
         """Return whether documents of a snapshot aren't in its stream at all."""
         is_current = command.stream == stream_of(command.step.collection)
@@ -315,7 +332,7 @@ class Promises:
                 pass  # nobody notices what a stream forgets that the collection has left
             elif never := command.lacking & self._lacking(command):
                 self.broken.append(f"{command} has left out {len(never)}")
-            elif command.lacking and not self.has_harm:  # or it was lost just before the answer
+            elif self._was_early(command, logs):
                 self.broken.append(f"{command} says too early that it is done")
             elif self._has_forgotten(command, stream_of):
                 self.broken.append(f"a stream has forgotten what {command} has published")

@@ -57,6 +57,9 @@ withdrawn. So a marker's pause without a time is inherited unless a request to r
 is pending. A resume is never inherited, so a collection that returns to an old pause is paused
 again.
 
+One move can lose a pause without a trace: to another stream and back to earlier checkpoints at
+once. Those checkpoints account for the collection, so its paused marker isn't consulted.
+
 An example: the stream's name changes while a collection is paused
 ------------------------------------------------------------------
 
