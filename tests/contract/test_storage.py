@@ -1,5 +1,7 @@
 """What every disk of a member of the Raft group does, fake or real."""
 
+from contextlib import closing
+
 import pytest
 from tests.fakes.raft_storage import FakeDisk, FakeStorage
 from tests.fakes.raft_values import entry, ready
@@ -191,3 +193,18 @@ def test_nothing_is_stored_after_an_error(disk):
         with pytest.raises(ClusterError):
             use()
     assert disk.open().load() == _STORED
+
+
+def test_each_default_database_has_a_node_and_a_log_of_its_own(tmp_path):
+    """A folder that hasn't recorded one belongs to the first that it is opened for."""
+    with closing(Storage.open(tmp_path)) as unrecorded:
+        unrecorded.enter(_GROUP, _STORED)
+    found = []
+    for home in ("shop", "crm", "shop", "crm"):
+        with closing(Storage.open_for(tmp_path, home=home)) as storage:
+            found.append((storage.node, storage.group, storage.load()))
+    shop, crm, *again = found
+    assert shop == (unrecorded.node, _GROUP, _STORED)
+    assert crm[0] != unrecorded.node
+    assert crm[1:] == (None, Persisted())
+    assert again == [shop, crm]

@@ -79,27 +79,31 @@ def test_a_rollout_of_another_collection_misses_nothing(deploy, tmp_path):
     deployment.finish(writer.events + SIZE)
 
 
+@pytest.mark.parametrize(
+    ("before", "after"), [("orders,crm.leads", "shop.orders,leads"), ("*s,crm.*s", "shop.*s,*s")]
+)
 def test_a_rollout_of_another_default_database_leaves_the_stream_exact(
-    deploy, start_own_mongod, tmp_path
+    deploy, start_own_mongod, tmp_path, before, after
 ):
-    """The Raft log outlives the change, and still has the collections' previous keys."""
+    """The keys in the previous Raft log, such as `orders`, would mean other collections."""
     deployment = deploy(mongod=start_own_mongod(), collections=("orders", "leads"))
-    deployment.settings |= {"MONGO_DATABASE": "shop", "MONGO_WATCH_COLLECTIONS": "orders,crm.leads"}
+    deployment.settings |= {"MONGO_DATABASE": "shop", "MONGO_WATCH_COLLECTIONS": before}
     watched = {"shop": ["orders"], "crm": ["leads"]}
     oracles = [deployment.new_oracle(database=it, collections=watched[it]) for it in watched]
     writers = [Writer(deployment.mongo_uri, it, watched[it], seed=1) for it in watched]
+    for database, (name,) in watched.items():
+        deployment.client[database].create_collection(name)
     cluster = Cluster(deployment, folder=tmp_path)
     cluster.wait_working()
     cluster.wait_whole()
-    deployment.settings |= {"MONGO_DATABASE": "crm", "MONGO_WATCH_COLLECTIONS": "shop.orders,leads"}
+    deployment.settings |= {"MONGO_DATABASE": "crm", "MONGO_WATCH_COLLECTIONS": after}
     with writers[0], writers[1]:
         for number in range(SIZE):
             cluster.stop(number)
             instance = cluster.start(number)
-            if number == 0:  # it has no majority yet
-                instance.wait_for_log("cluster.stranger")
-            else:
-                instance.wait_ready(timeout_s=READY_S)
+            if number < SIZE - 1:
+                instance.wait_for_log("cluster.waiting")
+        cluster.wait_whole()
         cluster.wait_working()
         for writer in writers:
             writer.wait_for_events(20)
