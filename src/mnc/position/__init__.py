@@ -51,9 +51,10 @@ Invariants
 1. **The stream knows its position.** A collection's events are stored in order, and its marker is
    stored with them or after them. So the later of the marker and the last event is exactly the
    collection's position (`fence.fenced_by_marker`), provided that the last event is found.
-2. **One writer at a time.** Each stored marker invalidates all earlier fences. Of two writers with
-   the same fence, one succeeds, and the other has to read the position again. Raft only decides
-   who *should* write, by an *epoch* that grows with each new owner; safety doesn't depend on it.
+2. **One writer at a time.** Each new marker, unlike a copy, invalidates all earlier fences. Of two
+   writers with the same fence, one succeeds, and the other has to read the position again. Raft
+   only decides who *should* write, by an *epoch* that grows with each new owner; safety doesn't
+   depend on it.
 3. **No guessing.** Before its first batch, and after any batch without an acknowledgement, a
    publisher replaces the marker, even if the start has left it unchanged, and then reads the
    position. A batch that is still on its way can't be stored after that (see `fence`).
@@ -63,8 +64,9 @@ Invariants
    between, or the stream lost them (`resume`). A process saves what it knows to be acknowledged
    before it falls back on the checkpoint, so retention never moves a running lane back.
 5. **The first position is durable before the first read**, so no restart begins later.
-6. **A request is removed only after its effect is stored**, and the effect contains the request's
-   number. So a request is neither lost nor carried out twice (`requests`).
+6. **A request is removed only after its effect is stored**, and a snapshot or a rewind contains
+   its request's number. So a request is neither lost nor carried out twice (`requests`). A pause
+   and a resume can be repeated.
 7. **A marker is removed only after a release record covers it.** No lane starts from a checkpoint
    that the record has made obsolete (`release`).
 8. **An extension belongs to one save.** It is written only while the lane has stored every event
@@ -86,7 +88,8 @@ The only gaps are those that an operator causes:
 
 - A position that has left the oplog is replaced if MONGO_ON_HISTORY_LOST or MONGO_SNAPSHOT says so.
 - A collection that moves to a new stream begins now if its position has left the oplog, or if no
-  record of its position can be found.
+  record of its position can be found. If it begins with a snapshot, that replaces its pending
+  changes. `relocation` lists the combined moves that can also skip changes.
 - A forgotten collection starts over.
 - The events of a purged or replaced stream aren't published again.
 
@@ -153,8 +156,8 @@ A crash at each step
 
 | The process dies | The next start finds | and so |
 | --- | --- | --- |
-| before the first checkpoint | nothing | begins now; nothing was promised yet |
-| before the first marker | only the checkpoint | begins there (5) |
+| before the first checkpoint | nothing | begins anew; nothing was promised yet |
+| before the first marker | only the checkpoint | begins there, after relocation (5) |
 | before a batch is stored | the old marker | reads the same events again (1) |
 | while a batch is on its way | the old marker | fences the batch out, or finds it stored (3) |
 | within a batch that isn't atomic | events after the marker | continues after the last event (1) |

@@ -39,7 +39,7 @@ class Policy:
     takes_snapshots: bool = False
     """Whether a new collection begins with a snapshot."""
     lost_history: LostHistory = "stop"
-    """What to do if the position has left the oplog.
+    """What to do if the position in this stream has left the oplog. Relocation ignores this.
 
     "stop" stops the collection. "now" skips the gap, and "snapshot" also takes a snapshot.
     "when_needed" is like "snapshot", but never takes over a marker that another MongoDB's connector

@@ -29,7 +29,7 @@ class CreateCheckpoint:
 
     If several instances start at once, only the first write applies, and all of them plan again
     with the stored checkpoint. Nothing is read from the change stream before this write, so a crash
-    skips no event.
+    skips no event. An existing checkpoint keeps its position, and only gets the id and `pause`.
     """
 
     first: LaneProgress
@@ -39,7 +39,7 @@ class CreateCheckpoint:
 
 @dataclass(frozen=True)
 class ResetCheckpoint:
-    """Move the checkpoint back to `to`, but only if it still equals `instead_of`.
+    """Move the checkpoint back to `to`, if it still has the token and fence of `instead_of`.
 
     This follows a loss of messages, or relocation to a marker in another stream; `mnc.position`
     lists all writes that move a checkpoint back. Without this write, no later progress could be
@@ -61,7 +61,8 @@ class WriteMarker:
     """Replace the marker, expecting `fence`. If the fence doesn't match, the start begins again.
 
     This write makes the decision durable, and invalidates the previous owner's fence. Its sequence
-    number is the fence for the following steps and for the lane.
+    number is the fence for the following steps and for the lane. After a crash that follows the
+    write, the next start finds the decision in the marker.
     """
 
     marker: Marker
@@ -112,8 +113,8 @@ class StartOver:
 class FinishRequests:
     """Remove the requests that were carried out, or confirm a pause. This is always the last step.
 
-    After a crash before this step, the next start finds the request's number in the position, and
-    only removes the request.
+    After a crash before this step, the next start finds the request's number in the position, or
+    the pause or its end in the marker, and only repeats this step.
     """
 
     answered: Requests
@@ -153,7 +154,7 @@ class ConfirmNoLaterEvent:
     token: ResumeToken
 
 
-# --- reports: they precede the writes, so a crash may repeat a report but never loses one --------
+# --- reports: each precedes the write that hides its cause, so a crash may only repeat it --------
 
 
 @dataclass(frozen=True)

@@ -6,26 +6,24 @@ changes since its last position, and would be published although an operator has
 
 *Relocation* is the first phase of every start. It copies what the collection *inherits* from its
 other records into its checkpoint, and then that checkpoint is *settled*. The second phase,
-`mnc.position.start`, sees only this stream. Relocation never changes the records that it reads.
+`mnc.position.start`, sees only this stream. Relocation never changes the other records.
 
 | What has changed | The position comes from | The pause comes from |
 | --- | --- | --- |
-| the stream | the checkpoint for the previous stream | the same checkpoint |
+| the stream | the checkpoint for the previous stream | the checkpoint with the last command |
 | the checkpoint collection, or it was dropped | the marker | the marker |
 | both | the marker in the previous stream | the same marker |
 | a glob was replaced by the collection's name | discovery's checkpoint | nowhere |
 | nothing, because the collection is new | MongoDB's current time | nowhere |
 
-A collection inherits no position from elsewhere if it has one in this stream, or if it begins with
-a snapshot. If the inherited position has left the oplog, the collection begins now, and the gap is
-logged and counted. It inherits its pause in all of these cases. Snapshots and rewinds stay behind.
+A collection inherits no position from elsewhere if it has one in this stream (unless it was
+forgotten here), or if it begins with a snapshot. If the inherited position has left the oplog, the
+collection begins now, and the gap is logged and counted. It inherits its pause in all of these
+cases. Snapshots and rewinds stay behind.
 
 A connector recognises its own records by its name, RAFT_CLUSTER_NAME. Another connector's pause is
 never inherited, and its marker is only logged. Its checkpoint supplies a position if this connector
 has none.
-
-These are all the rules that there should be. If another combination of changed settings goes wrong,
-stop the collection with an error that has a remedy.
 
 What can't be inherited
 -----------------------
@@ -57,8 +55,12 @@ withdrawn. So a marker's pause without a time is inherited unless a request to r
 is pending. A resume is never inherited, so a collection that returns to an old pause is paused
 again.
 
-One move can lose a pause without a trace: to another stream and back to earlier checkpoints at
-once. Those checkpoints account for the collection, so its paused marker isn't consulted.
+A pause in another stream's checkpoint isn't inherited if the collection has run in this stream
+since: that pause belongs to a second connector with the same name.
+
+A pause can be lost without a warning if one restart changes the stream and also returns to a
+checkpoint collection that was used before. Those checkpoints already account for the collection, so
+its paused marker isn't consulted.
 
 An example: the stream's name changes while a collection is paused
 ------------------------------------------------------------------
@@ -94,10 +96,13 @@ same checkpoint collection, and the oplog still reaches back to second 20.
 The checkpoint and the marker for `old` stay paused. A checkpoint may lag behind its marker, so the
 last events in `old` may appear in `new` as well: the guarantee holds for each stream on its own.
 
+Add no further rules for inheritance. If another combination of changed settings goes wrong, stop
+the collection with an error that has a remedy.
+
 | Module | Contents |
 | --- | --- |
 | `records` | what the drivers find elsewhere |
-| `choice` | `choose`, the only function that ranks a collection's records |
+| `choice` | `choose`, which decides what a collection inherits |
 | `planner` | `plan_relocation`, which turns the choice into writes and reports |
 | `searches` | where a discovery itself begins |
 | `uncertainty` | the warnings about what can't be inherited |

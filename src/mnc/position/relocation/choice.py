@@ -6,7 +6,7 @@ Each kind of record has its own meaning of "latest", because each answers anothe
 | --- | --- | --- |
 | checkpoints, for a position | the highest token | everything before it is published somewhere |
 | checkpoints, for a pause | the last `mnc pause` or `mnc resume` | the last command applies |
-| markers | the later of these two times | one marker supplies both the position and the pause |
+| markers | the later of its token's time and its last command | one marker supplies both |
 
 The orderings disagree if a collection returns to a stream and is paused there before it has caught
 up: that stream has the last command, but not the highest token.
@@ -179,7 +179,8 @@ def may_have_left_a_marker(here: Stored, checkpoint: SavedCheckpoint) -> bool:
     """Return whether markers in other streams can affect `choose`, and are worth searching for.
 
     They can only while the checkpoint has never recorded a marker or a release, and this stream has
-    no marker with the checkpoint collection's id. A request to forget makes them irrelevant.
+    no marker, or one with another checkpoint collection's id. A request to forget makes them
+    irrelevant.
     """
     own = here.in_stream
     return (
