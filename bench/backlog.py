@@ -131,6 +131,7 @@ def drain(
     *,
     events: int,
     stream: str = STREAM,
+    keeps_running: bool = False,
 ) -> Drain:
     """Start a connector, and measure it until the stream has all events.
 
@@ -144,7 +145,8 @@ def drain(
     watched = asyncio.run(_watch_stream(url, stream, before, events, meter))
     spent = meter.spent_s()
     peak = peak_rss_mb(connector.pid)
-    _end(connector)
+    if not keeps_running:
+        _end(connector)
     return Drain(
         per_s=events / (watched.all_at - watched.empty_at),
         first_event_s=watched.first_at - started_at,

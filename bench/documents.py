@@ -55,6 +55,12 @@ def number_of(order_id: ObjectId | str) -> int:
     return int(str(order_id)[8:], 16)
 
 
+def number_in(payload: bytes) -> int:
+    """Return the number of the order in a JSON payload, whichever connector has written it."""
+    begin = payload.index(_ID_PREFIX.hex().encode())
+    return number_of(payload[begin : begin + 24].decode())
+
+
 def _order(kind: int) -> Mapping[str, object]:
     ordered_at = _FIRST_AT + timedelta(minutes=7 * kind, milliseconds=kind)
     is_paid = kind % 3 > 0

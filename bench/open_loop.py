@@ -27,8 +27,7 @@ from tests.support.jetstream import ask_jetstream
 from tests.support.nats_reader import Connection
 
 from bench.child_processes import Ready
-from bench.documents import number_of, order
-from mnc.json_text import from_json
+from bench.documents import number_in, number_of, order
 
 _MAX_CALLS_PER_S = 200
 """Above this rate, a call inserts several documents, because single inserts would use up two
@@ -157,7 +156,7 @@ def watch_raw(ready: Ready, uri: str, collection: str, load: Load) -> Seen:
 def consume(ready: Ready, url: str, subjects: str, load: Load) -> Seen:
     """Read the inserts of `load` from the stream, and return when each document arrived."""
     came = receive(ready, url, subjects, load.documents)
-    return [(number_of(from_json(data)["documentKey"]["_id"]["$oid"]), at) for at, data in came]
+    return [(number_in(data), at) for at, data in came]
 
 
 def receive(ready: Ready, url: str, subjects: str, messages: int) -> Sequence[tuple[float, bytes]]:
