@@ -1,7 +1,6 @@
 """One write extends the quiet intervals of many checkpoints, and only of those that it names."""
 
 import random
-from dataclasses import replace
 
 import pytest
 from tests.fakes.values import NAMESPACE, checkpoint, idle, token
@@ -45,7 +44,7 @@ async def test_each_checkpoint_gets_the_token_of_its_own_extension(stores):
     store, rng = stores.store(), random.Random(1)
     wanted, new = {}, []
     for number in range(40):
-        namespace = replace(NAMESPACE, collection=f"c{number}")
+        namespace = Namespace(NAMESPACE.database, f"c{number}")
         serial = await store.save(namespace, _SAVED)
         wanted[namespace] = until = token(rng.choice([3, 8, 9]))
         if until != _SAVED.position.token:
@@ -60,7 +59,7 @@ async def test_an_extension_stays_until_its_checkpoint_is_saved_again(stores):
     store = stores.store()
     await _extended(store, 9)
     await _extended(store, 20, _OTHER)
-    await _extended(stores.store(), 30, replace(NAMESPACE, collection="of_another_process"))
+    await _extended(stores.store(), 30, Namespace(NAMESPACE.database, "of_another_process"))
     assert await _progress(stores) == idle(3, 9, stream_seq=7)
     assert await _progress(stores, _OTHER) == idle(3, 20, stream_seq=7)
 

@@ -1,6 +1,5 @@
 """A cluster relies on this behaviour of group registers, the fake and the real one."""
 
-from dataclasses import replace
 
 import pytest
 import trio
@@ -99,7 +98,7 @@ async def test_the_newest_epoch_of_the_checkpoint_collection_is_found(mongo_regi
     assert await register.newest_epoch() == SINGLE_INSTANCE
     for name, epoch in {"users": 7, "movies": 9, "orders": 8}.items():
         await mongo_store.store().save(
-            replace(NAMESPACE, collection=name), checkpoint(5, stream_seq=1, epoch=epoch)
+            NAMESPACE._replace(collection=name), checkpoint(5, stream_seq=1, epoch=epoch)
         )
     assert await register.newest_epoch() == 9
 

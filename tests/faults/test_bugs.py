@@ -23,7 +23,7 @@ def break_(owner, name, concerns):
         return method(self, *args, **kwargs)
     setattr(owner, name, fail)
 
-break_(MongoChangeSource, "open", lambda names: "users" in names)
+break_(MongoChangeSource, "open", lambda names: any(it.collection == "users" for it in names))
 break_(SubjectTemplate, "write", lambda _, collection, *others: collection == "users")
 break_(CollectionWriter, "publish", lambda batch: batch.collection == "users" and batch.events)
 break_(MongoCheckpointStore, "load_with_requests", lambda it: it.collection == "users")
