@@ -195,16 +195,16 @@ def test_nothing_is_stored_after_an_error(disk):
     assert disk.open().load() == _STORED
 
 
-def test_each_default_database_has_a_node_and_a_log_of_its_own(tmp_path):
+def test_each_change_of_the_default_database_makes_a_new_node(tmp_path):
     """A folder that hasn't recorded one belongs to the first that it is opened for."""
     with closing(Storage.open(tmp_path)) as unrecorded:
         unrecorded.enter(_GROUP, _STORED)
-    found = []
-    for home in ("shop", "crm", "shop", "crm"):
+    nodes, stored = [unrecorded.node], []
+    for home in ("shop", "shop", "crm", "crm", "shop"):
         with closing(Storage.open_for(tmp_path, home=home)) as storage:
-            found.append((storage.node, storage.group, storage.load()))
-    shop, crm, *again = found
-    assert shop == (unrecorded.node, _GROUP, _STORED)
-    assert crm[0] != unrecorded.node
-    assert crm[1:] == (None, Persisted())
-    assert again == [shop, crm]
+            nodes.append(storage.node)
+            stored.append((storage.group, storage.load()))
+            storage.enter(_GROUP, _STORED)
+    kept, empty = (_GROUP, _STORED), (None, Persisted())
+    assert stored == [kept, kept, empty, kept, empty]
+    assert [nodes.index(node) for node in nodes] == [0, 0, 0, 3, 3, 5]

@@ -85,7 +85,10 @@ def test_a_rollout_of_another_collection_misses_nothing(deploy, tmp_path):
 def test_a_rollout_of_another_default_database_leaves_the_stream_exact(
     deploy, start_own_mongod, tmp_path, before, after
 ):
-    """The keys in the previous Raft log, such as `orders`, would mean other collections."""
+    """The keys in the previous Raft log, such as `orders`, would mean other collections.
+
+    After the change back, the first group's epochs would be below those in the stream.
+    """
     deployment = deploy(mongod=start_own_mongod(), collections=("orders", "leads"))
     deployment.settings |= {"MONGO_DATABASE": "shop", "MONGO_WATCH_COLLECTIONS": before}
     watched = {"shop": ["orders"], "crm": ["leads"]}
@@ -96,17 +99,18 @@ def test_a_rollout_of_another_default_database_leaves_the_stream_exact(
     cluster = Cluster(deployment, folder=tmp_path)
     cluster.wait_working()
     cluster.wait_whole()
-    deployment.settings |= {"MONGO_DATABASE": "crm", "MONGO_WATCH_COLLECTIONS": after}
     with writers[0], writers[1]:
-        for number in range(SIZE):
-            cluster.stop(number)
-            instance = cluster.start(number)
-            if number < SIZE - 1:
-                instance.wait_for_log("cluster.waiting")
-        cluster.wait_whole()
-        cluster.wait_working()
-        for writer in writers:
-            writer.wait_for_events(20)
+        for home, collections in (("crm", after), ("shop", before)):
+            deployment.settings |= {"MONGO_DATABASE": home, "MONGO_WATCH_COLLECTIONS": collections}
+            for number in range(SIZE):
+                cluster.stop(number)
+                instance = cluster.start(number)
+                if home == "crm" and number < SIZE - 1:
+                    instance.wait_for_log("cluster.waiting")
+            cluster.wait_whole()
+            cluster.wait_working()
+            for writer in writers:
+                writer.wait_for_events(20)
     for oracle in oracles:
         report = oracle.report(timeout_s=READY_S)
         assert report.is_exact, report

@@ -340,8 +340,8 @@ async def test_one_of_three_says_how_to_work_alone():
             cluster.start(0)
             await trio.sleep(60)
         reason = "the cluster isn't formed yet: 1 of 3 instances; start the other instances, "
-        reason += "or set RAFT_CLUSTER_SIZE=1 to run a single one; if they are running, their log "
-        reason += "event cluster.stranger names the setting that differs"
+        reason += "or set RAFT_CLUSTER_SIZE=1 to run a single one; if they are running, give all "
+        reason += "the same cluster size, default database and stream"
         assert cluster.processes[0].node.not_ready_because() == reason
         assert [line for line in logs if line["event"] == "cluster.waiting"] == [
             {"event": "cluster.waiting", "reason": reason, "log_level": "warning"}
