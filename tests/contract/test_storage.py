@@ -201,7 +201,7 @@ def test_each_change_of_the_default_database_makes_a_new_node(tmp_path):
         unrecorded.enter(_GROUP, _STORED)
     nodes, stored = [unrecorded.node], []
     for home in ("shop", "shop", "crm", "crm", "shop"):
-        with closing(Storage.open_for(tmp_path, home=home)) as storage:
+        with closing(Storage.open(tmp_path, home=home)) as storage:
             nodes.append(storage.node)
             stored.append((storage.group, storage.load()))
             storage.enter(_GROUP, _STORED)
