@@ -1,6 +1,5 @@
 """A cluster relies on this behaviour of group registers, the fake and the real one."""
 
-
 import pytest
 import trio
 from tests.contract.group_registers import MongoRegisterHarness
