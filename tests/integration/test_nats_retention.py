@@ -156,10 +156,9 @@ def test_replicas_apply_to_each_stream_of_a_cluster(deploy, start_own_nats, tmp_
     _wait_for(deployment, after | {"movies": (3600, 60, 3), notices: (0, 16, 3)})
     connector.wait_ready(timeout_s=60)
     deployment.db.users.insert_one({"_id": "bob"})
-    # Adding replicas can end the consumer that feeds the bucket. NATS notices that after 10 to
-    # 20 s, and waits up to 30 s for the new one.
+    # Adding replicas can stall the bucket, which `mnc` notices at its next check, after a minute.
     wait_until(
-        lambda: {"ada", "bob"} <= bucket_keys(cluster.url, "users"), timeout_s=70, what="both keys"
+        lambda: {"ada", "bob"} <= bucket_keys(cluster.url, "users"), timeout_s=90, what="both keys"
     )
 
 

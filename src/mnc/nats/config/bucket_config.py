@@ -95,18 +95,22 @@ class StreamInfo:
     bytes: int = 0
     waiting: int = 0
     """The source lag: how many messages of its source a bucket hasn't stored yet."""
+    silent_s: float = 0
+    """How long a bucket has heard nothing from its source, unless nats-server reports an error."""
 
     @classmethod
     def of(cls, info: Mapping[str, Any]) -> Self:
         """Read the answer to STREAM.INFO."""
-        state = info["state"]
+        state, sources = info["state"], info.get("sources") or ()
+        silences_ns = [source["active"] for source in sources if not source.get("error")]
         return cls(
             config=info["config"],
             created=info["created"],
             messages=state["messages"],
             last_seq=StreamSeq(state["last_seq"]),
             bytes=state["bytes"],
-            waiting=sum(source["lag"] for source in info.get("sources") or ()),
+            waiting=sum(source["lag"] for source in sources),
+            silent_s=max(silences_ns, default=0) / 1e9,
         )
 
     @property

@@ -1,0 +1,66 @@
+"""A key-value bucket catches up after nats-server has stopped copying events into it."""
+
+import itertools
+import time
+
+import pytest
+from tests.support.jetstream import ask_jetstream, bucket_keys
+from tests.support.nats_cluster import NatsCluster
+from tests.support.servers import DENYING, login
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.slow
+
+_BUCKET = "KV_users"
+_NOTICED_S = 150
+"""`mnc` checks a bucket once a minute, and the first check may come too early."""
+
+
+def _stall(deploy, cluster, *, user):
+    """Add replicas to a busy bucket until its source stalls; return the connector."""
+    deployment = deploy(
+        nats_server=cluster,
+        make_stream=False,
+        collections=["users"],
+        NATS_PAYLOAD="document",
+        NATS_KV_BUCKET="{collection}",
+        MONGO_SNAPSHOT="when_needed",
+    )
+    connector = deployment.start_ready(NATS_SERVER_URL=login(cluster.url, user))
+    connector.wait_for_log("kv.bucket_created")
+    deployment.db.users.insert_one({"_id": "ada"})
+    wait_until(lambda: "ada" in bucket_keys(cluster.url, "users"), what="the first key")
+
+    def has_stalled():
+        cluster.scale(_BUCKET, replicas=1)
+        with deployment.writer(seed=next(seeds)) as writer:
+            writer.wait_for_events(20)
+            cluster.scale(_BUCKET, replicas=3)
+        time.sleep(4)  # a working source gets a heartbeat every second
+        (source,) = ask_jetstream(cluster.url, f"STREAM.INFO.{_BUCKET}")["sources"]
+        return source["active"] > 3e9
+
+    seeds = itertools.count()
+    wait_until(has_stalled, timeout_s=90, what="nats-server to stall")
+    deployment.db.users.insert_one({"_id": "bob"})
+    return connector
+
+
+def test_a_stalled_bucket_gets_a_new_leader(deploy, start_own_nats):
+    cluster = NatsCluster(start_own_nats, extra_config=DENYING)
+    connector = _stall(deploy, cluster, user="operator")
+    wait_until(
+        lambda: "bob" in bucket_keys(cluster.url, "users"), timeout_s=_NOTICED_S, what="the new key"
+    )
+    assert len(connector.log("kv.bucket_stalled")) == 1
+    assert connector.reasons() == []
+
+
+def test_without_the_permission_the_operator_gets_the_command(deploy, start_own_nats):
+    users = DENYING.replace("STREAM.UPDATE", "STREAM.LEADER")
+    cluster = NatsCluster(start_own_nats, extra_config=users)
+    connector = _stall(deploy, cluster, user="mnc")
+    connector.wait_not_ready(f"nats stream cluster step-down {_BUCKET}", timeout_s=_NOTICED_S)
+    cluster.step_down(_BUCKET)
+    connector.wait_ready(timeout_s=60)
+    assert "bob" in bucket_keys(cluster.url, "users")
