@@ -1,15 +1,17 @@
 """A key-value bucket catches up after nats-server has stopped copying events into it."""
 
-import itertools
 import time
 
 import pytest
 from tests.support.jetstream import ask_jetstream, bucket_keys
 from tests.support.nats_cluster import NatsCluster
-from tests.support.servers import DENYING, login
+from tests.support.servers import DENYING, login, skipped_on_mongos
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    skipped_on_mongos("events come in bursts, which rarely meet the moment that stalls a bucket"),
+]
 
 _BUCKET = "KV_users"
 _NOTICED_S = 150
@@ -33,15 +35,14 @@ def _stall(deploy, cluster, *, user):
 
     def has_stalled():
         cluster.scale(_BUCKET, replicas=1)
-        with deployment.writer(seed=next(seeds)) as writer:
-            writer.wait_for_events(20)
-            cluster.scale(_BUCKET, replicas=3)
+        writer.wait_for_events(20)
+        cluster.scale(_BUCKET, replicas=3)
         time.sleep(4)  # a working source gets a heartbeat every second
         (source,) = ask_jetstream(cluster.url, f"STREAM.INFO.{_BUCKET}")["sources"]
         return source["active"] > 3e9
 
-    seeds = itertools.count()
-    wait_until(has_stalled, timeout_s=90, what="nats-server to stall")
+    with deployment.writer(seed=1) as writer:
+        wait_until(has_stalled, timeout_s=90, what="nats-server to stall")
     deployment.db.users.insert_one({"_id": "bob"})
     return connector
 
