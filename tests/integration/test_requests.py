@@ -197,6 +197,7 @@ def test_what_cannot_be_done_is_refused(deploy):
         assert (done.returncode, done.stdout) == (1, "")
         assert done.stderr.startswith("mnc: nothing was requested\n")
         assert [name in done.stderr for name in ("log_new isn't", "log_old isn't")] == [True] * 2
+        assert "check that the collection exists" in done.stderr
         assert not deployment.db[TOKENS].count_documents({"$or": _REQUESTED})
 
     assert deployment.run("snapshot", "movies", "--documents-per-s", "10").returncode == 0

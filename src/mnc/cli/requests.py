@@ -51,8 +51,8 @@ json_option = click.option(
 def _unwatched(name: str, stream: str) -> CheckpointRefusedError:
     return CheckpointRefusedError(
         f"{name} isn't watched for stream {stream} yet",
-        remedy="start `mnc serve` first; with MONGO_SNAPSHOT=initial, it also publishes the "
-        "existing documents",
+        remedy="check that the collection exists, and start `mnc serve` first; with "
+        "MONGO_SNAPSHOT=initial, it also publishes the existing documents",
     )
 
 
