@@ -65,3 +65,16 @@ def test_without_the_permission_the_operator_gets_the_command(deploy, start_own_
     cluster.step_down(_BUCKET)
     connector.wait_ready(timeout_s=60)
     assert "bob" in bucket_keys(cluster.url, "users")
+
+
+def test_a_stalled_bucket_that_is_back_at_one_replica_is_reported(deploy, start_own_nats):
+    """It has no other leader to elect."""
+    cluster = NatsCluster(start_own_nats, extra_config=DENYING)
+    connector = _stall(deploy, cluster, user="operator")
+    cluster.scale(_BUCKET, replicas=1)
+    node = cluster.leader(_BUCKET)
+    connector.wait_not_ready("restart the nats-server that has the bucket", timeout_s=_NOTICED_S)
+    cluster.stop(node)
+    cluster.come_back(node)
+    connector.wait_ready(timeout_s=90)
+    wait_until(lambda: "bob" in bucket_keys(cluster.url, "users"), what="the new key")
