@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import count
+from typing import Final
 
 import trio
 from nats.aio.client import Client
@@ -26,18 +27,24 @@ Receive = Callable[[Msg], None]
 IsDelayed = Callable[[float], bool]
 """Returns whether a slow link explains why an answer that was due at this time is still missing."""
 
+_AFTER_DELAY_S: Final = 2.0
+"""How long the server has to answer once a delayed request has reached it. The pong that ends the
+delay comes at once, whereas JetStream first has to store the message."""
+
 
 async def wait_for_answer(
     done: trio.Event, *, due_at_s: float, is_delayed: IsDelayed | None
 ) -> None:
     """Wait for `done` until `due_at_s` on trio's clock, and longer while `is_delayed` is true."""
-    deadline = due_at_s
-    while True:
-        with trio.move_on_at(deadline):
+    with trio.move_on_at(due_at_s):
+        await done.wait()
+    if done.is_set() or is_delayed is None or not is_delayed(due_at_s):
+        return
+    while not done.is_set() and is_delayed(due_at_s):
+        with trio.move_on_after(SAMPLE_INTERVAL_S):
             await done.wait()
-        if done.is_set() or is_delayed is None or not is_delayed(due_at_s):
-            return
-        deadline = trio.current_time() + SAMPLE_INTERVAL_S
+    with trio.move_on_after(_AFTER_DELAY_S):
+        await done.wait()
 
 
 class Receiver(asyncio.Future[Msg]):
