@@ -1,7 +1,5 @@
 """A key-value bucket catches up after nats-server has stopped copying events into it."""
 
-import time
-
 import pytest
 from tests.support.jetstream import ask_jetstream, bucket_keys
 from tests.support.nats_cluster import NatsCluster
@@ -33,13 +31,23 @@ def _stall(deploy, cluster, *, user):
     deployment.db.users.insert_one({"_id": "ada"})
     wait_until(lambda: "ada" in bucket_keys(cluster.url, "users"), what="the first key")
 
+    def info():
+        return ask_jetstream(cluster.url, f"STREAM.INFO.{_BUCKET}")
+
+    def is_silent():
+        (source,) = info()["sources"]
+        return source["active"] > 3e9  # a working source gets a heartbeat every second
+
     def has_stalled():
         cluster.scale(_BUCKET, replicas=1)
         writer.wait_for_events(20)
         cluster.scale(_BUCKET, replicas=3)
-        time.sleep(4)  # a working source gets a heartbeat every second
-        (source,) = ask_jetstream(cluster.url, f"STREAM.INFO.{_BUCKET}")["sources"]
-        return source["active"] > 3e9
+        scaled_at = info()["state"]["last_seq"]
+        wait_until(
+            lambda: is_silent() or info()["state"]["last_seq"] > scaled_at,
+            what="the bucket to stall or to store another event",
+        )
+        return is_silent()
 
     with deployment.writer(seed=1) as writer:
         wait_until(has_stalled, timeout_s=90, what="nats-server to stall")

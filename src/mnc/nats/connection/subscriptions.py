@@ -35,7 +35,10 @@ delay comes at once, whereas JetStream first has to store the message."""
 async def wait_for_answer(
     done: trio.Event, *, due_at_s: float, is_delayed: IsDelayed | None
 ) -> None:
-    """Wait for `done` until `due_at_s` on trio's clock, and longer while `is_delayed` is true."""
+    """Wait for `done` until `due_at_s` on trio's clock.
+
+    If `is_delayed` is true by then, wait until it turns false, and `_AFTER_DELAY_S` longer.
+    """
     with trio.move_on_at(due_at_s):
         await done.wait()
     if done.is_set() or is_delayed is None or not is_delayed(due_at_s):
