@@ -5,12 +5,14 @@ import shutil
 import pytest
 import trio
 from tests.contract.discovery_sources import FakeDiscoveryHarness, MongoDiscoveryHarness
+from tests.contract.fake_server import serving_fake
 from tests.contract.group_registers import FakeRegisterHarness, MongoRegisterHarness
 from tests.contract.sources import FakeSourceHarness, MongoHarness
 from tests.contract.stores import MongoStoreHarness
 from tests.contract.streams import FakeStreamHarness, JetStreamHarness, OwnedStream
 from tests.contract.transports import FakeTransportHarness, NatsTransportHarness
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
+from tests.support.selection import parameters_of
 from tests.support.servers import DENYING, OLD_SERVERS, login, set_parameter
 from tests.support.soak import SOAK
 
@@ -36,6 +38,19 @@ async def deadline(nursery):
         raise trio.TooSlowError
 
     nursery.start_soon(expire)
+
+
+@pytest.fixture(scope="session")
+def fake_server():
+    with serving_fake() as server:
+        yield server
+
+
+@pytest.fixture
+def nats_server(request, nats_server):
+    """Provide the session's nats-server, or the fake one if the test has the parameter for it."""
+    is_fake = "fake-server" in parameters_of(request.node).values()
+    return request.getfixturevalue("fake_server") if is_fake else nats_server
 
 
 @pytest.fixture
@@ -162,10 +177,13 @@ async def in_memory(jetstream):
     return jetstream
 
 
-def either(fake, real):
-    """Return a fixture that gives a fake and then what another fixture gives."""
+def either(fake, real, *servers):
+    """Return a fixture that gives a fake and then what another fixture gives.
 
-    @pytest.fixture(params=["fake", "real"])
+    With "fake-server" among the `servers`, the other fixture is repeated on that server.
+    """
+
+    @pytest.fixture(params=["fake", "real", *servers])
     def both(request):
         return fake() if request.param == "fake" else request.getfixturevalue(real)
 
@@ -177,14 +195,14 @@ def nats_transports(nats_server, nursery, deadline):
     return NatsTransportHarness(nats_server.url, nursery)
 
 
-harness = either(FakeStreamHarness, "in_memory")
+harness = either(FakeStreamHarness, "in_memory", "fake-server")
 """Streams. The fake one isn't made yet."""
 
 changes = either(FakeSourceHarness, "mongo")
 discovery = either(FakeDiscoveryHarness, "mongo_discovery")
 stores = either(FakeCheckpointCollection, "mongo_store")
 registers = either(FakeRegisterHarness, "mongo_register")
-transports = either(FakeTransportHarness, "nats_transports")
+transports = either(FakeTransportHarness, "nats_transports", "fake-server")
 
 
 @pytest.fixture

@@ -2,6 +2,7 @@
 
 import pytest
 import trio
+from tests.contract.fake_server import on_fake_server_too
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.observer import RecordingObserver
 from tests.fakes.source import FakeSource
@@ -138,6 +139,7 @@ async def test_a_position_is_given_up_without_batches_too(unbatched):
     assert await collection.acquire(0) == renewed
 
 
+@on_fake_server_too
 async def test_the_newest_epoch_of_a_stream_is_found(jetstream):
     """It is the highest in all markers. Invalid markers are ignored."""
     api = StreamApi(jetstream.port._session, stream=jetstream.name, timeout_s=5)
@@ -151,6 +153,7 @@ async def test_the_newest_epoch_of_a_stream_is_found(jetstream):
     assert await newest_epoch(api) == 100
 
 
+@on_fake_server_too
 async def test_collections_that_start_together_read_their_own_positions(jetstream):
     """Their requests are sent together, and two that ask for the same get the same."""
     await jetstream.port.ensure()

@@ -7,12 +7,15 @@ from dataclasses import replace
 import pytest
 import trio
 from tests.contract.batches import batch_of, mark_of, numbered, numbers_of, reached_at
+from tests.contract.fake_server import on_fake_server_too
 from tests.support.jetstream import publish_message, read_messages
 from tests.support.publishers import publisher_of
 from tests.support.soak import SOAK
 from trio_util import run_and_cancelling
 
 from mnc.errors import FenceLostError, PartialWriteError, SinkError, StreamFullError
+
+pytestmark = on_fake_server_too
 
 _EVENTS = 400
 

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 from tests.contract.batches import batch_of, mark_of, reached_at
+from tests.contract.fake_server import on_fake_server_too
 from tests.support.jetstream import read_messages
 
 from mnc.encode import links
@@ -24,6 +25,7 @@ async def _chain(harness):
     return found
 
 
+@on_fake_server_too
 async def test_links_lead_past_markers_other_collections_and_restarts(jetstream, connect):
     """The marker keeps the link, so that a restart doesn't hide that the last event is gone."""
     port = jetstream.port
@@ -44,6 +46,7 @@ async def test_links_lead_past_markers_other_collections_and_restarts(jetstream,
     assert await _chain(jetstream) == [(2, 0), (3, 2), (8, 3), (9, 8), (12, 10)]
 
 
+@on_fake_server_too
 async def test_links_continue_after_a_broken_chain(jetstream):
     """A prefix was stored without a marker."""
     port = jetstream.port
@@ -58,6 +61,7 @@ async def test_links_continue_after_a_broken_chain(jetstream):
     assert await _chain(jetstream) == [(1, None), (2, 1), (3, 2)]
 
 
+@on_fake_server_too
 async def test_no_link_skips_the_prefix_of_a_broken_chain(jetstream):
     """If the prefix is removed before the writer has seen it, a link must not hide that loss."""
     port = jetstream.port

@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 import trio
 from tests.contract.batches import batch_of, mark_of, marker_of, numbered, reached_at
+from tests.contract.fake_server import on_fake_server_too
 from tests.fakes.values import token
 from tests.support.jetstream import publish_message, read_messages
 
@@ -18,7 +19,7 @@ from mnc.nats.read import stream_gauge
 from mnc.position.model import Marker, Position
 from mnc.service.stream_upkeep import keep_renewing_markers, keep_renewing_release_markers
 
-pytestmark = pytest.mark.usefixtures("deadline")
+pytestmark = [pytest.mark.usefixtures("deadline"), on_fake_server_too]
 
 _NEAR_BYTES = 50_000
 _S = 10**9

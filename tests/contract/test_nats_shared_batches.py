@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 import trio
 from tests.contract.batches import batch_of, mark_of, numbered, reached_at
+from tests.contract.fake_server import on_fake_server_too
 from tests.contract.streams import JetStreamHarness, OwnedStream
 from tests.injection.faults import Delay
 from tests.injection.proxy import nats_url, threaded
@@ -94,7 +95,7 @@ class _Lanes:
 
 
 @pytest.fixture(params=["jetstream", "in_memory"])
-def stream_harness(request):
+def stream_harness(request, nats_server):
     """Give a stream that gets chains from few lanes, and one that always gets atomic batches."""
     return request.getfixturevalue(request.param)
 
@@ -104,6 +105,7 @@ async def lanes(stream_harness):
     return await _Lanes(stream_harness).start()
 
 
+@on_fake_server_too
 async def test_each_collection_of_a_shared_batch_has_its_own_marker_fence_and_links(lanes, connect):
     assert await lanes.publish(2, 3) == {}
     assert await lanes.publish(4) == {}
@@ -123,6 +125,7 @@ async def test_each_collection_of_a_shared_batch_has_its_own_marker_fence_and_li
                 assert "Nats-Expected-Last-Subject-Sequence-Subject" not in message.headers
 
 
+@on_fake_server_too
 async def test_a_stale_fence_stops_only_its_own_collection(lanes, connect):
     """Each fence of the batch is checked, not only the first."""
     rival = await connect(lanes.harness.url, lanes.harness.name)
@@ -136,6 +139,7 @@ async def test_a_stale_fence_stops_only_its_own_collection(lanes, connect):
     assert [it.subject[-1] for it in (await lanes.events())["c7"]] == ["1", "9"]
 
 
+@on_fake_server_too
 async def test_a_full_collection_stops_only_itself(in_memory):
     lanes = await _Lanes(in_memory).start()
     await in_memory.amend({"max_msgs_per_subject": 2, "discard_new_per_subject": True})
@@ -219,6 +223,7 @@ def link(nats_server):
         yield proxy
 
 
+@on_fake_server_too
 async def test_a_distant_server_gets_chains_longer_than_an_atomic_batch(
     jetstream, link, connect_patiently
 ):

@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 import trio
 from tests.contract.batches import batch_of, mark_of, reached_at
+from tests.contract.fake_server import on_fake_server_too
 from tests.contract.stores import TOKENS_COLLECTION
 from tests.fakes.values import NAMESPACE, checkpoint, ns, token
 from tests.support.jetstream import publish_message
@@ -126,6 +127,7 @@ def _markers(session, stream):
     return ReleasedMarkers(StreamApi(session, stream=stream), StreamSubjects(stream))
 
 
+@on_fake_server_too
 async def test_only_a_marker_before_the_release_expires(jetstream, nats_session):
     """The copy that expires fences the previous owner."""
     await jetstream.port.ensure()
@@ -140,6 +142,7 @@ async def test_only_a_marker_before_the_release_expires(jetstream, nats_session)
         await jetstream.port.publish(batch_of(jetstream, 3, fence=fence))
 
 
+@on_fake_server_too
 async def test_a_marker_that_advances_during_its_release_stays(jetstream, nats_session):
     """The caller must keep the checkpoint, or nothing would show that the marker is left over."""
     await jetstream.port.ensure()
@@ -156,6 +159,7 @@ async def test_a_marker_that_advances_during_its_release_stays(jetstream, nats_s
     assert not (await markers.position("users")).marker.is_released
 
 
+@on_fake_server_too
 async def test_a_released_marker_does_not_hide_an_event_without_a_marker(jetstream, nats_session):
     """If the checkpoints are dropped, a lane starts here, and would publish the event again."""
     await jetstream.port.ensure()
@@ -167,6 +171,7 @@ async def test_a_released_marker_does_not_hide_an_event_without_a_marker(jetstre
     assert (await jetstream.port.read_position("users")).position.token == token(2)
 
 
+@on_fake_server_too
 async def test_a_purged_message_is_not_taken_for_lost(jetstream, nats_session):
     """Only a loss delays the release, because purged events are never published again."""
     await jetstream.port.ensure()
@@ -179,6 +184,7 @@ async def test_a_purged_message_is_not_taken_for_lost(jetstream, nats_session):
     assert not await markers.has_lost(seq - 1, not_before_s=now_s)
 
 
+@on_fake_server_too
 async def test_the_release_marker_never_goes_back(jetstream, nats_session):
     await jetstream.port.ensure()
     for number in (5, 7, 6):
@@ -192,6 +198,7 @@ async def test_the_release_marker_never_goes_back(jetstream, nats_session):
     )
 
 
+@on_fake_server_too
 async def test_a_lane_finds_the_release_markers_that_may_cover_it(jetstream, nats_session):
     """They are the only trace of a release by other checkpoints."""
     await jetstream.port.ensure()
@@ -202,6 +209,7 @@ async def test_a_lane_finds_the_release_markers_that_may_cover_it(jetstream, nat
     assert [it.database for it in found] == ["shop", ALL_DATABASES]
 
 
+@on_fake_server_too
 async def test_markers_stay_in_a_work_queue(jetstream, nats_session):
     """A stale owner would take a missing marker for one that a consumer has removed."""
     config = {"name": jetstream.name, "subjects": [f"{jetstream.name}.>"], "retention": "workqueue"}

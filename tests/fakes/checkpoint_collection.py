@@ -157,11 +157,15 @@ class FakeCheckpointCollection:
     # --- the connection --------------------------------------------------------------------------
 
     async def run(self, function, *args, **kwargs):
+        return await self.execute(partial(function, *args, **kwargs), self.latency)
+
+    async def execute(self, act, latency):
+        """Call `act` when it has reached the server over a link with this `latency`."""
         await trio.lowlevel.checkpoint_if_cancelled()
         fault = self.faults()
-        latency_s = self.latency()
+        latency_s = latency()
         arrives_at = trio.current_time() + latency_s / 2
-        command = _Command(arrives_at, next(self._numbers), partial(function, *args, **kwargs))
+        command = _Command(arrives_at, next(self._numbers), act)
         if fault is None:
             heapq.heappush(self._sent, command)
         await trio.sleep(latency_s)
@@ -321,6 +325,9 @@ class _OtherCollections:
         oplog = SimpleNamespace(find_one=lambda **_: first)
         return SimpleNamespace(get_collection=lambda *_, **__: oplog)
 
+    def list_databases(self, **_):
+        return [{"name": self._source.database}]
+
     def __getitem__(self, _):
         return _Database(self._source)
 
@@ -333,6 +340,12 @@ class _OtherCollections:
 class _Database:
     def __init__(self, source):
         self._source = source
+
+    def list_collection_names(self, **_):
+        return self._source.collections()
+
+    def list_collections(self, **_):
+        return [{"name": it, "type": "collection"} for it in self._source.collections()]
 
     def command(self, explain, **_):
         """Plan a query, of which none is wrong."""

@@ -15,7 +15,7 @@ from mnc.telemetry.lane import DiscoveryTelemetry
 from mnc.telemetry.metrics import Metrics
 
 
-def discover(selection, known, *, oplog, store, stream=None, empty_bucket=None, **parts):
+def discover(selection, known, *, oplog, store, stream=None, **parts):
     """Build the discovery of a database; `parts` are others than the defaults."""
     markers = FakeReleasedMarkers(stream or FakeStream())
     usual = {
@@ -23,7 +23,7 @@ def discover(selection, known, *, oplog, store, stream=None, empty_bucket=None, 
             key_of=lambda it: it.key(home=DATABASE),
             store=store,
             markers_of=lambda _: markers,
-            empty_bucket=empty_bucket or has_no_bucket,
+            empty_bucket=_has_no_bucket,
         ),
         "rng": random.Random(0),
         "settings_of": lambda _: CollectionSettings(),
@@ -67,7 +67,7 @@ class FakeDiscoverySource:
         return stream
 
 
-async def has_no_bucket(*_):
+async def _has_no_bucket(*_):
     return True
 
 

@@ -24,13 +24,19 @@ class _Write:
 class FakeGroupRegister:
     """The records of one cluster."""
 
-    def __init__(self):
+    def __init__(self, checkpoints=None):
+        """`newest_epoch` needs `checkpoints`, a `FakeCheckpointCollection`."""
+        self._checkpoints = checkpoints
         self._records = []
         self._sent = []
 
     async def read(self):
         await trio.sleep(one_millisecond())
         return self.records[-1] if self.records else None
+
+    async def newest_epoch(self):
+        await trio.sleep(one_millisecond())
+        return max((it.position.epoch for it in self._checkpoints.saved().values()), default=0)
 
     async def store(self, record):
         """Store a record unless one as late is there; return what is stored then."""

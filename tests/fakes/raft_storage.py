@@ -68,6 +68,9 @@ class FakeStorage:
         entries = tuple(entry for entry in stored.entries if entry.index > snapshot.index)
         self._write(replace(stored, snapshot=snapshot, entries=entries))
 
+    def close(self):
+        """Hold no lock that would have to be released."""
+
     def _write(self, persisted):
         self._require_trust()
         if self._disk.fails:

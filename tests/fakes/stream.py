@@ -14,6 +14,7 @@ from itertools import count
 
 import trio
 from tests.fakes.faults import Script, one_millisecond
+from tests.fakes.virtual_time import unix_time
 from trio_util import AsyncBool
 
 from mnc import errors
@@ -24,9 +25,6 @@ from mnc.nats.writers.batch_limit import BatchLimit
 from mnc.position.fence import fenced_by_marker
 from mnc.position.format import read_backfill, read_marker, write_backfill, write_marker
 from mnc.position.model import Position, StreamPosition
-
-_BEGIN_S = 1_700_000_000
-"""When virtual time begins."""
 
 _MAX_PAYLOAD_BYTES = 1024 * 1024
 
@@ -138,6 +136,8 @@ class FakeStream:
         """Every batch with events that was sent, in order."""
         self.first_markers = {}
         """What the first marker of each subject ever said."""
+        self.creation = "first"
+        """Tells it apart from a stream of the same name on other servers."""
         self._name = name
         self._latency = latency
         self._duplicate_window_s = duplicate_window_s
@@ -210,11 +210,19 @@ class FakeStream:
         del namespace
         return {}
 
+    async def other_markers(self):
+        """Know of no other stream; `StreamView` does."""
+        return ()
+
     async def release_markers(self, database, *, in_all_streams):
         """See `JetStream.release_markers`, which usually answers from its cache."""
         del database, in_all_streams
         found = self.marker(RELEASE_MARKER)
         return [] if found is None else [found.marker]
+
+    async def has_lost_markers(self):
+        """Remember no markers; `StreamView` does."""
+        return False
 
     async def last_seq(self):
         """See `JetStream.last_seq`."""
@@ -349,7 +357,7 @@ class FakeStream:
     def expire_markers(self, *, ttl_s):
         """Remove the markers of collections that were released at least `ttl_s` ago."""
         for name, it in list(self._markers.items()):
-            age_s = _BEGIN_S + trio.current_time() - self._messages[it.stream_seq].stored_at_s
+            age_s = unix_time() - self._messages[it.stream_seq].stored_at_s
             if it.marker.is_released and name != RELEASE_MARKER and age_s >= ttl_s:
                 del self._markers[name], self._messages[it.stream_seq]
                 self._stored = [m for m in self._stored if m.collection != name or not m.payload]
@@ -463,7 +471,7 @@ class FakeStream:
                 content=content,
                 payload=payload,
                 **others,
-                stored_at_s=_BEGIN_S + trio.current_time(),
+                stored_at_s=unix_time(),
             )
         )
 
@@ -499,6 +507,9 @@ class FakeReleasedMarkers:
     async def has_lost(self, stream_seq, *, not_before_s):
         is_removed = await self._stream.has_removed(stream_seq, not_before_s=not_before_s)
         return not is_removed and await self._stream.reaches_back(not_before_s)
+
+    async def renew_release_markers(self, databases):
+        """Renew nothing, because the markers of a fake stream don't age."""
 
     async def can_expire(self):
         return True

@@ -7,7 +7,7 @@ other settings, other versions, and what these leave out.
 import math
 import re
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache
 from itertools import takewhile
 from types import SimpleNamespace
 
@@ -22,7 +22,6 @@ from mnc.nats.connection.wire_format import event_headers
 from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.writers.marked_state import MarkedState, MarkedStream
 from mnc.nats.writers.renewal import MarkerRenewal, TrackedMarker
-from mnc.service.stream_upkeep import watch_for_data_loss
 
 
 class StreamView:
@@ -94,16 +93,12 @@ class StreamView:
         """See `JetStream.interrupted_at`."""
         return max(self._stream.interrupted_at, self._forgot_at)
 
-    async def watch(self):
-        """Watch for data loss, as the service does."""
-        await watch_for_data_loss(
-            SimpleNamespace(
-                has_lost_markers=partial(self._marked.recent.are_lost, self._marked.api),
-                suspect_data_loss=self._note_data_loss,
-            )
-        )
+    async def has_lost_markers(self):
+        """See `JetStream.has_lost_markers`."""
+        return await self._marked.recent.are_lost(self._marked.api)
 
-    def _note_data_loss(self):
+    def suspect_data_loss(self):
+        """See `JetStream.suspect_data_loss`."""
         self._forgot_at = trio.current_time()
 
 

@@ -1,7 +1,9 @@
 """Virtual time: a test's hours pass in an instant, and a test that hangs fails at once."""
 
+import random
 import sys
 from functools import wraps
+from itertools import count
 from unittest.mock import patch
 
 import trio
@@ -14,20 +16,34 @@ _TIMEOUT_S = 86_400
 """In virtual time; reached when nothing else is left to wait for."""
 
 
+def unix_time():
+    """Return the virtual time as the fake servers' clocks show it."""
+    return 1_700_000_000 + trio.current_time()
+
+
 def run_in_virtual_time(function, *args, **kwargs):
     """Run `function` with a clock that jumps to the next deadline whenever every task waits.
 
     Tasks that can run at the same time do so in an order that is random, and always the same.
+    A `random.Random()` without a seed repeats too, so the jitter of every backoff does.
     Nothing is encoded in a thread: virtual time doesn't wait for threads.
     """
     _run._r.seed(0)
     in_order = patch.object(_run, "_ALLOW_DETERMINISTIC_SCHEDULING", True)  # not that of addresses
+    seeds, seed = count(), random.Random.seed
+
+    def seed_repeatably(generator, given=None):
+        seed(generator, next(seeds) if given is None else given)
 
     async def bounded():
         with trio.fail_after(_TIMEOUT_S):
             return await function(*args, **kwargs)
 
-    with in_order, patch.object(offload, "_INLINE_BYTES", sys.maxsize):
+    with (
+        in_order,
+        patch.object(random.Random, "seed", seed_repeatably),
+        patch.object(offload, "_INLINE_BYTES", sys.maxsize),
+    ):
         return trio.run(bounded, clock=MockClock(autojump_threshold=0))
 
 

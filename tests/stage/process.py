@@ -1,32 +1,32 @@
-"""A whole connector on fakes: what outlives it, what it is built of, and one run of it."""
+"""The service's supervisor, readers and lanes on fakes, and the world that outlives them."""
 
 import json
 import random
 from dataclasses import dataclass, field
 from itertools import count
+from unittest.mock import patch
 
 import trio
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
-from tests.fakes.documents import FakeDocuments
 from tests.fakes.faults import one_millisecond
 from tests.fakes.lane_settings import FakeLaneSettings
 from tests.fakes.source import FakeSource
 from tests.fakes.stream import FakeStream, FakeWriter
 from tests.fakes.values import ns, saved
+from tests.stage.single_instance import SingleInstance, watching
 
 from mnc.capture.byte_budget import ByteBudget
 from mnc.lane.build import LaneBuilder
-from mnc.lifecycle import Lifecycles
 from mnc.model import Epoch
 from mnc.position.requests import SnapshotRequest
-from mnc.service.supervisor import Supervisor
-from mnc.telemetry.lane import LaneTelemetries
-from mnc.telemetry.metrics import Metrics
+from mnc.service import build
 
 _STREAM = "cs"
 
 OWN_STREAM = "payments"
 """A stream for collections that a test gives their own."""
+
+_SETTINGS = watching("nothing_*", mongo_snapshot_documents_per_s=0)
 
 
 class World:
@@ -160,58 +160,40 @@ class _NamedStream:
         return getattr(self._stream, name)
 
 
-def build_on(
-    world,
-    *,
-    budget_bytes=10**9,
-    snapshot_first=False,
-    lost_history="stop",
-    settings=None,
-    metrics=None,
-    rng,
-):
-    """Return a builder on a world of fakes."""
-    broken = {}
-    return RecordingBuilder(
-        source=lambda _: world.source,
-        documents=FakeDocuments(world.source),
-        streams={
-            name: _NamedStream(stream, name, broken) for name, stream in world.streams.items()
-        },
-        store=world.store,
-        metrics=metrics or Metrics(),
-        settings=settings
-        or FakeLaneSettings(
-            stream=_STREAM, snapshot_first=snapshot_first, lost_history=lost_history
-        ),
-        budget=ByteBudget(budget_bytes),
-        checkpoint_interval_s=1.0,
-        documents_per_s=0,
-        rng=rng,
-        broken=broken,
-    )
+class Process(SingleInstance):
+    """A service of which only the supervisor runs. The test assigns collections and polls requests.
 
+    Cancelling `run` is its crash.
+    """
 
-class Process:
-    """One run of a connector over a world; cancelling `run` is its crash."""
-
-    def __init__(self, world, *collections, epoch=0, seed=0, **parts):
-        """`parts` are further arguments of `build_on`."""
-        rng = random.Random(seed)
+    def __init__(
+        self, world, *collections, epoch=0, seed=0, budget_bytes=10**9, settings=None, **effects
+    ):
+        """Without `settings`, use `FakeLaneSettings` with the arguments `effects`."""
+        rng, broken = random.Random(seed), {}
+        streams = {name: _NamedStream(it, name, broken) for name, it in world.streams.items()}
+        replaced = {
+            "streams": streams,
+            "settings": settings or FakeLaneSettings(stream=_STREAM, **effects),
+            "budget": ByteBudget(budget_bytes),
+            "rng": rng,
+            "broken": broken,
+        }
+        with patch.object(build, "LaneBuilder", lambda **it: RecordingBuilder(**it | replaced)):
+            super().__init__(
+                _SETTINGS,
+                checkpoints=world.checkpoints,
+                streams=streams,
+                source=world.source,
+                store=world.store,
+            )
         self._world = world
-        self.metrics = Metrics()
         self.relinquished = []
         """Each collection that was relinquished, with its epoch."""
-        self.builder = build_on(world, metrics=self.metrics, rng=rng, **parts)
-        self._lanes = Lifecycles()
-
-        self.supervisor = Supervisor(
-            lanes=self._lanes,
-            telemetries=LaneTelemetries(self.metrics),
-            builder=self.builder,
-            rng=rng,
-            relinquished=lambda it, epoch: self.relinquished.append((it.collection, epoch)),
+        self.supervisor.relinquished = lambda it, epoch: self.relinquished.append(
+            (it.collection, epoch)
         )
+        self.supervisor.rng = rng
         self.assign(*collections, epoch=epoch)
 
     async def __aenter__(self):
@@ -230,10 +212,6 @@ class Process:
         async with self:
             await trio.sleep(seconds)
             assert self.is_ready
-
-    @property
-    def lanes(self):
-        return {lane.namespace.collection: lane for lane in self._lanes.current()}
 
     def assign(self, *collections, epoch=0):
         """Give it `collections`, all with one epoch, and no others."""

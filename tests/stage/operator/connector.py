@@ -8,15 +8,13 @@ import math
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import cache, partial
-from types import SimpleNamespace
 from unittest.mock import patch
 
 import trio
 from pymongo.errors import ServerSelectionTimeoutError
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
-from tests.fakes.discovery import discover, has_no_bucket
 from tests.fakes.source import FakeSource
-from tests.fakes.stream import FakeReleasedMarkers, FakeStream
+from tests.fakes.stream import FakeStream
 from tests.fakes.stream_view import StreamView
 from tests.fakes.values import DATABASE
 from tests.stage.operator.steps import (
@@ -29,21 +27,15 @@ from tests.stage.operator.steps import (
     RunForget,
     Snapshot,
 )
-from tests.stage.process import OWN_STREAM, Process
-from trio_util import AsyncValue
+from tests.stage.process import OWN_STREAM
+from tests.stage.single_instance import SingleInstance, watching
 
-from mnc.config import Settings
 from mnc.errors import CheckpointError, CheckpointRefusedError, SourceError, SourceUnavailableError
-from mnc.lane.settings import LaneSettings
 from mnc.lifecycle import Capturing
 from mnc.model import OPERATIONS_OF_COPIES, ClusterTime, Namespace
 from mnc.mongo.checkpoints import requests as mongo_requests
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.checkpoints.requests import MongoRequests
-from mnc.service.discovery import Discovery
-from mnc.service.ownership import Ownership
-from mnc.service.release import Releaser
-from mnc.service.request_polling import watch_requests
 
 _STREAMS = ("cs", OWN_STREAM, "reports")
 
@@ -73,13 +65,14 @@ def settings_of(start, *, has_decided=False):
     Somebody who `has_decided` gives up what the oplog has lost.
     """
     section = {"match": f"{DATABASE}.{start.section}", "nats_stream_name": OWN_STREAM}
-    return Settings(
-        mongo_uri=f"mongodb://127.0.0.1:27017/{start.home}",
-        mongo_watch_collections=SELECTIONS[start.selection],
+    return watching(
+        *SELECTIONS[start.selection],
+        home=start.home,
+        shutdown_timeout_s=_SHUTDOWN_S,
+        mongo_snapshot_documents_per_s=0,
         mongo_watch_operations=tuple(sorted(OPERATIONS_OF_COPIES)),
         mongo_snapshot="when_needed" if start.snapshots else "never",
         mongo_on_history_lost="snapshot" if has_decided else "stop",
-        nats_server_url="nats://127.0.0.1:4222",
         nats_stream_name=start.stream,
         nats_payload="document",
         nats_kv_bucket="kv_{collection}" if start.has_buckets and start.snapshots else None,
@@ -108,6 +101,8 @@ class Servers:
     def beside(self, other):
         """Return the servers of a second connector, which has an "other" MongoDB or NATS."""
         servers = Servers(cluster="other ")
+        for stream in servers.streams.values():
+            stream.creation = "second"
         if other != "mongodb":
             servers.source, servers.tokens = self.source, self.tokens
         servers.source.now = self.source.now
@@ -168,33 +163,11 @@ class _OldStore(MongoCheckpointStore):
         await super()._apply(write)
 
 
-def _discovery(settings, source, store, streams):
-    """Return the real discovery and releaser, connected as `mnc serve` connects them."""
-    released = {name: FakeReleasedMarkers(streams[name]) for name in settings.streams}
-    releaser = Releaser(
-        key_of=settings.key_of,
-        store=store,
-        markers_of=lambda namespace: released[settings.stream_of(namespace)],
-        empty_bucket=has_no_bucket,
-    )
-
-    async def markers():
-        return [it for name in settings.streams for it in await streams[name].markers()]
-
-    parts = {"releaser": releaser, "markers": markers, "settings_of": settings.for_collection}
-    parts["other_markers"] = streams[settings.nats_stream_name].other_markers
-    build = partial(discover, oplog=source, store=store, **parts)
-    return Discovery(AsyncValue(settings.selections), build)
-
-
-class Connector:
-    """One run of `mnc serve`."""
+class Connector(SingleInstance):
+    """One run of `mnc serve`. Only the calls of lanes, discovery and requests count as `Calls`."""
 
     def __init__(self, servers, start, *, cluster="cs", epoch=0, has_decided=False):
         """`cluster` is RAFT_CLUSTER_NAME."""
-        self.is_stopping = False
-        self._scope = trio.CancelScope()
-        self._servers = servers
         settings = settings_of(start, has_decided=has_decided)
         forgets, store = (_NEW_FIELDS, _OldStore) if start.is_old else ((), MongoCheckpointStore)
         streams = {
@@ -203,52 +176,29 @@ class Connector:
             )
             for name, stream in servers.streams.items()
         }
-        self._streams = streams.values()
-        self._store = store(**_stored_in(servers, start), connector=cluster)
-        self._process = Process(
-            SimpleNamespace(source=servers.source, streams=streams, store=self._store),
-            settings=LaneSettings(settings, None),
+        super().__init__(
+            settings,
+            checkpoints=servers.tokens[start.home],
+            streams=streams,
+            store=store(**_stored_in(servers, start), connector=cluster),
+            epoch=epoch,
         )
-        self._process.builder.idle_lanes.saves_per_round = 1  # the others are extended
-        self._epoch = epoch
-        self._discovery = _discovery(settings, servers.source, self._store, streams)
-        self._ownership = Ownership(self._discovery)
-        self._process.supervisor.is_released = self._ownership.is_released
-        self._assign(self._ownership.initial)
+        self.builder.idle_lanes.saves_per_round = 1  # the others are extended
 
-    def _assign(self, collections):
-        self._process.assign(*map(str, collections), epoch=self._epoch)
-
-    async def run(self):
-        """Run until `stop`; cancel it to kill the connector."""
-        supervisor = self._process.supervisor
-        with self._scope:
-            async with trio.open_nursery() as beside:
-                for stream in self._streams:
-                    beside.start_soon(stream.watch)
-                beside.start_soon(self._ownership.run, self._assign)
-                source, note = self._servers.source, self._discovery.note_requests
-                beside.start_soon(watch_requests, self._store, supervisor, source, note)
-                await self._process.run()
-                beside.cancel_scope.cancel()
-
-    def stop(self):
-        """Let it end as after SIGTERM."""
-        self.is_stopping = True
-        self._process.stop()
-        self._scope.deadline = trio.current_time() + _SHUTDOWN_S
+    @property
+    def is_stopping(self):
+        return self.shutdown.is_set()
 
     def states(self):
         """Return the state of each lane that doesn't capture, and why discovery isn't ready."""
-        lanes = self._process.lanes.items()
-        states = {name: it.state for name, it in lanes if it.state != Capturing()}
-        reason = self._ownership.not_ready_because()
+        states = {name: it.state for name, it in self.lanes.items() if it.state != Capturing()}
+        reason = self.service.ownership.not_ready_because()
         return states if reason is None else states | {"discovery": reason}
 
     @property
     def collections(self):
         """The collections that have a lane."""
-        return set(self._process.lanes)
+        return set(self.lanes)
 
 
 class Operator:

@@ -1,26 +1,18 @@
 """A restart with other globs or another stream loses no change of a watched collection."""
 
 from contextlib import asynccontextmanager
-from types import SimpleNamespace
 
 import pytest
 import trio
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
-from tests.fakes.discovery import discover
 from tests.fakes.source import FakeSource
 from tests.fakes.stream import FakeStream
 from tests.fakes.values import DATABASE
 from tests.fakes.virtual_time import virtual_time
-from tests.stage.process import Process
-from trio_util import AsyncValue, run_and_cancelling
+from tests.stage.single_instance import SingleInstance, watching
 
-from mnc.config import Settings
-from mnc.lane.settings import LaneSettings
 from mnc.model import Namespace
-from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.checkpoints.requests import MongoRequests
-from mnc.service.discovery import Discovery
-from mnc.telemetry.lane import DiscoveryTelemetry
 
 _ORDERS = Namespace(database=DATABASE, collection="orders")
 
@@ -34,31 +26,16 @@ class _Servers:
     def stored_in(self, stream):
         return {"connection": self.documents, "collection": "", "stream_of": lambda _: stream}
 
+    def instance(self, watched, stream):
+        settings = watching(
+            *watched.split(","), nats_stream_name=stream, raft_cluster_name="connector"
+        )
+        return SingleInstance(settings, checkpoints=self.documents, streams=self.streams)
+
     @asynccontextmanager
     async def connector(self, watched, stream="cs"):
         """Run a connector, for a while before and after the block."""
-        settings = Settings(
-            mongo_uri=f"mongodb://127.0.0.1:27017/{DATABASE}",
-            mongo_watch_collections=tuple(watched.split(",")),
-            nats_server_url="nats://127.0.0.1:4222",
-            nats_stream_name=stream,
-        )
-        store = MongoCheckpointStore(**self.stored_in(stream), connector="connector")
-        world = SimpleNamespace(source=self.source, store=store, streams=self.streams)
-        process = Process(world, settings=LaneSettings(settings, None))
-        observer = DiscoveryTelemetry(DATABASE, process.metrics)
-        discovery = Discovery(
-            AsyncValue(settings.selections),
-            lambda *selected: discover(
-                *selected, oplog=self.source, store=store, observer=observer
-            ),
-        )
-
-        def assign():
-            process.assign(*map(str, discovery.known))
-
-        assign()
-        async with process, run_and_cancelling(discovery.run, assign):
+        async with self.instance(watched, stream).running() as process:
             await trio.sleep(15)
             yield process
             await trio.sleep(15)
@@ -103,9 +80,7 @@ async def test_a_gap_is_counted_before_the_collection_has_an_owner():
     async with servers.connector("orders"):
         pass
     servers.source.forget()
-    store = MongoCheckpointStore(**servers.stored_in("other"))
-    streams = {"cs": FakeStream()}  # the name in the settings of a plain `Process`
-    process = Process(SimpleNamespace(source=servers.source, store=store, streams=streams))
+    process = servers.instance("orders", "other")
     await process.builder.begin(_ORDERS)
     assert _gaps(process) == 1
 
@@ -132,16 +107,14 @@ async def test_a_collection_that_no_glob_selected_begins_now():
 async def test_a_paused_collection_of_a_glob_moves_with_its_waiting_changes():
     """Discovery is further on than the collection, whose own position has to apply."""
     servers = _Servers()
-    async with servers.connector("*") as process:
+    async with servers.connector("*"):
         servers.source.write("orders")
         await trio.sleep(5)
         await MongoRequests(**servers.stored_in("cs")).pause(_ORDERS)
-        await process.apply_requests()
         await trio.sleep(5)
         servers.source.write("orders")
         servers.source.tick(seconds=5)
-    async with servers.connector("*", "other") as process:
+    async with servers.connector("*", "other"):
         assert not servers.published("other")
         await MongoRequests(**servers.stored_in("other")).resume(_ORDERS)
-        await process.apply_requests()
     assert servers.published("cs") + servers.published("other") == servers.source.tokens("orders")

@@ -8,6 +8,7 @@ import weakref
 from contextlib import asynccontextmanager
 from itertools import count
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -21,10 +22,10 @@ from tests.fakes.stream import RELEASE_MARKER, FakeStream
 from tests.fakes.values import DATABASE, idle, ns, token
 from tests.fakes.virtual_time import run_in_virtual_time, virtual_time
 from tests.stage.process import Process
+from tests.stage.single_instance import SingleInstance, watching
 from tests.support.soak import SOAK, seeds
-from trio_util import AsyncBool, AsyncValue, run_and_cancelling
+from trio_util import AsyncBool, run_and_cancelling
 
-from mnc.config import Settings
 from mnc.lane.settings import LaneSettings
 from mnc.model import DISCOVERY_NAME
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
@@ -32,18 +33,12 @@ from mnc.mongo.checkpoints.requests import MongoRequests
 from mnc.mongo.connection.failures import UNAUTHORIZED
 from mnc.nats.writers import Batch
 from mnc.position.model import LaneProgress, Marker, Position
-from mnc.service.discovery import Discovery
-from mnc.service.request_polling import watch_requests
+from mnc.service.kv_buckets import KvBuckets
 
 _SETTLED_S = 60
 """Long enough for a release and its clean-up."""
 
-_SETTINGS = Settings(
-    mongo_uri=f"mongodb://127.0.0.1:27017/{DATABASE}",
-    mongo_watch_collections=("tenant_*", "tenant_named"),
-    nats_server_url="nats://127.0.0.1:4222",
-    nats_stream_name="cs",
-)
+_SETTINGS = watching("tenant_*", "tenant_named")
 
 
 class _Servers:
@@ -57,7 +52,7 @@ class _Servers:
         self.requests = MongoRequests.of(_SETTINGS, self.documents)
         self.epochs = count(1)
         self._expired = []
-        self.empty_bucket = None
+        self.empty_bucket = KvBuckets.empty
         """Takes the place of `KvBuckets.empty`, the last check before a release."""
 
     def store(self):
@@ -124,21 +119,19 @@ class _Instance:
         self.is_stalled = AsyncBool(False)
         self.steps_left = math.inf
         """After how many more steps it stalls. A call to a server has two."""
-        self._epoch = next(servers.epochs)
-        store = servers.store()
-        self._store, self._source, stream = (
-            _Stalling(it, self._stall) for it in (store, servers.source, servers.stream)
+        store, self._source, stream = (
+            _Stalling(it, self._stall) for it in (servers.store(), servers.source, servers.stream)
         )
-        world = SimpleNamespace(source=self._source, store=self._store, streams={"cs": stream})
-        self._process = Process(world, settings=LaneSettings(_SETTINGS, None))
-
-        def build(*selected):
-            drivers = {"oplog": self._source, "store": self._store, "stream": stream}
-            parts = {"markers": stream.markers, "empty_bucket": servers.empty_bucket}
-            return discover(*selected, **drivers, **parts)
-
-        self._discovery = Discovery(AsyncValue(_SETTINGS.selections), build)
-        self._process.supervisor.is_released = self._discovery.is_released
+        with patch.object(KvBuckets, "empty", servers.empty_bucket):
+            self._process = SingleInstance(
+                _SETTINGS,
+                checkpoints=servers.documents,
+                streams={"cs": stream},
+                source=self._source,
+                store=store,
+                epoch=next(servers.epochs),
+            )
+        self.run = self._process.run
 
     @property
     def lanes(self):
@@ -151,14 +144,6 @@ class _Instance:
     def metrics(self):
         return b"".join(self._process.metrics.exposition()).decode()
 
-    async def run(self):
-        supervisor = self._process.supervisor
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._process.run)
-            note = self._discovery.note_requests
-            nursery.start_soon(watch_requests, self._store, supervisor, self._source, note)
-            await self._discovery.run(self._assign)
-
     def stall_discovery(self):
         """Let discovery's change stream deliver nothing after the reply that it waits for."""
 
@@ -167,9 +152,6 @@ class _Instance:
 
         (stream,) = (it for it in self._source.streams if not it.is_closed and not it.collections)
         stream.next_reply = no_reply
-
-    def _assign(self):
-        self._process.assign(*map(str, self._discovery.known), epoch=self._epoch)
 
     async def _stall(self):
         self.steps_left -= 1
@@ -409,7 +391,7 @@ async def test_two_releases_never_have_the_same_position():
     """A stale leader could not tell the records apart, and would miss a recreated collection."""
     servers, filled = _Servers(), {"tenant_1", "tenant_2"}
 
-    async def empty_bucket(namespace, _):
+    async def empty_bucket(_buckets, namespace, _):
         return namespace.collection not in filled
 
     servers.empty_bucket = empty_bucket

@@ -1,7 +1,6 @@
 """Requests are found among thousands of checkpoints, without reading them all at each poll."""
 
 from contextlib import asynccontextmanager
-from types import SimpleNamespace
 
 import pytest
 import trio
@@ -11,15 +10,12 @@ from tests.fakes.source import FakeSource
 from tests.fakes.stream import FakeStream
 from tests.fakes.values import NAMESPACE
 from tests.fakes.virtual_time import virtual_time
-from tests.stage.process import Process
-from trio_util import run_and_cancelling
+from tests.stage.single_instance import SingleInstance, watching
 
 from mnc.lifecycle import Capturing, Paused
 from mnc.mongo.checkpoints import paced_search
-from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.checkpoints.own_documents import PAUSED, STORE_KEY, document_key, new_pause
 from mnc.mongo.checkpoints.requests import MongoRequests
-from mnc.service.request_polling import watch_requests
 from mnc.service.supervisor import OwnedCollection
 
 _MANY = 110
@@ -44,9 +40,9 @@ class _Connector:
             self.documents.update_one({"_id": number}, {}, upsert=True)
         place = {"collection": "", "stream_of": lambda _: "cs"}
         self.requests = MongoRequests(self.documents, **place)
-        store = MongoCheckpointStore(self.documents, **place)
-        self._world = SimpleNamespace(source=source, store=store, streams={"cs": FakeStream()})
-        self.process = Process(self._world, "users")
+        self.process = SingleInstance(
+            watching("users"), checkpoints=self.documents, streams={"cs": FakeStream()}
+        )
 
     @property
     def lane(self):
@@ -58,8 +54,7 @@ class _Connector:
 
     @asynccontextmanager
     async def running(self):
-        polled = self._world.store, self.process.supervisor, self._world.source
-        async with self.process, run_and_cancelling(watch_requests, *polled):
+        async with self.process.running():
             await trio.sleep(10)
             assert self.lane.state == Capturing()
             yield self
@@ -71,7 +66,7 @@ async def test_polls_between_two_scans_read_one_document():
     async with _Connector(_MANY).running() as it:
         before = it.documents.examined
         await trio.sleep(60)
-        assert it.documents.examined - before < 30  # the lane saves its checkpoint, too
+        assert it.documents.examined - before < 45  # with checkpoints and 15 heartbeats
 
 
 @virtual_time

@@ -1,0 +1,299 @@
+"""JetStream in memory: the streams, headers and API requests that `mnc serve` relies on.
+
+Unlike `FakeStream`, which replaces the NATS driver, this replaces the server below the driver. So
+fences, chains, atomic batches, rollups and renewals are those that the real driver sends. The
+contract tests that are marked `on_fake_server_too` compare it with nats-server.
+
+It has no consumers, sources, accounts or replicas. An unknown request raises NotImplementedError.
+"""
+
+import base64
+import json
+import math
+from collections import Counter
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from functools import lru_cache
+from typing import NamedTuple
+
+VERSION = "2.15.1"
+
+_NS = 10**9
+
+_DEFAULTS = {
+    "retention": "limits",
+    "storage": "file",
+    "discard": "old",
+    "num_replicas": 1,
+    "max_age": 0,
+    "duplicate_window": 120 * _NS,
+    **dict.fromkeys(("max_msgs", "max_bytes", "max_msgs_per_subject", "max_msg_size"), -1),
+}
+
+_FENCE = "Nats-Expected-Last-Subject-Sequence"
+
+
+class Message(NamedTuple):
+    """A message of NATS. It has a sequence number and a time once a stream has stored it."""
+
+    subject: str
+    payload: bytes = b""
+    headers: Mapping[str, str] = {}
+    reply: str = ""
+    stream_seq: int = 0
+    stored_at_s: float = 0.0
+
+    @property
+    def header_block(self):
+        """The headers as they are sent. The pseudo-header `Status` is part of the first line."""
+        headers = dict(self.headers)
+        first = f"NATS/1.0 {headers.pop('Status', '')}".strip()
+        lines = [first, *(f"{name}: {value}" for name, value in headers.items())]
+        return "\r\n".join([*lines, "", ""]).encode() if self.headers else b""
+
+
+@lru_cache(100_000)
+def matches(pattern, subject):
+    """Return whether a subject matches a filter with wildcards."""
+    wanted, tokens = pattern.split("."), subject.split(".")
+    if wanted[-1] == ">":
+        wanted[-1:] = "*" * max(len(tokens) - len(wanted) + 1, 1)
+    return len(wanted) == len(tokens) and all(
+        it in ("*", token) for it, token in zip(wanted, tokens, strict=True)
+    )
+
+
+class _ApiError(Exception):
+    def __init__(self, code, description, status=400):
+        self.answer = {"error": {"code": status, "err_code": code, "description": description}}
+
+
+class FakeJetStream:
+    """The streams of one account."""
+
+    def __init__(self, clock, *, is_cluster=False):
+        """`clock` returns the Unix time. A cluster only differs in how it describes a stream."""
+        self.streams = {}
+        self._clock = clock
+        self._is_cluster = is_cluster
+
+    def listens_to(self, subject):
+        return subject.startswith("$JS.API.") or self._stream_for(subject) is not None
+
+    def handle(self, message):
+        """Return the answer to a message that it `listens_to`, or None if there is no answer."""
+        try:
+            if message.subject.startswith("$JS.API."):
+                body = json.loads(message.payload or "{}")
+                return self._answer(message.subject.split(".")[2:], body)
+            return self._stream_for(message.subject).publish(message)
+        except _ApiError as error:
+            return error.answer
+
+    def _stream_for(self, subject):
+        for stream in self.streams.values():
+            if any(matches(it, subject) for it in stream.config["subjects"]):
+                return stream
+        return None
+
+    def _answer(self, request, body):
+        match request:
+            case ["INFO"]:
+                limits = {"max_storage": -1, "max_streams": -1}
+                return {"streams": len(self.streams), "storage": 0, "limits": limits}
+            case ["STREAM", "NAMES"]:
+                return {"streams": list(self.streams)}
+            case ["STREAM", "CREATE", name]:
+                if body.get("num_replicas", 1) > 1 and not self._is_cluster:
+                    raise _ApiError(10074, "replicas > 1 not supported in non-clustered mode", 500)
+                if {*map(self._stream_for, body["subjects"])} - {None, self.streams.get(name)}:
+                    raise _ApiError(10065, "subjects overlap with an existing stream")
+                return self._info(self.streams.setdefault(name, Stream(body, self._clock)))
+            case ["STREAM", *verb, name]:
+                if name not in self.streams:
+                    raise _ApiError(10059, "stream not found", 404)
+                return self._answer_about(self.streams[name], ".".join(verb), body)
+        raise NotImplementedError(request)
+
+    def _answer_about(self, stream, verb, body):
+        match verb:
+            case "INFO":
+                return self._info(stream, **body)
+            case "UPDATE":
+                stream.configure(body)
+                return self._info(stream)
+            case "MSG.GET":
+                return {"message": _described(stream.find(**body))}
+            case "PURGE":
+                return {"success": True, "purged": stream.purge(body.get("filter", ">"))}
+            case "MSG.DELETE":
+                stream.messages.remove(stream.find(seq=body["seq"]))
+                return {"success": True}
+            case "DELETE":
+                del self.streams[stream.config["name"]]
+                return {"success": True}
+        raise NotImplementedError(verb)
+
+    def _info(self, stream, *, subjects_filter=None, offset=0):
+        messages = stream.messages
+        state = {
+            "messages": len(messages),
+            "bytes": sum(len(it.subject) + len(it.payload) for it in messages),
+            "first_seq": messages[0].stream_seq if messages else stream.last_seq + 1,
+            "first_ts": _time(messages[0].stored_at_s if messages else 0),
+            "last_seq": stream.last_seq,
+            "last_ts": _time(messages[-1].stored_at_s if messages else 0),
+            "consumer_count": 0,
+        }
+        info = {"config": stream.config, "state": state}
+        info |= {"created": _time(stream.created_at_s), "ts": _time(self._clock())}
+        if subjects_filter:
+            counts = Counter(it.subject for it in messages if matches(subjects_filter, it.subject))
+            info["total"], state["subjects"] = len(counts), dict(sorted(counts.items())[offset:])
+        if self._is_cluster:
+            info["cluster"] = {"name": "fake", "leader": "fake"}
+        return info
+
+
+class Stream:
+    """One stream, whose limits reject new messages."""
+
+    def __init__(self, config, clock):
+        self.created_at_s = clock()
+        self.history = []
+        """Every message that was stored and not lost, even if it has been removed since."""
+        self._clock = clock
+        self._messages = []
+        self._ids = {}
+        """The last message with each `Nats-Msg-Id`."""
+        self._batches = {}
+        """The messages of each atomic batch that isn't committed yet."""
+        self.configure(config)
+
+    def configure(self, config):
+        metadata = {**config.get("metadata", {}), "_nats.ver": VERSION}
+        self.config = _DEFAULTS | config | {"metadata": metadata}
+        self._next_expiry_s = 0
+
+    @property
+    def last_seq(self):
+        return len(self.history)
+
+    @property
+    def messages(self):
+        """The messages that the stream has now."""
+        if (now_s := self._clock()) >= self._next_expiry_s:
+            self._messages = [it for it in self._messages if self._expiry_s(it) > now_s]
+            self._next_expiry_s = min(map(self._expiry_s, self._messages), default=math.inf)
+        return self._messages
+
+    def last(self, subject):
+        return next((it for it in reversed(self.messages) if matches(subject, it.subject)), None)
+
+    def find(self, *, last_by_subj=None, next_by_subj=None, seq=0):
+        """Return the message for a body of STREAM.MSG.GET."""
+        later = (it for it in self.messages if it.stream_seq >= seq)
+        if last_by_subj:
+            found = self.last(last_by_subj)
+        elif next_by_subj:
+            found = next((it for it in later if matches(next_by_subj, it.subject)), None)
+        else:
+            found = next((it for it in later if it.stream_seq == seq), None)
+        if found is None:
+            raise _ApiError(10037, "no message found", 404)
+        return found
+
+    def purge(self, subject):
+        before = self.messages
+        self._messages = [it for it in before if not matches(subject, it.subject)]
+        return len(before) - len(self._messages)
+
+    def lose_after(self, stream_seq):
+        """Go back to the time when this was the last message, as after a power failure."""
+        kept, self.history, self._messages, self._ids = self.history[:stream_seq], [], [], {}
+        for message in kept:
+            self._append(message)
+
+    def publish(self, message):
+        """Return the acknowledgement, or None within an atomic batch."""
+        if message.headers.get("Nats-Expected-Stream") not in (None, self.config["name"]):
+            raise _ApiError(10060, "expected stream does not match")
+        if "Nats-Batch-Id" in message.headers:
+            return self._add_to_batch(message)
+        if original := self._original_of(message):
+            return {"stream": self.config["name"], "seq": original.stream_seq, "duplicate": True}
+        return self._store([message])
+
+    def _add_to_batch(self, message):
+        if not self.config.get("allow_atomic"):
+            raise _ApiError(10174, "atomic publish is disabled")
+        name = message.headers["Nats-Batch-Id"]
+        batch = self._batches.pop(name, [])
+        batch.append(message)
+        if int(message.headers["Nats-Batch-Sequence"]) != len(batch):
+            raise _ApiError(10176, "atomic publish batch is incomplete")
+        if "Nats-Batch-Commit" not in message.headers:
+            self._batches[name] = batch
+            return None
+        if any(map(self._original_of, batch)):
+            raise _ApiError(10201, "atomic publish batch contains duplicate message id")
+        return self._store(batch) | {"batch": name, "count": len(batch)}
+
+    def _original_of(self, message):
+        found = self._ids.get(message.headers.get("Nats-Msg-Id"))
+        window_s = self.config["duplicate_window"] / _NS
+        return found if found and self._clock() - found.stored_at_s < window_s else None
+
+    def _store(self, messages):
+        """Store all messages or none."""
+        for message in messages:
+            self._check(message)
+        if 0 < self.config["max_msgs"] < len(self.messages) + len(messages):
+            raise _ApiError(10077, "maximum messages exceeded", 503)
+        for message in messages:
+            self._append(message._replace(stream_seq=self.last_seq + 1, stored_at_s=self._clock()))
+        return {"stream": self.config["name"], "seq": self.last_seq}
+
+    def _check(self, message):
+        headers, config = message.headers, self.config
+        if _FENCE in headers:
+            last = self.last(headers.get(f"{_FENCE}-Subject", message.subject))
+            if int(headers[_FENCE]) != (seq := last.stream_seq if last else 0):
+                raise _ApiError(10071, f"wrong last sequence: {seq}")
+        last_id = self.history[-1].headers.get("Nats-Msg-Id") if self.history else None
+        if headers.get("Nats-Expected-Last-Msg-Id", last_id) != last_id:
+            raise _ApiError(10070, f"wrong last msg ID: {last_id}")
+        if config.get("discard_new_per_subject") and "Nats-Rollup" not in headers:
+            count = sum(it.subject == message.subject for it in self.messages)
+            if count >= config["max_msgs_per_subject"]:
+                raise _ApiError(10077, "maximum messages per subject exceeded", 503)
+
+    def _append(self, message):
+        if "Nats-Rollup" in message.headers:
+            self._messages = [it for it in self._messages if it.subject != message.subject]
+        if "Nats-Msg-Id" in message.headers:
+            self._ids[message.headers["Nats-Msg-Id"]] = message
+        self._messages.append(message)
+        self.history.append(message)
+        self._next_expiry_s = min(self._next_expiry_s, self._expiry_s(message))
+
+    def _expiry_s(self, message):
+        ttl = message.headers.get("Nats-TTL", "inf")
+        if ttl == "never":
+            return math.inf
+        max_age_s = self.config["max_age"] / _NS or math.inf
+        return message.stored_at_s + min(float(ttl.removesuffix("s")), max_age_s)
+
+
+def _described(message):
+    return {
+        "subject": message.subject,
+        "seq": message.stream_seq,
+        "time": _time(message.stored_at_s),
+        "hdrs": base64.b64encode(message.header_block).decode(),
+        "data": base64.b64encode(message.payload).decode(),
+    }
+
+
+def _time(unix_s):
+    return datetime.fromtimestamp(unix_s, UTC).isoformat()

@@ -1,0 +1,38 @@
+"""One process's connection to a fake MongoDB, for what the service asks besides its drivers."""
+
+from functools import partial
+from types import SimpleNamespace
+
+from tests.fakes.faults import one_millisecond
+
+from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.connection.failures import MEMBER_STALLED
+
+
+class FakeMongoConnection:
+    """See `MongoConnection`. The replica set is healthy whenever it can be reached."""
+
+    is_majority_missing = False
+    replica_set = SimpleNamespace(warnings=tuple)
+    ask_source = MongoConnection.ask_source
+    ask_store = MongoConnection.ask_store
+    check = MongoConnection.check
+
+    def __init__(self, checkpoints, *, latency=one_millisecond):
+        """`checkpoints` is a `FakeCheckpointCollection`."""
+        self._checkpoints = checkpoints
+        self._latency = latency
+        self.database = checkpoints.database
+        self.client = checkpoints.client
+
+    async def run(self, function, *args, **kwargs):
+        return await self._checkpoints.execute(partial(function, *args, **kwargs), self._latency)
+
+    async def cluster_time(self):
+        return await self.ask_source(lambda: self._checkpoints.source.now)
+
+    def known_delay(self):
+        """Know of no lagging member."""
+
+    def explain_stall(self):
+        return MEMBER_STALLED

@@ -1,0 +1,103 @@
+"""What must hold in a simulated cluster. Each function yields the violations that it finds.
+
+Events and markers are read as the manual describes them, without the code of `mnc`.
+"""
+
+import json
+from collections import defaultdict
+from functools import lru_cache
+from itertools import pairwise
+
+from tests.fakes.virtual_time import unix_time
+from tests.stage.simulation.world import BUSY, QUIET, TENANTS
+
+from mnc.model import ResumeToken
+
+
+def exactly_once_and_in_order(world):
+    """The stream has stored what MongoDB has committed; for a paused collection, a prefix of it."""
+    events = _by_collection(world.stream.history, "cs")
+    for name in BUSY + QUIET + TENANTS:
+        stored, committed = [_token(it.payload) for it in events[name]], world.source.tokens(name)
+        if stored != (committed[: len(stored)] if name in world.paused else committed):
+            missing, repeated = len({*committed} - {*stored}), len(stored) - len({*stored})
+            yield f"the events of {name} differ: {missing} missing, {repeated} duplicated"
+
+
+def markers_never_go_back(world):
+    """Otherwise a former owner has passed the fence, and a restart may publish events again."""
+    for name, markers in _by_collection(world.stream.history, "cs_position").items():
+        for old, new in pairwise(json.loads(it.payload) for it in markers):
+            if ResumeToken(new["token"]) < ResumeToken(old["token"]):
+                yield f"the marker of {name} has gone back to an earlier position"
+            if new["epoch"] < old["epoch"]:
+                yield f"the marker of {name} has gone back to epoch {new['epoch']}"
+
+
+def links_lead_to_the_previous_event(world):
+    """Consumers detect a loss by these links. A released collection is exempt: it starts over."""
+    events = _by_collection(world.stream.history, "cs")
+    for name in BUSY + QUIET:
+        for previous, event in pairwise(events[name]):
+            link = int(event.headers.get("Mnc-Previous", previous.stream_seq))
+            if previous.stream_seq != (event.stream_seq + link if link < 0 else link):
+                yield f"event {event.stream_seq} of {name} has the wrong link {link}"
+
+
+def checkpoints_skip_nothing(world, checkpoints):
+    """No checkpoint is ahead of an unpublished change, which a crash right now would lose."""
+    events = _by_collection([*world.stream.history, *world.lost], "cs")
+    for namespace, checkpoint in checkpoints.items():
+        name = namespace.collection
+        waiting = {*world.source.tokens(name)} - {_token(it.payload) for it in events[name]}
+        if waiting and min(waiting) <= checkpoint.position.token:
+            yield f"the checkpoint of {name} is ahead of an unpublished change"
+
+
+def checkpoints_advance(world, checkpoints):
+    """Otherwise the position of a quiet collection leaves the oplog."""
+    for namespace, checkpoint in checkpoints.items():
+        age_s = unix_time() - checkpoint.position.token.cluster_time.seconds
+        if age_s > 45 and namespace.collection not in world.paused:
+            yield f"the checkpoint of {namespace.collection} is {age_s:.0f} s old"
+
+
+def markers_are_renewed(world):
+    """A starting nats-server removes a marker that is older than the stream's maximum age."""
+    markers = _by_collection(world.stream.messages, "cs_position")
+    for name in sorted(markers.keys() - {*TENANTS}) if world.setup.max_age_s else ():
+        age_s = unix_time() - markers[name][-1].stored_at_s
+        if age_s > world.setup.max_age_s / 3:
+            yield f"the marker of {name} is {age_s:.0f} s old"
+
+
+def the_cluster_is_healthy(world):
+    """Every instance is ready, every collection has one owner, and dropped tenants are released."""
+    for instance in world.instances:
+        for reason in instance.service.probes.readiness():
+            yield f"{instance} isn't ready: {reason}"
+    existing = {*BUSY, *QUIET, *world.source.collections()}
+    for name in BUSY + QUIET + TENANTS:
+        if (owners := len(world.owners_of(name))) != (name in existing):
+            yield f"{name} has {owners} owners"
+
+
+def nothing_is_unexpected(logs):
+    """The service survives a bug by restarting the component, which must not hide the bug here."""
+    for line in logs:
+        if "traceback" in line or line["event"] == "service.task_failed":
+            yield f"{line['event']}: {line.get('traceback') or line['error']}"
+
+
+def _by_collection(messages, first_token):
+    found = defaultdict(list)
+    for message in messages:
+        first, name, *_ = message.subject.split(".")
+        if first == first_token:
+            found[name].append(message)
+    return found
+
+
+@lru_cache(10_000)
+def _token(payload):
+    return ResumeToken(json.loads(payload)["_id"]["_data"])

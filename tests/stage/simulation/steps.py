@@ -1,0 +1,300 @@
+"""What may happen to a cluster, and random sequences of it.
+
+A fault lasts for its `seconds` and then heals, while the next steps go on, so faults overlap. Every
+step also makes sense without those before it, so a failing sequence can be shortened.
+
+A fault of an instance says `who` it hits: an instance's number, "leader", a collection's owner, or
+one of MOMENTS. The races that matter last a millisecond, so a random time would hardly meet them.
+"""
+
+import math
+import random
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+import trio
+from pymongo.errors import ServerSelectionTimeoutError
+from tests.fakes.faults import Script
+from tests.fakes.values import ns
+from tests.stage.simulation.world import BUSY, QUIET, SIZE, TENANTS, Instance, Setup
+
+from mnc.errors import CheckpointError, SourceUnavailableError
+
+MOMENTS = ("batch", "shared batch", "marker", "renewal")
+"""A fault can wait until any instance has sent one of these, and strike before that arrives."""
+
+_MOMENT_TIMEOUT_S = 35
+
+MISSED = "it hits no instance"
+
+_LEAVING_S = 5
+"""How much longer than SHUTDOWN_TIMEOUT_S a shutdown may take: for the handover and for notices."""
+
+
+def _moment_of(messages):
+    """Return which of MOMENTS a write is that ends with a marker."""
+    if len(messages) == 1:
+        return "renewal" if b'"renews"' in messages[0].payload else "marker"
+    markers = sum(it.subject.startswith("cs_position.") for it in messages)
+    return "shared batch" if markers > 1 else "batch"
+
+
+# --- applications and operators ------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Sleep:
+    seconds: float
+
+    async def play(self, world, _):
+        await trio.sleep(self.seconds)
+
+
+@dataclass(frozen=True)
+class Write:
+    collection: str
+
+    async def play(self, world, _):
+        world.write(self.collection)
+
+
+@dataclass(frozen=True)
+class Drop:
+    collection: str
+
+    async def play(self, world, _):
+        if self.collection in world.source.collections():
+            world.source.drop(self.collection)
+
+
+@dataclass(frozen=True)
+class Pause:
+    """Run `mnc pause`. The collection stays paused until the end of the sequence."""
+
+    collection: str
+
+    async def play(self, world, _):
+        world.paused.add(self.collection)
+        with suppress(CheckpointError):  # MongoDB is down
+            await world.requests.pause(ns(self.collection))
+
+
+# --- faults of an instance -----------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class _InstanceFault:
+    who: int | str
+    seconds: float
+
+    async def play(self, world, faults):
+        """Start the fault in the nursery `faults`, unless no running instance is `who`."""
+        for instance in await self._candidates(world):
+            if instance.is_running:
+                await faults.start(self._begin, world, instance)
+                world.note(f"it hits {instance}")
+                return
+        world.note(MISSED)
+
+    async def _begin(self, world, instance, task_status):
+        task_status.started()
+        await self.strike(world, instance)
+
+    async def _candidates(self, world):
+        if isinstance(self.who, int):
+            return [world.instances[self.who]]
+        if self.who == "leader":
+            return [it for it in world.instances if it.is_leader]
+        if self.who not in MOMENTS:
+            return world.owners_of(self.who)
+        with trio.move_on_after(_MOMENT_TIMEOUT_S):
+            (sender, _), _ = await world.last_sent.wait_transition(
+                lambda sent, _: _moment_of(sent[1]) == self.who
+            )
+            return [sender]
+        return []
+
+
+class Stop(_InstanceFault):
+    """Send SIGTERM, and start the instance again `seconds` after it has exited."""
+
+    async def strike(self, world, instance):
+        instance.is_running = False
+        instance.shutdown.set()
+        with trio.fail_after(world.setup.settings.shutdown_timeout_s + _LEAVING_S):
+            await instance.ended.wait()
+        await trio.sleep(self.seconds)
+        world.instances[instance.number] = Instance(world, instance.number, instance.disk)
+
+
+@dataclass(frozen=True)
+class Kill(_InstanceFault):
+    """Send SIGKILL, and start the instance again."""
+
+    delivers: float = math.inf
+    """How many of the messages that it has sent still arrive."""
+    loses_disk: bool = False
+
+    async def strike(self, world, instance):
+        instance.kill(delivers=self.delivers)
+        await trio.sleep(self.seconds)
+        disk = world.new_disk() if self.loses_disk else instance.disk
+        world.instances[instance.number] = Instance(world, instance.number, disk)
+
+
+class Freeze(_InstanceFault):
+    """Suspend the instance's machine. What it was sending to NATS arrives when it wakes up."""
+
+    async def strike(self, world, instance):
+        instance.is_running = False
+        instance.stall(self.seconds)
+        world.freezer.freeze(instance)
+        await trio.sleep(self.seconds)
+        world.freezer.thaw(instance)
+        instance.is_running = True
+
+
+class Stall(_InstanceFault):
+    """Hold up the instance's messages to NATS. Its requests time out, and then still arrive."""
+
+    async def strike(self, world, instance):
+        instance.stall(self.seconds)
+        await trio.sleep(self.seconds)
+
+
+@dataclass(frozen=True)
+class Disconnect(_InstanceFault):
+    """Break the connection for events, so that acknowledgements are lost. Raft's stays."""
+
+    delivers: float = math.inf
+
+    async def strike(self, world, instance):
+        instance.sessions[0].disconnect(self.seconds, delivers=self.delivers)
+        await trio.sleep(self.seconds)
+
+
+class Isolate(_InstanceFault):
+    """Break Raft's connection only, so that the instance publishes beside its successor."""
+
+    async def strike(self, world, instance):
+        instance.sessions[1].disconnect(self.seconds)
+        await trio.sleep(self.seconds)
+
+
+@dataclass(frozen=True)
+class Slow(_InstanceFault):
+    """Slow down the instance's requests to "nats", or of its checkpoints in "mongodb"."""
+
+    server: str
+    latency_s: float
+
+    async def strike(self, world, instance):
+        instance.latency_s[self.server] = self.latency_s
+        await trio.sleep(self.seconds)
+        instance.latency_s[self.server] = 0.001
+
+
+# --- faults of the servers -----------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class _ServerFault:
+    seconds: float
+
+    async def play(self, world, faults):
+        faults.start_soon(self.strike, world)
+
+
+@dataclass(frozen=True)
+class Lag(_ServerFault):
+    """Write to a collection, and let its change stream fall behind the other change streams."""
+
+    collection: str
+
+    async def strike(self, world):
+        world.lagging_until[self.collection] = trio.current_time() + self.seconds
+        world.write(self.collection)
+        await trio.sleep(self.seconds)
+
+
+class MongoOutage(_ServerFault):
+    async def strike(self, world):
+        source, checkpoints = world.source, world.checkpoints
+        source.open_faults = source.reply_faults = partial(SourceUnavailableError, "no primary")
+        checkpoints.faults = partial(ServerSelectionTimeoutError, "no primary")
+        await trio.sleep(self.seconds)
+        source.open_faults = source.reply_faults = checkpoints.faults = Script()
+
+
+class NatsOutage(_ServerFault):
+    async def strike(self, world):
+        for instance in world.instances:
+            for session in instance.sessions:
+                session.disconnect(self.seconds, delivers=0)
+        await trio.sleep(self.seconds)
+
+
+class FillStream(_ServerFault):
+    """Leave room in the stream for only a few more messages."""
+
+    async def strike(self, world):
+        world.stream.config["max_msgs"] = len(world.stream.messages) + 3
+        await trio.sleep(self.seconds)
+        world.stream.config["max_msgs"] = -1
+
+
+@dataclass(frozen=True)
+class LoseMessages:
+    """Let the stream's server lose power, while the instances are connected to other servers."""
+
+    messages: int
+
+    async def play(self, world, _):
+        kept = world.stream.last_seq - self.messages
+        world.lost += world.stream.history[kept:]
+        world.stream.lose_after(kept)
+
+
+# --- random sequences ----------------------------------------------------------------------------
+
+
+def generate(seed):
+    """Return the setup and the steps of a seed."""
+    rng = random.Random(seed)
+    setup = Setup(
+        is_nats_cluster=rng.random() < 0.6,
+        max_age_s=rng.choice([0, 120]),
+        inflight_batches=rng.choice([1, 1, 8]),
+        assignment=rng.choice(["spread", "spread", "leader"]),
+    )
+    steps = []
+    for _ in range(12):
+        steps += [_routine(rng), _fault(rng), Sleep(rng.choice([0, 0.01, 0.3, 1.5, 4, 12, 25]))]
+    return setup, steps
+
+
+def _routine(rng):
+    quiet, tenant = rng.choice(QUIET), rng.choice(TENANTS)
+    steps = [Write(quiet), Write(tenant), Drop(tenant), Pause(rng.choice(BUSY + QUIET))]
+    return rng.choices(steps, weights=[3, 3, 2, 1])[0]
+
+
+def _fault(rng):
+    who = rng.choice([rng.randrange(SIZE), "leader", *MOMENTS])
+    seconds, delivers = rng.choice([0.3, 2, 7, 20]), rng.choice([0, 1, 2, math.inf])
+    weights = {
+        Stop(who, seconds): 3,
+        Kill(who, seconds, delivers, loses_disk=rng.random() < 0.2): 3,
+        Freeze(who, seconds): 4,
+        Stall(who, seconds): 2,
+        Disconnect(who, seconds, delivers): 2,
+        Isolate(who, seconds): 2,
+        Slow(who, seconds, *rng.choice([("nats", 0.2), ("mongodb", 4)])): 2,
+        Lag(rng.choice([5, 35]), rng.choice(QUIET)): 3,
+        MongoOutage(seconds): 1,
+        NatsOutage(seconds): 1,
+        FillStream(seconds): 1,
+        LoseMessages(rng.choice([1, 4, 15])): 1,
+    }
+    return rng.choices([*weights], weights=weights.values())[0]

@@ -1,0 +1,61 @@
+"""The service runs the background tasks whose effects no invariant covers."""
+
+import json
+
+import pytest
+import trio
+from tests.fakes.jetstream import Message
+from tests.fakes.virtual_time import unix_time, virtual_time
+from tests.stage.simulation.player import play_on, running_cluster
+from tests.stage.simulation.steps import Drop, Lag, Sleep, Write
+from tests.stage.simulation.world import BUSY, QUIET, Setup
+
+from mnc.mongo.checkpoints.heartbeats import MongoHeartbeats
+
+
+@virtual_time
+async def test_each_instance_reports_the_stream_and_all_collections():
+    async with running_cluster(Setup()) as world:
+        for instance in world.instances:
+            status = await instance.service.probes.status()
+            assert [it["stream"] for it in status["streams"]] == ["cs"]
+            states = [it["state"] for it in status["collections"] + status["other_collections"]]
+            assert states == ["capturing"] * len(BUSY + QUIET)
+
+
+@virtual_time
+async def test_the_instances_share_one_heartbeat():
+    async with running_cluster(Setup()) as world:
+        heartbeats = await MongoHeartbeats(world.checkpoints, collection="").read()
+        assert [it.stream for it in heartbeats] == ["cs"]
+
+
+@pytest.mark.slow
+@virtual_time
+async def test_a_stalled_change_stream_makes_its_instance_unready():
+    async with running_cluster(Setup()) as world:
+        world.nursery.start_soon(play_on, world, [Lag(60, "bare_0")])
+        await trio.sleep(45)
+        (owner,) = world.owners_of("bare_0")
+        assert any("bare_0" in it for it in owner.service.probes.readiness())
+
+
+@pytest.mark.slow
+@virtual_time
+async def test_a_collection_that_stops_is_announced_once():
+    async with running_cluster(Setup()) as world:
+        world.nats.publish(Message("cs_position.busy_0", b"not a marker"))
+        await play_on(world, [Write("busy_0"), Sleep(45)])
+        notices = [
+            json.loads(it.payload) for it in world.nats.jetstream.streams["cs_notices"].history
+        ]
+        assert [(it["event"], it["collection"]) for it in notices] == [("stopped", "test.busy_0")]
+
+
+@pytest.mark.slow
+@virtual_time
+async def test_the_release_marker_is_renewed():
+    async with running_cluster(Setup(max_age_s=60)) as world:
+        await play_on(world, [Write("tenant_0"), Sleep(2), Drop("tenant_0"), Sleep(70)])
+        marker = world.stream.last("cs_position.%24released%2Etest")
+        assert unix_time() - marker.stored_at_s < 25

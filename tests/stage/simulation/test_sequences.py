@@ -1,0 +1,100 @@
+"""Three instances of the real service keep the invariants, whatever happens to them."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import trio
+from tests.fakes.virtual_time import virtual_time
+from tests.stage.simulation.player import play, play_on, running_cluster
+from tests.stage.simulation.steps import (
+    MISSED,
+    Freeze,
+    Kill,
+    Lag,
+    LoseMessages,
+    Pause,
+    Sleep,
+    Stall,
+    Stop,
+    Write,
+)
+from tests.stage.simulation.world import BUSY, Setup
+from tests.support.soak import seeds
+
+_REPLAY = "tests.stage.simulation.replay"
+
+
+def _replay(*arguments):
+    """Play in a new process, so that a failure is the same as in a replay by hand."""
+    command = [sys.executable, "-m", _REPLAY, *map(str, arguments)]
+    root = Path(__file__).parents[3]
+    done = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, (
+        f"{done.stdout}{done.stderr}To debug it, run: python -m {_REPLAY} SEED --shorten"
+    )
+    return done.stdout
+
+
+@pytest.mark.parametrize("seed", seeds(16, soak=500))
+def test_a_random_sequence_keeps_the_invariants(seed):
+    _replay(seed, "--quiet")
+
+
+@pytest.mark.slow
+def test_a_seed_repeats_every_log_event_at_the_same_time():
+    """Otherwise a failure couldn't be debugged."""
+    trace = _replay(2).splitlines()
+    assert any("lane.acquired" in line for line in trace)
+    assert _replay(2).splitlines() == trace
+
+
+_SEQUENCES = {
+    "a renewal arrives after a failover": (Setup(), [Freeze("renewal", 7)]),
+    "a shared batch arrives after a failover": (Setup(), [Stall("shared batch", 7)]),
+    "an instance shuts down during a shared batch": (Setup(), [Stop("shared batch", 2)]),
+    "a crash breaks a chain": (
+        Setup(is_nats_cluster=False, max_age_s=0),
+        [Kill("batch", 2, delivers=1)],
+    ),
+    "a paused collection gets a new owner": (
+        Setup(),
+        [Pause("quiet_0"), Sleep(5), Kill("quiet_0", 2)],
+    ),
+    "one of an instance's change streams lags": (Setup(assignment="leader"), [Lag(60, "bare_3")]),
+    "the stream loses the event of a quiet collection": (
+        Setup(max_age_s=0),
+        [Sleep(3), Write("quiet_0"), Sleep(0.1), LoseMessages(2)],
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("setup", "steps"), _SEQUENCES.values(), ids=_SEQUENCES)
+def test_a_known_race_keeps_the_invariants(setup, steps):
+    notes = []
+    assert play(setup, steps, note=notes.append) == []
+    assert MISSED not in notes
+
+
+@virtual_time
+async def test_a_frozen_instance_does_nothing_and_then_gives_way():
+    """If its tasks went on, no sequence would have two owners of a collection."""
+    async with running_cluster(Setup()) as world:
+        (frozen,) = world.owners_of("busy_0")
+        world.freezer.freeze(frozen)
+        await trio.sleep(5)
+        assert len(world.owners_of("busy_0")) == 2
+        world.freezer.thaw(frozen)
+        await trio.sleep(1)
+        assert len(world.owners_of("busy_0")) == 1
+
+
+@pytest.mark.parametrize("who", ["leader", "batch"])
+@virtual_time
+async def test_an_instance_exits_only_after_it_has_handed_over(who):
+    async with running_cluster(Setup()) as world:
+        world.write(*BUSY)
+        await play_on(world, [Stop(who, 0)])
+        assert all(len(world.owners_of(it)) == 1 for it in BUSY)

@@ -1,0 +1,181 @@
+"""A simulated deployment: MongoDB, NATS, and three instances of the real service."""
+
+import math
+from dataclasses import dataclass
+from functools import cached_property, partial
+from itertools import count
+
+import trio
+from tests.fakes.checkpoint_collection import FakeCheckpointCollection
+from tests.fakes.drivers import fake_mongo_drivers
+from tests.fakes.faults import in_thread, one_millisecond
+from tests.fakes.group_register import FakeGroupRegister
+from tests.fakes.jetstream import Stream
+from tests.fakes.mongo_connection import FakeMongoConnection
+from tests.fakes.nats_server import FakeNatsServer
+from tests.fakes.nats_session import FakeSession
+from tests.fakes.raft_storage import FakeDisk, FakeStorage
+from tests.fakes.source import FakeSource
+from tests.fakes.virtual_time import unix_time
+from tests.stage.simulation.freezer import PROCESS, Freezer
+from tests.stage.single_instance import watching
+from trio_util import AsyncValue
+
+from mnc.model import ClusterTime
+from mnc.mongo.checkpoints.requests import MongoRequests
+from mnc.nats.config.stream_config import new_config
+from mnc.service.build import build_service
+from mnc.service.drivers import ClusterDrivers, Drivers, nats_drivers
+
+SIZE = 3
+
+BUSY = tuple(f"busy_{number}" for number in range(9))
+"""Written together, so that their lanes wait for each other and share batches."""
+
+QUIET = tuple(f"{kind}_{number}" for kind in ("quiet", "bare") for number in range(6))
+"""Rarely written. The bare ones have other options, and so a change stream of their own."""
+
+TENANTS = ("tenant_0", "tenant_1")
+"""Matched by a glob, so discovery finds and releases them."""
+
+
+@dataclass(frozen=True)
+class Setup:
+    """What stays the same during a sequence."""
+
+    is_nats_cluster: bool = True
+    """A cluster gets atomic batches. A single server gets chains, unless events expire."""
+    max_age_s: int = 120
+    """The stream's maximum age; 0 for none."""
+    inflight_batches: int = 1
+    assignment: str = "spread"
+
+    @cached_property
+    def settings(self):
+        return watching(
+            *BUSY,
+            *QUIET,
+            "tenant_*",
+            raft_cluster_size=SIZE,
+            raft_assignment=self.assignment,
+            publish_max_inflight_batches=self.inflight_batches,
+            nats_notices=True,
+            collections=[{"match": "bare_*", "mongo_full_document": "off"}],
+        )
+
+
+class World:
+    """The servers and the disks, which outlive the instances."""
+
+    def __init__(self, setup, nursery, note):
+        """`note` adds a line to the trace."""
+        self.setup, self.nursery, self.note = setup, nursery, note
+        self.freezer = Freezer()
+        self.source = FakeSource()
+        self.source.oldest = ClusterTime(self.source.now.seconds - 86_400, 0)
+        self.source.delay_s = self._lag_s
+        self.lagging_until = {}
+        """By collection, until when the change streams that include it deliver nothing."""
+        self.checkpoints = FakeCheckpointCollection(self.source)
+        self.register = FakeGroupRegister(self.checkpoints)
+        self.requests = MongoRequests.of(setup.settings, self.checkpoints)
+        self.paused = set()
+        self.nats = FakeNatsServer(unix_time, is_cluster=setup.is_nats_cluster)
+        config = new_config("cs", setup.settings.subjects_of("cs").stored)
+        # Without a duplicate window, JetStream can't hide a duplicate.
+        config |= {"max_age": setup.max_age_s * 10**9, "duplicate_window": 0}
+        self.stream = self.nats.jetstream.streams["cs"] = Stream(config, unix_time)
+        self.lost = []
+        """The acknowledged messages that the stream has lost."""
+        self.last_sent = AsyncValue(None)
+        """The instance that has last sent a marker, and the messages of that write."""
+        self._numbers = count()
+        self.instances = [Instance(self, number, self.new_disk()) for number in range(SIZE)]
+        """The latest process on each machine."""
+
+    def new_disk(self):
+        return FakeDisk(f"disk{next(self._numbers)}")
+
+    def write(self, *collections):
+        for name in collections:
+            self.source.write(name, document_id=next(self._numbers) % 20)
+
+    def owners_of(self, collection):
+        return [it for it in self.instances if it.is_running and collection in it.lanes]
+
+    async def keep_time(self):
+        """Let MongoDB's cluster time follow the clock."""
+        while True:
+            await trio.sleep(1)
+            self.source.tick(seconds=1)
+
+    def _lag_s(self, change_stream):
+        ends = (self.lagging_until.get(it, 0) for it in change_stream.collections)
+        return max(ends, default=0) - trio.current_time()
+
+
+class Instance:
+    """One process of `mnc serve`, which starts at once."""
+
+    def __init__(self, world, number, disk):
+        self._world, self.number, self.disk = world, number, disk
+        self.latency_s = {"mongodb": 0.001, "nats": 0.001}
+        self.is_running = True
+        """False while it is frozen, and after it was told to stop or was killed."""
+        self.shutdown, self.ended = trio.Event(), trio.Event()
+        settings = world.setup.settings
+        mongo = FakeMongoConnection(world.checkpoints, latency=lambda: self.latency_s["mongodb"])
+        connect = partial(FakeSession, world.nats, latency=lambda: self.latency_s["nats"])
+        self.sessions = for_events, for_raft = connect(on_send=self._note_sent), connect()
+        drivers = Drivers(
+            mongo=fake_mongo_drivers(settings, mongo, world.source),
+            nats=nats_drivers(settings, for_events),
+            cluster=ClusterDrivers(
+                session=for_raft,
+                register=world.register,
+                storage=FakeStorage(disk),
+                in_thread=_write_to_disk,
+            ),
+        )
+        named = settings.model_copy(update={"raft_node_name": str(self)})
+        self.service = build_service(named, drivers, http_port=0)
+        self.service.supervisor.builder.idle_lanes.saves_per_round = 1  # the others are extended
+        world.nursery.start_soon(self._run)
+
+    def __str__(self):
+        return f"mnc-{self.number}"
+
+    @property
+    def lanes(self):
+        """The lifecycle of each of its collections, by name."""
+        return {it.namespace.collection: it for it in self.service.supervisor.lanes.current()}
+
+    @property
+    def is_leader(self):
+        return self.service.ownership.status().get("role") == "leader"
+
+    def stall(self, seconds):
+        """Hold up what it has sent to NATS, and what it sends meanwhile."""
+        for session in self.sessions:
+            session.stalled_until = trio.current_time() + seconds
+
+    def kill(self, *, delivers=math.inf):
+        """End it without running any of its code, which a cancellation would do."""
+        self.is_running = False
+        self._world.freezer.freeze(self)
+        for session in self.sessions:
+            session.disconnect(math.inf, delivers=delivers)
+
+    async def _run(self):
+        PROCESS.set(self)
+        await self.service.run(self.shutdown)
+        self.ended.set()
+
+    def _note_sent(self, messages):
+        if messages[-1].subject.startswith("cs_position."):
+            self._world.last_sent.value = self, messages
+
+
+async def _write_to_disk(write):
+    await in_thread(one_millisecond)
+    write()
