@@ -8,7 +8,7 @@ import pytest
 import trio
 from tests.contract.batches import batch_of, mark_of, reached_at
 from tests.contract.fake_server import on_fake_server_too
-from tests.support.jetstream import read_messages
+from tests.support.jetstream import publish_message, read_messages
 
 from mnc.encode import links
 from mnc.errors import PartialWriteError, PayloadTooLargeError
@@ -44,6 +44,25 @@ async def test_links_lead_past_markers_other_collections_and_restarts(jetstream,
     reached = await restarted.read_position("users")
     await restarted.publish(batch_of(jetstream, 6, fence=reached.stream_seq))
     assert await _chain(jetstream) == [(2, 0), (3, 2), (8, 3), (9, 8), (12, 10)]
+
+
+@on_fake_server_too
+@pytest.mark.parametrize(("stored", "removed", "link"), [(0, 5, 5), (2, 5, 5), (2, 1, 2)])
+async def test_a_link_leads_to_the_later_of_a_stored_and_a_removed_event(
+    jetstream, stored, removed, link
+):
+    """If only the checkpoint knows of an expired event, a link past it would hide its loss."""
+    port, fence = jetstream.port, 0
+    await port.ensure()
+    await port.read_position("users")
+    if stored:
+        fence = await port.publish(batch_of(jetstream, *range(1, stored + 1)))
+    for number in range(removed):  # these use up the sequence numbers
+        subject = f"{jetstream.name}.orders.insert.{number}"
+        await trio.to_thread.run_sync(publish_message, jetstream.url, subject)
+    fence = await port.publish(replace(mark_of(reached_at(3, fence)), removed_event_seq=removed))
+    await port.publish(batch_of(jetstream, 4, fence=fence))
+    assert (await _chain(jetstream))[-1] == (fence + 1, link)
 
 
 @on_fake_server_too

@@ -100,6 +100,27 @@ async def test_a_former_owner_leaves_its_successors_marker_alone(jetstream, conn
     assert [it.stream_seq for it in await _markers(jetstream)] == [fence]
 
 
+async def test_a_renewal_that_arrives_after_a_takeover_is_rejected(jetstream, connect, monkeypatch):
+    """An owner may freeze between reading its marker and storing the copy."""
+    port, store, fences = jetstream.port, StreamApi.store, []
+    await port.ensure()
+    await port.read_position("users")
+    port.open("users").keep_marker()
+    fences.append(await port.publish(batch_of(jetstream, 1, 2)))
+    successor = await connect(jetstream.url, jetstream.name)
+
+    async def store_late(*arguments, **options):
+        monkeypatch.setattr(StreamApi, "store", store)
+        fences.append(await successor.publish(batch_of(jetstream, 3, fence=fences[0], epoch=2)))
+        return await store(*arguments, **options)
+
+    await _grow(jetstream, 3 * _NEAR_BYTES)
+    await port.gauge.read(max_age_s=0)
+    monkeypatch.setattr(StreamApi, "store", store_late)
+    await port.renew_markers()
+    assert [it.stream_seq for it in await _markers(jetstream)] == [fences[1]]
+
+
 async def test_a_renewal_does_not_hide_an_event_without_a_marker(jetstream, connect, nursery):
     """A broken chain leaves such an event, which would otherwise be published again."""
     fence = await _own(jetstream, jetstream.port, nursery)

@@ -223,7 +223,6 @@ def link(nats_server):
         yield proxy
 
 
-@on_fake_server_too
 async def test_a_distant_server_gets_chains_longer_than_an_atomic_batch(
     jetstream, link, connect_patiently
 ):

@@ -579,6 +579,34 @@ def test_a_limit_that_removes_unread_messages_is_an_error(limit, unlinked, consu
     _expect_loss(unlinked, consume, lambda: unlinked.limit(**limit))
 
 
+@pytest.mark.parametrize("limit", [{"max_msgs": 3}, {"max_bytes": 500}], ids=["count", "size"])
+def test_a_limit_that_removes_unread_keys_of_a_bucket_is_an_error(limit, unlinked, consume):
+    """Without such a limit, a bucket's first message only goes when its key gets a new value."""
+    bucket = {"name": "KV_users", "subjects": ["$KV.users.>"], "max_msgs_per_subject": 1}
+    unlinked.ask("STREAM.CREATE.KV_users", bucket | limit | {"discard": "old"})
+
+    def put(*keys):
+        for key in keys:
+            publish_message(unlinked.nats.url, f"$KV.users.{key}", b"{}".ljust(100))
+
+    put("ann")
+    consumers = consume(unlinked.nats, user="admin", stream="KV_users", subject=">").read(1)
+    put(*range(6), "ann")
+    consumers.expect_error("changes_lost")
+
+
+def test_changed_subjects_are_an_error_for_a_running_consumer(linked, consume):
+    """Its filter matches none of the new events, so it would wait forever."""
+    linked.limit(max_age=40 * 10**9)  # a quiet client reads the marker five times per maximum age
+    linked.insert([1])
+    consumers = consume(linked.nats).read(1).run()
+    linked.connector.terminate()
+    subject = "{stream}.v2.{collection}.{operation}.{id}"
+    linked.connector = linked.deployment.start_ready(NATS_SUBJECT=subject)
+    linked.insert([2])
+    consumers.expect_error("changes_lost", naming="NATS_SUBJECT has changed")
+
+
 @pytest.mark.parametrize("purge", [{"keep": 2}, {"filter": "cs.users.>"}], ids=["all", "subject"])
 def test_a_purge_of_unread_messages_is_an_error(purge, stream, consume):
     """A purge by subject leaves the stream's first sequence number as it is."""

@@ -110,6 +110,22 @@ def test_a_newer_snapshot_replaces_the_one_in_transfer(group):
     assert group.restored["c"] == Oracle.state(4, writer="a")
 
 
+@pytest.mark.parametrize("offset_bytes", [3, 6])
+def test_a_late_chunk_of_an_older_snapshot_does_not_become_part_of_a_newer_one(group, offset_bytes):
+    """It has the same leader, and just the offset that the follower waits for."""
+    _send_half(group)
+    (late,) = (it for it in _chunks(group) if it.offset_bytes == offset_bytes)
+    group.cut("ac")
+    _commit_and_compact(group)
+    group.join()
+    group.lost = lambda it: isinstance(it, SnapshotChunk) and it.offset_bytes == offset_bytes
+    _heartbeat(group)
+    group.join()
+    group.deliver(replace(late, snapshot=replace(late.snapshot, data=b"???")))
+    _heartbeat(group)
+    assert group.restored["c"] == Oracle.state(4, writer="a")
+
+
 def test_a_follower_of_an_earlier_release_gets_the_whole_snapshot(group):
     """It would report the leader as a mismatched instance if it were sent a chunk."""
     group.lost = lambda message: isinstance(message, Conflict)

@@ -79,7 +79,7 @@ class ProgressWatch:
 
     async def _report(self, stalled: dict[Report, MncError]) -> None:
         """Report new and ended stalls. Yields often, as thousands of lanes may each log a line."""
-        async for report in in_turns(self._reported.keys() - stalled.keys()):
+        async for report in in_turns([it for it in self._reported if it not in stalled]):
             report(None)
         async for report, error in in_turns(stalled.items()):
             if str(error) != str(self._reported.get(report)):

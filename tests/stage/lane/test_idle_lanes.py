@@ -7,6 +7,7 @@ from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import Process, World
 from trio_util import run_and_cancelling
 
+from mnc.config.change_streams import CaptureOptions
 from mnc.errors import CheckpointRefusedError
 from mnc.lane.idle_lanes import ROUND_S
 from mnc.model import Namespace
@@ -80,6 +81,26 @@ async def test_an_extension_passes_no_event_that_is_not_stored(monkeypatch):
         world.write(*_NAMES[::2])
         await _pass_rounds(world, 3)
     monkeypatch.undo()
+    await _assert_continues_exactly(world, oplog_from=recent)
+
+
+@pytest.mark.parametrize("lagging", ["c0", "c1"])
+@virtual_time
+async def test_an_extension_ends_where_the_collections_own_change_stream_is(lagging):
+    """Another change stream may already be past changes that this one has yet to deliver."""
+    world = World()
+    process = Process(world, *_NAMES)
+    bare = CaptureOptions(full_document="off")
+    process.builder.settings.own_options = dict.fromkeys(_NAMES[::2], bare)
+    async with run_and_cancelling(process.run):
+        recent = await _pass_rounds(world, 2)
+        world.source.tick()  # so that the lagging collections have something to extend
+        await trio.sleep(10)
+        (behind,) = (it for it in world.open_streams if lagging in it)
+        world.source.delay_s = lambda stream: 2 * ROUND_S * (lagging in stream.collections)
+        world.write(*behind)
+        await _pass_rounds(world, 1)
+    world.source.delay_s = lambda _: 0
     await _assert_continues_exactly(world, oplog_from=recent)
 
 

@@ -41,3 +41,14 @@ async def test_storing_a_first_position_leaves_no_writer_open(calls):
     """The leader does that for every collection, including those that other instances will own."""
     await Process(World()).builder.begin(ns("users"))
     assert [name for name, _ in calls] == ["close"]
+
+
+@virtual_time
+async def test_a_collection_that_starts_paused_has_its_marker_renewed(calls):
+    """A pause may last longer than the stream's maximum age."""
+    world = World()
+    await Process(world, "users").run_for(1)
+    world.checkpoints.ask("users", pause="pause")
+    calls.clear()
+    await Process(world, "users").run_for(1)
+    assert [name for name, _ in calls][:1] == ["keep"]
