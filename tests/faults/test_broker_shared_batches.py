@@ -165,7 +165,7 @@ def scene(request, deploy, start_own_nats):
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 0), pytest.param(2, 30, marks=SOAK)])
 def test_interrupted_shared_batches_are_stored_once(scene, seed, rounds):
-    """Afterwards, the last release continues from the markers in the middle of such batches."""
+    """Afterwards, an older release continues from the markers in the middle of such batches."""
     rng = random.Random(seed)
     steps = [
         (_BEFORE_ACKNOWLEDGEMENT, _break_connection),

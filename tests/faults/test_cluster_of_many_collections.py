@@ -7,7 +7,7 @@ from uuid import uuid4
 
 import pytest
 from tests.support.cluster import SIZE, Cluster
-from tests.support.released import LAST_RELEASE, released_version
+from tests.support.released import RELEASES, released_version
 from tests.support.soak import SOAK, note_measurement
 from tests.support.waiting import wait_until
 
@@ -128,9 +128,10 @@ def test_a_failover_and_an_empty_volume_leave_the_stream_exact(  # noqa: PLR0917
 
 @pytest.mark.slow
 @pytest.mark.parametrize("newcomer_is_older", [True, False])
-def test_a_raft_snapshot_passes_between_releases(deploy, tmp_path, newcomer_is_older):
-    """The last release only sends and accepts whole snapshots, which an empty volume needs."""
-    released = released_version(LAST_RELEASE)
+@pytest.mark.parametrize("commit", RELEASES)
+def test_a_raft_snapshot_passes_between_releases(deploy, tmp_path, commit, newcomer_is_older):
+    """An empty volume needs a snapshot. 5fb6efc2 only sends and accepts whole ones."""
+    released = released_version(commit)
     members, newcomer = ({}, released) if newcomer_is_older else (released, {})
     deployment = deploy(collections=("users", "movies", "orders"))
     assert deployment.start_ready(**released).terminate() == 0  # completes the stream

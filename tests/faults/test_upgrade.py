@@ -8,12 +8,12 @@ from datetime import UTC, datetime
 import pytest
 from tests.support.cluster import SIZE, Cluster
 from tests.support.jetstream import ask_jetstream, read_messages
-from tests.support.released import LAST_RELEASE, released_version
+from tests.support.released import LAST_RELEASE, RELEASES, WITHOUT_EXTENSIONS, released_version
 from tests.support.soak import SOAK
 from tests.support.waiting import wait_until
 
-_RELEASE_BEFORE = "a24e598"
-"""The release before the last, from which a rolling upgrade is still supported."""
+_OLDEST_ROLLING = "a24e598"
+"""The oldest commit from which a rolling upgrade is supported."""
 
 _FIRST_RELEASE = "2947e3a"
 """The first commit whose formats every later version reads."""
@@ -48,9 +48,11 @@ mongo_snapshot = "initial"
     ("commit", "seed", "rounds"),
     [
         (LAST_RELEASE, 1, 1),
-        (_RELEASE_BEFORE, 3, 1),
+        (WITHOUT_EXTENSIONS, 6, 1),
+        (_OLDEST_ROLLING, 3, 1),
         pytest.param(LAST_RELEASE, 2, 10, marks=SOAK),
-        pytest.param(_RELEASE_BEFORE, 5, 10, marks=SOAK),
+        pytest.param(WITHOUT_EXTENSIONS, 7, 10, marks=SOAK),
+        pytest.param(_OLDEST_ROLLING, 5, 10, marks=SOAK),
         pytest.param(_WITHOUT_QUIET_TIMES, 4, 10, marks=SOAK),
     ],
 )
@@ -108,9 +110,12 @@ def test_a_stopped_cluster_of_the_first_release_is_continued(deploy, tmp_path):
     deployment.finish(writer.possible_events)
 
 
-@pytest.mark.parametrize("how", ["terminate", "kill"])
-def test_the_last_release_continues_collections_whose_checkpoints_were_extended(deploy, how):
-    """That release doesn't read extensions, so a clean shutdown saves each position in full."""
+@pytest.mark.parametrize(
+    ("commit", "how"),
+    [(LAST_RELEASE, "kill"), (WITHOUT_EXTENSIONS, "terminate"), (WITHOUT_EXTENSIONS, "kill")],
+)
+def test_a_release_continues_collections_whose_checkpoints_were_extended(deploy, commit, how):
+    """For a release that doesn't read extensions, a clean shutdown saves each position in full."""
     names = tuple(f"c{number}" for number in range(25))
     deployment = deploy(collections=names)
     connector = deployment.start_ready()
@@ -127,7 +132,7 @@ def test_the_last_release_continues_collections_whose_checkpoints_were_extended(
         oldest = min(deployment.checkpoint_document(name)["token"] for name in names)
         assert oldest >= extended_until()
     with deployment.writer(seed=6) as writer:
-        assert deployment.start_ready(**released_version(LAST_RELEASE)).terminate() == 0
+        assert deployment.start_ready(**released_version(commit)).terminate() == 0
         deployment.start_ready()
     deployment.finish(writer.possible_events)
 
@@ -141,7 +146,8 @@ def _changed(deployment, collection, operation):
     ]
 
 
-def test_work_in_progress_passes_to_and_from_the_last_release(deploy, tmp_path):
+@pytest.mark.parametrize("commit", RELEASES)
+def test_work_in_progress_passes_to_and_from_a_release(deploy, tmp_path, commit):
     """A snapshot keeps its query and its progress, a pause lasts, and no bucket is rebuilt."""
     deployment = deploy(
         collections=("users", "orders"),
@@ -149,8 +155,8 @@ def test_work_in_progress_passes_to_and_from_the_last_release(deploy, tmp_path):
         NATS_KV_BUCKET="kv_{collection}",
         MONGO_SNAPSHOT="when_needed",
     )
-    last_release = released_version(LAST_RELEASE)
-    connector = deployment.start_ready(**last_release)
+    released = released_version(commit)
+    connector = deployment.start_ready(**released)
 
     def buckets():
         infos = (
@@ -171,7 +177,7 @@ def test_work_in_progress_passes_to_and_from_the_last_release(deploy, tmp_path):
     deployment.db.orders.insert_one({"_id": 1})
     query = ("--where", '{"even": true}', "--documents-per-s", "20")
     assert deployment.run("snapshot", "users", *query).returncode == 0
-    for version in ({}, last_release, {}):
+    for version in ({}, released, {}):
         before = count_read()
         wait_until(lambda: count_read() > before, timeout_s=30, what="documents")  # noqa: B023
         connector.kill()
@@ -189,17 +195,18 @@ def test_work_in_progress_passes_to_and_from_the_last_release(deploy, tmp_path):
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(it, marks=SOAK) for it in range(1, 10))])
+@pytest.mark.parametrize("commit", RELEASES)
 def test_finished_work_in_several_streams_is_verified_after_a_rollback(
-    deploy, start_own_nats, tmp_path, seed
+    deploy, start_own_nats, tmp_path, seed, commit
 ):
     """Twelve collections in three streams, with buckets, snapshots and a rewind, at rest."""
     rng, names = random.Random(seed), [f"c{number}" for number in range(12)]
     config = tmp_path / "mnc.toml"
     config.write_text(_THREE_STREAMS)
     deployment = deploy(nats_server=start_own_nats(), collections=names, MNC_CONFIG=str(config))
-    last_release = released_version(LAST_RELEASE)
-    connector = deployment.start_ready(**last_release)
-    for version in ({}, last_release, {}):
+    released = released_version(commit)
+    connector = deployment.start_ready(**released)
+    for version in ({}, released, {}):
         for name in names:
             deployment.db[name].insert_many({"n": number} for number in range(20))
             deployment.db[name].update_many({}, {"$inc": {"n": 1}})

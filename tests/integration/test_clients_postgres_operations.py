@@ -6,7 +6,7 @@ import psycopg
 import pytest
 from tests.support.credentials import Operator
 from tests.support.jetstream import ask_jetstream
-from tests.support.released import LAST_RELEASE, released_version
+from tests.support.released import RELEASES, released_version
 from tests.support.sinks import CLIENT_PATH, SINK, TIMEOUT_S
 from tests.support.waiting import wait_until
 
@@ -80,12 +80,13 @@ def test_a_quiet_table_shows_a_dead_sink_and_refills_after_a_truncate(make_world
     first.wait_for(_WAITING)
 
 
-def test_the_last_release_and_this_one_take_turns(make_world):
+@pytest.mark.parametrize("commit", RELEASES)
+def test_a_release_and_this_version_take_turns(make_world, commit):
     """Each waits for the other, and continues its table. A sink in another schema doesn't."""
     world = make_world()
     world.users.insert_one({"_id": 0})
     world.deployment.start_ready()
-    old_env = released_version(LAST_RELEASE)
+    old_env = released_version(commit)
     active = world.sink("users", **old_env)
     active.wait_for("the table is complete")
     for number, env in enumerate([{}, old_env, {}], 1):

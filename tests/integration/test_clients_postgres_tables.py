@@ -330,7 +330,7 @@ def test_a_writer_that_was_replaced_changes_nothing(writer):
 
 
 def _as_guest(writer):
-    """Restart as a user who may only read and write the tables of the last release."""
+    """Restart as a user who may only read and write the tables of format version 1."""
     role = writer.new_role()
     writer.query(
         "drop table users_progress;"

@@ -9,8 +9,14 @@ from pathlib import Path
 
 import pytest
 
-LAST_RELEASE = "5fb6efc2"
+LAST_RELEASE = "5e662fa2"
 """The commit that runs beside this one, and to which users can roll back."""
+
+WITHOUT_EXTENSIONS = "5fb6efc2"
+"""A release that reads neither extensions nor Raft snapshots in chunks."""
+
+RELEASES = (LAST_RELEASE, WITHOUT_EXTENSIONS)
+"""The releases to and from which tests pass unfinished work."""
 
 
 @cache
