@@ -76,6 +76,8 @@ def loggers():
         yield
 
 
+_TESTS = Path(__file__).parent
+
 _LONGEST = (
     "test_cluster.py",
     "test_image.py",
@@ -101,9 +103,9 @@ def pytest_collection_modifyitems(config, items):
     by_file = defaultdict[Path, list[pytest.Item]](list)
     for item in items:
         by_file[item.path].append(item)
-    on_servers = [path for path in by_file if path.parent.name in _ON_SERVERS]
+    on_servers = [path for path in by_file if path.relative_to(_TESTS).parts[0] in _ON_SERVERS]
     on_servers.sort(key=lambda path: path.name not in _LONGEST)
-    others = iter([item for item in items if item.path.parent.name not in _ON_SERVERS])
+    others = iter([item for item in items if item.path not in on_servers])
     # Each worker gets an equal run of consecutive tests, and then steals from other workers.
     count = getattr(config, "workerinput", {}).get("workercount", 1)
     size = len(items) // count

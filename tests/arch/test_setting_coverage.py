@@ -13,7 +13,7 @@ _NOT_RUN = ("pytest.mark.skip", "pytest.mark.xfail", "pytest.mark.soak")
 
 def test_every_setting_has_a_test_on_real_servers():
     """Otherwise a setting can break without anybody noticing."""
-    paths = [*_TESTS.glob("integration/test_*.py"), *_TESTS.glob("faults/test_*.py")]
+    paths = [*_TESTS.glob("integration/*/test_*.py"), *_TESTS.glob("faults/test_*.py")]
     declared = {name for path in paths for name in _declared(path.read_text())}
     settings = {row.name for row in setting_descriptions()}
     assert settings - declared == set(), "add tests with @pytest.mark.setting; see CONTRIBUTING.md"

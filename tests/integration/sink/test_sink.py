@@ -23,7 +23,7 @@ from tests.support.waiting import wait_until
 
 from mnc.encode.document_id import encode_document_id, to_key
 
-_ROOT = Path(__file__).parents[2]
+_ROOT = Path(__file__).parents[3]
 
 
 def test_several_tables_equal_their_collections_without_ids_in_subjects(make_world):

@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 import pytest
-from tests.integration.test_examples import running
+from tests.integration.clients.test_examples import running
 from tests.support.cluster import Cluster
 from tests.support.http_server import http_server
 from tests.support.jetstream import ask_jetstream, read_messages
@@ -14,7 +14,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
-_EXAMPLE = Path(__file__).parents[2] / "examples" / "python" / "tell_chat.py"
+_EXAMPLE = Path(__file__).parents[3] / "examples" / "python" / "tell_chat.py"
 
 _TOLD_AGAIN_S = 12
 """By then, the next owner would have told it, too."""

@@ -49,7 +49,7 @@ __all__ = ["client_packages", "consume", "drivers"]
 
 pytestmark = pytest.mark.slow
 
-_ROOT = Path(__file__).parents[2]
+_ROOT = Path(__file__).parents[3]
 _OPERATIONS = "insert,update,replace,delete,drop,createIndexes,snapshotBegin,snapshotEnd"
 _LARGE = "x" * 1_200_000
 

@@ -28,7 +28,7 @@ IDS = [
 ]
 """An `_id` of each kind."""
 
-_IN_PYTHON = Path(__file__).parents[2] / "examples" / "python"
+_IN_PYTHON = Path(__file__).parents[3] / "examples" / "python"
 
 _ONCE = """create function again() returns trigger language plpgsql as 'begin raise ''again''; end';
 create trigger once before update on people for each row when (new.seq between 1 and old.seq)

@@ -5,7 +5,7 @@ import subprocess
 from collections import defaultdict
 
 import pytest
-from tests.integration.test_examples import IDS
+from tests.integration.clients.test_examples import IDS
 from tests.support.consumers import install_example
 from tests.support.soak import SOAK
 from tests.support.waiting import wait_until

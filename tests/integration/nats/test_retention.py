@@ -335,7 +335,7 @@ def test_the_manuals_recipe_erases_one_document(deploy, start_own_nats):
     of_former_owner = f"$O.{deployment.stream}_payloads.C.{large.headers['Nats-Msg-Id']}:other-1"
     publish_message(server.url, of_former_owner, secret.encode())
 
-    root = Path(__file__).parents[2]
+    root = Path(__file__).parents[3]
     section = (root / "docs" / "retention.md").read_text().partition("## Erase a document")[2]
     erase, check = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[:2]
     environ = {**deployment.settings, "PATH": str(Path(sys.executable).parent)}

@@ -74,7 +74,7 @@ def test_missing_program_names_both_remedies(name, environment, monkeypatch):
     monkeypatch.setitem(sys.modules, "rattler", None)
     with pytest.raises(ServerNotFoundError) as missing:
         _FIND[name]()
-    checkout = Path(__file__).parents[2].as_uri()
+    checkout = Path(__file__).parents[3].as_uri()
     assert f"pip install 'mnc[embedded] @ {checkout}'" in missing.value.remedy
     assert f"install {name}" in missing.value.remedy
 

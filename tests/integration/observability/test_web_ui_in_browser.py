@@ -25,7 +25,7 @@ from mnc.service.http.app import build_app
 from mnc.service.http.latest_events import StoredEvent
 from mnc.telemetry.event_rate import Recent
 
-_PICTURES = Path(__file__).parents[2] / "docs"
+_PICTURES = Path(__file__).parents[3] / "docs"
 
 KEY = "a-token-for-tests"
 

@@ -10,7 +10,7 @@ from tests.support.jetstream import ask_jetstream, bucket_keys
 from tests.support.servers import reload
 from tests.support.waiting import wait_until
 
-_MANUAL = (Path(__file__).parents[2] / "docs/settings.md").read_text()
+_MANUAL = (Path(__file__).parents[3] / "docs/settings.md").read_text()
 
 _INBOX_PREFIX = "_INBOX_mnc.of-shop"
 

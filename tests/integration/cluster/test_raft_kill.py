@@ -18,7 +18,7 @@ from mnc.raft import Persisted
 
 pytestmark = pytest.mark.slow
 
-_ROOT = Path(__file__).parents[2]
+_ROOT = Path(__file__).parents[3]
 _ENDLESS = 10**9
 
 
