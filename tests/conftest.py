@@ -9,10 +9,9 @@ import os
 import random
 import shutil
 import subprocess
-from collections import defaultdict
 from contextlib import ExitStack
 from functools import cache
-from itertools import cycle, islice
+from itertools import cycle
 from pathlib import Path
 from uuid import uuid4
 
@@ -22,6 +21,7 @@ from hypothesis import HealthCheck, settings
 from pymongo import MongoClient
 from tests.support.browser import browser, open_tab
 from tests.support.logs import unchanged_logging
+from tests.support.selection import add_markers, longest_first, marked_servers
 from tests.support.servers import (
     FAIL_POINTS,
     RELEASE,
@@ -36,7 +36,7 @@ from tests.support.soak import SoakReport
 from mnc.embedded import servers as embedded_servers
 from mnc.embedded.servers import start_mongod, start_nats_server
 
-__all__ = ["browser", "declared_settings", "open_tab", "pytest_generate_tests"]
+__all__ = ["browser", "declared_settings", "marked_servers", "open_tab", "pytest_generate_tests"]
 
 # Generating is slow while the machine is busy with servers, and deadlines would measure that.
 settings.register_profile(
@@ -76,44 +76,13 @@ def loggers():
         yield
 
 
-_TESTS = Path(__file__).parent
-
-_LONGEST = (
-    "test_cluster.py",
-    "test_image.py",
-    "test_large_payloads.py",
-    "test_memory.py",
-    "test_replica_set.py",
-    "test_upgrade.py",
-)
-"""Files of tests that take minutes."""
-
-_ON_SERVERS = ("deploy", "faults", "integration")
-"""Folders of tests that take seconds each."""
-
-
-@pytest.hookimpl(tryfirst=True)
+@pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config, items):
-    """Mark most faults and seeds as slow, and run long tests first, to shorten the whole run."""
+    """Add markers before `-m` selects tests by them, and then order the selected tests."""
     for item in items:
-        parameters = item.callspec.params if hasattr(item, "callspec") else {}
-        is_fault = item.path.parent.name == "faults"
-        if not item.get_closest_marker("sample") if is_fault else parameters.get("seed", 0):
-            item.add_marker("slow")
-    by_file = defaultdict[Path, list[pytest.Item]](list)
-    for item in items:
-        by_file[item.path].append(item)
-    on_servers = [path for path in by_file if path.relative_to(_TESTS).parts[0] in _ON_SERVERS]
-    on_servers.sort(key=lambda path: path.name not in _LONGEST)
-    others = iter([item for item in items if item.path not in on_servers])
-    # Each worker gets an equal run of consecutive tests, and then steals from other workers.
-    count = getattr(config, "workerinput", {}).get("workercount", 1)
-    size = len(items) // count
-    ordered = []
-    for number in range(count):
-        share = [item for path in on_servers[number::count] for item in by_file[path]]
-        ordered += [*share, *islice(others, max(size - len(share), 0))]
-    items[:] = [*ordered, *others]
+        add_markers(item)
+    yield
+    items[:] = longest_first(items, getattr(config, "workerinput", {}).get("workercount", 1))
 
 
 def pytest_collection_finish():

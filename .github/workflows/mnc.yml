@@ -31,8 +31,11 @@ jobs:
       - uses: actions/setup-python@v7
         with:
           python-version: ${{ matrix.python }}
+      - if: matrix.python == '3.11'
+        run: sudo env "PATH=$PATH" .ci/run
       # One Python tests what mnc does without its compiled module.
-      - run: sudo env "PATH=$PATH" "HATCH_BUILD_NO_HOOKS=$PURE" .ci/run
+      - if: matrix.python != '3.11'
+        run: sudo env "PATH=$PATH" "HATCH_BUILD_NO_HOOKS=$PURE" sh -c '.ci/tools; .scripts/test --all'
         env:
           PURE: ${{ matrix.python == '3.12' }}
 
@@ -57,7 +60,11 @@ jobs:
       - uses: actions/setup-python@v7
         with:
           python-version: "3.13"
-      - run: sudo env "PATH=$PATH" .ci/test_on ${{ matrix.server }}
+      - run: sudo env "PATH=$PATH" .ci/test_on --sample ${{ matrix.server }}
+
+  nightly:
+    if: startsWith(github.ref, 'refs/tags/v')
+    uses: ./.github/workflows/nightly.yml
 
   # On ARM, the first command of the README has to show events.
   first_command:
@@ -79,7 +86,7 @@ jobs:
 
   release:
     if: startsWith(github.ref, 'refs/tags/v')
-    needs: [python, servers, first_command]
+    needs: [python, servers, nightly, first_command]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     permissions:

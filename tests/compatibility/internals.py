@@ -30,7 +30,7 @@ _INSIDE_NAME = re.compile(
     """,
     re.VERBOSE,
 )
-_STARTS_MNC = {"mnc.cli.run", "tests.forked.ForkedProcess"}
+_STARTS_MNC = {"mnc.cli.run", "tests.forked.ForkedProcess", "tests.support.forked.ForkedProcess"}
 _IMPORT_IN_SCRIPT = re.compile(r"\bfrom mnc\.[\w.]+ import |\bimport mnc\.")
 
 

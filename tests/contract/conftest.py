@@ -177,13 +177,14 @@ async def in_memory(jetstream):
     return jetstream
 
 
-def either(fake, real, *servers):
-    """Return a fixture that gives a fake and then what another fixture gives.
+def either(fake, real, *, server, on_fake_server=False):
+    """Return a fixture that gives a fake, and then the fixture `real`, which needs `server`.
 
-    With "fake-server" among the `servers`, the other fixture is repeated on that server.
+    With `on_fake_server`, the fixture `real` is repeated on the fake nats-server.
     """
+    params = ["fake", pytest.param("real", marks=getattr(pytest.mark, server))]
 
-    @pytest.fixture(params=["fake", "real", *servers])
+    @pytest.fixture(params=[*params, "fake-server"] if on_fake_server else params)
     def both(request):
         return fake() if request.param == "fake" else request.getfixturevalue(real)
 
@@ -195,14 +196,14 @@ def nats_transports(nats_server, nursery, deadline):
     return NatsTransportHarness(nats_server.url, nursery)
 
 
-harness = either(FakeStreamHarness, "in_memory", "fake-server")
+harness = either(FakeStreamHarness, "in_memory", server="nats", on_fake_server=True)
 """Streams. The fake one isn't made yet."""
 
-changes = either(FakeSourceHarness, "mongo")
-discovery = either(FakeDiscoveryHarness, "mongo_discovery")
-stores = either(FakeCheckpointCollection, "mongo_store")
-registers = either(FakeRegisterHarness, "mongo_register")
-transports = either(FakeTransportHarness, "nats_transports", "fake-server")
+changes = either(FakeSourceHarness, "mongo", server="mongodb")
+discovery = either(FakeDiscoveryHarness, "mongo_discovery", server="mongodb")
+stores = either(FakeCheckpointCollection, "mongo_store", server="mongodb")
+registers = either(FakeRegisterHarness, "mongo_register", server="mongodb")
+transports = either(FakeTransportHarness, "nats_transports", server="nats", on_fake_server=True)
 
 
 @pytest.fixture

@@ -322,6 +322,7 @@ async def test_documents_over_the_limit_of_a_reply_come_in_several(users, mongo_
 @pytest.mark.slow
 @pytest.mark.parametrize("is_search", [False, True], ids=["whole", "searched"])
 @pytest.mark.parametrize("pipeline", [NO_PIPELINE, _ANY], ids=["plain", "piped"])
+@pytest.mark.own_topology
 async def test_documents_of_two_shards_with_the_same_id_come_together(
     cluster, pipeline, *, is_search
 ):

@@ -101,7 +101,7 @@ async def real_store(payloads):
     return payloads.store
 
 
-store = either(FakePayloadStore, "real_store")
+store = either(FakePayloadStore, "real_store", server="nats")
 
 
 async def test_a_reference_describes_the_payload(store):

@@ -9,6 +9,7 @@ import yaml
 from tests.deploy.checkout import ROOT, linter, output_of
 
 _PATH = ROOT / ".github" / "workflows" / "mnc.yml"
+_NIGHTLY = _PATH.with_name("nightly.yml")
 _WORKFLOW = yaml.safe_load(_PATH.read_text())
 
 
@@ -16,7 +17,7 @@ def test_actionlint_finds_nothing():
     """GitHub would find a mistake only when the workflow runs, perhaps on the day of a release."""
     if shutil.which("actionlint") is None:
         pytest.skip("actionlint is not on PATH")
-    output_of("actionlint", "-shellcheck", linter("shellcheck"), _PATH)
+    output_of("actionlint", "-shellcheck", linter("shellcheck"), _PATH, _NIGHTLY)
 
 
 def test_each_supported_python_is_tested():
@@ -24,6 +25,17 @@ def test_each_supported_python_is_tested():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     supported = re.findall(r"Python :: (3\.\d+)", "\n".join(project["classifiers"]))
     assert _WORKFLOW["jobs"]["python"]["strategy"]["matrix"]["python"] == supported
+
+
+def test_whatever_a_change_only_samples_runs_in_full_each_night():
+    """Otherwise some tests would never run on that server."""
+    steps = re.findall(r"^step (.* --sample.*)", (ROOT / ".ci" / "run").read_text(), re.MULTILINE)
+    servers = _WORKFLOW["jobs"]["servers"]["strategy"]["matrix"]["server"]
+    sampled = {it.replace(" --sample", "") for it in steps} | {
+        f".ci/test_on {it}" for it in servers
+    }
+    nightly = yaml.safe_load(_NIGHTLY.read_text())["jobs"]["tests"]["strategy"]["matrix"]["command"]
+    assert set(nightly) == sampled
 
 
 def test_only_a_release_may_write():

@@ -48,6 +48,7 @@ def test_slow_disk_leaves_the_stream_exact(deploy, disk, start_own_nats, seed, r
 
 
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 1), pytest.param(2, 20, marks=SOAK)])
+@pytest.mark.short_timers("retries")
 def test_full_disk_is_named_until_the_broker_restarts(deploy, disk, start_own_nats, seed, rounds):
     """The reason says what to do; with room and a restart the events are stored."""
     rng = random.Random(seed)

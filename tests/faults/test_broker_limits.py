@@ -7,6 +7,8 @@ from tests.support.nats_cluster import NODES, NatsCluster
 from tests.support.servers import reload
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.short_timers("retries")
+
 _LIMIT_BYTES = 2**20
 _COLLECTIONS = ["users", "movies", "orders"]
 

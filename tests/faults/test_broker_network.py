@@ -88,6 +88,7 @@ def wait_for_cut(link, number):
     ("draw", "seed", "rounds"),
     [(mid_ack, 1, 5), *(pytest.param(draw, 2, 100, marks=SOAK) for draw in (mid_batch, mid_ack))],
 )
+@pytest.mark.sample
 def test_cuts_leave_the_stream_exact(deploy, link, draw, seed, rounds):
     """A connection may break at any byte of a batch or of its acknowledgement."""
     rng = random.Random(seed)

@@ -14,6 +14,7 @@ from tests.support.soak import SOAK
 from tests.support.waiting import wait_until
 
 
+@pytest.mark.short_timers("retries")
 def test_a_full_stream_whose_events_expire_repeats_nothing(deploy, start_own_nats):
     """The stream is full in the middle of a batch, and is empty when the lane tries again."""
     limits = {"NATS_STREAM_MAX_AGE": "12s", "NATS_STREAM_MAX_BYTES": "1MiB"}
@@ -27,6 +28,7 @@ def test_a_full_stream_whose_events_expire_repeats_nothing(deploy, start_own_nat
     assert report.is_exact, report
 
 
+@pytest.mark.short_timers("retries")
 def test_a_backlog_larger_than_the_size_limit_gets_through(deploy, start_own_nats):
     """No batch is so large that even the empty stream would reject it."""
     server = start_own_nats()

@@ -162,7 +162,6 @@ def scene(request, deploy, start_own_nats):
         yield _Scene(deploy, servers, stack.enter_context(threaded(*servers.ports)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 0), pytest.param(2, 30, marks=SOAK)])
 def test_interrupted_shared_batches_are_stored_once(scene, seed, rounds):
     """Afterwards, an older release continues from the markers in the middle of such batches."""
@@ -188,7 +187,6 @@ def test_interrupted_shared_batches_are_stored_once(scene, seed, rounds):
     scene.deployment.finish(scene.events)
 
 
-@pytest.mark.slow
 def test_a_second_writer_of_some_collections_does_not_disturb_the_others(scene):
     """Its markers invalidate fences inside shared batches, while random changes go on."""
     contested = _COLLECTIONS[:3]

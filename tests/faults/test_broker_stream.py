@@ -180,6 +180,7 @@ def refuse(deployment, refusal):
     return lambda: amend(deployment, **before)
 
 
+@pytest.mark.short_timers("retries")
 def test_refusals_are_named_and_waited_for(deploy, start_own_nats):
     """Cured, they end by themselves. All are tested at once, because a lane waits for 15 s."""
     cases = []

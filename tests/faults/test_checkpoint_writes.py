@@ -2,6 +2,7 @@
 
 import time
 
+import pytest
 from tests.support.deployment import DUPLICATE_WINDOW_S
 from tests.support.servers import failing
 from tests.support.waiting import wait_until
@@ -20,6 +21,7 @@ def tokens(deployment):
     return [document and document["token"] for document in documents]
 
 
+@pytest.mark.sample
 def test_crash_after_failed_checkpoint_writes_repeats_nothing(deploy):
     """Message ids are forgotten by then: only the position markers say what is stored."""
     deployment = deploy()

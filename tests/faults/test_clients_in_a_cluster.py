@@ -296,7 +296,6 @@ class Operator:
         self._stream.ask("STREAM.PURGE.cs", self._rng.choice(purges))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(1, soak=20))
 def test_clients_report_every_loss_and_nothing_else(seed, start_own_nats, consume):
     """A false alarm costs a full reload, and a missed loss leaves a sink wrong for ever."""
@@ -323,7 +322,6 @@ def test_clients_report_every_loss_and_nothing_else(seed, start_own_nats, consum
     assert {sink.language for sink in sinks if sink.losses} == {"python", "javascript", "go"}
 
 
-@pytest.mark.slow
 def test_a_replica_that_is_catching_up_hides_no_payload(start_own_nats, consume):
     """JetStream places consumers on new replicas too, where a stored object looks missing."""
     stream = Stream(NatsCluster(start_own_nats, extra_config=_SLOW_CATCH_UP + nats_config()))
@@ -340,7 +338,6 @@ def test_a_replica_that_is_catching_up_hides_no_payload(start_own_nats, consume)
     consumers.run().expect("document", documents)
 
 
-@pytest.mark.slow
 def test_clients_read_from_the_leader(start_own_nats, consume):
     """Another server may be behind, which would stall a client or look like a loss."""
     stream = Stream(NatsCluster(start_own_nats, extra_config=nats_config()))

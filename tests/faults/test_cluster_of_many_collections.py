@@ -52,7 +52,7 @@ def patient_http(monkeypatch):
 @pytest.mark.parametrize(
     ("count", "max_payload_bytes", "election_timeout_s"),
     [
-        pytest.param(800, 32 * 1024, 5, marks=pytest.mark.slow),
+        (800, 32 * 1024, 5),
         pytest.param(20_000, 1024 * 1024, 1, marks=SOAK),
     ],
 )
@@ -126,7 +126,6 @@ def test_a_failover_and_an_empty_volume_leave_the_stream_exact(  # noqa: PLR0917
     deployment.finish(writer.events + 2 * _WOKEN)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("newcomer_is_older", [True, False])
 @pytest.mark.parametrize("commit", RELEASES)
 def test_a_raft_snapshot_passes_between_releases(deploy, tmp_path, commit, newcomer_is_older):

@@ -293,6 +293,7 @@ def test_large_documents_of_an_earlier_version_come_back(deploy):
     wait_equal(deployment)
 
 
+@pytest.mark.short_timers("retries")
 def test_a_stream_with_delete_markers_is_refused(deploy):
     """They would empty the bucket. It keeps what it has, and goes on when the markers are off."""
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users", **_SETTINGS)

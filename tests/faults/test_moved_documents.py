@@ -16,6 +16,8 @@ from tests.support.waiting import wait_until
 
 from mnc.model import ALL_DATABASES
 
+pytestmark = pytest.mark.own_topology
+
 _BUCKET = {
     "NATS_PAYLOAD": "document",
     "NATS_KV_BUCKET": "mongo_{collection}",

@@ -6,10 +6,9 @@ from tests.support.nats_cluster import NatsCluster
 from tests.support.servers import DENYING, login, skipped_on_mongos
 from tests.support.waiting import wait_until
 
-pytestmark = [
-    pytest.mark.slow,
-    skipped_on_mongos("events come in bursts, which rarely meet the moment that stalls a bucket"),
-]
+pytestmark = skipped_on_mongos(
+    "events come in bursts, which rarely meet the moment that stalls a bucket"
+)
 
 _BUCKET = "KV_users"
 _NOTICED_S = 150
@@ -65,6 +64,7 @@ def test_a_stalled_bucket_gets_a_new_leader(deploy, start_own_nats):
     assert connector.reasons() == []
 
 
+@pytest.mark.short_timers("buckets", "retries")
 def test_without_the_permission_the_operator_gets_the_command(deploy, start_own_nats):
     users = DENYING.replace("STREAM.UPDATE", "STREAM.LEADER")
     cluster = NatsCluster(start_own_nats, extra_config=users)
@@ -75,6 +75,7 @@ def test_without_the_permission_the_operator_gets_the_command(deploy, start_own_
     assert "bob" in bucket_keys(cluster.url, "users")
 
 
+@pytest.mark.short_timers("buckets", "retries")
 def test_a_stalled_bucket_that_is_back_at_one_replica_is_reported(deploy, start_own_nats):
     """It has no other leader to elect."""
     cluster = NatsCluster(start_own_nats, extra_config=DENYING)

@@ -1,6 +1,9 @@
 """A collection that stops at an event that the broker refuses waits alone, and says why."""
 
+import pytest
 from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.short_timers("retries")
 
 MIB = 1024 * 1024
 

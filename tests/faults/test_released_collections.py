@@ -8,6 +8,8 @@ from tests.support.deployment import TOKENS
 from tests.support.jetstream import ask_jetstream, read_messages
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.short_timers("releases")
+
 _RELEASED_S = 120
 
 
@@ -35,7 +37,6 @@ def _insert(deployment, *names):
     return 5 * len(names)
 
 
-@pytest.mark.slow
 def test_a_stale_instance_cannot_undo_a_release(deploy, tmp_path):
     """The leader stalls while its collections are dropped, released and recreated."""
     tenants = [f"tenant_{number}" for number in range(6)]
@@ -63,7 +64,6 @@ def test_a_stale_instance_cannot_undo_a_release(deploy, tmp_path):
     deployment.finish(events)
 
 
-@pytest.mark.slow
 def test_a_released_collection_keeps_its_alarms_and_takes_commands(deploy, tmp_path):
     """Every instance reports what consumers lack, and scripts needn't know about the release."""
     deployment = deploy(
@@ -115,7 +115,6 @@ def _inserted(deployment):
     return [it.removeprefix(prefix) for it in subjects if it.startswith(prefix)]
 
 
-@pytest.mark.slow
 def test_the_bucket_of_a_released_collection_is_emptied_and_filled_again(deploy):
     """Its tenant's database is dropped while no instance runs, and recreated after the release."""
     deployment = deploy(

@@ -27,6 +27,8 @@ from tests.support.snapshots import assert_end_state
 from tests.support.soak import SOAK
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.own_topology
+
 READY_S = 60
 """Elections, and a lane's longest rest."""
 

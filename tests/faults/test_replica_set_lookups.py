@@ -26,6 +26,8 @@ from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.read.change_stream import MongoChangeSource, StartAt
 from mnc.mongo.read.cursor import ChangeCursor, RawDocument
 
+pytestmark = pytest.mark.own_topology
+
 _WITHOUT_DOCUMENT = (
     [],
     [{"$match": {"operationType": {"$in": ["update", "delete"]}}}],

@@ -25,6 +25,8 @@ from mnc.mongo.read.document_lookup import CannotLookUpError
 from mnc.mongo.read.shard_removals import ShardRemovals
 from mnc.mongo.read.update_lookup import UpdateLookup
 
+pytestmark = pytest.mark.own_topology
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
@@ -104,6 +106,7 @@ def test_a_quiet_shard_is_found(cluster, deploy):
             ended.set()
 
 
+@pytest.mark.short_timers("stalls")
 def test_a_frozen_shard_makes_the_instance_not_ready(cluster, deploy):
     """Writes go on at the other shard, and MongoDB holds back their events without an error."""
     deployment = deploy(mongod=cluster, collections=("users",))

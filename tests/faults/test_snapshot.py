@@ -7,6 +7,7 @@ from tests.support.soak import SOAK
 from tests.support.waiting import wait_until
 
 
+@pytest.mark.sample
 def test_a_snapshot_goes_past_documents_with_long_ids(deploy):
     """A message says behind which `_id` the snapshot is, and JetStream takes 64 KiB of headers."""
     deployment = deploy(collections=("users",), MONGO_SNAPSHOT="initial")

@@ -114,6 +114,7 @@ def test_a_stopped_cluster_of_the_first_release_is_continued(deploy, tmp_path):
     ("commit", "how"),
     [(LAST_RELEASE, "kill"), (WITHOUT_EXTENSIONS, "terminate"), (WITHOUT_EXTENSIONS, "kill")],
 )
+@pytest.mark.short_timers("quiet checkpoints")
 def test_a_release_continues_collections_whose_checkpoints_were_extended(deploy, commit, how):
     """For a release that doesn't read extensions, a clean shutdown saves each position in full."""
     names = tuple(f"c{number}" for number in range(25))

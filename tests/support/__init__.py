@@ -51,6 +51,8 @@
 | Running tests | |
 | --- | --- |
 | `programs` | the programs that tests need besides Python packages |
+| `selection` | the markers by which the scripts select tests |
+| `timers` | the marker `short_timers` |
 | `soak` | the soak test's marker and report |
 | `sanitizers` | the pytest plugin of `.scripts/sanitize` |
 | `setting_coverage` | the marker `setting` |

@@ -12,6 +12,7 @@ from tests.support.forked import run_mnc
 from tests.support.jetstream import ask_jetstream, create_stream, delete_buckets, last_of_subject
 from tests.support.oracle import Oracle
 from tests.support.soak import note_figures
+from tests.support.timers import short_timers
 from tests.support.waiting import wait_until
 from tests.support.writer import Writer
 
@@ -165,7 +166,7 @@ def deploy(request, tmp_path, start_own_mongod, start_own_nats):
                 mongo_uri=source.uri,
                 nats_url=sink.url,
                 collections=collections,
-                settings=settings,
+                settings=short_timers(request.node) | settings,
                 folder=tmp_path,
             )
             deployments.append(deployment)

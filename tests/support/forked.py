@@ -21,6 +21,10 @@ import subprocess
 import sys
 from contextlib import suppress
 from functools import cache
+from pkgutil import resolve_name
+
+CONSTANTS = "TEST_CONSTANTS"
+"""The variable with constants of `mnc` to replace, as JSON; see `tests.support.timers`."""
 
 _SET_CHILD_SUBREAPER = 36
 """An option of prctl, from linux/prctl.h."""
@@ -183,6 +187,10 @@ def _become(request, outputs):
     os.environ.update(request["env"])
     sys.argv = ["mnc", *request["arguments"]]
     random.seed()
+    for path, value in json.loads(os.environ.pop(CONSTANTS, "{}")).items():
+        owner, _, name = path.rpartition(".")
+        with suppress(ImportError, AttributeError):  # another version may lack it
+            object.__setattr__(resolve_name(f"mnc.{owner}"), name, value)  # even if it is frozen
 
 
 if __name__ == "__main__":

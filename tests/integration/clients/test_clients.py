@@ -62,7 +62,6 @@ def test_errors_in_python():
     assert found == _VECTORS["errors"]
 
 
-@pytest.mark.slow
 def test_vectors_in_javascript(tmp_path):
     """Its ids, its classes of errors and its verdicts about losses equal those in Python."""
     folder = copy_clients(tmp_path) / "clients" / "javascript"
@@ -70,7 +69,6 @@ def test_vectors_in_javascript(tmp_path):
     run_tool("node", "test.mjs", cwd=folder)
 
 
-@pytest.mark.slow
 def test_vectors_in_go(tmp_path):
     """Its ids, its classes of errors and its verdicts about losses equal those in Python."""
     folder = copy_clients(tmp_path) / "clients" / "go"
@@ -84,7 +82,6 @@ def _make(url, stream, subject, **config):
     assert "error" not in answer, answer
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("language", ["python", "javascript", "go"])
 def test_a_copy_survives_a_restart_and_a_new_bucket(language, start_own_nats, tmp_path):
     """The watchers of NATS' own clients would miss documents of a new bucket, without an error."""

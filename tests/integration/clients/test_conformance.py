@@ -47,7 +47,6 @@ from mnc.encode.document_id import encode_document_id
 
 __all__ = ["client_packages", "consume", "drivers"]
 
-pytestmark = pytest.mark.slow
 
 _ROOT = Path(__file__).parents[3]
 _OPERATIONS = "insert,update,replace,delete,drop,createIndexes,snapshotBegin,snapshotEnd"
@@ -146,7 +145,7 @@ def unlinked(start_own_nats):
     return UnlinkedStream(start_own_nats)
 
 
-@pytest.fixture(params=["linked", "unlinked"])
+@pytest.fixture(params=[pytest.param(it, marks=pytest.mark.nats) for it in ("linked", "unlinked")])
 def stream(request):
     return request.getfixturevalue(request.param)
 

@@ -61,8 +61,7 @@ def test_an_example_starts_from_a_checkout(name, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "language",
-    ["python", *(pytest.param(it, marks=pytest.mark.slow) for it in ("javascript", "go"))],
+    "language", [pytest.param("python", marks=pytest.mark.sample), "javascript", "go"]
 )
 def test_a_copy_equals_its_collection(language, deploy, start_own_nats, tmp_path):
     """Whatever happens while the consumer is away is in its copy when it is back."""

@@ -23,8 +23,6 @@ from tests.support.waiting import wait_until
 from mnc.embedded.servers import ServerProcess, free_port
 from mnc.encode.bson_json import to_plain_json
 
-pytestmark = pytest.mark.slow
-
 _API_KEY = "a-key-for-this-test-only"
 _SETTINGS = {
     "NATS_STREAM_NAME": "cs",

@@ -185,7 +185,6 @@ def test_payloads_are_read_at_once_with_the_permissions_of_version_1_0(bucket_ur
     assert _read_at_once(login(bucket_url, "old"), references) == payloads
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("user", ["reader", "old"])
 def test_reads_of_payloads_share_few_consumers(user, bucket_url):
     """Neither user may delete a consumer, and the server's limit is no reason to fail."""
@@ -195,7 +194,6 @@ def test_reads_of_payloads_share_few_consumers(user, bucket_url):
     assert _read_at_once(login(bucket_url, user), references) == payloads
 
 
-@pytest.mark.slow
 def test_the_wheel_has_types(tmp_path):
     """Type checkers ignore an installed module unless it is a package with py.typed."""
     site, project = tmp_path / "site", tmp_path / "project"

@@ -10,8 +10,6 @@ from tests.support.consumers import install_example
 from tests.support.soak import SOAK
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.slow
-
 _WORKERS = 4
 _DOCUMENTS = 50
 _TIMEOUT_S = {500: 60, 100_000: 1200}

@@ -16,8 +16,6 @@ from mnc.cluster.storage import Storage
 from mnc.errors import ClusterError, ConfigError
 from mnc.raft import Persisted
 
-pytestmark = pytest.mark.slow
-
 _ROOT = Path(__file__).parents[3]
 _ENDLESS = 10**9
 

@@ -6,7 +6,6 @@ import pytest
 from tests.support.waiting import wait_until
 
 
-@pytest.mark.slow
 @pytest.mark.setting(
     "RAFT_ASSIGNMENT",
     "RAFT_CLUSTER_NAME",

@@ -8,7 +8,7 @@ from tests.support.aged import BLOCK_BYTES, BUSY, EMPTY, QUIET, SPARSE, Markers,
 from tests.support.jetstream import ask_jetstream, change_stream, publish_message
 from tests.support.servers import RELEASE
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nats
 
 _FEW_BLOCKS = 11 * BLOCK_BYTES
 """Five blocks have events, and the server may read a block again. The stream has 27."""

@@ -34,6 +34,7 @@ def _checkpoint_document(settings, collection, *, token):
     }
 
 
+@pytest.mark.sample
 def test_good_servers_are_no_problem(settings):
     """On fresh servers nothing is a problem, and what isn't there yet is said to come."""
     checked = run_check(settings, "--json")
@@ -77,6 +78,7 @@ def test_thousands_of_collections_are_checked(settings, count):
     assert len(checked.stdout) < 10_000
 
 
+@pytest.mark.sample
 def test_check_changes_nothing(settings):
     run_check(settings)
     names = ask_jetstream(settings["NATS_SERVER_URL"], "STREAM.NAMES")["streams"] or []
@@ -94,6 +96,7 @@ def test_a_pipe_gets_a_line_for_each_finding(settings):
 
 
 @skipped_on_mongos("nothing says how far the oplogs of the shards reach back")
+@pytest.mark.sample
 def test_a_lost_position_is_a_problem(settings):
     assert "none yet" in run_check(settings, "--json").text("MongoDB", "positions")
     with MongoClient(settings["MONGO_URI"]) as client:
@@ -185,6 +188,7 @@ def test_both_servers_are_asked_at_the_same_time(settings, mongod, nats_server):
     assert checked.level("MongoDB", "reachable") == checked.level("NATS", "reachable") == "ok"
 
 
+@pytest.mark.own_topology
 def test_a_server_without_a_replica_set_is_told_what_it_needs(settings, tmp_path):
     """One that has moved is told apart, because MongoDB would refuse to initiate it again."""
 

@@ -3,7 +3,6 @@
 import json
 import time
 
-import pytest
 from tests.support.jetstream import publish_message, read_messages
 from tests.support.waiting import wait_until
 
@@ -17,7 +16,6 @@ def _wait_for_inserts(deployment, *ids):
     assert inserted() == ids
 
 
-@pytest.mark.slow
 def test_a_paused_collection_starts_over_after_confirmation(deploy):
     """The command says what is lost first, and without a confirmation nothing happens."""
     deployment = deploy(collections=["users"])
@@ -39,7 +37,6 @@ def test_a_paused_collection_starts_over_after_confirmation(deploy):
     _wait_for_inserts(deployment, "published", "new")
 
 
-@pytest.mark.slow
 def test_a_position_in_the_future_is_given_up_for_good(deploy):
     """After MongoDB was restored, the stream's last event is ahead of it, and stays there."""
     deployment = deploy(collections=["users"])
@@ -61,7 +58,6 @@ def test_a_position_in_the_future_is_given_up_for_good(deploy):
     _wait_for_inserts(deployment, "future", "new")
 
 
-@pytest.mark.slow
 def test_a_removed_collection_starts_over_when_it_is_watched_again(deploy):
     """Otherwise it would publish all changes since it was removed, or stop at the oplog's end."""
     deployment = deploy(collections=["users"])

@@ -19,7 +19,6 @@ def _publish(deployment, subject, write):
     assert connector.terminate() == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("later", "payload"),
     [
@@ -40,7 +39,6 @@ def test_a_document_keeps_its_history(deploy, later, payload):
         assert shown == [["users", "insert", "ada"], ["users", "update", "ada"]]
 
 
-@pytest.mark.slow
 def test_a_document_keeps_its_history_after_placeholders_were_swapped_back(deploy):
     """The oldest and the newest event have the same form, so only the marker shows the change."""
     deployment = deploy(collections=["users"], make_stream=False)
@@ -51,7 +49,6 @@ def test_a_document_keeps_its_history_after_placeholders_were_swapped_back(deplo
     assert [line.split("\t")[2] for line in done.stdout.splitlines()] == ["insert", *["update"] * 3]
 
 
-@pytest.mark.slow
 def test_a_dead_letter_is_outdated_by_a_delete_with_an_earlier_subject(deploy):
     """The dead letter would stay, with the advice to delete what consumers have deleted already."""
     deployment = deploy(collections=["users"], make_stream=False, NATS_OVERSIZE="deadletter")
@@ -92,7 +89,6 @@ def _listed(deployment, *options):
     return [(it["collection"], it["id"]) for it in map(json.loads, lines)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_key_reused", [False, True])
 def test_a_dead_letter_is_retried_in_its_own_database(deploy, tmp_path, is_key_reused):
     """After MONGO_URI has changed, `users` in its subject is another database's collection."""
@@ -116,7 +112,6 @@ def test_a_dead_letter_is_retried_in_its_own_database(deploy, tmp_path, is_key_r
     deployment.client.drop_database(crm)
 
 
-@pytest.mark.slow
 def test_a_dead_letter_is_retried_after_its_database_became_the_default(deploy):
     """Its subject has `shop.users`, and the collection is now called `users`."""
     deployment = deploy(
@@ -138,7 +133,6 @@ def test_a_dead_letter_is_retried_after_its_database_became_the_default(deploy):
     deployment.client.drop_database(crm)
 
 
-@pytest.mark.slow
 def test_an_ambiguous_name_discards_nothing_without_mongo_uri(deploy):
     """Two databases have dead letters on the subject of `users`."""
     deployment = deploy(collections=["users"], make_stream=False, NATS_OVERSIZE="deadletter")

@@ -24,6 +24,8 @@ def _names(deployment):
     return [message.subject.split(".", 2)[2] for message in _stored(deployment)]
 
 
+@pytest.mark.sample
+@pytest.mark.short_timers("requests")
 def test_a_pause_outlives_the_connector(deploy, tmp_path):
     """It is no failure, and the changes come when it is lifted."""
     deployment = deploy()
@@ -53,7 +55,7 @@ def test_a_pause_outlives_the_connector(deploy, tmp_path):
     wait_until(lambda: len(_stored(deployment)) == 1, what="the change")
 
 
-@pytest.mark.slow
+@pytest.mark.short_timers("requests")
 def test_a_pause_returns_with_its_collection_to_an_earlier_stream(deploy, start_own_nats):
     """That stream already has a checkpoint, which was saved before the pause."""
     deployment = deploy(collections=["users"], nats_server=start_own_nats(), make_stream=False)
@@ -77,7 +79,7 @@ def test_a_pause_returns_with_its_collection_to_an_earlier_stream(deploy, start_
     wait_until(lambda: _names(deployment) == ["insert.1", "insert.2"], what="the next change")
 
 
-@pytest.mark.slow
+@pytest.mark.short_timers("retries")
 def test_a_rewind_publishes_what_the_removal_of_a_damaged_checkpoint_skips(deploy):
     """This is the remedy that the error gives."""
     deployment = deploy(collections=["users"])
@@ -133,7 +135,7 @@ def test_a_snapshot_can_be_watched_and_made_faster(deploy):
     }
 
 
-@pytest.mark.slow
+@pytest.mark.short_timers("requests")
 def test_commands_accept_names_that_contain_wildcards(deploy, tmp_path):
     """MongoDB allows ? and * in a name. A glob that names no collection is still rejected."""
     deployment = deploy(MONGO_WATCH_COLLECTIONS="faq?,a*", NATS_OVERSIZE="deadletter")
@@ -161,7 +163,6 @@ def test_commands_accept_names_that_contain_wildcards(deploy, tmp_path):
         assert "'a*' is a glob" in done.stderr
 
 
-@pytest.mark.slow
 def test_a_rewind_to_1970_publishes_the_whole_oplog(deploy, start_own_mongod):
     """Scripts write "since the beginning" as the Unix epoch, in UTC or in local time."""
     deployment = deploy(mongod=start_own_mongod())
@@ -174,7 +175,6 @@ def test_a_rewind_to_1970_publishes_the_whole_oplog(deploy, start_own_mongod):
         assert sum("Mnc-Rewind" in it.headers for it in _stored(deployment)) == count
 
 
-@pytest.mark.slow
 def test_what_cannot_be_done_is_refused(deploy):
     """With exit codes for scripts. If one collection can't follow, nothing is requested of any."""
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users,movies,log_*")
@@ -242,7 +242,6 @@ def test_what_was_done_before_mongodb_failed_is_told(deploy):
     assert done.stdout == "users: requested\nmovies: maybe requested\norders: not requested\n"
 
 
-@pytest.mark.slow
 def test_the_dead_letters_of_deleted_documents_are_no_lost_deletes(deploy):
     """Consumers would keep the documents for ever, and nobody would know why."""
     deployment = deploy(
@@ -287,7 +286,6 @@ def test_the_dead_letters_of_deleted_documents_are_no_lost_deletes(deploy):
     assert (done.returncode, done.stdout) == (0, "users: removed\n")
 
 
-@pytest.mark.slow
 def test_dead_letters_with_long_ids_are_published_again(deploy):
     """Their ids don't fit into a single query."""
     deployment = deploy(NATS_OVERSIZE="deadletter")
@@ -303,7 +301,6 @@ def test_dead_letters_with_long_ids_are_published_again(deploy):
     )
 
 
-@pytest.mark.slow
 def test_thousands_of_dead_letters_take_a_single_request(deploy):
     """Each request waits seconds for the owner. A dead letter that stays isn't purged."""
     deployment = deploy(NATS_OVERSIZE="deadletter")

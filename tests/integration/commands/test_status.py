@@ -55,6 +55,7 @@ def _http(body, status="200 OK", *, more=0):
     )
 
 
+@pytest.mark.sample
 def test_a_running_instance_shows_itself(deploy, capfd):
     """A ready instance is found by its port, shows its collections, and ends the command with 0."""
     deployment = deploy()

@@ -108,7 +108,6 @@ async def test_stream_made_again_is_read_from_its_beginning(nats_server, stream,
     assert followed.sequences == [1, 2, 1, 2, 3]
 
 
-@pytest.mark.slow
 async def test_later_creation_time_of_the_same_stream_repeats_nothing(start_own_nats, follow):
     """nats-server before 2.14.6 reports one after a restart, an update and another restart."""
 

@@ -22,6 +22,7 @@ def _lose(deployment, subject):
     ask_jetstream(deployment.nats_url, api.format("DELETE"), {"seq": message["seq"]})
 
 
+@pytest.mark.sample
 def test_lost_messages_are_found(deploy, tmp_path):
     """Also extra and changed ones, and after a kill, but none of documents that are written to."""
     deployment = deploy(collections=("users",))

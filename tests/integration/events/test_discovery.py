@@ -24,6 +24,7 @@ def _write(deployment, names):
     return 3 * len(names)
 
 
+@pytest.mark.sample
 def test_no_write_to_a_new_collection_is_lost(deploy):
     """Collections that are created before the first start, while it runs and while it's down."""
     deployment = deploy(collections=_names(1, 12), MONGO_WATCH_COLLECTIONS=_GLOBS)
@@ -121,7 +122,7 @@ def test_temporary_names_of_mongodb_are_left_alone(deploy):
     assert watched == {"", *_names(1, 4)}
 
 
-@pytest.mark.slow
+@pytest.mark.short_timers("releases")
 def test_a_collection_that_a_view_replaces_is_published_and_released(deploy):
     """Its changes are still waiting, and its snapshot is in progress."""
     deployment = deploy(collections=(), MONGO_WATCH_COLLECTIONS="orders_*")

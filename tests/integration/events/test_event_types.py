@@ -3,9 +3,12 @@
 import json
 from typing import get_args
 
+import pytest
 from tests.support.waiting import wait_until
 
 from mnc.model import Operation
+
+pytestmark = pytest.mark.sample
 
 _OPERATIONS = ",".join(get_args(Operation))
 

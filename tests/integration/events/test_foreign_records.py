@@ -1,6 +1,5 @@
 """What other applications write into mnc's stream and checkpoint collection does no harm."""
 
-import pytest
 from tests.support.deployment import TOKENS
 from tests.support.jetstream import publish_message, read_messages
 from tests.support.waiting import wait_until
@@ -22,7 +21,6 @@ def _wait_for_inserts(deployment, count):
     assert inserted() == [*map(str, range(count))]
 
 
-@pytest.mark.slow
 def test_foreign_messages_and_fields_are_ignored(deploy):
     """A foreign id would be taken for a position, and a foreign field for a request."""
     deployment = deploy(collections=["users"])
@@ -44,7 +42,6 @@ def test_foreign_messages_and_fields_are_ignored(deploy):
         assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.slow
 def test_a_foreign_unique_index_is_reported_by_name(deploy):
     """It rejects every further checkpoint, which looks like a race with another instance."""
     deployment = deploy(collections=["users"])
@@ -53,7 +50,6 @@ def test_a_foreign_unique_index_is_reported_by_name(deploy):
     connector.wait_not_ready("unique index by_email")
 
 
-@pytest.mark.slow
 def test_connectors_that_share_their_checkpoints_say_so(deploy, start_own_nats):
     """Two regions with the default names take each other's requests, and nobody would know why."""
     deployment = deploy(collections=["users"])

@@ -3,12 +3,15 @@
 import json
 from typing import get_args
 
+import pytest
 from bson import Code, DBRef
 from tests.support.deployment import TOKENS
 from tests.support.jetstream import read_messages
 from tests.support.waiting import wait_until
 
 from mnc.model import Operation
+
+pytestmark = pytest.mark.sample
 
 _SECRET = "nobody-may-see-this"  # noqa: S105 - what the test looks for
 _OVER_MAX_PAYLOAD = 1_100_000

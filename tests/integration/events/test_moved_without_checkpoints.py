@@ -32,7 +32,6 @@ def _wait_for_the_change(deployment):
     wait_until(lambda: "moved.users.insert.waiting" in subjects(), what="the waiting change")
 
 
-@pytest.mark.slow
 def test_a_pause_and_its_changes_survive_dropped_checkpoints(paused):
     """Otherwise the collection would run without `mnc resume`, and skip what was waiting."""
     paused.db.drop_collection(paused.settings["MONGO_RESUME_TOKENS_COLLECTION"])
@@ -41,7 +40,6 @@ def test_a_pause_and_its_changes_survive_dropped_checkpoints(paused):
     _wait_for_the_change(paused)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_paused", [False, True])
 def test_the_stream_and_the_checkpoint_collection_can_change_together(
     deploy, start_own_nats, is_paused
@@ -58,7 +56,6 @@ def test_the_stream_and_the_checkpoint_collection_can_change_together(
     _wait_for_the_change(deployment)
 
 
-@pytest.mark.slow
 def test_another_name_is_reported_with_the_command_that_closes_the_gap(paused):
     """This looks like a second connector, so only an operator can decide."""
     paused.settings |= {"MONGO_RESUME_TOKENS_COLLECTION": "other_tokens", "RAFT_CLUSTER_NAME": "b"}
@@ -70,7 +67,6 @@ def test_another_name_is_reported_with_the_command_that_closes_the_gap(paused):
     _wait_for_the_change(paused)
 
 
-@pytest.mark.slow
 def test_a_discovery_that_starts_over_reports_the_command_that_closes_the_gap(
     deploy, start_own_nats
 ):
@@ -88,7 +84,6 @@ def test_a_discovery_that_starts_over_reports_the_command_that_closes_the_gap(
     _wait_for_the_change(deployment)
 
 
-@pytest.mark.slow
 def test_a_release_in_the_previous_stream_is_reported_with_the_command_that_closes_the_gap(
     deploy, start_own_nats
 ):

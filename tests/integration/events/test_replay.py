@@ -3,6 +3,8 @@
 import pytest
 from tests.support.snapshots import assert_end_state
 
+pytestmark = pytest.mark.sample
+
 COLLECTIONS = ("users", "movies.2024", "Žluté kočky > 3")
 
 

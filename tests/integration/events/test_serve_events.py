@@ -2,8 +2,11 @@
 
 import json
 
+import pytest
 from tests.support.jetstream import ask_jetstream
 from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.sample
 
 
 def _stored(deployment):

@@ -23,6 +23,8 @@ from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.read.change_stream import MongoChangeSource
 from mnc.position.model import LaneProgress, Position
 
+pytestmark = pytest.mark.own_topology
+
 _TIMEOUT_S = 60
 
 _NOTICED_S = 30.0
@@ -120,6 +122,7 @@ async def test_who_logs_in_can_read_changes_and_keep_tokens(secured, tmp_path, l
         await connection.close()
 
 
+@pytest.mark.sample
 async def test_the_least_privileges_suffice_for_bulk_lookups(secured):
     """The user may not list collections, yet a clustered one is recognised and never scanned."""
     uri = secured.uri_of("minimal")
@@ -281,7 +284,7 @@ def test_a_glob_for_databases_needs_the_right_to_read_all(settings, secured):
     assert "t_1.users" in granted.text("MongoDB", "collections")
 
 
-@pytest.mark.slow
+@pytest.mark.short_timers("retries")
 def test_a_connector_waits_for_its_user(deploy, secured):
     """It says what it lacks, and replaces connections that MongoDB has logged out."""
     deployment = deploy(MONGO_URI=secured.uri_of("nobody"), MONGO_WATCH_COLLECTIONS="users")
@@ -315,7 +318,6 @@ def _wait_stored(deployment, *ids):
     wait_until(lambda: stored() == [*ids], timeout_s=_WAITED_S, what=f"{ids} in the stream")
 
 
-@pytest.mark.slow
 @pytest.mark.setting("MONGO_DATABASE")
 def test_a_generated_secret_works_unedited_and_can_be_rotated(deploy, secured, tmp_path):
     """As MongoDB's Kubernetes operator writes it: the user and the URI's database are admin."""

@@ -7,7 +7,7 @@ from tests.support.aged import BLOCK_BYTES, BUSY, COLLECTIONS, EMPTY, QUIET, Mar
 from tests.support.jetstream import last_of_subject
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.nats
 
 _FEW_BLOCKS = 6 * BLOCK_BYTES
 """A quarter of the stream."""

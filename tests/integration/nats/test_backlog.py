@@ -135,7 +135,6 @@ async def test_new_messages_follow_the_backlog_through_cancellations(nursery, st
     assert found == [it[:2] for it in _selected(read_messages(url, "cs"), filters)]
 
 
-@pytest.mark.slow
 async def test_a_user_who_may_only_consume_reads_a_large_stream(nursery, start_own_nats):
     """`mnc tail` needs no permission for `STREAM.MSG.GET`."""
     config = """

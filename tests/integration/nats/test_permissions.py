@@ -129,7 +129,6 @@ def test_a_key_value_bucket_is_kept(server, deployment):
     _assert_nothing_was_denied(server)
 
 
-@pytest.mark.slow
 def test_instances_work_together(server, deploy, tmp_path):
     """Any of them shows all collections with their owners, and says whom nobody hears from."""
     names = {"users", "movies", "orders", "carts", "stock", "visits"}

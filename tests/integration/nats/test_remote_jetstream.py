@@ -12,8 +12,6 @@ from tests.support.waiting import wait_until
 
 from mnc.encode.subject import StreamSubjects
 
-pytestmark = pytest.mark.slow
-
 _ACCOUNTS = """
 accounts: {{
   STORE: {{
@@ -167,6 +165,7 @@ def test_a_missing_import_is_named(deploy, start_own_nats):
     assert f"nobody receives messages to {deployment.stream}.*.*.*" in checked.stdout
 
 
+@pytest.mark.short_timers("retries")
 def test_a_second_stream_is_refused(deploy, start_own_nats):
     """A leaf node may have the stream from a time without the setting, and would answer, too."""
     deployment = _at_a_leaf_node(deploy, start_own_nats)

@@ -2,12 +2,9 @@
 
 import json
 
-import pytest
 from tests.support.jetstream import bucket_keys, publish_message, read_messages
 from tests.support.leaf_node import LeafNode
 from tests.support.waiting import wait_until
-
-pytestmark = pytest.mark.slow
 
 _TEXT = "x" * 850_000
 """It fits into a message, but not in base64."""

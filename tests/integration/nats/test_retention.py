@@ -108,7 +108,6 @@ def test_the_age_for_new_streams_never_changes_an_existing_one(deploy, start_own
         assert (_retention(deployment), _retention(deployment, "new")) == ((0, 0, 1), (7200, 0, 1))
 
 
-@pytest.mark.slow
 def test_large_payloads_and_events_take_turns_on_one_volume(deploy, start_own_nats):
     """The size limit is the whole volume. The stream lends room, and takes it back."""
     server = start_own_nats(extra_config="jetstream: {max_file_store: 16MB}")
@@ -123,7 +122,6 @@ def test_large_payloads_and_events_take_turns_on_one_volume(deploy, start_own_na
     assert not connector.log("lane.failed")
 
 
-@pytest.mark.slow
 @pytest.mark.setting("NATS_STREAM_REPLICAS")
 def test_replicas_apply_to_each_stream_of_a_cluster(deploy, start_own_nats, tmp_path):
     """A section's stream has its own retention, and three replicas if nothing says otherwise."""
@@ -162,7 +160,6 @@ def test_replicas_apply_to_each_stream_of_a_cluster(deploy, start_own_nats, tmp_
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("version", [OLD_SERVERS[0], None])
 def test_a_size_limit_waits_for_room(deploy, start_own_nats, version):
     """An old server would delete events to meet it, and a new one would reject all further ones."""
@@ -208,7 +205,6 @@ def test_a_change_by_hand_is_reported_and_stays(deploy, start_own_nats):
     assert _retention(deployment) == (0, 20, 1)
 
 
-@pytest.mark.slow
 def test_events_flow_if_a_setting_cannot_be_applied(deploy, start_own_nats):
     """The warning has the server's reason, or names the missing permission."""
     server = start_own_nats(extra_config=DENYING)
@@ -225,7 +221,6 @@ def test_events_flow_if_a_setting_cannot_be_applied(deploy, start_own_nats):
     deployment.finish(1)
 
 
-@pytest.mark.slow
 def test_everybody_is_told_before_the_stream_is_full(deploy, start_own_nats):
     """The payload bucket fills up first here. The oldest message is a marker, not an event."""
     settings = {"NATS_STREAM_MAX_BYTES": "20MiB", "NATS_NOTICES": "true"}

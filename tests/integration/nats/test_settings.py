@@ -1,6 +1,6 @@
 """The settings for NATS have their effect on `mnc serve`; see `tests/support/setting_coverage.py`.
 
-`test_nats_security.py` has the details of logins and TLS, for a session without the service.
+`test_security.py` has the details of logins and TLS, for a session without the service.
 """
 
 import json

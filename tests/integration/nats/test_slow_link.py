@@ -1,6 +1,5 @@
 """A session keeps a connection on which bytes move, however slowly."""
 
-import pytest
 import trio
 from tests.injection.faults import Throttle
 from tests.injection.proxy import THIN_BUFFER_BYTES, Proxy, nats_url
@@ -13,8 +12,6 @@ from mnc.model import StreamSeq
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.read.tail import StreamFollower
-
-pytestmark = pytest.mark.slow
 
 _ONE_MBIT_PER_S = 125_000
 _DOCUMENT = b"x" * 1_000_000

@@ -1,12 +1,9 @@
 """Other servers and streams around mnc's stream are taken for what they are."""
 
-import pytest
 from tests.integration.checking import run_check
 from tests.support.jetstream import ask_jetstream, change_stream
 from tests.support.leaf_node import leaf_port
 from tests.support.nats_cluster import NODES, NatsCluster
-
-pytestmark = pytest.mark.slow
 
 
 def test_an_old_leaf_node_does_not_choose_the_publishing_mode(deploy, start_own_nats):

@@ -3,8 +3,6 @@
 import pytest
 from tests.support.servers import websocket_url
 
-pytestmark = pytest.mark.slow
-
 _LARGE = "x" * 3_000_000
 
 

@@ -5,7 +5,7 @@ from tests.interface import observed
 from tests.interface.record import assert_compatible
 
 
-@pytest.mark.slow
+@pytest.mark.short_timers("requests")
 def test_no_output_has_disappeared_or_changed_its_type(deploy, start_own_nats, tmp_path):
     """Scripts, dashboards and alerts would break at an upgrade."""
     scenario = observed.Scenario(

@@ -12,11 +12,9 @@ from tests.support.http_server import http_server
 from tests.support.jetstream import ask_jetstream, read_messages
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.slow
-
 _EXAMPLE = Path(__file__).parents[3] / "examples" / "python" / "tell_chat.py"
 
-_TOLD_AGAIN_S = 12
+_TOLD_AGAIN_S = 7
 """By then, the next owner would have told it, too."""
 
 
@@ -33,6 +31,7 @@ def chat():
         yield f"{url}/", texts
 
 
+@pytest.mark.short_timers("notices", "retries")
 def test_a_cluster_tells_once(deploy, start_own_nats, tmp_path, chat):
     """A stopped collection moves to another instance, which doesn't tell it again."""
     server = start_own_nats()

@@ -71,7 +71,7 @@ def test_wrong_settings_are_told_all_at_once():
     assert [line.split(": ")[1] for line in lines] == ["HTTP_PORT", "LOG_LEVEL"]
 
 
-@pytest.mark.slow
+@pytest.mark.short_timers("retries")
 def test_servers_are_waited_for(deploy, start_own_mongod, start_own_nats, tmp_path):
     """It names the missing one, says how to make a replica set, and gets ready by itself."""
     mongo_port, nats_port = free_port(), free_port()

@@ -7,8 +7,6 @@ from tests.support.credentials import Operator
 from tests.support.mongo_cluster import mongo_cluster
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def cluster(tmp_path):

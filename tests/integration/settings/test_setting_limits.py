@@ -9,8 +9,6 @@ from tests.integration.published import stored_events, wait_for_events
 from tests.support.jetstream import ask_jetstream, bucket_keys, read_messages
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.slow
-
 _WITH_BUCKET = {
     "MONGO_SNAPSHOT": "when_needed",
     "NATS_KV_BUCKET": "{collection}",

@@ -31,6 +31,7 @@ _LISTENING = "0A"
     "NATS_STREAM_NAME",
     "NATS_SUBJECT",
 )
+@pytest.mark.sample
 def test_the_selected_changes_arrive_on_the_configured_subjects(deploy):
     deployment = deploy(
         MONGO_WATCH_COLLECTIONS="u*,!unwanted",
@@ -56,6 +57,7 @@ def test_the_selected_changes_arrive_on_the_configured_subjects(deploy):
     "MONGO_MASK_KEY",
     "NATS_CLOUDEVENTS",
 )
+@pytest.mark.sample
 def test_an_event_has_the_configured_documents_and_cloudevents_headers(deploy):
     deployment = deploy(
         MONGO_FULL_DOCUMENT="off",
@@ -82,6 +84,7 @@ def test_an_event_has_the_configured_documents_and_cloudevents_headers(deploy):
 @pytest.mark.setting(
     "MONGO_SNAPSHOT", "MONGO_SNAPSHOT_DOCUMENTS_PER_S", "NATS_KV_BUCKET", "NATS_PAYLOAD"
 )
+@pytest.mark.sample
 def test_a_throttled_snapshot_fills_a_bucket_with_documents(deploy):
     deployment = deploy(
         collections=["users"],
@@ -101,6 +104,7 @@ def test_a_throttled_snapshot_fills_a_bucket_with_documents(deploy):
 
 
 @pytest.mark.setting("NATS_OVERSIZE", "PUBLISH_ON_POISON")
+@pytest.mark.sample
 def test_an_event_that_cannot_be_published_follows_its_policy(deploy):
     """The pipeline makes the event of `movies` a poison event: it leaves no document to publish."""
     is_movie = {"$eq": ["$ns.coll", "movies"]}

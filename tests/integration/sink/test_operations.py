@@ -10,8 +10,6 @@ from tests.support.released import RELEASES, released_version
 from tests.support.sinks import CLIENT_PATH, SINK, TIMEOUT_S
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.slow
-
 _WAITING = "waiting until another sink"
 
 
@@ -163,6 +161,7 @@ def test_verify_only_reports_a_change_that_stays_set_aside(make_world):
     assert verify.exit_code() == 0
 
 
+@pytest.mark.short_timers("releases")
 def test_a_glob_follows_collections_that_come_and_go(make_world):
     """Including one that is dropped and released while the sink is down."""
     world = make_world(MONGO_WATCH_COLLECTIONS="*")
@@ -199,6 +198,7 @@ def test_a_glob_follows_collections_that_come_and_go(make_world):
     world.wait_for_rows("select complete from gone_progress", [(True,)])
 
 
+@pytest.mark.short_timers("releases")
 def test_a_taken_name_affects_only_its_collection_and_only_while_that_exists(make_world):
     """The other tables get their views, and their warnings about a cascading foreign key."""
     world = make_world(MONGO_WATCH_COLLECTIONS="*")

@@ -47,6 +47,7 @@ def test_several_tables_equal_their_collections_without_ids_in_subjects(make_wor
     world.wait_until_complete(True)
 
 
+@pytest.mark.sample
 def test_documents_that_jsonb_rejects_are_kept(make_world):
     """One such document would otherwise stop the whole table."""
     world = make_world(encoding="LATIN1")
@@ -82,7 +83,6 @@ def test_verify_lists_the_rows_that_differ(make_world):
     world.wait_until_equal()
 
 
-@pytest.mark.slow
 def test_a_sink_names_the_settings_that_mnc_lacks(make_world):
     """Without drops or documents, the table would differ without an error."""
     world = make_world()
@@ -103,7 +103,6 @@ def test_a_sink_names_the_settings_that_mnc_lacks(make_world):
     world.wait_until_equal()
 
 
-@pytest.mark.slow
 def test_a_table_is_incomplete_until_a_snapshot_follows_each_gap(make_world):
     """Whether documents are older than the stream, or an event is gone from its middle or end."""
     world = make_world(MONGO_SNAPSHOT="never")
@@ -129,7 +128,6 @@ def test_a_table_is_incomplete_until_a_snapshot_follows_each_gap(make_world):
         world.wait_until_complete(True)
 
 
-@pytest.mark.slow
 def test_erasing_what_a_sink_has_read_is_no_loss(make_world):
     """The manual's recipe removes a document's events, including the collection's last one."""
     world = make_world()
@@ -262,7 +260,6 @@ class _Shell:
         return None
 
 
-@pytest.mark.slow
 def test_the_manual_leads_from_tables_to_a_report_and_a_nightly_check(make_world, start_process):
     """An analyst can run the join and the query for monitoring, and can't read the tables."""
     _, join, grants = _blocks("postgres.md", "Query the tables")
@@ -321,7 +318,6 @@ def _interrupt(users, postgres, kill):
     write()
 
 
-@pytest.mark.slow
 def test_the_manual_leads_to_a_verified_table_that_survives_every_kill(
     deploy, start_own_nats, start_process, tmp_path
 ):

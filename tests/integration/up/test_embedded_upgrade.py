@@ -12,8 +12,6 @@ from mnc.embedded.folder import UpgradeError, start_upgraded
 from mnc.embedded.programs import ServerNotFoundError, install
 from mnc.embedded.servers import start_mongod
 
-pytestmark = pytest.mark.slow
-
 
 @contextmanager
 def _mongod(release, folder, *options):

@@ -29,7 +29,10 @@ _EVERYTHING = {
     for operation in ("insert", "update", "replace", "delete")
 }
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
+pytestmark = [
+    pytest.mark.nats,
+    pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc"),
+]
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -114,6 +117,7 @@ def test_demo_shows_every_operation_until_nobody_reads(tmp_path):
         assert run.stderr.read() == f"mnc: stopped; the data stays in {tmp_path / 'data'}\n"
 
 
+@pytest.mark.sample
 def test_a_run_goes_on_where_the_last_one_was_killed(tmp_path):
     """Kill -9 takes the servers along. What was stored isn't shown again."""
     with _up(tmp_path / "data", log_dir=tmp_path) as first:
@@ -129,7 +133,6 @@ def test_a_run_goes_on_where_the_last_one_was_killed(tmp_path):
         assert info["state"]["messages"] == 3
 
 
-@pytest.mark.slow
 def test_data_of_mongodb_6_is_taken_along(tmp_path):
     """The last release had that. Each change arrives once: before, during and after the upgrade."""
     data, old = tmp_path / "data", install("6.0") / "bin"

@@ -254,15 +254,15 @@ def test_nothing_is_lost_or_taken_for_something_else(steps):
     assert not play(steps)
 
 
-_AT_ONCE = 50
+_AT_ONCE = 5
 
 
 @pytest.mark.parametrize("kind", GENERATORS)
-@pytest.mark.parametrize("part", seeds(1, soak=200))
-def test_random_sequences_keep_every_promise(part, kind):
+@pytest.mark.parametrize("seed", seeds(10, soak=2000))
+def test_random_sequences_keep_every_promise(seed, kind):
     """Copies equal their collections, each change comes once, and every answer was true."""
     broken = {}
-    for seed in range(part * _AT_ONCE, (part + 1) * _AT_ONCE):
-        if found := play(GENERATORS[kind](seed)):
-            broken[f"python -m tests.stage.operator.replay {seed} --kind {kind} --shorten"] = found
+    for each in range(seed * _AT_ONCE, (seed + 1) * _AT_ONCE):
+        if found := play(GENERATORS[kind](each)):
+            broken[f"python -m tests.stage.operator.replay {each} --kind {kind} --shorten"] = found
     assert not broken

@@ -237,6 +237,7 @@ async def test_after_a_dropped_database_the_markers_say_where_to_begin(has_neigh
 
 @pytest.mark.parametrize("lost", [0, 1, 37, 99, 100])
 @virtual_time
+@pytest.mark.slow
 async def test_moved_collections_need_few_probes_of_the_oplog(lost):
     """A probe takes up to half a second, and thousands of collections may have moved."""
     world, probes = _World(), []

@@ -658,7 +658,12 @@ async def test_an_owner_that_stalls_before_its_first_marker_publishes_nothing():
         await trio.sleep(1)
     servers.stream.connect()
     store = servers.store()
-    world = SimpleNamespace(source=servers.source, store=store, streams={"cs": StallingStream()})
+    world = SimpleNamespace(
+        source=servers.source,
+        checkpoints=servers.documents,
+        store=store,
+        streams={"cs": StallingStream()},
+    )
     stale = Process(world, "tenant_1", epoch=1, settings=LaneSettings(_SETTINGS, None))
     async with run_and_cancelling(stale.run):
         await trio.sleep(1)

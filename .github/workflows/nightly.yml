@@ -1,0 +1,56 @@
+# Runs what is too slow for each change: all tests on the other servers, all black-box tests of the
+# last release, and the soak. A release waits for the first two.
+name: nightly
+
+on:
+  schedule:
+    - cron: "17 1 * * *"
+  workflow_dispatch:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  tests:
+    name: ${{ matrix.command }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        command:
+          - .ci/test_on mongodb 6.0
+          - .ci/test_on mongodb 7.0
+          - .ci/test_on mongodb 8.3
+          - .ci/test_on sharded 6.0
+          - .ci/test_on sharded 8.0
+          - .ci/test_on sharded 8.3
+          - .ci/test_on nats-server 2.12
+          - .ci/test_on nats-server 2.14
+          - .scripts/compatibility
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+          fetch-depth: 0 # some tests run earlier versions
+      - uses: actions/setup-python@v7
+        with:
+          python-version: "3.13"
+      - run: sudo env "PATH=$PATH" .ci/tools
+      - run: sudo env "PATH=$PATH" ${{ matrix.command }}
+
+  soak:
+    if: github.event_name != 'push'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+          fetch-depth: 0
+      - uses: actions/setup-python@v7
+        with:
+          python-version: "3.13"
+      - run: sudo env "PATH=$PATH" .ci/tools
+      - run: sudo env "PATH=$PATH" .scripts/soak

@@ -1,0 +1,38 @@
+"""The marker `short_timers`, with which a test on real servers avoids waiting for a timer.
+
+    @pytest.mark.short_timers("retries", "releases")
+    def test_a_tenant_is_released(deploy): ...
+
+The fixture `deploy` passes the values to `tests.support.forked`, which sets these constants in each
+`mnc` that it starts. The tests in virtual time use the production values.
+"""
+
+import json
+
+from tests.support.forked import CONSTANTS
+
+TIMERS = {
+    "buckets": {"nats.buckets.kv_bucket._STALLED_S": 20, "service.kv_buckets._CHECK_S": 3},
+    "notices": {
+        "service.notices._INTERVAL_S": 0.5,
+        "service.notices._LASTING_S": 6,
+        "service.notices._LASTING_PERMANENT_S": 3,
+    },
+    "quiet checkpoints": {"lane.idle_lanes.ROUND_S": 3, "lane.idle_lanes._CHECK_S": 1},
+    "releases": {
+        "nats.markers.released_markers._RELEASED_TTL": "2s",
+        "service.discovery._RELEASE_AFTER_S": 2,
+        "service.discovery._RELEASE_INTERVAL_S": 1,
+    },
+    "requests": {"service.request_polling._INTERVAL_S": 0.5},
+    "retries": {"backoff.RESTART.max_s": 4, "service.kv_buckets._RETRY_PERMANENT_S": 4},
+    "stalls": {"capture.progress.STALL_S": 12},
+}
+"""The short values of each group of timers, by their paths below the package `mnc`."""
+
+
+def short_timers(item):
+    """Return the environment that shortens the timers which a test's markers name."""
+    groups = [name for marker in item.iter_markers("short_timers") for name in marker.args]
+    values = {path: value for name in groups for path, value in TIMERS[name].items()}
+    return {CONSTANTS: json.dumps(values)} if values else {}
