@@ -123,6 +123,7 @@ def test_a_late_chunk_of_an_older_snapshot_does_not_become_part_of_a_newer_one(g
     group.join()
     group.deliver(replace(late, snapshot=replace(late.snapshot, data=b"???")))
     _heartbeat(group)
+    assert _offsets(group).count(0) == 2, "the transfer of the newer snapshot began again"
     assert group.restored["c"] == Oracle.state(4, writer="a")
 
 

@@ -175,3 +175,18 @@ async def test_quiet_collections_survive_a_restart_long_after_their_checkpoints_
         world.write(*_NAMES[::3])
         recent = await _pass_rounds(world, 3)
     await _assert_continues_exactly(world, oplog_from=recent)
+
+
+@virtual_time
+async def test_all_idle_lanes_check_their_markers_soon_after_an_interruption():
+    """Most of them are only extended, and may not have another event for months."""
+    world = World(duplicate_window_s=0)
+    async with Process(world, *_NAMES):
+        await trio.sleep(5)
+        backup = await world.stream.last_seq()
+        world.write(*_NAMES)
+        await _pass_rounds(world, 2)
+        world.stream.forget(after=backup)
+        world.stream.suspect_data_loss()
+        await trio.sleep(15)
+        assert world.is_exact(*_NAMES)

@@ -8,9 +8,10 @@ from tests.fakes.jetstream import Message
 from tests.fakes.virtual_time import unix_time, virtual_time
 from tests.stage.simulation.player import play_on, running_cluster
 from tests.stage.simulation.steps import Drop, Lag, Sleep, Write
-from tests.stage.simulation.world import BUSY, QUIET, Setup
+from tests.stage.simulation.world import BUSY, QUIET, SIZE, Setup
 
 from mnc.mongo.checkpoints.heartbeats import MongoHeartbeats
+from mnc.nats.buckets.large_payloads import JetStreamPayloadStore
 
 
 @virtual_time
@@ -59,3 +60,29 @@ async def test_the_release_marker_is_renewed():
         await play_on(world, [Write("tenant_0"), Sleep(2), Drop("tenant_0"), Sleep(70)])
         marker = world.stream.last("cs_position.%24released%2Etest")
         assert unix_time() - marker.stored_at_s < 25
+
+
+@pytest.mark.slow
+@virtual_time
+async def test_a_stalled_discovery_makes_the_leader_unready():
+    async with running_cluster(Setup()) as world:
+        world.source.delay_s = lambda stream: 0 if stream.collections else 60
+        await trio.sleep(50)
+        for instance in world.instances:
+            assert bool(instance.service.probes.readiness()) == instance.is_leader
+
+
+@virtual_time
+async def test_payloads_are_swept_even_after_the_task_has_met_a_bug(monkeypatch):
+    """A background task that fails is restarted, and ends nothing else."""
+    sweeps = []
+
+    async def sweep(store):
+        sweeps.append(store.stream)
+        if len(sweeps) == 1:
+            raise RuntimeError
+        return 0
+
+    monkeypatch.setattr(JetStreamPayloadStore, "sweep", sweep)
+    async with running_cluster(Setup()):
+        assert sweeps == ["cs"] * (SIZE + 1)

@@ -1,0 +1,118 @@
+"""The real driver on a fake server, with every order of a renewal and its writer's requests."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+from tests.contract.batches import batch_of, numbered
+from tests.contract.streams import OwnedStream
+from tests.fakes.jetstream import Message
+from tests.fakes.nats_server import FakeNatsServer
+from tests.fakes.nats_session import FakeSession
+from tests.fakes.virtual_time import unix_time, virtual_time
+from trio_util import run_and_cancelling
+
+from mnc.config import Retention
+from mnc.encode.subject import StreamSubjects
+from mnc.errors import FenceLostError
+from mnc.nats.writers import renewal
+
+_MAX_AGE_S = 400
+
+at_each_step = pytest.mark.parametrize("delay_s", [it / 2000 for it in range(14)])
+"""A request takes a millisecond, and a renewal takes up to five requests."""
+
+
+@asynccontextmanager
+async def _owner(server):
+    session, retention = FakeSession(server), Retention(max_age_s=_MAX_AGE_S)
+    async with run_and_cancelling(session.run):
+        port = OwnedStream(
+            session, subjects=StreamSubjects("cs"), ack_timeout_s=5, retention=retention
+        )
+        await port.ensure()
+        await port.read_position("users")
+        port.open("users").keep_marker()
+        yield port
+
+
+async def _store_due_marker(port):
+    """Store event 1, wait until its marker is due for a renewal, and return the fence."""
+    fence = await port.publish(batch_of(port, 1))
+    await trio.sleep(_MAX_AGE_S / 3)
+    return fence
+
+
+@asynccontextmanager
+async def _during_renewal(port, delay_s):
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(port.renew_markers)
+        await trio.sleep(delay_s)
+        yield
+
+
+@at_each_step
+@virtual_time
+async def test_a_renewal_never_costs_its_own_lane_the_fence(delay_s):
+    """The lane would take itself for a former owner, and restart."""
+    async with _owner(FakeNatsServer(unix_time)) as port:
+        fence = await _store_due_marker(port)
+        async with _during_renewal(port, delay_s):
+            # Before a batch of several events is sent, the driver reads the account's limits.
+            fence = await port.publish(batch_of(port, 2, 3, fence=fence))
+        assert numbered(await port.read_position("users")) == (3, fence)
+
+
+@at_each_step
+@virtual_time
+async def test_a_read_that_a_renewal_overtakes_leaves_the_fence_valid(delay_s):
+    async with _owner(FakeNatsServer(unix_time)) as port:
+        fence = await _store_due_marker(port)
+        async with _during_renewal(port, delay_s):
+            assert numbered(await port.recheck_position("users")) == (1, fence)
+        assert await port.publish(batch_of(port, 2, fence=fence)) > fence
+
+
+@virtual_time
+async def test_a_renewal_does_not_cover_an_event_that_arrives_after_its_search(monkeypatch):
+    """The first event of a former owner's broken chain would be published again."""
+    server, search = FakeNatsServer(unix_time), renewal.last_positions
+
+    async def search_before_the_event(*arguments, **options):
+        found = await search(*arguments, **options)
+        (event,) = batch_of(port, 2).events
+        server.publish(Message(event.subject, event.payload))
+        await port.gauge.read(max_age_s=0)
+        return found
+
+    monkeypatch.setattr(renewal, "last_positions", search_before_the_event)
+    async with _owner(server) as port:
+        fence = await _store_due_marker(port)
+        await port.renew_markers()
+    async with _owner(server) as successor:
+        assert numbered(await successor.read_position("users")) == (2, fence)
+
+
+@virtual_time
+async def test_what_a_writer_knows_about_one_marker_is_not_applied_to_another():
+    """Neither the link of its own marker, nor the sequence number of a marker that it has read."""
+    server = FakeNatsServer(unix_time)
+    async with _owner(server) as port, _owner(server) as other:
+        old = await port.publish(batch_of(port, 1))
+        fence = await other.publish(batch_of(other, 2, fence=old))
+        await port.publish(batch_of(port, 3, fence=fence))
+        assert "Mnc-Previous" not in server.jetstream.streams["cs"].last("cs.users.>").headers
+        await other.recheck_position("users")
+        with pytest.raises(FenceLostError):
+            await other.publish(batch_of(other, 4, fence=fence))
+
+
+@virtual_time
+async def test_the_loss_of_the_newest_of_many_markers_is_noticed():
+    """Only some markers are checked, and a server loses its newest messages first."""
+    server = FakeNatsServer(unix_time)
+    async with _owner(server) as port:
+        for number in range(150):
+            last = await port.publish(batch_of(port, 1, collection=f"c{number}"))
+        server.jetstream.streams["cs"].lose_after(last - 1)
+        assert await port.has_lost_markers()
