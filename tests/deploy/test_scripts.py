@@ -1,6 +1,8 @@
 """The scripts: no lint, and what those for a local cluster do with the programs that they call."""
 
 import os
+import re
+import shutil
 import subprocess
 
 import pytest
@@ -65,6 +67,22 @@ def test_scripts_have_no_lint(path):
     )
     assert linted.returncode == 0, linted.stdout
     assert os.access(path, os.X_OK)
+
+
+@pytest.mark.parametrize(
+    ("failing", "code"), [(".ci/tools", 0), (".scripts/check", 1), (".scripts/sanitize", 1)]
+)
+def test_ci_runs_every_step_and_fails_with_any_but_the_installation(tmp_path, failing, code):
+    steps = re.findall(r"^step (.*)", (ROOT / ".ci" / "run").read_text(), re.MULTILINE)
+    for name in {it.split()[0] for it in steps}:
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(f"#!/bin/sh\nexit {int(name == failing)}")
+        (tmp_path / name).chmod(0o755)
+    script = shutil.copy(ROOT / ".ci" / "run", tmp_path / ".ci")
+    done = subprocess.run([script], capture_output=True, text=True, check=False)
+    summary = re.findall(r"\d:\d\d +(ok|FAILED) +(.*)", done.stdout.rpartition("\n\n")[2])
+    assert summary == [("FAILED" if it.startswith(failing) else "ok", it) for it in steps]
+    assert done.returncode == code
 
 
 def test_a_cluster_is_made_with_its_registry(tmp_path):

@@ -15,12 +15,9 @@ from trio_util import run_and_cancelling
 from mnc.config import Retention
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import FenceLostError
-from mnc.nats.writers import renewal
+from mnc.nats.writers import marked_state, renewal
 
 _MAX_AGE_S = 400
-
-at_each_step = pytest.mark.parametrize("delay_s", [it / 2000 for it in range(14)])
-"""A request takes a millisecond, and a renewal takes up to five requests."""
 
 
 @asynccontextmanager
@@ -43,34 +40,37 @@ async def _store_due_marker(port):
     return fence
 
 
-@asynccontextmanager
-async def _during_renewal(port, delay_s):
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(port.renew_markers)
-        await trio.sleep(delay_s)
-        yield
-
-
-@at_each_step
+@pytest.mark.parametrize("numbers", [[3], [2, 3]], ids=["at once", "after reading the account"])
+@pytest.mark.parametrize("delay_s", [it / 2000 for it in range(14)])  # a request takes 1 ms
 @virtual_time
-async def test_a_renewal_never_costs_its_own_lane_the_fence(delay_s):
+async def test_a_renewal_never_costs_its_own_lane_the_fence(delay_s, numbers):
     """The lane would take itself for a former owner, and restart."""
     async with _owner(FakeNatsServer(unix_time)) as port:
         fence = await _store_due_marker(port)
-        async with _during_renewal(port, delay_s):
-            # Before a batch of several events is sent, the driver reads the account's limits.
-            fence = await port.publish(batch_of(port, 2, 3, fence=fence))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(port.renew_markers)
+            await trio.sleep(delay_s)
+            fence = await port.publish(batch_of(port, *numbers, fence=fence))
         assert numbered(await port.read_position("users")) == (3, fence)
 
 
-@at_each_step
 @virtual_time
-async def test_a_read_that_a_renewal_overtakes_leaves_the_fence_valid(delay_s):
-    async with _owner(FakeNatsServer(unix_time)) as port:
+async def test_a_read_that_a_renewal_overtakes_leaves_the_fence_valid(monkeypatch):
+    """The read finds a marker that the writer hasn't seen yet, but that is outdated already."""
+    server, search = FakeNatsServer(unix_time), marked_state.last_positions
+
+    async def search_before_a_renewal(*arguments, **options):
+        found = await search(*arguments, **options)
+        await port.renew_markers()
+        return found
+
+    async with _owner(server) as port:
         fence = await _store_due_marker(port)
-        async with _during_renewal(port, delay_s):
-            assert numbered(await port.recheck_position("users")) == (1, fence)
-        assert await port.publish(batch_of(port, 2, fence=fence)) > fence
+        async with _owner(server) as other:
+            await other.renew_markers()
+        monkeypatch.setattr(marked_state, "last_positions", search_before_a_renewal)
+        assert numbered(await port.recheck_position("users")) == (1, fence)
+        assert await port.publish(batch_of(port, 2, fence=fence)) == fence + 4
 
 
 @virtual_time

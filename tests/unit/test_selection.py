@@ -1,0 +1,42 @@
+"""No test gets lost between the scripts that select tests; see `tests/support/selection.py`."""
+
+from itertools import product
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from tests.support.selection import add_markers, longest_first
+
+
+class _Item:
+    def __init__(self, path, fixtures="", markers=""):
+        self.path = Path(__file__).parents[1] / path
+        self.fixturenames, self.markers = fixtures.split(), set(markers.split())
+        self.add_marker = self.markers.add
+
+    def iter_markers(self):
+        return [SimpleNamespace(name=it) for it in self.markers]
+
+
+@pytest.mark.parametrize(
+    ("path", "fixtures", "declared", "derived"),
+    [
+        ("unit/test_a.py", "", "", ""),
+        ("contract/test_a.py", "nats_server", "", "nats"),
+        ("contract/test_a.py", "", "mongodb", "sharded"),
+        ("integration/commands/test_a.py", "mongods", "", "mongodb sharded slow"),
+        ("integration/sink/test_a.py", "mongods nats_server", "sample", "nats"),
+        ("faults/test_a.py", "start_own_mongod", "own_topology", "mongodb slow"),
+    ],
+)
+def test_markers_follow_from_the_folder_and_the_fixtures(path, fixtures, declared, derived):
+    item = _Item(path, fixtures, declared)
+    add_markers(item)
+    assert item.markers == {*declared.split(), *derived.split()}
+
+
+def test_ordering_keeps_each_test_once():
+    for files, per_file, short, workers in product([0, 1, 3, 11], [1, 7], [0, 1, 50], [1, 2, 5]):
+        items = [_Item(f"faults/test_{it}.py") for it in [*range(files)] * per_file]
+        items += [_Item("unit/test_a.py") for _ in range(short)]
+        assert sorted(map(id, longest_first(items, workers))) == sorted(map(id, items))
