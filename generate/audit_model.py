@@ -157,16 +157,17 @@ class Follower:
         self._opened["start_seq"] = self._next_seq
         return self
 
-    def pull(self, limit: int = 100, *, lag: int = 0) -> str:
-        """Run one round, without the stream's last `lag` messages, and return the verdict."""
+    def pull(self, limit: int = 100, *, lag: int = 0, purge: str = "") -> str:
+        """Run one round, without the stream's last `lag` messages, and return the verdict.
+
+        The filter `purge` is purged once the server has sent the round's first message.
+        """
         if not self._next_seq:
             self.reconnect()
-        stream = self._stream
-        seqs = range(self._next_seq, stream.last_seq - lag + 1)
-        pending = [it for it in stream.matching(self._subject) if it["seq"] in seqs]
-        messages = [it | {"pending": len(pending) - n} for n, it in enumerate(pending[:limit], 1)]
-        if messages:
-            self._next_seq = messages[-1]["seq"] + 1
+        messages = self._receive(1, lag)
+        if purge:
+            self._stream.purge(purge)
+        messages += self._receive(limit - 1, lag)
         step, self._opened = self._opened | {"messages": messages, "facts": []}, {}
         pull = round_for(step)
         while (verdict := self._audit.judge(pull)).kind in {"state", "marker", "search"}:
@@ -198,6 +199,15 @@ class Follower:
         if found != [*map(str, ids)] or bool(loss) != bool(self.loss) or loss not in self.loss:
             raise GeneratorError(f"expected {ids} and {loss!r}, but got {found} and {self.loss!r}")
         return self
+
+    def _receive(self, limit: int, lag: int) -> list[Json]:
+        stream = self._stream
+        seqs = range(self._next_seq, stream.last_seq - lag + 1)
+        pending = [it for it in stream.matching(self._subject) if it["seq"] in seqs]
+        messages = [it | {"pending": len(pending) - n} for n, it in enumerate(pending[:limit], 1)]
+        if messages:
+            self._next_seq = messages[-1]["seq"] + 1
+        return messages
 
     def _find(self, kind: str) -> Json:
         stream = self._stream

@@ -62,6 +62,17 @@ def _a_removed_event_is_lost_after_those_before_it(stream: Stream) -> None:
 
 
 @_scenario(links=True)
+def _another_collections_event_doesnt_hide_a_loss(stream: Stream) -> None:
+    stream.insert(1)
+    follower = Follower(stream, ">").expect(0, 1)
+    stream.insert(2)
+    stream.insert(3, into="orders")
+    stream.insert(4)
+    stream.purge("cs.users.*.2")
+    follower.expect(0, 1, 3, loss=_REMOVED)
+
+
+@_scenario(links=True)
 def _the_marker_reveals_a_lost_last_event(stream: Stream) -> None:
     follower, everything = _after_two(stream), Follower(stream, ">").expect(0, 1, 2)
     stream.insert(3)
@@ -89,6 +100,36 @@ def _a_purge_is_a_loss_even_if_the_anchors_subject_returns(stream: Stream) -> No
     follower.expect(1, 2, 3, loss="after a purge")
 
 
+@_scenario(links=False)
+def _a_purge_during_a_pull_is_a_loss(stream: Stream) -> None:
+    follower = _after_two(stream)
+    stream.insert(3, 4)
+    stream.publish("users.update.5")
+    follower.pull(purge="cs.users.insert.*")
+    follower.expect(1, 2, 3, loss="after a purge")
+
+
+@_scenario(links=False)
+def _a_purge_of_the_witness_is_a_loss(stream: Stream) -> None:
+    follower = _after_two(stream).restarted()
+    stream.purge("cs.users.*.2")
+    follower.expect()
+    stream.insert(3)
+    stream.purge("cs.users.>")
+    stream.insert(4)
+    follower.expect(loss="after a purge")
+
+
+@_scenario(links=True, max_age_s=100)
+def _expiry_of_a_partitions_unread_events_is_a_loss(stream: Stream) -> None:
+    stream.publish("users.0.1", "users.0.2")
+    follower = Follower(stream, _PARTITION).expect(1, 2)
+    stream.publish("users.0.3")
+    stream.wait(100)
+    stream.publish("users.0.4")
+    _expect_both(follower, loss="maximum age")
+
+
 @_scenario(links=False, max_age_s=100)
 def _expiry_of_unread_events_is_a_loss(stream: Stream) -> None:
     follower = _after_two(stream)
@@ -101,6 +142,13 @@ def _expiry_of_unread_events_is_a_loss(stream: Stream) -> None:
 def _eviction_of_unread_events_is_a_loss(stream: Stream) -> None:
     follower = _after_two(stream)
     stream.insert(*range(3, 9))
+    follower.expect(1, 2, loss="a limit or a purge")
+
+
+@_scenario(links=False, max_msgs=5)
+def _eviction_of_a_single_unread_event_is_a_loss(stream: Stream) -> None:
+    follower = _after_two(stream)
+    stream.insert(*range(3, 8))  # six messages, with the marker
     follower.expect(1, 2, loss="a limit or a purge")
 
 
@@ -128,12 +176,51 @@ def _a_restore_from_before_the_anchor_is_a_loss(stream: Stream) -> None:
 
 
 @_scenario()
+def _another_event_with_the_anchors_sequence_number_is_a_loss(stream: Stream) -> None:
+    backup = stream.backup()
+    follower = _after_two(stream)
+    stream.restore(backup)
+    stream.insert(3, 4)
+    stream.insert(5)
+    follower.restarted().expect(loss="restore")
+
+
+@_scenario(links=True)
+def _a_link_from_before_the_anchor_reveals_a_restore(stream: Stream) -> None:
+    follower, backup = _after_two(stream), stream.backup()
+    stream.insert(3)
+    follower.expect(1, 2, 3)
+    stream.restore(backup)
+    stream.insert(1, 2, into="orders")
+    stream.insert(4)
+    follower.restarted().expect(loss="restore")
+
+
+@_scenario()
 def _a_removal_from_the_first_backlog_is_a_loss(stream: Stream) -> None:
     stream.insert(1, 2, 3, 4)
     follower = Follower(stream)
     follower.pull(1)
     stream.purge("cs.users.*.3")
     follower.reconnect().expect(1, 2, loss="waiting to be read")
+
+
+@_scenario(links=True)
+def _a_restart_doesnt_hide_a_removal_from_the_first_backlog(stream: Stream) -> None:
+    stream.insert(1, 2, 3)
+    follower = Follower(stream)
+    follower.pull(1)
+    stream.purge("cs.users.*.2")
+    follower.restarted().expect(loss=_REMOVED)
+
+
+@_scenario()
+def _a_removal_of_the_rest_of_the_first_backlog_is_a_loss(stream: Stream) -> None:
+    stream.insert(1, 2)
+    follower = Follower(stream)
+    follower.pull(1)
+    stream.purge("cs.users.*.2")
+    follower.expect(1, loss="waiting to be read")
 
 
 @_scenario(links=True)
@@ -175,6 +262,15 @@ def _a_compacted_stream_loses_events_to_expiry_and_purges(stream: Stream) -> Non
     stream.wait(100)
     stream.insert(5)
     stopped.expect(loss="maximum age")
+
+
+@_scenario(links=True, is_compacted=True)
+def _a_full_purge_of_a_compacted_stream_is_a_loss_after_a_restart(stream: Stream) -> None:
+    follower = _after_two(stream)
+    stream.insert(3)
+    stream.purge()
+    stream.insert(4)
+    follower.restarted().expect(loss="a limit or a purge")
 
 
 # --- no false alarms -----------------------------------------------------------------------------

@@ -20,11 +20,13 @@ import pytest
 from bson import Binary, Int64, ObjectId
 from tests.conformance.harness import (
     OLD_PAYLOAD_PERMISSIONS,
+    PAYLOAD_BUCKET,
     client_packages,
     consume,
     drivers,
     manual_permissions,
     nats_config,
+    store_payload,
 )
 from tests.injection.faults import Throttle
 from tests.injection.processes import freeze, thaw
@@ -328,6 +330,14 @@ def test_an_update_is_a_delete_only_if_its_batch_deletes_the_document(unlinked, 
     consume(unlinked.nats).run().expect("action", ["delete", "delete", "none", "delete", "delete"])
 
 
+def test_every_way_to_remove_a_collection_is_a_clear(unlinked, consume):
+    """MongoDB emits no deletes for the documents, so a sink would keep them."""
+    for operation in ("drop", "rename", "dropDatabase"):
+        event = json.dumps({"operationType": operation}).encode()
+        publish_message(unlinked.nats.url, f"cs.users.{operation}.all", event)
+    consume(unlinked.nats).run().expect("action", ["clear"] * 3)
+
+
 def test_a_name_may_have_the_default_database(linked, consume):
     """It does in the settings and the web UI. A name that matches nothing causes a warning."""
     linked.insert([1])
@@ -393,6 +403,31 @@ def test_a_killed_consumer_continues_exactly(linked, consume):
         consumers.expect("sequence", sequences[done : done + size])
         assert size <= 100
         positions, done = [*positions[1:], positions[0]], done + size
+
+
+def test_a_batch_that_ends_at_its_size_limit_has_its_own_position(unlinked, consume):
+    """With the position of the whole pull, a restarted consumer would skip the rest of the pull."""
+    url, key = unlinked.nats.url, {"_id": 1}
+    unlinked.ask("STREAM.CREATE.OBJ_cs_payloads", PAYLOAD_BUCKET)
+    event = {"operationType": "insert", "documentKey": key, "fullDocument": key}
+    reference = store_payload(url, "82", json.dumps(event).encode().ljust(16 * 2**20))
+    publish_message(url, "cs.users.insert.1", reference, {"Mnc-Payload": "object-store"})
+    unlinked.insert([2])
+    positions = consume(unlinked.nats).read(1).expect("id", [1]).kill()
+    unlinked.insert([3])
+    consume(unlinked.nats, positions).run().expect("id", [2, 3])
+
+
+def test_a_message_that_never_reaches_its_consumer_comes_again(unlinked, consume):
+    """The server counts it as delivered. Without links, only that count reveals the gap."""
+    unlinked.insert([1])
+    consumers = consume(unlinked.nats, subject="cs.users.>").read(1)
+    unlinked.insert([2, 3])
+    names = unlinked.ask("CONSUMER.NAMES.cs")["consumers"]
+    assert len(names) == len(consumers)
+    for name in names:
+        assert unlinked.ask(f"CONSUMER.MSG.NEXT.cs.{name}")["documentKey"] == {"_id": 2}
+    consumers.run().expect("subject", [f"cs.users.insert.{it}" for it in (1, 2, 3)])
 
 
 def test_a_consumer_survives_restarts_and_stalls_of_nats(stream, consume):

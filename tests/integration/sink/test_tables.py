@@ -12,7 +12,7 @@ import pytest
 from mnc_client import Change, Publication
 from mnc_postgres import schema
 from mnc_postgres.errors import SetupError, explain, reason_to_wait
-from mnc_postgres.plan import plan_batch
+from mnc_postgres.plan import Progress, plan_batch
 from mnc_postgres.pool import connect
 from mnc_postgres.table import MovedError, OutOfSyncError, Table
 from nats.aio.msg import Msg
@@ -260,12 +260,36 @@ def test_setting_a_document_aside_deletes_nothing_in_other_tables(writer):
     assert (writer.query("table notes"), writer.table.set_aside) == ([("a",)], 1)
 
 
+@pytest.mark.parametrize("action", ["cascade", "set null"])
+def test_a_swap_of_unique_values_changes_nothing_in_other_tables(writer, action):
+    """Deleting both rows would make room for the swap, but also fire the foreign key's action."""
+    writer.write(("a", {"n": 1}), ("b", {"n": 2}))
+    writer.query(_UNIQUE["not null"])
+    writer.query(f"create table notes (id text references users on delete {action})")
+    writer.query("insert into notes values ('a')")
+    writer.write(("a", {"n": 2}), ("b", {"n": 1}))
+    assert (writer.query("table notes"), writer.table.set_aside) == ([("a",)], 2)
+
+
 def test_many_changes_that_were_set_aside_are_applied_in_pages(writer):
     """So the sink's memory doesn't depend on how many there are."""
     writer.query(_RULES["the index rule"][0])
     writer.write(*((str(key), {"n": "x", "text": "x" * 3_000_000}) for key in range(4)))
     writer.query("drop index rule")
     assert (writer.run(writer.table.retry), writer.table.set_aside) == (True, 1)
+
+
+def test_a_snapshot_in_a_new_stream_discards_the_changes_that_were_set_aside(writer):
+    """Their sequence numbers may be higher, and a retry would bring back a deleted document."""
+    writer.query(_RULES["the index rule"][0])
+    writer.seq = 100
+    writer.write(("a", {"n": "x"}))
+    writer.run(writer.table.start_over)
+    writer.seq = 0
+    writer.write("snapshot_begin", ("b", {}), "snapshot_end")
+    writer.query("drop index rule")
+    writer.retry()
+    assert writer.documents == {"b": {}}
 
 
 def test_a_change_is_not_retried_after_an_earlier_version_has_written(writer):
@@ -318,6 +342,36 @@ def test_the_first_event_of_a_recreated_collection_empties_the_table(
     publication = Publication("cs.users.>", began_empty=began_empty)
     writer.run(writer.table.write, plan_batch(batch, progress, "users", publication))
     assert writer.documents.keys() == set(left)
+
+
+@pytest.mark.parametrize(("last_event_seq", "is_complete"), [(0, True), (5, False)])
+def test_a_table_without_events_is_only_complete_if_its_collection_never_had_any(
+    last_event_seq, is_complete
+):
+    """The events may have expired, and then the table's rows must stay."""
+    publication = Publication("cs.users.>", last_event_seq, began_empty=True)
+    plan = plan_batch([], Progress("9@1@1"), "users", publication)
+    assert (plan.progress.complete, plan.remove_before > 0) == (is_complete, is_complete)
+
+
+def test_a_snapshot_with_an_unreadable_document_removes_no_rows(writer):
+    """Any row that the snapshot lacks may be that document's, so the table is incomplete."""
+    writer.write("clear", ("a", {}))
+    writer.write("snapshot_begin", "unreadable", ("b", {}))
+    writer.write("snapshot_end")
+    assert writer.documents.keys() == {"a", "b"}
+    assert writer.query("select complete from users_progress") == [(False,)]
+
+
+@pytest.mark.parametrize(
+    ("collection", "is_complete"), [("staging", True), ("users", False), ("shop.users", False)]
+)
+def test_a_rename_leaves_the_table_of_its_target_incomplete(collection, is_complete):
+    """MongoDB emits no events for the documents of a renamed collection."""
+    event = {"ns": {"db": "shop", "coll": "staging"}, "to": {"db": "shop", "coll": "users"}}
+    rename = Change("rename", "clear", Msg(None, data=json.dumps(event).encode()), sequence=9)
+    plan = plan_batch([rename], Progress("9@1@1", complete=True), collection, None)
+    assert (plan.progress.complete, plan.remove_before) == (is_complete, 9)
 
 
 def test_a_writer_that_was_replaced_changes_nothing(writer):
