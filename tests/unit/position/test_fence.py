@@ -1,5 +1,7 @@
 """What the stream says of events whose outcome isn't known."""
 
+from dataclasses import replace
+
 import pytest
 from tests.fakes.values import checkpoint, events, marked
 
@@ -54,6 +56,23 @@ _BATCH = events(11, 14)
 def test_the_position_says_what_was_stored(reached, found, expected):
     """Every case has one verdict."""
     assert count_stored(reached, _BATCH, found and marked(found)) == expected
+
+
+@pytest.mark.parametrize(
+    ("paused_at", "expected"),
+    [
+        (checkpoint(10, stream_seq=9), None),
+        (checkpoint(12, stream_seq=11), None),
+        (checkpoint(14, stream_seq=13), None),
+        # Without atomic batches, a resumed lane can't replace the marker that it started from.
+        (checkpoint(10, stream_seq=7), 0),
+    ],
+)
+def test_a_publisher_does_not_continue_after_another_instances_pause(paused_at, expected):
+    """`mnc pause` has told the operator that nothing more is published."""
+    found = marked(paused_at)
+    found = replace(found, marker=replace(found.marker, is_paused=True))
+    assert count_stored(checkpoint(10, stream_seq=7), _BATCH, found) == expected
 
 
 def test_an_event_after_the_marker_keeps_the_markers_epoch():
