@@ -34,6 +34,7 @@ from tests.support.sharded_cluster import ShardedCluster
 from tests.support.soak import SoakReport
 
 from mnc.embedded import servers as embedded_servers
+from mnc.embedded.programs import RELEASES
 from mnc.embedded.servers import start_mongod, start_nats_server
 
 __all__ = ["browser", "declared_settings", "marked_servers", "open_tab", "pytest_generate_tests"]
@@ -61,12 +62,22 @@ def pytest_report_header():
     """Report which MongoDB the tests run on, unless it is the default."""
     if not any(name.startswith("MNC_TEST_") for name in os.environ):
         return None
+    if "/" not in RELEASE and RELEASE not in RELEASES:
+        raise pytest.UsageError(f"MNC_TEST_MONGODB: {RELEASE} isn't one of {', '.join(RELEASES)}")
     program = mongodb_program()
     try:
         shown = subprocess.run([program, "--version"], capture_output=True, text=True, check=True)
     except OSError as error:
         raise pytest.UsageError(f"MNC_TEST_MONGOD: {program} can't be run: {error}") from error
     return f"MongoDB: {shown.stdout.splitlines()[0]}{', behind a mongos' * is_sharded()}"
+
+
+def pytest_terminal_summary(terminalreporter, config):
+    """Say that markers have left tests out, because `pytest -n` doesn't count those."""
+    if (selected := config.option.markexpr) not in ("", "not soak"):
+        terminalreporter.write_line(
+            f'Selected by -m "{selected}". For the whole suite, run: .scripts/test --all'
+        )
 
 
 @pytest.fixture(autouse=True)

@@ -12,13 +12,16 @@ from trio.testing import MockClock
 
 from mnc.concurrency import offload
 
+BEGIN_S = 1_700_000_000
+"""The Unix time at which virtual time begins."""
+
 _TIMEOUT_S = 86_400
 """In virtual time; reached when nothing else is left to wait for."""
 
 
 def unix_time():
     """Return the virtual time as the fake servers' clocks show it."""
-    return 1_700_000_000 + trio.current_time()
+    return BEGIN_S + trio.current_time()
 
 
 def run_in_virtual_time(function, *args, **kwargs):

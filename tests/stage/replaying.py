@@ -28,6 +28,7 @@ def _shorten(steps, fails):
     steps = list(steps)
     length = len(steps)
     while length:
+        click.echo(f"shortening {len(steps)} steps by {length} at a time", err=True)
         begin = 0
         while begin < len(steps):
             rest = steps[:begin] + steps[begin + length :]

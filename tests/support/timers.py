@@ -34,5 +34,6 @@ TIMERS = {
 def short_timers(item):
     """Return the environment that shortens the timers which a test's markers name."""
     groups = [name for marker in item.iter_markers("short_timers") for name in marker.args]
+    assert TIMERS.keys() >= {*groups}, f"short_timers knows only these groups: {[*TIMERS]}"
     values = {path: value for name in groups for path, value in TIMERS[name].items()}
     return {CONSTANTS: json.dumps(values)} if values else {}

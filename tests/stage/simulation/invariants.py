@@ -4,12 +4,12 @@ Events and markers are read as the manual describes them, without the code of `m
 """
 
 import json
-from collections import defaultdict
+from collections import Counter, defaultdict
 from functools import lru_cache
 from itertools import pairwise
 
-from tests.fakes.virtual_time import unix_time
-from tests.stage.simulation.world import BUSY, QUIET, TENANTS
+from tests.fakes.virtual_time import BEGIN_S, unix_time
+from tests.stage.simulation.world import BUSY, COLLECTIONS, QUIET, TENANTS
 
 from mnc.model import ResumeToken
 
@@ -17,8 +17,9 @@ from mnc.model import ResumeToken
 def exactly_once_and_in_order(world):
     """The stream has stored what MongoDB has committed; for a paused collection, a prefix of it."""
     events = _by_collection(world.stream.history, "cs")
-    for name in BUSY + QUIET + TENANTS:
-        stored, committed = [_token(it.payload) for it in events[name]], world.source.tokens(name)
+    for name in COLLECTIONS:
+        stored = [_token(it.payload) for it in events[name] if ".read." not in it.subject]
+        committed = world.source.tokens(name)
         if stored != (committed[: len(stored)] if name in world.paused else committed):
             missing, repeated = len({*committed} - {*stored}), len(stored) - len({*stored})
             yield f"the events of {name} differ: {missing} missing, {repeated} duplicated"
@@ -27,11 +28,32 @@ def exactly_once_and_in_order(world):
 def markers_never_go_back(world):
     """Otherwise a former owner has passed the fence, and a restart may publish events again."""
     for name, markers in _by_collection(world.stream.history, "cs_position").items():
-        for old, new in pairwise(json.loads(it.payload) for it in markers):
+        for before, after in pairwise(markers):
+            old, new = json.loads(before.payload), json.loads(after.payload)
             if ResumeToken(new["token"]) < ResumeToken(old["token"]):
-                yield f"the marker of {name} has gone back to an earlier position"
+                yield f"{_describe(after)} moves {name} back to an earlier position"
             if new["epoch"] < old["epoch"]:
-                yield f"the marker of {name} has gone back to epoch {new['epoch']}"
+                yield f"{_describe(after)} moves {name} back to an earlier epoch"
+
+
+def pauses_hold(world):
+    """Until it is resumed, a collection with a paused marker gets no marker without the pause."""
+    for name, markers in _by_collection(world.stream.history, "cs_position").items():
+        for before, after in pairwise(markers):
+            if "paused" in json.loads(before.payload).keys() - json.loads(after.payload):
+                yield f"{_describe(after)} ends the pause of {name}"
+
+
+def snapshots_are_complete(world):
+    """A snapshot has each document once. Only a loss of messages may make it start over."""
+    events = _by_collection(world.stream.history, "cs")
+    for name, requests in world.snapshots.items():
+        subjects = (it.subject.partition(".read.") for it in events[name])
+        counts = Counter(int(key) for _, is_read, key in subjects if is_read)
+        if missing := requests[-1] - counts.keys():
+            yield f"the snapshot of {name} lacks {len(missing)} documents"
+        if max(counts.values(), default=0) > len(requests) and not world.lost:
+            yield f"a snapshot of {name} repeats a document"
 
 
 def links_lead_to_the_previous_event(world):
@@ -41,7 +63,7 @@ def links_lead_to_the_previous_event(world):
         for previous, event in pairwise(events[name]):
             link = int(event.headers.get("Mnc-Previous", previous.stream_seq))
             if previous.stream_seq != (event.stream_seq + link if link < 0 else link):
-                yield f"event {event.stream_seq} of {name} has the wrong link {link}"
+                yield f"{_describe(event)} has the wrong link for {name}: {link}"
 
 
 def checkpoints_skip_nothing(world, checkpoints):
@@ -77,9 +99,10 @@ def the_cluster_is_healthy(world):
         for reason in instance.service.probes.readiness():
             yield f"{instance} isn't ready: {reason}"
     existing = {*BUSY, *QUIET, *world.source.collections()}
-    for name in BUSY + QUIET + TENANTS:
-        if (owners := len(world.owners_of(name))) != (name in existing):
-            yield f"{name} has {owners} owners"
+    for name in COLLECTIONS:
+        owners, expected = len(world.owners_of(name)), int(name in existing | world.paused)
+        if owners != expected:
+            yield f"{name} has {owners} owners instead of {expected}"
 
 
 def nothing_is_unexpected(logs):
@@ -87,6 +110,11 @@ def nothing_is_unexpected(logs):
     for line in logs:
         if "traceback" in line or line["event"] == "service.task_failed":
             yield f"{line['event']}: {line.get('traceback') or line['error']}"
+
+
+def _describe(message):
+    """Name a message with the time at which the trace shows its cause."""
+    return f"message {message.stream_seq} at {message.stored_at_s - BEGIN_S:.3f}"
 
 
 def _by_collection(messages, first_token):

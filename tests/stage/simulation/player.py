@@ -75,8 +75,8 @@ def play(setup, steps, *, note=lambda _: None):
 
 
 async def _play(setup, steps, logs, note):
-    found = []
     async with running_cluster(setup, note) as world:
+        found = world.violations
         world.nursery.start_soon(_watch_checkpoints, world, found)
         async with run_and_cancelling(_keep_writing, world):
             await play_on(world, steps)
@@ -86,11 +86,13 @@ async def _play(setup, steps, logs, note):
         found += invariants.exactly_once_and_in_order(world)
         found += invariants.markers_are_renewed(world)
         found += invariants.checkpoints_advance(world, await _load_checkpoints(world))
+        found += invariants.pauses_hold(world)
         note("every collection is resumed and gets a change")
         while world.paused:
             await world.requests.resume(ns(world.paused.pop()))
         world.write(*BUSY, *QUIET)
-        await trio.sleep(6)
+        await trio.sleep(25)  # for two snapshots that a pause has held up
+        found += invariants.snapshots_are_complete(world)
         found += invariants.exactly_once_and_in_order(world)
         found += invariants.markers_never_go_back(world)
         found += invariants.links_lead_to_the_previous_event(world)

@@ -30,6 +30,8 @@ def _replay(seed, *, shorten, quiet):
     violations = play(setup, steps) if quiet else play(setup, steps, note=print_note)
     for violation in violations:
         click.secho(f"seed {seed} fails: {violation}", fg="red")
+    if shorten and violations:
+        click.echo(f"for _SEQUENCES in test_sequences.py: {setup, steps}")
     return violations
 
 

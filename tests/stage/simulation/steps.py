@@ -7,19 +7,25 @@ A fault of an instance says `who` it hits: an instance's number, "leader", a col
 one of MOMENTS. The races that matter last a millisecond, so a random time would hardly meet them.
 """
 
-import math
 import random
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 
 import trio
-from pymongo.errors import ServerSelectionTimeoutError
-from tests.fakes.faults import Script
 from tests.fakes.values import ns
-from tests.stage.simulation.world import BUSY, QUIET, SIZE, TENANTS, Instance, Setup
+from tests.stage.simulation.world import (
+    BUSY,
+    COLLECTIONS,
+    QUIET,
+    SIZE,
+    SLOW_LATENCY_S,
+    TENANTS,
+    Instance,
+    Setup,
+)
 
-from mnc.errors import CheckpointError, SourceUnavailableError
+from mnc.errors import CheckpointError
+from mnc.model import ClusterTime
 
 MOMENTS = ("batch", "shared batch", "marker", "renewal")
 """A fault can wait until any instance has sent one of these, and strike before that arrives."""
@@ -40,11 +46,23 @@ def _moment_of(messages):
     return "shared batch" if markers > 1 else "batch"
 
 
+class _Step:
+    def __post_init__(self):
+        """Reject a misspelt name, with which the step would do nothing."""
+        allowed = {
+            "collection": COLLECTIONS,
+            "who": (*range(SIZE), "leader", *MOMENTS, *COLLECTIONS),
+            "server": tuple(SLOW_LATENCY_S),
+        }
+        for name in allowed.keys() & vars(self):
+            assert getattr(self, name) in allowed[name], f"{self}: {name} isn't in {allowed[name]}"
+
+
 # --- applications and operators ------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
-class Sleep:
+class Sleep(_Step):
     seconds: float
 
     async def play(self, world, _):
@@ -52,7 +70,7 @@ class Sleep:
 
 
 @dataclass(frozen=True)
-class Write:
+class Write(_Step):
     collection: str
 
     async def play(self, world, _):
@@ -60,7 +78,7 @@ class Write:
 
 
 @dataclass(frozen=True)
-class Drop:
+class Drop(_Step):
     collection: str
 
     async def play(self, world, _):
@@ -69,7 +87,7 @@ class Drop:
 
 
 @dataclass(frozen=True)
-class Pause:
+class Pause(_Step):
     """Run `mnc pause`. The collection stays paused until the end of the sequence."""
 
     collection: str
@@ -80,11 +98,24 @@ class Pause:
             await world.requests.pause(ns(self.collection))
 
 
+@dataclass(frozen=True)
+class Snapshot(_Step):
+    """Run `mnc snapshot`, so slowly that the next faults interrupt the snapshot."""
+
+    collection: str
+
+    async def play(self, world, _):
+        ids = {*world.source.documents[self.collection]}
+        with suppress(CheckpointError):  # MongoDB is down
+            if await world.requests.snapshot(ns(self.collection), documents_per_s=2):
+                world.snapshots[self.collection].append(ids)
+
+
 # --- faults of an instance -----------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
-class _InstanceFault:
+class _InstanceFault(_Step):
     who: int | str
     seconds: float
 
@@ -122,8 +153,11 @@ class Stop(_InstanceFault):
     async def strike(self, world, instance):
         instance.is_running = False
         instance.shutdown.set()
-        with trio.fail_after(world.setup.settings.shutdown_timeout_s + _LEAVING_S):
+        with trio.move_on_after(world.setup.settings.shutdown_timeout_s + _LEAVING_S):
             await instance.ended.wait()
+        if not instance.ended.is_set():
+            world.violations.append(f"{instance} didn't exit within SHUTDOWN_TIMEOUT_S")
+            instance.kill()
         await trio.sleep(self.seconds)
         world.instances[instance.number] = Instance(world, instance.number, instance.disk)
 
@@ -132,7 +166,7 @@ class Stop(_InstanceFault):
 class Kill(_InstanceFault):
     """Send SIGKILL, and start the instance again."""
 
-    delivers: float = math.inf
+    delivers: int = 1000
     """How many of the messages that it has sent still arrive."""
     loses_disk: bool = False
 
@@ -167,7 +201,7 @@ class Stall(_InstanceFault):
 class Disconnect(_InstanceFault):
     """Break the connection for events, so that acknowledgements are lost. Raft's stays."""
 
-    delivers: float = math.inf
+    delivers: int = 1000
 
     async def strike(self, world, instance):
         instance.sessions[0].disconnect(self.seconds, delivers=self.delivers)
@@ -187,19 +221,16 @@ class Slow(_InstanceFault):
     """Slow down the instance's requests to "nats", or of its checkpoints in "mongodb"."""
 
     server: str
-    latency_s: float
 
     async def strike(self, world, instance):
-        instance.latency_s[self.server] = self.latency_s
-        await trio.sleep(self.seconds)
-        instance.latency_s[self.server] = 0.001
+        await world.suffer(("slow", instance, self.server), self.seconds)
 
 
 # --- faults of the servers -----------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
-class _ServerFault:
+class _ServerFault(_Step):
     seconds: float
 
     async def play(self, world, faults):
@@ -213,18 +244,13 @@ class Lag(_ServerFault):
     collection: str
 
     async def strike(self, world):
-        world.lagging_until[self.collection] = trio.current_time() + self.seconds
         world.write(self.collection)
-        await trio.sleep(self.seconds)
+        await world.suffer(("lag", self.collection), self.seconds)
 
 
 class MongoOutage(_ServerFault):
     async def strike(self, world):
-        source, checkpoints = world.source, world.checkpoints
-        source.open_faults = source.reply_faults = partial(SourceUnavailableError, "no primary")
-        checkpoints.faults = partial(ServerSelectionTimeoutError, "no primary")
-        await trio.sleep(self.seconds)
-        source.open_faults = source.reply_faults = checkpoints.faults = Script()
+        await world.suffer("MongoDB is down", self.seconds)
 
 
 class NatsOutage(_ServerFault):
@@ -232,7 +258,7 @@ class NatsOutage(_ServerFault):
         for instance in world.instances:
             for session in instance.sessions:
                 session.disconnect(self.seconds, delivers=0)
-        await trio.sleep(self.seconds)
+        await world.suffer("NATS is down", self.seconds)
 
 
 class FillStream(_ServerFault):
@@ -240,20 +266,32 @@ class FillStream(_ServerFault):
 
     async def strike(self, world):
         world.stream.config["max_msgs"] = len(world.stream.messages) + 3
-        await trio.sleep(self.seconds)
-        world.stream.config["max_msgs"] = -1
+        await world.suffer("the stream is full", self.seconds)
+        if not world.left_s("the stream is full"):
+            world.stream.config["max_msgs"] = -1
 
 
 @dataclass(frozen=True)
-class LoseMessages:
+class LoseMessages(_Step):
     """Let the stream's server lose power, while the instances are connected to other servers."""
 
     messages: int
 
     async def play(self, world, _):
-        kept = world.stream.last_seq - self.messages
+        # The first markers stay, because `mnc` takes an empty stream for a new one.
+        kept = max(world.stream.last_seq - self.messages, len(BUSY + QUIET))
         world.lost += world.stream.history[kept:]
         world.stream.lose_after(kept)
+
+
+@dataclass(frozen=True)
+class TrimOplog(_Step):
+    """Let the oplog roll over. Random sequences don't, because their outages would lose changes."""
+
+    keep_s: int
+
+    async def play(self, world, _):
+        world.source.forget(before=ClusterTime(world.source.now.seconds - self.keep_s, 0))
 
 
 # --- random sequences ----------------------------------------------------------------------------
@@ -277,12 +315,12 @@ def generate(seed):
 def _routine(rng):
     quiet, tenant = rng.choice(QUIET), rng.choice(TENANTS)
     steps = [Write(quiet), Write(tenant), Drop(tenant), Pause(rng.choice(BUSY + QUIET))]
-    return rng.choices(steps, weights=[3, 3, 2, 1])[0]
+    return rng.choices([*steps, Snapshot(rng.choice(BUSY))], weights=[3, 3, 2, 2, 2])[0]
 
 
 def _fault(rng):
     who = rng.choice([rng.randrange(SIZE), "leader", *MOMENTS])
-    seconds, delivers = rng.choice([0.3, 2, 7, 20]), rng.choice([0, 1, 2, math.inf])
+    seconds, delivers = rng.choice([0.3, 2, 7, 20]), rng.choice([0, 1, 2, 1000])
     weights = {
         Stop(who, seconds): 3,
         Kill(who, seconds, delivers, loses_disk=rng.random() < 0.2): 3,
@@ -290,7 +328,7 @@ def _fault(rng):
         Stall(who, seconds): 2,
         Disconnect(who, seconds, delivers): 2,
         Isolate(who, seconds): 2,
-        Slow(who, seconds, *rng.choice([("nats", 0.2), ("mongodb", 4)])): 2,
+        Slow(who, seconds, rng.choice([*SLOW_LATENCY_S])): 2,
         Lag(rng.choice([5, 35]), rng.choice(QUIET)): 3,
         MongoOutage(seconds): 1,
         NatsOutage(seconds): 1,

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 from tests.fakes.virtual_time import virtual_time
+from tests.stage.replaying import print_note
 from tests.stage.simulation.player import play, play_on, running_cluster
 from tests.stage.simulation.steps import (
     MISSED,
@@ -14,10 +15,13 @@ from tests.stage.simulation.steps import (
     Kill,
     Lag,
     LoseMessages,
+    NatsOutage,
     Pause,
     Sleep,
+    Snapshot,
     Stall,
     Stop,
+    TrimOplog,
     Write,
 )
 from tests.stage.simulation.world import BUSY, Setup
@@ -62,6 +66,26 @@ _SEQUENCES = {
         Setup(),
         [Pause("quiet_0"), Sleep(5), Kill("quiet_0", 2)],
     ),
+    "a former owner wakes up after its successor has paused a collection": (
+        Setup(),
+        [
+            Write("quiet_0"),
+            Sleep(0.5),
+            Pause("quiet_0"),
+            Freeze("quiet_0", 10),
+            Sleep(8),
+            Write("quiet_0"),
+        ],
+    ),
+    "a snapshot fails over": (
+        Setup(),
+        [Sleep(30), Snapshot("busy_0"), Sleep(4), Kill("busy_0", 2)],
+    ),
+    "an instance starts while NATS is down": (Setup(), [NatsOutage(20), Kill(0, 1)]),
+    "all instances crash after the last events of quiet collections have left the oplog": (
+        Setup(),
+        [Sleep(100), TrimOplog(45), Kill(0, 1), Kill(1, 1), Kill(2, 1)],
+    ),
     "one of an instance's change streams lags": (Setup(assignment="leader"), [Lag(60, "bare_3")]),
     "the stream loses the event of a quiet collection": (
         Setup(max_age_s=0),
@@ -74,7 +98,12 @@ _SEQUENCES = {
 @pytest.mark.parametrize(("setup", "steps"), _SEQUENCES.values(), ids=_SEQUENCES)
 def test_a_known_race_keeps_the_invariants(setup, steps):
     notes = []
-    assert play(setup, steps, note=notes.append) == []
+
+    def note(what):
+        print_note(what)
+        notes.append(what)
+
+    assert play(setup, steps, note=note) == []
     assert MISSED not in notes
 
 
@@ -97,4 +126,5 @@ async def test_an_instance_exits_only_after_it_has_handed_over(who):
     async with running_cluster(Setup()) as world:
         world.write(*BUSY)
         await play_on(world, [Stop(who, 0)])
+        assert world.violations == []
         assert all(len(world.owners_of(it)) == 1 for it in BUSY)

@@ -1,11 +1,13 @@
 """A simulated deployment: MongoDB, NATS, and three instances of the real service."""
 
 import math
+from collections import defaultdict
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import count
 
 import trio
+from pymongo.errors import ServerSelectionTimeoutError
 from tests.fakes.checkpoint_collection import FakeCheckpointCollection
 from tests.fakes.drivers import fake_mongo_drivers
 from tests.fakes.faults import in_thread, one_millisecond
@@ -21,6 +23,7 @@ from tests.stage.simulation.freezer import PROCESS, Freezer
 from tests.stage.single_instance import watching
 from trio_util import AsyncValue
 
+from mnc.errors import SourceUnavailableError
 from mnc.model import ClusterTime
 from mnc.mongo.checkpoints.requests import MongoRequests
 from mnc.nats.config.stream_config import new_config
@@ -37,6 +40,10 @@ QUIET = tuple(f"{kind}_{number}" for kind in ("quiet", "bare") for number in ran
 
 TENANTS = ("tenant_0", "tenant_1")
 """Matched by a glob, so discovery finds and releases them."""
+
+COLLECTIONS = BUSY + QUIET + TENANTS
+
+SLOW_LATENCY_S = {"mongodb": 4, "nats": 0.2}
 
 
 @dataclass(frozen=True)
@@ -74,12 +81,18 @@ class World:
         self.source = FakeSource()
         self.source.oldest = ClusterTime(self.source.now.seconds - 86_400, 0)
         self.source.delay_s = self._lag_s
-        self.lagging_until = {}
-        """By collection, until when the change streams that include it deliver nothing."""
+        self._until = {}
+        """When each fault ends."""
         self.checkpoints = FakeCheckpointCollection(self.source)
+        self.source.open_faults = partial(self._mongo_error, SourceUnavailableError)
+        self.source.reply_faults = self.source.open_faults
+        self.checkpoints.faults = partial(self._mongo_error, ServerSelectionTimeoutError)
         self.register = FakeGroupRegister(self.checkpoints)
         self.requests = MongoRequests.of(setup.settings, self.checkpoints)
         self.paused = set()
+        self.snapshots = defaultdict(list)
+        """By collection, the ids that it had at each request for a snapshot."""
+        self.violations = []
         self.nats = FakeNatsServer(unix_time, is_cluster=setup.is_nats_cluster)
         config = new_config("cs", setup.settings.subjects_of("cs").stored)
         # Without a duplicate window, JetStream can't hide a duplicate.
@@ -109,9 +122,20 @@ class World:
             await trio.sleep(1)
             self.source.tick(seconds=1)
 
+    async def suffer(self, fault, seconds):
+        """Let a fault last at least so long, and wait that long. `fault` is any key."""
+        self._until[fault] = max(self._until.get(fault, 0), trio.current_time() + seconds)
+        await trio.sleep(seconds)
+
+    def left_s(self, fault):
+        """Return how long a fault still lasts; 0 if it doesn't."""
+        return max(self._until.get(fault, 0) - trio.current_time(), 0)
+
     def _lag_s(self, change_stream):
-        ends = (self.lagging_until.get(it, 0) for it in change_stream.collections)
-        return max(ends, default=0) - trio.current_time()
+        return max((self.left_s(("lag", it)) for it in change_stream.collections), default=0)
+
+    def _mongo_error(self, kind):
+        return kind("no primary") if self.left_s("MongoDB is down") else None
 
 
 class Instance:
@@ -119,14 +143,15 @@ class Instance:
 
     def __init__(self, world, number, disk):
         self._world, self.number, self.disk = world, number, disk
-        self.latency_s = {"mongodb": 0.001, "nats": 0.001}
         self.is_running = True
         """False while it is frozen, and after it was told to stop or was killed."""
         self.shutdown, self.ended = trio.Event(), trio.Event()
         settings = world.setup.settings
-        mongo = FakeMongoConnection(world.checkpoints, latency=lambda: self.latency_s["mongodb"])
-        connect = partial(FakeSession, world.nats, latency=lambda: self.latency_s["nats"])
+        mongo = FakeMongoConnection(world.checkpoints, latency=partial(self._latency_s, "mongodb"))
+        connect = partial(FakeSession, world.nats, latency=partial(self._latency_s, "nats"))
         self.sessions = for_events, for_raft = connect(on_send=self._note_sent), connect()
+        for session in self.sessions:
+            session.disconnect(world.left_s("NATS is down"))
         drivers = Drivers(
             mongo=fake_mongo_drivers(settings, mongo, world.source),
             nats=nats_drivers(settings, for_events),
@@ -157,7 +182,7 @@ class Instance:
     def stall(self, seconds):
         """Hold up what it has sent to NATS, and what it sends meanwhile."""
         for session in self.sessions:
-            session.stalled_until = trio.current_time() + seconds
+            session.stalled_until = max(session.stalled_until, trio.current_time() + seconds)
 
     def kill(self, *, delivers=math.inf):
         """End it without running any of its code, which a cancellation would do."""
@@ -170,6 +195,9 @@ class Instance:
         PROCESS.set(self)
         await self.service.run(self.shutdown)
         self.ended.set()
+
+    def _latency_s(self, server):
+        return SLOW_LATENCY_S[server] if self._world.left_s(("slow", self, server)) else 0.001
 
     def _note_sent(self, messages):
         if messages[-1].subject.startswith("cs_position."):
