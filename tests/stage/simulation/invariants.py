@@ -50,7 +50,8 @@ def snapshots_are_complete(world):
     for name, requests in world.snapshots.items():
         subjects = (it.subject.partition(".read.") for it in events[name])
         counts = Counter(int(key) for _, is_read, key in subjects if is_read)
-        if missing := requests[-1] - counts.keys():
+        # A later request may only have set the rate of the snapshot in progress.
+        if missing := requests[0] - counts.keys():
             yield f"the snapshot of {name} lacks {len(missing)} documents"
         if max(counts.values(), default=0) > len(requests) and not world.lost:
             yield f"a snapshot of {name} repeats a document"
