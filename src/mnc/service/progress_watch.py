@@ -79,6 +79,7 @@ class ProgressWatch:
 
     async def _report(self, stalled: dict[Report, MncError]) -> None:
         """Report new and ended stalls. Yields often, as thousands of lanes may each log a line."""
+        # Not a set, whose order would depend on addresses and keep a simulation from repeating.
         async for report in in_turns([it for it in self._reported if it not in stalled]):
             report(None)
         async for report, error in in_turns(stalled.items()):
