@@ -199,6 +199,27 @@ async def test_an_older_event_shows_that_retention_has_not_removed_a_message(jet
     assert await jetstream.port.has_removed(fence, not_before_s=2**32)
 
 
+@pytest.mark.parametrize("has_older_event", [False, True])
+async def test_a_marker_that_is_replaced_meanwhile_is_not_taken_for_an_older_event(
+    jetstream, monkeypatch, has_older_event
+):
+    """Lanes restart together. A wrong answer would make one publish its expired events again."""
+    port, find = jetstream.port, StreamApi.find
+    await port.ensure()
+    first = await port.publish(replace(mark_of(reached_at(0, 0)), collection="movies"))
+    await _grow(jetstream, 10_000 if has_older_event else 0)
+    fence = await port.publish(batch_of(jetstream, 1, 2))
+    await jetstream.ask("STREAM.PURGE", {"filter": f"{jetstream.name}.users.>"})
+
+    async def find_after_a_new_marker(api, query):
+        monkeypatch.setattr(StreamApi, "find", find)
+        await port.publish(replace(mark_of(reached_at(0, first)), collection="movies"))
+        return await find(api, query)
+
+    monkeypatch.setattr(StreamApi, "find", find_after_a_new_marker)
+    assert await port.has_removed(fence - 1, not_before_s=None) != has_older_event
+
+
 async def test_releasing_a_far_marker_never_uncovers_it(jetstream, connect, nats_session):
     """If the released marker expired, a stalled owner's fence would be valid again."""
     await _leave_behind(jetstream, connect)
