@@ -1,4 +1,4 @@
-"""Generates the manual's tables of settings and metrics from their declarations in the code.
+"""Generates the manual's tables of settings, metrics and problems from the code.
 
 In a page, a generated part lies between `<!-- NAME: ... -->` and `<!-- end -->`.
 """
@@ -12,6 +12,7 @@ from pathlib import Path
 
 from mnc.cluster.status import ClusterTelemetry
 from mnc.config import SettingDescription, setting_descriptions
+from mnc.problems import SEVERITIES, Kind, Readiness
 from mnc.telemetry.metrics import Metrics
 
 FOLDER = Path(__file__).parents[1] / "docs"
@@ -56,10 +57,20 @@ def _metrics() -> Iterator[str]:
             yield f"| `{name}` | {_with_code_spans(help_text)} |"
 
 
+def _problems() -> Iterator[str]:
+    yield from ("| Code and runbook | Severity | Cause | Remedy |", "| --- | --- | --- | --- |")
+    for kind in sorted(Kind, key=lambda it: (SEVERITIES.index(it.severity), it.code)):
+        link = kind.runbook.removeprefix("docs/").removeprefix("problems.md")
+        severity = kind.severity + (", unready" if kind.readiness is Readiness.UNREADY else "")
+        cause, remedy = map(_with_code_spans, (kind.cause, kind.remedy))
+        yield f"| [`{kind.code}`]({link}) | {severity} | {cause} | {remedy} |"
+
+
 _PARTS: Mapping[str, Callable[[], Iterator[str]]] = {
     "settings": _settings,
     "sections": _sections,
     "metrics": _metrics,
+    "problems": _problems,
 }
 
 

@@ -39,7 +39,25 @@ class Alert:
     description: str
 
 
+_SEE_STATUS = "`mnc status` and the web UI show what is affected, the cause and the remedy."
+
 ALERTS: Sequence[Alert] = (
+    Alert(
+        name="MncCriticalProblem",
+        severity="critical",
+        expr='max by (namespace, code) (mnc_problems{severity="critical"}) > 0',
+        lasting="2m",
+        summary="mnc reports the critical problem {{ $labels.code }}",
+        description=f"Changes don't arrive, are lost, or soon will be. {_SEE_STATUS}",
+    ),
+    Alert(
+        name="MncProblem",
+        severity="warning",
+        expr='max by (namespace, code) (mnc_problems{severity="warning"}) > 0',
+        lasting="15m",  # longer than a rolling restart
+        summary="mnc reports the problem {{ $labels.code }}",
+        description=_SEE_STATUS,
+    ),
     Alert(
         name="MncAllInstancesDown",
         severity="critical",
@@ -58,8 +76,8 @@ ALERTS: Sequence[Alert] = (
         lasting="2m",
         summary="{{ $labels.pod }} {{ $labels.instance }} is down",
         description=(
-            "Prometheus can't scrape this instance. The other instances have taken over its "
-            "collections, but the cluster may not survive another failure."
+            "Prometheus can't scrape this instance. The others take over its collections only "
+            "while a majority of the instances is running."
         ),
     ),
     Alert(
@@ -78,8 +96,8 @@ ALERTS: Sequence[Alert] = (
         summary="The mnc cluster has no leader",
         description=(
             "The cluster has lost its quorum: fewer than a majority of RAFT_CLUSTER_SIZE "
-            "instances can communicate through NATS. Publishing continues, but there is no "
-            "failover."
+            "instances can communicate through NATS. The collections of the missing instances "
+            "aren't published."
         ),
     ),
     Alert(
@@ -109,11 +127,9 @@ ALERTS: Sequence[Alert] = (
     Alert(
         name="MncCollectionStopped",
         severity="critical",
-        # Changes are held back on purpose during a snapshot.
         expr=(
             f"max by ({_LANE}) (mnc_lane_capturing) == 0 "
-            f"unless max by ({_LANE}) (mnc_lane_paused) > 0 "
-            f"unless max by ({_LANE}) (mnc_snapshot_estimated_documents) > 0"
+            f"unless max by ({_LANE}) (mnc_lane_paused) > 0"
         ),
         lasting="2m",
         summary=f"Changes of {_COLLECTION} are not being captured",
@@ -130,8 +146,8 @@ ALERTS: Sequence[Alert] = (
         lasting="5m",
         summary=f"Changes of {_COLLECTION} are captured, but not published",
         description=(
-            "The stream isn't acknowledging events. The /readyz endpoint of the instance that "
-            "owns the collection gives the reason."
+            "The stream isn't acknowledging events, or they wait for a stalled snapshot. "
+            "`mnc status` gives the reason."
         ),
     ),
     Alert(

@@ -20,6 +20,12 @@ class Panel:
 
 ROWS: Mapping[str, Sequence[Panel]] = {
     "Overview": (
+        Panel("Problems", "short", [Level(metric="mnc_problems", by=("code",), hides_zero=True)]),
+        Panel(
+            "Time left in the oplog",
+            "s",
+            [Level(metric="mnc_oplog_time_left_seconds", by=LANE, over="min")],
+        ),
         Panel(
             "Instances by version",
             "short",
@@ -66,6 +72,16 @@ ROWS: Mapping[str, Sequence[Panel]] = {
         ),
         Panel("Time until full", "s", [Level(metric="mnc_stream_full_in_seconds", by=("stream",))]),
         Panel("Subjects", "short", [Level(metric="mnc_stream_subjects", by=("stream",))]),
+        Panel(
+            "Consumers' backlog",
+            "short",
+            [Level(metric="mnc_consumer_backlog_messages", by=("stream", "consumer"))],
+        ),
+        Panel(
+            "Consumers' time left",
+            "s",
+            [Level(metric="mnc_consumer_time_left_seconds", by=("stream", "consumer"), over="min")],
+        ),
     ),
     "Snapshots": (
         Panel(

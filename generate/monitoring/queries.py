@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal, assert_never
 
 from mnc.cluster.status import ClusterTelemetry
-from mnc.telemetry.metrics import Metrics
+from mnc.telemetry.metrics import OPLOG_TIME_LEFT, Metrics
 
 LANE = ("database", "collection")
 INSTANCE = ("pod", "instance")
@@ -33,7 +33,7 @@ def families() -> Mapping[str, Family]:
     }
     by_collection = {
         family.name: Family(kind=family.kind, help_text=family.help_text)
-        for family in metrics.by_collection
+        for family in (*metrics.by_collection, OPLOG_TIME_LEFT)
     }
     return {**per_instance, **by_collection}
 
@@ -60,10 +60,11 @@ class Level:
 
     metric: str
     by: tuple[str, ...] = ()
-    over: Literal["count", "max", "sum"] = "max"
+    over: Literal["count", "max", "min", "sum"] = "max"
     """The aggregation over the labels that aren't in `by`."""
     named: str = ""
     """The text before the labels in the legend, for panels with several queries."""
+    hides_zero: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -126,7 +127,7 @@ def _aggregated(query: Query, family: Family, where: str) -> str:
             return f"sum{by} ({growth(f'{metric}_total{{{where}}}', '$__rate_interval')})"
         case Level(over=over):
             suffix = "_info" if family.kind == "info" else ""
-            return f"{over}{by} ({metric}{suffix}{{{where}}})"
+            return f"{over}{by} ({metric}{suffix}{{{where}}}){' > 0' * query.hides_zero}"
         case Age():
             return f"time() - max{by} ({metric}{{{where}}})"
         case Quantile(of=of):

@@ -14,7 +14,7 @@ _RECEIVERS = {"observer", "telemetry", "_telemetry", "telemetries"}
 _HANDLES = {"open", "tracer", "tracing", "metrics"}
 """The attributes that only lead to another part of telemetry."""
 
-_SHOWN = {"statuses", "released"}
+_SHOWN = {"current", "problems", "released"}
 """What `/status` and the other instances display."""
 
 

@@ -1,6 +1,7 @@
 """The drivers with which `build_service` builds the real service on fakes."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 from tests.fakes.discovery import FakeDiscoverySource
 from tests.fakes.documents import FakeDocuments
@@ -64,6 +65,7 @@ class _CompleteBucket:
     """A `KvBucket` that needs no maintenance. Only a real nats-server fills a bucket."""
 
     is_checked = True
+    retention = SimpleNamespace(warnings=())
 
     async def ensure(self, generation, **_):
         return False

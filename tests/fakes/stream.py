@@ -9,6 +9,7 @@ Batches that have arrived are stored in order on the next access to the stream.
 """
 
 import heapq
+import math
 from dataclasses import dataclass, field, replace
 from itertools import count
 
@@ -25,6 +26,7 @@ from mnc.nats.writers.batch_limit import BatchLimit
 from mnc.position.fence import fenced_by_marker
 from mnc.position.format import read_backfill, read_marker, write_backfill, write_marker
 from mnc.position.model import Position, StreamPosition
+from mnc.position.vanished import StreamHistory
 
 _MAX_PAYLOAD_BYTES = 1024 * 1024
 
@@ -228,6 +230,11 @@ class FakeStream:
         """See `JetStream.last_seq`."""
         await self._answer()
         return StreamSeq(self._last_seq)
+
+    async def history(self):
+        """See `JetStream.history`. Only its sequence numbers reveal that it was replaced."""
+        await self._answer()
+        return StreamHistory(0, self._last_seq, -math.inf, (-math.inf, math.inf))
 
     async def reaches_back(self, to_s):
         """See `JetStream.reaches_back`."""

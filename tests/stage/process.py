@@ -247,7 +247,8 @@ class Process(SingleInstance):
     async def apply_requests(self):
         """Notice what operators ask; return the paused collections."""
         requests = await self._world.store.all_requests(also=self.supervisor.paused())
-        return [it.collection for it in self.supervisor.apply_requests(requests)]
+        self.supervisor.apply_requests(requests)
+        return [it.collection for it, asked in requests.items() if asked.must_pause]
 
     def stop(self):
         self.supervisor.stop()

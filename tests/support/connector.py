@@ -76,8 +76,12 @@ class ConnectorProcess:
         return [line for line in self.lines() if line["event"] == event]
 
     def troubles(self):
-        """Return the warnings and errors that it has logged so far."""
-        return [line for line in self.lines() if line["level"] in ("warning", "error")]
+        """Return the warnings and errors that it has logged so far.
+
+        Whether a minor problem lasts long enough to be logged depends on the machine's speed.
+        """
+        lines = [it for it in self.lines() if it.get("severity", "critical") == "critical"]
+        return [line for line in lines if line["level"] in ("warning", "error")]
 
     def said(self):
         """Return its whole output, including lines that aren't log events."""

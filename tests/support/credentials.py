@@ -90,9 +90,9 @@ class Authority:
         self.path = folder / "ca.pem"
         self._ca.cert_pem.write_to_path(self.path)
 
-    def issue(self, name):
+    def issue(self, name, **options):
         """Make a certificate for a host, an address or, with an @ in it, a client."""
-        made = self._ca.issue_cert(name)
+        made = self._ca.issue_cert(name, **options)
         paths = Certificates(cert=self._folder / f"{name}.pem", key=self._folder / f"{name}.key")
         made.cert_chain_pems[0].write_to_path(paths.cert)
         made.private_key_pem.write_to_path(paths.key)

@@ -59,18 +59,19 @@ class GuardedMongod:
 
 
 @contextmanager
-def guarded_mongod(data_dir, *args, subjects=(), tls=""):
+def guarded_mongod(data_dir, *args, subjects=(), tls="", **options):
     """Run a mongod with these arguments that requires authentication.
 
     `subjects` are those of the client certificates that get the privileges of `writer`. `tls` has
-    the connection string options that clients need because of the arguments.
+    the connection string options that clients need because of the arguments. `options` are those
+    of `start_mongod`.
     """
     key = data_dir / "key"
     data_dir.mkdir(parents=True)
     key.write_text("c2VjcmV0" * 2)
     key.chmod(0o400)
     # Initiate the replica set and create its users before enabling authentication.
-    open_server = start_mongod(data_dir, repl_set=_SET_NAME, program=mongodb_program())
+    open_server = start_mongod(data_dir, repl_set=_SET_NAME, program=mongodb_program(), **options)
     try:
         _create_users(open_server.uri, subjects)
     finally:

@@ -33,7 +33,7 @@ _ANY_MONGODB_WILL_DO = (
     *("*/test_aged_commands.py", "*/test_interface.py", "*/test_notices.py", "*/test_web_ui*"),
     *("faults/test_broker*", "faults/test_nats*", "faults/test_old_servers.py"),
     *("faults/test_clients*", "faults/test_sink.py", "faults/test_cluster*"),
-    *("faults/test_memory.py", "faults/test_upgrade.py"),
+    *("faults/test_memory.py", "faults/test_upgrade.py", "faults/drill/*"),
     "faults/test_mongo_upgrade.py",  # it chooses its own versions
 )
 """Tests for which MongoDB is only a source of events, so another version would show nothing new."""

@@ -18,6 +18,13 @@ TIMERS = {
         "service.notices._LASTING_S": 6,
         "service.notices._LASTING_PERMANENT_S": 3,
     },
+    "problems": {
+        "service.health.problem_tracker._INTERVAL_S": 0.5,
+        "service.health.problem_tracker._LASTING_S": 2,
+        "service.health.problem_tracker._ENDED_AFTER_S": 3,
+        "service.notices._CHECK_HISTORY_S": 2,
+        "service.problem_notices._WARNING_LASTS_S": 2,
+    },
     "quiet checkpoints": {"lane.idle_lanes.ROUND_S": 3, "lane.idle_lanes._CHECK_S": 1},
     "releases": {
         "nats.markers.released_markers._RELEASED_TTL": "2s",
@@ -27,6 +34,15 @@ TIMERS = {
     "requests": {"service.request_polling._INTERVAL_S": 0.5},
     "retries": {"backoff.RESTART.max_s": 4, "service.kv_buckets._RETRY_PERMANENT_S": 4},
     "stalls": {"capture.progress.STALL_S": 12},
+    "watches": {
+        "service.health.dead_letter_watch._INTERVAL_S": 1,
+        "service.health.loss_watch._INTERVAL_S": 0.5,
+        "service.health.oplog_watch._INTERVAL_S": 1,
+        "service.health.oplog_watch._MEASURE_BEHIND_S": 2,
+        "service.health.peer_watch._INTERVAL_S": 0.5,
+        "service.stream_monitor._INTERVAL_S": 1,
+        "service.stream_upkeep._CHECK_EVERY_S": 1,
+    },
 }
 """The short values of each group of timers, by their paths below the package `mnc`."""
 

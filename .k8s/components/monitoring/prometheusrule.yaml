@@ -7,6 +7,25 @@ spec:
   groups:
   - name: mnc
     rules:
+    - alert: MncCriticalProblem
+      expr: max by (namespace, code) (mnc_problems{severity="critical"}) > 0
+      for: 2m
+      labels:
+        severity: critical
+      annotations:
+        summary: mnc reports the critical problem {{ $labels.code }}
+        description: Changes don't arrive, are lost, or soon will be. `mnc status` and the web UI show
+          what is affected, the cause and the remedy.
+        runbook_url: docs/operations.md#mnccriticalproblem
+    - alert: MncProblem
+      expr: max by (namespace, code) (mnc_problems{severity="warning"}) > 0
+      for: 15m
+      labels:
+        severity: warning
+      annotations:
+        summary: mnc reports the problem {{ $labels.code }}
+        description: '`mnc status` and the web UI show what is affected, the cause and the remedy.'
+        runbook_url: docs/operations.md#mncproblem
     - alert: MncAllInstancesDown
       expr: absent(up{job="mnc"} == 1)
       for: 1m
@@ -24,8 +43,8 @@ spec:
         severity: warning
       annotations:
         summary: '{{ $labels.pod }} {{ $labels.instance }} is down'
-        description: Prometheus can't scrape this instance. The other instances have taken over its collections,
-          but the cluster may not survive another failure.
+        description: Prometheus can't scrape this instance. The others take over its collections only
+          while a majority of the instances is running.
         runbook_url: docs/operations.md#mncinstancedown
     - alert: MncInstanceNotReady
       expr: kube_pod_status_ready{condition="true", pod=~"mnc-[0-9]+"} == 0
@@ -44,7 +63,7 @@ spec:
       annotations:
         summary: The mnc cluster has no leader
         description: 'The cluster has lost its quorum: fewer than a majority of RAFT_CLUSTER_SIZE instances
-          can communicate through NATS. Publishing continues, but there is no failover.'
+          can communicate through NATS. The collections of the missing instances aren''t published.'
         runbook_url: docs/operations.md#mncnoleader
     - alert: MncLeaderChanges
       expr: max by (namespace) (increase(mnc_raft_elections_total[15m])) > 3
@@ -69,8 +88,7 @@ spec:
         runbook_url: docs/operations.md#mncinstancestalls
     - alert: MncCollectionStopped
       expr: max by (namespace, database, collection) (mnc_lane_capturing) == 0 unless max by (namespace,
-        database, collection) (mnc_lane_paused) > 0 unless max by (namespace, database, collection) (mnc_snapshot_estimated_documents)
-        > 0
+        database, collection) (mnc_lane_paused) > 0
       for: 2m
       labels:
         severity: critical
@@ -88,8 +106,8 @@ spec:
       annotations:
         summary: Changes of {{ if $labels.collection }}{{ $labels.database }}.{{ $labels.collection }}{{
           else }}some other collection{{ end }} are captured, but not published
-        description: The stream isn't acknowledging events. The /readyz endpoint of the instance that
-          owns the collection gives the reason.
+        description: The stream isn't acknowledging events, or they wait for a stalled snapshot. `mnc
+          status` gives the reason.
         runbook_url: docs/operations.md#mncnothingstored
     - alert: MncCollectionLags
       expr: histogram_quantile(0.9, sum by (namespace, database, collection, le) (rate(mnc_lag_seconds_bucket[5m])))

@@ -7,6 +7,7 @@ from mnc.cluster import messages
 from mnc.cluster.messages import Stamp
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.subscriptions import Msg
+from mnc.problems import Kind
 
 _LISTEN_S = 0.7
 """How long to listen, which is long enough to hear every running instance.
@@ -67,4 +68,5 @@ def instance_finding(heard: int, *, size: int, has_group: bool) -> Finding:
         there,
         f"start more: capture begins when {wanted} instances run; for a single instance, "
         "set RAFT_CLUSTER_SIZE=1",
+        Kind.NO_QUORUM,
     )

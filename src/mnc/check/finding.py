@@ -4,6 +4,9 @@ from dataclasses import dataclass
 from functools import partialmethod
 from typing import Literal
 
+from mnc.errors import MncError
+from mnc.problems import Kind, kind_of
+
 Area = Literal["settings", "MongoDB", "NATS"]
 
 Level = Literal["ok", "unknown", "warning", "problem"]
@@ -22,6 +25,8 @@ class Finding:
     found: str
     remedy: str = ""
     """What to do, with the setting's name or the command; may be empty."""
+    code: str = ""
+    """The code with which `mnc serve` reports this problem; empty for a mere recommendation."""
 
 
 @dataclass(frozen=True)
@@ -31,9 +36,16 @@ class Check:
     area: Area
     name: str
 
-    def at(self, level: Level, found: str, remedy: str = "") -> Finding:
-        """Return a finding of any level."""
-        return Finding(area=self.area, check=self.name, level=level, found=found, remedy=remedy)
+    def at(self, level: Level, found: str, remedy: str = "", kind: Kind | None = None) -> Finding:
+        """Return a finding of any level. A `kind` supplies the code, and the default remedy."""
+        code, remedy = (kind.code, remedy or kind.remedy) if kind else ("", remedy)
+        return Finding(
+            area=self.area, check=self.name, level=level, found=found, remedy=remedy, code=code
+        )
+
+    def failed(self, error: MncError, kind: Kind | None = None) -> Finding:
+        """Return an error as a problem."""
+        return self.at("problem", error.message, error.remedy, kind or kind_of(error))
 
     ok = partialmethod(at, "ok")
     unknown = partialmethod(at, "unknown")

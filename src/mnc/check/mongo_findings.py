@@ -20,6 +20,7 @@ from mnc.formatting import (
     format_version,
 )
 from mnc.model import ClusterTime
+from mnc.problems import Kind, kind_of
 
 _TESTED_VERSION = (6, 0)
 """The oldest version that the tests run on. The driver also supports 4.4."""
@@ -121,12 +122,14 @@ def majority(status: Mapping[str, Any] | None, lag_s: float | None) -> Finding:
         return check.problem(
             f"{needed} members must acknowledge a write, but only {with_data} are up",
             f"start {', '.join(down)}; events are only published once they are majority-committed",
+            Kind.MONGO_DELAYED,
         )
     if lag_s is not None and lag_s > _MAJORITY_LAG_MAX_S:
         return check.problem(
             f"the majority commit point is {format_duration(lag_s)} behind",
             "use rs.status() to find members that are down or lagging; events are only published "
             "once they are majority-committed",
+            Kind.MONGO_DELAYED,
         )
     if down:
         return check.warning(
@@ -175,7 +178,7 @@ def change_streams(
             # Only a warning: it may be a running instance of mnc that has used up the limit.
             yield check.warning(f"{where}: {message}; {needs}", remedy)
         else:
-            yield check.problem(f"{where}: {message}", remedy)
+            yield check.problem(f"{where}: {message}", remedy, kind_of(errors[names[0]]))
     if not databases_of:
         if ".mongodb.net" in address:
             needs += "; Atlas allows 5 on an M0, 10 on a Flex cluster, 100 on M10 and M20"
@@ -204,6 +207,7 @@ def checkpoints(
             f"the user in MONGO_URI lacks {' and '.join(missing)} on {name}",
             "grant these privileges on the checkpoint collection "
             f"(MONGO_RESUME_TOKENS_COLLECTION), or the role readWrite on {database}",
+            Kind.CHECKPOINT_FAILING,
         )
     if has_globs and "remove" not in granted and auth_info["authenticatedUsers"]:
         return check.warning(
@@ -215,7 +219,9 @@ def checkpoints(
 
 def connector_conflict(conflict: Reason) -> Finding:
     """Report that two connectors affect each other through their checkpoint collection."""
-    return Check("MongoDB", "resume tokens").problem(conflict.message, conflict.remedy)
+    return Check("MongoDB", "resume tokens").problem(
+        conflict.message, conflict.remedy, Kind.CHECKPOINTS_SHARED
+    )
 
 
 def oplog(oplog: Oplog | None, *, is_sharded: bool = False) -> Finding:
@@ -286,6 +292,7 @@ def collections(
         return check.problem(
             f"{format_names(others)}, and has no change events",
             "remove it from MONGO_WATCH_COLLECTIONS, and watch the underlying collections",
+            Kind.SELECTION_INVALID,
         )
     if not watched:
         return check.ok(
@@ -296,8 +303,7 @@ def collections(
     if missing:
         return check.warning(
             f"not in {format_databases(databases)} yet: {format_names(missing)}",
-            "if they should exist, check MONGO_WATCH_COLLECTIONS and the database in "
-            "MONGO_URI; otherwise mnc watches them from their first document on",
+            kind=Kind.COLLECTION_MISSING,
         )
     return check.ok(f"{format_names(watched)} in {format_databases(databases)}")
 

@@ -26,7 +26,13 @@ from mnc.nats.config.payload_bucket import Bucket
 from mnc.nats.config.stream_config import BATCH_FLAGS, common, covers, moves, overlap
 from mnc.nats.config.stream_usage import Reading, UsageHistory
 from mnc.nats.connection.client import WEBSOCKET_PORTS, PatchedClient
-from mnc.nats.connection.failures import BATCH_INCOMPLETE, error_code, parse_reply, raise_error
+from mnc.nats.connection.failures import (
+    BATCH_INCOMPLETE,
+    STORAGE_FULL,
+    check_leader,
+    parse_reply,
+    raise_error,
+)
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import REFUSED, StreamApi
 from mnc.nats.connection.subscriptions import Msg
@@ -38,6 +44,7 @@ from mnc.nats.setup.publishing_mode import BatchPlan, check_servers, plan_for, p
 from mnc.nats.setup.remote_stream import check_remote_stream
 from mnc.nats.setup.republishing import check_republishing
 from mnc.position.model import BucketGeneration, StreamPosition
+from mnc.problems import Kind
 
 _Answer = dict[str, Any]
 
@@ -68,9 +75,13 @@ async def check_nats(
         await session.wait_connected()
     if scope.cancelled_caught:
         reason = session.last_error or "no answer in time"
-        remedy = "" if "NATS_" in reason else "start the server, or correct NATS_SERVER_URL"
+        remedy = (
+            ""
+            if "NATS_" in reason or "certificate" in reason
+            else "start the server, or correct NATS_SERVER_URL"
+        )
         error = SinkUnavailableError(f"NATS can't be reached: {reason}", remedy=remedy)
-        return [findings.problem("reachable", error)], None
+        return [findings.problem("reachable", error, Kind.NATS_UNREACHABLE)], None
     streams = {name: _StreamChecks(session, settings, name, deadline) for name in settings.streams}
     for namespace in watched:
         streams[settings.stream_of(namespace)].watched.append(namespace)
@@ -161,6 +172,7 @@ class _StreamChecks:
         info, refused = None, None
         if not isinstance(found, SinkError):
             try:
+                check_leader(found)
                 await check_remote_stream(self._session, self._stream, stored)
                 info = found
             except SinkError as error:
@@ -172,7 +184,11 @@ class _StreamChecks:
         for_payloads = self._needed_for_payloads(others) if self.keeps_payloads else ()
         self.findings.append(findings.permissions(self._denied(needed), self._denied(for_payloads)))
         if refused is not None:
-            self.findings.append(findings.problem("JetStream", refused))
+            self.findings.append(
+                findings.problem(
+                    "JetStream", refused, Kind.STREAM_UNAVAILABLE if refused.is_transient else None
+                )
+            )
             return
         self.markers = {} if config is None else await self._read_markers()
         moved_to = config["subject_transform"]["dest"] if config and moves(config, stored) else ""
@@ -204,7 +220,10 @@ class _StreamChecks:
             self.findings.append(findings.limits(expected))
             return
         takes_batches = plan.refusal is None and not self._lacks_for_batches(info["config"])
-        has_full_disk = takes_batches and await self._has_full_disk()
+        rejection = await self._probe_storage() if takes_batches else None
+        has_full_disk = rejection is not None and rejection.code == BATCH_INCOMPLETE
+        if rejection is not None and rejection.code in STORAGE_FULL:
+            self.findings.append(findings.problem("server storage", rejection))
         self.findings += self._contents({**info, "config": expected}, has_full_disk=has_full_disk)
         self.findings += await self._retention(info, expected, others, quota)
         self.findings += self._buckets(info, others)
@@ -349,7 +368,11 @@ class _StreamChecks:
             oldest_at_s = await oldest_event_at_s(MessageLookup(api, is_optional=True), info)
             age_s = None if oldest_at_s is None else max(broker_time_s(info) - oldest_at_s, 0)
             reading = Reading(events=info, payloads=payloads, oldest_event_age_s=age_s, quota=quota)
-            found.insert(0, findings.usage(UsageHistory().add(reading, now_s=0)))
+            usage = UsageHistory().add(reading, now_s=0)
+            # A full payload bucket stops only the collections that have a large event.
+            events = UsageHistory().add(replace(reading, payloads=None), now_s=0)
+            stays_full = events["full_in_s"] == 0 and expected == info["config"]
+            found.insert(0, findings.usage(usage, stays_full=stays_full))
         return found
 
     def _note_changed_streams(self, kept: Sequence[tuple[Mapping[str, Any], Retention]]) -> None:
@@ -412,7 +435,10 @@ class _StreamChecks:
                 )
             if refusal is not None:
                 refusals[refusal.message] = refusal
-        return [findings.problem("buckets", refusal) for refusal in refusals.values()]
+        return [
+            findings.problem("buckets", refusal, Kind.BUCKET_OUT_OF_SYNC)
+            for refusal in refusals.values()
+        ]
 
     async def _plan_batches(self, found: _Answer | SinkError) -> BatchPlan:
         """Return whether the servers allow atomic batches; assume so if there is no answer."""
@@ -455,23 +481,24 @@ class _StreamChecks:
                 nursery.start_soon(read, namespace)
         return {it: position for it, position in found.items() if position is not None}
 
-    async def _has_full_disk(self) -> bool:
-        """Return whether the server fails to stage an atomic batch on its disk.
+    async def _probe_storage(self) -> SinkError | None:
+        """Return why the server rejects an atomic batch. It checks its limits and its disk first.
 
         The test batch is never stored, because its `REFUSED` headers state an expectation that no
         stream meets.
         """
         subject = marker_subject(self._stream, next(map(self._settings.key_of, self.watched), ""))
         if self._denied([subject]):
-            return False
+            return None
         batch = {"Nats-Batch-Id": "mnc check", "Nats-Batch-Sequence": "1", "Nats-Batch-Commit": "1"}
         try:
             answer = await self._session.request(
                 subject, b"", timeout_s=self._left_s(), headers=batch | REFUSED
             )
-            return error_code(parse_reply(answer.data)) == BATCH_INCOMPLETE
-        except SinkError:
-            return False
+            raise_error(parse_reply(answer.data), stream=self._stream)
+        except SinkError as error:
+            return error
+        return None
 
     def _overlapping(self, names: Sequence[_Answer | SinkError]) -> Collection[str] | None:
         others = set[str]()

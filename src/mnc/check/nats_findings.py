@@ -20,6 +20,7 @@ from mnc.nats.config.stream_config import (
     keep_all_events,
     more_consumers,
 )
+from mnc.problems import Kind
 from mnc.quoting import shell_word
 from mnc.telemetry.status import StreamStatus
 
@@ -43,9 +44,9 @@ _REMOVALS = {
 """How the retention policies other than `limits` remove messages."""
 
 
-def problem(check: str, error: SinkError) -> Finding:
+def problem(check: str, error: SinkError, kind: Kind | None = None) -> Finding:
     """Return an error as a finding."""
-    return Check("NATS", check).problem(error.message, error.remedy)
+    return Check("NATS", check).failed(error, kind)
 
 
 def version(number: tuple[int, ...]) -> Finding:
@@ -68,7 +69,9 @@ def permissions(
     if denied is None:
         return check.unknown("the server doesn't report this user's permissions")
     if denied:
-        return check.problem(f"this user may not publish to {format_names(tuple(denied))}", remedy)
+        return check.problem(
+            f"this user may not publish to {format_names(tuple(denied))}", remedy, Kind.NATS_REJECTS
+        )
     if denied_for_payloads:
         return check.warning(
             "large payloads can't be stored in the object store, because this user may not "
@@ -222,6 +225,7 @@ def storage(config: Config, *, has_full_disk: bool = False) -> Finding:
             "file: nats-server can't write to its disk",
             "free up disk space, then restart nats-server, which stores nothing until it is "
             "restarted",
+            Kind.STREAM_FULL,
         )
     return check.ok(config["storage"])
 
@@ -370,7 +374,7 @@ def retention_differences(
     for each in differences:
         if each.obstacle is not None:
             reason = each.because(each.obstacle.message, each.obstacle.remedy)
-            yield check.warning(reason.message, reason.remedy)
+            yield check.warning(reason.message, reason.remedy, Kind.RETENTION_DIFFERS)
         elif subjects := denied.get(each.stream):
             yield check.problem(
                 f"{each}, and this user may not update the stream",
@@ -382,12 +386,19 @@ def retention_differences(
             )
 
 
-def usage(usage: StreamStatus) -> Finding:
-    """Report the stream's size, and warn if it will soon be full."""
+def usage(usage: StreamStatus, *, stays_full: bool = False) -> Finding:
+    """Report the stream's size, and warn if it will soon be full.
+
+    `stays_full` means that the stream is full, and that the settings wouldn't change that.
+    """
     check = Check("NATS", "usage")
     warning = stream_usage.filling_up(usage)
     found = stream_usage.describe(usage)
-    return check.ok(found) if warning is None else check.warning(found, warning.remedy)
+    if warning is None:
+        return check.ok(found)
+    if stays_full:
+        return check.problem(found, warning.remedy, Kind.STREAM_FULL)
+    return check.warning(found, warning.remedy, Kind.STREAM_FILLING)
 
 
 def account(

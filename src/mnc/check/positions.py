@@ -1,6 +1,9 @@
 """Checks that the oplog still covers the stored position of each collection. Pure."""
 
-from collections.abc import Iterator, Mapping, Sequence
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import filterfalse
+from typing import NamedTuple
 
 from mnc.check.finding import Check, Finding, Level
 from mnc.check.mongo import KnownPositions
@@ -8,10 +11,13 @@ from mnc.check.nats import Markers
 from mnc.config import Settings
 from mnc.errors import CheckpointError, MncError, Recovery, SinkError, SinkRefusedError
 from mnc.formatting import format_duration, format_names
+from mnc.lane.idle_lanes import ROUND_S
 from mnc.model import ClusterTime, Namespace
+from mnc.mongo.read.oplog_window import is_ending
 from mnc.position.foreign import check_database
-from mnc.position.model import StreamPosition
+from mnc.position.model import SavedCheckpoint, StreamPosition
 from mnc.position.resume import resume_from
+from mnc.problems import Kind
 from mnc.quoting import collection_argument
 
 _FUTURE_SLACK_S = 10
@@ -21,6 +27,44 @@ The resume token for the present is always slightly ahead.
 """
 
 _positions = Check("MongoDB", "positions")
+
+
+class _Resolved(NamedTuple):
+    reached: Mapping[Namespace, ClusterTime]
+    errors: Mapping[Namespace, MncError]
+    foreign: Mapping[Namespace, SinkRefusedError]
+
+
+def _resolve(
+    watched: Iterable[Namespace],
+    markers: Markers,
+    stored: Mapping[Namespace, SavedCheckpoint | CheckpointError],
+) -> _Resolved:
+    """Return where each collection would continue, or why it can't."""
+    reached: dict[Namespace, ClusterTime] = {}
+    errors: dict[Namespace, MncError] = {}
+    foreign: dict[Namespace, SinkRefusedError] = {}
+    for namespace in watched:
+        marker, document = markers.get(namespace), stored.get(namespace)
+        if isinstance(marker, StreamPosition):
+            try:
+                check_database(marker, namespace)
+            except SinkRefusedError as error:
+                foreign[namespace] = error
+                continue
+        if isinstance(marker, SinkError):
+            errors[namespace] = marker
+        elif isinstance(document, CheckpointError):
+            errors[namespace] = document
+        elif checkpoint := resume_from(marker, document):
+            reached[namespace] = checkpoint.position.token.cluster_time
+    return _Resolved(reached, errors, foreign)
+
+
+def oldest_position(markers: Markers, in_mongo: KnownPositions) -> ClusterTime | None:
+    """Return the time of the oldest position that can be read, or None."""
+    stored = in_mongo.stored or {}
+    return min(_resolve({*stored, *markers}, markers, stored).reached.values(), default=None)
 
 
 def position_findings(
@@ -39,23 +83,7 @@ def position_findings(
     def names(namespaces: Sequence[Namespace]) -> str:
         return format_names([settings.key_of(it) for it in namespaces])
 
-    reached: dict[Namespace, ClusterTime] = {}
-    errors: dict[Namespace, MncError] = {}
-    foreign: dict[Namespace, SinkRefusedError] = {}
-    for namespace in watched:
-        marker, document = markers.get(namespace), stored.get(namespace)
-        if isinstance(marker, StreamPosition):
-            try:
-                check_database(marker, namespace)
-            except SinkRefusedError as error:
-                foreign[namespace] = error
-                continue
-        if isinstance(marker, SinkError):
-            errors[namespace] = marker
-        elif isinstance(document, CheckpointError):
-            errors[namespace] = document
-        elif checkpoint := resume_from(marker, document):
-            reached[namespace] = checkpoint.position.token.cluster_time
+    reached, errors, foreign = _resolve(watched, markers, stored)
     if errors:
         yield _unreadable({settings.key_of(it): error for it, error in errors.items()})
     yield from (_positions.problem(it.message, it.remedy) for it in foreign.values())
@@ -68,13 +96,23 @@ def position_findings(
             f"the positions of {names(ahead)} are in the future, according to this "
             "MongoDB's cluster time",
             "check that MONGO_URI names the cluster whose events are in NATS_STREAM_NAME",
+            Kind.POSITION_LOST,
         )
     if lost:
         yield _positions.problem(
             f"the oplog no longer reaches back to the positions of {names(lost)}",
             "check that MONGO_URI names the cluster whose events are in NATS_STREAM_NAME; "
             "if it does, events are lost, and MONGO_ON_HISTORY_LOST decides how to continue",
+            Kind.POSITION_LOST,
         )
+    lags_s = {it: now.seconds - reached[it].seconds for it in known}
+    window_s = math.inf if in_mongo.window_s is None else in_mongo.window_s
+    # A quiet collection's checkpoint is older than its position in a running instance.
+    if ending := [it for it in known if is_ending(lag_s=lags_s[it] - ROUND_S, window_s=window_s)]:
+        known = [*filterfalse({*ending}.__contains__, known)]
+        left = format_duration(max(window_s - max(lags_s.values()), 1))
+        text = f"{names(ending)}: {Kind.OPLOG_ENDING.cause}, in about {left}"
+        yield _positions.warning(text, kind=Kind.OPLOG_ENDING)
     if known:
         with_snapshots = (it for it in known if settings.for_collection(it).takes_snapshots)
         example = next(map(settings.key_of, with_snapshots), None)

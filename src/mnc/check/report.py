@@ -10,6 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from mnc.check.finding import Finding
+from mnc.problems import KINDS
 from mnc.quoting import printable
 
 _STYLES = {"ok": "green", "unknown": "cyan", "warning": "yellow", "problem": "bold red"}
@@ -25,6 +26,13 @@ def _conclusion(findings: Sequence[Finding]) -> str:
     """Return whether `mnc serve` can run, with the numbers of problems and warnings."""
     counts = Counter(finding.level for finding in findings)
     warnings = f"{counts['warning']} warning{'' if counts['warning'] == 1 else 's'}"
+    # Without a quorum, the instances may just not have been started yet.
+    critical = sorted(
+        {it.code for it in findings if it.code and KINDS[it.code].severity == "critical"}
+        - {"no_quorum"}
+    )
+    if critical and not counts["problem"]:
+        return f"`mnc serve` can run with these settings, but attend to {', '.join(critical)} now."
     if not counts["problem"]:
         return f"No problems and {warnings}: `mnc serve` can run with these settings."
     problems = f"{counts['problem']} problem{'' if counts['problem'] == 1 else 's'}"
@@ -40,6 +48,8 @@ def _area_table(area: str, findings: Iterable[Finding]) -> Table:
     for finding in findings:
         # As Text, because rich would interpret markup in a string.
         found = Text(printable(finding.found))
+        if finding.code:
+            found.append(f" [{finding.code}]", style="dim")
         if finding.remedy:
             found.append(f"\n-> {printable(finding.remedy)}", style="italic")
         table.add_row(Text(finding.level, _STYLES[finding.level]), Text(finding.check), found)

@@ -3,9 +3,12 @@
 import click
 
 from mnc.cli.command_settings import SETTINGS_HELP
+from mnc.cli.output import tell
 from mnc.cli.requests import Request, collections_argument, json_option, no_wait_option, submit
 from mnc.errors import CheckpointRefusedError
+from mnc.model import Namespace
 from mnc.mongo.checkpoints.requests import MongoRequests, RequestState
+from mnc.problems import Kind
 
 
 @click.command(epilog=SETTINGS_HELP)
@@ -15,8 +18,8 @@ from mnc.mongo.checkpoints.requests import MongoRequests, RequestState
 def pause(collections: tuple[str, ...], *, no_wait: bool, as_json: bool) -> None:
     """Pause publishing for collections until `mnc resume`, even across restarts.
 
-    Their changes wait in MongoDB's oplog, so resume them within the oplog window. The connector
-    logs a warning before the window runs out.
+    Their changes wait in MongoDB's oplog, so resume them within the oplog window. `mnc status`
+    shows how much time is left.
     """
     request = Request(store=MongoRequests.pause, is_done=_is_paused, done="paused")
     submit(collections, request, no_wait=no_wait, as_json=as_json)
@@ -38,5 +41,14 @@ def _is_paused(state: RequestState) -> bool:
 @json_option
 def resume(collections: tuple[str, ...], *, no_wait: bool, as_json: bool) -> None:
     """Resume paused collections from where they stopped."""
-    request = Request(store=MongoRequests.resume, is_done=lambda it: it.is_running, done="resumed")
+    request = Request(store=_resume, is_done=lambda it: it.is_running, done="resumed")
     submit(collections, request, no_wait=no_wait, as_json=as_json)
+
+
+async def _resume(requests: MongoRequests, namespace: Namespace) -> bool:
+    if await requests.has_outlasted_oplog(namespace):
+        tell(
+            f"{namespace}: {Kind.OPLOG_OVERRUN.cause}; by default, the collection stops: "
+            f"{Kind.POSITION_LOST.remedy}"
+        )
+    return await requests.resume(namespace)

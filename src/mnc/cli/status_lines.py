@@ -9,9 +9,10 @@ from datetime import timedelta
 from typing import NamedTuple
 
 from mnc.cli.event_format import format_lag
-from mnc.formatting import format_bytes, format_duration
+from mnc.formatting import format_bytes, format_duration, format_names
 from mnc.quoting import printable
 from mnc.telemetry.status import ClusterStatus, CollectionStatus, Member, Status, StreamStatus
+from mnc.telemetry.troubles import grouped, severity_of
 
 _TROUBLES_SHOWN = 10
 
@@ -54,6 +55,47 @@ def sections(status: Status, reasons: Sequence[str]) -> Iterator[Section]:
     counted = [it for it in status.get("streams", ()) if "subjects" in it]
     rows = [(it["stream"], subjects_cell(it)) for it in counted]
     yield Section("subjects", ("stream", "subjects"), rows)
+    yield consumer_section(status)
+    rows = [
+        (without_home(it["collection"], home), time_left_cell(left_s))
+        for it in (*own, *others)
+        if (left_s := it.get("oplog_time_left_s")) is not None
+    ]
+    yield Section("time left in the oplog", ("collection", "time left"), rows)
+    problems = [
+        (severity_of(it), it.get("code", ""), affected(names, home), it["problem"], it["remedy"])
+        for it, names in grouped(status.get("troubles", ()), all_collections(status))
+        if "code" in it
+    ]
+    yield Section("problems", ("severity", "code", "collections", "problem", "remedy"), problems)
+
+
+def all_collections(status: Status) -> Sequence[CollectionStatus]:
+    """Return the collections of all instances, and the released ones."""
+    others, released = status.get("other_collections", ()), status.get("released_collections", ())
+    return [*status["collections"], *others, *released]
+
+
+def affected(names: Iterable[str], home: str) -> str:
+    """Return the first few of a problem's collections."""
+    return format_names([without_home(it, home) for it in names])
+
+
+def time_left_cell(seconds: int | None) -> str:
+    """Return the time until something is lost."""
+    if seconds is None:
+        return "-"
+    return format_duration(seconds) if seconds else "0 s"
+
+
+def consumer_section(status: Status) -> Section:
+    """Return the backlog of each stream's durable consumers."""
+    rows = [
+        (usage["stream"], it["name"], f"{it['backlog']:,}", time_left_cell(it["time_left_s"]))
+        for usage in status.get("streams", ())
+        for it in usage.get("consumers", ())
+    ]
+    return Section("consumers", ("stream", "consumer", "backlog", "time left"), rows)
 
 
 def stream_section(status: Status) -> Section:
@@ -88,8 +130,10 @@ def instance_facts(status: Status) -> Iterator[tuple[str, str]]:
     yield "version", status["version"]
     yield "uptime", str(timedelta(seconds=int(status["uptime_s"])))
     streams = {status["stream"]: status["publishing"], **status.get("other_streams", {})}
+    found = {it["stream"] for it in status.get("streams", ())}
     for name, publishing in streams.items():
-        yield "stream", f"{name}, {publishing['mode'] or 'not found yet'}"
+        unused = "not used by this instance yet" if name in found else "not found yet"
+        yield "stream", f"{name}, {publishing['mode'] or unused}"
     if loop := status.get("loop"):
         yield "longest stall", f"{loop['longest_s'] * 1000:,.0f} ms, in {loop['during']}"
 

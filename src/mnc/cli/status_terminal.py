@@ -1,28 +1,35 @@
-"""Formats the answer of `/status` for a person: the collections and their problems come first."""
+"""Formats the answer of `/status` for a person: the problems and a summary come first."""
 
-from collections import defaultdict
+from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from rich.console import Group, RenderableType
 from rich.text import Text
 
 from mnc.cli.console import text_table
+from mnc.cli.event_format import format_lag
 from mnc.cli.status_lines import (
     COLLECTION_HEADER,
     Section,
+    affected,
+    all_collections,
     cluster_sections,
     collection_cells,
+    consumer_section,
     instance_facts,
     stream_section,
     subjects_cell,
+    time_left_cell,
     warnings,
-    without_home,
 )
-from mnc.formatting import format_names
+from mnc.problems import Kind
 from mnc.quoting import printable
-from mnc.telemetry.status import ClusterStatus, CollectionStatus, Status
+from mnc.telemetry.event_rate import rate_in
+from mnc.telemetry.status import ClusterStatus, CollectionStatus, Status, Trouble
+from mnc.telemetry.troubles import grouped, most_telling, severity_of, troubles_of, urgency
 
 _PROBLEMS_SHOWN = 10
+_ROWS_SHOWN = 20
 
 _ACTIVE_STATES = {"capturing", "copying", "rewinding"}
 
@@ -37,20 +44,25 @@ _STYLES = {
     "stopped": "bold red",
     "stalled": "bold red",
     "waiting for NATS": "bold red",
-    "error": "bold red",
+    "critical": "bold red",
+    "not found": "yellow",
 }
 
 
-def terminal_status(status: Status, *, shows_raft: bool = False) -> RenderableType:
-    """Return tables of the collections, the problems, the streams and the instance.
+def terminal_status(
+    status: Status, *, shows_raft: bool = False, shows_all: bool = False
+) -> RenderableType:
+    """Return the problems, a summary, and tables of the collections, streams and consumers.
 
-    With `shows_raft`, Raft's state, the members and the assignment of collections follow.
+    Long tables are cut unless `shows_all`, so that the problems stay on the screen. With
+    `shows_raft`, Raft's state, the members and the assignment of collections follow.
     """
-    collections = [*status["collections"], *status.get("other_collections", ())]
-    collections.sort(key=lambda it: (it.get("reason") is None, it["collection"]))
+    collections = sorted(all_collections(status), key=_worst_first)
     sections = [
-        _collections(status, [*collections, *status.get("released_collections", ())]),
-        Section("problems", ("", ""), list(_problems(status, collections))),
+        Section("problems", ("", ""), list(_problems(status, collections, shows_all=shows_all))),
+        Section("summary", ("", ""), list(_summary(status, collections))),
+        _cut(_collections(status, collections), shows_all=shows_all),
+        _cut(consumer_section(status), shows_all=shows_all),
         _streams(status),
         Section("instance", ("", ""), list(_instance(status, shows_raft=shows_raft))),
     ]
@@ -66,11 +78,12 @@ def _collections(status: Status, collections: Sequence[CollectionStatus]) -> Sec
     rows = []
     for collection in collections:
         name, state, *counts, lag = collection_cells(collection, status.get("database", ""))
-        if blocked := _blocked_state(collection, is_nats_down=bool(status.get("nats_error"))):
+        if blocked := _blocked_state(collection, status):
             state, lag = blocked, "-" if lag == "caught up" else lag
         owner = [collection.get("owner", "this instance")] if has_owners else []
-        rows.append([name, state, *counts, lag, *owner])
-    header = (*COLLECTION_HEADER, "owner") if has_owners else COLLECTION_HEADER
+        left = time_left_cell(collection.get("oplog_time_left_s"))
+        rows.append([name, state, *counts, lag, left, *owner])
+    header = (*COLLECTION_HEADER, "oplog left", *(["owner"] if has_owners else []))
     return Section("collections", header, rows)
 
 
@@ -81,47 +94,51 @@ def _streams(status: Status) -> Section:
     return Section(title, (*header, "subjects"), with_subjects)
 
 
-def _blocked_state(collection: CollectionStatus, *, is_nats_down: bool) -> str | None:
+def _blocked_state(collection: CollectionStatus, status: Status) -> str | None:
     """Return the state to show for a collection that is reading but can't publish, or None.
 
     `/status` says "capturing" for as long as the change stream is open, even during an outage.
     """
     if collection["state"] not in _ACTIVE_STATES:
         return None
-    if is_nats_down:
+    if status.get("nats_error"):
         return "waiting for NATS"
+    if any(it.get("code") == Kind.COLLECTION_MISSING.code for it in troubles_of(collection)):
+        return "not found"
     return None if collection.get("reason") is None else "stalled"
 
 
-def _problems(status: Status, collections: Sequence[CollectionStatus]) -> Iterator[tuple[str, str]]:
-    """Yield the severity and the text of each problem, errors first."""
+def _problems(
+    status: Status, collections: Sequence[CollectionStatus], *, shows_all: bool
+) -> Iterator[tuple[str, str]]:
+    """Yield the severity and the text of each problem, the worst first."""
+    groups = grouped(_instance_troubles(status), collections)
+    shown = groups if shows_all else most_telling(groups, _PROBLEMS_SHOWN)
+    for trouble, names in shown:
+        who = affected(names, status.get("database", ""))
+        who = f"{who} {trouble['state']}".strip() if len(names) == 1 else who
+        text = "; ".join(filter(None, (trouble["problem"], trouble["remedy"])))
+        code = f" [{trouble['code']}]" if "code" in trouble else ""
+        yield severity_of(trouble), f"{who}: {text}{code}" if who else f"{text}{code}"
+    if rest := len(groups) - len(shown):
+        yield "", f"and {rest:,} more; --all lists them"
+
+
+def _instance_troubles(status: Status) -> Sequence[Trouble]:
+    """Return the instance's troubles. In an answer without `oplog`, that list is incomplete."""
+    if "oplog" in status:
+        return status.get("troubles", ())
+    errors = [*status.get("reasons", ())]
     if nats_error := status.get("nats_error"):
-        yield "error", f"NATS can't be reached: {nats_error}"
-    yield from (("error", reason) for reason in status.get("reasons", ()))
-    errors = list(_collection_errors(collections, home=status.get("database", "")))
-    yield from (("error", error) for error in errors[:_PROBLEMS_SHOWN])
-    if len(errors) > _PROBLEMS_SHOWN:
-        yield "", f"and {len(errors) - _PROBLEMS_SHOWN:,} more; --json lists them all"
-    yield from (("warning", warning) for warning in warnings(status, collections))
+        errors.insert(0, f"{Kind.NATS_UNREACHABLE.cause}: {nats_error}")
+    others = [*warnings(status, [*status["collections"], *status.get("other_collections", ())])]
     if cluster := status.get("cluster"):
-        yield from (("warning", warning) for warning in _cluster_warnings(cluster))
-
-
-def _collection_errors(collections: Sequence[CollectionStatus], *, home: str) -> Iterator[str]:
-    """Yield each error once, with the collections that it affects and its remedy."""
-    affected = defaultdict[str, list[str]](list)
-    for collection in collections:
-        reason, name = collection.get("reason"), collection["collection"]
-        if reason is None:
-            continue
-        # Group by `troubles[0]`: unlike `reason`, it omits varying details like the next retry.
-        if troubles := collection.get("troubles"):
-            text = "; ".join(filter(None, (troubles[0]["problem"], troubles[0]["remedy"])))
-        else:
-            text = reason.removeprefix(f"{name} ")
-        affected[text].append(without_home(name, home))
-    for text, names in affected.items():
-        yield f"{format_names(names)}: {text}"
+        others += _cluster_warnings(cluster)
+    return [
+        Trouble(level=level, state="", problem=text, remedy="")
+        for level, texts in (("error", errors), ("warning", others))
+        for text in texts
+    ]
 
 
 def _cluster_warnings(cluster: ClusterStatus) -> Iterator[str]:
@@ -132,8 +149,34 @@ def _cluster_warnings(cluster: ClusterStatus) -> Iterator[str]:
         yield f"instance {sender} can't join the cluster: {reason}"
 
 
-def _instance(status: Status, *, shows_raft: bool) -> Iterator[tuple[str, str]]:
+def _summary(status: Status, collections: Sequence[CollectionStatus]) -> Iterator[tuple[str, str]]:
     yield "status", "ready" if status["ready"] else "not ready"
+    states = Counter(_blocked_state(it, status) or it["state"] for it in collections)
+    yield "collections", ", ".join(f"{n:,} {it}" for it, n in states.most_common()) or "none"
+    yield "rate", f"{sum(rate_in(it.get('recent')) for it in collections):,.1f} events/s"
+    if lag_s := max((it.get("lag_s") or 0 for it in collections), default=0):
+        yield "highest lag", format_lag(lag_s)
+    if oplog := status.get("oplog"):
+        window = time_left_cell(oplog["window_s"])
+        yield "oplog window", "not truncated yet" if oplog["is_untruncated"] else window
+        if (left_s := oplog["discovery_time_left_s"]) is not None:
+            yield "oplog left for discovery", time_left_cell(left_s)
+
+
+def _worst_first(status: CollectionStatus) -> tuple[object, ...]:
+    worst = min(map(urgency, troubles_of(status)), default=())
+    return not worst, worst, status["state"] == "capturing", status["collection"]
+
+
+def _cut(section: Section, *, shows_all: bool) -> Section:
+    title, header, rows = section
+    if shows_all or len(rows) <= _ROWS_SHOWN:
+        return section
+    title = f"{title}: {_ROWS_SHOWN} of {len(rows):,}; --all lists the rest"
+    return Section(title, header, rows[:_ROWS_SHOWN])
+
+
+def _instance(status: Status, *, shows_raft: bool) -> Iterator[tuple[str, str]]:
     yield from instance_facts(status)
     cluster = status.get("cluster")
     if not shows_raft:

@@ -225,6 +225,16 @@ class ReportUnknownRelease:
     start: ResumeToken
 
 
+Report = (
+    ReportRenewal
+    | ReportGap
+    | ReportLostRewind
+    | ReportLostSnapshot
+    | ReportAdoption
+    | ReportMarkerElsewhere
+    | ReportUnknownRelease
+)
+
 Step = (
     CreateCheckpoint
     | ResetCheckpoint
@@ -237,13 +247,7 @@ Step = (
     | ConfirmNotReleased
     | ConfirmNoLaterEvent
     | SuspectDataLoss
-    | ReportRenewal
-    | ReportGap
-    | ReportLostRewind
-    | ReportLostSnapshot
-    | ReportAdoption
-    | ReportMarkerElsewhere
-    | ReportUnknownRelease
+    | Report
 )
 
 # --- outcomes ------------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ from trio_util import AsyncValue
 
 from mnc.config import Selections, Settings
 from mnc.errors import ConfigError, Reason
+from mnc.problems import Kind, Problem
 
 _POLL_S: Final = 2.0
 _LIVE: Final = "mongo_watch_collections"
@@ -35,9 +36,9 @@ class SettingsFile:
         self._problem: Reason | None = None
         self._log = structlog.get_logger()
 
-    def warnings(self) -> Sequence[Reason]:
+    def problems(self) -> Sequence[Problem]:
         """Return why the file's current contents are not in effect, if they aren't."""
-        return [self._problem] if self._problem else ()
+        return [Problem(Kind.SETTINGS_PENDING, self._problem)] if self._problem else ()
 
     async def follow(self, selections: AsyncValue[Selections]) -> None:
         """Reload the file on each change or request, and update `selections`, until cancelled."""

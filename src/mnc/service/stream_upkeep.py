@@ -11,7 +11,7 @@ from typing import Final
 import structlog
 import trio
 
-from mnc.errors import SinkError, SinkUnavailableError
+from mnc.errors import SinkError, SinkUnavailableError, StreamMissingError
 from mnc.nats.buckets.large_payloads import MAX_REMOVED, JetStreamPayloadStore
 from mnc.nats.markers.released_markers import ReleasedMarkers
 from mnc.nats.stream import JetStream
@@ -34,9 +34,12 @@ async def watch_for_data_loss(stream: JetStream) -> None:
     """
     while True:
         await trio.sleep(_CHECK_EVERY_S)
-        with suppress(SinkError):
-            if await stream.has_lost_markers():
-                stream.suspect_data_loss()
+        try:
+            has_lost = await stream.has_lost_markers()
+        except SinkError as error:
+            has_lost = isinstance(error, StreamMissingError)
+        if has_lost:
+            stream.suspect_data_loss()
 
 
 async def keep_renewing_markers(stream: JetStream) -> None:

@@ -17,6 +17,14 @@ class Recent:
     """The number of events in each of the last 30 complete intervals, oldest first."""
 
 
+def rate_in(recent: object) -> float:
+    """Return the rate in a `Recent` or in its JSON form; 0 for anything else."""
+    match recent:
+        case Recent(per_s=per_s) | {"per_s": int(per_s) | float(per_s)}:
+            return per_s
+    return 0
+
+
 class RecentEvents:
     """Counts events in ten-second intervals for five minutes, without a background task."""
 

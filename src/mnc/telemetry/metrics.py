@@ -19,7 +19,15 @@ from prometheus_client import (
 )
 
 from mnc import __version__
-from mnc.telemetry.exposition import CollectionLabels, Family
+from mnc.model import Namespace
+from mnc.telemetry.exposition import (
+    MAX_LINES,
+    CollectionLabels,
+    Family,
+    collection_labels,
+    in_chunks,
+)
+from mnc.telemetry.problem_metrics import ProblemMetrics
 from mnc.telemetry.reduced_metrics import ReducedMetrics
 from mnc.telemetry.stream_metrics import StreamMetrics
 
@@ -39,6 +47,13 @@ _MAX_KEPT = 10_000
 """The most collections whose counters outlast a release. Each takes about a kilobyte."""
 
 _MAX_REMOVALS_PER_CALL = 100
+
+OPLOG_TIME_LEFT = Family(
+    "gauge",
+    "mnc_oplog_time_left_seconds",
+    "Time until the position of a collection or of discovery leaves the oplog, unless it advances; "
+    "+Inf until the oplog is first truncated.",
+)
 
 
 class Metrics:
@@ -170,6 +185,10 @@ class Metrics:
         )
         self.streams = StreamMetrics()
         registry.register(self.streams)
+        self.problems = ProblemMetrics()
+        registry.register(self.problems)
+        self.read_times_left: Callable[[], Iterable[tuple[Namespace, float]]] = tuple
+        """Returns the values of OPLOG_TIME_LEFT. It is called at each scrape."""
         self.by_collection = [each for each in vars(self).values() if isinstance(each, Family)]
         """The metrics that each collection has."""
         self.alarms = (self.untold, self.dead_lettered, self.incomplete, self.positions_renewed)
@@ -233,6 +252,12 @@ class Metrics:
         yield generate_latest(self.registry)
         full = chain.from_iterable(family.text() for family in self.by_collection)
         yield from map(str.encode, full if self._reduced is None else self._reduced.text())
+        times_left = OPLOG_TIME_LEFT.empty_copy()
+        for chunk in in_chunks(self.read_times_left(), MAX_LINES):
+            for namespace, left_s in chunk:
+                times_left.of(collection_labels(*namespace)).set(left_s)
+            yield b""
+        yield from map(str.encode, times_left.text())
 
     def _remove_expired(self) -> None:
         """Remove the series of some collections that left more than `KEPT_S` ago."""

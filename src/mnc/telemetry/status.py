@@ -4,12 +4,13 @@ The response, or a part of it, may come from an instance that runs another versi
 therefore ignore unknown fields, and cope with missing ones that are `NotRequired`.
 """
 
+import math
 from typing import Annotated, Final, NotRequired
 
 from pydantic import Field
 from typing_extensions import TypedDict
 
-from mnc.errors import MncError, Reason
+from mnc.problems import Kind, Problem, Readiness
 
 RELEASED: Final = "released"
 """The state of a dropped collection that has no lane; see `mnc.position.release`."""
@@ -24,11 +25,33 @@ class Trouble(TypedDict):
     """The effect on the collection, such as `failed, next try in 2.0 s`; may be empty."""
     problem: str
     remedy: str
+    code: NotRequired[str]
+    severity: NotRequired[str]
+    runbook: NotRequired[str]
+    """These three fields are those of the problem's `Kind`."""
+    collection: NotRequired[str]
+    """Only among the instance's troubles, for a collection that has no status."""
 
 
-def as_trouble(level: str, why: Reason | MncError, *, state: str = "") -> Trouble:
-    """Convert a reason or an error to a `Trouble`."""
-    return Trouble(level=level, state=state, problem=why.message, remedy=why.remedy)
+def as_trouble(problem: Problem, *, level: str = "") -> Trouble:
+    """Convert a problem. By default, its `level` says whether it makes the instance unready."""
+    kind = problem.kind
+    if kind is Kind.STARTING and problem.collection is not None:
+        level = "starting"
+    return Trouble(
+        level=level or ("error" if kind.readiness is Readiness.UNREADY else "warning"),
+        state=problem.state.removesuffix(", after"),
+        problem=problem.message,
+        remedy=problem.remedy,
+        code=kind.code,
+        severity=kind.severity,
+        runbook=kind.runbook,
+    )
+
+
+def finite_seconds(seconds: float | None) -> int | None:
+    """Return whole seconds for JSON, which has no infinity."""
+    return None if seconds is None or seconds == math.inf else int(seconds)
 
 
 class Progress(TypedDict):
@@ -59,8 +82,10 @@ class CollectionStatus(TypedDict):
     dead_letters: NotRequired[int | None]
     """How many dead letters are in the stream now; None if that is unknown."""
     lag_s: NotRequired[float | None]
-    """The end-to-end latency of the last batch, or how long publishing has been stalled if that is
-    longer. 0 if the collection is idle and caught up."""
+    """The end-to-end latency of the last batch, or the age of the position if the collection is
+    behind or doesn't advance. 0 if the collection is idle and caught up."""
+    oplog_time_left_s: NotRequired[int | None]
+    """The time until the position leaves the oplog; None without `OplogStatus.window_s`."""
     recent: NotRequired[object]
     """The event rate and its history; see `event_rate.Recent`."""
     snapshot: NotRequired[Progress]
@@ -123,6 +148,27 @@ class Publishing(TypedDict):
     """The guarantees that this mode lacks."""
 
 
+class OplogStatus(TypedDict):
+    """How far the oplog reaches back."""
+
+    window_s: int | None
+    """None if it hasn't been measured, or if the oplog `is_untruncated`."""
+    is_untruncated: bool
+    """Whether the oplog still has its very first entry."""
+    discovery_time_left_s: int | None
+    """The least time left among the discoveries; None also if this instance runs none."""
+
+
+class ConsumerStatus(TypedDict):
+    """A durable consumer."""
+
+    name: str
+    backlog: int
+    """How many of its messages are undelivered or unacknowledged."""
+    time_left_s: int | None
+    """The time until retention removes the oldest of these events; None if none is waiting."""
+
+
 class StreamStatus(TypedDict):
     """How much a stream holds, and its retention. Limits are None if the stream has none."""
 
@@ -139,6 +185,10 @@ class StreamStatus(TypedDict):
     """The time until the stream is full at the current rate; None if it won't fill up."""
     subjects: NotRequired[int]
     """How many subjects have messages, each of which takes memory on nats-server."""
+    durable_consumers: NotRequired[int | None]
+    """How many there are; None if they can't be listed."""
+    consumers: NotRequired[list[ConsumerStatus]]
+    """Up to a hundred of them, the most endangered first."""
 
 
 class Status(TypedDict):
@@ -152,6 +202,7 @@ class Status(TypedDict):
     other_streams: NotRequired[dict[str, Publishing]]
     streams: NotRequired[list[StreamStatus]]
     """The streams whose usage is known from a recent query."""
+    oplog: NotRequired[OplogStatus]
     cluster: NotRequired[ClusterStatus | None]
     loop: NotRequired[LoopStatus | None]
     nats_error: NotRequired[str | None]

@@ -1,4 +1,4 @@
-"""The metrics of each stream's size and retention."""
+"""The metrics of each stream's size, retention and consumers."""
 
 import math
 from collections.abc import Callable, Iterator, Sequence
@@ -7,7 +7,7 @@ from typing import Final
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from mnc.telemetry.status import StreamStatus
+from mnc.telemetry.status import ConsumerStatus, StreamStatus
 
 _GAUGES: Final[Sequence[tuple[str, str, Callable[[StreamStatus], float]]]] = (
     (
@@ -37,6 +37,19 @@ _GAUGES: Final[Sequence[tuple[str, str, Callable[[StreamStatus], float]]]] = (
     ),
 )
 
+_CONSUMER_GAUGES: Final[Sequence[tuple[str, str, Callable[[ConsumerStatus], float]]]] = (
+    (
+        "mnc_consumer_backlog_messages",
+        "The undelivered and unacknowledged messages of a durable consumer.",
+        lambda consumer: consumer["backlog"],
+    ),
+    (
+        "mnc_consumer_time_left_seconds",
+        "Time until retention removes a durable consumer's oldest pending event; +Inf for never.",
+        lambda consumer: math.inf if consumer["time_left_s"] is None else consumer["time_left_s"],
+    ),
+)
+
 
 class StreamMetrics(Collector):
     """Reports the streams whose usage is known. An unknown size has no series, instead of 0."""
@@ -46,10 +59,16 @@ class StreamMetrics(Collector):
         """Returns the usage of the streams. It is called at each scrape."""
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
-        """Yield each gauge with a series for each stream."""
+        """Yield each gauge with a series for each stream or consumer."""
         streams = self.read()
         for name, help_text, value_of in _GAUGES:
             gauge = GaugeMetricFamily(name, help_text, labels=["stream"])
             for usage in streams:
                 gauge.add_metric([usage["stream"]], value_of(usage))
+            yield gauge
+        for name, help_text, read in _CONSUMER_GAUGES:
+            gauge = GaugeMetricFamily(name, help_text, labels=["stream", "consumer"])
+            for usage in streams:
+                for consumer in usage.get("consumers", ()):
+                    gauge.add_metric([usage["stream"], consumer["name"]], read(consumer))
             yield gauge

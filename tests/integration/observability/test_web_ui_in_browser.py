@@ -20,10 +20,12 @@ from mnc.errors import (
     SourceUnavailableError,
 )
 from mnc.model import Namespace
+from mnc.problems import Kind, Problem
 from mnc.service.http.admin import Admin, Login
 from mnc.service.http.app import build_app
 from mnc.service.http.latest_events import StoredEvent
 from mnc.telemetry.event_rate import Recent
+from mnc.telemetry.status import as_trouble
 
 _PICTURES = Path(__file__).parents[3] / "docs"
 
@@ -192,6 +194,26 @@ def test_lost_changes_are_not_called_recoverable(open_tab, state):
         tab.misses("recover", within="#health")
 
 
+def _of(kind):
+    return as_trouble(Problem(kind))
+
+
+def test_a_thousand_collections_have_a_total_and_can_be_sorted(open_tab):
+    """A loss comes first by default, and isn't called healthy although everything is ready."""
+    lanes = [collection(f"shop.c{n}", recent=Recent(per_s=1, counts=[])) for n in range(1000)]
+    lanes[700] |= {"troubles": [_of(Kind.OPLOG_ENDING)], "oplog_time_left_s": 600}
+    lanes[800] |= {"recent": {"per_s": 501, "counts": []}}  # as another instance sends it
+    lanes[900] |= {"lag_s": 40}
+    with serving(FakeProbes(lanes=lanes)) as url:
+        tab = open_tab(url)
+        tab.sees("Needs attention now")
+        tab.sees("1.5k events/s in total")
+        tab.sees("10 min", within="tbody tr:first-child .left")
+        for column, first in (("Rate", "shop.c800"), ("Lag", "shop.c900"), ("Lag", "shop.c700")):
+            tab.click(column)
+            tab.sees(first, within="tbody tr:first-child")
+
+
 def test_a_cluster_shows_its_instances(open_tab):
     """Each instance shows all collections, with their owners, and who is missing."""
     members = [
@@ -201,13 +223,13 @@ def test_a_cluster_shows_its_instances(open_tab):
     assignment = [{"collection": "users", "owner": "1"}, {"collection": "orders", "owner": "0"}]
     cluster = {"node": "0", "leader": "0", "members": members, "assignment": assignment}
     probes = FakeProbes(
-        lanes=[collection("shop.orders", dead_letters=2)],
+        lanes=[collection("shop.orders", dead_letters=2, troubles=[_of(Kind.DEAD_LETTERS)])],
         others=[collection("shop.users", "paused", lag_s=0.5, owner="mnc-1")],
-        state={"cluster": cluster},
+        state={"cluster": cluster, "troubles": [_of(Kind.INSTANCE_SILENT)]},
     )
     with serving(probes) as url:
         tab = open_tab(url)
-        tab.sees("instance mnc-2 is not responding")
+        tab.sees("an instance is not responding")
         tab.sees("mnc-0 this instance, leader, 1 collection", within="#members")
         tab.sees("not responding since 09:14:07", within="#members")
         tab.sees("2 dead letters", within="tbody tr:first-child")
@@ -340,8 +362,8 @@ def test_everything_has_room_on_a_phone(open_tab):
     busy = Recent(per_s=123_456.7, counts=[5] * 30)
     probes = FakeProbes(
         lanes=[
-            collection("shop.orders", recent=busy, lag_s=9.12),
-            collection("shop.stock", "restarting", lag_s=0),
+            collection("shop.orders", recent=busy, lag_s=9.12, troubles=[_of(Kind.LAG_HIGH)]),
+            collection("shop.stock", "restarting", lag_s=0, oplog_time_left_s=600),
         ]
     )
     with serving(

@@ -143,5 +143,5 @@ async def test_warnings_end_when_the_file_is_right_again(file, autojump_clock):
             await trio.sleep(5)
             file(text)
             await trio.sleep(5)
-            assert [warning in it for it in followed.warnings()] == ([True] if warning else [])
+            assert [warning in it for it in followed.problems()] == ([True] if warning else [])
         assert selections.value.names == (ns("shop.orders"),)

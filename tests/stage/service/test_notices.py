@@ -2,9 +2,6 @@
 
 import pytest
 import trio
-from structlog.testing import capture_logs
-from tests.fakes.source import FakeSource
-from tests.fakes.tokens import event_token
 from tests.fakes.values import NAMESPACE
 from tests.fakes.virtual_time import virtual_time
 
@@ -14,16 +11,14 @@ from mnc.errors import (
     SourceUnavailableError,
     StreamFullError,
 )
-from mnc.lifecycle import Capturing, Lifecycle, Lifecycles, Paused, Restarting, Starting
-from mnc.model import ClusterTime, ResumeToken, Rewind, Snapshot, StreamSeq
-from mnc.position.model import Position, SavedCheckpoint
-from mnc.position.requests import Requests
-from mnc.service.notices import Notice, Notices
-from mnc.service.request_polling import watch_requests
+from mnc.lifecycle import Capturing, Lifecycle, Lifecycles, Restarting, Starting
+from mnc.model import ResumeToken, Rewind, Snapshot
+from mnc.problems import Kind, Problem
+from mnc.service.notice_stream import Notice
+from mnc.service.notices import Notices
 
 _FULL = StreamFullError("stream cs is full", remedy="make room")
 _AWAY = SourceUnavailableError("no primary")
-_HOUR = 3600
 
 
 class _Stream:
@@ -63,19 +58,6 @@ class _Stream:
             self.notices.append((namespace, notice))
 
 
-class _Store:
-    def __init__(self, since):
-        self._checkpoint = SavedCheckpoint(
-            position=Position(token=event_token(since)), stream_seq=StreamSeq(1)
-        )
-
-    async def load_all(self, namespaces):
-        return dict.fromkeys(namespaces, self._checkpoint)
-
-    async def all_requests(self, *, also):
-        return {NAMESPACE: Requests(pause="pause")}
-
-
 @pytest.fixture
 def stream():
     return _Stream()
@@ -84,16 +66,12 @@ def stream():
 class _Instance:
     """An owner of one collection, from its start on."""
 
-    def __init__(self, nursery, stream, *, source=None, since=None):
+    def __init__(self, nursery, stream, *, endangered=tuple):
         lanes = Lifecycles()
         self.lane = lanes.open(NAMESPACE)
         self.lane.enter(Capturing())
-        if source is None:
-            source = FakeSource()
-            source.oldest = ClusterTime(0, 0)
-        positions = _Store(since or source.now)
         self._scope = trio.CancelScope()
-        notices = Notices(lanes, stream=stream, positions=positions, source=source)
+        notices = Notices(lanes, stream=stream, endangered=endangered)
         nursery.start_soon(self._run, notices)
 
     async def _run(self, notices):
@@ -190,52 +168,17 @@ async def test_the_end_of_a_backfill_is_told(stream):
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize(
-    ("state", "remedy"), [("paused", "resume"), ("failing", "fix the collection")]
-)
 @virtual_time
-async def test_a_position_that_the_oplog_soon_loses_is_told_once(stream, state, remedy):
-    """In time, so that somebody can resume the collection or enlarge the oplog."""
-    source = FakeSource()
-    now = source.now.seconds
-    source.oldest = ClusterTime(now - 48 * _HOUR, 0)
+async def test_a_position_that_the_oplog_soon_loses_is_told_once(stream):
+    """A restart doesn't repeat the notice, but the next pause gets its own."""
+    problem = Problem(Kind.OPLOG_ENDING, collection=NAMESPACE)
     async with trio.open_nursery() as nursery:
-        for waits_h in (30, 36, 36):
-            since = ClusterTime(now - waits_h * _HOUR, 1)
-            instance = _Instance(nursery, stream, source=source, since=since)
-            instance.lane.enter(
-                Paused() if state == "paused" else Restarting(error=_FULL, retry_at=0)
-            )
+        for since_s in (1, 1, 2):
+            found = [(problem, ResumeToken.before(since_s))]
+            instance = _Instance(nursery, stream, endangered=found.copy)
             await trio.sleep(200)
-            endings = [it for _, it in stream.notices if it.event == "history_ending"]
-            assert len(endings) == (waits_h == 36)
+            assert stream.told == ["history_ending"] * since_s
             instance.end()
-        assert endings[0].remedy.startswith(remedy)
-        nursery.cancel_scope.cancel()
-
-
-class _Lanes:
-    def paused(self):
-        return ()
-
-    def apply_requests(self, requests):
-        return list(requests)
-
-
-@pytest.mark.parametrize(
-    ("paused_h", "oplog_h", "warns"),
-    [(1, 48, False), (30, 48, False), (36, 48, True), (1, 1.5, True)],
-)
-@virtual_time
-async def test_a_long_pause_is_warned_of(paused_h, oplog_h, warns):
-    """While half as much time is left as it has lasted, and at least an hour."""
-    source = FakeSource()
-    now = source.now.seconds
-    source.oldest = ClusterTime(int(now - oplog_h * _HOUR), 0)
-    store = _Store(ClusterTime(now - paused_h * _HOUR, 1))
-    with capture_logs() as logs, trio.move_on_after(90):
-        await watch_requests(store, _Lanes(), source)
-    assert [it["event"] for it in logs] == ["pause.too_long"] * 2 * warns
 
 
 @virtual_time

@@ -11,17 +11,13 @@ from tests.fakes.virtual_time import virtual_time
 from mnc.errors import SinkUnavailableError, SourceRefusedError
 from mnc.lifecycle import Draining, Lifecycle, Lifecycles, Paused, Restarting, Starting, Stopped
 from mnc.model import Snapshot
-from mnc.service.probes_and_status import ServiceProbes
+from mnc.service.health.problem_list import ProblemList
 
 _AWAY, _REFUSED = SinkUnavailableError("away"), SourceRefusedError("denied")
 
 
-def _probes(lanes):
-    parts = {name: Mock() for name in ServiceProbes.__dataclass_fields__} | {"lanes": lanes}
-    for name in ("shared", "ownership", "names", "buckets"):
-        parts[name].not_ready_because.return_value = None
-    parts["mongo"].known_delay.return_value = parts["session"].last_error = None
-    return ServiceProbes(**parts)
+def _problems(lanes):
+    return ProblemList(lanes=lanes, of_instance=(), of_data=())
 
 
 @pytest.mark.parametrize("failing", [0, 1, 1000])
@@ -36,7 +32,7 @@ async def test_a_probe_asks_only_the_failing_collections_and_lists_all_of_them(
         if number < failing:
             lane.capture_stalled(_AWAY)
     monkeypatch.setattr(Lifecycle, "problem", lambda it: calls.append(it) or problem(it))
-    reasons = _probes(lanes).readiness()
+    reasons = _problems(lanes).unready_because()
     assert (len(calls), len(reasons)) == (failing, failing)
 
 
@@ -59,13 +55,13 @@ async def test_a_probe_finds_the_problem_after_any_sequence_of_reports():
         Lifecycle.caught_up,
     ]
     lanes = Lifecycles()
-    lane, probes = lanes.open(ns("users")), _probes(lanes)
+    lane, problems = lanes.open(ns("users")), _problems(lanes)
     for report in random.Random(0).choices(reports, k=1000):
         report(lane)
         await trio.sleep(6)
         reason = lane.not_ready_because()
-        assert probes.readiness() == ([reason] if reason else [])
+        assert [it.sentence for it in problems.unready_because()] == ([reason] if reason else [])
         assert list(lanes.unwell()) == ([lane] if reason else [])
     lanes.close(ns("users"))
     lane.capture_stalled(_AWAY)
-    assert probes.readiness() == []
+    assert [it.sentence for it in problems.unready_because()] == []

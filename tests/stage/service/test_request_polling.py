@@ -77,7 +77,7 @@ async def test_the_supervisor_visits_no_quiet_collection(monkeypatch):
         with monkeypatch.context() as patch:
             for field in ("requests", "stage"):
                 patch.setattr(OwnedCollection, field, property(visits.append))
-            assert it.process.supervisor.apply_requests({}) == []
+            it.process.supervisor.apply_requests({})
             assert len(it.process.supervisor.readings()) == 1
         assert not visits
 

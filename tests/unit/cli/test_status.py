@@ -10,7 +10,8 @@ from mnc.cli.status import read_answer
 from mnc.cli.status_lines import plain_status, sections
 from mnc.cli.status_terminal import terminal_status
 from mnc.errors import InstanceError
-from mnc.telemetry.status import Status
+from mnc.problems import Kind, Problem
+from mnc.telemetry.status import Status, as_trouble
 
 _A, _B, _C = "a" * 32, "b" * 32, "c" * 32
 
@@ -176,7 +177,7 @@ def _words(status, **options):
     return [" ".join(line.split()) for line in _shown(status, width=140, **options).splitlines()]
 
 
-def test_a_terminal_leads_with_the_collections_and_their_problems():
+def test_a_terminal_leads_with_the_problems():
     """Failing collections come first, whoever owns them, and a shared error appears once."""
     (users,) = _ALONE["collections"]
     trouble = {"level": "error", "state": "", "problem": "no primary", "remedy": "elect one"}
@@ -186,13 +187,12 @@ def test_a_terminal_leads_with_the_collections_and_their_problems():
         for name in ("x", "y")
     ]
     lines = _words({**_ALONE, "cluster": _FORMED, "other_collections": failing})
-    assert lines[0] == "Collections"
-    assert [line.split()[:2] for line in lines[2:5]] == [
+    assert lines[:2] == ["Problems", "critical x, y: no primary; elect one"]
+    assert [line.split()[:2] for line in lines[lines.index("Collections") + 2 :][:3]] == [
         ["x", "restarting"],
         ["y", "restarting"],
         ["users", "capturing"],
     ]
-    assert lines[6:8] == ["Problems", "error x, y: no primary; elect one"]
     assert "warning instance mnc-1 has not responded since 03:02:01" in lines
     assert "warning instance d can't join the cluster: another size" in lines
 
@@ -258,3 +258,29 @@ def test_subjects_have_lines_of_their_own():
         "subjects\tcs\t1,200,000",
     ]
     assert "1,200,000" in _shown(status)
+
+
+def test_the_problems_of_a_thousand_collections_stay_on_the_screen():
+    (users,) = _ALONE["collections"]
+    many = [{**users, "collection": f"shop.c{n}", "recent": {"per_s": 2}} for n in range(1000)]
+    ending = Problem(Kind.OPLOG_ENDING, state="has about 3 h left")
+    many[-1] |= {"state": "paused", "oplog_time_left_s": 10800, "troubles": [as_trouble(ending)]}
+    oplog = {"window_s": 86400, "is_untruncated": False, "discovery_time_left_s": None}
+    status = {**_ALONE, "collections": many, "oplog": oplog}
+    lines = _words(status)
+    assert lines[1].startswith("critical c999 has about 3 h left: unpublished changes")
+    summary = {"collections 999 capturing, 1 paused", "rate 2,000.0 events/s", "oplog window 24 h"}
+    assert summary <= {*lines[:10]}
+    assert "c999 paused 1,300 1,200 1,180 2 4 ms 3 h" in lines
+    assert len(lines) < 45
+    assert len(_words(status, shows_all=True)) > 1000
+    assert "time left in the oplog\tc999\t3 h" in _lines(status)
+
+
+def test_an_instance_without_collections_does_not_miss_the_stream():
+    usage = {"bytes": 9, "payload_bytes": 0, "max_bytes": None, "max_age_s": None, "replicas": 3}
+    usage |= {"stream": "cs", "oldest_event_age_s": None, "full_in_s": None}
+    usage["consumers"] = [{"name": "mailer", "backlog": 1050, "time_left_s": 60}]
+    lines = _lines({**_ALONE, "publishing": {"mode": None}, "streams": [usage]})
+    assert "instance\tstream\tcs, not used by this instance yet" in lines
+    assert "consumers\tcs\tmailer\t1,050\t60 s" in lines

@@ -112,7 +112,20 @@ def _table(state, instance="a", table="users", **values):
     return states | {f"mnc_postgres_{name}{{{labels}}}": it for name, it in values.items()}
 
 
+def _problem(severity, values):
+    return {f'mnc_problems{{code="any", severity="{severity}", {_INSTANCE}}}': values}
+
+
 _CASES = {
+    "MncCriticalProblem": [
+        (_FIRES, "it lasts", "3m", _problem("critical", "1x40")),
+        (_SILENT, "it is a warning", "3m", _problem("warning", "1x40")),
+    ],
+    "MncProblem": [
+        (_FIRES, "it lasts", "16m", _problem("warning", "1x80")),
+        (_SILENT, "a rolling restart takes a while", "14m", _problem("warning", "1x80")),
+        (_SILENT, "it may be intended", "16m", _problem("info", "1x80")),
+    ],
     "MncAllInstancesDown": [
         (_FIRES, "nobody answers", "5m", {f"up{{{_INSTANCE}}}": "0x40"}),
         (_FIRES, "there is none", "5m", {"up{job='other'}": "1x40"}),
@@ -152,8 +165,8 @@ _CASES = {
         (_FIRES, "it is", "5m", _series(_LANE, lane_capturing="0x40")),
         (_SILENT, "it is paused", "5m", _series(_LANE, lane_capturing="0x40", lane_paused="1x40")),
         (
-            _SILENT,
-            "a snapshot is taken",
+            _FIRES,
+            "it stops during a snapshot",
             "5m",
             _series(_LANE, lane_capturing="0x40", snapshot_estimated_documents="9x40"),
         ),

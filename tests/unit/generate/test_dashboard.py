@@ -20,7 +20,7 @@ from generate.monitoring.queries import (
 from prometheus_client.metrics import MetricWrapperBase
 
 from mnc.cluster.status import ClusterTelemetry
-from mnc.telemetry.metrics import Metrics
+from mnc.telemetry.metrics import OPLOG_TIME_LEFT, Metrics
 
 _VARIABLES = {"$__rate_interval": "5m", "$job": ".*", "$namespace": ".*", "$collection": ".*"}
 
@@ -72,8 +72,11 @@ def test_queries_group_by_existing_labels():
         for collector in metrics.registry._collector_to_names
         if isinstance(collector, MetricWrapperBase)
     } | {"mnc_build": {"version"}}
-    labels |= {family.name: {*family.label_names} for family in metrics.by_collection}
-    labels |= {family.name: {*family._labelnames} for family in metrics.streams.collect()}
+    labels |= {
+        family.name: {*family.label_names} for family in (*metrics.by_collection, OPLOG_TIME_LEFT)
+    }
+    for collector in (metrics.streams, metrics.problems):
+        labels |= {family.name: {*family._labelnames} for family in collector.collect()}
     for row in ROWS.values():
         for panel in row:
             for query in panel.queries:

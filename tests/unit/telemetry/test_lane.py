@@ -18,6 +18,7 @@ from mnc.errors import (
     PayloadTooLargeError,
     PositionLostError,
     SinkUnavailableError,
+    SourceRefusedError,
     StreamFullError,
 )
 from mnc.lifecycle import (
@@ -25,6 +26,7 @@ from mnc.lifecycle import (
     Capturing,
     Lifecycle,
     Lifecycles,
+    Paused,
     Restarting,
     Starting,
     Stopped,
@@ -134,13 +136,10 @@ async def test_a_quiet_collection_has_caught_up_if_nothing_waits(
     lifecycle.enter(Capturing())
     lane.published([event(1)._replace(committed_at_s=time.time() - 120)], ack_s=0.1)
     assert lane.status()["lag_s"] == pytest.approx(120, abs=60)
-    read_until = (
-        None
-        if read_s_ago is None
-        else ResumeToken(f"82{int(time.time()) - read_s_ago:08X}00000001")
-    )
-    lane.watch_frontier(lambda: read_until)
-    assert lane.status()["lag_s"] == pytest.approx(120, abs=60)  # it had events a moment ago
+    position = ResumeToken.before(int(time.time()) - (read_s_ago or 0))
+    lifecycle.follow(lambda: position)
+    lane.watch_inflight(lambda: 0 if read_s_ago else 900)
+    assert lane.status()["lag_s"] >= 120  # it had events a moment ago
     now = time.monotonic()
     monkeypatch.setattr(time, "monotonic", lambda: now + 30)
     assert lane.status()["lag_s"] == pytest.approx(lag_s, abs=10)
@@ -427,3 +426,22 @@ def test_old_events_are_forgotten():
     assert len(recent._counts) <= 31
     assert sum(recent.at(100_000).counts) == 60
     assert sum(recent.at(100_400).counts) == 0
+
+
+@pytest.mark.parametrize(
+    "state", [Paused(), Restarting(error=SourceRefusedError("no"), retry_at=0)]
+)
+@virtual_time
+async def test_lag_grows_while_a_collection_is_not_read(lane, lifecycle, state):
+    """The latency of its last event would look healthy."""
+    lane.published([event(1)._replace(committed_at_s=time.time())], ack_s=0.1)
+    lifecycle.stays_at(ResumeToken.before(int(time.time()) - 15))
+    lifecycle.enter(state)
+    assert lane.status()["lag_s"] >= 15
+
+
+@virtual_time
+async def test_a_failing_checkpoint_shows_its_latest_error(lane):
+    lane.checkpoint_failed(SinkUnavailableError("timed out"))
+    lane.checkpoint_failed(SourceRefusedError("denied"))
+    assert lane.status()["checkpoint_error"] == "denied"

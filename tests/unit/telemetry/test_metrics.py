@@ -54,6 +54,10 @@ _INTERFACE = {
     "mnc_stream_bytes": ("gauge", {"stream"}),
     "mnc_stream_payload_bytes": ("gauge", {"stream"}),
     "mnc_stream_subjects": ("gauge", {"stream"}),
+    "mnc_consumer_backlog_messages": ("gauge", {"stream", "consumer"}),
+    "mnc_consumer_time_left_seconds": ("gauge", {"stream", "consumer"}),
+    "mnc_oplog_time_left_seconds": ("gauge", {"database", "collection"}),
+    "mnc_problems": ("gauge", {"code", "severity"}),
     "mnc_stream_oldest_event_age_seconds": ("gauge", {"stream"}),
     "mnc_stream_full_in_seconds": ("gauge", {"stream"}),
     "mnc_event_loop_stall_seconds": ("histogram", set()),
@@ -86,6 +90,8 @@ def _exercised():
     metrics.publish_mode.labels("cs", "atomic").set_function(lambda: False)
     metrics.publish_mode.labels("cs", "chained").set_function(lambda: True)
     usage = {"bytes": 9, "payload_bytes": 0, "oldest_event_age_s": None, "full_in_s": None}
+    usage["consumers"] = [{"name": "mailer", "backlog": 1, "time_left_s": None}]
+    metrics.read_times_left = lambda: [(NAMESPACE, 60.0)]
     metrics.streams.read = lambda: [{"stream": "cs", **usage}]
     ClusterTelemetry(metrics.registry)
     lifecycle = Lifecycle(NAMESPACE)

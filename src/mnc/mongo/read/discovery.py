@@ -15,10 +15,9 @@ from pymongo.errors import OperationFailure, PyMongoError
 from mnc.concurrency.fan_out import for_each
 from mnc.config import Selection, Selections, SuspiciousEntry, suspicious_entries
 from mnc.config.change_streams import CaptureOptions
-from mnc.errors import SourceRefusedError
 from mnc.model import ALL_DATABASES, ClusterTime, Namespace, ResumeToken
 from mnc.mongo.connection.client import Client, MongoConnection
-from mnc.mongo.connection.failures import source_error, unwatchable
+from mnc.mongo.connection.failures import source_error
 from mnc.mongo.read.change_stream import MongoChangeSource, MongoChangeStream, StartAt
 from mnc.mongo.read.cursor import Stage
 from mnc.mongo.read.documents import collection_kinds
@@ -194,18 +193,13 @@ def _in_other_capitals(client: Client, selections: Selections) -> Iterator[Suspi
             )
 
 
-async def find_unwatchable(
+async def find_kinds(
     connection: MongoConnection, database: str, names: Collection[str]
-) -> Sequence[SourceRefusedError]:
-    """Return an error for each name that is a view or a time series. Raises SourceError."""
+) -> Mapping[str, str] | None:
+    """Return the `collection_kinds`; None if they may not be listed. Raises SourceError."""
     try:
-        kinds = await connection.run(collection_kinds, connection.client, database, names)
+        return await connection.run(collection_kinds, connection.client, database, names)
     except OperationFailure:
-        return ()
+        return None
     except PyMongoError as error:
         raise source_error(error) from error
-    return [
-        unwatchable(Namespace(database=database, collection=name), kind=kind)
-        for name, kind in kinds.items()
-        if kind != "collection"
-    ]

@@ -3,6 +3,7 @@
 | Module | Contents |
 | --- | --- |
 | `lookup` | single messages, without their large payloads |
+| `durable_consumers` | the backlog of users' consumers |
 | `oldest_event` | how far retention has got |
 | `stream_gauge` | how many bytes a stream has stored after a message |
 | `tail` | all messages in order, across broken connections |

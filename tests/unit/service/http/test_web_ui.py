@@ -21,6 +21,7 @@ from mnc.lifecycle import (
     Stopped,
 )
 from mnc.model import Namespace
+from mnc.problems import Kind, Problem
 from mnc.service.http.app import prefers_html
 from mnc.service.http.web_ui import overview, row_of
 from mnc.telemetry.lane import LaneTelemetry
@@ -91,6 +92,7 @@ async def test_the_worst_comes_first():
     warned = lane(Capturing(), "b")
     warned.checkpoint_failed(CheckpointUnavailableError("no primary"))
     lettered = {**lane(Capturing(), "c").status(), "dead_letters": 1}
+    lettered["troubles"] = [as_trouble(Problem(Kind.DEAD_LETTERS))]
     seen = look(lane(Capturing(), "a"), lettered, warned, lane(Stopped(error=LOST), "d"))
     assert [it["collection"][-1] for it in seen["collections"]] == ["d", "b", "c", "a"]
     assert [it["level"] for it in seen["troubles"]][:2] == ["error", "warning"]
@@ -101,12 +103,6 @@ def test_a_new_collection_is_only_starting():
     """The first second of an instance is no trouble."""
     (trouble,) = look(collection("a.b", "starting", reason="a.b is starting"))["troubles"]
     assert trouble["level"] == "starting"
-
-
-@pytest.mark.parametrize(("lag_s", "troubles"), [(None, 0), (4.9, 0), (15, 1)])
-def test_a_long_lag_is_a_warning(lag_s, troubles):
-    """Nobody would look for a reason if the web UI said that all is well."""
-    assert len(look(collection("a.b", lag_s=lag_s))["troubles"]) == troubles
 
 
 def test_the_cluster_is_shown_with_its_owners():
@@ -123,7 +119,7 @@ def test_the_cluster_is_shown_with_its_owners():
     seen = look(
         collection("shop.orders"),
         *(collection(name, owner="mnc-1") for name in ("shop.users", "crm.users")),
-        cluster={**cluster, "strangers": {"x": "it is old"}},
+        cluster=cluster,
     )
     assert [(it["collection"], it.get("owner")) for it in seen["collections"]] == [
         ("crm.users", "mnc-1"),
@@ -134,7 +130,6 @@ def test_the_cluster_is_shown_with_its_owners():
         ("mnc-0", 1, True),
         ("mnc-1", 2, False),
     ]
-    assert ["mnc-1" in it["problem"] for it in seen["troubles"]] == [True, False]
 
 
 def test_an_owner_of_an_earlier_version_only_says_the_reason():
@@ -147,26 +142,27 @@ def test_an_owner_of_an_earlier_version_only_says_the_reason():
 def test_an_instance_without_a_group_says_why():
     """Before it has a cluster, most of the cluster's fields are missing."""
     waiting = {"node": "1", "group": None, "strangers": {}}
-    why = as_trouble("error", Reason("waiting for 2; or 3", "start them; or wait"))
+    why = as_trouble(Problem(Kind.NO_QUORUM, Reason("waiting for 2; or 3", "start them; or wait")))
     (trouble,) = look(cluster=waiting, troubles=[why])["troubles"]
     assert (trouble["problem"], trouble["remedy"]) == ("waiting for 2; or 3", "start them; or wait")
 
 
 def test_a_warning_of_an_instance_does_not_call_it_stuck():
     """MongoDB may report changes late while all collections advance."""
-    late = as_trouble("warning", Reason("events are 4 s late", "look there"))
+    late = as_trouble(Problem(Kind.MONGO_DELAYED))
     seen = look(collection("a.b"), troubles=[late])
     assert (seen["troubles"][0]["level"], seen["levels"]["error"]) == ("warning", 0)
 
 
-def test_a_short_interruption_of_nats_is_no_trouble():
-    """It becomes one as soon as a collection can't advance."""
-    assert look(collection("a.b"), nats_error="refused")["troubles"] == []
-    stuck = collection("a.b", reason="a.b has not been able to publish for 6 s: no connection")
-    assert (
-        look(stuck, nats_error="refused")["troubles"][0]["problem"]
-        == "NATS can't be reached: refused"
-    )
+def test_many_problems_of_one_kind_hide_no_other_kind():
+    """Each consumer has a problem of its own."""
+    problems = [Problem(Kind.CONSUMER_LOST_EVENTS, str(number)) for number in range(50)]
+    seen = look(troubles=[*map(as_trouble, [Problem(Kind.SETTINGS_DIFFER), *problems])])
+    assert [it["code"] for it in seen["troubles"]][-2:] == [
+        "consumer_lost_events",
+        "settings_differ",
+    ]
+    assert seen["more_troubles"] == 43
 
 
 CHROMIUM = "text/html,application/xhtml+xml,application/xml;q=0.9,image/webp,*/*;q=0.8"

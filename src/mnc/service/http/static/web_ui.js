@@ -7,12 +7,14 @@ const INTERVAL_MS = 2000;
 const TIMEOUT_MS = 5000;
 const ROWS = 50;
 const EVENTS = 20;
+const CONSUMERS = 20;
 
 const numbers = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
 const rates = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
 const times = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
 
 let wantedRows = ROWS;
+let order = ""; // "rate", "lag", or the worst problems first
 let lastEvent = 0;
 let answeredAt = Date.now();
 let failures = 0;
@@ -48,6 +50,7 @@ function verdict({ levels, paused, troubles, total }) {
   if (levels.error)
     return ["error", `${numbers.format(levels.error)} of ${count(total, "collection")} can't publish`, ""];
   if (worst === "error") return ["error", "This instance isn't ready", ""];
+  if (troubles[0]?.severity === "critical") return ["error", "Needs attention now", ""];
   if (worst === "warning") return ["warning", "Running with warnings", ""];
   if (levels.starting) return ["starting", `${count(levels.starting, "collection")} starting`, ""];
   const rest = paused ? `${numbers.format(paused)} of them paused` : "no problems";
@@ -64,12 +67,12 @@ function showHealth([level, text, summary], troubles, title = text) {
   byId("troubles").replaceChildren(...shown.map(troubleItem));
 }
 
-function troubleItem({ level, problem, remedy, state, collections, others }) {
+function troubleItem({ level, severity, code, problem, remedy, state, collections, others }) {
   const names = collections.join(", ") + (others ? ` and ${numbers.format(others)} more` : "");
   // `state` completes a sentence about one collection, such as "is stopped".
   const who = collections.length === 1 ? `${names} ${state}` : names;
-  const item = copyOf("trouble", { ".who": who, ".problem": problem });
-  item.dataset.level = level;
+  const item = copyOf("trouble", { ".who": who, ".problem": problem, ".code": code ?? "" });
+  item.dataset.level = severity === "critical" ? "error" : level;
   item.querySelector(".remedy").append(...remedy.split("`").map(codeIfOdd));
   return item;
 }
@@ -104,6 +107,42 @@ function memberItem(member) {
 function showStreams({ streams = [] }) {
   byId("streams").hidden = !streams.length;
   byId("usage").replaceChildren(...streams.map(streamItem));
+  const consumers = streams.flatMap(consumerItems);
+  byId("consumers").hidden = !consumers.length;
+  byId("backlogs").replaceChildren(...consumers);
+}
+
+function consumerItems({ stream, durable_consumers = 0, consumers = [] }) {
+  if (durable_consumers === null)
+    return [copyOf("member", { strong: stream, span: "its consumers can't be listed" })];
+  const items = consumers.slice(0, CONSUMERS).map(({ name, backlog, time_left_s }) => {
+    const facts = [
+      `stream ${stream}`,
+      `backlog ${numbers.format(backlog)}`,
+      time_left_s !== null && `time left: ${timeLeft(time_left_s)}`,
+    ];
+    return copyOf("member", { strong: name, span: facts.filter(Boolean).join(" · ") });
+  });
+  const rest = durable_consumers - items.length;
+  return rest ? [...items, copyOf("member", { span: `and ${numbers.format(rest)} more of ${stream}` })] : items;
+}
+
+function timeLeft(seconds) {
+  return seconds === 0 ? "0 s" : duration(seconds);
+}
+
+function showTotals({ per_s, oplog, more_troubles }) {
+  const { window_s = null, is_untruncated, discovery_time_left_s = null } = oplog ?? {};
+  const facts = [
+    `${rates.format(per_s).toLowerCase()} events/s in total`,
+    is_untruncated && "the oplog has not been truncated yet",
+    window_s !== null && `oplog window ${timeLeft(window_s)}`,
+    discovery_time_left_s !== null && `time left for discovery: ${timeLeft(discovery_time_left_s)}`,
+  ];
+  setTexts(document, {
+    "#totals": facts.filter(Boolean).join(" · "),
+    "#more-troubles": more_troubles ? `And ${count(more_troubles, "more problem")}; /status lists them all.` : "",
+  });
 }
 
 function streamItem({ stream, bytes, payload_bytes, oldest_event_age_s, full_in_s, replicas, subjects }) {
@@ -147,8 +186,8 @@ function showCollections({ collections, matching, total }) {
 
 // The fields are those of `/status`, with `level` and `problem`; some may be missing.
 function fillRow(row, status) {
-  const { collection: name, level, state, owner, lag_s = null } = status;
-  const { dead_letters, snapshot, rewind, problem, recent } = status;
+  const { collection: name, level, state, owner, lag_s = null, oplog_time_left_s = null } = status;
+  const { dead_letters, snapshot, rewind, problem, recent, troubles } = status;
   const at = (selector) => row.querySelector(selector);
   row.dataset.level = level;
   const notes = [
@@ -161,9 +200,10 @@ function fillRow(row, status) {
     ".name": name,
     ".note": notes.filter(Boolean).join(", "),
     ".owner": owner ? `on ${owner}` : "",
-    ".state span": stateText(state, level),
+    ".state span": stateText(state, level, troubles),
     ".rate": recent ? `${rates.format(recent.per_s).toLowerCase()}/s` : "",
     ".lag": duration(lag_s),
+    ".left": oplog_time_left_s === null ? "" : timeLeft(oplog_time_left_s),
   });
   const progress = at("progress");
   progress.hidden = !snapshot;
@@ -178,7 +218,8 @@ function fillRow(row, status) {
 }
 
 // The state is "capturing" for as long as the change stream is open, even if nothing can be published.
-function stateText(state, level) {
+function stateText(state, level, troubles) {
+  if (troubles.some(({ code }) => code === "collection_missing")) return "not found";
   return state === "capturing" && level === "error" ? "stalled" : state;
 }
 
@@ -239,7 +280,7 @@ async function poll() {
   const { signal } = current;
   const isReplaced = () => signal.aborted && signal.reason !== "late"; // by a newer request
   request = current;
-  const query = new URLSearchParams({ name: byId("name").value.trim(), rows: wantedRows });
+  const query = new URLSearchParams({ name: byId("name").value.trim(), rows: wantedRows, sort: order });
   if (byId("live").checked) query.set("after", lastEvent);
   const late = setTimeout(() => current.abort("late"), TIMEOUT_MS);
   try {
@@ -261,6 +302,7 @@ function show(state) {
   showHealth(verdict(state), state.troubles);
   showInstances(state);
   showCollections(state);
+  showTotals(state);
   showEvents(state.events);
   showStreams(state);
   showActions(state.is_signed_in, state.collections);
@@ -283,6 +325,14 @@ byId("more").addEventListener("click", () => {
   wantedRows += ROWS;
   poll();
 });
+for (const button of document.querySelectorAll("thead button")) {
+  button.addEventListener("click", () => {
+    order = order === button.value ? "" : button.value;
+    document.querySelector("[aria-sort]")?.removeAttribute("aria-sort");
+    if (order) button.parentElement.setAttribute("aria-sort", "descending");
+    poll();
+  });
+}
 byId("live").addEventListener("change", poll);
 document.addEventListener("visibilitychange", () => {
   if (document.hidden) clearTimeout(timer);

@@ -1,0 +1,430 @@
+"""Every kind of problem that mnc reports, with its severity, cause, remedy and runbook. Pure.
+
+The part of the service that notices a problem describes it as a `Problem`, for as long as it lasts.
+`mnc.service.health.problem_list` collects them, and every signal shows that one list: readiness,
+`/status`, the web UI, the log, the notices, and the metric on which the alerts fire. `mnc check`
+uses the same kinds, and the manual's table is generated from them.
+
+So to report something new, add a `Kind`, and return it from the `problems` of the part that knows.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final, Literal, Self
+
+from mnc.errors import MncError, Reason
+from mnc.model import Namespace
+
+Severity = Literal["critical", "warning", "info"]
+"""`critical` means that changes don't arrive, are lost, or soon will be. A `warning` can wait until
+working hours. `info` may be intended, so it causes neither an alert nor a notice."""
+
+SEVERITIES: Final = ("critical", "warning", "info")
+
+
+class Readiness(Enum):
+    """How a problem affects `/readyz`."""
+
+    UNAFFECTED = auto()
+    UNREADY = auto()
+    EXPLAINS = auto()
+    """The problem is a likely cause of others, so it leads the reasons of an unready instance."""
+
+
+@dataclass(frozen=True)
+class _Definition:
+    severity: Severity
+    cause: str
+    remedy: str
+    runbook: str
+    """A page and a heading of the manual."""
+    readiness: Readiness = Readiness.UNAFFECTED
+
+
+_REPAIR: Final = (
+    "run `mnc snapshot` for the collection to bring its consumers up to date, or `mnc dismiss` to "
+    "accept the loss"
+)
+_LOSSES: Final = "problems.md#repair-or-dismiss-a-loss"
+_RESTARTS: Final = "troubleshooting.md#a-collection-keeps-restarting"
+_OPLOG_LOST: Final = "troubleshooting.md#the-oplog-has-lost-unread-changes"
+_CONSUMERS: Final = "problems.md#consumers-that-fall-behind"
+
+
+class Kind(Enum):
+    """A kind of problem. Users' alerts and scripts rely on the names, so they never change."""
+
+    # --- a collection doesn't advance -------------------------------------------------------------
+
+    STARTING = _Definition(
+        "info",
+        "the instance or a collection is starting",
+        "wait; with thousands of collections, a start takes longer",
+        "troubleshooting.md#readyz-returns-503",
+        Readiness.UNREADY,
+    )
+    STOPPING = _Definition(
+        "info",
+        "the instance is shutting down",
+        "wait; its collections continue on another instance, or after its restart",
+        "troubleshooting.md#readyz-returns-503",
+        Readiness.UNREADY,
+    )
+    MONGO_UNAVAILABLE = _Definition(
+        "critical",
+        "MongoDB can't be reached, or has no primary",
+        "check the servers and the route to them with `mnc check`",
+        _RESTARTS,
+        Readiness.UNREADY,
+    )
+    MONGO_REJECTS = _Definition(
+        "critical",
+        "MongoDB rejects the login or a command",
+        "correct the credentials, or grant the privilege that the error names",
+        "settings.md#privileges-in-mongodb",
+        Readiness.UNREADY,
+    )
+    CAPTURE_STALLED = _Definition(
+        "critical",
+        "a change stream doesn't advance, although nothing has failed",
+        "check MongoDB's replication, and each shard",
+        "troubleshooting.md#a-change-stream-has-stalled",
+        Readiness.UNREADY,
+    )
+    SNAPSHOT_BLOCKED = _Definition(
+        "critical",
+        "MongoDB rejects the queries of a snapshot, or doesn't answer them",
+        "check that MongoDB is up and not overloaded, or run `mnc snapshot --cancel`",
+        "events.md#snapshots",
+        Readiness.UNREADY,
+    )
+    POSITION_LOST = _Definition(
+        "critical",
+        "MongoDB can't resume from a collection's position",
+        "choose how to continue with MONGO_ON_HISTORY_LOST, or run `mnc forget`",
+        _OPLOG_LOST,
+        Readiness.UNREADY,
+    )
+    PUBLISH_FAILING = _Definition(
+        "critical",
+        "JetStream doesn't acknowledge a collection's events",
+        "check NATS and the route to it with `mnc check`",
+        "operations.md#mncnothingstored",
+        Readiness.UNREADY,
+    )
+    NATS_REJECTS = _Definition(
+        "critical",
+        "NATS rejects a request",
+        "grant the permission, or change the stream as the error says",
+        "settings.md#permissions-in-nats",
+        Readiness.UNREADY,
+    )
+    STREAM_FULL = _Definition(
+        "critical",
+        "the stream, its account or its server has no room for events",
+        "raise the limit, or remove messages",
+        "retention.md#when-the-stream-is-full",
+        Readiness.UNREADY,
+    )
+    EVENT_BLOCKED = _Definition(
+        "critical",
+        "a collection waits at an event that can't be read or published",
+        "change the limit or the setting that the error names",
+        "guarantees.md#events-that-cant-be-published",
+        Readiness.UNREADY,
+    )
+    COLLECTION_FAILING = _Definition(
+        "critical",
+        "a collection fails with an error that has no code of its own",
+        "mnc retries; the log has the details",
+        _RESTARTS,
+        Readiness.UNREADY,
+    )
+
+    # --- data is about to be lost -----------------------------------------------------------------
+
+    OPLOG_ENDING = _Definition(
+        "critical",
+        "unpublished changes will soon leave the oplog",
+        "resume the collection or fix what delays it, or enlarge the oplog with replSetResizeOplog",
+        "problems.md#time-left-in-the-oplog",
+    )
+    LAG_HIGH = _Definition(
+        "warning",
+        "lag is high: changes wait for more than a minute",
+        "a backlog drains by itself; if the lag keeps growing, check the link to NATS and "
+        "MongoDB's replication",
+        "operations.md#mnccollectionlags",
+    )
+    CONSUMER_BEHIND = _Definition(
+        "warning",
+        "retention will soon remove events that a durable consumer hasn't acknowledged",
+        "start or fix the consumer's service, extend the stream's retention, or delete the "
+        "consumer if it is abandoned",
+        _CONSUMERS,
+    )
+    CONSUMERS_UNKNOWN = _Definition(
+        "info",
+        "mnc can't see the stream's consumers, so it can't warn before they lose events",
+        "grant the optional permission to list consumers",
+        _CONSUMERS,
+    )
+    STREAM_FILLING = _Definition(
+        "warning",
+        "a stream will be full within three days",
+        "raise NATS_STREAM_MAX_BYTES, or shorten NATS_STREAM_MAX_AGE",
+        "operations.md#mncstreamfillingup",
+    )
+
+    # --- data is lost -----------------------------------------------------------------------------
+
+    OPLOG_OVERRUN = _Definition(
+        "critical",
+        "the position has left the oplog, so any changes that were waiting are lost",
+        "run `mnc forget` for the collection to continue from now, and then `mnc snapshot`",
+        _OPLOG_LOST,
+    )
+    CHANGES_SKIPPED = _Definition(
+        "critical",
+        "changes were skipped, because they had left the oplog",
+        _REPAIR,
+        _LOSSES,
+    )
+    STREAM_LOST = _Definition(
+        "critical",
+        "the stream was lost or recreated, with any events that consumers had not read",
+        _REPAIR,
+        _LOSSES,
+    )
+    CHANGES_UNCERTAIN = _Definition(
+        "warning",
+        "changes may have been skipped when the stream or the checkpoints were moved",
+        _REPAIR,
+        _LOSSES,
+    )
+    DISCOVERY_SKIPPED = _Definition(
+        "warning",
+        "discovery skipped a gap in the oplog, and missed any collection that was both created "
+        "and dropped in it",
+        "these collections can't be recovered; run `mnc dismiss --discovery`",
+        _LOSSES,
+    )
+    EVENTS_REPEATED = _Definition(
+        "warning",
+        "events may have been published twice, because the stream no longer had the collection's "
+        "marker",
+        "check the consumers that aren't idempotent, and then run `mnc dismiss` for the collection",
+        _LOSSES,
+    )
+    CONSUMER_LOST_EVENTS = _Definition(
+        "critical",
+        "events were removed before a durable consumer acknowledged them",
+        "start or fix the consumer's service, and then run `mnc snapshot` or `mnc rewind` for its"
+        " collections; delete the consumer if it is abandoned",
+        _CONSUMERS,
+    )
+    DEAD_LETTERS = _Definition(
+        "warning",
+        "dead letters: events that could not be published",
+        "run `mnc dead-letters` to see the cause, fix it, and republish the documents with `mnc "
+        "dead-letters retry --all`",
+        "commands.md#handle-dead-letters",
+    )
+    DROP_UNPUBLISHED = _Definition(
+        "info",
+        "a drop or a rename was not published",
+        "consumers still have the old documents; add drop,rename,dropDatabase to "
+        "MONGO_WATCH_OPERATIONS",
+        "observability.md#alarms-of-dropped-collections",
+    )
+
+    # --- servers ----------------------------------------------------------------------------------
+
+    NATS_UNREACHABLE = _Definition(
+        "critical",
+        "NATS can't be reached",
+        "check the server, NATS_SERVER_URL and the credentials with `mnc check`",
+        "troubleshooting.md#start-here",
+        Readiness.EXPLAINS,
+    )
+    STREAM_UNAVAILABLE = _Definition(
+        "critical",
+        "a stream doesn't answer, has no leader, or is gone",
+        "start the missing NATS servers: a stream needs a majority of its replicas",
+        "operations.md#mncnothingstored",
+        Readiness.EXPLAINS,
+    )
+    MONGO_DELAYED = _Definition(
+        "warning",
+        "MongoDB's replication holds changes back",
+        "use rs.status() to find members that are down or lagging",
+        "troubleshooting.md#events-are-late-but-nothing-is-busy",
+        Readiness.EXPLAINS,
+    )
+    CHECKPOINT_FAILING = _Definition(
+        "warning",
+        "checkpoints can't be written",
+        "check MongoDB, and the privileges on the checkpoint collection",
+        "settings.md#privileges-in-mongodb",
+    )
+    DISCOVERY_FAILING = _Definition(
+        "critical",
+        "new collections can't be found",
+        "fix the error before discovery's position leaves the oplog",
+        "troubleshooting.md#new-collections-cant-be-found",
+        Readiness.UNREADY,
+    )
+    BUCKET_OUT_OF_SYNC = _Definition(
+        "critical",
+        "a key-value bucket may be out of sync",
+        "raise the bucket's limit, or grant the permission that the error names",
+        "consumers.md#when-a-bucket-is-out-of-sync",
+        Readiness.UNREADY,
+    )
+
+    # --- the cluster ------------------------------------------------------------------------------
+
+    NO_QUORUM = _Definition(
+        "critical",
+        "the cluster has no leader, so the collections of missing instances aren't published",
+        "start the missing instances; until then, nobody publishes their collections",
+        "operations.md#mncnoleader",
+        Readiness.UNREADY,
+    )
+    INSTANCE_SILENT = _Definition(
+        "warning",
+        "an instance is not responding",
+        "read the end of its log, fix the cause, such as a full disk, and restart it",
+        "operations.md#mncinstancedown",
+    )
+    INSTANCE_MISMATCHED = _Definition(
+        "warning",
+        "an instance can't join the cluster",
+        "give all instances the same cluster size, default database and stream",
+        "deployment.md#change-the-cluster-settings",
+    )
+
+    # --- settings ---------------------------------------------------------------------------------
+
+    SETTINGS_DIFFER = _Definition(
+        "warning",
+        "the instances' settings differ, so a collection's messages depend on its owner",
+        "finish the rolling restart, or compare `mnc config` on the instances and correct the "
+        "wrong ones",
+        "problems.md#instances-with-different-settings",
+    )
+    SETTINGS_PENDING = _Definition(
+        "warning",
+        "a change of the settings file isn't in effect",
+        "correct the file, or restart mnc",
+        "commands.md#add-or-remove-a-collection",
+    )
+    RETENTION_DIFFERS = _Definition(
+        "warning",
+        "a stream or a bucket differs from the retention settings",
+        "change the stream or the setting",
+        "retention.md#change-the-retention",
+    )
+    COLLECTION_MISSING = _Definition(
+        "info",
+        "the collection doesn't exist",
+        "if it should exist, check MONGO_WATCH_COLLECTIONS and the database in MONGO_URI; "
+        "otherwise mnc watches it from its first document on",
+        "troubleshooting.md#the-instance-is-ready-but-no-events-arrive",
+    )
+    SELECTION_INVALID = _Definition(
+        "critical",
+        "an entry of MONGO_WATCH_COLLECTIONS can't be watched",
+        "correct the entry",
+        "settings.md#which-collections-are-watched",
+        Readiness.UNREADY,
+    )
+    CHECKPOINTS_SHARED = _Definition(
+        "critical",
+        "two connectors interfere through their checkpoint collection",
+        "set MONGO_RESUME_TOKENS_COLLECTION to another name for one of them",
+        "settings.md#connectors-that-share-a-checkpoint-collection",
+        Readiness.UNREADY,
+    )
+
+    def __init__(self, definition: _Definition) -> None:
+        self.code = self.name.lower()
+        self.severity: Severity = definition.severity
+        self.cause = definition.cause
+        self.remedy = definition.remedy
+        """The remedy for a problem that has no more specific one."""
+        self.runbook = f"docs/{definition.runbook}"
+        self.readiness = definition.readiness
+
+
+KINDS: Final[Mapping[str, Kind]] = {kind.code: kind for kind in Kind}
+
+TRANSITIONS: Final = (Kind.STARTING, Kind.STOPPING)
+"""The kinds that only matter for readiness."""
+
+_KIND_OF_ERRORS: Final = {
+    "source_unavailable": Kind.MONGO_UNAVAILABLE,
+    "checkpoint_unavailable": Kind.MONGO_UNAVAILABLE,
+    "source_refused": Kind.MONGO_REJECTS,
+    "source_limit": Kind.MONGO_REJECTS,
+    "checkpoint_refused": Kind.MONGO_REJECTS,
+    "snapshot_refused": Kind.SNAPSHOT_BLOCKED,
+    "position_lost": Kind.POSITION_LOST,
+    "position_foreign": Kind.POSITION_LOST,
+    "sink_unavailable": Kind.PUBLISH_FAILING,
+    "outcome_unknown": Kind.PUBLISH_FAILING,
+    "sink_refused": Kind.NATS_REJECTS,
+    "stream_full": Kind.STREAM_FULL,
+    "event_too_large": Kind.EVENT_BLOCKED,
+    "image_missing": Kind.EVENT_BLOCKED,
+    "pipeline_refused": Kind.EVENT_BLOCKED,
+    "payload_too_large": Kind.EVENT_BLOCKED,
+}
+
+
+def kind_of(error: MncError) -> Kind:
+    """Return the kind of problem that an error is if it keeps a collection from advancing."""
+    return _KIND_OF_ERRORS.get(error.kind, Kind.COLLECTION_FAILING)
+
+
+class Problem(Reason):
+    """A problem that exists now. Its text never contains a secret or a document.
+
+    Problems with the same text are shown as one, with the names of their collections. So whatever
+    differs between collections belongs in `state`.
+    """
+
+    kind: Kind
+    collection: Namespace | None
+    state: str
+    """The effect on the collection, such as "is stopped"; may be empty."""
+    subject: str
+    """The name of the affected collection, consumer or instance; may be empty."""
+
+    def __new__(
+        cls,
+        kind: Kind,
+        why: Reason | MncError | str = "",
+        *,
+        collection: Namespace | None = None,
+        state: str = "",
+        subject: str = "",
+    ) -> Self:
+        """`why` replaces the kind's cause, and also its remedy unless it is a plain string."""
+        if not isinstance(why, Reason | MncError):
+            why = Reason(why or kind.cause, kind.remedy)
+        problem = super().__new__(cls, why.message, why.remedy)
+        problem.remedy = why.remedy or kind.remedy
+        problem.kind, problem.collection, problem.state = kind, collection, state
+        problem.subject = subject if collection is None else str(collection)
+        return problem
+
+    @property
+    def sentence(self) -> str:
+        """The whole problem in one line, beginning with its collection if it has one."""
+        if self.collection is None:
+            return str(self)
+        if self.kind in TRANSITIONS:
+            return f"{self.collection} {self}"
+        return f"{f'{self.collection} {self.state}'.rstrip()}: {self}"

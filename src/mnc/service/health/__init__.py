@@ -1,0 +1,15 @@
+"""The list of problems, and the watches that look for problems which cause no error.
+
+| Module | Job |
+| --- | --- |
+| `problem_list` | collects the problems of all parts, and derives readiness from them |
+| `problem_tracker` | follows that list over time, for the log, the metric and the notices |
+| `collection_statuses` | adds the problems to the collections in `/status` |
+| `oplog_watch` | how long each position has until it leaves the oplog |
+| `consumer_watch` | durable consumers whose events retention is about to remove |
+| `loss_watch` | the recorded losses, and their automatic repair |
+| `dead_letter_watch` | the dead letters in the streams |
+| `peer_watch` | the settings and the problems of the other instances |
+
+`mnc.problems` defines the kinds of problems.
+"""

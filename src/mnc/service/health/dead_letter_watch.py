@@ -1,0 +1,79 @@
+"""Count the dead letters in the streams, which are a problem for as long as they are there."""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Final
+
+import trio
+from trio_util import AsyncValue
+
+from mnc.concurrency.cached_answer import CachedAnswer
+from mnc.concurrency.fan_out import in_turns
+from mnc.config import Selections, Settings
+from mnc.encode.subject import decode_name, encode_name
+from mnc.errors import SinkError
+from mnc.model import Namespace
+from mnc.nats.connection.session import NatsSession
+from mnc.nats.connection.stream_api import StreamApi, count_dead_letters
+from mnc.problems import Kind, Problem
+
+_INTERVAL_S: Final = 20.0
+
+
+class DeadLetterWatch:
+    """Knows how many dead letters each watched collection has, whichever instance owns it."""
+
+    def __init__(
+        self, settings: Settings, session: NatsSession, selections: AsyncValue[Selections]
+    ) -> None:
+        self._settings = settings
+        self._session = session
+        self._selections = selections
+        self._answer = CachedAnswer(self._count)
+        self._by_token: Mapping[str, int] = {}
+        self.collections: Sequence[Namespace] = ()
+        """The collections that had dead letters at the last count, if their names are readable."""
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield a problem for each of `collections`."""
+        return (Problem(Kind.DEAD_LETTERS, collection=it) for it in self.collections)
+
+    def count_of(self, name: str) -> int:
+        """Return the last count for a collection, such as `shop.users`."""
+        if not self._by_token:
+            return 0
+        # The key had the database while MONGO_URI named another one. In the opposite case, only
+        # reading each dead letter would show its database; see `History`.
+        namespace = self._settings.namespace_of(name)
+        keys = {self._settings.key_of(namespace), str(namespace)}
+        return sum(self._by_token.get(encode_name(key), 0) for key in keys)
+
+    async def refresh(self) -> bool:
+        """Count again; return False if a stream doesn't answer within a second."""
+        return await self._answer.get()
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        while True:
+            await trio.sleep(_INTERVAL_S)
+            await self.refresh()
+
+    async def _count(self) -> bool:
+        counts = Counter[str]()
+        try:
+            for name in self._settings.streams:
+                # A hard deadline, because the request's own timeout is extended while events
+                # saturate a slow link.
+                with trio.fail_after(1):
+                    counts.update(await count_dead_letters(StreamApi(self._session, stream=name)))
+        except (SinkError, trio.TooSlowError):
+            return False
+        named = set[Namespace]()
+        async for token in in_turns(counts):
+            with suppress(ValueError):  # another publisher may use the subject
+                if isinstance(key := decode_name(token), str):
+                    named.add(self._settings.namespace_of(key))
+        self._by_token = counts
+        self.collections = sorted(filter(self._selections.value.wants, named))
+        return True

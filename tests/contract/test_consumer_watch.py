@@ -1,0 +1,114 @@
+"""The backlog of durable consumers on a real stream, and what finding it costs."""
+
+import json
+from datetime import UTC, datetime
+
+import pytest
+import trio
+
+from mnc.nats.connection.stream_api import StreamApi
+from mnc.nats.read import durable_consumers
+from mnc.nats.read.lookup import MessageLookup
+from mnc.nats.read.pull import pull
+from mnc.service.health.consumer_watch import ConsumerWatch
+
+pytestmark = pytest.mark.usefixtures("deadline")
+
+_HOUR_NS = 3600 * 10**9
+
+
+class _Stream:
+    def __init__(self, api):
+        self.api, self.lookup = api, MessageLookup(api)
+        self.watch = ConsumerWatch(self.lookup)
+
+    async def add(self, name, collection):
+        subject = f"{self.api.stream}.{collection}.>"
+        config = {"durable_name": name, "ack_policy": "explicit", "filter_subject": subject}
+        body = json.dumps({"stream_name": self.api.stream, "config": config}).encode()
+        verb = f"$JS.API.CONSUMER.DURABLE.CREATE.{self.api.stream}.{name}"
+        assert b'"error"' not in (await self.api.session.request(verb, body, timeout_s=10)).data
+
+    async def write(self, collection):
+        """Return when the event was stored."""
+        reply = await self.api.store(f"{self.api.stream}.{collection}.insert.1", b"{}")
+        return (await self.api.message(reply["seq"])).stored_at_s
+
+    async def take(self, name, *, acknowledges=True):
+        request = {"batch": 1, "expires": 5 * 10**9}
+        (message,) = await pull(self.api.session, self.api.stream, name, request)
+        if acknowledges:
+            await self.api.session.request(message.reply, b"", timeout_s=10)
+
+    async def look(self, *, at_s=None, times=2):
+        """Return the problems that the watch finds if the broker's clock says `at_s`."""
+        await trio.sleep(0.2)  # the server updates a consumer's backlog in the background
+        for _ in range(times):
+            info = await self.api.info()
+            if at_s is not None:
+                info["ts"] = datetime.fromtimestamp(at_s, UTC).isoformat()
+            await self.watch.look(info, None)
+        return {it.subject: it.kind.code for it in self.watch.problems()}
+
+
+@pytest.fixture
+async def stream(jetstream, nats_session):
+    await jetstream.port.ensure()
+    await jetstream.amend({"max_age": 3 * _HOUR_NS})
+    return _Stream(StreamApi(nats_session, stream=jetstream.name))
+
+
+async def test_undelivered_and_unacknowledged_events_are_in_danger(stream):
+    at_s = await stream.write("users")
+    for name in ("stopped", "stuck", "done"):
+        await stream.add(name, "users")
+    await stream.take("stuck", acknowledges=False)
+    await stream.take("done")
+    assert await stream.look(at_s=at_s + 7000) == {}
+    behind = dict.fromkeys(["stopped", "stuck"], "consumer_behind")
+    assert await stream.look(at_s=at_s + 7300) == behind
+    assert [it["backlog"] for it in stream.watch.statuses()] == [1, 1, 0]
+    await stream.take("stopped")
+    assert await stream.look(at_s=at_s + 11_000) == {"stuck": "consumer_lost_events"}
+
+
+async def test_a_consumer_that_works_at_the_edge_of_the_retention_is_losing_events(stream):
+    times_s = [await stream.write("users") for _ in range(4)]
+    await stream.add("slow", "users")
+    found = []
+    for at_s in times_s[:3]:
+        found += (await stream.look(at_s=at_s + 10_799)).values()
+        await stream.take("slow")
+    assert found == ["consumer_behind", "consumer_behind", "consumer_lost_events"]
+    assert await stream.look() == {}
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+async def test_an_old_ack_floor_does_not_make_a_new_event_old(stream, monkeypatch, is_large):
+    """In a large stream, a search for the consumer's own events would block publishing."""
+    await stream.write("movies")
+    await stream.add("quiet", "movies")
+    await stream.take("quiet")
+    other_s = await stream.write("users")
+    searched, first = [], stream.lookup.first
+    stream.lookup.first = lambda subject, start: searched.append(subject) or first(subject, start)
+    if is_large:
+        monkeypatch.setattr(durable_consumers, "_SEARCHED_BYTES", 0)
+        await stream.look()
+    own_s = await stream.write("movies")
+    assert await stream.look(at_s=(other_s + own_s) / 2 + 7200, times=5) == {}
+    assert searched == [stream.api.stream + (".>" if is_large else ".movies.>")]
+    assert await stream.look(at_s=own_s + 7201) == {"quiet": "consumer_behind"}
+
+
+@pytest.mark.slow
+async def test_each_look_lists_one_page_and_the_endangered_consumer_is_shown_first(stream):
+    at_s = await stream.write("users")
+    for number in range(300):
+        await stream.add(f"idle{number}", "movies")
+    await stream.add("last", "users")
+    await stream.look(times=1)
+    assert stream.watch.count == 256
+    assert await stream.look(at_s=at_s + 8000, times=3) == {"last": "consumer_behind"}
+    statuses = stream.watch.statuses()
+    assert (stream.watch.count, len(statuses), statuses[0]["name"]) == (301, 100, "last")

@@ -1,0 +1,105 @@
+"""A loss is a problem until a complete, later snapshot has repaired it."""
+
+import pytest
+import trio
+from tests.fakes.values import ns
+from tests.fakes.virtual_time import virtual_time
+from tests.stage.process import World
+from tests.stage.service.health.running import codes, running
+
+from mnc.problems import Kind
+
+_USERS = ns("users")
+
+
+async def _after_a_lost_stream():
+    world = World()
+    async with running(world):
+        world.source.insert("users", 100)
+        await trio.sleep(60)
+    world.stream.delete()
+    return world
+
+
+@virtual_time
+async def test_only_a_complete_snapshot_repairs_a_loss_even_across_a_crash():
+    world = await _after_a_lost_stream()
+    requests = world.checkpoints.requests()
+    async with running(world) as instance:
+        await requests.snapshot(_USERS, documents_per_s=1)
+        await trio.sleep(20)
+        await requests.cancel(_USERS)
+        await trio.sleep(20)
+        await requests.snapshot(_USERS, where='{"_id": 7}')
+        await trio.sleep(20)
+        await requests.snapshot(_USERS, documents_per_s=1)
+        await trio.sleep(20)
+        assert codes(instance) == ["stream_lost"]
+        assert instance.service.probes.readiness() == []
+    async with running(world) as instance:
+        assert codes(instance) == ["stream_lost"]
+        await trio.sleep(100)
+        assert codes(instance) == []
+
+
+@virtual_time
+async def test_a_snapshot_that_began_before_a_loss_does_not_repair_it():
+    world = await _after_a_lost_stream()
+    async with running(world) as instance:
+        await world.checkpoints.requests().snapshot(_USERS, documents_per_s=1)
+        await trio.sleep(30)
+        world.stream.delete()
+        await trio.sleep(200)
+        assert instance.lanes["users"].ended.kind == "snapshot"
+        assert codes(instance) == ["stream_lost"]
+
+
+@virtual_time
+async def test_when_needed_takes_one_snapshot_even_if_it_is_set_later():
+    world = await _after_a_lost_stream()
+    async with running(world):
+        await trio.sleep(60)
+    assert world.stored("users") == []
+    async with running(world, mongo_snapshot="when_needed") as instance:
+        await trio.sleep(120)
+        assert codes(instance) == []
+    assert len(world.stored("users")) == 100
+
+
+@pytest.mark.parametrize(
+    ("policy", "expected"),
+    [
+        ("now", ["changes_skipped", "changes_skipped", "discovery_skipped"]),
+        ("snapshot", ["discovery_skipped"]),
+    ],
+)
+@virtual_time
+async def test_a_gap_is_recorded_for_known_and_new_collections(policy, expected):
+    world = World()
+    async with running(world, "users", "new_*"):
+        pass
+    world.write("users", "new_1")
+    world.source.forget()
+    async with running(world, "users", "new_*", mongo_on_history_lost=policy) as instance:
+        await trio.sleep(60)
+        assert sorted(codes(instance)) == expected
+
+
+@virtual_time
+async def test_a_late_removal_leaves_a_newer_loss():
+    losses = World().store.losses
+    await losses.record(Kind.CHANGES_SKIPPED, _USERS, since_s=1, until_s=2)
+    earlier = await losses.of(_USERS)
+    await losses.record(Kind.CHANGES_SKIPPED, _USERS, since_s=8, until_s=9)
+    await losses.begin_repair(earlier)
+    await losses.remove(earlier)
+    (loss,) = await losses.of(_USERS)
+    assert (loss.since_s, loss.until_s, loss.is_repairing) == (1, 9, False)
+
+
+@virtual_time
+async def test_a_loss_of_another_connectors_collection_is_not_reported():
+    world = World()
+    await world.store.losses.record(Kind.STREAM_LOST, ns("movies"), since_s=1, until_s=2)
+    async with running(world) as instance:
+        assert codes(instance) == []

@@ -1,0 +1,91 @@
+"""A lasting problem is logged and announced once, however often it flickers."""
+
+import pytest
+import trio
+from structlog.testing import capture_logs
+from tests.fakes.documents import FakeDocuments
+from tests.fakes.values import ns
+from tests.fakes.virtual_time import virtual_time
+from tests.stage.process import World
+from tests.stage.service.health.running import codes, running
+from tests.support.exposed import exposed
+from trio_util import run_and_cancelling
+
+from mnc.errors import SourceUnavailableError
+from mnc.problems import Kind, Problem
+from mnc.service.health.problem_tracker import ProblemTracker
+from mnc.service.problem_notices import ProblemNotices
+
+
+def _lost(*names):
+    return [Problem(Kind.STREAM_LOST, collection=ns(name)) for name in names]
+
+
+@pytest.mark.parametrize(("retries", "levels"), [(1, []), (20, ["error", "info"])])
+@virtual_time
+async def test_retries_neither_clear_the_metric_nor_fill_the_log(retries, levels):
+    problems = []
+    with capture_logs() as logs:
+        async with run_and_cancelling((tracker := ProblemTracker(problems)).run):
+            for _ in range(retries):
+                problems += _lost(*map(str, range(10)))
+                await trio.sleep(20)
+                problems.clear()
+                await trio.sleep(5)
+                assert tracker.counts() == {Kind.STREAM_LOST: 10}
+            await trio.sleep(15)
+    assert tracker.counts() == {}
+    assert [it["log_level"] for it in logs] == levels
+
+
+class _Notices:
+    def __init__(self):
+        self.sent = []
+
+    def subject_of_kind(self, kind):
+        return kind.code
+
+    async def subjects_of(self, _):
+        return {code for code, _ in self.sent}
+
+    async def publish_for_kind(self, kind, notice):
+        self.sent.append((kind.code, notice.event))
+
+
+@virtual_time
+async def test_a_problem_is_announced_as_it_spreads_and_resolved_by_whoever_is_left():
+    problems, elsewhere, stream = [], _lost("orders"), _Notices()
+    tracker = ProblemTracker(problems)
+    notices = ProblemNotices(stream, tracker, lambda: elsewhere)
+    async with run_and_cancelling(tracker.run):
+        for names in (["users"], ["users"], ["users", "movies"], ["movies"], []):
+            problems[:] = _lost(*names)
+            await trio.sleep(60)
+            await notices.announce()
+    assert stream.sent == [("stream_lost", "problem")] * 2
+    successor = ProblemNotices(stream, ProblemTracker([]), list)
+    await successor.announce()
+    assert len(stream.sent) == 2
+    await trio.sleep(120)
+    await successor.announce()
+    assert stream.sent[2:] == [("stream_lost", "resolved")]
+
+
+@pytest.mark.parametrize("query", ["read", "estimate"])
+@virtual_time
+async def test_a_snapshot_whose_queries_time_out_stays_a_problem(query, monkeypatch):
+    async def time_out(*_, **__):
+        await trio.sleep(60)
+        raise SourceUnavailableError("timed out")
+
+    monkeypatch.setattr(FakeDocuments, query, time_out)
+    async with running(World(), mongo_snapshot="initial") as instance:
+        await trio.sleep(30 if query == "read" else 60)
+        for _ in range(30):
+            assert instance.service.probes.readiness()
+            assert 'capturing{collection="users",database="test"} 0' in exposed(instance.metrics)
+            await trio.sleep(7)
+        assert codes(instance) == ["snapshot_blocked"]
+        monkeypatch.undo()
+        await trio.sleep(70)
+        assert codes(instance) == []

@@ -1,0 +1,34 @@
+"""Instances differ in exactly the settings that would change their messages."""
+
+import pytest
+from tests.stage.single_instance import watching
+
+from mnc.config.digests import differing, setting_digests
+
+_HASH = {"mongo_mask_fields": ("ssn:hash",)}
+_HIDES = {"match": ("u*",), "mongo_exclude_fields": ("ssn",)}
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "expected"),
+    [
+        ({"mongo_exclude_fields": ("a", "b")}, {"mongo_exclude_fields": ("b", "a")}, []),
+        ({"http_port": 1, "nats_stream_replicas": 3}, {}, []),
+        ({"nats_payload": "document"}, {}, ["NATS_PAYLOAD"]),
+        ({"collections": [_HIDES]}, {}, ["MONGO_EXCLUDE_FIELDS"]),
+        (
+            {"collections": [_HIDES]},
+            {"collections": [{"match": ("users",)}, _HIDES]},
+            ["MONGO_EXCLUDE_FIELDS"],
+        ),
+        ({"mongo_mask_key": "a" * 16}, {"mongo_mask_key": "b" * 16}, []),
+        (
+            _HASH | {"mongo_mask_key": "a" * 16},
+            _HASH | {"mongo_mask_key": "b" * 16},
+            ["MONGO_MASK_KEY"],
+        ),
+    ],
+)
+def test_the_differing_settings_are_named(one, other, expected):
+    digests = (setting_digests(watching("u*", **it), watched=["u*"]) for it in (one, other))
+    assert differing(*digests) == expected
