@@ -1,0 +1,368 @@
+"""The incidents of the drill. Each function causes one, yields, and then repairs it."""
+
+import json
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from typing import NamedTuple
+
+from tests.injection import proxy
+from tests.injection.faults import Heal, Throttle
+from tests.support.credentials import Authority
+from tests.support.jetstream import change_stream
+from tests.support.nats_cluster import NatsCluster
+from tests.support.servers import reload
+from tests.support.waiting import wait_until
+
+
+class Incident(NamedTuple):
+    play: Callable
+    code: str
+    says: str
+    """A part of the problem's line in `mnc status`."""
+    is_ready: bool = True
+    check_fails: bool = False
+    has_notice: bool = True
+    """False if NATS can't store one, or if the problem is only an information."""
+    may_begin_as: str = ""
+    """The code of an earlier symptom. A collection gets only one notice that it has stopped."""
+    is_in_ci: bool = False
+
+
+INCIDENTS = []
+
+_OUTAGE = {"is_ready": False, "check_fails": True}
+
+
+def incident(*arguments, **expected):
+    return lambda play: INCIDENTS.append(Incident(play, *arguments, **expected))
+
+
+def _write_megabytes(scene, count):
+    scene.db.users.insert_many({"text": "x" * 10_000} for _ in range(count * 100))
+
+
+# --- NATS ----------------------------------------------------------------------------------------
+
+
+@incident("stream_full", "NATS_STREAM_MAX_BYTES", **_OUTAGE, is_in_ci=True)
+def full_stream(scene):
+    scene.deploy().start()
+    change_stream(scene.nats.url, scene.deployment.stream, max_bytes=2**20)
+    _write_megabytes(scene, 2)
+    yield
+    change_stream(scene.nats.url, scene.deployment.stream, max_bytes=-1)
+
+
+@incident("stream_full", "the server", **_OUTAGE, has_notice=False, is_in_ci=True)
+def full_server(scene):
+    server = scene.start_nats(extra_config="jetstream: {max_file_store: 1MB}")
+    scene.deploy(nats_server=server, NATS_NOTICES="false").start()
+    _write_megabytes(scene, 2)
+    yield
+    server.stop()
+    scene.start_nats(server.data_dir, port=server.port)
+
+
+@incident("bucket_out_of_sync", "users", is_ready=False)
+def full_bucket(scene):
+    bucket = {"NATS_KV_BUCKET": "{collection}", "NATS_PAYLOAD": "document"}
+    scene.deploy(**bucket, MONGO_SNAPSHOT="when_needed").start()
+    scene.instance.wait_for_log("kv.bucket_created")
+    change_stream(scene.nats.url, "KV_users", max_bytes=100_000)
+    _write_megabytes(scene, 1)
+    yield
+    change_stream(scene.nats.url, "KV_users", max_bytes=-1)
+
+
+def _users(*, password="first-password", denied="nothing"):  # noqa: S107
+    own = f'{{user: mnc, password: "{password}", permissions: {{publish: {{deny: "{denied}"}}}}}}'
+    return f"authorization: {{users: [{own}, {{user: test, password: test}}]}}\nno_auth_user: test"
+
+
+def _start_with_login(scene):
+    login = {"NATS_USER": "mnc", "NATS_PASSWORD": "first-password"}
+    scene.deploy(nats_server=scene.start_nats(extra_config=_users()), **login).start()
+
+
+@incident("nats_rejects", "denies publishing", **_OUTAGE)
+def nats_permission_revoked(scene):
+    _start_with_login(scene)
+    reload(scene.nats, _users(denied=f"{scene.deployment.stream}.>"))
+    scene.db.users.insert_one({})
+    yield
+    reload(scene.nats, _users())
+
+
+@incident("nats_unreachable", "NATS_PASSWORD", check_fails=True, has_notice=False, is_in_ci=True)
+def nats_password_changed_while_nothing_is_written(scene):
+    _start_with_login(scene)
+    reload(scene.nats, _users(password="second-password"))  # noqa: S106
+    yield
+    reload(scene.nats, _users())
+
+
+@incident("nats_unreachable", "renew it", **_OUTAGE, has_notice=False)
+def nats_certificate_expired(scene):
+    authority = Authority(scene.folder / "ca")
+    expired = authority.issue("127.0.0.1", not_after=datetime.now(UTC) - timedelta(days=1))
+    server = scene.start_nats(extra_config=expired.server_config(authority.path))
+    scene.deploy(nats_server=server, NATS_TLS_CA_FILE=str(authority.path))
+    scene.instance = scene.deployment.start()
+    yield
+    reload(server, authority.issue("127.0.0.1").server_config(authority.path))
+
+
+@incident("stream_unavailable", "missing NATS servers", **_OUTAGE, has_notice=False)
+def no_nats_quorum(scene):
+    servers = NatsCluster(scene.start_nats)
+    scene.deploy(nats_server=servers, NATS_STREAM_REPLICAS="3").start()
+    servers.wait_replicated(scene.deployment.stream)
+    followers = servers.followers(scene.deployment.stream)
+    for name in followers:
+        servers.kill(name)
+    scene.db.users.insert_one({})
+    yield
+    for name in followers:
+        servers.come_back(name)
+
+
+@incident("lag_high", "link to NATS")
+def hot_collection_on_a_slow_link(scene):
+    scene.deploy()
+    link = scene.cleanup.enter_context(proxy.threaded(scene.nats.port))
+    scene.instance = scene.deployment.start_ready(NATS_SERVER_URL=proxy.nats_url(link.port))
+    link.inject(Throttle(bytes_per_s=100_000))
+    _write_megabytes(scene, 30)
+    yield
+    assert scene.instance.get("/health").json()["nats"] == "UP"
+    link.inject(Heal())
+
+
+@incident("stream_lost", "mnc snapshot", is_in_ci=True)
+def stream_deleted_while_nothing_is_written(scene):
+    scene.deploy().start()
+    scene.ask_stream("STREAM.DELETE")
+    yield
+    scene.run("snapshot", "users", "--wait")
+
+
+@incident("stream_unavailable", "no longer exists")
+def stream_deleted_during_a_pause(scene):
+    scene.deploy().start()
+    scene.run("pause", "users")
+    wait_until(lambda: scene.instance.get("/status").json()["streams"], what="the stream's usage")
+    scene.ask_stream("STREAM.DELETE")
+    yield
+    scene.run("resume", "users")
+    assert json.loads(scene.run("dismiss", "users", "--json").stdout)["dismissed"] == "stream_lost"
+
+
+@incident("events_repeated", "mnc dismiss", is_in_ci=True)
+def marker_purged_after_a_crash(scene):
+    scene.deploy(CHECKPOINT_INTERVAL_S="8").start()
+    scene.db.users.insert_one({})
+    wait_until(lambda: scene.instance.counted("events_published") == 2, what="the event")
+    scene.instance.kill()
+    scene.ask_stream("STREAM.PURGE")
+    change_stream(scene.nats.url, scene.deployment.stream, duplicate_window=10**8)
+    scene.restart()
+    yield
+    assert scene.run("dismiss", "--all").stdout == "users: dismissed events_repeated\n"
+
+
+@incident("dead_letters", "mnc dead-letters")
+def dead_letter(scene):
+    scene.deploy(NATS_OVERSIZE="deadletter").start()
+    scene.db.users.insert_one({"text": "x" * 2**21})
+    yield
+    scene.ask_stream("STREAM.PURGE", {"filter": f"{scene.deployment.stream}_deadletter.*"})
+
+
+@incident("consumer_lost_events", "invoicing", is_in_ci=True)
+def consumer_loses_events_to_retention(scene):
+    scene.deploy(NATS_STREAM_MAX_AGE="6s").start()
+    scene.add_consumer("invoicing", f"{scene.deployment.stream}.users.>")
+    scene.repeat(lambda: scene.db.users.insert_one({}), every_s=1)
+    yield
+    scene.ask_stream("CONSUMER.DELETE", name="invoicing")
+
+
+@incident("consumer_behind", "backlog of 71")
+def consumer_falls_behind_in_a_stream_that_evicts(scene):
+    scene.deploy().start()
+    change_stream(scene.nats.url, scene.deployment.stream, max_msgs=100, discard="old")
+    scene.add_consumer("invoicing", f"{scene.deployment.stream}.users.>")
+    scene.db.users.insert_many({} for _ in range(70))
+    yield
+    change_stream(scene.nats.url, scene.deployment.stream, max_msgs=-1)
+
+
+# --- MongoDB -------------------------------------------------------------------------------------
+
+
+def _revoked(scene, role):
+    scene.db.command("revokeRolesFromUser", "mnc", roles=[role])
+    scene.db.users.insert_one({})
+    yield
+    assert "collection_missing" not in scene.check()[1] | scene.web_ui()
+    scene.db.command("grantRolesToUser", "mnc", roles=[role])
+
+
+@incident("mongo_rejects", "grant", **_OUTAGE, is_in_ci=True)
+def mongodb_privilege_revoked(scene):
+    scene.deploy_with_least_privilege().start()
+    yield from _revoked(scene, "reads")
+
+
+@incident("checkpoint_failing", "grant find, insert and update", check_fails=True)
+def checkpoint_privilege_revoked(scene):
+    scene.deploy_with_least_privilege().start()
+    yield from _revoked(scene, "checkpoints")
+
+
+@incident("discovery_failing", "database crm", **_OUTAGE)
+def discovery_failing(scene):
+    scene.deploy_with_least_privilege(MONGO_WATCH_COLLECTIONS="users,crm.*")
+    scene.instance = scene.deployment.start()
+    yield
+    scene.db.command("grantRolesToUser", "mnc", roles=[{"role": "read", "db": "crm"}])
+
+
+@incident("mongo_unavailable", "certificate has expired", **_OUTAGE)
+def mongodb_certificate_expired(scene):
+    """Mongod only starts with a valid certificate, so this one expires soon afterwards."""
+    authority, end = Authority(scene.folder / "ca"), datetime.now(UTC) + timedelta(seconds=45)
+    key = authority.issue("127.0.0.1", not_after=end).in_one_file()
+    files = "--tlsCertificateKeyFile", str(key), "--tlsCAFile", str(authority.path)
+    modes = "--tlsMode", "allowTLS", "--tlsAllowConnectionsWithoutCertificates"
+    scene.deploy_with_least_privilege(*files, *modes)
+    scene.settings["MONGO_URI"] += f"&tls=true&tlsCAFile={authority.path}"
+    wait_until(lambda: datetime.now(UTC) > end, timeout_s=60, what="the certificate to expire")
+    scene.instance = scene.deployment.start()
+    yield
+    authority.issue("127.0.0.1").in_one_file()
+    scene.deployment.client.admin.command("rotateCertificates")
+
+
+def _mongodb_down(scene):
+    scene.mongod.process.kill()
+    yield
+    scene.mongod.crash_and_restart()
+
+
+def _begin_slow_snapshot(scene):
+    scene.db.users.insert_many({"_id": number} for number in range(2000))
+    scene.run("snapshot", "users", "--documents-per-s", "10")
+    scene.instance.wait_for_log("snapshot.began")
+
+
+@incident("mongo_unavailable", "MongoDB", **_OUTAGE)
+def mongodb_down(scene):
+    scene.deploy_with_least_privilege().start()
+    yield from _mongodb_down(scene)
+
+
+@incident("mongo_unavailable", "MongoDB", **_OUTAGE, may_begin_as="snapshot_blocked")
+def mongodb_down_during_a_snapshot(scene):
+    scene.deploy_with_least_privilege().start()
+    _begin_slow_snapshot(scene)
+    yield from _mongodb_down(scene)
+
+
+@incident("snapshot_blocked", "snapshot", is_ready=False)
+def stalled_snapshot(scene):
+    scene.deploy_with_least_privilege("--setParameter", "enableTestCommands=1").start()
+    _begin_slow_snapshot(scene)
+    queries = {"failCommands": ["find", "aggregate"], "namespace": scene.db.users.full_name}
+    block = queries | {"blockConnection": True, "blockTimeMS": 120_000}
+    admin = scene.deployment.client.admin
+    admin.command("configureFailPoint", "failCommand", mode="alwaysOn", data=block)
+    yield
+    admin.command("configureFailPoint", "failCommand", mode="off")
+
+
+# --- the oplog -----------------------------------------------------------------------------------
+
+
+def _outlast_the_oplog(scene, **settings):
+    scene.deploy_with_least_privilege(**settings).start()
+    scene.instance.kill()
+    scene.db.users.insert_one({})
+    scene.lose_oplog()
+    scene.restart()
+
+
+@incident("position_lost", "MONGO_ON_HISTORY_LOST", **_OUTAGE)
+def oplog_lost(scene):
+    _outlast_the_oplog(scene)
+    yield
+    scene.restart(MONGO_ON_HISTORY_LOST="snapshot")
+
+
+@incident("changes_skipped", "mnc dismiss", is_in_ci=True)
+def gap_skipped_before_a_restart(scene):
+    _outlast_the_oplog(scene, MONGO_ON_HISTORY_LOST="now")
+    scene.instance.wait_ready()
+    scene.restart()
+    yield
+    assert scene.run("dismiss", "users").stdout == "users: dismissed changes_skipped\n"
+
+
+@incident("oplog_overrun", "oplog", check_fails=True, is_in_ci=True)
+def forgotten_pause(scene):
+    scene.deploy_with_least_privilege().start()
+    scene.run("pause", "users")
+    scene.db.users.insert_one({})
+    scene.lose_oplog()
+    yield
+    assert "left the oplog" in scene.run("resume", "users").stderr
+    scene.run("forget", "users", "--yes")
+
+
+@incident("oplog_ending", "replSetResizeOplog")
+def lag_approaches_the_oplog_window(scene):
+    scene.deploy_with_least_privilege().lose_oplog()
+    link = scene.cleanup.enter_context(proxy.threaded(scene.nats.port))
+    scene.instance = scene.deployment.start_ready(NATS_SERVER_URL=proxy.nats_url(link.port))
+    link.inject(Throttle(bytes_per_s=20_000))
+    _write_megabytes(scene, 5)
+    yield
+    link.inject(Heal())
+
+
+# --- instances and settings ----------------------------------------------------------------------
+
+
+@incident("no_quorum", "nobody publishes their collections", is_ready=False)
+def no_mnc_quorum(scene):
+    scene.deploy(collections=("users", "movies", "orders")).start_cluster()
+    for number in (1, 2):
+        scene.cluster.kill(number)
+    yield
+    for number in (1, 2):
+        scene.cluster.start(number)
+
+
+@incident("instance_silent", "full disk")
+def instance_exits_as_with_a_full_raft_disk(scene):
+    scene.deploy().start_cluster()
+    scene.cluster.kill(2)
+    yield
+    scene.cluster.start(2)
+
+
+@incident("settings_differ", "MONGO_EXCLUDE_FIELDS", is_in_ci=True)
+def instances_with_different_settings(scene):
+    own = {2: {"MONGO_EXCLUDE_FIELDS": ""}}
+    scene.deploy(MONGO_EXCLUDE_FIELDS="ssn").start_cluster(own=own)
+    yield
+    scene.cluster.stop(2)
+    own.clear()
+    scene.cluster.start(2)
+
+
+@incident("collection_missing", "usres", has_notice=False, is_in_ci=True)
+def misspelt_collection(scene):
+    scene.deploy(MONGO_WATCH_COLLECTIONS="users,usres").start()
+    yield
+    scene.db.usres.insert_one({})

@@ -1,0 +1,142 @@
+"""Routine operations fire no alert, and never look like a loss, not even for a moment."""
+
+import re
+from contextlib import contextmanager, suppress
+
+import httpx
+import pytest
+from tests.support.alerts import fired, scrape
+from tests.support.mongo_cluster import mongo_cluster
+from tests.support.nats_cluster import NODES, NatsCluster
+from tests.support.waiting import wait_until
+
+from mnc.problems import KINDS, Readiness
+
+pytestmark = pytest.mark.short_timers("problems", "watches", "requests", "releases", "retries")
+
+_INTERRUPTIONS = {
+    *(code for code, kind in KINDS.items() if kind.readiness is not Readiness.UNAFFECTED),
+    *("instance_silent", "checkpoint_failing"),
+}
+"""What a restart may cause for a few seconds."""
+
+
+def _problems_in(scrapes):
+    """Return the codes of the problems that can fire an alert."""
+    present = " ".join(name for it in scrapes for name, value in it.items() if value)
+    return set(re.findall(r'code="(\w+)",severity="(?:critical|warning)"', present))
+
+
+@contextmanager
+def _without_alerts(scene, *, briefly=frozenset()):
+    """Scrape every second. Only the problems in `briefly` may appear."""
+    scrapes = []
+
+    def scrape_all():
+        found = {}
+        instances = dict(scene.cluster.instances) if scene.cluster else {0: scene.instance}
+        for number, instance in instances.items():
+            with suppress(httpx.TransportError):
+                found |= scrape(instance, f"mnc-{number}")
+        scrapes.append(found)
+
+    stop = scene.repeat(scrape_all, every_s=1)
+    yield
+    end = len(scrapes)
+    wait_until(
+        lambda: len(scrapes) > end + 4 and not _problems_in(scrapes[-4:]),
+        timeout_s=60,
+        what="all problems to end",
+    )
+    stop()
+    assert _problems_in(scrapes) <= briefly
+    assert fired(scrapes, scene.folder, interval_s=1) == set()
+
+
+def _write(scene):
+    scene.db.users.insert_one({})
+    assert scene.deployment.oracle.report(timeout_s=60).is_exact
+
+
+def test_a_rolling_restart_of_mnc_with_new_settings(scene):
+    scene.deploy(collections=("users", "movies"), RAFT_ELECTION_TIMEOUT_S="3").start_cluster()
+    cluster = scene.cluster
+    with _without_alerts(scene, briefly={*_INTERRUPTIONS, "settings_differ"}):
+        for number in range(3):
+            cluster.stop(number)
+            cluster.start(number, MONGO_EXCLUDE_FIELDS="ssn").wait_ready()
+            _write(scene)
+
+
+@pytest.mark.soak
+def test_a_rolling_restart_of_nats(scene):
+    servers = NatsCluster(scene.start_nats)
+    scene.deploy(nats_server=servers, NATS_STREAM_REPLICAS="3").start()
+    with _without_alerts(scene, briefly=_INTERRUPTIONS):
+        for name in NODES:
+            servers.stop(name)
+            servers.come_back(name)
+            servers.wait_replicated(scene.deployment.stream)
+            _write(scene)
+
+
+@pytest.mark.soak
+def test_a_rolling_restart_of_mongodb(scene):
+    servers = scene.cleanup.enter_context(mongo_cluster(scene.folder / "mongodb"))
+    scene.deploy(mongod=servers).start()
+    with _without_alerts(scene, briefly=_INTERRUPTIONS):
+        for name in [*servers.secondaries(), servers.primary()]:
+            servers.kill(name)
+            servers.come_back(name)
+            servers.wait_whole()
+            _write(scene)
+
+
+def test_a_snapshot_and_a_short_pause(scene):
+    scene.deploy().start()
+    with _without_alerts(scene):
+        scene.run("pause", "users")
+        scene.db.users.insert_many({} for _ in range(1000))
+        scene.instance.run_for(2)
+        scene.run("resume", "users")
+        scene.run("snapshot", "users", "--documents-per-s", "5")  # it outlasts the test
+        scene.instance.wait_for_log("snapshot.began")
+
+
+def test_events_and_markers_that_expire_even_while_mnc_is_stopped(scene):
+    scene.deploy(collections=("users", "movies"), NATS_STREAM_MAX_AGE="3s").start()
+    scene.db.movies.insert_one({})
+    scene.add_consumer("quiet", f"{scene.deployment.stream}.orders.>")
+    with _without_alerts(scene):
+        scene.instance.run_for(4)
+        scene.add_consumer("only-markers-are-pending", "")
+        scene.instance.run_for(4)
+        scene.ask_stream("CONSUMER.DELETE", name="only-markers-are-pending")
+        assert scene.instance.terminate() == 0
+        scene.ask_stream("STREAM.PURGE")
+        scene.db.users.insert_one({})
+        scene.start()
+
+
+def test_tenants_that_come_and_go(scene):
+    scene.deploy(MONGO_WATCH_COLLECTIONS="users,tenant_*").start()
+    with _without_alerts(scene):
+        for number in range(5):
+            scene.db[f"tenant_{number}"].insert_one({})
+            scene.db[f"tenant_{number}"].drop()
+        released = lambda: len(scene.instance.log("discovery.released")) == 5  # noqa: E731
+        wait_until(released, timeout_s=90, what="the releases")
+
+
+def test_a_missing_permission_to_list_consumers_is_one_line_in_the_servers_log(scene):
+    own = (
+        '{user: mnc, password: "a-password", permissions: {publish: {deny: "$JS.API.CONSUMER.>"}}}'
+    )
+    users = f"authorization: {{users: [{own}, {{user: test, password: test}}]}}\nno_auth_user: test"
+    login = {"NATS_USER": "mnc", "NATS_PASSWORD": "a-password"}
+    scene.deploy(nats_server=scene.start_nats(extra_config=users), **login).start()
+    with _without_alerts(scene):
+        scene.add_consumer("invoicing", "")
+        wait_until(lambda: "consumers_unknown" in scene.web_ui(), what="the missing permission")
+    assert "CONSUMER.LIST" in scene.status()[1]["consumers_unknown"]
+    assert scene.nats.log_path.read_text().count("CONSUMER.LIST") == 1
