@@ -241,6 +241,7 @@ The modules, in reading order
 | `model` | positions, markers and checkpoints |
 | `fence` | the stream's position, and what became of a batch |
 | `resume` | whether the marker or the checkpoint takes precedence |
+| `quiet_intervals` | where a rarely written collection continues after a restore |
 | `lost_snapshots` | how snapshots are repeated after the stream lost them |
 | `requests` | snapshots, rewinds and pauses |
 | `release` | dropped collections |

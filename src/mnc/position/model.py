@@ -220,6 +220,19 @@ class LowerBound(StreamPosition):
         return cls(**{it.name: getattr(found, it.name) for it in fields(found)})
 
 
+class QuietInterval(NamedTuple):
+    """A period in which a collection had nothing to publish. Both ends are excluded."""
+
+    since: ClusterTime
+    since_digest: str
+    """Identifies the token at `since`, because a transaction's events share their cluster time. The
+    token itself would preserve a document's id."""
+    until: ClusterTime
+
+
+QuietIntervals = tuple[QuietInterval, ...]
+
+
 class PartialSnapshot(NamedTuple):
     """A snapshot with a query, which is remembered in case the stream loses its messages."""
 
@@ -252,6 +265,8 @@ class SavedCheckpoint:
     """The last saved position within a rewind. It reveals that the stream has lost that rewind."""
     partial_snapshots: tuple[PartialSnapshot, ...] = ()
     """The latest snapshots with a query, oldest first; see `mnc.position.lost_snapshots`."""
+    quiet_intervals: QuietIntervals = ()
+    """Earlier quiet intervals, oldest first; see `mnc.position.quiet_intervals`."""
     found_after: ResumeToken | None = None
     """If discovery found the collection while a `ReleaseRecord` covered its name, that record's
     token. It shows that this checkpoint is newer than the release, and therefore not obsolete."""

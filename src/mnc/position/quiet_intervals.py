@@ -1,0 +1,72 @@
+"""Remember a collection's earlier quiet intervals, for a stream that is restored from a backup.
+
+A restored marker has the token of the collection's last event before the backup, which may have
+left the oplog long ago. If the collection has changed since, the checkpoint's own quiet interval
+begins too late to help. So the checkpoint also keeps intervals that have ended. The collection
+continues at the end of the interval that contains its marker, just before the first lost change.
+
+An interval is only needed while the oplog begins within it, so a checkpoint keeps the intervals
+that are longest in relation to their age. Forgetting one never skips a change: the oplog then has
+to reach back to the marker.
+"""
+
+from hashlib import sha256
+from typing import Final
+
+from mnc.model import ResumeToken
+from mnc.position.model import Position, QuietInterval, QuietIntervals, SavedCheckpoint
+
+_MIN_LENGTH_S: Final = 10
+"""Shorter intervals are ignored, so that the checkpoint writes of a busy collection don't grow."""
+
+_MAX_INTERVALS: Final = 16
+
+
+def remember(known: QuietIntervals, since: ResumeToken, until: ResumeToken) -> QuietIntervals:
+    """Add the fact that nothing is left to publish after `since` and before `until`."""
+    begin, end = since.cluster_time, until.cluster_time
+    if end.seconds - begin.seconds < _MIN_LENGTH_S:
+        return known
+    if any(_contains(it, since) and end <= it.until for it in known):
+        return known
+
+    def length_per_age(interval: QuietInterval) -> float:
+        age_s = max(end.seconds - interval.until.seconds, 1)
+        return (interval.until.seconds - interval.since.seconds) / age_s
+
+    others = sorted((it for it in known if it.since != begin), key=length_per_age, reverse=True)
+    return tuple(sorted([*others[: _MAX_INTERVALS - 1], QuietInterval(begin, _digest(since), end)]))
+
+
+def known_to(checkpoint: SavedCheckpoint) -> QuietIntervals:
+    """Return the intervals up to a checkpoint's position, including its present interval."""
+    saved = checkpoint.position
+    ended = tuple(it for it in checkpoint.quiet_intervals if it.until <= saved.token.cluster_time)
+    return remember(ended, saved.quiet_from, saved.token)
+
+
+def skip_quiet_interval(reached: Position, checkpoint: SavedCheckpoint) -> Position:
+    """Return the end of the quiet interval that contains `reached`, or else `reached` itself."""
+    if reached.backfill is not None or reached.token >= checkpoint.position.token:
+        return reached
+    ends = [it.until for it in known_to(checkpoint) if _contains(it, reached.token)]
+    if not ends:
+        return reached
+    # A previous owner may have recorded an interval without knowing of its successor's backfill.
+    begun = (it.begun for it in checkpoint.partial_snapshots)
+    backfills = filter(None, (checkpoint.copied, checkpoint.rewound, *begun))
+    end = min([max(ends), *(it.cluster_time for it in backfills if it >= reached.token)])
+    # Not at `end` itself: the tokens of a backfill that began there would sort after its change.
+    token = ResumeToken.before(end.seconds - 1)
+    # A start only notices the loss if the result precedes the checkpoint.
+    return reached.advance(token) if reached.token < token < checkpoint.position.token else reached
+
+
+def _contains(interval: QuietInterval, token: ResumeToken) -> bool:
+    if token.cluster_time == interval.since:
+        return _digest(token) == interval.since_digest
+    return interval.since < token.cluster_time < interval.until
+
+
+def _digest(token: ResumeToken) -> str:
+    return sha256(token.data.encode()).hexdigest()[:16]
