@@ -7,8 +7,9 @@ from tests.fakes.values import checkpoint
 
 from mnc.model import ClusterTime, ResumeToken, Snapshot
 from mnc.position.format import read_checkpoint, write_checkpoint, write_quiet_intervals
-from mnc.position.model import Position, SavedCheckpoint
+from mnc.position.model import LaneProgress, Position, SavedCheckpoint
 from mnc.position.quiet_intervals import known_to, remember, skip_quiet_interval
+from mnc.position.resume import reconcile
 
 
 def _at(second):
@@ -71,3 +72,14 @@ def test_intervals_are_stored_and_an_applications_value_is_ignored():
     stored = document | write_quiet_intervals(_QUIET, Timestamp)
     assert read_checkpoint(stored, None).quiet_intervals == _QUIET
     assert read_checkpoint(document | {"quietIntervals": "night"}, None).quiet_intervals == ()
+
+
+def test_a_backup_without_the_collection_skips_the_interval_after_its_first_position():
+    first = LaneProgress(position=Position(token=_at(100)), stream_seq=0)
+    reached = reconcile(None, _saved(first=first), was_lost=True)
+    assert reached.position.token.cluster_time.seconds == 8999
+
+
+def test_the_present_interval_is_kept_if_a_crash_prevented_the_save_after_a_change():
+    position = Position(token=_at(100)).advance(_at(9000))
+    assert known_to(SavedCheckpoint(position=position, stream_seq=7)) == _QUIET
