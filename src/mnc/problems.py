@@ -50,6 +50,7 @@ _LOSSES: Final = "problems.md#repair-or-dismiss-a-loss"
 _RESTARTS: Final = "troubleshooting.md#a-collection-keeps-restarting"
 _OPLOG_LOST: Final = "troubleshooting.md#the-oplog-has-lost-unread-changes"
 _CONSUMERS: Final = "problems.md#consumers-that-fall-behind"
+_MARKER_CONSUMERS: Final = "messages.md#consumers-without-a-filter"
 
 
 class Kind(Enum):
@@ -163,6 +164,19 @@ class Kind(Enum):
         "start or fix the consumer's service, extend the stream's retention, or delete the "
         "consumer if it is abandoned",
         _CONSUMERS,
+    )
+    CONSUMER_AT_RISK = _Definition(
+        "warning",
+        "a durable consumer can lose events, because it receives the position markers of a work "
+        "queue or of a stream with a limit per subject",
+        "give the consumer a filter that excludes the markers, such as `cs.>`",
+        _MARKER_CONSUMERS,
+    )
+    CONSUMER_RECEIVES_MARKERS = _Definition(
+        "info",
+        "a durable consumer receives the position markers, which can delay its redeliveries",
+        "give the consumer a filter that excludes the markers, such as `cs.>`",
+        _MARKER_CONSUMERS,
     )
     CONSUMERS_UNKNOWN = _Definition(
         "info",

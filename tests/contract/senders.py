@@ -9,8 +9,9 @@ from mnc.nats.writers.batch_limit import BatchLimit
 from mnc.nats.writers.headroom import Headroom
 from mnc.nats.writers.marked import MarkedSender
 from mnc.nats.writers.marked_state import MarkedStream
-from mnc.nats.writers.renewal import MarkerRenewal, TrackedMarker
+from mnc.nats.writers.renewal import MarkerRenewal
 from mnc.nats.writers.sizing import BatchSizer
+from mnc.nats.writers.tracked_marker import TrackedMarker
 from mnc.nats.writers.unmarked import SequentialSender
 
 

@@ -8,6 +8,7 @@ import trio
 
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.read import durable_consumers
+from mnc.nats.read.durable_consumers import ConsumerLister
 from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.read.pull import pull
 from mnc.service.health.consumer_watch import ConsumerWatch
@@ -20,7 +21,7 @@ _HOUR_NS = 3600 * 10**9
 class _Stream:
     def __init__(self, api):
         self.api, self.lookup = api, MessageLookup(api)
-        self.watch = ConsumerWatch(self.lookup)
+        self.watch = ConsumerWatch(self.lookup, ConsumerLister(self.api))
 
     async def add(self, name, collection):
         subject = f"{self.api.stream}.{collection}.>"

@@ -1,4 +1,4 @@
-"""Markers stay near the end of a real stream, or are superseded without a rollup."""
+"""Markers stay near the end of a real stream, and superseded ones neither apply nor pile up."""
 
 from dataclasses import replace
 from functools import partial
@@ -11,11 +11,12 @@ from tests.fakes.values import token
 from tests.support.jetstream import publish_message, read_messages
 
 from mnc.encode.subject import StreamSubjects
-from mnc.errors import FenceLostError
+from mnc.errors import FenceLostError, OutcomeUnknownError
 from mnc.json_text import from_json
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.markers.released_markers import ReleasedMarkers
 from mnc.nats.read import stream_gauge
+from mnc.nats.read.lookup import MessageLookup
 from mnc.position.model import Marker, Position
 from mnc.service.stream_upkeep import keep_renewing_markers, keep_renewing_release_markers
 
@@ -97,7 +98,7 @@ async def test_a_former_owner_leaves_its_successors_marker_alone(jetstream, conn
     await _grow(jetstream, 3 * _NEAR_BYTES)
     await port.gauge.read(max_age_s=0)
     await _wait_for_marker_after(jetstream, movies, "movies")
-    assert [it.stream_seq for it in await _markers(jetstream)] == [fence]
+    assert (await _markers(jetstream))[-1].stream_seq == fence
 
 
 async def test_a_renewal_that_arrives_after_a_takeover_is_rejected(jetstream, connect, monkeypatch):
@@ -118,19 +119,98 @@ async def test_a_renewal_that_arrives_after_a_takeover_is_rejected(jetstream, co
     await port.gauge.read(max_age_s=0)
     monkeypatch.setattr(StreamApi, "store", store_late)
     await port.renew_markers()
-    assert [it.stream_seq for it in await _markers(jetstream)] == [fences[1]]
+    assert [it.stream_seq for it in await _markers(jetstream)] == fences
 
 
-async def test_a_renewal_does_not_hide_an_event_without_a_marker(jetstream, connect, nursery):
+async def _take_over(harness, connect):
+    port = await connect(harness.url, harness.name)
+    await port.ensure()
+    await port.read_position("users")
+    port.open("users").keep_marker()
+    return port
+
+
+async def _renew_after_growth(harness, port):
+    before = (await _markers(harness))[-1]
+    await _grow(harness, 2 * _NEAR_BYTES)
+    await port.gauge.read(max_age_s=0)
+    await port.renew_markers()
+    assert (await _markers(harness))[-1].stream_seq > before.stream_seq
+
+
+async def _store_unmarked(harness, number):
+    (event,) = batch_of(harness, number).events
+    await trio.to_thread.run_sync(publish_message, harness.url, event.subject, event.payload)
+
+
+@pytest.mark.parametrize("sender", ["the owner", "the previous owner"])
+async def test_a_renewal_does_not_hide_an_event_without_a_marker(
+    jetstream, connect, monkeypatch, sender
+):
     """A broken chain leaves such an event, which would otherwise be published again."""
-    fence = await _own(jetstream, jetstream.port, nursery)
-    (event,) = batch_of(jetstream, 3).events
-    await trio.to_thread.run_sync(publish_message, jetstream.url, event.subject, event.payload)
-    await _grow(jetstream, 3 * _NEAR_BYTES)
-    await jetstream.port.gauge.read(max_age_s=0)
-    await _wait_for_marker_after(jetstream, fence)
-    other = await connect(jetstream.url, jetstream.name)
-    assert numbered(await other.read_position("users")) == (3, fence)
+    port = await _take_over(jetstream, connect)
+    fence = await port.publish(batch_of(jetstream, 1, 2))
+
+    async def lose(*_, **__):
+        raise OutcomeUnknownError("no answer")
+
+    if sender == "the owner":
+        with monkeypatch.context() as patch:
+            patch.setattr(StreamApi, "store", lose)
+            with pytest.raises(OutcomeUnknownError):
+                await port.publish(batch_of(jetstream, 3, fence=fence))
+    else:
+        port = await _take_over(jetstream, connect)
+    await _store_unmarked(jetstream, 3)
+    for _ in range(3):
+        await _renew_after_growth(jetstream, port)
+        assert numbered(await jetstream.port.read_position("users")) == (3, fence)
+
+
+async def test_no_event_follows_the_copy_of_another_process(jetstream, connect):
+    """That process wouldn't search for the event before its next copy."""
+    port = await _take_over(jetstream, connect)
+    fence = await port.publish(batch_of(jetstream, 1, 2))
+    await _renew_after_growth(jetstream, await _take_over(jetstream, connect))
+    assert numbered(await port.read_position("users")) == (2, fence)
+    with pytest.raises(FenceLostError):
+        await port.publish(batch_of(jetstream, 3, fence=fence))
+    fence = await port.publish(mark_of(reached_at(2, fence)))
+    await port.publish(batch_of(jetstream, 3, fence=fence))
+
+
+@pytest.mark.parametrize(("has_restarted", "expected"), [(False, 0), (True, 1)])
+async def test_renewals_search_for_events_at_most_once(
+    jetstream, connect, monkeypatch, has_restarted, expected
+):
+    """JetStream counts a search without a result as an API error."""
+    port = await _take_over(jetstream, connect)
+    await port.publish(batch_of(jetstream, 1, 2))
+    port = await _take_over(jetstream, connect) if has_restarted else port
+    last, searches = MessageLookup.last, []
+    monkeypatch.setattr(MessageLookup, "last", lambda *a, **k: searches.append(a) or last(*a, **k))
+    for _ in range(4):
+        await _renew_after_growth(jetstream, port)
+    assert len(searches) == expected
+
+
+async def test_superseded_markers_are_counted_across_restarts_and_then_removed(jetstream, connect):
+    fence = 0
+    for numbers, expected in (range(1, 12), 11), (range(12, 23), 1):
+        port = await _take_over(jetstream, connect)
+        for number in numbers:
+            fence = await port.publish(batch_of(jetstream, number, fence=fence))
+        await port.renew_markers()
+        assert len(await _markers(jetstream)) == expected
+
+
+async def test_superseded_markers_take_no_room_from_events(jetstream, connect):
+    await jetstream.port.ensure()
+    await jetstream.amend({"max_msgs": 100})
+    port, fence = await _take_over(jetstream, connect), 0
+    for number in range(1, 99):
+        fence = await port.publish(batch_of(jetstream, number, fence=fence))
+    assert len(await _markers(jetstream)) == 1
 
 
 async def _leave_behind(harness, connect, **config):
@@ -157,13 +237,25 @@ async def test_a_far_marker_is_superseded_but_still_fences(jetstream, connect):
         await jetstream.port.publish(batch_of(jetstream, 4, fence=old))
 
 
-async def test_superseded_markers_go_once_the_stream_is_small(jetstream, connect):
-    port, fence = await _leave_behind(jetstream, connect)
-    fence = await port.publish(batch_of(jetstream, 3, fence=fence))
+async def test_a_far_marker_is_copied_to_the_end_and_removed_once_that_is_cheap(jetstream, connect):
+    port, old = await _leave_behind(jetstream, connect, max_age=3600 * _S)
+    port.open("users").keep_marker()
+    await port.renew_markers()
+    far, copy = await _markers(jetstream)
+    assert (far.stream_seq, from_json(copy.payload)["covers"]) == (old, copy.stream_seq - 1)
     await jetstream.ask("STREAM.PURGE", {"filter": f"{jetstream.name}.orders.>"})
-    await port.gauge.read(max_age_s=0)
-    fence = await port.publish(batch_of(jetstream, 4, fence=fence))
-    assert [it.stream_seq for it in await _markers(jetstream)] == [fence]
+    await _renew_after_growth(jetstream, await _take_over(jetstream, connect))
+    assert len(await _markers(jetstream)) == 1
+
+
+async def test_an_expiring_marker_is_replaced_at_once(jetstream, connect):
+    """5e662fa2 appended such markers, whose expiry would uncover an older one."""
+    await _leave_behind(jetstream, connect)
+    (old,) = await _markers(jetstream)
+    await trio.to_thread.run_sync(publish_message, jetstream.url, old.subject, old.payload)
+    await (await _take_over(jetstream, connect)).renew_markers()
+    *_, last = await trio.to_thread.run_sync(read_messages, jetstream.url, jetstream.name)
+    assert (last.headers["Nats-TTL"], last.headers.get("Nats-Rollup")) == ("never", None)
 
 
 async def test_a_limit_per_subject_gets_no_second_marker(jetstream, connect):
@@ -174,16 +266,15 @@ async def test_a_limit_per_subject_gets_no_second_marker(jetstream, connect):
     assert [it.stream_seq for it in await _markers(jetstream)] == [fence]
 
 
-async def test_appended_markers_expire_and_are_not_taken_for_lost(jetstream, connect):
-    """The far marker then applies again, and only the checkpoint knows of the later events."""
+async def test_a_superseded_marker_does_not_apply_when_the_events_expire(jetstream, connect):
     port, old = await _leave_behind(jetstream, connect)
     fence = await port.publish(batch_of(jetstream, 3, fence=old))
     has_removed = partial(port.has_removed, not_before_s=token(3).cluster_time.seconds)
     assert not await has_removed(fence)
     await jetstream.amend({"max_age": _S, "duplicate_window": _S})
-    while len(await jetstream.stored()) > 1:  # noqa: ASYNC110
+    while len(await jetstream.stored()) > 2:  # noqa: ASYNC110
         await trio.sleep(0.1)
-    assert numbered(await port.read_position("users")) == (2, old)
+    assert numbered(await port.read_position("users")) == (3, fence)
     assert await has_removed(fence)
     assert not await has_removed(fence + 1)  # as in a restored stream
     assert not await port.has_removed(fence, not_before_s=2**32)  # too young to have expired

@@ -143,6 +143,7 @@ async def test_a_stale_fence_stops_only_its_own_collection(lanes, connect):
 async def test_a_full_collection_stops_only_itself(in_memory):
     lanes = await _Lanes(in_memory).start()
     await in_memory.amend({"max_msgs_per_subject": 2, "discard_new_per_subject": True})
+    await in_memory.port.gauge.read(max_age_s=0)
     full = f"{in_memory.name}.c7.insert.1"
 
     def change(event):

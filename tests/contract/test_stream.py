@@ -90,15 +90,6 @@ async def test_a_batch_without_events_puts_the_marker_there(harness):
     assert await harness.port.publish(batch_of(harness, 2, fence=seq)) == seq + 2
 
 
-async def test_one_marker_a_collection_stays(harness):
-    fence = 0
-    for number in (1, 2, 3):
-        fence = await harness.port.publish(batch_of(harness, number, fence=fence))
-    await harness.port.publish(batch_of(harness, 4, collection="movies"))
-    markers = [it.subject for it in await harness.stored() if it.message_id is None]
-    assert markers == [marker_of(harness), marker_of(harness, "movies")]
-
-
 async def test_a_batch_of_the_largest_size_is_stored(harness):
     """The publisher sends no more events at once."""
     numbers = range(1, MAX_BATCH_EVENTS + 1)

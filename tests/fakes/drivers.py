@@ -12,6 +12,7 @@ from tests.fakes.virtual_time import unix_time
 
 from mnc.nats.buckets.kv_bucket import Boundaries
 from mnc.nats.connection.stream_api import StreamApi
+from mnc.nats.read.durable_consumers import ConsumerLister
 from mnc.nats.setup.publishing_mode import PublishingMode
 from mnc.nats.setup.retention_keeper import RetentionKeeper
 from mnc.service.drivers import NatsDrivers, mongo_drivers
@@ -49,6 +50,7 @@ class _ServedStream:
     def __init__(self, stream, name, session):
         self._stream = stream
         self.name = name
+        self.consumers = ConsumerLister(StreamApi(session, stream=name))
         self.retention = RetentionKeeper(StreamApi(session, stream=name))
 
     def __getattr__(self, name):

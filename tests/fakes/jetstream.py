@@ -263,13 +263,13 @@ class Stream:
         last_id = self.history[-1].headers.get("Nats-Msg-Id") if self.history else None
         if headers.get("Nats-Expected-Last-Msg-Id", last_id) != last_id:
             raise _ApiError(10070, f"wrong last msg ID: {last_id}")
-        if config.get("discard_new_per_subject") and "Nats-Rollup" not in headers:
+        if config.get("discard_new_per_subject") and not headers.get("Nats-Rollup"):
             count = sum(it.subject == message.subject for it in self.messages)
             if count >= config["max_msgs_per_subject"]:
                 raise _ApiError(10077, "maximum messages per subject exceeded", 503)
 
     def _append(self, message):
-        if "Nats-Rollup" in message.headers:
+        if message.headers.get("Nats-Rollup"):
             self._messages = [it for it in self._messages if it.subject != message.subject]
         if "Nats-Msg-Id" in message.headers:
             self._ids[message.headers["Nats-Msg-Id"]] = message

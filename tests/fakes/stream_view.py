@@ -21,7 +21,8 @@ from mnc.nats.connection.stream_api import StreamMessage
 from mnc.nats.connection.wire_format import event_headers
 from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.writers.marked_state import MarkedState, MarkedStream
-from mnc.nats.writers.renewal import MarkerRenewal, TrackedMarker
+from mnc.nats.writers.renewal import MarkerRenewal
+from mnc.nats.writers.tracked_marker import TrackedMarker
 
 
 class StreamView:

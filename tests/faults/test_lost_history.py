@@ -1,8 +1,13 @@
 """MongoDB forgets changes before they were read: what happens then is the operator's choice."""
 
+import shutil
+import time
+from functools import partial
+
 import pytest
 from pymongo import MongoClient
 from pymongo.errors import OperationFailure
+from tests.support.jetstream import ask_jetstream, last_of_subject, read_messages
 from tests.support.snapshots import assert_end_state
 from tests.support.waiting import wait_until
 
@@ -122,3 +127,45 @@ def test_a_person_decides_about_an_event_that_can_not_be_read(deploy):
     deployment.db.users.insert_one({"_id": "last"})
     wait_until(lambda: going_on.counted("events_checkpointed"), timeout_s=60, what="the next event")
     assert not stored("users")
+
+
+@pytest.mark.short_timers("quiet checkpoints")
+@pytest.mark.parametrize("lacks_collection", [pytest.param(False, marks=pytest.mark.soak), True])
+def test_a_restore_needs_no_oplog_from_before_the_backup(
+    deploy, forgetful, start_own_nats, tmp_path, lacks_collection
+):
+    """A backup under load may lack a marker, whose collection's events have expired."""
+    server = start_own_nats()
+    deployment = deploy(mongod=forgetful, nats_server=server, collections=["users", "movies"])
+    connector, db, stream = deployment.start_ready(), deployment.db, deployment.stream
+
+    def insert(collection, name):
+        db[collection].insert_one({"_id": name})
+        return wait_for(collection, name)
+
+    def wait_for(collection, name):
+        find = partial(last_of_subject, server.url, stream, f"{stream}.{collection}.insert.{name}")
+        wait_until(find, timeout_s=30, what=f"the event {name}")
+        return find().stream_seq
+
+    insert("users", "old")
+    time.sleep(12)  # a shorter interval isn't remembered
+    first_seq = insert("movies", "recent")
+    assert connector.terminate() == 0
+    connector = deployment.start_ready()
+    forget(forgetful)
+    server.stop()
+    backup = shutil.copytree(server.data_dir, tmp_path / "backup")
+    server = start_own_nats(server.data_dir, port=server.port)
+    time.sleep(2)  # the collection resumes a second before its lost change
+    insert("users", "new")
+    assert connector.terminate() == 0
+    server.stop()
+    server = start_own_nats(backup, port=server.port)
+    if lacks_collection:
+        for purged in {"seq": first_seq}, {"filter": f"{stream}_position.users"}:
+            ask_jetstream(server.url, f"STREAM.PURGE.{stream}", purged)
+    deployment.start_ready()
+    wait_for("users", "new")
+    events = [it for it in read_messages(server.url, stream) if ".users.insert." in it.subject]
+    assert len(events) == 2 - lacks_collection

@@ -37,6 +37,8 @@ from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import REFUSED, StreamApi
 from mnc.nats.connection.subscriptions import Msg
 from mnc.nats.markers.position_markers import last_positions
+from mnc.nats.markers.rollup_guard import exposure_of, is_exposed
+from mnc.nats.read.durable_consumers import ConsumerLister, ListedConsumer
 from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.read.oldest_event import oldest_event_at_s
 from mnc.nats.read.stream_gauge import broker_time_s
@@ -226,6 +228,7 @@ class _StreamChecks:
             self.findings.append(findings.problem("server storage", rejection))
         self.findings += self._contents({**info, "config": expected}, has_full_disk=has_full_disk)
         self.findings += await self._retention(info, expected, others, quota)
+        self.findings += await self._exposed_consumers({**info, "config": expected})
         self.findings += self._buckets(info, others)
         timeout_s = self._left_s()
         if republishing := await check_republishing(
@@ -329,6 +332,19 @@ class _StreamChecks:
         yield from findings.consumers(self._stream, consumers, limit=min(allowed, default=0))
         yield findings.message_size(config, self.oversize)
         yield findings.window(config)
+
+    async def _exposed_consumers(self, info: _Answer) -> Sequence[Finding]:
+        """Name the consumers that receive markers, if this user is known to be allowed to list."""
+        denied = self._denied([f"$JS.API.CONSUMER.LIST.{self._stream}"])
+        listed: Sequence[ListedConsumer] = ()
+        if info["state"].get("consumer_count") and denied is not None and not denied:
+            with suppress(SinkError), trio.move_on_after(self._left_s()):
+                listed, _ = await ConsumerLister(
+                    StreamApi(self._session, stream=self._stream)
+                ).all()
+        check = Check("NATS", "consumer filter")
+        exposures = [exposure_of(it.name, info["config"]) for it in listed if is_exposed(it, info)]
+        return [check.warning(why.message, why.remedy, kind) for kind, why in exposures]
 
     async def _retention(
         self,

@@ -228,6 +228,9 @@ class QuietInterval(NamedTuple):
     """Identifies the token at `since`, because a transaction's events share their cluster time. The
     token itself would preserve a document's id."""
     until: ClusterTime
+    event_seq: int | None = None
+    """The sequence number of the last event before the interval. None if that is unknown, or if a
+    backfill was still in progress."""
 
 
 QuietIntervals = tuple[QuietInterval, ...]

@@ -10,11 +10,19 @@ that are longest in relation to their age. Forgetting one never skips a change: 
 to reach back to the marker.
 """
 
+from dataclasses import replace
 from hashlib import sha256
 from typing import Final
 
-from mnc.model import ResumeToken
-from mnc.position.model import Position, QuietInterval, QuietIntervals, SavedCheckpoint
+from mnc.model import NO_MESSAGE, ResumeToken, StreamSeq
+from mnc.position.model import (
+    LaneProgress,
+    Position,
+    QuietInterval,
+    QuietIntervals,
+    SavedCheckpoint,
+)
+from mnc.position.questions import Ask, StreamHasRemoved, StreamReachesBack
 
 _MIN_LENGTH_S: Final = 10
 """Shorter intervals are ignored, so that the checkpoint writes of a busy collection don't grow."""
@@ -22,8 +30,9 @@ _MIN_LENGTH_S: Final = 10
 _MAX_INTERVALS: Final = 16
 
 
-def remember(known: QuietIntervals, since: ResumeToken, until: ResumeToken) -> QuietIntervals:
-    """Add the fact that nothing is left to publish after `since` and before `until`."""
+def remember(known: QuietIntervals, reached: LaneProgress, until: ResumeToken) -> QuietIntervals:
+    """Add the fact that nothing is left to publish after `reached` and before `until`."""
+    since = reached.position.quiet_from
     begin, end = since.cluster_time, until.cluster_time
     if end.seconds - begin.seconds < _MIN_LENGTH_S:
         return known
@@ -35,21 +44,24 @@ def remember(known: QuietIntervals, since: ResumeToken, until: ResumeToken) -> Q
         return (interval.until.seconds - interval.since.seconds) / age_s
 
     others = sorted((it for it in known if it.since != begin), key=length_per_age, reverse=True)
-    return tuple(sorted([*others[: _MAX_INTERVALS - 1], QuietInterval(begin, _digest(since), end)]))
+    event_seq = None if reached.position.backfill else reached.last_event_seq
+    new = QuietInterval(begin, _digest(since), end, event_seq)
+    return tuple(sorted([*others[: _MAX_INTERVALS - 1], new]))
 
 
 def known_to(checkpoint: SavedCheckpoint) -> QuietIntervals:
     """Return the intervals up to a checkpoint's position, including its present interval."""
     saved = checkpoint.position
     ended = tuple(it for it in checkpoint.quiet_intervals if it.until <= saved.token.cluster_time)
-    return remember(ended, saved.quiet_from, saved.token)
+    reached = replace(checkpoint.progress, last_event_seq=checkpoint.last_event_seq)
+    return remember(ended, reached, saved.token)
 
 
 def skip_quiet_interval(reached: Position, checkpoint: SavedCheckpoint) -> Position:
     """Return the end of the quiet interval that contains `reached`, or else `reached` itself."""
-    if reached.backfill is not None or reached.token >= checkpoint.position.token:
+    if reached.token >= checkpoint.position.token:
         return reached
-    ends = [it.until for it in known_to(checkpoint) if _contains(it, reached.token)]
+    ends = [it.until for it in known_to(checkpoint) if _applies(it, reached)]
     if not ends:
         return reached
     # A previous owner may have recorded an interval without knowing of its successor's backfill.
@@ -59,7 +71,38 @@ def skip_quiet_interval(reached: Position, checkpoint: SavedCheckpoint) -> Posit
     # Not at `end` itself: the tokens of a backfill that began there would sort after its change.
     token = ResumeToken.before(end.seconds - 1)
     # A start only notices the loss if the result precedes the checkpoint.
-    return reached.advance(token) if reached.token < token < checkpoint.position.token else reached
+    if not reached.token < token < checkpoint.position.token:
+        return reached
+    return reached.end_backfill().advance(token)
+
+
+def after_expired_events(checkpoint: SavedCheckpoint, ask: Ask) -> LaneProgress | None:
+    """Return where a collection continues in a restored stream that has none of its messages.
+
+    A backup lacks the markers that were rolled up while it was taken, and the collection's events
+    may have expired by then. The result is within the interval after the last expired event, or
+    else `checkpoint.first`.
+    """
+    first = checkpoint.first
+    for since, _, _, event_seq in reversed(known_to(checkpoint)):
+        token = ResumeToken.before(since.seconds + 1)
+        if (
+            first is not None
+            and first.position.token < token
+            and event_seq
+            and not ask(StreamReachesBack(since.seconds))
+            and ask(StreamHasRemoved(StreamSeq(event_seq), not_before_s=since.seconds))
+        ):
+            position = Position(token=token, epoch=first.position.epoch)
+            return LaneProgress(position=position, stream_seq=NO_MESSAGE, last_event_seq=event_seq)
+    return first
+
+
+def _applies(interval: QuietInterval, reached: Position) -> bool:
+    if reached.backfill is None:
+        return _contains(interval, reached.token)
+    # Without its marker, a backfill's last event looks like one in the middle.
+    return interval.event_seq is not None and _digest(reached.token) == interval.since_digest
 
 
 def _contains(interval: QuietInterval, token: ResumeToken) -> bool:

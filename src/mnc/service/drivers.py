@@ -115,6 +115,7 @@ def nats_drivers(settings: Settings, session: NatsSession) -> NatsDrivers:
             StreamApi(session, stream=name, timeout_s=settings.nats_ack_timeout_s),
             settings.subjects_of(name),
             gauge=stream.gauge,
+            lister=stream.consumers,
         )
         for name, stream in streams.items()
     }

@@ -197,6 +197,23 @@ def consumer_falls_behind_in_a_stream_that_evicts(scene):
     change_stream(scene.nats.url, scene.deployment.stream, max_msgs=-1)
 
 
+@incident("consumer_receives_markers", "invoicing", has_notice=False)
+def consumer_without_a_filter(scene):
+    scene.deploy().start()
+    scene.add_consumer("invoicing", "")
+    yield
+    scene.add_consumer("invoicing", f"{scene.deployment.stream}.>")
+
+
+@incident("consumer_at_risk", "invoicing")
+def consumer_without_a_filter_in_a_compacted_stream(scene):
+    scene.deploy().start()
+    change_stream(scene.nats.url, scene.deployment.stream, max_msgs_per_subject=1)
+    scene.add_consumer("invoicing", "")
+    yield
+    scene.add_consumer("invoicing", f"{scene.deployment.stream}.>")
+
+
 # --- MongoDB -------------------------------------------------------------------------------------
 
 

@@ -15,7 +15,7 @@ from trio_util import run_and_cancelling
 from mnc.config import Retention
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import FenceLostError
-from mnc.nats.writers import marked_state, renewal
+from mnc.nats.writers import renewal
 
 _MAX_AGE_S = 400
 
@@ -57,7 +57,7 @@ async def test_a_renewal_never_costs_its_own_lane_the_fence(delay_s, numbers):
 @virtual_time
 async def test_a_read_that_a_renewal_overtakes_leaves_the_fence_valid(monkeypatch):
     """The read finds a marker that the writer hasn't seen yet, but that is outdated already."""
-    server, search = FakeNatsServer(unix_time), marked_state.last_positions
+    server, search = FakeNatsServer(unix_time), renewal.last_positions
 
     async def search_before_a_renewal(*arguments, **options):
         found = await search(*arguments, **options)
@@ -68,7 +68,8 @@ async def test_a_read_that_a_renewal_overtakes_leaves_the_fence_valid(monkeypatc
         fence = await _store_due_marker(port)
         async with _owner(server) as other:
             await other.renew_markers()
-        monkeypatch.setattr(marked_state, "last_positions", search_before_a_renewal)
+        await trio.sleep(_MAX_AGE_S / 3)
+        monkeypatch.setattr(renewal, "last_positions", search_before_a_renewal)
         assert numbered(await port.recheck_position("users")) == (1, fence)
         assert await port.publish(batch_of(port, 2, fence=fence)) == fence + 4
 
@@ -85,9 +86,12 @@ async def test_a_renewal_does_not_cover_an_event_that_arrives_after_its_search(m
         await port.gauge.read(max_age_s=0)
         return found
 
-    monkeypatch.setattr(renewal, "last_positions", search_before_the_event)
+    async with _owner(server) as former:
+        fence = await _store_due_marker(former)
     async with _owner(server) as port:
-        fence = await _store_due_marker(port)
+        with monkeypatch.context() as patch:
+            patch.setattr(renewal, "last_positions", search_before_the_event)
+            await port.read_position("users")
         await port.renew_markers()
     async with _owner(server) as successor:
         assert numbered(await successor.read_position("users")) == (2, fence)

@@ -12,10 +12,11 @@ from mnc.encode.subject import StreamSubjects
 from mnc.errors import SinkError, StreamFullError
 from mnc.nats.connection.stream_api import StreamMessage
 from mnc.nats.markers.marker_format import MarkerContent, StoredMarker
-from mnc.nats.markers.marker_placement import ROLLUP, is_due
+from mnc.nats.markers.marker_placement import ROLLED_UP, is_due
 from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.writers import renewal
-from mnc.nats.writers.renewal import MarkerRenewal, TrackedMarker
+from mnc.nats.writers.renewal import MarkerRenewal
+from mnc.nats.writers.tracked_marker import TrackedMarker
 from mnc.position.model import Marker, Position
 
 _HOUR_S = 3600
@@ -48,6 +49,9 @@ class _Stream:
     async def _last_positions(self, _api, _subjects, collection, **_):
         return SimpleNamespace(stored=self._markers[collection], event=None)
 
+    async def last_messages(self, subjects):
+        return [self._markers[it].message for it in subjects]
+
     async def ask(self, _verb, _body):
         state = {"last_seq": self.last_seq, "messages": self.last_seq, "bytes": self.size_bytes}
         now = datetime.fromtimestamp(trio.current_time(), UTC).isoformat()
@@ -64,14 +68,14 @@ class _Stream:
     def _put(self, collection, payload, *, age_s=0):
         self.last_seq += 1
         stored_at_s = trio.current_time() - age_s
-        message = StreamMessage(collection, self.last_seq, stored_at_s, {ROLLUP: "sub"}, payload)
+        message = StreamMessage(collection, self.last_seq, stored_at_s, ROLLED_UP.headers, payload)
         self._markers[collection] = StoredMarker.decode(message)
 
     async def own(self, collection, *, age_s=0):
         await self.renewal.lookup.gauge.read()
         self._put(collection, _PAYLOAD, age_s=age_s)
         marker = TrackedMarker(collection)
-        self.renewal.note_found(marker, self._markers[collection], before=None)
+        await self.renewal.read(marker)
         self.renewal.keep(marker)
         return marker
 

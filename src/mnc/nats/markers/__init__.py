@@ -6,7 +6,8 @@
 | --- | --- |
 | `marker_format` | a marker's message |
 | `position_markers` | a collection's position, from its marker and its last event |
-| `marker_placement` | when to renew a marker, and whether to roll up its predecessor |
+| `marker_placement` | when to renew a marker, and whether to roll up its predecessors |
+| `rollup_guard` | when a rollup harms no consumer |
 | `released_markers` | the expiry of the markers of released collections |
 | `other_streams` | a collection's markers in the account's other streams |
 | `history` | a collection's events, under whichever subjects they were published |

@@ -8,8 +8,8 @@ again, and that record is lost if somebody drops the database in MONGO_URI. So t
 the position of the last release, in one *release marker* for each discovery. Without a release
 marker, the stream records no release, and only the other markers say where discovery begins.
 
-Both kinds of marker follow the rules of `mnc.nats.markers.marker_placement`. If a collection's
-marker is appended, the released marker doesn't expire, because an earlier marker would apply again.
+Both kinds of marker follow the rules of `mnc.nats.markers.marker_placement`. A released marker only
+expires if it can roll up the subject's other markers, because one of those would apply again.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -24,14 +24,19 @@ from mnc.model import ALL_DATABASES, NO_MESSAGE, ResumeToken, StreamSeq
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.markers.marker_format import MarkerContent, StoredMarker
 from mnc.nats.markers.marker_placement import (
-    ROLLUP,
+    FIRST,
+    ROLLED_UP,
     TTL,
     PlacedMarker,
+    allows_appending,
+    appended_to,
     fence_headers,
-    headers_after,
     is_due,
+    needs_copy,
 )
 from mnc.nats.markers.position_markers import LastPositions, last_positions
+from mnc.nats.markers.rollup_guard import RollupGuard
+from mnc.nats.read.durable_consumers import ConsumerLister
 from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.read.oldest_event import has_removed, reaches_back
 from mnc.nats.read.stream_gauge import StreamGauge
@@ -91,12 +96,20 @@ class ReleasedMarkers:
     """
 
     def __init__(
-        self, api: StreamApi, subjects: StreamSubjects, *, gauge: StreamGauge | None = None
+        self,
+        api: StreamApi,
+        subjects: StreamSubjects,
+        *,
+        gauge: StreamGauge | None = None,
+        lister: ConsumerLister | None = None,
     ) -> None:
         self._api = api
         self._subjects = subjects
         self._lookup = MessageLookup(api, is_exclusive=True, gauge=gauge)
         self._gauge = self._lookup.gauge
+        self._guard = RollupGuard(self._lookup, lister or ConsumerLister(api))
+        self._look = BatchedCalls(self._look_once)
+        """Collections that are released together share a look."""
         self._placed: dict[str, PlacedMarker | None] = {}
         """By subject, each release marker as it was last found."""
 
@@ -139,14 +152,22 @@ class ReleasedMarkers:
                 return
             fence = await self._api.delete_marker_seq(subject) if last is None else last.stream_seq
             payload = MarkerContent(replace(marker, is_released=True)).encode()
+            placement = FIRST
+            if last is not None:
+                await self._guard.look()
+                placement = self._guard.placement_after(PlacedMarker.of(last, self._gauge))
             with suppress(FenceLostError):
-                await self._store(subject, payload, fence or NO_MESSAGE, await self._after(last))
+                await self._store(subject, payload, fence or NO_MESSAGE, placement.headers)
+                self._placed.pop(subject, None)
                 return
 
     async def renew_release_markers(self, databases: Iterable[str]) -> None:
         """Renew the release markers of the discoveries for `databases`, if they are due."""
+        if self._guard.is_resting():
+            return
         subjects = map(self._release_subject, databases)
         self._placed = {it: await self._renew_if_due(it, self._placed.get(it)) for it in subjects}
+        self._guard.end_round()
 
     async def _renew_if_due(self, subject: str, known: PlacedMarker | None) -> PlacedMarker | None:
         """Return the marker as it was found, or None if the next call has to read it again."""
@@ -160,10 +181,13 @@ class ReleasedMarkers:
             known = PlacedMarker.of(last, self._gauge)
         if not is_due(known, self._gauge):
             return known
-        headers = headers_after(known, self._gauge)
+        await self._guard.look()
+        placement = self._guard.placement_after(known)
+        if placement is not ROLLED_UP and not needs_copy(known, self._gauge):
+            return known
         payload = last.encode_renewed(covers=last.content.covers)
         with suppress(FenceLostError):
-            await self._store(subject, payload, last.stream_seq, headers)
+            await self._store(subject, payload, last.stream_seq, placement.headers)
         return None
 
     async def _read(self, subject: str) -> StoredMarker | None:
@@ -188,19 +212,27 @@ class ReleasedMarkers:
         assert stored is not None  # noqa: S101 - there is a marker
         covers = stored.stream_seq if last.event is None else stored.covered_seq
         payload = stored.encode_released(covers=covers)
-        subject, headers = stored.message.subject, await self._after(stored)
-        ttl = _RELEASED_TTL if ROLLUP in headers else "never"
+        subject, headers = stored.message.subject, await self._headers_of_released(stored)
         try:
-            await self._store(subject, payload, stored.stream_seq, {**headers, TTL: ttl})
+            await self._store(subject, payload, stored.stream_seq, headers)
         except FenceLostError:
             return False
         return True
 
-    async def _after(self, marker: StoredMarker | None) -> Mapping[str, str]:
-        """Return the headers for the successor of a marker that was just read."""
-        await self._gauge.read()
-        placed = None if marker is None else PlacedMarker.of(marker, self._gauge)
-        return headers_after(placed, self._gauge)
+    async def _headers_of_released(self, stored: StoredMarker) -> Mapping[str, str]:
+        """Return the headers of a subject's final marker. A release is too rare to need a rest."""
+        guard, gauge = self._guard, self._gauge
+        await self._look(None)
+        placed = PlacedMarker.of(stored, gauge)
+        if allows_appending(gauge.config) and (
+            gauge.is_far(placed.oldest) or guard.endangered_by(placed)
+        ):
+            return appended_to(placed, gauge).headers
+        return {**ROLLED_UP.headers, TTL: _RELEASED_TTL if guard.allows_expiry(placed) else "never"}
+
+    async def _look_once(self, calls: Sequence[None]) -> Sequence[None]:
+        await self._guard.look()
+        return calls
 
     async def _store(
         self, subject: str, payload: bytes, after: StreamSeq, headers: Mapping[str, str]

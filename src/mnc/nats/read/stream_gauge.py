@@ -24,11 +24,11 @@ import trio
 from mnc.encode.subject import marker_subject
 from mnc.model import StreamSeq
 from mnc.nats.config.retention import retention_in
-from mnc.nats.connection.stream_api import StreamApi, StreamMessage
+from mnc.nats.connection.stream_api import StreamApi
 
 _FILE_BYTES: Final = 8_000_000
 
-_BYTES_PER_MARKER: Final = 4096
+_BYTES_PER_MARKER: Final = 16 * 1024
 """With thousands of markers, each is renewed once per this many bytes of events, not per file."""
 
 _FAR_FACTOR: Final = 4
@@ -40,6 +40,8 @@ _INDEXED_S: Final = 90.0
 _YOUNG_S: Final = 30.0
 """A younger message is never far. This covers a process that restarts during a backlog, and so has
 no earlier samples."""
+
+_NEARLY_FULL: Final = 0.9
 
 _READ_EVERY_S: Final = 10.0
 
@@ -79,13 +81,15 @@ class StreamGauge:
     def __init__(self, api: StreamApi, *, counts_markers: bool = False) -> None:
         """With `counts_markers`, the limits for distances grow with the number of collections."""
         self._api = api
+        self.info: Mapping[str, Any] = {}
+        """The STREAM.INFO of the last `read`."""
         self.config: Mapping[str, Any] = {}
         """The stream's configuration at the last `read`."""
         self.max_age_s = 0
         """The maximum age in `config`; 0 if there is none."""
         self._samples = deque[_Sample]()
         """The newest sample that is older than `_INDEXED_S`, if any, and all later samples."""
-        self._published_bytes = 0
+        self._published_bytes = self._published_messages = 0
         """What this process has published since the last sample."""
         self._markers = 0
         self._count_at = -math.inf if counts_markers else math.inf
@@ -117,7 +121,8 @@ class StreamGauge:
             )
             if now - last.at > _INDEXED_S:  # what was stored in the gap may be on disk only
                 samples.clear()
-        self.config, self._published_bytes = info["config"], 0
+        self.info, self.config = info, info["config"]
+        self._published_bytes = self._published_messages = 0
         self.max_age_s = retention_in(self.config).max_age_s or 0
         samples.append(
             _Sample(
@@ -132,9 +137,28 @@ class StreamGauge:
         while len(samples) > 1 and samples[1].at <= now - _INDEXED_S:
             samples.popleft()
 
-    def note_published(self, size_bytes: int) -> None:
-        """Count bytes that this process has stored, which the next `read` would show too late."""
+    def note_markers(self, count: int) -> None:
+        """Note that the stream has the markers of at least so many collections."""
+        self._markers = max(self._markers, count)
+
+    def note_published(self, size_bytes: int, *, messages: int) -> None:
+        """Count what this process has stored, which the next `read` would show too late."""
         self._published_bytes += size_bytes
+        self._published_messages += messages
+
+    @property
+    def messages(self) -> int:
+        """About how many messages the stream has."""
+        return self._samples[-1].messages + self._published_messages if self._samples else 0
+
+    @property
+    def is_nearly_full(self) -> bool:
+        """Whether the stream is close to its own limit of bytes or messages."""
+        size_bytes = self._samples[-1].size_bytes + self._published_bytes if self._samples else 0
+        return bool(
+            0 < _NEARLY_FULL * self.config.get("max_bytes", 0) <= size_bytes
+            or 0 < _NEARLY_FULL * self.config.get("max_msgs", 0) <= self.messages
+        )
 
     @property
     def growth_bytes(self) -> float:
@@ -167,9 +191,9 @@ class StreamGauge:
         """Return the place of a message that was just stored."""
         return Place(stream_seq, self._now_s, self.growth_bytes)
 
-    def place_of(self, found: StreamMessage) -> Place:
+    def place_of(self, stream_seq: StreamSeq, stored_at_s: float) -> Place:
         """Return the place of a message that was read from the stream."""
-        place = Place(found.stream_seq, found.stored_at_s)
+        place = Place(stream_seq, stored_at_s)
         return place._replace(growth_bytes=self.growth_bytes - self.distance_bytes(place))
 
     def age_s(self, place: Place) -> float:
@@ -185,14 +209,9 @@ class StreamGauge:
 
         A message that is neither near nor far is followed by a few files, or only by recent ones.
         """
-        if not self._samples or self.age_s(place) < _YOUNG_S:
+        if self.config.get("storage") != "file" or self.age_s(place) < _YOUNG_S:
             return False
         return self._distance(place, self._samples[0]) > _FAR_FACTOR * self.near_bytes
-
-    @property
-    def is_large(self) -> bool:
-        """Whether the stream's first message would be far."""
-        return bool(self._samples) and self._samples[-1].size_bytes > _FAR_FACTOR * self.near_bytes
 
     def distance_bytes(self, place: Place) -> float:
         """Return an estimate of how much the stream has stored after a message."""

@@ -6,7 +6,7 @@ from typing import ClassVar, Generic, Protocol, TypeVar
 
 from mnc.model import StreamSeq
 from mnc.nats.writers.batch import MAX_BATCH_BYTES, MAX_BATCH_EVENTS, Batch
-from mnc.nats.writers.renewal import TrackedMarker
+from mnc.nats.writers.tracked_marker import TrackedMarker
 from mnc.position.model import StreamPosition
 
 

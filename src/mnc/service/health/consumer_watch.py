@@ -16,14 +16,14 @@ from typing import Any, Final
 
 import trio
 
-from mnc.backoff import Backoff
 from mnc.errors import Reason, SinkRefusedError
 from mnc.formatting import format_duration
+from mnc.nats.markers.rollup_guard import exposure_of, is_exposed
 from mnc.nats.read.durable_consumers import (
-    DurableConsumer,
+    ConsumerLister,
+    ListedConsumer,
     Unacknowledged,
     kept_for_s,
-    list_consumers,
     oldest_unacknowledged,
 )
 from mnc.nats.read.lookup import MessageLookup
@@ -43,13 +43,10 @@ there is too slow: it keeps acknowledging, but skips whatever expires meanwhile.
 
 _MAX_SHOWN: Final = 100
 
-_RETRY_DENIED: Final = Backoff(first_s=60.0, max_s=3600.0)
-"""nats-server logs each denied request, so these are rare."""
-
 
 @dataclass(slots=True, eq=False)
 class _Watched:
-    consumer: DurableConsumer
+    consumer: ListedConsumer
     clear_seq: int = 0
     """The stream's last sequence number before a look that found no pending event."""
     oldest: Unacknowledged | None = None
@@ -59,7 +56,7 @@ class _Watched:
     times_at_edge: int = 0
     """How many searches in a row have found its oldest event at the edge."""
 
-    def update(self, now: DurableConsumer, *, first_seq: int, expired_until_s: float) -> None:
+    def update(self, now: ListedConsumer, *, first_seq: int, expired_until_s: float) -> None:
         before, oldest, self.consumer = self.consumer, self.oldest, now
         has_advanced = now.acknowledged != before.acknowledged
         self.has_lost &= not has_advanced
@@ -76,7 +73,8 @@ class _Watched:
 class ConsumerWatch:
     """Follows the durable consumers of one stream."""
 
-    def __init__(self, lookup: MessageLookup) -> None:
+    def __init__(self, lookup: MessageLookup, lister: ConsumerLister) -> None:
+        self._lister = lister
         self._lookup = lookup
         self._stream = lookup.api.stream
         self._watched: dict[str, _Watched] = {}
@@ -88,8 +86,8 @@ class ConsumerWatch:
         """The broker's time at the last look."""
         self._worst: Sequence[_Watched] = ()
         self._denial: SinkRefusedError | None = None
-        self._denials = 0
-        self._retry_at = -math.inf
+        self._exposed: Sequence[Problem] = ()
+        """One for each consumer that rollups of markers can harm."""
         self._has_consumers = False
 
     @property
@@ -113,6 +111,7 @@ class ConsumerWatch:
         if (denial := self._denial) is not None and self._has_consumers:
             why = Reason(f"{Kind.CONSUMERS_UNKNOWN.cause}: {denial.message}", denial.remedy)
             yield Problem(Kind.CONSUMERS_UNKNOWN, why, subject=self._stream)
+        yield from self._exposed
         for watched in self._worst:
             name, left_s = watched.consumer.name, self._time_left_s(watched)
             who = f"consumer {name} of stream {self._stream}"
@@ -139,13 +138,17 @@ class ConsumerWatch:
         self._has_consumers = bool(info["state"].get("consumer_count"))
         if not self._has_consumers:
             self._watched = {}
-        elif trio.current_time() >= self._retry_at:
+        else:
             try:
                 await self._search(info, await self._list(info))
-                self._denial, self._denials = None, 0
+                self._denial = None
             except SinkRefusedError as error:
-                self._denial, self._denials, self._watched = error, self._denials + 1, {}
-                self._retry_at = trio.current_time() + _RETRY_DENIED.longest_s(self._denials)
+                self._denial, self._watched = error, {}
+        exposed = [name for name, it in self._watched.items() if is_exposed(it.consumer, info)]
+        self._exposed = [
+            Problem(*exposure_of(name, info["config"]), subject=name)
+            for name in exposed[:_MAX_SHOWN]
+        ]
         self._worst = heapq.nsmallest(
             _MAX_SHOWN,
             self._watched.values(),
@@ -156,9 +159,10 @@ class ConsumerWatch:
         """Update a page of consumers; return those whose oldest pending event has to be found."""
         if not self._offset:
             self._unlisted = set(self._watched)
-        page = await list_consumers(self._lookup.api, self._offset)
+        page = await self._lister.page(self._offset)
+        durable = [it for it in page.consumers if it.is_durable]
         state, expired_until_s, waiting = info["state"], self._now_s - kept_for_s(info, None), []
-        for consumer in page.consumers:
+        for consumer in durable:
             watched = self._watched.get(consumer.name)
             if watched is None or watched.consumer.created != consumer.created:
                 watched = self._watched[consumer.name] = _Watched(consumer)
@@ -169,7 +173,7 @@ class ConsumerWatch:
             watched.clear_seq = min(watched.clear_seq, state["last_seq"])
             if not consumer.backlog:
                 watched.clear_seq, watched.times_at_edge = state["last_seq"], 0
-        self._unlisted.difference_update(page.silent, (it.name for it in page.consumers))
+        self._unlisted.difference_update(page.silent, (it.name for it in durable))
         self._offset = page.next_offset
         for name in () if self._offset else self._unlisted:
             self._watched.pop(name, None)

@@ -2,13 +2,20 @@
 
 from datetime import UTC, datetime
 
+import pytest
 import trio
 from tests.fakes.values import token
 from tests.fakes.virtual_time import virtual_time
 
 from mnc.nats.connection.stream_api import StreamMessage
 from mnc.nats.markers.marker_format import MarkerContent, StoredMarker
-from mnc.nats.markers.marker_placement import PlacedMarker, headers_after, is_due
+from mnc.nats.markers.marker_placement import (
+    ROLLED_UP,
+    PlacedMarker,
+    Superseded,
+    is_due,
+    needs_rollup,
+)
 from mnc.nats.read.stream_gauge import StreamGauge
 from mnc.position.model import Marker, Position
 
@@ -48,13 +55,13 @@ class _Stream:
         await self.gauge.read(max_age_s=0)
         seq, stored_at_s = self.state["last_seq"] - behind, trio.current_time() - age_s
         payload = MarkerContent(Marker(position=Position(token=token(1)))).encode()
-        message = StreamMessage("cs_position.a", seq, stored_at_s, {"Nats-Rollup": "sub"}, payload)
+        message = StreamMessage("cs_position.a", seq, stored_at_s, ROLLED_UP.headers, payload)
         return PlacedMarker.of(StoredMarker.decode(message), self.gauge)
 
     def verdict(self, marker):
-        if "Nats-Rollup" not in headers_after(marker, self.gauge):
-            return "append"
-        return "renew" if is_due(marker, self.gauge) else "keep"
+        if not is_due(marker, self.gauge):
+            return "keep"
+        return "renew" if needs_rollup(marker, self.gauge) else "append"
 
 
 @virtual_time
@@ -66,7 +73,7 @@ async def test_a_found_marker_is_judged_by_the_messages_after_it():
 
 @virtual_time
 async def test_a_restart_during_a_backlog_appends_nothing():
-    """An appended marker stays so, and the server still has the recent files indexed."""
+    """The server still has the recent files indexed."""
     stream = _Stream()
     assert stream.verdict(await stream.found(behind=200_000, age_s=10)) == "renew"
 
@@ -91,7 +98,7 @@ async def test_growth_counts_while_as_much_expires():
     await stream.grow(messages=10_000, size_bytes=10 * _MB, expired=True)
     by_itself = await stream.found()
     assert [stream.verdict(it) for it in (by_others, by_itself)] == ["renew", "keep"]
-    stream.gauge.note_published(10 * _MB)
+    stream.gauge.note_published(10 * _MB, messages=1)
     assert stream.verdict(by_itself) == "renew"
 
 
@@ -106,8 +113,8 @@ async def test_renewals_cause_no_further_renewals():
 
 @virtual_time
 async def test_twenty_thousand_markers_are_renewed_less_often():
-    stream = _Stream(markers=20_000)
-    verdicts = [stream.verdict(await stream.found(behind=it)) for it in (90_000, 300_000, 400_000)]
+    stream = _Stream(markers=20_000, messages=10**7, size_bytes=10_000 * _MB)
+    verdicts = [stream.verdict(await stream.found(behind=it)) for it in (300_000, 10**6, 2 * 10**6)]
     assert verdicts == ["keep", "renew", "append"]
 
 
@@ -117,5 +124,21 @@ async def test_a_marker_is_renewed_after_a_quarter_of_the_maximum_age():
     stream = _Stream(max_age_s=8 * _DAY_S)
     assert not is_due(await stream.found(age_s=_DAY_S), stream.gauge)
     assert is_due(await stream.found(age_s=3 * _DAY_S), stream.gauge)
-    assert not is_due(await stream.found(behind=500_000, age_s=_DAY_S), stream.gauge)
     assert is_due(await stream.found(behind=500_000, age_s=3 * _DAY_S), stream.gauge)
+
+
+@pytest.mark.parametrize(
+    ("markers", "behind", "age_s", "expected"),
+    [
+        (100, 200, 60, "keep"),
+        (1, 200, 4000, "renew"),
+        (1, 20_000, 60, "renew"),
+        (19_000, 500_000, _DAY_S, "keep"),
+        (21_000, 500_000, _DAY_S, "renew"),
+    ],
+)
+@virtual_time
+async def test_superseded_markers_are_judged_by_the_oldest(markers, behind, age_s, expected):
+    stream = _Stream()
+    oldest, last = await stream.found(behind=behind, age_s=age_s), await stream.found(age_s=0)
+    assert stream.verdict(last._replace(superseded=Superseded(markers, oldest.place))) == expected

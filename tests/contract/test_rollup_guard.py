@@ -1,0 +1,130 @@
+"""A rollup of markers waits until it can't cost a consumer any events."""
+
+import json
+
+import pytest
+from tests.contract.batches import batch_of, marker_of
+from tests.fakes.values import token
+
+from mnc.encode.subject import StreamSubjects
+from mnc.errors import SinkRefusedError
+from mnc.nats.connection.stream_api import StreamApi
+from mnc.nats.markers import rollup_guard
+from mnc.nats.markers.released_markers import ReleasedMarkers
+from mnc.nats.read import durable_consumers
+from mnc.nats.read.pull import pull
+
+pytestmark = pytest.mark.usefixtures("deadline")
+
+_BATCHES = 25
+
+
+class _Stream:
+    """Has enough superseded markers for a rollup."""
+
+    def __init__(self, harness, session):
+        self.harness, self.session, self.name = harness, session, harness.name
+
+    async def add_consumer(self, ack_policy, *filters):
+        config = {"durable_name": "worker", "ack_policy": ack_policy}
+        config["filter_subjects"] = [it.replace("cs", self.name) for it in filters]
+        body = json.dumps({"stream_name": self.name, "config": config}).encode()
+        verb = f"$JS.API.CONSUMER.DURABLE.CREATE.{self.name}.worker"
+        assert b'"error"' not in (await self.session.request(verb, body, timeout_s=10)).data
+
+    async def fetch(self, count=2 * _BATCHES):
+        return await pull(self.session, self.name, "worker", {"batch": count, "expires": 10**10})
+
+    async def acknowledge(self, messages):
+        for message in messages:
+            await self.session.request(message.reply, b"", timeout_s=10)
+
+    async def rolls_up(self):
+        await self.harness.port.renew_markers()
+        stored = await self.harness.stored()
+        return {1: True, _BATCHES: False}[
+            sum(it.subject == marker_of(self.harness) for it in stored)
+        ]
+
+
+@pytest.fixture
+async def stream(jetstream, nats_session):
+    port, fence = jetstream.port, 0
+    await port.ensure()
+    await port.read_position("users")
+    port.open("users").keep_marker()
+    for number in range(_BATCHES):
+        fence = await port.publish(batch_of(jetstream, number + 1, fence=fence))
+    return _Stream(jetstream, nats_session)
+
+
+@pytest.fixture
+def rested(monkeypatch):
+    monkeypatch.setattr(rollup_guard, "_REST_S", 0)
+
+
+@pytest.mark.parametrize(
+    ("consumer", "is_exposed"),
+    [
+        (("all", "cs.>"), False),
+        (("none",), False),
+        (("explicit",), True),
+        (("all", "*.users"), True),
+    ],
+)
+async def test_only_an_exposed_consumer_makes_rollups_rest(stream, consumer, is_exposed):
+    await stream.add_consumer(*consumer)
+    assert await stream.rolls_up() != is_exposed
+
+
+async def test_consumers_that_cannot_be_listed_get_their_rest(stream, monkeypatch):
+    async def deny(*_):
+        raise SinkRefusedError("denied")
+
+    monkeypatch.setattr(durable_consumers.ConsumerLister, "page", deny)
+    await stream.add_consumer("explicit", "cs.>")
+    assert not await stream.rolls_up()
+    stream.harness.port.gauge.note_published(300_000_000, messages=1)
+    assert await stream.rolls_up()
+
+
+@pytest.mark.usefixtures("rested")
+@pytest.mark.parametrize(("ack_policy", "needed"), [("all", 2 * _BATCHES), ("explicit", 1)])
+async def test_a_pending_marker_stays_while_it_would_acknowledge_events(stream, ack_policy, needed):
+    await stream.add_consumer(ack_policy)
+    messages = await stream.fetch()
+    await stream.acknowledge(messages[: needed - 1])
+    assert not await stream.rolls_up()
+    await stream.acknowledge(messages[needed - 1 : needed])
+    assert await stream.rolls_up()
+
+
+@pytest.mark.usefixtures("rested")
+async def test_an_abandoned_consumer_holds_markers_only_as_long_as_its_events(stream, monkeypatch):
+    monkeypatch.setattr(durable_consumers, "_ACTIVE_S", 0)
+    await stream.add_consumer("all")
+    await stream.fetch(4)
+    assert not await stream.rolls_up()
+    await stream.harness.ask("STREAM.PURGE", {"filter": f"{stream.name}.>", "seq": 10})
+    assert await stream.rolls_up()
+
+
+@pytest.mark.usefixtures("rested")
+@pytest.mark.parametrize(
+    ("version", "is_safe"), [((2, 14, 6), False), ((2, 14, 11), True), ((2, 15, 0), False)]
+)
+async def test_no_rollup_moves_a_consumer_with_two_filters(stream, monkeypatch, version, is_safe):
+    monkeypatch.setattr(rollup_guard, "versions_in", lambda _: [version])
+    await stream.add_consumer("none", "cs.users.>", "cs_position.users")
+    assert await stream.rolls_up() == is_safe
+
+
+@pytest.mark.parametrize(("is_pending", "rollup"), [(True, ""), (False, "sub")])
+async def test_a_release_acknowledges_no_events(stream, is_pending, rollup):
+    await stream.add_consumer("all")
+    messages = await stream.fetch()
+    await stream.acknowledge([] if is_pending else messages[-1:])
+    api = StreamApi(stream.session, stream=stream.name)
+    assert await ReleasedMarkers(api, StreamSubjects(api.stream)).expire("users", before=token(99))
+    (released,) = await api.last_messages([marker_of(stream.harness)])
+    assert (released.headers["Nats-TTL"], released.headers["Nats-Rollup"]) == ("never", rollup)
