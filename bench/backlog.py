@@ -135,7 +135,7 @@ def drain(
 ) -> Drain:
     """Start a connector, and measure it until the stream has all events.
 
-    The collections must have positions, so that their markers are only replaced and don't count.
+    The collections must have positions already.
     """
     url = servers.nats_server.url
     before = asyncio.run(_count(url, stream))
@@ -209,5 +209,6 @@ async def _count(nats_url: str, stream: str) -> int:
 
 
 async def _stored(jetstream: nats.js.JetStreamContext, stream: str) -> int:
-    """Return the number of messages in a stream."""
-    return (await jetstream.stream_info(stream)).state.messages
+    """Return the number of messages in a stream, without its markers."""
+    state = (await jetstream.stream_info(stream, subjects_filter=f"{stream}_position.*")).state
+    return state.messages - sum((state.subjects or {}).values())

@@ -1,7 +1,7 @@
 """A stream stays exact while it reaches a storage limit, its events expire, and NATS is killed."""
 
 import pytest
-from tests.support.jetstream import ask_jetstream, last_of_subject
+from tests.support.jetstream import ask_jetstream, count_events, last_of_subject
 from tests.support.live_consumer import LiveConsumer
 from tests.support.nats_cluster import NODES, NatsCluster
 from tests.support.servers import reload
@@ -142,7 +142,7 @@ def test_broken_batches_do_not_block_the_stream(deploy, start_own_nats):
     with LiveConsumer(server.url, deployment.stream) as consumer:
         connector = deployment.start()
         connector.wait_not_ready("insufficient resources")
-        stored = _state(deployment)["messages"] - 1
+        stored = count_events(server.url, deployment.stream)
         wait_until(lambda: len(consumer.events) == stored, what="the prefix to be read")
         assert connector.terminate() == 0  # the next process doesn't know of the limit
         purge = {"filter": f"{deployment.stream}.>"}

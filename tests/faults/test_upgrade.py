@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import pytest
 from tests.support.cluster import SIZE, Cluster
-from tests.support.jetstream import ask_jetstream, read_messages
+from tests.support.jetstream import ask_jetstream, count_events, read_messages
 from tests.support.released import LAST_RELEASE, RELEASES, WITHOUT_EXTENSIONS, released_version
 from tests.support.soak import SOAK
 from tests.support.waiting import wait_until
@@ -301,3 +301,16 @@ def test_what_operators_asked_an_earlier_version_is_finished(deploy, tmp_path):
         lambda: _changed(deployment, "orders", "insert")[_DOCUMENTS:], timeout_s=30, what="orders"
     )
     _assert_verified(deployment, tmp_path)
+
+
+def test_the_last_release_continues_after_superseded_markers_and_removes_them(deploy):
+    deployment = deploy(collections=["users"])
+    url, stream, markers = deployment.nats_url, deployment.stream, []
+    for settings in {}, released_version(LAST_RELEASE), {}:
+        connector = deployment.start_ready(**settings)
+        for _ in range(3):
+            deployment.db.users.insert_one({})
+            assert deployment.oracle.report(timeout_s=30).is_exact
+        connector.kill()
+        markers.append(len(read_messages(url, stream)) - count_events(url, stream))
+    assert [count > 1 for count in markers] == [True, False, True]

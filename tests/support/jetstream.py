@@ -89,3 +89,10 @@ def change_stream(url, stream, **settings):
     config = ask_jetstream(url, f"STREAM.INFO.{stream}")["config"]
     answer = ask_jetstream(url, f"STREAM.UPDATE.{stream}", config | settings)
     assert "error" not in answer, answer
+
+
+def count_events(url, stream):
+    """Return the number of messages that aren't markers."""
+    query = {"subjects_filter": f"{stream}_position.*"}
+    state = ask_jetstream(url, f"STREAM.INFO.{stream}", query)["state"]
+    return state["messages"] - sum(state.get("subjects", {}).values())

@@ -45,8 +45,8 @@ def test_renewed_markers_keep_events_and_restarts_cheap(mongod, tmp_path):
             what="renewed markers",
         )
         aged.stop()
-        _use_quiet_collections(aged)
         assert aged.state["messages"] == aged.state["num_subjects"]  # one marker each
+        _use_quiet_collections(aged)
 
 
 def test_the_old_markers_of_the_last_release_are_cheap_too(mongod, tmp_path):

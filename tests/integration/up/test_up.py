@@ -11,7 +11,7 @@ import httpx
 import pytest
 from pymongo import MongoClient
 from tests.support.forked import ForkedProcess, PipedProcess, run_mnc
-from tests.support.jetstream import ask_jetstream
+from tests.support.jetstream import count_events
 from tests.support.servers import has_ended
 from tests.support.waiting import wait_until
 
@@ -128,9 +128,7 @@ def test_a_run_goes_on_where_the_last_one_was_killed(tmp_path):
         wait_until(lambda: all(map(has_ended, servers)), timeout_s=_SOON_S, what="their end")
     with _up(tmp_path / "data", log_dir=tmp_path) as second:
         assert second.insert(2) == ["2"]
-        info = ask_jetstream(second.place("NATS"), "STREAM.INFO.cs")
-        # Each event with a position marker after it, of which the last one is kept.
-        assert info["state"]["messages"] == 3
+        assert count_events(second.place("NATS"), "cs") == 2
 
 
 def test_data_of_mongodb_6_is_taken_along(tmp_path):
@@ -151,8 +149,7 @@ def test_data_of_mongodb_6_is_taken_along(tmp_path):
         assert f"from MongoDB 6.0 to {CURRENT};" in second.errors
         with MongoClient(second.place("MongoDB")) as client:
             assert client["mnc"]["users"].distinct("_id") == [1, 2, 3]
-        info = ask_jetstream(second.place("NATS"), "STREAM.INFO.cs")
-        assert info["state"]["messages"] == 4  # with the position
+        assert count_events(second.place("NATS"), "cs") == 3
 
 
 def test_settings_of_collections_count(tmp_path):

@@ -91,7 +91,8 @@ class StreamGauge:
         """The newest sample that is older than `_INDEXED_S`, if any, and all later samples."""
         self._published_bytes = self._published_messages = 0
         """What this process has published since the last sample."""
-        self._markers = 0
+        self.markers = 0
+        """The number of subjects with markers."""
         self._count_at = -math.inf if counts_markers else math.inf
         self._lock = trio.Lock()
 
@@ -107,7 +108,7 @@ class StreamGauge:
                 body = {"subjects_filter": markers, "offset": _AFTER_ALL_SUBJECTS}
             info = await self._api.ask("STREAM.INFO", body)
             if body is not None:
-                self._markers = info.get("total", 0)
+                self.markers = info.get("total", 0)
                 # The first count may precede the collections' first markers.
                 self._count_at = now + (_COUNT_EVERY_S if self._samples else 0)
             self._add(info, now)
@@ -139,7 +140,7 @@ class StreamGauge:
 
     def note_markers(self, count: int) -> None:
         """Note that the stream has the markers of at least so many collections."""
-        self._markers = max(self._markers, count)
+        self.markers = max(self.markers, count)
 
     def note_published(self, size_bytes: int, *, messages: int) -> None:
         """Count what this process has stored, which the next `read` would show too late."""
@@ -178,7 +179,7 @@ class StreamGauge:
     @property
     def near_bytes(self) -> int:
         """The distance up to which a marker needs no renewal."""
-        return max(_FILE_BYTES, self._markers * _BYTES_PER_MARKER)
+        return max(_FILE_BYTES, self.markers * _BYTES_PER_MARKER)
 
     @property
     def _now_s(self) -> float:
@@ -222,7 +223,7 @@ class StreamGauge:
 
     def _distance(self, place: Place, to: _Sample, *, more_bytes: int = 0) -> float:
         # Renewing all markers uses up sequence numbers, but must not make another renewal due.
-        later = to.last_seq - place.stream_seq - self._markers
+        later = to.last_seq - place.stream_seq - self.markers
         by_count = later * to.size_bytes / max(to.messages, 1)
         by_growth = to.growth_bytes + more_bytes - place.growth_bytes
         return min(max(by_count, by_growth, 0), to.size_bytes + more_bytes)
