@@ -35,6 +35,7 @@ _FIELD = "customer.email"
 _FORMS: Mapping[str, Mapping[str, str]] = {
     "change event": {},
     "without a field": {"MONGO_EXCLUDE_FIELDS": _FIELD},
+    "with an allow-list": {"MONGO_INCLUDE_FIELDS": "customer.name,status,createdAt,items"},
     "with a masked field": {"MONGO_MASK_FIELDS": f"{_FIELD}:redact"},
     "with a hashed field": {"MONGO_MASK_FIELDS": f"{_FIELD}:hash", "MONGO_MASK_KEY": 16 * "x"},
     "with CloudEvents headers": {"NATS_CLOUDEVENTS": "true"},

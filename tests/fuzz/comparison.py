@@ -31,15 +31,14 @@ from mnc.model import Namespace, PayloadForm
 from mnc.mongo.decode.decoding import decode_documents, document_key
 from mnc.mongo.decode.incremental_decoder import Span, elements
 
-_HIDDEN = HiddenFields.of(
-    {
-        "a": Redact(),
-        "b.c": Exclude(),
-        "c": Hash(b"a key"),
-        "d.a": Hash(b"a key of more than 64 bytes, which is hashed before it is used for HMAC"),
-        "e": Exclude(),
-    }
-)
+_TREATMENTS = {
+    "a": Redact(),
+    "b.c": Exclude(),
+    "c": Hash(b"a key"),
+    "d.a": Hash(b"a key of more than 64 bytes, which is hashed before it is used for HMAC"),
+    "e": Exclude(),
+}
+_INCLUDED = ("a", "b.a", "b.b.a", "c", "d", "f")
 
 
 class Settings(NamedTuple):
@@ -48,6 +47,7 @@ class Settings(NamedTuple):
     payload: str
     subject: str
     has_hidden_fields: bool
+    has_allow_list: bool
     has_cloud_event_headers: bool
 
     def encoder(self):
@@ -55,7 +55,10 @@ class Settings(NamedTuple):
             stream="cs",
             write=payload_writer(self.payload, stream="cs"),
             subject=SubjectTemplate(self.subject),
-            hidden_fields=_HIDDEN if self.has_hidden_fields else HiddenFields(),
+            hidden_fields=HiddenFields.of(
+                _TREATMENTS if self.has_hidden_fields else {},
+                included=_INCLUDED if self.has_allow_list else (),
+            ),
             has_cloud_event_headers=self.has_cloud_event_headers,
         )
 
@@ -65,6 +68,7 @@ SETTINGS = [
     for each in product(
         [*get_args(PayloadForm), "field:a", "field:b", "field:b.a", "field:c"],
         [SubjectTemplate().text, "{stream}.{collection}.{field:f}.{partition:8}.{field:b.a}"],
+        [False, True],
         [False, True],
         [False, True],
     )

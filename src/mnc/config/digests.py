@@ -28,10 +28,11 @@ def setting_digests(settings: Settings, *, watched: Sequence[str]) -> Mapping[st
     masks = (mask for it in settings.for_sections for mask in it.mongo_mask_fields)
     if settings.mongo_mask_key is not None and any(it.endswith(":hash") for it in masks):
         values["mongo_mask_key"] = settings.mongo_mask_key.get_secret_value()
-    return {
-        name.upper(): sha256(repr((name, value)).encode()).hexdigest()[:8]
-        for name, value in sorted(values.items())
-    }
+    return {name.upper(): _digest(name, value) for name, value in sorted(values.items())}
+
+
+def _digest(name: str, value: object) -> str:
+    return sha256(repr((name, value)).encode()).hexdigest()[:8]
 
 
 def _value(settings: CollectionSettings, name: str) -> object:
@@ -40,5 +41,10 @@ def _value(settings: CollectionSettings, name: str) -> object:
 
 
 def differing(own: Mapping[str, str], other: Mapping[str, str]) -> Sequence[str]:
-    """Return the names of the settings that both instances have, with different values."""
+    """Return the names of the settings that both instances have, with different values.
+
+    A version without MONGO_INCLUDE_FIELDS publishes all fields, as if that setting were empty.
+    """
+    unset = {"MONGO_INCLUDE_FIELDS": _digest("mongo_include_fields", ([], []))}
+    own, other = ({**unset, **it} if it else it for it in (own, other))
     return sorted(name for name in own.keys() & other.keys() if own[name] != other[name])

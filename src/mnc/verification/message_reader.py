@@ -90,8 +90,9 @@ class MessageReader:
         self._content_if_null: Content = GONE if looks_up else _NO_DOCUMENT
         """The meaning of an update whose document is null. With `updateLookup`, the document was
         deleted in the meantime. Otherwise, the post-image is unavailable."""
+        hides_fields = settings.hidden_fields or settings.mongo_include_fields
         # With these settings, a message contains the document exactly as the encoder writes it.
-        self._can_skip_encoding = settings.nats_payload == "event" and not settings.hidden_fields
+        self._can_skip_encoding = settings.nats_payload == "event" and not hides_fields
 
     def read(self, subject: str, headers: Mapping[str, str], payload: bytes) -> Version:
         """Return the version that a message describes. Accepts other publishers' messages, too."""

@@ -49,14 +49,24 @@ _UPDATES = [
 ]
 
 
-def test_no_message_and_no_page_has_a_hidden_value(deploy):
+_INCLUDED = "address.street,address.city,cards,tags,partner.$ref,partner.$id,large"
+
+
+@pytest.mark.parametrize(
+    "removing",
+    [
+        {"MONGO_EXCLUDE_FIELDS": "ssn,partner.email"},
+        {"MONGO_INCLUDE_FIELDS": _INCLUDED},
+    ],
+)
+def test_no_message_and_no_page_has_a_hidden_value(deploy, removing):
     """From the documents that were there to the validator, and whatever changes how."""
     deployment = deploy(
         collections=["users"],
         MONGO_SNAPSHOT="initial",
         MONGO_WATCH_OPERATIONS=",".join(get_args(Operation)),
         MONGO_FULL_DOCUMENT_BEFORE_CHANGE="whenAvailable",
-        MONGO_EXCLUDE_FIELDS="ssn,partner.email",
+        **removing,
         MONGO_MASK_FIELDS="address.street:redact,cards.number:hash,tags:redact,rule.limit:redact",
         MONGO_MASK_KEY="0123456789abcdef",
         LOG_LEVEL="debug",
@@ -90,3 +100,13 @@ def test_no_message_and_no_page_has_a_hidden_value(deploy):
     pages = [connector.get(path).text for path in ("/status", "/metrics", "/readyz")]
     tokens = list(deployment.db[TOKENS].find())
     assert _SECRET not in repr((messages, pages, tokens, connector.said()))
+
+
+@pytest.mark.setting("MONGO_INCLUDE_FIELDS")
+def test_verify_compares_only_the_allowed_fields(deploy):
+    deployment = deploy(collections=["users"], MONGO_INCLUDE_FIELDS="address.city")
+    deployment.start_ready()
+    deployment.db.users.insert_one({"_id": 0, **_DOCUMENT})
+    assert deployment.run("verify").stdout == "users\tequal\t1 document\n"
+    (message,) = deployment.oracle.messages()
+    assert json.loads(message.payload)["fullDocument"] == {"_id": 0, "address": {"city": "Brno"}}

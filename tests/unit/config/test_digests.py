@@ -32,3 +32,11 @@ _HIDES = {"match": ("u*",), "mongo_exclude_fields": ("ssn",)}
 def test_the_differing_settings_are_named(one, other, expected):
     digests = (setting_digests(watching("u*", **it), watched=["u*"]) for it in (one, other))
     assert differing(*digests) == expected
+
+
+@pytest.mark.parametrize(("paths", "expected"), [((), []), (("a",), ["MONGO_INCLUDE_FIELDS"])])
+def test_a_version_without_allow_lists_differs_if_one_is_set(paths, expected):
+    """That instance would publish all fields."""
+    own = setting_digests(watching("u*", mongo_include_fields=paths), watched=["u*"])
+    old = {name: it for name, it in own.items() if name != "MONGO_INCLUDE_FIELDS"}
+    assert differing(own, old) == expected

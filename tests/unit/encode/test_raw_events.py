@@ -74,7 +74,10 @@ _BY_FIELD = Encoder(
 )
 _WITH_INDEX = Encoder(stream="cs", hidden_fields=HiddenFields.of({"a.0": Redact()}))
 
-_PARTLY = (*_ENCODERS, _BY_FIELD, _WITH_INDEX)
+_ALLOWING = HiddenFields.of({"c": Redact(), "d.a": Exclude()}, included=["a.b", "b.a.c", "c", "d"])
+_WITH_ALLOW_LIST = [replace(it, hidden_fields=_ALLOWING) for it in _ENCODERS[::2]]
+
+_PARTLY = (*_ENCODERS, _BY_FIELD, _WITH_INDEX, *_WITH_ALLOW_LIST)
 """Includes encoders that leave more events to Python."""
 
 

@@ -72,7 +72,10 @@ def test_lost_history_is_handled_as_the_settings_say(snapshot, history, expected
     assert settings.for_collection(_USERS).lost_history == expected
 
 
-@pytest.mark.parametrize("other", [{"MONGO_MASK_KEY": "l" * 16}, {"MONGO_EXCLUDE_FIELDS": "ssn"}])
+@pytest.mark.parametrize(
+    "other",
+    [{"MONGO_MASK_KEY": "l" * 16}, {"MONGO_EXCLUDE_FIELDS": "ssn"}, {"MONGO_INCLUDE_FIELDS": "a"}],
+)
 def test_what_changes_documents_changes_their_form(other):
     """A bucket is then filled again, or it would go on showing old hashes and hidden fields."""
     usual = {"NATS_KV_BUCKET": "{collection}", "NATS_PAYLOAD": "document"}
