@@ -11,7 +11,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 _ROOT = Path(__file__).parents[2]
-_EXTRAS = {"opentelemetry", "rattler"}
+_EXTRAS = {"opentelemetry", "urllib3", "rattler"}
 
 
 def test_import_contracts_hold():

@@ -17,6 +17,7 @@ from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
 from opentelemetry.trace import SpanKind, StatusCode
+from urllib3.util import ssl_
 
 from mnc import __version__
 from mnc.errors import MncError
@@ -41,6 +42,8 @@ class OpenTelemetryTracing(Tracing):
         """Configure the SDK with its standard variables."""
         for name in _REPEATING:
             logging.getLogger(name).setLevel(logging.CRITICAL)
+        # Verify the collector like `mnc.tls`. The exporter has no option for a TLS context.
+        vars(ssl_)["VERIFY_X509_STRICT"] = 0
         named = {"service.name": "mnc", "service.version": __version__}
         resource = Resource.create({**named, **OTELResourceDetector().detect().attributes})
         # Without `shutdown_on_exit=False`, the process would wait at exit for a collector that is

@@ -15,6 +15,7 @@ from mnc.config import NatsSecurity
 from mnc.config.credentials import read_text, shown_path, split_nats_login
 from mnc.config.nkeys import check_user_seed, split_creds
 from mnc.errors import ConfigError
+from mnc.tls import client_context
 
 
 def connect_options(servers: Sequence[str], security: NatsSecurity) -> dict[str, Any]:
@@ -93,7 +94,7 @@ def _tls_context(security: NatsSecurity) -> ssl.SSLContext:
     if ca_path is not None:
         read_text("NATS_TLS_CA_FILE", ca_path)  # its errors are clearer than those of ssl
     try:
-        context = ssl.create_default_context(cafile=ca_path)
+        context = client_context(ca_path)
     except ssl.SSLError as error:
         problem = f"{shown_path(str(ca_path))} has no certificates in PEM form"
         raise ConfigError("NATS_TLS_CA_FILE", problem) from error
