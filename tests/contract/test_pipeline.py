@@ -1,6 +1,7 @@
 """The user's pipeline filters and changes the events of a real MongoDB, and loses none."""
 
 import json
+from pathlib import Path
 
 import pytest
 import trio
@@ -166,3 +167,90 @@ async def test_a_large_event_is_found_after_one_that_no_longer_matches(piped):
             if len(found) == 2 and reply.events:
                 await _write(mongo, write_more)
     assert found == [{"_id": 2}, {"_id": 1}, {"_id": 2}, {"_id": 3}]
+
+
+_ITEMS = {"$size": "$fullDocument.items"}
+"""Fails on an event without a document."""
+_NO_RENAME = {"operationType": {"$ne": "rename"}}
+_ALL = ["insert", "rename", "insert", "drop"]
+_WITHOUT_RENAME = ["insert", "insert", "drop"]
+
+
+@pytest.mark.parametrize(
+    ("stages", "passes_endings", "expected"),
+    [
+        ([_PAID], False, _ALL),
+        ([{"$match": {"documentKey._id": 1}}], False, _ALL),
+        ([{"$match": {"$nor": [{"fullDocument.status": None}, {"ns.coll": "x"}]}}], False, _ALL),
+        ([_PAID, {"$match": {"$expr": {"$and": [{"$gt": [_ITEMS, 0]}]}}}], False, _ALL),
+        ([_PAID, {"$set": {"fullDocument.n": _ITEMS}}], False, _ALL),
+        ([{"$match": _PAID["$match"] | _NO_RENAME}], False, _WITHOUT_RENAME),
+        ([_PAID, {"$match": {"operationType": "insert"}}], True, _ALL),
+    ],
+)
+async def test_a_filter_on_documents_passes_drops_and_renames(
+    piped, stages, passes_endings, expected
+):
+    """Buckets and tables would keep the old documents."""
+    mongo = piped(*stages, passes_endings=passes_endings)
+    start = await mongo.source.current_token()
+
+    def write(users):
+        documents = [{"_id": 1, "status": "paid", "items": [1]}, {"_id": 2, "items": []}]
+        users.insert_many(documents)
+        users.rename("former")
+        users.insert_many(documents)
+        users.drop()
+
+    await _write(mongo, write)
+    found = await read_after(mongo.source, ["users"], start, count=len(expected))
+    assert [change["operationType"] for change in found] == expected
+    assert "fullDocument" not in found[-1]
+
+
+@pytest.mark.parametrize(
+    ("fields", "lookup", "expected"),
+    [
+        ({"fullDocument.n": _ITEMS}, "updateLookup", None),
+        ({"fullDocument": {"n": 1}, "fullDocumentBeforeChange.n": 1}, "whenAvailable", None),
+        ({"fullDocument": {"$mergeObjects": ["$fullDocument", {"n": 1}]}}, "updateLookup", None),
+        ({"fullDocument.n": 1}, "off", "absent"),
+    ],
+)
+async def test_set_invents_no_document(piped, fields, lookup, expected):
+    """Consumers would store a document that has only the added fields."""
+    no_delete = {"$match": {"operationType": {"$ne": "delete"}}}
+    mongo = piped(no_delete, {"$set": fields}, full_document=lookup)
+    start = await mongo.source.current_token()
+
+    def write(users):
+        users.insert_one({"_id": 1, "items": [7]})
+        users.update_one({}, {"$set": {"a": 1}})
+        users.delete_one({})
+
+    await _write(mongo, write)
+    insert, update = await read_after(mongo.source, ["users"], start, count=2)
+    assert insert["fullDocument"] == {"_id": 1, "items": [7], "n": 1}
+    assert update.get("fullDocument", "absent") == expected
+    assert not [name for name in update if name.startswith(("_mncAbsent", "fullDocumentBefore"))]
+
+
+async def test_the_manuals_recipe_ignores_only_updates_of_last_seen(piped):
+    manual = (Path(__file__).parents[2] / "docs/events.md").read_text()
+    section = manual.partition("### Ignore updates of a field")[2]
+    mongo = piped(*json.loads(section.split("```")[1].removeprefix("json")))
+    start = await mongo.source.current_token()
+
+    def write(users):
+        users.insert_one({"_id": 1, "tags": ["x" * 100] * 9})
+        users.update_one({}, {"$set": {"lastSeen": 1}})
+        users.update_one({}, {"$set": {"lastSeen": 2, "a.b": 1}})
+        users.update_one({}, {"$set": {"lastSeen": 3}, "$unset": {"a": ""}})
+        users.update_one({}, [{"$set": {"lastSeen": 4, "tags": {"$slice": ["$tags", 8]}}}])
+        users.update_one({}, {"$currentDate": {"lastSeen": True}})
+        users.delete_one({})
+
+    await _write(mongo, write)
+    insert, *updates, delete = await read_after(mongo.source, ["users"], start, count=5)
+    assert (insert["operationType"], delete["operationType"]) == ("insert", "delete")
+    assert [it["updateDescription"]["updatedFields"]["lastSeen"] for it in updates] == [2, 3, 4]

@@ -33,6 +33,8 @@ class CaptureOptions:
     """Whether to report EXPANDED_OPERATIONS, too; this adds fields to every event."""
     pipeline: str = NO_PIPELINE
     """The user's pipeline as text, because options must be hashable."""
+    passes_endings: bool = False
+    """Whether drops and renames bypass the pipeline, because a key-value bucket needs them."""
 
     @classmethod
     def of(cls, namespace: Namespace, settings: CollectionSettings, selections: Selections) -> Self:
@@ -44,6 +46,7 @@ class CaptureOptions:
             before_change=settings.mongo_full_document_before_change,
             expanded_events=not EXPANDED_OPERATIONS.isdisjoint(settings.operations),
             pipeline=settings.mongo_pipeline,
+            passes_endings=bool(settings.nats_kv_bucket) and settings.mongo_pipeline != NO_PIPELINE,
         )
 
 

@@ -35,7 +35,6 @@ from pymongo.database import Database
 from pymongo.errors import OperationFailure, PyMongoError
 from pymongo.read_preferences import ReadPreference
 
-from mnc.config import pipeline_stages
 from mnc.config.change_streams import CaptureOptions
 from mnc.encode.event import EXISTS
 from mnc.errors import PositionLostError
@@ -54,6 +53,7 @@ from mnc.mongo.read.cursor import RAW, ChangeCursor, CursorReply, RawDocument, S
 from mnc.mongo.read.document_lookup import DocumentLookup, RawId, Target, id_of
 from mnc.mongo.read.paging import ResultTooLargeError, read_all
 from mnc.mongo.read.unreadable_events import LARGE_FIELDS
+from mnc.mongo.read.user_pipeline import adapted_stages, passing
 
 _Event = dict[str, Any]
 """The top-level fields of an event. Its documents are RawDocuments, so their bytes don't change."""
@@ -77,7 +77,7 @@ class ShardedEvents:
     def __init__(self, connection: MongoConnection, options: CaptureOptions) -> None:
         self._connection = connection
         self._documents = DocumentLookup(connection, ReadMember(ReadPreference.PRIMARY))
-        self._user_stages = pipeline_stages(options.pipeline)
+        self._user_stages = adapted_stages(options.pipeline)
         self._is_sharded = False
         self._parts: list[CursorReply] = []
         """The parts of a split reply that haven't been returned yet, in reverse order."""
@@ -280,15 +280,6 @@ def marking_stage(*, is_looked_up: bool) -> Stage:
     }
     is_doubtful = {"$or": [is_about_collection, may_have_moved]}
     return {"$set": {_MARK: {"$cond": [is_doubtful, "$operationType", "$$REMOVE"]}}}
-
-
-def passing(events: Mapping[str, object], stage: Stage) -> Stage:
-    """Widen a `$match` stage to also pass whatever matches `events`. Other stages are unchanged."""
-    match stage:
-        case {"$match": condition}:
-            return {"$match": {"$or": [events, condition]}}
-        case _:
-            return stage
 
 
 def set_document(event: _Event, document: object | None) -> bool:
