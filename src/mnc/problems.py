@@ -347,6 +347,12 @@ class Kind(Enum):
         "otherwise mnc watches it from its first document on",
         "troubleshooting.md#the-instance-is-ready-but-no-events-arrive",
     )
+    FILTER_INEFFECTIVE = _Definition(
+        "warning",
+        "a pipeline, an exclusion or the path of a field can't have its intended effect",
+        "correct the setting, and check the result with `mnc check` and `mnc preview`",
+        "events.md#filters-without-their-intended-effect",
+    )
     SELECTION_INVALID = _Definition(
         "critical",
         "an entry of MONGO_WATCH_COLLECTIONS can't be watched",

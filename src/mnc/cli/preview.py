@@ -8,28 +8,33 @@ import click
 import trio
 
 from mnc.capture.demultiplex import FIRST_BATCH_SIZE, CollectionEvents, demultiplex
-from mnc.check.hidden_fields import find_absent_fields, hidden_fields
 from mnc.cli.collection_arguments import named_collections
 from mnc.cli.command_settings import SETTINGS_HELP, command_settings
 from mnc.cli.options import as_duration
 from mnc.cli.output import print_json, print_line, tell
-from mnc.config import Settings
+from mnc.config import NO_PIPELINE, Settings
 from mnc.config.change_streams import CaptureOptions
+from mnc.config.filter_mistakes import setting_mistakes
 from mnc.encode.snapshot import with_token
 from mnc.errors import PositionLostError
 from mnc.json_text import to_json
 from mnc.lane.encoders import CollectionEncoders
-from mnc.model import ClusterTime, EncodedEvent, Namespace, ResumeToken, Snapshot
+from mnc.model import ChangeEvent, ClusterTime, EncodedEvent, Namespace, ResumeToken, Snapshot
 from mnc.mongo.checkpoints.requests import time_of
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.read.change_stream import MongoChangeSource, Reply, Start, StartAfter, StartAt
 from mnc.mongo.read.discovery import watched_collections
 from mnc.mongo.read.documents import MongoDocuments
+from mnc.mongo.read.filter_probes import find_absent_paths
 from mnc.nats.connection.wire_format import event_headers
 from mnc.tail.parsing import parsed
 
 _BEFORE_ALL: Final = ResumeToken.before(0)
 """A token that sorts before those of all events."""
+
+_MAX_SEARCHED: Final = 10_000
+_SEARCHED_TOGETHER: Final = 500
+"""How many documents to read in search of some that pass the pipeline."""
 
 
 @click.command(epilog=SETTINGS_HELP)
@@ -80,36 +85,40 @@ class _Preview:
         for namespace in namespaces:
             name = self._settings.key_of(namespace)
             if ago is None:
-                events, what = await self._of_documents(namespace), "documents"
+                events, searched = await self._of_documents(namespace)
+                what = f"documents among its first {searched:,}" if searched else "documents"
+                is_filtered = searched > 0
             else:
                 events, what = await self._of_changes(namespace, ago), "changes since then"
+                is_filtered = self._settings.for_collection(namespace).mongo_pipeline != NO_PIPELINE
             for event in events[: self._count]:
                 if as_json:
                     print_json(_json_line(name, event))
                 else:
                     _print_message(event)
             if not events:
-                tell(f"{name} has no {what}")
-        hidden = hidden_fields(self._settings, namespaces)
-        for finding in await find_absent_fields(self._mongo, hidden):
-            tell(f"{finding.found}; {finding.remedy}")
+                tell(f"{name} has no {what}{' that pass MONGO_PIPELINE' * is_filtered}")
+        paths = await find_absent_paths(self._mongo, self._settings, namespaces)
+        for reason in (*setting_mistakes(self._settings), *paths.mistakes, *paths.others):
+            tell(f"{reason.message}; {reason.remedy}")
         await self._mongo.close()
 
-    async def _of_documents(self, namespace: Namespace) -> Sequence[EncodedEvent]:
-        """Return the events of the first documents, as in a snapshot."""
-        chunk = await MongoDocuments(self._mongo).read(
-            namespace,
-            after="",
-            since=ClusterTime(1, 1),
-            limit=self._count,
-            pipeline=self._settings.for_collection(namespace).mongo_pipeline,
-        )
+    async def _of_documents(self, namespace: Namespace) -> tuple[Sequence[EncodedEvent], int]:
+        """Return the first events of a snapshot, and the number of documents that were read."""
+        pipeline = self._settings.for_collection(namespace).mongo_pipeline
+        changes, searched, after = list[ChangeEvent](), 0, ""
+        while len(changes) < self._count and searched - len(changes) < _MAX_SEARCHED:
+            limit = _SEARCHED_TOGETHER if searched else self._count
+            chunk = await MongoDocuments(self._mongo).read(
+                namespace, after=after, since=ClusterTime(1, 1), limit=limit, pipeline=pipeline
+            )
+            if not chunk.documents:
+                break
+            changes += (it.change for it in chunk.documents if it.change is not None)
+            searched, after = searched + len(chunk.documents), chunk.documents[-1].key
         now, snapshot = datetime.now(UTC).replace(tzinfo=None), Snapshot(_BEFORE_ALL)
-        return [
-            self._encoders.encode(with_token(it.change, snapshot, read_at=now), namespace)
-            for it in chunk.documents
-            if it.change is not None
-        ]
+        stamped = (with_token(it, snapshot, read_at=now) for it in changes[: self._count])
+        return [self._encoders.encode(it, namespace) for it in stamped], searched
 
     async def _of_changes(self, namespace: Namespace, ago: timedelta) -> Sequence[EncodedEvent]:
         """Return the events of the first changes since an earlier time."""

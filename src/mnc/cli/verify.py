@@ -48,7 +48,7 @@ from mnc.verification.bucket import BucketMessages, BucketReader
 from mnc.verification.expiry import expiring_limits, find_horizon
 from mnc.verification.message_reader import MessageReader
 from mnc.verification.state import DEAD_LETTER, EXPIRED, Difference, Result, VerificationState
-from mnc.verification.verify import NotVerifiableError, Verification
+from mnc.verification.verify import FILTERED, NotVerifiableError, Verification
 
 _EXIT_CODES = {"different": 1, "unknown": 3, "equal": 0}
 """The exit code for each result, in order of precedence."""
@@ -299,6 +299,12 @@ class _Comparison:
         hints = list(_hints(collection, counts, dead_letters, own))
         if unknown[EXPIRED]:
             hints.append(_expiry_hint(collection, own, config))
+        if own.mongo_pipeline != NO_PIPELINE and (skipped := state.progress.skipped):
+            total = state.progress.documents
+            tell(f"{collection}: MONGO_PIPELINE leaves out {skipped:,} of {total:,} documents")
+            if skipped == total:
+                unknown[FILTERED] = skipped
+                hints.append('no document passes MONGO_PIPELINE with the operationType "read"')
         return Outcome(
             documents=state.progress.documents,
             differences=counts.total(),

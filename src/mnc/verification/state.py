@@ -50,6 +50,8 @@ class Progress(NamedTuple):
     documents: int = 0
     is_read: bool = False
     """Whether the whole collection was read."""
+    skipped: int = 0
+    """How many of `documents` the pipeline has dropped, or were deleted while being read."""
 
 
 class Stored(NamedTuple):
@@ -93,7 +95,7 @@ PRAGMA synchronous = OFF;
 PRAGMA cache_size = -8192; -- in KiB
 """
 
-_FORMAT: Final = 3
+_FORMAT: Final = 4
 """The schema version. A file with another version is discarded."""
 
 _TABLES: Final = """

@@ -93,7 +93,7 @@ _IDLE_S: Final = 20.0
 
 _BACKOFF: Final = Backoff(first_s=0.02, max_s=1.0)
 
-_FILTERED: Final = "MONGO_PIPELINE leaves it out now"
+FILTERED: Final = "MONGO_PIPELINE leaves it out now"
 _UNENCODABLE: Final = "it can't be encoded"
 _DUPLICATE_ID: Final = "several documents have its _id, on different shards"
 _KEEPS_CHANGING: Final = "it changes all the time"
@@ -275,7 +275,8 @@ class Verification:
             else:
                 suspects.append(Suspect(key, _as_extended_json(_id(change))))
         after, documents = chunk.documents[-1].key, progress.documents + len(chunk.documents)
-        progress = progress._replace(after=after, documents=documents)
+        skipped = progress.skipped + sum(it.change is None for it in chunk.documents)
+        progress = progress._replace(after=after, documents=documents, skipped=skipped)
         self.state.record_comparison(equal, suspects, progress, expired=expired)
 
     def _match(self, changes: Sequence[ChangeEvent]) -> tuple[list[str], Sequence[ChangeEvent]]:
@@ -392,7 +393,7 @@ class Verification:
                     for change in _changes(chunk):
                         key, content = self._content(change)
                         if pipeline != self.settings.mongo_pipeline:
-                            content = _FILTERED
+                            content = FILTERED
                         contents[key] = _DUPLICATE_ID if key in contents else content
                         not_found.pop(key, None)
         for key, document_id in not_found.items():
@@ -542,7 +543,7 @@ def judge(stored: Content, content: Content) -> Result | None:
     If the collection's content is unknown, the result is "unknown".
     """
     if stored == GONE:
-        return None if content in {GONE, _FILTERED, _UNREADABLE} else "missing"
+        return None if content in {GONE, FILTERED, _UNREADABLE} else "missing"
     if content == GONE:
         return "extra"
     if isinstance(content, str):

@@ -378,6 +378,15 @@ def instances_with_different_settings(scene):
     scene.cluster.start(2)
 
 
+@incident("filter_ineffective", "!fs.chunks", is_in_ci=True)
+def exclusion_in_the_wrong_database(scene):
+    path = scene.folder / "mnc.toml"
+    path.write_text('mongo_watch_collections = "*,!fs.chunks"')
+    scene.deploy(MNC_CONFIG=str(path), MONGO_WATCH_COLLECTIONS="").start()
+    yield
+    path.write_text(f'mongo_watch_collections = "*,!{scene.db.name}.fs.chunks"')
+
+
 @incident("collection_missing", "usres", has_notice=False, is_in_ci=True)
 def misspelt_collection(scene):
     scene.deploy(MONGO_WATCH_COLLECTIONS="users,usres").start()

@@ -9,6 +9,7 @@
 | `consumer_watch` | durable consumers whose events retention is about to remove |
 | `loss_watch` | the recorded losses, and their automatic repair |
 | `dead_letter_watch` | the dead letters in the streams |
+| `filter_watch` | pipelines, exclusions and paths that can't have their intended effect |
 | `peer_watch` | the settings and the problems of the other instances |
 
 `mnc.problems` defines the kinds of problems.

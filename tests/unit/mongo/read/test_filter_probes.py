@@ -1,7 +1,7 @@
 """A hidden field that no document has is reported, however many collections are watched."""
 
-from mnc.check.hidden_fields import find_absent_fields
 from mnc.model import Namespace
+from mnc.mongo.read.filter_probes import find_fields
 
 
 class _Collections:
@@ -24,12 +24,11 @@ async def test_a_misspelt_field_of_the_last_of_many_collections_is_reported():
     """Its values would be published in the clear."""
     *others, last = _namespaces(100)
     fields = dict.fromkeys(others, ("email",)) | {last: ("email", "pasword")}
-    (finding,) = await find_absent_fields(_Collections("email"), fields)
-    assert "pasword" in str(finding)
+    assert await find_fields(_Collections("email"), fields) == {"email": True, "pasword": False}
 
 
 async def test_the_search_for_a_field_is_bounded():
     """With thousands of tenants, `mnc check` would otherwise sample each of them."""
     collections = _Collections()
-    await find_absent_fields(collections, dict.fromkeys(_namespaces(1000), ("pasword",)))
+    await find_fields(collections, dict.fromkeys(_namespaces(1000), ("pasword",)))
     assert collections.queries == 40

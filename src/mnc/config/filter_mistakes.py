@@ -1,0 +1,236 @@
+"""Recognize filters that are valid, but can't do what they appear to do. Pure.
+
+MongoDB allows almost any character in a name, so `services.*.token` or `!audit_.*` can't be
+rejected. Such an entry is a mistake unless a field or a collection really has that name.
+"""
+
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
+from typing import Any, Final
+
+from mnc.config.aggregation_pipeline import DOCUMENT_FIELDS, pipeline_stages, removed_paths
+from mnc.config.collection import CollectionSettings, split_mask
+from mnc.config.selection import can_overlap
+from mnc.config.settings import Settings
+from mnc.errors import Reason
+from mnc.model import ENDINGS, WRITES, Namespace
+
+# --- paths of fields -----------------------------------------------------------------------------
+
+_NOTATIONS: Final = (
+    (r"[\\^|(){}]|\w\$$|[.\]]\+", "a path is not a regular expression: list each field"),
+    (r"[\[\]]", "write items.price for all elements of an array, or items.0.price for one"),
+    (r"[*?%]", "a path has no wildcards: list each field, or the document that contains them"),
+    (r"/|->|^@\.", "separate the names in a path with dots, as in address.street"),
+    (r"[:=]|^[-+!]", "write only the path; :hash and :redact belong in MONGO_MASK_FIELDS"),
+    (r"[\s;'\"`]", "separate paths with commas, and don't quote their names"),
+    (
+        rf"^({'|'.join(DOCUMENT_FIELDS)}|updatedFields|after|before)\.",
+        "a path starts within the document, not at the event",
+    ),
+)
+"""Patterns for the notations of other tools, each with its remedy."""
+
+
+def doubtful_paths(settings: Settings, watched: Collection[Namespace]) -> Mapping[str, Reason]:
+    """Return the listed paths that are mistakes, unless a document has exactly such a field."""
+    owners = {settings.mongo_database, *(it.database for it in watched)}
+    owners |= {it.collection for it in watched}
+    found = {}
+    for own in settings.for_sections:
+        for setting, path in listed_paths(own):
+            remedies = [remedy for pattern, remedy in _NOTATIONS if re.search(pattern, path)]
+            if "." in path and path.partition(".")[0] in {"*", *owners}:
+                remedies.insert(
+                    0,
+                    "a path names no database or collection: to limit it to some collections, "
+                    "use a [[collections]] section",
+                )
+            if remedies:
+                problem = f"{path} in {setting} is taken literally, and matches no known field"
+                found[path] = Reason(problem, remedies[0])
+    return dict(sorted(found.items()))
+
+
+def listed_paths(own: CollectionSettings) -> Iterator[tuple[str, str]]:
+    """Yield each path that hides or includes a field, after the name of its setting."""
+    yield from (("MONGO_INCLUDE_FIELDS", it) for it in own.mongo_include_fields)
+    yield from (("MONGO_EXCLUDE_FIELDS", it) for it in own.mongo_exclude_fields)
+    yield from (("MONGO_MASK_FIELDS", split_mask(it)[0]) for it in own.mongo_mask_fields)
+
+
+# --- exclusions of collections -------------------------------------------------------------------
+
+_NOT_A_GLOB: Final = re.compile(r"""[\\^|(){}\[\]+%/\s;'"!]|[_-]\.\*""")
+
+
+def exclusion_mistakes(
+    entries: Sequence[str], candidates: Collection[Namespace], *, home: str, setting: str
+) -> Iterator[Reason]:
+    """Yield the exclusions that match nothing, and were probably meant to.
+
+    `candidates` are the collections that would be watched without any exclusion.
+    """
+    wanted = [it for it in entries if not it.startswith("!")]
+    for entry in entries:
+        text = entry[1:]
+        if entry.startswith(("-", "^", "~")) and can_overlap([text], wanted, home=home):
+            if not any(_matches(entry, it, home) and it.collection != entry for it in candidates):
+                yield Reason(f"{entry} in {setting} is not an exclusion", f"write !{text}")
+        elif entry[0] == "!" and (remedy := _exclusion_remedy(text, wanted, candidates, home)):
+            yield Reason(f"{entry} in {setting} excludes nothing", remedy)
+
+
+def _exclusion_remedy(
+    text: str, wanted: Sequence[str], candidates: Collection[Namespace], home: str
+) -> str | None:
+    # Globs skip the system collections anyway.
+    if text.startswith("system.") or any(_matches(text, it, home) for it in candidates):
+        return None
+    if _NOT_A_GLOB.search(text):
+        return "only * and ? are wildcards, as in !audit_*, and commas separate the entries"
+    rule = f"a name without a dot is a collection of {home}"
+    readings = [f"{home}.{text}", f"*.{text}"]
+    if "." in text:
+        rule = "the part before the first dot is a database"
+        readings.append(text.replace(".*", "*"))
+    elif not fnmatchcase(home, text):
+        readings.append(f"{text}.*")
+    meant = [each for each in readings if any(_matches(each, it, home) for it in candidates)]
+    if not can_overlap([text], wanted, home=home):
+        meant += [each for each in readings if can_overlap([each], wanted, home=home)]
+    if meant:
+        return f"{rule}: write !{meant[0]}, or remove the entry"
+    for it in candidates:
+        folded = Namespace(it.database.lower(), it.collection.lower())
+        if _matches(text.lower(), folded, home.lower()):
+            return f"names are case-sensitive, and {it} is watched"
+    return None
+
+
+def _matches(entry: str, namespace: Namespace, home: str) -> bool:
+    pattern = Namespace.of(entry.replace("[", "[[]"), home=home)
+    return fnmatchcase(namespace.database, pattern.database) and fnmatchcase(
+        namespace.collection, pattern.collection
+    )
+
+
+# --- pipelines, and combinations of settings -----------------------------------------------------
+
+_READ_FIELDS: Final = frozenset({"operationType", "ns", "documentKey", "fullDocument"})
+_WRITE_FIELDS: Final = _READ_FIELDS.union(
+    DOCUMENT_FIELDS,
+    ("_id", "clusterTime", "wallTime", "lsid", "txnNumber", "collectionUUID", "commitTimestamp"),
+)
+
+
+def setting_mistakes(settings: Settings) -> Sequence[Reason]:
+    """Return the mistakes that don't depend on any data."""
+    return sorted({it for own in settings.for_sections for it in _mistakes(own)})
+
+
+def _mistakes(own: CollectionSettings) -> Iterator[Reason]:
+    for path, _ in map(split_mask, own.mongo_mask_fields):
+        if not own.includes(path, partly=True):
+            yield Reason(
+                f"{path} in MONGO_MASK_FIELDS is removed instead of masked",
+                "add it to MONGO_INCLUDE_FIELDS, or remove the mask",
+            )
+    for path in removed_paths(own.mongo_pipeline):
+        if "*" in path or "[" in path:
+            yield Reason(
+                f"MONGO_PIPELINE takes {path} literally, so it removes no other field",
+                "list each field, without wildcards or brackets",
+            )
+    writes = own.operations.intersection(WRITES)
+    if writes and all(rejects_all(own, it) for it in writes):
+        yield Reason(
+            "MONGO_PIPELINE passes no change of a document",
+            "match fields of the event, such as fullDocument.status, and operations in "
+            "MONGO_WATCH_OPERATIONS; pre-images need MONGO_FULL_DOCUMENT_BEFORE_CHANGE",
+        )
+    elif (own.takes_snapshots or own.lost_history == "snapshot") and rejects_all(own, "read"):
+        yield Reason(
+            "MONGO_PIPELINE passes no document of a snapshot",
+            'let it pass the operationType "read", whose events have no times and no pre-image',
+        )
+    endings = sorted(it for it in ENDINGS if it in own.operations and rejects_all(own, it))
+    if endings and not own.nats_kv_bucket:
+        yield Reason(
+            f"MONGO_PIPELINE rejects {', '.join(endings)}, so consumers keep removed documents",
+            "add them to its condition on operationType, or omit them in MONGO_WATCH_OPERATIONS",
+        )
+
+
+def rejects_all(own: CollectionSettings, operation: str) -> bool:
+    """Return whether the pipeline certainly passes no event of an operation."""
+    fields = set(_READ_FIELDS if operation == "read" else _WRITE_FIELDS)
+    if operation in WRITES:
+        lacks = {
+            "fullDocument": operation == "delete"
+            or (operation == "update" and own.mongo_full_document == "off"),
+            "fullDocumentBeforeChange": operation == "insert"
+            or own.mongo_full_document_before_change == "off",
+            "updateDescription": operation != "update",
+        }
+        fields -= {name for name in lacks if lacks[name]}
+    elif operation in ENDINGS:
+        fields |= {"to", "operationDescription"}
+    for stage in pipeline_stages(own.mongo_pipeline):
+        match stage:
+            case {"$match": query} if _result(query, operation, fields) is False:
+                return True
+            case {"$set": dict(added)} | {"$addFields": dict(added)}:
+                fields |= {path.partition(".")[0] for path in added}
+    return False
+
+
+def _result(query: Any, operation: str, fields: Collection[str]) -> bool | None:
+    """Evaluate a query for events with these top-level fields; None if their values decide."""
+    if not isinstance(query, dict):
+        return None
+    results: list[bool | None] = []
+    for name, value in query.items():
+        if name in {"$and", "$or", "$nor"} and isinstance(value, list):
+            parts = [_result(it, operation, fields) for it in value]
+            neither = _all([_not(it) for it in parts])
+            results.append({"$and": _all(parts), "$nor": neither, "$or": _not(neither)}[name])
+        elif name == "operationType":
+            results.append(_test(value, operation))
+        elif name.startswith("$") or name.partition(".")[0] in fields:
+            results.append(None)
+        else:
+            results.append(_test(value, None))
+    return _all(results)
+
+
+def _test(condition: object, value: str | None) -> bool | None:
+    """Evaluate a field's condition. The value None stands for a missing field."""
+    if not isinstance(condition, dict):
+        condition = {"$eq": condition}
+    results: list[bool | None] = []
+    for operator, operand in condition.items():
+        options = (
+            operand if operator in {"$in", "$nin"} and isinstance(operand, list) else [operand]
+        )
+        is_plain = value is None or all(isinstance(it, str) for it in options)
+        if operator in {"$eq", "$in", "$ne", "$nin"} and is_plain:
+            results.append((value in options) == (operator in {"$eq", "$in"}))
+        elif operator == "$exists":
+            results.append(bool(operand) == (value is not None))
+        elif operator in {"$gt", "$gte", "$lt", "$lte", "$regex"} and value is None:
+            results.append(None if operand is None else False)
+        else:
+            results.append(None)
+    return _all(results)
+
+
+def _all(results: Collection[bool | None]) -> bool | None:
+    if False in results:
+        return False
+    return None if None in results else True
+
+
+def _not(result: bool | None) -> bool | None:
+    return None if result is None else not result

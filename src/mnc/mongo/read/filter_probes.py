@@ -1,0 +1,152 @@
+"""Compare the filters in the settings with MongoDB's collections, and with sampled documents."""
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+import trio
+from pymongo.errors import OperationFailure
+
+from mnc.config import Selections, Settings
+from mnc.config.filter_mistakes import doubtful_paths, exclusion_mistakes, listed_paths
+from mnc.errors import Reason
+from mnc.model import WRITES, Namespace
+from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.read.cursor import Stage
+from mnc.mongo.read.discovery import watched_collections
+from mnc.mongo.read.user_pipeline import adapted_stages
+
+MAX_COLLECTIONS: Final = 20
+"""How many collections to sample for one path or pipeline."""
+
+_SAMPLE: Final = {"$sample": {"size": 1000}}
+"""Reading all documents could take hours."""
+
+
+async def find_exclusion_mistakes(
+    connection: MongoConnection, settings: Settings, entries: Sequence[str]
+) -> Sequence[Reason]:
+    """Check the sections, and `entries` of MONGO_WATCH_COLLECTIONS. Raises SourceError."""
+    lists = {"MONGO_WATCH_COLLECTIONS": entries}
+    lists |= {f"collections[{at}].match": it.match for at, it in enumerate(settings.collections)}
+    if not any(entry.startswith(("!", "-", "^", "~")) for it in lists.values() for entry in it):
+        return ()
+    home = settings.mongo_database
+    unrestricted = Selections.of((it for it in entries if not it.startswith("!")), home=home)
+    candidates = await watched_collections(connection, unrestricted)
+
+    def compare() -> Sequence[Reason]:
+        find = partial(exclusion_mistakes, candidates=candidates, home=home)
+        return [reason for name, it in lists.items() for reason in find(it, setting=name)]
+
+    return await trio.to_thread.run_sync(compare)  # there may be thousands of collections
+
+
+class AbsentPaths(NamedTuple):
+    """The listed paths that no sampled document has."""
+
+    mistakes: Sequence[Reason]
+    """Paths in the notation of another tool."""
+    others: Sequence[Reason]
+    """Paths that are either misspelt or rare."""
+
+
+async def find_absent_paths(
+    connection: MongoConnection, settings: Settings, watched: Sequence[Namespace]
+) -> AbsentPaths:
+    """Search for the included, excluded and masked fields. Raises SourceError."""
+    paths = {own: [path for _, path in listed_paths(own)] for own in settings.for_sections}
+    fields = await trio.to_thread.run_sync(
+        lambda: {it: paths[settings.for_collection(it)] for it in watched}
+    )
+    found, doubtful = await find_fields(connection, fields), doubtful_paths(settings, watched)
+    hidden = {path for own in paths for path in own.hidden_fields}
+    others = []
+    for path, is_present in found.items():
+        if not is_present and path not in doubtful:
+            verb, names = "including", "MONGO_INCLUDE_FIELDS"
+            if path in hidden:
+                verb, names = "hiding", "MONGO_EXCLUDE_FIELDS or MONGO_MASK_FIELDS"
+            problem = f"no sampled document has the field {path}, so {verb} it has no effect"
+            if is_present is None:
+                problem = (
+                    f"MongoDB can't search for the field {path}, so {verb} it may have no effect"
+                )
+            others.append(Reason(problem, f"correct {names} if it is misspelt"))
+    return AbsentPaths([why for path, why in doubtful.items() if not found.get(path)], others)
+
+
+async def find_fields(
+    connection: MongoConnection, fields: Mapping[Namespace, Collection[str]]
+) -> Mapping[str, bool | None]:
+    """Return whether each path occurs in a sample of its collections; None if no query can name it.
+
+    A path is omitted if its collections are empty. Raises SourceError.
+    """
+    found, searched = dict[str, bool | None](), Counter[str]()
+    for namespace, paths in fields.items():
+        wanted = [it for it in paths if not found.get(it) and searched[it] < MAX_COLLECTIONS]
+        searched.update(wanted)
+        has = partial(_has, connection, namespace)
+        if wanted and await connection.ask_source(has, "_id") is True:
+            for path in wanted:
+                found[path] = await connection.ask_source(has, path)
+    return found
+
+
+_INVALID_PATH = frozenset({2, 15, 16410})
+"""BadValue, Overflow, and the code for a name that begins with `$`."""
+
+
+def _has(connection: MongoConnection, namespace: Namespace, path: str) -> bool | None:
+    """Return whether a sampled document has the field; None if no query can name its path."""
+    stages: Sequence[Mapping[str, object]] = [
+        _SAMPLE,
+        {"$match": {path: {"$exists": True}}},
+        {"$limit": 1},
+        {"$project": {"_id": 1}},
+    ]
+    try:
+        reply = connection.read(namespace, "aggregate", pipeline=stages, cursor={})
+        return bool(reply["cursor"]["firstBatch"])
+    except OperationFailure as error:
+        if error.code not in _INVALID_PATH:
+            raise
+        return None
+
+
+def rejects_sample(
+    connection: MongoConnection, namespace: Namespace, pipeline: str, operations: Collection[str]
+) -> bool:
+    """Return whether a collection has documents, and none in a sample passes as any operation.
+
+    Each change is simulated as one that has just set all fields. Blocking. Raises PyMongoError.
+    """
+
+    def only_in(value: object, *names: str) -> object:
+        return {"$cond": [{"$in": ["$operation", names]}, value, "$$REMOVE"]}
+
+    update = {"updatedFields": "$document", "removedFields": [], "truncatedArrays": []}
+    event = {
+        "operationType": "$operation",
+        "ns": {"$literal": {"db": namespace.database, "coll": namespace.collection}},
+        "documentKey": {"_id": "$_id"},
+        "fullDocument": only_in("$document", "read", "insert", "update", "replace"),
+        "fullDocumentBeforeChange": only_in("$document", "update", "replace", "delete"),
+        "updateDescription": only_in(update, "update"),
+        "wallTime": only_in("$$NOW", *WRITES),
+        "clusterTime": only_in("$$CLUSTER_TIME", *WRITES),
+    }
+    stages: Sequence[Stage] = [
+        _SAMPLE,
+        {"$project": {"document": "$$ROOT", "operation": sorted(operations)}},
+        {"$unwind": "$operation"},
+        {"$replaceWith": event},
+        *adapted_stages(pipeline),
+        {"$limit": 1},
+        {"$project": {"operationType": 1}},
+    ]
+    simple = {"locale": "simple"}  # as in a change stream
+    reply = connection.read(namespace, "aggregate", pipeline=stages, cursor={}, collation=simple)
+    return not reply["cursor"]["firstBatch"] and bool(_has(connection, namespace, "_id"))

@@ -1,0 +1,43 @@
+"""The commands and the service notice filters that don't do what they appear to do."""
+
+import json
+
+from tests.support.waiting import wait_until
+
+
+def test_a_pipeline_that_passes_nothing_is_noticed(deploy):
+    pipeline = json.dumps([{"$match": {"fullDocument.status": "paid"}}])
+    deployment = deploy(collections=["users"], MONGO_PIPELINE=pipeline, MONGO_SNAPSHOT="initial")
+    deployment.db.users.insert_many({"_id": it, "status": "Paid"} for it in range(20))
+    deployment.start_ready()
+    assert "passes no sampled document of users" in deployment.run("check").stdout
+    assert "first 20 that pass MONGO_PIPELINE" in deployment.run("preview").stderr
+    verified = deployment.run("verify")
+    assert verified.returncode == 3
+    assert "users\tunknown\t20\tMONGO_PIPELINE" in verified.stdout
+
+    deployment.db.users.insert_one({"_id": 20, "status": "paid"})
+    assert "MONGO_PIPELINE" not in deployment.run("check").stdout
+    assert ".users.read.20" in deployment.run("preview").stdout
+    verified = deployment.run("verify")
+    assert verified.returncode == 0
+    assert "leaves out 20 of 21" in verified.stderr
+
+
+def test_exclusions_and_paths_are_reported_unless_the_names_are_real(deploy):
+    deployment = deploy(
+        MONGO_WATCH_COLLECTIONS="*,!fs.chunks", MONGO_EXCLUDE_FIELDS="a.*.token,first name,emial"
+    )
+    deployment.db.users.insert_one({"first name": "Ann"})
+    checked = deployment.run("check")
+    assert checked.returncode == 0
+    connector = deployment.start_ready()
+    wait_until(lambda: len(connector.log("settings.misread")) == 3, what="the warnings")
+    wait_until(lambda: "a.*.token" in connector.get("/status").text, what="the problem")
+
+    def named_in(text):
+        return [it for it in ("!fs.chunks in", "a.*.token", "emial", "first name") if it in text]
+
+    assert named_in(checked.stdout) == ["!fs.chunks in", "a.*.token", "emial"]
+    assert named_in(str(connector.log("settings.misread"))) == named_in(checked.stdout)
+    assert named_in(connector.get("/status").text) == ["!fs.chunks in", "a.*.token"]

@@ -1,0 +1,74 @@
+"""The notations of other tools are recognized, and correct filters cause no warning."""
+
+import json
+
+import pytest
+from tests.stage.single_instance import watching
+
+from mnc.config.filter_mistakes import doubtful_paths, exclusion_mistakes, setting_mistakes
+from mnc.model import Namespace
+
+_EXISTING = [
+    Namespace.of(it, home="shop") for it in ("users", "audit_1", "shop.fs.chunks", "a+b", "crm.tmp")
+]
+
+
+@pytest.mark.parametrize("setting", ["mongo_exclude_fields", "mongo_include_fields"])
+def test_paths_in_other_notations_are_doubtful(setting):
+    wrong = (
+        *("a.*.token", "**.token", "pass*", "b.*", "*.*.ssn", "shop.users.ssn", "users.ssn"),
+        *("c[*].n", "c[0].n", "c[].n", "d['e']", "/f/g", "@.h", "after.ssn", "fullDocument.ssn"),
+        *("^pass", "token$", "(i|j)", r"k\.l", "m.+", "email:hash", "-ssn", "n;o", "p q"),
+    )
+    right = ("ssn", "items.$[].price", "tags.0", "link.$id", "e-mail", "@type", "größe", "before")
+    assert {*doubtful_paths(watching("users", **{setting: wrong + right}), _EXISTING)} == {*wrong}
+
+
+@pytest.mark.parametrize(
+    ("entries", "remedy"),
+    [
+        ("*,!fs.chunks", "!shop.fs.chunks"),
+        ("*,!fs.files", "!shop.fs.files"),
+        ("*.*,!fs.*", "!shop.fs.*"),
+        ("*,!*.chunks", "!shop.*.chunks"),
+        ("crm.*,!tmp", "!*.tmp"),
+        ("*.*,!crm", "!crm.*"),
+        ("*,!audit.*", "!audit*"),
+        ("*,!shop.log_.*", "wildcards"),
+        ("*,!^audit", "wildcards"),
+        ("*,!audit_[0-9]", "wildcards"),
+        ("*,!users !audit_1", "commas"),
+        ("*,!Audit_*", "case-sensitive"),
+        ("*,-audit_*", "!audit_*"),
+        ("*,!audit_*,!shop.fs.*,!a+b,!future_*,!shop*,!system.*", None),
+        ("tenant_*.orders,!tenant_test.*", None),
+    ],
+)
+def test_an_exclusion_that_misses_its_collections_gets_a_remedy(entries, remedy):
+    found = exclusion_mistakes(entries.split(","), _EXISTING, home="shop", setting="X")
+    assert [remedy in it.remedy for it in found] == ([True] if remedy else [])
+
+
+_SNAPSHOT = {"mongo_snapshot": "initial"}
+_DROPS = {"mongo_watch_operations": ("insert", "drop")}
+
+
+@pytest.mark.parametrize(
+    ("query", "others", "problem"),
+    [
+        ({"status": "paid"}, {}, "no change"),
+        ({"operationType": "INSERT"}, {}, "no change"),
+        ({"fullDocumentBeforeChange.n": {"$gt": 1}}, {}, "no change"),
+        ({"operationType": "delete", "fullDocument.n": 1}, {}, "no change"),
+        ({"$nor": [{"operationType": {"$ne": "insert"}}]}, _SNAPSHOT, "snapshot"),
+        ({"updateDescription.updatedFields.n": {"$exists": True}}, _SNAPSHOT, "snapshot"),
+        ({"operationType": "insert"}, _DROPS, "rejects drop"),
+        ({}, {"mongo_include_fields": "a", "mongo_mask_fields": "b:redact"}, "instead of masked"),
+        ({"operationType": "insert"}, {}, None),
+        ({"operationType": {"$regex": "r"}}, _SNAPSHOT, None),
+        ({"$or": [{"operationType": "delete"}, {"fullDocument.n": 1}]}, _SNAPSHOT | _DROPS, None),
+    ],
+)
+def test_a_filter_that_can_pass_nothing_is_recognized_without_data(query, others, problem):
+    settings = watching("users", mongo_pipeline=json.dumps([{"$match": query}]), **others)
+    assert [problem in it for it in setting_mistakes(settings)] == ([True] if problem else [])
