@@ -21,6 +21,7 @@ from mnc.cli.options import timeout_option
 from mnc.cli.output import print_json, print_row, tell
 from mnc.cli.signals import run_until_signal
 from mnc.config import NO_PIPELINE, CollectionSettings, Settings
+from mnc.config.filter_mistakes import rejects_all
 from mnc.encode.payloads import VALUE
 from mnc.encode.subject import SubjectTemplate
 from mnc.errors import SinkRefusedError
@@ -302,7 +303,7 @@ class _Comparison:
         if own.mongo_pipeline != NO_PIPELINE and (skipped := state.progress.skipped):
             total = state.progress.documents
             tell(f"{collection}: MONGO_PIPELINE leaves out {skipped:,} of {total:,} documents")
-            if skipped == total:
+            if rejects_all(own, "read"):  # otherwise, there may just be no match yet
                 unknown[FILTERED] = skipped
                 hints.append('no document passes MONGO_PIPELINE with the operationType "read"')
         return Outcome(

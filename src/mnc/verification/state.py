@@ -7,6 +7,7 @@ survives the end of the process, but not a power failure; the verification then 
     suspect     documents that appear to differ, and must be checked again
     difference  confirmed differences
     progress    how much of the stream and of the collection has been read
+    skipped     `Progress.skipped`, apart because readers of `progress` reject unknown fields
 """
 
 import shutil
@@ -95,11 +96,12 @@ PRAGMA synchronous = OFF;
 PRAGMA cache_size = -8192; -- in KiB
 """
 
-_FORMAT: Final = 4
+_FORMAT: Final = 3
 """The schema version. A file with another version is discarded."""
 
 _TABLES: Final = """
 CREATE TABLE IF NOT EXISTS progress (identity TEXT PRIMARY KEY, content BLOB);
+CREATE TABLE IF NOT EXISTS skipped (identity TEXT PRIMARY KEY, documents INTEGER);
 CREATE TABLE IF NOT EXISTS document (
     key TEXT PRIMARY KEY, seq INTEGER, content, is_equal INTEGER
 ) WITHOUT ROWID;
@@ -317,8 +319,10 @@ class VerificationState:
         row = self._database.execute("SELECT identity, content FROM progress").fetchone()
         if row is not None and row[0] == self._identity:
             self._database.execute("DELETE FROM difference")
-            return Progress(**from_json(row[1]))
-        for table in ("progress", "document", "suspect", "difference"):
+            query = "SELECT total(documents) FROM skipped WHERE identity = ?"
+            (skipped,) = self._database.execute(query, (self._identity,)).fetchone()
+            return Progress(**from_json(row[1]), skipped=int(skipped))
+        for table in ("progress", "skipped", "document", "suspect", "difference"):
             self._database.execute(f"DROP TABLE {table}")
         self._database.executescript(_TABLES)
         return Progress()
@@ -332,9 +336,14 @@ class VerificationState:
             with self._database:  # which commits, or rolls back after an error
                 self._database.execute("BEGIN")
                 yield
+                fields = progress._asdict()
+                self._database.execute(
+                    "INSERT OR REPLACE INTO skipped VALUES (?, ?)",
+                    (self._identity, fields.pop("skipped")),
+                )
                 self._database.execute(
                     "INSERT OR REPLACE INTO progress VALUES (?, ?)",
-                    (self._identity, to_json(progress._asdict())),
+                    (self._identity, to_json(fields)),
                 )
         self.progress = progress
 

@@ -13,8 +13,7 @@ def test_a_pipeline_that_passes_nothing_is_noticed(deploy):
     assert "passes no sampled document of users" in deployment.run("check").stdout
     assert "first 20 that pass MONGO_PIPELINE" in deployment.run("preview").stderr
     verified = deployment.run("verify")
-    assert verified.returncode == 3
-    assert "users\tunknown\t20\tMONGO_PIPELINE" in verified.stdout
+    assert (verified.returncode, "leaves out 20 of 20" in verified.stderr) == (0, True)
 
     deployment.db.users.insert_one({"_id": 20, "status": "paid"})
     assert "MONGO_PIPELINE" not in deployment.run("check").stdout
@@ -22,6 +21,16 @@ def test_a_pipeline_that_passes_nothing_is_noticed(deploy):
     verified = deployment.run("verify")
     assert verified.returncode == 0
     assert "leaves out 20 of 21" in verified.stderr
+
+
+def test_documents_that_a_pipeline_cannot_pass_are_not_called_equal(deploy):
+    pipeline = json.dumps([{"$match": {"operationType": {"$in": ["insert", "update"]}}}])
+    deployment = deploy(collections=["users"], MONGO_PIPELINE=pipeline, MONGO_SNAPSHOT="initial")
+    deployment.db.users.insert_many({} for _ in range(20))
+    deployment.start_ready()
+    verified = deployment.run("verify")
+    assert verified.returncode == 3
+    assert "users\tunknown\t20\tMONGO_PIPELINE" in verified.stdout
 
 
 def test_exclusions_and_paths_are_reported_unless_the_names_are_real(deploy):
