@@ -320,11 +320,13 @@ def _last_marker(
 
 
 def settings_for_consumers(settings: CollectionSettings) -> Mapping[str, object]:
-    """Return the settings that let a sink check whether it can replicate the collection."""
+    """Return the settings that clients need to replicate the collection or to share its work."""
+    partitions = SubjectTemplate(settings.nats_subject).partitions
     return {
         "payload": settings.nats_payload,
         "fullDocument": settings.mongo_full_document,
         "omits": sorted(OPERATIONS_OF_COPIES - settings.operations),
+        **({"partitions": partitions} if partitions else {}),
     }
 
 
