@@ -12,6 +12,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
 )
 
@@ -51,6 +52,76 @@ type Change struct {
 	Message  jetstream.Msg
 	// Err says why the change is Unreadable.
 	Err error
+	// EventID is an idempotency key: unique in the stream, and the same for every delivery.
+	EventID string
+	// Attempt says how often JetStream has delivered the change, including this time.
+	Attempt int
+	// PreviousDocument is the document before the change, if the message has the pre-image.
+	PreviousDocument json.RawMessage
+	// UpdatedFields has the new values of an update by dotted path, and RemovedFields the paths
+	// that it has removed. Both are nil unless the message describes an update.
+	UpdatedFields map[string]json.RawMessage
+	RemovedFields []string
+}
+
+var markerSubject = regexp.MustCompile(`^[^.]+_position\.[^.]+$`)
+
+// Decode turns a message of your own consumer into a change, and fetches its payload if that is large.
+//
+// A marker has an empty Operation and the action None. A dead letter, a damaged payload and a message
+// without its document are Unreadable, with an Err and the fields that are known. The error may be
+// ErrPermissionDenied or that of ctx. Decode waits while NATS is unavailable.
+func Decode(ctx context.Context, js jetstream.JetStream, msg jetstream.Msg) (Change, error) {
+	m := &message{
+		reply:    &nats.Msg{Subject: msg.Subject(), Header: msg.Headers(), Data: msg.Data()},
+		metadata: &nats.MsgMetadata{NumDelivered: 1},
+	}
+	if metadata, err := msg.Metadata(); err == nil {
+		m.seq, m.metadata.NumDelivered = int64(metadata.Sequence.Stream), metadata.NumDelivered
+	}
+	change, err := decodeMessage(ctx, js, m)
+	change.Message = msg
+	return change, err
+}
+
+func decodeMessage(ctx context.Context, js jetstream.JetStream, m *message) (change Change, err error) {
+	payload := m.Data()
+	switch {
+	case m.header("Nats-Marker-Reason") != "" || (m.header("Mnc-Id") == "" && markerSubject.MatchString(m.Subject())):
+		return newChange(None, m, nil), nil
+	case m.header("Mnc-Dead-Letter") != "":
+		return unreadable(m, nil, fmt.Errorf("%w: it is a dead letter: run `mnc dead-letters`", ErrNoDocument)), nil
+	case m.header("Mnc-Payload") != "":
+		if payload, err = Read(ctx, js, payload); err != nil {
+			payload = m.Data()
+		}
+	}
+	if err == nil {
+		change, err = toChange(m, payload)
+	}
+	if !isUnreadable(err) {
+		return change, err
+	}
+	body := parseObject(payload)
+	change = unreadable(m, body, err)
+	if change.Operation = operationOf(m, body); slices.Contains(documentOperations, change.Operation) {
+		var typedID json.RawMessage
+		if isEvent(m, body) {
+			typedID = parseObject(body["documentKey"])["_id"]
+		}
+		_ = change.identify(m, typedID) // then the key stays empty
+	}
+	return change, nil
+}
+
+func isUnreadable(err error) bool {
+	return errors.Is(err, ErrDamagedPayload) || errors.Is(err, ErrNoDocument)
+}
+
+func unreadable(m *message, body object, err error) Change {
+	change := newChange(Unreadable, m, body)
+	change.Err = err
+	return change
 }
 
 // ChangeFollower reads a collection's changes in order. It works with any NATS_SUBJECT and any
@@ -62,9 +133,10 @@ type ChangeFollower struct {
 	Collection string
 	// Subject is an optional filter, such as that of one partition.
 	Subject string
-	// Position and Complete work as in Follower.
+	// Position, Complete and FromNow work as in Follower.
 	Position string
 	Complete bool
+	FromNow  bool
 	// ReturnUnreadable turns ErrDamagedPayload and ErrNoDocument into changes with the action Unreadable.
 	ReturnUnreadable bool
 
@@ -80,7 +152,7 @@ func (f *ChangeFollower) Next(ctx context.Context) ([]Change, error) {
 		return nil, errors.New("ChangeFollower.Collection is empty")
 	}
 	deliveries, err := f.cursor.peek(ctx, f.Position, func() (*reader, error) {
-		return newReader(f.JetStream, f.Stream, f.Subject, f.Collection, f.Position, f.Complete)
+		return newReader(f.JetStream, f.Stream, f.Subject, f.Collection, f.Position, f.Complete, f.FromNow)
 	})
 	if err != nil {
 		return nil, err
@@ -106,8 +178,8 @@ func (f *ChangeFollower) Next(ctx context.Context) ([]Change, error) {
 				err = noDocument(message)
 			}
 		}
-		if f.ReturnUnreadable && (errors.Is(err, ErrDamagedPayload) || errors.Is(err, ErrNoDocument)) {
-			change, err = Change{Action: Unreadable, Sequence: uint64(message.seq), Message: message, Err: err}, nil
+		if f.ReturnUnreadable && isUnreadable(err) {
+			change, err = unreadable(message, parseObject(payload), err), nil
 		}
 		if err != nil && len(changes) > 0 {
 			break // the next call reports the error
@@ -168,24 +240,77 @@ func (o object) text(name string) (text string) {
 	return text
 }
 
+// document returns a field's JSON object, which Debezium's envelope has as a string, or nil.
+func (o object) document(name string) json.RawMessage {
+	value := o[name]
+	if len(value) > 0 && value[0] == '"' {
+		value = json.RawMessage(o.text(name))
+	}
+	if len(value) == 0 || value[0] != '{' {
+		return nil
+	}
+	return value
+}
+
+func operationOf(message *message, body object) string {
+	return cmp.Or(strings.TrimPrefix(message.header("ce-type"), "mongodb."), body.text("operationType"))
+}
+
+// isEvent says whether a payload is a change event, rather than a document that may look like one.
+func isEvent(message *message, body object) bool {
+	if message.header("ce-type") == "" {
+		return true
+	}
+	// The header has only the beginning of a long resume token, and then ends with "G".
+	token := parseObject(body["_id"]).text("_data")
+	return token != "" && strings.HasPrefix(token, strings.TrimSuffix(message.header("ce-id"), "G"))
+}
+
+// isEnvelope says whether a payload has Debezium's format.
+func isEnvelope(body object) bool {
+	return body["_id"] == nil && body["op"] != nil && body["source"] != nil
+}
+
+// newChange sets the fields that don't depend on the action.
+func newChange(action Action, message *message, body object) Change {
+	change := Change{
+		Action: action, Sequence: uint64(message.seq), Message: message,
+		EventID: message.header("Nats-Msg-Id"), Attempt: int(message.metadata.NumDelivered),
+	}
+	switch {
+	case isEnvelope(body):
+		change.PreviousDocument = body.document("before")
+	case isEvent(message, body):
+		change.PreviousDocument = body.document("fullDocumentBeforeChange")
+	default:
+		return change
+	}
+	if description := body.document("updateDescription"); description != nil {
+		var removed []string
+		update, updated := parseObject(description), object{}
+		_ = json.Unmarshal(update.document("updatedFields"), &updated) // a pipeline may have removed them
+		_ = json.Unmarshal(update["removedFields"], &removed)
+		change.UpdatedFields, change.RemovedFields = updated, append([]string{}, removed...)
+	}
+	return change
+}
+
 func toChange(message *message, payload []byte) (Change, error) {
-	body, eventType := parseObject(payload), message.header("ce-type")
-	operation := cmp.Or(strings.TrimPrefix(eventType, "mongodb."), body.text("operationType"))
-	change := Change{Operation: operation, Action: Upsert, Sequence: uint64(message.seq), Message: message}
+	body := parseObject(payload)
+	change, operation := newChange(Upsert, message, body), operationOf(message, body)
+	change.Operation = operation
 	if operation != "" && !slices.Contains(documentOperations, operation) {
 		change.Action = cmp.Or(collectionActions[operation], None)
 		return change, nil
 	}
 
 	var typedID json.RawMessage // the _id in Extended JSON, if the payload has it
-	// The header has only the beginning of a long resume token, and then ends with "G".
-	token, tokenStart := parseObject(body["_id"]).text("_data"), strings.TrimSuffix(message.header("ce-id"), "G")
 	switch {
-	case eventType == "" || (token != "" && strings.HasPrefix(token, tokenStart)):
+	case isEvent(message, body):
 		change.Document, typedID = body["fullDocument"], parseObject(body["documentKey"])["_id"]
 	case body["_id"] != nil:
 		change.Document = payload
-	case body["op"] != nil && body["source"] != nil: // Debezium's envelope
+	case isEnvelope(body):
 		change.Document = json.RawMessage(cmp.Or(body.text("after"), "null"))
 		typedID = parseObject(change.Document)["_id"]
 	}
@@ -197,17 +322,21 @@ func toChange(message *message, payload []byte) (Change, error) {
 	case change.Document == nil || isMissing:
 		return change, noDocument(message)
 	}
+	err := change.identify(message, typedID)
+	return change, err
+}
 
-	var err error
-	if change.Key = message.header("Mnc-Id"); change.Key == "" {
-		if change.Key, err = keyOf(message, operation, typedID); err != nil {
-			return change, err
+// identify sets Key and ID.
+func (c *Change) identify(message *message, typedID json.RawMessage) (err error) {
+	if c.Key = message.header("Mnc-Id"); c.Key == "" {
+		if c.Key, err = keyOf(message, c.Operation, typedID); err != nil {
+			return err
 		}
 	}
-	if change.ID, err = ID(change.Key); err != nil {
-		change.ID = idInPayload(message, typedID, change.Document)
+	if c.ID, err = ID(c.Key); err != nil {
+		c.ID = idInPayload(message, typedID, c.Document)
 	}
-	return change, nil
+	return nil
 }
 
 func idInPayload(message *message, typedID, document json.RawMessage) any {

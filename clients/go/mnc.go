@@ -1,9 +1,11 @@
 // Package mnc is the Go client of mnc: consume a collection's changes in order, or get an error.
 //
-// [ChangeFollower] returns typed changes, and [Follower] the messages themselves.
+// [Worker] shares a collection's changes among the replicas of a service. [ChangeFollower] returns
+// them to one reader that stores its own position, and [Follower] returns the messages themselves.
+// [Decode] turns a message of any other consumer into a [Change].
 //
 // JetStream doesn't tell a consumer that messages were removed before it read them, and gaps in
-// sequence numbers are normal. So the client reads in rounds: it pulls a batch, checks that nothing
+// sequence numbers are normal. So a follower reads in rounds: it pulls a batch, checks that nothing
 // is missing before or within the batch, and only then returns it. The type audit makes those
 // checks, and docs/loss-detection.md has its theory of operation.
 package mnc
@@ -29,6 +31,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/nats-io/nats.go"
@@ -94,6 +97,8 @@ type Follower struct {
 	// Complete makes Next return ErrHistoryIncomplete if Position is empty and earlier messages
 	// may be gone.
 	Complete bool
+	// FromNow skips the messages that the stream already has, if Position is empty.
+	FromNow bool
 
 	cursor cursor
 }
@@ -106,7 +111,7 @@ type Follower struct {
 // nothing: the next call continues the same request.
 func (f *Follower) Next(ctx context.Context) ([]jetstream.Msg, error) {
 	deliveries, err := f.cursor.peek(ctx, f.Position, func() (*reader, error) {
-		return newReader(f.JetStream, f.Stream, f.Subject, "", f.Position, f.Complete)
+		return newReader(f.JetStream, f.Stream, f.Subject, "", f.Position, f.Complete, f.FromNow)
 	})
 	if errors.Is(err, ErrChangesLost) && !errors.Is(err, ErrHistoryIncomplete) {
 		return nil, ErrChangesLost // callers of version 1.0 may compare with ==
@@ -855,21 +860,47 @@ type publication struct {
 	subject        string // the filter for the collection's events
 	link           link   // refers to the last event
 	database       string
-	omitsDocuments bool // whether an update may lack a document that exists
+	omitsDocuments bool       // whether an update may lack a document that exists
+	partitions     partitions // the zero value if there are none, or the marker doesn't name them
 }
+
+// partitions says how {partition:N} in NATS_SUBJECT divides a collection's events.
+type partitions struct {
+	pattern string // the subject filter with {partition} in the partition's place
+	count   int
+}
+
+func (p partitions) filter(number int) string {
+	return strings.Replace(p.pattern, "{partition}", strconv.Itoa(number), 1)
+}
+
+// drops returns the filter for events of the whole collection, such as drops and snapshot boundaries.
+func (p partitions) drops() string { return strings.Replace(p.pattern, "{partition}", "k:null", 1) }
+
+var (
+	trailingWildcards = regexp.MustCompile(`(\.\*)+$`)
+	numericToken      = regexp.MustCompile(`(^|\.)[0-9]+(\.|$)`)
+)
 
 func publicationIn(marker *message, stream string) *publication {
 	_, name, _ := strings.Cut(marker.Subject(), ".")
 	var fields struct {
 		Events, Database string
 		Previous         *int64
-		Settings         struct{ FullDocument, Payload string }
+		Settings         struct {
+			FullDocument, Payload string
+			Partitions            struct{ Token, Count int }
+		}
 	}
 	_ = json.Unmarshal(marker.Data(), &fields) // anything else says nothing
 	found := &publication{
-		subject: cmp.Or(fields.Events, stream+"."+name+".>"), database: fields.Database,
+		subject: cmp.Or(fields.Events, stream+"."+name+".*.*"), database: fields.Database,
 		omitsDocuments: slices.Contains([]string{"off", "whenAvailable"}, fields.Settings.FullDocument) ||
 			strings.HasPrefix(fields.Settings.Payload, "field:"),
+	}
+	if tokens, p := strings.Split(found.subject, "."), fields.Settings.Partitions; p.Token > 0 && p.Token < len(tokens) {
+		tokens[p.Token] = "{partition}"
+		found.partitions = partitions{trailingWildcards.ReplaceAllString(strings.Join(tokens, "."), ".>"), p.Count}
 	}
 	// A marker keeps its subject when the default database changes, but the events don't.
 	_, shortName, _ := strings.Cut(name, "%2E")
@@ -945,6 +976,9 @@ type reader struct {
 	needsHistory        bool
 	owesEmptyRound      bool // whether to return the next new position without waiting for quietInterval
 	hasWarned           bool
+	fromNow             bool
+	mayLackDrops        bool   // whether the filter may be a partition's, and no marker has settled that yet
+	drops               string // the second filter of a partition's follower, for drops and snapshot boundaries
 
 	audit       *audit
 	consumer    *consumer
@@ -956,15 +990,19 @@ type reader struct {
 var streamName = regexp.MustCompile(`^[^\s.*>]+$`)
 
 // newReader takes the filter from the collection's marker if subject is empty and collection is not.
-func newReader(js jetstream.JetStream, stream, subject, collection, start string, complete bool) (_ *reader, err error) {
+func newReader(js jetstream.JetStream, stream, subject, collection, start string, complete, fromNow bool) (_ *reader, err error) {
 	if !streamName.MatchString(stream) {
 		return nil, fmt.Errorf("%w: %q", jetstream.ErrInvalidStreamName, stream)
+	}
+	if complete && fromNow {
+		return nil, errors.New("Complete and FromNow exclude each other")
 	}
 	r := &reader{
 		api:     &api{js: js, stream: stream, isStreamKnown: start != ""},
 		subject: cmp.Or(subject, ">"), collection: collection, name: toName(collection),
 		followsMarker: subject == "" && collection != "", needsHistory: complete && start == "",
 		owesEmptyRound: collection != "", returnedAt: time.Now(),
+		fromNow: fromNow, mayLackDrops: collection != "" && numericToken.MatchString(subject),
 	}
 	tokens := strings.Split(subject, ".")
 	if r.followsMarker {
@@ -987,6 +1025,16 @@ func (r *reader) round(ctx context.Context) (_ batch, err error) {
 	}
 	maxAge := r.audit.state.maxAge()
 	messages, err := r.consumer.pull(ctx, min(pullWait, maxAge/10), pullMessages)
+	if len(messages) > 0 && r.mayLackDrops {
+		if _, err = r.describe(ctx); err == nil {
+			err = r.checkFilter()
+		}
+		if err == nil && r.mayLackDrops {
+			if r.mayLackDrops = false; messages[0].header("Mnc-Id") != "" { // custom subjects
+				r.warnOfDrops("no readable marker names the partitions")
+			}
+		}
+	}
 	if err != nil {
 		return batch{}, err
 	}
@@ -1019,6 +1067,14 @@ func (r *reader) round(ctx context.Context) (_ batch, err error) {
 }
 
 func (r *reader) open(ctx context.Context) (*consumer, error) {
+	if r.fromNow && r.start == nil {
+		now, err := r.api.streamState(ctx, "")
+		if err != nil {
+			return nil, err
+		}
+		end := now.State.LastSeq
+		r.start = &position{seq: end, createdS: now.Created.Unix(), stored: now.Now, anchor: unknownAnchor, floor: end}
+	}
 	if r.audit == nil && r.collection != "" {
 		if _, err := r.describe(ctx); err != nil {
 			return nil, err
@@ -1026,6 +1082,7 @@ func (r *reader) open(ctx context.Context) (*consumer, error) {
 		if r.followsMarker && r.publication != nil {
 			r.subject = r.publication.subject
 		}
+		r.addDrops()
 	}
 	state, err := r.api.streamState(ctx, "")
 	if err != nil {
@@ -1035,10 +1092,45 @@ func (r *reader) open(ctx context.Context) (*consumer, error) {
 	if r.audit == nil {
 		r.audit = newAudit(r.api.stream, r.subject, r.start, r.needsHistory, state)
 	}
-	return r.api.createConsumer(ctx, r.subject, state.Cluster.Leader, jetstream.ConsumerConfig{
-		DeliverPolicy: jetstream.DeliverByStartSequencePolicy,
-		OptStartSeq:   uint64(r.audit.open(state)),
+	subject, filters := r.filters()
+	consumer, err := r.api.createConsumer(ctx, subject, state.Cluster.Leader, jetstream.ConsumerConfig{
+		DeliverPolicy:  jetstream.DeliverByStartSequencePolicy,
+		OptStartSeq:    uint64(r.audit.open(state)),
+		FilterSubjects: filters,
 	})
+	if r.drops != "" && errors.Is(err, ErrPermissionDenied) { // two filters need a permission of their own
+		r.warnOfDrops(err.Error())
+		return r.open(ctx)
+	}
+	return consumer, err
+}
+
+// filters returns the subject and the FilterSubjects for a new consumer.
+func (r *reader) filters() (string, []string) {
+	if r.drops == "" {
+		return r.subject, nil
+	}
+	return ">", []string{r.subject, r.drops}
+}
+
+// addDrops adds the second filter if the marker calls for it, and says whether that happened.
+func (r *reader) addDrops() bool {
+	if !r.mayLackDrops || r.publication == nil || r.publication.partitions.count == 0 {
+		return false
+	}
+	r.mayLackDrops = false
+	p, tokens := r.publication.partitions, strings.Split(r.subject, ".")
+	index := slices.Index(strings.Split(p.pattern, "."), "{partition}")
+	if index >= 0 && index < len(tokens) && numericToken.MatchString(tokens[index]) {
+		r.drops = p.drops()
+	}
+	return r.drops != ""
+}
+
+func (r *reader) warnOfDrops(reason string) {
+	r.mayLackDrops, r.drops = false, ""
+	slog.Warn(fmt.Sprintf("mnc: if the filter %s selects a partition, it misses drops and snapshot boundaries: %s",
+		r.subject, reason))
 }
 
 // judge returns the audit's verdict once it has all facts.
@@ -1064,13 +1156,14 @@ func (r *reader) judge(ctx context.Context, pull *round) (v verdict, err error) 
 
 func (r *reader) search(ctx context.Context) (*search, error) {
 	after := time.Unix(0, r.audit.position.anchorNs).Truncate(time.Millisecond).Add(time.Millisecond)
-	newer, err := r.api.find(ctx, r.subject, r.audit.state, jetstream.ConsumerConfig{
-		DeliverPolicy: jetstream.DeliverByStartTimePolicy, OptStartTime: &after, HeadersOnly: true,
+	subject, filters := r.filters()
+	newer, err := r.api.find(ctx, subject, r.audit.state, jetstream.ConsumerConfig{
+		DeliverPolicy: jetstream.DeliverByStartTimePolicy, OptStartTime: &after, HeadersOnly: true, FilterSubjects: filters,
 	})
 	if err != nil {
 		return nil, err
 	}
-	oldest, err := r.api.find(ctx, r.subject, r.audit.state, jetstream.ConsumerConfig{HeadersOnly: true})
+	oldest, err := r.api.find(ctx, subject, r.audit.state, jetstream.ConsumerConfig{HeadersOnly: true, FilterSubjects: filters})
 	if oldest == nil {
 		return &search{}, err
 	}
@@ -1095,27 +1188,43 @@ func (r *reader) describe(ctx context.Context) (*link, error) {
 
 // checkFilter starts again if the marker names another filter.
 func (r *reader) checkFilter() error {
+	if r.addDrops() {
+		return unavailable("the marker now names the partitions")
+	}
 	if !r.followsMarker || r.publication == nil || r.publication.subject == r.subject {
 		return nil
 	}
 	start := r.audit.position
-	if start.anchor != 0 {
+	if r.hasRead() {
 		return r.lost("NATS_SUBJECT has changed")
 	}
 	start.seq, r.start, r.audit = 0, &start, nil
+	if start.anchor == unknownAnchor {
+		start.seq = start.floor
+	}
 	return unavailable("the collection has got its first marker")
 }
 
+// hasRead says whether an event may have been delivered. A start from now has no anchor.
+func (r *reader) hasRead() bool {
+	anchor := r.audit.position.anchor
+	return anchor > 0 || (anchor == unknownAnchor && !r.fromNow)
+}
+
 func (r *reader) isUnpublished() bool {
-	return r.collection != "" && r.name != "" && r.publication == nil && r.audit.position.anchor == 0
+	return r.collection != "" && r.name != "" && r.publication == nil && !r.hasRead()
 }
 
 func (r *reader) warnIfUnpublished() {
 	if r.isUnpublished() && !r.hasWarned {
 		r.hasWarned = true
-		slog.Warn(fmt.Sprintf("mnc: the stream %s has no collection %s: check the name, and that "+
-			"MONGO_WATCH_COLLECTIONS has it; waiting for its first change", r.api.stream, r.collection))
+		warnOfUnpublished(r.api.stream, r.collection)
 	}
+}
+
+func warnOfUnpublished(stream, collection string) {
+	slog.Warn(fmt.Sprintf("mnc: the stream %s has no collection %s: check the name, and that "+
+		"MONGO_WATCH_COLLECTIONS has it; waiting for its first change", stream, collection))
 }
 
 // omitsDocuments says whether mnc published updates without documents that exist when it stored m.
@@ -1195,7 +1304,10 @@ type unavailable string
 
 func (u unavailable) Error() string { return string(u) }
 
-const errNoResponders = unavailable("no server offers JetStream")
+const (
+	errNoResponders = unavailable("no server offers JetStream")
+	errDisconnected = unavailable("the connection to NATS was lost")
+)
 
 // withBackoff turns the errors that waiting can fix into a pause and errAgain. Any failure releases
 // all consumers.
@@ -1252,17 +1364,25 @@ type bodyForInbox func(inbox string) any
 
 // exchange sends a request, and passes each reply to receive until that returns true or an error.
 func (a *api) exchange(ctx context.Context, verb string, body any, minTimeout time.Duration, receive func(*nats.Msg) (bool, error)) error {
+	return a.send(ctx, a.subject(verb), body, minTimeout, receive)
+}
+
+// send works like exchange, for any subject. A body that is a string is sent as it is.
+func (a *api) send(ctx context.Context, subject string, body any, minTimeout time.Duration, receive func(*nats.Msg) (bool, error)) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
 	conn := a.js.Conn()
-	subject, inbox := a.subject(verb), conn.NewInbox()
+	inbox := conn.NewInbox()
 	if makeBody, needsInbox := body.(bodyForInbox); needsInbox {
 		body = makeBody(inbox)
 	}
 	data, err := json.Marshal(body)
 	if err != nil {
 		return err
+	}
+	if text, isText := body.(string); isText {
+		data = []byte(text)
 	}
 	earlierError, reconnects := conn.LastError(), conn.Stats().Reconnects
 	replies := make(chan *nats.Msg, pullMessages+1)
@@ -1271,7 +1391,6 @@ func (a *api) exchange(ctx context.Context, verb string, body any, minTimeout ti
 		return err
 	}
 	defer subscription.Unsubscribe()
-	const errDisconnected = unavailable("the connection to NATS was lost")
 	if err := conn.PublishRequest(subject, inbox, data); errors.Is(err, nats.ErrReconnectBufExceeded) {
 		return errDisconnected
 	} else if err != nil {
@@ -1639,7 +1758,7 @@ func (c *consumer) pace(messages []*message, took time.Duration) {
 	c.maxBytes = min(max(wanted, minPullBytes), maxPullBytes)
 }
 
-// message is a jetstream.Msg. Acknowledging it has no effect: the position takes that role.
+// message is a jetstream.Msg. Acknowledging it has no effect: a position or a worker takes that role.
 type message struct {
 	reply    *nats.Msg
 	metadata *nats.MsgMetadata
@@ -1681,11 +1800,22 @@ func (m *message) Subject() string                  { return m.reply.Subject }
 func (m *message) Reply() string                    { return m.reply.Reply }
 func (m *message) Ack() error                       { return nil }
 func (m *message) DoubleAck(context.Context) error  { return nil }
-func (m *message) Nak() error                       { return nil }
-func (m *message) NakWithDelay(time.Duration) error { return nil }
+func (m *message) Nak() error                       { return warnOfNoEffect("Nak") }
+func (m *message) NakWithDelay(time.Duration) error { return warnOfNoEffect("Nak") }
 func (m *message) InProgress() error                { return nil }
-func (m *message) Term() error                      { return nil }
-func (m *message) TermWithReason(string) error      { return nil }
+func (m *message) Term() error                      { return warnOfNoEffect("Term") }
+func (m *message) TermWithReason(string) error      { return warnOfNoEffect("Term") }
+
+var warnedMethods sync.Map
+
+// warnOfNoEffect returns nil, because a program may treat an error as fatal.
+func warnOfNoEffect(method string) error {
+	if _, hasWarned := warnedMethods.LoadOrStore(method, true); !hasWarned {
+		slog.Warn("mnc: " + method + "() has no effect on this message: to have a change retried, " +
+			"use a Worker and return an error from its handler")
+	}
+	return nil
+}
 
 // --- document ids ---------------------------------------------------------------------------------
 

@@ -19,6 +19,7 @@
  * @property {string} [position] Where to continue. The default is the oldest message.
  * @property {boolean} [complete] Without a position, throw HistoryIncompleteError if earlier
  *   messages may be gone.
+ * @property {boolean} [fromNow] Without a position, skip the messages that the stream already has.
  */
 /**
  * Yield a stream's messages in order, up to 100 at a time, with the position after them.
@@ -61,6 +62,57 @@ export function followChanges<Document = Record<string, unknown>>(connection: Na
     changes: Change<Document>[];
     position: string;
 }, void>;
+/**
+ * `fromNow`, `startSequence` and `ackWaitMs` only apply when the worker's name is first used.
+ *
+ * @template [Document=Record<string, unknown>]
+ * @typedef {object} WorkOptions
+ * @property {AbortSignal} [signal] Makes `work` return once the running handlers have finished.
+ * @property {boolean} [fromNow] Skip the changes that the stream already has.
+ * @property {number} [startSequence] Skip the changes before this stream sequence number.
+ * @property {number} [retryDelayMs] The first backoff, by default 1,000. It doubles up to six times.
+ * @property {number} [maxAttempts] After so many attempts, `work` throws the handler's error, and
+ *   the change stays. The default is unlimited.
+ * @property {(change: Change<Document>, error: unknown) => unknown} [onGiveUp] Called after
+ *   `maxAttempts` instead. If it returns, the change is skipped.
+ * @property {boolean} [acceptUnreadable] Pass `unreadable` changes to the handler, instead of
+ *   counting them as failures.
+ * @property {number} [ackWaitMs] When a crashed replica's change comes again, by default 30,000.
+ * @property {string} [apiPrefix] For another JetStream domain or account, such as `$JS.hub.API`.
+ */
+/**
+ * Call `handler` at least once for each change, on one of the replicas that use `name`.
+ *
+ * A document's changes are handled in order, and partitions in parallel. A change is acknowledged
+ * when the handler's promise resolves, and retried with backoff if it rejects.
+ *
+ * Throws ChangesLostError and PermissionDeniedError, and other errors for a name that is taken or a
+ * missing stream. Waits while NATS is unavailable.
+ *
+ * @template [Document=Record<string, unknown>]
+ * @param {NatsConnection} connection
+ * @param {string} stream
+ * @param {string} collection
+ * @param {string} name
+ * @param {(change: Change<Document>) => unknown} handler
+ * @param {WorkOptions<Document>} [options]
+ * @returns {Promise<void>}
+ */
+export function work<Document = Record<string, unknown>>(connection: NatsConnection, stream: string, collection: string, name: string, handler: (change: Change<Document>) => unknown, options?: WorkOptions<Document>): Promise<void>;
+/**
+ * Turn a message of your own consumer into a change, and fetch its payload if that is large.
+ *
+ * A marker has an empty operation and the action `none`. A dead letter, a damaged payload and a
+ * message without its document are `unreadable`, with an `error` and the fields that are known.
+ * Throws PermissionDeniedError. Waits while NATS is unavailable.
+ *
+ * @template [Document=Record<string, unknown>]
+ * @param {NatsConnection} connection
+ * @param {JsMsg} message
+ * @param {RequestOptions} [options]
+ * @returns {Promise<Change<Document>>}
+ */
+export function decode<Document = Record<string, unknown>>(connection: NatsConnection, message: JsMsg, options?: RequestOptions): Promise<Change<Document>>;
 /**
  * Return the payload of a message or of a bucket's entry, from the object store if it is large.
  *
@@ -148,6 +200,54 @@ export type StartOptions = {
      * messages may be gone.
      */
     complete?: boolean | undefined;
+    /**
+     * Without a position, skip the messages that the stream already has.
+     */
+    fromNow?: boolean | undefined;
+};
+/**
+ * `fromNow`, `startSequence` and `ackWaitMs` only apply when the worker's name is first used.
+ */
+export type WorkOptions<Document = Record<string, unknown>> = {
+    /**
+     * Makes `work` return once the running handlers have finished.
+     */
+    signal?: AbortSignal | undefined;
+    /**
+     * Skip the changes that the stream already has.
+     */
+    fromNow?: boolean | undefined;
+    /**
+     * Skip the changes before this stream sequence number.
+     */
+    startSequence?: number | undefined;
+    /**
+     * The first backoff, by default 1,000. It doubles up to six times.
+     */
+    retryDelayMs?: number | undefined;
+    /**
+     * After so many attempts, `work` throws the handler's error, and
+     * the change stays. The default is unlimited.
+     */
+    maxAttempts?: number | undefined;
+    /**
+     * Called after
+     * `maxAttempts` instead. If it returns, the change is skipped.
+     */
+    onGiveUp?: ((change: Change<Document>, error: unknown) => unknown) | undefined;
+    /**
+     * Pass `unreadable` changes to the handler, instead of
+     * counting them as failures.
+     */
+    acceptUnreadable?: boolean | undefined;
+    /**
+     * When a crashed replica's change comes again, by default 30,000.
+     */
+    ackWaitMs?: number | undefined;
+    /**
+     * For another JetStream domain or account, such as `$JS.hub.API`.
+     */
+    apiPrefix?: string | undefined;
 };
 /**
  * How far a consumer has read. All three clients use the same text form. Times are the server's.
@@ -184,24 +284,7 @@ export type Delivery = {
     message: JsMsg;
     position: Position;
 };
-/**
- * How mnc publishes a collection.
- */
-export type Publication = {
-    /**
-     * The filter for the collection's events.
-     */
-    subject: string;
-    /**
-     * Refers to the last event.
-     */
-    link: Link;
-    /**
-     * Whether an update may lack a document that exists.
-     */
-    omitsDocuments: boolean;
-};
-export type ChangeBase = {
+export type ChangeBase<Document = Record<string, unknown>> = {
     /**
      * MongoDB's name, or `read`, `snapshotBegin` or `snapshotEnd`.
      */
@@ -210,6 +293,28 @@ export type ChangeBase = {
      * The message's sequence number in the stream.
      */
     sequence: number;
+    /**
+     * An idempotency key: unique in the stream, and the same for every
+     * delivery.
+     */
+    eventId: string;
+    /**
+     * How often JetStream has delivered the change, including this time.
+     */
+    attempt: number;
+    /**
+     * The pre-image, if the message has it.
+     */
+    previousDocument?: Document | undefined;
+    /**
+     * The new values of an update by dotted path,
+     * if the message describes the update.
+     */
+    updatedFields?: Record<string, unknown> | undefined;
+    /**
+     * The paths that the update has removed.
+     */
+    removedFields?: string[] | undefined;
     message: JsMsg;
 };
 export type DocumentIdentity = {
@@ -225,13 +330,16 @@ export type DocumentIdentity = {
 /**
  * One change. `action` says what a copy of the collection has to do.
  */
-export type Change<Document = Record<string, unknown>> = ChangeBase & ((DocumentIdentity & {
+export type Change<Document = Record<string, unknown>> = ChangeBase<Document> & ((DocumentIdentity & {
     action: "upsert";
     document: Document;
 }) | (DocumentIdentity & {
     action: "delete";
 }) | (DocumentIdentity & {
     action: "none";
+}) | (DocumentIdentity & {
+    action: "unreadable";
+    error: DamagedPayloadError | NoDocumentError;
 }) | {
     action: "unreadable";
     error: DamagedPayloadError | NoDocumentError;
@@ -277,6 +385,24 @@ export type Verdict = {
      */
     deliveries?: Delivery[] | undefined;
 };
+/**
+ * How mnc publishes a collection.
+ */
+export type Publication = {
+    /**
+     * The filter for the collection's events.
+     */
+    subject: string;
+    /**
+     * Refers to the last event.
+     */
+    link: Link;
+    /**
+     * Whether an update may lack a document that exists.
+     */
+    omitsDocuments: boolean;
+    partitions?: Partitions | undefined;
+};
 export type Reply = Pick<JsMsg, "subject" | "sid" | "data" | "headers" | "json"> & {
     reply?: string;
 };
@@ -308,6 +434,35 @@ declare class StreamState {
     hasSubject: boolean;
     /** @param {number} storedMs */
     isExpired(storedMs: number): boolean;
+}
+/**
+ * How mnc publishes a collection.
+ *
+ * @typedef {object} Publication
+ * @property {string} subject The filter for the collection's events.
+ * @property {Link} link Refers to the last event.
+ * @property {boolean} omitsDocuments Whether an update may lack a document that exists.
+ * @property {Partitions} [partitions]
+ */
+/** How `{partition:N}` in NATS_SUBJECT divides a collection's events. */
+declare class Partitions {
+    /**
+     * @param {string} pattern The subject filter with `{partition}` in the partition's place.
+     * @param {number} count
+     */
+    constructor(pattern: string, count: number);
+    pattern: string;
+    count: number;
+    /** The filter for events of the whole collection, such as drops and snapshot boundaries. */
+    drops: string;
+    /** @param {number | string} token */
+    filter(token: number | string): string;
+    /**
+     * Say whether an event was published with these partitions.
+     *
+     * @param {JsMsg} event
+     */
+    fit({ headers, subject }: JsMsg): boolean;
 }
 import type { StreamInfo } from "@nats-io/jetstream";
 export {};

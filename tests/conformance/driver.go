@@ -19,7 +19,7 @@ type fields = map[string]any
 func main() {
 	var options struct {
 		URL, Stream, Subject, Collection, Position, Inbox, Creds string
-		Complete, Unreadable                                     bool
+		Complete, FromNow, Unreadable, Nak                       bool
 	}
 	must(0, json.Unmarshal([]byte(os.Args[1]), &options))
 	settings := []nats.Option{
@@ -33,11 +33,11 @@ func main() {
 	js := must(jetstream.New(conn))
 	messages := mnc.Follower{
 		JetStream: js, Stream: options.Stream, Subject: options.Subject,
-		Position: options.Position, Complete: options.Complete,
+		Position: options.Position, Complete: options.Complete, FromNow: options.FromNow,
 	}
 	changes := mnc.ChangeFollower{
 		JetStream: js, Stream: options.Stream, Collection: options.Collection, Subject: options.Subject,
-		Position: options.Position, Complete: options.Complete, ReturnUnreadable: options.Unreadable,
+		Position: options.Position, Complete: options.Complete, FromNow: options.FromNow, ReturnUnreadable: options.Unreadable,
 	}
 	requests, output := bufio.NewScanner(os.Stdin), json.NewEncoder(os.Stdout)
 	for {
@@ -45,7 +45,7 @@ func main() {
 		var batch fields
 		var err error
 		if options.Collection != "" {
-			batch, err = nextChanges(&changes)
+			batch, err = nextChanges(&changes, options.Nak)
 		} else {
 			batch, err = nextMessages(&messages)
 		}
@@ -80,10 +80,13 @@ func nextMessages(follower *mnc.Follower) (fields, error) {
 	return fields{"items": items, "position": follower.Position}, err
 }
 
-func nextChanges(follower *mnc.ChangeFollower) (fields, error) {
+func nextChanges(follower *mnc.ChangeFollower, nak bool) (fields, error) {
 	changes, err := withDeadlines(follower.Next)
 	items := []fields{}
 	for _, change := range changes {
+		if nak {
+			must(0, change.Message.Nak())
+		}
 		item := fields{
 			"operation": change.Operation, "action": change.Action, "key": nil,
 			"id": change.ID, "document": change.Document, "sequence": change.Sequence,

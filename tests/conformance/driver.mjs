@@ -44,6 +44,7 @@ try {
   for (;;) {
     await requests.next();
     const { changes, messages, position } = (await batches.next()).value;
+    if (options.nak) for (const { message } of changes) message.nak();
     report({ items: changes?.map(describeChange) ?? messages.map(describeMessage), position });
   }
 } catch (error) {

@@ -31,7 +31,9 @@ def report(**fields):
     sys.stdout.flush()
 
 
-async def main(*, url, stream, subject, collection, position, complete, unreadable, inbox, creds):
+async def main(
+    *, url, stream, subject, collection, position, complete, unreadable, inbox, creds, **flags
+):
     connection = await nats.connect(
         url,
         max_reconnect_attempts=-1,
@@ -49,15 +51,20 @@ async def main(*, url, stream, subject, collection, position, complete, unreadab
                 collection,
                 position,
                 complete=complete,
+                from_now=flags["fromNow"],
                 subject=subject or None,
                 raise_unreadable=not unreadable,
             )
         else:
             describe = describe_message
-            batches = mnc_client.follow(jetstream, stream, subject, position, complete=complete)
+            batches = mnc_client.follow(
+                jetstream, stream, subject, position, complete=complete, from_now=flags["fromNow"]
+            )
         while True:
             await asyncio.to_thread(sys.stdin.readline)
             items, position = await anext(batches)
+            for change in items if flags["nak"] else ():
+                await change.message.nak()
             report(items=[*map(describe, items)], position=position)
     except Exception as error:  # noqa: BLE001 - the test judges it
         kind = next(name for cls, name in _ERRORS.items() if isinstance(error, cls))

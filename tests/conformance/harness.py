@@ -3,8 +3,9 @@
 Each client has a *driver*, a small program with this protocol:
 
 - Its argument is a JSON object with `url`, `stream`, `subject`, `collection`, `position`,
-  `complete`, `unreadable` (whether to deliver such changes), `inbox` (the prefix) and `creds` (a
-  file, or empty). With a collection it reads typed changes, otherwise messages.
+  `complete`, `fromNow`, `unreadable` (whether to deliver such changes), `nak` (whether to call that
+  for each change), `inbox` (the prefix) and `creds` (a file, or empty).
+  With a collection it reads typed changes, otherwise messages.
 - It fetches one batch for each line of its input, so a test decides how slow the consumer is.
   Once its input is closed, it fetches without waiting.
 - It prints one line for each batch, `{"items": [...], "position": "..."}`. After an error it prints
@@ -248,6 +249,8 @@ def consume(drivers, tmp_path):
                 "stream": "cs",
                 "collection": "" if subject else "users",
                 "complete": False,
+                "fromNow": False,
+                "nak": False,
                 "unreadable": False,
                 "inbox": "_INBOX",
                 "creds": "",

@@ -28,13 +28,13 @@ from tests.conformance.harness import (
     nats_config,
     store_payload,
 )
+from tests.conformance.streams import LinkedStream, UnlinkedStream
 from tests.injection.faults import Throttle
 from tests.injection.processes import freeze, thaw
 from tests.injection.proxy import nats_url, threaded
 from tests.support.consumers import CLIENT_PACKAGES, CLIENT_VERSION, copy_clients, run_tool
 from tests.support.credentials import Operator
 from tests.support.jetstream import (
-    ask_jetstream,
     change_stream,
     create_stream,
     publish_message,
@@ -53,88 +53,6 @@ __all__ = ["client_packages", "consume", "drivers"]
 _ROOT = Path(__file__).parents[3]
 _OPERATIONS = "insert,update,replace,delete,drop,createIndexes,snapshotBegin,snapshotEnd"
 _LARGE = "x" * 1_200_000
-
-
-class Stream:
-    """The stream `cs`, with a NATS server of its own."""
-
-    def __init__(self, start_nats, **permissions_by_user):
-        self._start_nats = start_nats
-        self._config = nats_config(**permissions_by_user)
-        self.nats = start_nats(extra_config=self._config)
-
-    def ask(self, verb, body=None):
-        answer = ask_jetstream(self.nats.url, verb, body)
-        assert "error" not in answer, answer
-        return answer
-
-    def restart_nats(self):
-        self.nats.kill()
-        self.nats = self._start_nats(
-            self.nats.data_dir, port=self.nats.port, extra_config=self._config
-        )
-
-    def limit(self, **limits):
-        change_stream(self.nats.url, "cs", discard="old", duplicate_window=10**8, **limits)
-
-    def events(self, collection="users"):
-        messages = read_messages(self.nats.url, "cs")
-        return [it for it in messages if it.subject.startswith(f"cs.{collection}.")]
-
-    def wait_expired(self):
-        wait_until(lambda: not self.events(), what="the events to expire")
-
-    @property
-    def last_seq(self):
-        return self.ask("STREAM.INFO.cs")["state"]["last_seq"]
-
-
-class LinkedStream(Stream):
-    """A stream that the connector fills. The marker of `idle` is older than all events."""
-
-    def __init__(self, start_nats, deploy, permissions_by_user=None, **settings):
-        super().__init__(start_nats, **permissions_by_user or {})
-        self.deployment = deploy(
-            nats_server=self.nats,
-            collections=["users", "orders", "idle"],
-            make_stream=False,
-            NATS_STREAM_NAME="cs",
-            **settings,
-        )
-        self.connector = self.deployment.start_ready()
-        self.users = self.deployment.db["users"]
-        self.insert([0], "idle")
-
-    def insert(self, ids, collection="users", **fields):
-        published = self.connector.counted("events_published") + len(ids)
-        self.deployment.db[collection].insert_many({"_id": each, **fields} for each in ids)
-        wait_until(lambda: self.connector.counted("events_published") >= published, what="events")
-
-
-class UnlinkedStream(Stream):
-    """A stream as earlier versions of the connector fill it: no event links to its predecessor."""
-
-    def __init__(self, start_nats, config=None, **permissions_by_user):
-        super().__init__(start_nats, **permissions_by_user)
-        self.create(**config or {})
-
-    def create(self, **config):
-        subjects = ["cs.>", "cs_position.*"]
-        flags = {"allow_msg_ttl": True, "allow_rollup_hdrs": True}
-        self.ask("STREAM.CREATE.cs", {"name": "cs", "subjects": subjects, **flags, **config})
-        self._mark("idle")
-
-    def insert(self, ids, collection="users"):
-        for each in ids:
-            key = {"_id": each}
-            event = {"operationType": "insert", "documentKey": key, "fullDocument": key}
-            subject = f"cs.{collection}.insert.{each}"
-            publish_message(self.nats.url, subject, json.dumps(event).encode())
-        self._mark(collection)
-
-    def _mark(self, collection):
-        headers = {"Nats-Rollup": "sub", "Nats-TTL": "never"}
-        publish_message(self.nats.url, f"cs_position.{collection}", b"{}", headers)
 
 
 @pytest.fixture
@@ -336,6 +254,48 @@ def test_every_way_to_remove_a_collection_is_a_clear(unlinked, consume):
         event = json.dumps({"operationType": operation}).encode()
         publish_message(unlinked.nats.url, f"cs.users.{operation}.all", event)
     consume(unlinked.nats).run().expect("action", ["clear"] * 3)
+
+
+def test_a_follower_can_start_from_now(linked, consume):
+    """It skips the history once, and not what it misses while it is stopped."""
+    linked.insert([1, 2])
+    consumers = consume(linked.nats, fromNow=True).run().wait(lambda it: it.reports, "a position")
+    positions = consumers.expect("id", []).kill()
+    linked.insert([3])
+    consume(linked.nats, positions, fromNow=True).run().expect("id", [3])
+
+
+def test_nak_warns_that_it_has_no_effect(unlinked, consume):
+    """Users of JetStream expect a redelivery."""
+    unlinked.insert([1, 2])
+    consumers = consume(unlinked.nats, nak=True).run().expect("id", [1, 2])
+    consumers.wait(lambda it: it.log.lower().count("nak() has no effect") == 1, "one warning")
+
+
+def test_a_follower_of_a_partition_learns_of_drops_and_snapshots(start_own_nats, deploy, consume):
+    """Otherwise its copy would keep dropped documents. Without the permission, it warns."""
+    permissions = manual_permissions()
+    permissions["publish"].append("$JS.API.CONSUMER.CREATE.cs.*")
+    stream = LinkedStream(
+        start_own_nats,
+        deploy,
+        {"partition": permissions},
+        MONGO_WATCH_OPERATIONS=_OPERATIONS,
+    )
+    assert stream.connector.terminate() == 0  # its marker stays until the next event
+    subjects = "{stream}.{collection}.{operation}.{partition:2}"
+    stream.connector = stream.deployment.start_ready(NATS_SUBJECT=subjects)
+    follow = partial(consume, stream.nats, collection="users", subject="cs.users.*.1")
+    early = follow(user="partition").run().wait(lambda it: it.reports, "a position")
+    stream.insert([1, 4])  # in the partitions 1 and 0
+    assert stream.deployment.run("snapshot", "users", "--wait").returncode == 0
+    stream.users.drop()
+    actions = ["upsert", "snapshot_begin", "upsert", "snapshot_end", "clear"]
+    positions = early.expect("action", actions).kill()
+    stream.insert([2])
+    follow(positions, user="partition").run().expect("id", [2])
+    restricted = follow().run().expect("id", [1, 1, 2])
+    restricted.wait(lambda it: re.search("misses drops.*CONSUMER.CREATE", it.log), "a warning")
 
 
 def test_a_name_may_have_the_default_database(linked, consume):
@@ -957,12 +917,19 @@ def test_the_packages_have_one_version_and_their_types(client_packages):
     """The manual's commands name that version, and type checkers accept imports of the clients."""
     with zipfile.ZipFile(client_packages["python"]) as wheel:
         assert "mnc_client/py.typed" in wheel.namelist()
+        assert b"# The mnc client" in wheel.read(f"mnc_client-{CLIENT_VERSION}.dist-info/METADATA")
+    with tarfile.open(client_packages["go"]) as archive:
+        assert "mnc-client/README.md" in archive.getnames()
     with tarfile.open(client_packages["javascript"]) as archive:
         package = json.load(archive.extractfile("package/package.json"))
-        assert {f"package/{name}" for name in package["files"]} <= {*archive.getnames()}
+        assert {f"package/{name}" for name in ("README.md", *package["files"])} <= {
+            *archive.getnames()
+        }
     assert package["version"] == CLIENT_VERSION
     manual = (_ROOT / "docs" / "clients.md").read_text()
     assert all(name in manual for name in CLIENT_PACKAGES.values())
+    for language, name in CLIENT_PACKAGES.items():
+        assert name in (_ROOT / "clients" / language / "README.md").read_text()
 
 
 def test_the_typescript_declarations_are_up_to_date(tmp_path):

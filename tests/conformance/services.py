@@ -1,0 +1,163 @@
+"""Run a service with workers in each language, on the packages that `harness.py` installs.
+
+Each language has a worker program with this protocol:
+
+- Its argument is a JSON object with `url`, `name` and the keys of `_DEFAULTS`. With `skips`, it
+  gives up after `maxAttempts`. With `decodes`, it reads the stream with a consumer of its own.
+- The document directs the handler: it waits until the file `gate` exists, and fails in the first
+  `failures` attempts.
+- It prints a line with the change for each step: `began`, `handled` or `skipped`. The replicas of
+  a service append to one file, which therefore has the true order.
+- It shuts down at SIGTERM. After an error, it prints that and exits with 1.
+"""
+
+import json
+import re
+import subprocess
+from contextlib import ExitStack
+from itertools import count
+from pathlib import Path
+
+import pytest
+from tests.conformance.harness import manual_permissions
+from tests.support.consumers import run_tool
+from tests.support.waiting import wait_until
+
+_HERE = Path(__file__).parent
+_SUFFIXES = {"python": "py", "javascript": "mjs", "go": "go"}
+TIMEOUT_S = 90
+ACK_WAIT_S = 6
+_DEFAULTS = {
+    "collection": "users",
+    "fromNow": False,
+    "startSequence": 0,
+    "retryDelayMs": 20,
+    "maxAttempts": 0,
+    "skips": False,
+    "acceptUnreadable": False,
+    "ackWaitMs": ACK_WAIT_S * 1000,
+    "decodes": False,
+}
+
+
+def worker_permissions(*, has_partitions):
+    """Return exactly what the manual grants a worker."""
+    manual = (_HERE.parents[1] / "docs" / "workers.md").read_text()
+    block = manual.partition("\n## Permissions\n")[2].split("```")[1]
+    block = block if has_partitions else block.partition("# only with partitions")[0]
+    permissions = manual_permissions()
+    permissions["publish"] += re.findall(r'"(.+)"', block)
+    return permissions
+
+
+def install_program(drivers, language, name, source):
+    """Put a program beside a driver, where it finds the client, and return its command."""
+    *runtime, driver = drivers[language]
+    folder = driver.parent / name if language == "go" else driver.parent
+    folder.mkdir(exist_ok=True)
+    program = folder / f"{name}.{_SUFFIXES[language]}"
+    program.write_text(source)
+    if language != "go":
+        return [*runtime, program]
+    run_tool("go", "build", cwd=folder)
+    return [folder / name]
+
+
+@pytest.fixture(scope="session")
+def worker_programs(drivers):
+    return {
+        language: install_program(drivers, language, "worker", (_HERE / f"worker.{it}").read_text())
+        for language, it in _SUFFIXES.items()
+    }
+
+
+class Service:
+    """The replicas of one worker."""
+
+    def __init__(self, name, command, journal):
+        self.name, self._command = name, command
+        self._journal, self._errors = journal, journal.with_suffix(".errors")
+        self.replicas = {}
+        """The processes by their ids."""
+
+    def add_replica(self):
+        with self._journal.open("ab") as stdout, self._errors.open("ab") as stderr:
+            process = subprocess.Popen(self._command, stdout=stdout, stderr=stderr)
+        self.replicas[process.pid] = process
+
+    def steps(self, step=None, **fields):
+        *lines, _ = self._journal.read_bytes().split(b"\n")
+        wanted = fields | ({"step": step} if step else {})
+        return [it for it in map(json.loads, lines) if all(it[k] == v for k, v in wanted.items())]
+
+    @property
+    def log(self):
+        return self._errors.read_text()
+
+    def wait(self, condition, what):
+        def holds():
+            is_running = any(it.poll() is None for it in self.replicas.values())
+            found = condition(self)
+            assert found or is_running, f"{self.name}: {self.log}"
+            return found
+
+        wait_until(holds, timeout_s=TIMEOUT_S, what=f"{what} in {self.name}")
+
+    def kill(self):
+        for process in self.replicas.values():
+            process.kill()
+            process.wait()
+
+
+class Services(list):
+    """One service for each language."""
+
+    def wait(self, condition, what):
+        for each in self:
+            each.wait(condition, what)
+        return self
+
+    def reach(self, step, **fields):
+        return self.wait(lambda it: it.steps(step, **fields), f"{step} {fields}")
+
+    def expect(self, keys):
+        """Assert that each service handles exactly the changes with these keys, in any order."""
+        self.wait(lambda it: len(it.steps("handled")) >= len(keys), f"{len(keys)} changes")
+        for each in self:
+            found = sorted(it["key"] for it in each.steps("handled"))
+            assert found == sorted(map(str, keys)), each.name
+        return self
+
+    def expect_exit(self, status, naming=""):
+        for each in self:
+            assert {it.wait(TIMEOUT_S) for it in each.replicas.values()} == {status}, each.log
+            assert re.search(naming, each.log), each.log
+        return self
+
+    def stop(self):
+        for each in self:
+            for process in each.replicas.values():
+                process.terminate()
+        return self.expect_exit(0)
+
+
+@pytest.fixture
+def serve(worker_programs, tmp_path):
+    """Start a service in each language. Its worker is named after the language and `suffix`."""
+    numbers = count()
+    with ExitStack() as cleanup:
+
+        def start(nats, *, replicas=1, user="worker", suffix="", **options):
+            url = nats.url.replace("://", f"://{user}:{user}@")
+            services = Services()
+            for language, command in worker_programs.items():
+                name = options.get("name", language + suffix)
+                argument = json.dumps(_DEFAULTS | options | {"url": url, "name": name})
+                journal = tmp_path / f"{language}-worker-{next(numbers)}.jsonl"
+                services.append(Service(name, [*command, argument], journal))
+                cleanup.callback(services[-1].kill)
+                for _ in range(replicas):
+                    services[-1].add_replica()
+            return services
+
+        yield start

@@ -1,0 +1,365 @@
+"""The workers and decoders of the three clients behave alike, with the manual's permissions."""
+
+import asyncio
+import json
+import signal
+import subprocess
+from collections import Counter, defaultdict
+from functools import partial
+from pathlib import Path
+
+import nats
+import pytest
+from mnc_client import work
+from pymongo import ReplaceOne
+from tests.conformance.harness import client_packages, drivers
+from tests.conformance.services import (
+    TIMEOUT_S,
+    install_program,
+    serve,
+    worker_permissions,
+    worker_programs,
+)
+from tests.conformance.streams import LinkedStream, UnlinkedStream
+from tests.support.jetstream import ask_jetstream, publish_message
+from tests.support.nats_cluster import NatsCluster
+from tests.support.servers import OLD_SERVERS
+from tests.support.soak import SOAK
+from tests.support.waiting import wait_until
+
+__all__ = ["client_packages", "drivers", "serve", "worker_programs"]
+
+_ROOT = Path(__file__).parents[3]
+_PARTITIONED = "{stream}.{collection}.{operation}.{partition:4}"
+"""The ids 4, 2, 5 and 1 are in the partitions 0, 1, 2 and 3."""
+
+
+@pytest.fixture
+def start_stream(start_own_nats, deploy):
+    def start(version=None, **settings):
+        has_partitions = "partition" in settings.get("NATS_SUBJECT", "")
+        users = {"worker": worker_permissions(has_partitions=has_partitions)}
+        return LinkedStream(partial(start_own_nats, version=version), deploy, users, **settings)
+
+    return start
+
+
+@pytest.fixture
+def unlinked(start_own_nats):
+    return UnlinkedStream(start_own_nats, worker=worker_permissions(has_partitions=False))
+
+
+def _info(stream, name):
+    return ask_jetstream(stream.nats.url, f"CONSUMER.INFO.cs.{name}")
+
+
+def _wait_pulling(stream, services, replicas=1):
+    return services.wait(lambda it: _info(stream, it.name).get("num_waiting") == replicas, "pulls")
+
+
+def _publish(stream, document):
+    key = {"_id": document["_id"]}
+    event = {"operationType": "insert", "documentKey": key, "fullDocument": document}
+    publish_message(stream.nats.url, f"cs.users.insert.{key['_id']}", json.dumps(event).encode())
+
+
+def _write(users, changes):
+    """Change 20 documents in turn. Every seventh change fails once or twice."""
+    failures = (0 if number % 7 else 1 + number % 2 for number in range(changes))
+    users.bulk_write(
+        [
+            ReplaceOne({"_id": number % 20}, {"failures": it, "number": number}, upsert=True)
+            for number, it in enumerate(failures)
+        ]
+    )
+
+
+def _assert_in_order(service):
+    """No step of a document's change comes after a step of its next change."""
+    sequences = defaultdict(list)
+    for step in service.steps():
+        sequences[step["key"]].append(step["sequence"])
+    assert all(each == sorted(each) for each in sequences.values()), service.name
+
+
+def _handled(service):
+    return Counter(it["event_id"] for it in service.steps("handled"))
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"NATS_SUBJECT": _PARTITIONED}, pytest.param({}, marks=SOAK)],
+    ids=["partitions", "no partitions"],
+)
+def test_three_replicas_handle_every_change_in_order(settings, start_stream, serve, tmp_path):
+    """Through failing handlers, SIGTERM, SIGKILL and a restart of NATS, each amid a backlog.
+
+    Only changes in flight at the kill or the restart are repeated: at most one of each partition.
+    """
+    stream = start_stream(**settings)
+    stream.insert(["first"])
+    services = _wait_pulling(stream, serve(stream.nats, replicas=3), replicas=3)
+    total = 1
+
+    def run_through(fault, inject):
+        """Inject a fault while a handler runs, and return each service's repeated changes."""
+        nonlocal total
+        gate, start_seq, total = tmp_path / fault, stream.last_seq, total + 201
+        _write(stream.users, 40)
+        stream.users.insert_one({"_id": fault, "gate": str(gate)})
+        _write(stream.users, 160)
+        services.reach("began", key=fault)
+        holders = [it.replicas[it.steps("began", key=fault)[0]["pid"]] for it in services]
+        inject(holders)
+        gate.touch()
+        services.wait(lambda it: len(_handled(it)) == total, "all changes")
+        subjects = {it.stream_seq: it.subject for it in stream.events()}
+        for service, holder in zip(services, holders, strict=True):
+            tries = defaultdict(list)  # the attempts that the handler doesn't fail on purpose
+            for it in service.steps("began"):
+                if it["sequence"] > start_seq and it["attempt"] > it["document"].get("failures", 0):
+                    tries[it["sequence"]].append(it)
+            repeated = [each for attempts in tries.values() for each in attempts[:-1]]
+            partitions = [subjects[it["sequence"]][-1] if settings else "" for it in repeated]
+            assert len(partitions) == len(set(partitions)), (service.name, repeated)
+            yield service, holder, repeated
+
+    for service, holder, repeated in run_through("term", partial(_signal, signal.SIGTERM)):
+        assert (holder.wait(TIMEOUT_S), repeated) == (0, []), service.log
+        assert {it["pid"] for it in service.steps("handled")} == service.replicas.keys()
+        service.add_replica()
+    _wait_pulling(stream, services, replicas=3)
+    for service, holder, repeated in run_through("kill", partial(_signal, signal.SIGKILL)):
+        assert {it["pid"] for it in repeated} == {holder.pid}, service.name
+        service.add_replica()
+    _wait_pulling(stream, services, replicas=3)
+    for service, _, _ in run_through("restart", lambda _: stream.restart_nats(is_crash=False)):
+        assert sum(it.poll() is None for it in service.replicas.values()) == 3, service.log
+        _assert_in_order(service)
+        published = {(it.stream_seq, it.headers["Nats-Msg-Id"]) for it in stream.events()}
+        assert {(it["sequence"], it["event_id"]) for it in service.steps()} == published
+
+
+def _signal(number, processes):
+    for process in processes:
+        process.send_signal(number)
+
+
+@pytest.mark.parametrize("fault", [pytest.param(it, marks=SOAK) for it in ("stop", "kill")])
+def test_workers_survive_a_rolling_restart_of_a_cluster(fault, start_own_nats, deploy, serve):
+    """The consumers of the partitions change their leaders at different times."""
+    cluster = NatsCluster(start_own_nats)
+    settings = {"NATS_STREAM_NAME": "cs", "NATS_STREAM_REPLICAS": "3", "NATS_SUBJECT": _PARTITIONED}
+    deployment = deploy(nats_server=cluster, collections=["users"], make_stream=False, **settings)
+    deployment.start_ready()
+    leader = cluster.leader("cs")
+    services = serve(cluster.server(leader), replicas=3)
+    for number, name in enumerate([leader, *cluster.followers("cs")]):
+        _write(deployment.db["users"], 500)
+        services.wait(lambda it, done=500 * number: len(_handled(it)) > done, "a change")
+        getattr(cluster, fault)(name)
+        cluster.come_back(name)
+        cluster.wait_replicated("cs")
+    for each in services.wait(lambda it: len(_handled(it)) == 1500, "all changes").stop():
+        _assert_in_order(each)
+        assert _handled(each).total() <= 1500 + 3 * 4, each.name
+
+
+def test_a_slow_handler_keeps_its_change_and_a_drop_waits_for_it(start_stream, serve, tmp_path):
+    """Other partitions continue up to the drop, which would otherwise clear the wrong documents."""
+    stream = start_stream(NATS_SUBJECT=_PARTITIONED, MONGO_WATCH_OPERATIONS="insert,drop")
+    services = serve(stream.nats, replicas=2)
+    stream.insert([1], gate=str(tmp_path / "gate"))
+    services.reach("began", key="1")
+    stream.insert([2], failures=9)  # its backoff takes ten seconds, longer than the ack wait
+    stream.insert([4, 5])
+    stream.users.drop()
+    stream.insert(range(10, 20))
+    services.expect([2, 4, 5])
+    (tmp_path / "gate").touch()
+    for each in services.expect([1, 2, 4, 5, "", *range(10, 20)]).stop():
+        steps = [(it["step"], it["key"]) for it in each.steps()]
+        assert steps[-23:-20] == [("handled", "1"), ("began", ""), ("handled", "")], each.name
+        assert steps.count(("began", "1")) == 1, each.name
+
+
+def test_a_frozen_replica_does_not_acknowledge_for_its_successor(unlinked, serve, tmp_path):
+    """The next change would start while the successor still handles this one."""
+    _publish(unlinked, {"_id": 1, "gate": str(tmp_path / "gate")})
+    frozen = serve(unlinked.nats, ackWaitMs=1000).reach("began")
+    processes = [process for each in frozen for process in each.replicas.values()]
+    _signal(signal.SIGSTOP, processes)
+    serve(unlinked.nats).reach("began")
+    _signal(signal.SIGCONT, processes)
+    (tmp_path / "gate").touch()
+    frozen.wait(lambda it: "may be handled twice" in it.log, "the warning")
+
+
+def test_a_cancelled_python_worker_finishes_its_handler(unlinked):
+    """Ctrl-C and task groups cancel. A handler's own CancelledError is an ordinary failure."""
+    unlinked.insert([1, 2])
+    handled = []
+
+    async def main():
+        async def handle(change):
+            if change.attempt == 1:
+                raise asyncio.CancelledError
+            worker.cancel()
+            await jetstream.stream_info("cs")
+            handled.append(change.id)
+
+        async with await nats.connect(unlinked.nats.url) as client:
+            jetstream = client.jetstream()
+            running = work(jetstream, "cs", "users", "mailer", handle, retry_delay_s=0.01)
+            worker = asyncio.create_task(running)
+            with pytest.raises(asyncio.CancelledError):
+                await worker
+
+    asyncio.run(main())
+    info = _info(unlinked, "mailer")
+    assert (handled, info["num_ack_pending"], info["num_pending"]) == ([1], 0, 1)
+
+
+def test_the_user_chooses_what_follows_the_last_attempt(unlinked, serve):
+    """The worker stops at the change, or skips it after a callback. Attempts survive a restart."""
+    _publish(unlinked, {"_id": 1, "failures": 99})
+    unlinked.insert([2])
+    for each in serve(unlinked.nats, maxAttempts=3).expect_exit(1, "the mail server is down"):
+        assert [(it["key"], it["attempt"]) for it in each.steps()] == [("1", 1), ("1", 2), ("1", 3)]
+    for each in serve(unlinked.nats, maxAttempts=5, skips=True).expect([2]):
+        steps = [(it["step"], it["attempt"]) for it in each.steps(key="1")]
+        assert steps == [("began", 4), ("began", 5), ("skipped", 5)], each.name
+
+
+@pytest.mark.parametrize("version", [None, pytest.param(OLD_SERVERS[0], marks=SOAK)])
+def test_a_worker_starts_from_now_only_once(version, start_stream, serve):
+    """A new mailer skips the history, but not the changes during its next deployment."""
+    stream = start_stream(version)
+    stream.insert([1])
+    _wait_pulling(stream, serve(stream.nats, fromNow=True)).stop().expect([])
+    stream.insert([2], text="x" * 1_200_000)
+    for each in serve(stream.nats, fromNow=True).expect([2]):
+        assert len(each.steps()[0]["document"]["text"]) == 1_200_000
+
+
+def test_other_partitions_never_make_a_worker_miss_changes(start_stream, serve):
+    """An old worker reports them, and a new one reads the mixed history without partitions."""
+    stream = start_stream(NATS_SUBJECT=_PARTITIONED)
+    stream.insert(range(10))
+    serve(stream.nats).expect(range(10)).stop()
+    assert stream.connector.terminate() == 0
+    start_seq = stream.last_seq + 1
+    subject = "{stream}.{collection}.{partition:2}.{id}"
+    stream.connector = stream.deployment.start_ready(NATS_SUBJECT=subject)
+    stream.insert(range(10, 20))
+    serve(stream.nats).expect_exit(1, "NATS_SUBJECT has changed")
+    mixed = serve(stream.nats, suffix="_all").expect(range(20))
+    mixed.wait(lambda it: "one change at a time" in it.log, "the warning")
+    for each in serve(stream.nats, suffix="_new", startSequence=start_seq).expect(range(10, 20)):
+        assert _info(stream, f"{each.name}-1")["delivered"]["consumer_seq"] > 0
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_mnc_reports_the_changes_that_a_stopped_worker_loses(start_stream, serve):
+    """The worker itself doesn't check for gaps."""
+    stream = start_stream(NATS_SUBJECT=_PARTITIONED, NATS_STREAM_MAX_AGE="60s")
+    stream.insert([4])
+    serve(stream.nats).expect([4]).stop()
+    stream.insert([1])
+    for code in ("consumer_behind", "consumer_lost_events"):
+        wait_until(
+            lambda code=code: code in stream.connector.get("/status").text,
+            timeout_s=TIMEOUT_S,
+            what=code,
+        )
+
+
+def test_a_change_that_expires_during_its_retries_is_an_error(unlinked, serve):
+    """JetStream would skip it as if it had been acknowledged."""
+    unlinked.limit(max_age=3600 * 10**9)
+    _publish(unlinked, {"_id": 1, "failures": 2})
+    serve(unlinked.nats, suffix="_soon").expect([1]).stop()
+    serve(unlinked.nats, retryDelayMs=3_600_000).expect_exit(1, "expires before its next attempt")
+
+
+def test_a_wrong_setup_is_reported(unlinked, serve):
+    """In each case, the worker would otherwise look healthy and handle nothing."""
+    unlinked.insert([1])
+    running = serve(unlinked.nats).expect([1])
+    serve(unlinked.nats, user="admin", collection="idle").expect_exit(1, "another collection")
+    for each in running:
+        unlinked.ask(f"CONSUMER.DELETE.cs.{each.name}")
+    serve(unlinked.nats, user="reader").expect_exit(1, "permission.*CONSUMER.INFO")
+    serve(unlinked.nats, suffix=".1").expect_exit(1, "not a worker's name")
+    misspelt = serve(unlinked.nats, user="admin", suffix="_2", collection="usres")
+    misspelt.wait(lambda it: "has no collection usres" in it.log, "the warning").stop()
+    running.expect_exit(1, "was deleted")
+
+
+def test_a_worker_empties_a_work_queue(start_own_nats, serve):
+    """Such a stream allows one consumer for a subject, so all three languages share a name."""
+    stream = UnlinkedStream(start_own_nats, {"retention": "workqueue"})
+    services = serve(stream.nats, user="admin", name="mailer")
+    _wait_pulling(stream, services, replicas=3)
+    stream.insert(range(30))
+    services.wait(lambda _: sum(len(it.steps("handled")) for it in services) == 30, "all").stop()
+    assert "subjects" not in stream.ask("STREAM.INFO.cs", {"subjects_filter": "cs.>"})["state"]
+
+
+def test_an_unreadable_change_reaches_the_handler_only_on_request(unlinked, serve):
+    """A cache would silently go stale, but a mailer may only need the updated fields."""
+    update = {"updatedFields": {"a": 1}, "removedFields": []}
+    event = {"operationType": "update", "documentKey": {"_id": 1}, "updateDescription": update}
+    publish_message(unlinked.nats.url, "cs.users.update.1", json.dumps(event).encode())
+    unlinked.insert([2])
+    serve(unlinked.nats, maxAttempts=2).expect_exit(1, "MONGO_FULL_DOCUMENT").expect([])
+    services = serve(unlinked.nats, acceptUnreadable=True).expect([1, 2])
+    services.reach("handled", action="unreadable", operation="update", updated_fields={"a": 1})
+
+
+@pytest.mark.parametrize("payload", ["event", "debezium", "document"])
+def test_any_message_can_be_decoded(payload, start_stream, serve):
+    """A consumer without a filter also receives markers and dead letters."""
+    stream = start_stream(NATS_PAYLOAD=payload, MONGO_FULL_DOCUMENT_BEFORE_CHANGE="whenAvailable")
+    stream.deployment.db.create_collection("users", changeStreamPreAndPostImages={"enabled": True})
+    fields = {"home": {"city": "Rome"}, "old": 1, "updateDescription": {"removedFields": ["mine"]}}
+    stream.insert([1], **fields)
+    stream.users.update_one({"_id": 1}, {"$set": {"home.city": "Oslo"}, "$unset": {"old": 1}})
+    publish_message(stream.nats.url, "cs_deadletter.users", b"?", {"Mnc-Dead-Letter": "x"})
+    services = serve(stream.nats, user="admin", decodes=True)
+    details = {
+        "previous_document": {"_id": 1, **fields},
+        "updated_fields": {"home.city": "Oslo"},
+        "removed_fields": ["old"],
+    }
+    absent = dict.fromkeys(details)
+    services.reach("handled", operation="", action="none").reach("handled", action="unreadable")
+    for each in services.reach("handled", operation="update"):
+        changes = each.steps(key="1", action="upsert")
+        found = [{name: it[name] for name in details} for it in changes]
+        assert found == [absent, absent if payload == "document" else details], each.name
+        assert [it["sequence"] for it in changes] == [it.stream_seq for it in stream.events()]
+
+
+def test_the_workers_of_the_manual_and_the_readmes_run(unlinked, drivers, tmp_path):
+    """A new user copies one of them first."""
+    manual = (_ROOT / "docs" / "workers.md").read_text()
+    unlinked.insert(["old"])
+    for language, tag in [("python", "python"), ("javascript", "js"), ("go", "go")]:
+        source = manual.partition(f"```{tag}\n")[2].partition("```")[0]
+        assert source in (_ROOT / "clients" / language / "README.md").read_text()
+        assert language != "python" or source in (_ROOT / "README.md").read_text()
+        source = source.replace("nats://127.0.0.1:4222", unlinked.nats.url)
+        command, output = install_program(drivers, language, "mailer", source), tmp_path / language
+        with output.open("wb") as file, subprocess.Popen(command, stdout=file) as run:
+            try:
+                wait = partial(wait_until, timeout_s=TIMEOUT_S, what=language)
+                wait(lambda: _info(unlinked, "mailer").get("num_waiting"))
+                unlinked.insert([language])
+                wait(output.read_text)
+                run.terminate()
+                assert run.wait(TIMEOUT_S) == 0
+            finally:
+                run.kill()
+        assert output.read_text().startswith(f"insert {language} ")
