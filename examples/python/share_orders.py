@@ -1,38 +1,63 @@
 """Consume `orders` with several parallel workers, keeping each document's changes in order.
 
 Usage: share_orders.py URL WORKER WORKERS        WORKER is a number from 0 to WORKERS - 1
+
+Each process has fixed partitions. If any replica may handle any change, use `mnc_client.work`.
 """
 
 import asyncio
 import os
 import sys
+from contextlib import suppress
 
 import nats
 from nats.js.api import ConsumerConfig
 
 # In a checkout, the client needs no installation.
 sys.path.insert(0, os.path.join(os.path.dirname(__file__), "../../clients/python"))
-from mnc_client import read
+from mnc_client import Partitions, PermissionDeniedError, describe, last_sequence, read
 
-PARTITIONS = 8  # as in NATS_SUBJECT
+ASSUMED = Partitions("cs.orders.{partition}.>", 8)  # if no marker names the partitions
 
 
 async def apply(message, payload):
     print(message.subject, message.headers["Nats-Msg-Id"], len(payload), flush=True)
 
 
-async def work(jetstream, partition):
+async def is_unpublished(jetstream):
+    """Return whether to wait until mnc has stored a marker or an order."""
+    known = await describe(jetstream, "cs", "orders")
+    if known.payload:
+        return False
+    keeps_orders = (await jetstream.stream_info("cs")).config.retention == "limits"
+    return keeps_orders and not await last_sequence(jetstream, "cs", known.subject)
+
+
+async def find_partitions(jetstream):
+    with suppress(PermissionDeniedError):
+        while await is_unpublished(jetstream):  # noqa: ASYNC110
+            await asyncio.sleep(1)
+        if partitions := (await describe(jetstream, "cs", "orders")).partitions:
+            return partitions
+    print(f"no marker names the partitions; NATS_SUBJECT must match {ASSUMED}", file=sys.stderr)
+    return ASSUMED
+
+
+async def work(jetstream, partitions, partition):
+    filters = [partitions.filter(partition), partitions.filter(None)]  # the second is for drops
     name = f"orders-{partition}"
     changes = await jetstream.pull_subscribe(
         "",
         durable=name,
         stream="cs",
         config=ConsumerConfig(
-            filter_subjects=[f"cs.orders.{partition}.>", "cs.orders.k:null.>"],
+            filter_subjects=filters,
             max_ack_pending=1,  # one change at a time preserves the order
             ack_wait=10,
         ),
     )
+    if (await changes.consumer_info()).config.filter_subjects != filters:
+        print(f"the consumer {name} was created for another NATS_SUBJECT", file=sys.stderr)
     while True:
         try:
             for message in await changes.fetch(1, timeout=60):
@@ -44,8 +69,9 @@ async def work(jetstream, partition):
 
 async def main(url, worker, workers):
     jetstream = (await nats.connect(url)).jetstream()
-    mine = range(int(worker), PARTITIONS, int(workers))
-    await asyncio.gather(*(work(jetstream, partition) for partition in mine))
+    partitions = await find_partitions(jetstream)
+    mine = range(int(worker), partitions.count, int(workers))
+    await asyncio.gather(*(work(jetstream, partitions, partition) for partition in mine))
 
 
 if len(sys.argv) != 4:

@@ -23,7 +23,7 @@ def test_each_document_is_changed_in_order(deploy, start_own_nats, tmp_path, cha
         nats_server=nats,
         collections=["orders"],
         NATS_STREAM_NAME="cs",
-        NATS_SUBJECT="{stream}.{collection}.{partition:8}.{operation}.{id}",
+        NATS_SUBJECT="{stream}.{collection}.{operation}.{partition:12}.{id}",
     )
     deployment.start_ready()
     example = install_example("python", tmp_path, "share_orders.py")
