@@ -1,5 +1,6 @@
 """A follower that skips other collections' messages returns the same as a filtered consumer."""
 
+import json
 import random
 from contextlib import closing
 
@@ -164,3 +165,39 @@ async def test_no_large_message_is_fetched_behind_a_leaf_node(nursery, start_own
     )
     assert await _read(follower) == _selected(read_messages(leaf.hub.url, "cs"), filters)
     assert leaf.disconnects == 0
+
+
+@pytest.mark.parametrize(("updates", "has_links"), [(5, True), (5, False), (300, True)])
+async def test_a_documents_history_needs_few_other_events(
+    nursery, start_own_nats, monkeypatch, updates, has_links
+):
+    """A busy collection can have gigabytes between two updates of a document."""
+    monkeypatch.setattr(stretches, "SEARCH_BYTES", 1_000_000)
+    url, count, size_bytes = start_own_nats().url, 6000, 1000
+    create_stream(url, "cs")
+    own = sorted(random.Random(0).sample(range(1, count), updates))
+    with closing(Connection(url, _TIMEOUT_S)) as connection:
+        for seq in range(1, count + 1):
+            headers = {"Mnc-Previous": seq - 1} if has_links else {}
+            connection.publish(
+                f"cs.users.update.{0 if seq in own else seq}", bytes(size_bytes), headers
+            )
+        for _ in range(count):
+            connection.receive()
+    session, filters = await _connected(nursery, url), ["cs.users.*.0"]
+    follower = StreamFollower(
+        session,
+        stream="cs",
+        subject_filters=filters,
+        start=1,
+        until_now=True,
+        document_filters=filters,
+    )
+    assert [it[0] for it in await _read(follower)] == own
+    answer = await session.request("$SYS.REQ.ACCOUNT.PING.CONNZ", b"", timeout_s=_TIMEOUT_S)
+    (sent_bytes,) = (
+        it["out_bytes"]
+        for it in json.loads(answer.data)["data"]["connections"]
+        if it.get("name") == "test"
+    )
+    assert updates < sent_bytes / size_bytes < 100 + 4 * updates

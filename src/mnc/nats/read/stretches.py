@@ -17,6 +17,9 @@ last match:
 - If there is neither a link nor a match nearby, as between dead letters, the rest has to be read
   without a filter. That is slow, but lets the stream accept writes between any two messages.
 
+Links connect a collection's events, not a document's. So the events of one document in a busy
+collection are located by `_search_backwards`, which downloads no others.
+
 Messages that other applications have published inside a skipped gap are not found.
 """
 
@@ -56,6 +59,12 @@ _ENDS: Final = 2
 
 _MAX_SUBJECTS: Final = 1000
 """Up to this many subjects of a filter are looked up one by one."""
+
+_BLOCKS_PER_SEARCH: Final = 8
+"""SEARCH_BYTES in blocks. The server reads a whole block to return one of its messages."""
+
+_FEW: Final = 16
+"""So many messages may always be fetched one after another, only to locate others."""
 
 
 class Way(Enum):
@@ -136,10 +145,49 @@ async def _of_subjects(
             ends = {it.stream_seq for it in (first, last) if it.stream_seq >= start}
             found += [Stretch(range(it, it + 1), subject, Way.REQUESTS) for it in ends]
         else:
-            linked = _scope_of(last, subject) or subject  # links connect a whole collection
             begin = max(first.stream_seq, start)
-            found += await _Walk(api, state, linked, begin, last).stretches()
+            if covers(dead_letter_subject(api.stream), subject):
+                found += await _Walk(api, state, subject, begin, last).stretches()
+            else:
+                found += await _of_document(api, state, begin, last)
     return found
+
+
+async def _of_document(
+    api: StreamApi, state: Mapping[str, Any], start: StreamSeq, last: StreamMessage
+) -> Sequence[Stretch]:
+    """Return the stretches of the subject of the event `last`, from `start` up to that event."""
+    step = searchable_messages(state)
+    if collection := _scope_of(last, last.subject):
+        # Links spare the server a search only if most blocks have no event of the collection.
+        blocks = (last.stream_seq - start) * _BLOCKS_PER_SEARCH // step
+        walk = _Walk(api, state, collection, start, last)
+        if stretches := await walk.stretches_if_short(max(blocks, _FEW)):
+            return stretches
+    return await _search_backwards(api, last.subject, range(start, last.stream_seq + 1), step)
+
+
+async def _search_backwards(
+    api: StreamApi, subject: str, seqs: range, step: int
+) -> Sequence[Stretch]:
+    """Return the stretches of a subject without wildcards, whose last message ends `seqs`.
+
+    A search has no upper bound. But the server keeps a block's index in memory for two minutes
+    after using it. So if each search starts `step` messages before the previous one, it reads only
+    those from disk, and the stream accepts writes in between.
+    """
+    found = list[range]()
+    for stop in range(seqs.stop, seqs.start, -step):
+        begin = max(stop - step, seqs.start)
+        for _ in range(_FEW):
+            match = await _next(api, subject, begin) if begin < stop else None
+            if match is None or match.stream_seq >= stop:
+                break
+            begin = match.stream_seq + 1
+            found.append(range(match.stream_seq, begin))
+        else:  # the matches are close together, so many can be requested at once
+            found.append(range(begin, stop))
+    return [Stretch(it, subject, Way.REQUESTS) for it in found if it]
 
 
 async def oldest_after_expiry(api: StreamApi, subject: str) -> StreamMessage | None:
@@ -190,6 +238,15 @@ class _Walk:
             pass
         self._end_stretch()
         return self._stretches
+
+    async def stretches_if_short(self, max_messages: int) -> Sequence[Stretch] | None:
+        """Like `stretches`, but give up once they span more than `max_messages`."""
+        while await self._go_back():
+            if self._covered > max_messages:
+                return None
+        self._end_stretch()
+        is_short = sum(len(it.seqs) for it in self._stretches) <= max_messages
+        return self._stretches if is_short else None
 
     async def first_if_quiet(self) -> StreamMessage | None:
         """Return the first match if a short walk shows that its predecessor precedes `start`."""
