@@ -22,7 +22,7 @@ from mnc.config import Settings, load_settings
 from mnc.encode.dead_letter import CAUSE_HEADER
 from mnc.encode.document_id import ids_written_as
 from mnc.encode.subject import StreamSubjects, all_events
-from mnc.errors import ConfigError, SinkError, StreamMissingError
+from mnc.errors import ConfigError, SinkError, SinkUnavailableError, StreamMissingError
 from mnc.model import StreamSeq
 from mnc.nats.buckets.complete_messages import CompleteMessages
 from mnc.nats.config.stream_config import disjoint
@@ -94,7 +94,8 @@ def tail(
     subjects = settings.subjects_of(stream)
     filters: Sequence[str] = all_events(stream)
     # Only old events can have the subjects of an earlier NATS_SUBJECT.
-    found = () if start is None else trio.run(_find, settings, subjects, collection, document_id)
+    find = partial(_find, settings, subjects, collection, document_id, waits=until_now)
+    found = () if start is None else trio.run(find)
     mixed = [history for history in found if history.is_mixed]
     dead_letters: Sequence[str] = ()
     of_document: Sequence[str] = ()
@@ -171,25 +172,40 @@ async def _notice(sentence: str) -> None:
 
 
 async def _find(
-    settings: Settings, subjects: StreamSubjects, collection: str | None, document_id: str | None
+    settings: Settings,
+    subjects: StreamSubjects,
+    collection: str | None,
+    document_id: str | None,
+    *,
+    waits: bool,
 ) -> Sequence[History]:
     """Return the history of `collection`, or else all mixed histories; none if NATS can't tell.
 
     A filter that is built from the current subjects would miss events under earlier settings.
+    With `waits`, an outage of NATS is waited out, so that a complete history is printed or none.
     """
-    found: Sequence[History] = ()
-    if collection is None and document_id is None:
-        return found
-    try:
-        async with connected_stream(settings, "mnc tail", _ANSWER_S) as api:
-            if collection is None:
-                found = await find_mixed_histories(api, subjects)
-            else:
-                found = [await find_history(api, subjects, collection)]
-    except* StreamMissingError:
-        pass  # `next_events` waits until the stream exists
-    except* SinkError:
-        tell("the markers can't be read, so events under an earlier NATS_SUBJECT are omitted")
+    found: Sequence[History] | None = () if collection is None and document_id is None else None
+    has_told = False
+    while found is None:
+        try:
+            async with connected_stream(settings, "mnc tail", _ANSWER_S) as api:
+                if collection is None:
+                    found = await find_mixed_histories(api, subjects)
+                else:
+                    found = [await find_history(api, subjects, collection)]
+        except* StreamMissingError:
+            found = ()  # `next_events` waits until the stream exists
+        except* SinkError as errors:
+            if not (waits and errors.subgroup(SinkUnavailableError)):
+                tell(
+                    "the markers can't be read, so events under an earlier NATS_SUBJECT are omitted"
+                )
+                found = ()
+            elif not has_told:
+                tell(f"waiting: {errors.exceptions[0]}")
+                has_told = True
+        if found is None:
+            await trio.sleep(1)
     return found
 
 

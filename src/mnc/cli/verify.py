@@ -190,7 +190,9 @@ class _Comparison:
             )
 
         def dead_letters() -> MessageSource:
-            found = follower(subject_filters=history.dead_letter_filters, start=StreamSeq(1))
+            found = follower(
+                subject_filters=history.dead_letter_filters, start=StreamSeq(1), until_now=True
+            )
             return SelectedMessages(found, history.has_dead_letter)
 
         requests = MongoRequests.of(settings, self._mongo)

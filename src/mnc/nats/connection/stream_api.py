@@ -24,6 +24,7 @@ from mnc.model import StreamSeq
 from mnc.nats.connection.failures import (
     MESSAGE_NOT_FOUND,
     WRONG_STREAM,
+    check_leader,
     error_code,
     parse_reply,
     raise_error,
@@ -143,14 +144,43 @@ class StreamApi:
         except StreamMissingError:
             return None
 
+    async def leader_info(self, body: object = None) -> dict[str, Any]:
+        """Return the answer of the stream's leader to STREAM.INFO. Raises like `ask`.
+
+        A replica answers too if it knows no leader, or has just started. It describes its own copy,
+        which may lack any number of messages.
+        """
+        replies = list[dict[str, Any]]()
+
+        def accepts(answer: Msg) -> bool:
+            try:
+                replies.append(parse_reply(answer.data))
+            except OutcomeUnknownError:  # such as "no responders", which `request` reports
+                return True
+            return _is_from_leader(replies[-1])
+
+        subject, payload = f"$JS.API.STREAM.INFO.{self.stream}", to_json(body) if body else b""
+        try:
+            answer = await self.session.request(
+                subject, payload, timeout_s=self._timeout_s, accepts=accepts
+            )
+            return self._checked(answer)
+        except OutcomeUnknownError as error:
+            for reply in replies:
+                check_leader(reply)
+            raise SinkUnavailableError(error.message) from error
+
     async def subjects(self, matching: str) -> Mapping[str, int]:
         """Return the number of messages on each matching subject; empty without a stream."""
-        info = await self.info({"subjects_filter": matching}) or {"state": {}}
+        try:
+            info = await self.leader_info({"subjects_filter": matching})
+        except StreamMissingError:
+            return {}
         return info["state"].get("subjects") or {}
 
     async def last_seq(self) -> StreamSeq:
         """Return the stream's last sequence number, even if that message was removed."""
-        return StreamSeq((await self.ask("STREAM.INFO"))["state"]["last_seq"])
+        return StreamSeq((await self.leader_info())["state"]["last_seq"])
 
     async def message(self, stream_seq: StreamSeq) -> StreamMessage | None:
         """Return the message with this sequence number, or None. Use it for small messages only."""
@@ -262,6 +292,16 @@ async def read_account(
     if (code := error_code(reply)) is not None:
         raise SinkUnavailableError(f"JetStream doesn't describe the account (code {code})")
     return reply
+
+
+def replicas_in(info: Mapping[str, Any]) -> Sequence[str]:
+    """Return the servers with a copy of a stream, except for the one that answered STREAM.INFO."""
+    return [it["name"] for it in (info.get("cluster") or {}).get("replicas") or ()]
+
+
+def _is_from_leader(info: Mapping[str, Any]) -> bool:
+    others = replicas_in(info)
+    return not others or info["cluster"].get("leader", "") not in {"", *others}
 
 
 def is_delete_marker(headers: Mapping[str, str]) -> bool:

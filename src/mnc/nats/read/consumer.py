@@ -6,11 +6,15 @@ from typing import Any, Final, Literal, Self
 import trio
 from nats.aio.msg import Msg
 
-from mnc.errors import SinkRefusedError
 from mnc.model import StreamSeq
-from mnc.nats.connection.failures import NO_TIER
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage
-from mnc.nats.read.pull import MAX_WAIT_S, delivered_message, pull, wait_until_reachable
+from mnc.nats.read.pull import (
+    MAX_WAIT_S,
+    create_consumer,
+    delivered_message,
+    pull,
+    wait_until_reachable,
+)
 
 _BATCH_MESSAGES: Final = 1000
 """The most messages in a pull request. The server may allow fewer (`max_request_batch`)."""
@@ -27,14 +31,15 @@ doesn't take its messages within `write_deadline`, which is ten seconds by defau
 
 _NS: Final = 1_000_000_000
 
-_INACTIVE_NS: Final = 30 * _NS
+_INACTIVE_S: Final = 30.0
 """The consumer's `inactive_threshold`, unless the stream's limit is lower."""
 
 End = Literal["full", "no more", "too large", "broken"]
 """Why a batch has ended.
 
 "too large" means that the next message exceeds the remaining `max_bytes`. After "broken", later
-messages may have been missed, so the reader has to be replaced.
+messages may have been missed, so the reader has to be replaced. "no more" only describes the copy
+of the consumer's server; see `mnc.nats.read.stream_end`.
 """
 
 
@@ -72,27 +77,14 @@ class Consumer:
 
         With `waits`, `read` waits up to a second for a message, rather than return none at once.
         """
-        limits = info["config"].get("consumer_limits") or {}
-        inactive_ns = min(limits.get("inactive_threshold") or _INACTIVE_NS, _INACTIVE_NS)
-        config = {
-            "deliver_policy": "by_start_sequence",
-            "opt_start_seq": start,
-            "filter_subjects": filters,
-            "ack_policy": "none",
-            "headers_only": headers_only,
-            "inactive_threshold": inactive_ns,
-            "mem_storage": True,
-            "num_replicas": 1,
-        }
-        request = {"stream_name": api.stream, "config": config}
-        try:
-            created = await api.query("CONSUMER.CREATE", request)
-        except SinkRefusedError as error:
-            if error.code != NO_TIER:
-                raise
-            # A consumer's own replicas select its tier, and the account has that of the stream.
-            config["num_replicas"] = info["config"]["num_replicas"]
-            created = await api.query("CONSUMER.CREATE", request)
+        created = await create_consumer(
+            api,
+            info,
+            filters=filters,
+            start=start,
+            headers_only=headers_only,
+            inactive_s=_INACTIVE_S,
+        )
         await wait_until_reachable(api.session, created)
         return cls(api, created, start=start, waits=waits)
 
@@ -110,6 +102,9 @@ class Consumer:
             messages, end = await self._pull(1)
         if is_at_limit:
             self._batch_bytes = _next_batch_bytes(self._batch_bytes, trio.current_time() - began_at)
+        # On a replica that lacks the start, nats-server 2.10 begins at the end of its own copy.
+        if messages and messages[0].stream_seq < self.next_seq:
+            messages = [it for it in messages if it.stream_seq >= self.next_seq]
         if messages:
             self.next_seq = StreamSeq(messages[-1].stream_seq + 1)
         return messages, end

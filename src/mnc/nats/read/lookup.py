@@ -35,8 +35,8 @@ from mnc.errors import (
 )
 from mnc.model import NO_MESSAGE, StreamSeq
 from mnc.nats.connection.failures import CONSUMERS_FULL
-from mnc.nats.connection.stream_api import StreamApi, StreamMessage, is_delete_marker
-from mnc.nats.read.pull import delivered_message, pull, wait_until_reachable
+from mnc.nats.connection.stream_api import StreamApi, StreamMessage, is_delete_marker, replicas_in
+from mnc.nats.read.pull import create_consumer, delivered_message, pull, wait_until_reachable
 from mnc.nats.read.stream_gauge import Place, StreamGauge
 
 LARGE_BYTES: Final = 64 * 1024
@@ -59,7 +59,8 @@ _SEARCHED_AT_ONCE: Final = 8
 _CONSUMER_LIFE_S: Final = 3.0
 """How long the server keeps an unused consumer. Deleting it would need another permission."""
 
-_NS: Final = 1_000_000_000
+_PLACEMENTS_PER_SERVER: Final = 12
+"""NATS places consumers at random. So many all miss the leader in under 1 of 100,000 cases."""
 
 
 class _Risk(Enum):
@@ -108,16 +109,19 @@ class MessageLookup:
         *,
         is_exclusive: bool = False,
         is_optional: bool = False,
+        prefers_consumers: bool = False,
         gauge: StreamGauge | None = None,
     ) -> None:
         """`is_exclusive` means that nobody else is expected to publish to the searched subjects.
 
-        Such a caller always gets the current state of the stream's leader. Other callers may get
-        the state of an up-to-date replica, which can be milliseconds behind.
+        Such a caller needs fewer consumers, because no new message can surprise it.
 
         `is_optional` is for a caller that can do without an answer. Such a caller gets
         SinkRefusedError instead of a lookup that might disconnect a leaf node.
+
+        `prefers_consumers` is for a NATS user without the permission for `STREAM.MSG.GET`.
         """
+        self._prefers_consumers = prefers_consumers
         self._is_optional = is_optional
         self.api = api
         self.gauge = gauge or StreamGauge(api)
@@ -194,7 +198,7 @@ class MessageLookup:
         return after == NO_MESSAGE or not self.gauge.is_far(Place(after))
 
     async def last_seqs(self, subjects: Sequence[str]) -> dict[str, StreamSeq]:
-        """Return the sequence number of each subject's last message, or 0, for a publisher."""
+        """Return the number of each subject's last message, even a delete marker, or 0."""
         found = await self._find_all([_Query(subject, None, _Risk.LOW) for subject in subjects])
         return {
             subject: NO_MESSAGE if last is None else last.stream_seq
@@ -220,7 +224,7 @@ class MessageLookup:
             return await self.api.message(message.stream_seq)
         async with self._large_payload:
             query = _Query(message.subject, message.stream_seq)
-            found = await self._consume(query, await self._info(), headers_only=False)
+            found = await self._consume(query, await self.api.leader_info(), headers_only=False)
         return found if found is not None and found.stream_seq == message.stream_seq else None
 
     # --- searching backwards ----------------------------------------------------------------------
@@ -269,6 +273,8 @@ class MessageLookup:
         now = trio.current_time()
         if now < self._without_consumers_until:
             return False
+        if self._prefers_consumers:
+            return True
         if self.api.session.is_remote and (
             risk is _Risk.UNKNOWN or not self._is_exclusive or now < self._dangerous_until
         ):
@@ -335,7 +341,7 @@ class MessageLookup:
     ) -> Mapping[_Query, StreamMessage | None]:
         """Answer queries through consumers. The caller must read unanswered queries directly."""
         found: dict[_Query, StreamMessage | None] = {}
-        info = await self._info()
+        info = await self.api.leader_info()
 
         async def consume(query: _Query) -> None:
             found[query] = await self._consume(query, info, headers_only=True)
@@ -355,21 +361,37 @@ class MessageLookup:
 
     # --- temporary consumers ----------------------------------------------------------------------
 
-    async def _info(self) -> Mapping[str, Any]:
-        return await self.api.ask("STREAM.INFO")
-
     async def _consume(
         self, query: _Query, info: Mapping[str, Any], *, headers_only: bool
     ) -> StreamMessage | None:
-        """Answer a query through a consumer. `info` is a recent answer to STREAM.INFO."""
-        consumer = await self._create_consumer(query, info, headers_only=headers_only)
-        found = None
-        if consumer["num_pending"]:
-            await wait_until_reachable(self.api.session, consumer)
-            found = await self._pull_one(consumer["name"])
-        if self._is_current(consumer, info) or (found is not None and query.start is not None):
-            return found
-        # The consumer runs on a replica, which may lack the last messages. So ask the leader.
+        """Answer a query through a consumer. `info` is the leader's recent STREAM.INFO.
+
+        A replica may lack the last messages, so its word that there is no later one doesn't count.
+        """
+        replicas = replicas_in(info)
+        for _ in range(_PLACEMENTS_PER_SERVER * (len(replicas) + 1)):
+            consumer = await self._create_consumer(query, info, headers_only=headers_only)
+            found = None
+            if consumer["num_pending"]:
+                await wait_until_reachable(self.api.session, consumer)
+                found = await self._pull_one(consumer["name"])
+            if not replicas or (found is not None and query.start is not None):
+                return found
+            if self._is_exclusive:  # even the leader may have changed since `info`
+                return await self._confirmed(query, found)
+            # Asking the leader directly could fetch a large message that was just published.
+            is_on_leader = consumer.get("cluster", {}).get("leader") == info["cluster"]["leader"]
+            if is_on_leader or (
+                found is not None and found.stream_seq >= info["state"]["last_seq"]
+            ):
+                return found
+        raise SinkUnavailableError(
+            f"NATS places no consumer on the leader of stream {self.api.stream}",
+            remedy="check that all of its servers are running",
+        )
+
+    async def _confirmed(self, query: _Query, found: StreamMessage | None) -> StreamMessage | None:
+        """Return what a replica has `found`, or the leader's answer if it has a later message."""
         start = (query.start or 1) if found is None else found.stream_seq + 1
         (later,) = await self.api.messages([query._replace(start=start).request])
         if later is None or query.start is not None:
@@ -377,39 +399,22 @@ class MessageLookup:
         (last,) = await self.api.messages([query.request])
         return last
 
-    def _is_current(self, consumer: Mapping[str, Any], info: Mapping[str, Any]) -> bool:
-        """Return whether a consumer runs on a server whose copy of the stream is recent enough."""
-        cluster, host = info.get("cluster") or {}, (consumer.get("cluster") or {}).get("leader")
-        replicas = cluster.get("replicas") or ()
-        if not replicas:
-            return True
-        if self._is_exclusive:  # even the leader may have changed since `info`
-            return False
-        current = [it["name"] for it in replicas if it.get("current")]
-        return host in {cluster.get("leader"), *current}
-
     async def _create_consumer(
         self, query: _Query, info: Mapping[str, Any], *, headers_only: bool
     ) -> Mapping[str, Any]:
-        life_ns = int(_CONSUMER_LIFE_S * _NS)
-        limits = info["config"].get("consumer_limits") or {}
-        config: dict[str, object] = {
-            "deliver_policy": "last",
-            "filter_subjects": [query.subject],
-            "ack_policy": "none",
-            "headers_only": headers_only,
-            "inactive_threshold": min(limits.get("inactive_threshold") or life_ns, life_ns),
-            "mem_storage": True,
-            "num_replicas": 1,
-        }
-        if query.start is not None:
-            config |= {"deliver_policy": "by_start_sequence", "opt_start_seq": query.start}
-        body = {"stream_name": self.api.stream, "config": config}
         while True:
             try:
-                consumer = await self.api.ask("CONSUMER.CREATE", body, explain=self._denial)
+                consumer = await create_consumer(
+                    self.api,
+                    info,
+                    filters=[query.subject],
+                    start=query.start,
+                    headers_only=headers_only,
+                    inactive_s=_CONSUMER_LIFE_S,
+                )
             except SinkRefusedError as error:
-                if error.code != CONSUMERS_FULL or not self.api.session.is_remote:
+                is_needed = self.api.session.is_remote or self._prefers_consumers
+                if error.code != CONSUMERS_FULL or not is_needed:
                     raise
                 # Earlier lookups leave consumers behind, which may have used up the limit.
                 await trio.sleep(1)
@@ -418,12 +423,6 @@ class MessageLookup:
             else:
                 self._consumed_at = trio.current_time()
                 return consumer
-
-    async def _denial(self) -> SinkError | None:
-        """Return why a consumer isn't created, if the permission is missing."""
-        subject = f"$JS.API.CONSUMER.CREATE.{self.api.stream}"
-        is_denied = self.api.session.is_denied(subject, within_s=_REMEMBERED_S)
-        return SinkRefusedError("NATS denies creating a consumer") if is_denied else None
 
     async def _pull_one(self, consumer: str) -> StreamMessage:
         request = {"batch": 1, "no_wait": True}

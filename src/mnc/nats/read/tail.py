@@ -24,10 +24,11 @@ from mnc.errors import SinkError, SinkRefusedError, SinkUnavailableError, Stream
 from mnc.model import StreamSeq
 from mnc.nats.config.subject_transform import SubjectTransform
 from mnc.nats.connection.session import NatsSession
-from mnc.nats.connection.stream_api import StreamApi, StreamMessage, is_delete_marker
+from mnc.nats.connection.stream_api import StreamApi, StreamMessage, is_delete_marker, replicas_in
 from mnc.nats.read.backlog import Backlog
 from mnc.nats.read.consumer import Consumer
 from mnc.nats.read.pull import MAX_WAIT_S
+from mnc.nats.read.stream_end import StreamEnd
 from mnc.nats.read.stretches import EVERYTHING, Stretch, find_stretches, is_large
 
 _NEXT_CONSUMER = Backoff(first_s=0.1, max_s=30.0)
@@ -50,7 +51,10 @@ class MessageSource(Protocol):
 
     @property
     def is_at_end(self) -> bool:
-        """Whether the last batch reached the end of the stream at the time it was read."""
+        """Whether the last batch reached the end of the stream at the time it was read.
+
+        A source that waits for new messages of a replicated stream never claims that.
+        """
         ...
 
     async def next_batch(self) -> Sequence[StreamMessage]:
@@ -88,6 +92,7 @@ class StreamFollower:
 
     def __post_init__(self) -> None:
         self._api = StreamApi(self.session, stream=self.stream)
+        self._stream_end = StreamEnd(self._api)
         self._next_seq = self.start
         self._end = math.inf
         """The last sequence number to return."""
@@ -113,7 +118,7 @@ class StreamFollower:
         Without this call, the first `next_batch` fixes the position. Raises like `next_batch`.
         """
         try:
-            info = await self._api.query("STREAM.INFO")
+            info = await self._api.leader_info()
         except StreamMissingError:
             if self._next_seq is None or self._created is not None:
                 self._next_seq, self._created = _FIRST, None  # a recreated stream starts again at 1
@@ -138,7 +143,7 @@ class StreamFollower:
             raise
         # An empty batch would look like progress, so a caller that reads to the end would never
         # time out.
-        if self._useless > _MAX_USELESS and (self.until_now or not self.waits):
+        if self._useless > _MAX_USELESS and not self._is_live:
             raise self._failure or SinkUnavailableError(
                 f"stream {self.stream} can't be read: its consumers end before they deliver",
                 remedy="check that all of its replicas are current",
@@ -162,6 +167,10 @@ class StreamFollower:
                 return []
             reader = await self._new_reader()
         messages, end = await reader.read(self.max_messages)
+        is_in_doubt = end == "no more" and replicas_in(self._info) and reader.next_seq <= self._end
+        if is_in_doubt and not self._is_live:
+            end = await self._stream_end.check(self._stored_at(), reader.next_seq)
+            is_in_doubt = False
         if end == "no more" or reader.next_seq != self._next_seq:
             self._useless, self._next_consumer_at, self._failure = 0, -math.inf, None
         self._next_seq = reader.next_seq
@@ -169,7 +178,7 @@ class StreamFollower:
             self._caught_up_at = self._opened_at
         elif end != "broken":
             self._reader = reader
-        self.is_at_end = end == "no more" or self._is_after_end()
+        self.is_at_end = (end == "no more" and not is_in_doubt) or self._is_after_end()
         return [
             self._as_sent(message)
             for message in messages
@@ -177,6 +186,11 @@ class StreamFollower:
             and self._selected.fullmatch(message.subject)
             and not is_delete_marker(message.headers)
         ]
+
+    @property
+    def _is_live(self) -> bool:
+        """Whether the caller waits for new messages, so that a lagging replica only delays it."""
+        return self.waits and not self.until_now
 
     def _is_after_end(self) -> bool:
         return self._next_seq is not None and self._next_seq > self._end
@@ -202,7 +216,7 @@ class StreamFollower:
             filters=filters,
             start=start,
             headers_only=self.headers_only,
-            waits=self.waits and not self.until_now,
+            waits=self._is_live,
         )
 
     def _is_behind(self, start: StreamSeq) -> bool:
