@@ -8,6 +8,7 @@ import trio
 from tests.contract.conftest import OLD
 from tests.fakes.values import token
 from tests.support.jetstream import ask_jetstream, change_stream, read_messages
+from tests.support.nats_reader import request
 
 from mnc.errors import SinkRefusedError, SinkUnavailableError, StreamFullError
 from mnc.nats.buckets.kv_bucket import KvBucket
@@ -115,6 +116,22 @@ async def test_documents_are_removed_at_a_boundary(version, start_own_nats, nurs
     gone = "PURGE" if version == "2.10.26" else "1h"
     await it.wait_for({"early": gone, "1": gone, "2": "", "3": "DEL", "=gone": "DEL"})
     assert [key for key, _ in it.messages()].count("1") == 1
+
+
+@_ON_ALL
+async def test_a_watcher_of_two_keys_misses_nothing_when_one_is_removed(
+    version, start_own_nats, nursery
+):
+    """Before nats-server 2.15.1, a rollup of one key would move the watcher past the other."""
+    it = await _begin(server := start_own_nats(version=version), nursery)
+    await it.bucket.ensure(_FORM)
+    config = {"durable_name": "watcher", "filter_subjects": ["$KV.users.1", "$KV.users.2"]}
+    await _ask(server, "CONSUMER.CREATE.KV_users.watcher", stream_name="KV_users", config=config)
+    for operation, key in (("insert", 1), ("drop", "all"), ("insert", 2)):
+        await it.publish(operation, key)
+    await it.wait_copied(3)
+    assert await it.bucket.remove_before((await it.bucket.boundaries()).oldest) == 1
+    assert request(server.url, "$JS.API.CONSUMER.MSG.NEXT.KV_users.watcher", b"1") == b'{"_id":1}'
 
 
 async def test_deletions_expire(start_own_nats, nursery):

@@ -75,7 +75,7 @@ async def test_fencing_can_be_required(unready, connect):
     port = await connect(unready.port_url, unready.name, require_fencing=True)
     with pytest.raises(SinkRefusedError) as caught:
         await port.ensure()
-    assert "nats-server 2.14.4" in caught.value.remedy or "--allow-batch" in caught.value.remedy
+    assert "nats-server 2.15.1" in caught.value.remedy or "--allow-batch" in caught.value.remedy
     assert port.mode is None
 
 

@@ -2,13 +2,11 @@
 
 import sys
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Mapping, Sequence
-from collections.abc import Set as AbstractSet
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from functools import partial
-from itertools import accumulate, chain, takewhile
+from itertools import accumulate, chain
 from typing import Final, NamedTuple, Self
 
 import click
@@ -20,7 +18,6 @@ from mnc.cli.nats_connection import connected_stream
 from mnc.cli.options import collection_option, timeout_option
 from mnc.cli.output import print_json, print_line, print_row, tell
 from mnc.cli.requests import Request, carry_out
-from mnc.concurrency.fan_out import for_each
 from mnc.config import Settings
 from mnc.encode.bson_json import to_extended_json
 from mnc.encode.dead_letter import ERROR_HEADER, SUBJECT_HEADER
@@ -31,7 +28,8 @@ from mnc.json_text import to_json
 from mnc.model import BRACKETS, DOCUMENT_OPERATIONS, StreamSeq
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.read.documents import MongoDocuments
-from mnc.nats.connection.stream_api import StreamApi, StreamMessage, discard_all, is_delete_marker
+from mnc.nats import removal
+from mnc.nats.connection.stream_api import StreamApi, StreamMessage, is_delete_marker
 from mnc.nats.markers.history import (
     History,
     database_of,
@@ -40,7 +38,6 @@ from mnc.nats.markers.history import (
     present_key,
 )
 from mnc.nats.read.lookup import MessageLookup, omitted_bytes
-from mnc.nats.read.stretches import is_large, searchable_messages
 from mnc.nats.read.tail import StreamFollower
 from mnc.quoting import collection_argument, printable, shell_word
 from mnc.tail.parsing import (
@@ -62,9 +59,6 @@ _IDS_BYTES: Final = 1024 * 1024
 
 _QUERY_CHARS: Final = 8 * _IDS_BYTES
 """An upper bound for the query with these ids, even if each character has to be escaped."""
-
-_PURGE_THRESHOLD: Final = 100
-"""Purge if a subject has this many dead letters to remove, rather than delete each."""
 
 _COLUMNS = ("seq", "time", "collection", "id", "cause", "explanation")
 _collection_option = collection_option("Only the dead letters of this collection.")
@@ -170,6 +164,10 @@ def _history(settings: Settings, collection: str) -> History:
     return History.assumed(settings.subjects_of(settings.nats_stream_name), collection)
 
 
+def _filters(api: StreamApi, history: History | None) -> Sequence[str]:
+    return history.dead_letter_filters if history else [dead_letter_subject(api.stream)]
+
+
 async def _batches(
     api: StreamApi, history: History | None, *, after: int = 0
 ) -> AsyncIterator[Sequence[StreamMessage]]:
@@ -180,9 +178,7 @@ async def _batches(
     follower = StreamFollower(
         api.session,
         stream=api.stream,
-        subject_filters=history.dead_letter_filters
-        if history
-        else [dead_letter_subject(api.stream)],
+        subject_filters=_filters(api, history),
         start=StreamSeq(after + 1),
         until_now=True,
     )
@@ -190,10 +186,32 @@ async def _batches(
         yield await follower.next_batch()
 
 
+async def _visit(
+    api: StreamApi, history: History | None, note: Callable[[StreamMessage], None]
+) -> None:
+    """Call `note` at least once with each dead letter of `_batches`, even without a consumer."""
+    try:
+        async for messages in _batches(api, history):
+            for message in messages:
+                note(message)
+    except SinkRefusedError:  # the user may lack the permission to create a consumer
+        lookup, last = MessageLookup(api), await api.last_seq()
+        for subject in _filters(api, history):
+            start = 1
+            while (found := await lookup.first(subject, start)) and found.stream_seq <= last:
+                start = found.stream_seq + 1
+                if is_delete_marker(found.headers):
+                    continue
+                # Unlike `lookup.whole`, this needs no consumer for a large payload.
+                whole = await api.message(found.stream_seq) if omitted_bytes(found) else found
+                if whole is not None:
+                    note(whole)
+
+
 async def _find(
     settings: Settings, collection: str | None, timeout_s: float, after: int = 0
 ) -> tuple[Sequence["_Letter"], dict[StreamSeq, str], StreamSeq]:
-    """Return the dead letters past `after`, `present` for `_remove`, and the last sequence."""
+    """Return the dead letters past `after`, `present` for `_retry`, and the last sequence."""
     letters, present, home = list[_Letter](), dict[StreamSeq, str](), settings.mongo_database
     read = settings.subjects_of(settings.nats_stream_name).read
     async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
@@ -248,6 +266,7 @@ async def _discard_named(
 ) -> int:
     """Remove these messages if all are dead letters, and of the collection with this `history`."""
     lookup, beginning = MessageLookup(api), dead_letter_subject(api.stream).removesuffix("*")
+    found = dict[StreamSeq, str]()
     for stream_seq in stream_seqs:
         message = await lookup.at(stream_seq)
         if message is None or not message.subject.startswith(beginning):
@@ -263,22 +282,21 @@ async def _discard_named(
                 f"nothing was removed: message {stream_seq} is a dead letter of another collection",
                 remedy="check the number with `mnc dead-letters`, or omit --collection",
             )
-    for stream_seq in stream_seqs:
-        await api.delete(stream_seq)
+        found[stream_seq] = message.subject
+    await removal.delete(api, found)
     return len(stream_seqs)
 
 
 async def _discard_all(api: StreamApi) -> int:
     """Remove the dead letters of all collections; return how many."""
-    if is_large((await api.ask("STREAM.INFO"))["state"]):
-        with suppress(SinkRefusedError):  # the user may lack the permission to create a consumer
-            present = {
-                it.stream_seq: it.subject async for batch in _batches(api, None) for it in batch
-            }
-            stream_seqs = set(present)
-            await _remove(api, stream_seqs, present, purge_threshold=1)
-            return len(stream_seqs)
-    return await discard_all(api)
+    present = dict[StreamSeq, str]()
+    try:
+        await _visit(api, None, lambda it: present.update({it.stream_seq: it.subject}))
+    except SinkRefusedError:  # the user may purge, but not read
+        subjects = await api.subjects(dead_letter_subject(api.stream))
+        return await removal.purge(api, dict.fromkeys(subjects, await api.last_seq()))
+    await removal.remove(api, present.keys(), present)
+    return len(present)
 
 
 async def _discard_collection(api: StreamApi, history: History) -> int:
@@ -290,29 +308,14 @@ async def _discard_collection(api: StreamApi, history: History) -> int:
         if history.has_dead_letter(message):
             databases[message.stream_seq] = database_of(message)
 
-    try:
-        async for messages in _batches(api, history):
-            for message in messages:
-                note(message)
-    except SinkRefusedError:  # the user may lack the permission to create a consumer
-        lookup, last = MessageLookup(api), await api.last_seq()
-        for subject in history.dead_letter_filters:
-            start = 1
-            while (found := await lookup.first(subject, start)) and found.stream_seq <= last:
-                start = found.stream_seq + 1
-                if is_delete_marker(found.headers):
-                    continue
-                # Unlike `lookup.whole`, this needs no consumer for a large payload.
-                whole = await api.message(found.stream_seq) if omitted_bytes(found) else found
-                if whole is not None:
-                    note(whole)
+    await _visit(api, history, note)
     names = sorted(f"{it}.{history.collection}" for it in set(databases.values()) if it)
     if not history.namespace.database and len(names) > 1:
         raise SinkRefusedError(
             f"nothing was removed: there are dead letters of {printable(', '.join(names))}",
             remedy="set MONGO_URI, or write --collection DATABASE.NAME",
         )
-    await _remove(api, databases.keys(), present, purge_threshold=1)
+    await removal.remove(api, databases.keys(), present)
     return len(databases)
 
 
@@ -402,13 +405,15 @@ async def _retry(
 ) -> None:
     """Retry a batch of dead letters, and add the outcomes to `retried`.
 
-    `present` maps the sequence numbers of all dead letters to their subjects; see `_remove`.
+    `present` maps the sequence numbers of all dead letters to their subjects, and is updated.
     """
     published = await _publish(settings, letters)
     gone = [it for it in letters if it.stream_seq not in published]
     async with connected_stream(settings, "mnc dead-letters", timeout_s) as api:
         removed = published | await _outdated(settings, api, gone)
-        await _remove(api, removed, present)
+        await removal.remove(api, removed, present)
+    for stream_seq in removed:
+        del present[stream_seq]
     for letter in letters:
         of_collection = retried[letter.collection]
         of_collection.is_published |= letter.stream_seq in published
@@ -458,51 +463,6 @@ async def _outdated(
         )
         outdated |= {it.stream_seq for it in own if last_seqs.get(it.token, 0) > it.stream_seq}
     return outdated
-
-
-async def _remove(
-    api: StreamApi,
-    stream_seqs: AbstractSet[StreamSeq],
-    present: dict[StreamSeq, str],
-    *,
-    purge_threshold: int = _PURGE_THRESHOLD,
-) -> None:
-    """Remove the dead letters `stream_seqs` from the stream and from `present`.
-
-    `present` maps sequence numbers to subjects, in stream order. It must have all dead letters on
-    these subjects, including those of other databases.
-    """
-    if not stream_seqs:
-        return
-    state = (await api.ask("STREAM.INFO"))["state"]
-    by_subject = defaultdict[str, list[StreamSeq]](list)
-    for stream_seq, subject in present.items():
-        by_subject[subject].append(stream_seq)
-    for subject, stored in by_subject.items():
-        # A purge removes all of a subject's messages up to a sequence number, so it can only be
-        # used up to the first dead letter that is kept.
-        oldest = list(takewhile(stream_seqs.__contains__, stored))
-        if oldest:
-            ways = [partial(_delete, api, oldest), partial(_purge, api, subject, oldest[-1])]
-            # A purge reads everything between the subject's first and last message, while the
-            # stream accepts no writes.
-            is_near = not is_large(state) or stored[-1] - stored[0] <= searchable_messages(state)
-            better, other = ways[::-1] if is_near and len(oldest) >= purge_threshold else ways
-            try:
-                await better()
-            except SinkRefusedError:  # the user or the stream may allow only one of the two
-                await other()
-        await _delete(api, [it for it in stored[len(oldest) :] if it in stream_seqs])
-    for stream_seq in stream_seqs:
-        del present[stream_seq]
-
-
-async def _delete(api: StreamApi, stream_seqs: Sequence[StreamSeq]) -> None:
-    await for_each(stream_seqs, api.delete)
-
-
-async def _purge(api: StreamApi, subject: str, last: StreamSeq) -> None:
-    await api.ask("STREAM.PURGE", {"filter": subject, "seq": last + 1})
 
 
 def _why_kept(collection: str, settings: Settings) -> str:

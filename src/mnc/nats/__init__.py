@@ -5,6 +5,7 @@ Each part imports only those below it.
 | Part | Contents |
 | --- | --- |
 | `stream` | `JetStream`, through which lanes use one stream of events |
+| `removal` | removing dead letters without disturbing consumers |
 | `writers` | storing a collection's batches, in any publishing mode |
 | `buckets` | key-value buckets, and large payloads |
 | `markers` | finding a collection's position, and maintaining its marker |

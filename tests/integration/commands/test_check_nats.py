@@ -103,7 +103,7 @@ def test_publishing_without_batches_is_a_warning(settings, start_own_nats, versi
     assert checked.code == 0, checked.stdout
     assert checked.level("NATS", "publishing") == "warning"
     assert checked.level("NATS", "permissions") == "ok"
-    remedy = f"nats stream edit {stream}" if version is None else "nats-server 2.14.4 or newer"
+    remedy = f"nats stream edit {stream}" if version is None else "nats-server 2.15.1 or newer"
     assert remedy in checked.text("NATS", "publishing")
     refused = run_check({**settings, "NATS_REQUIRE_FENCING": "true"}, "--json")
     assert refused.code == 1

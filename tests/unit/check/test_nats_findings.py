@@ -52,7 +52,7 @@ def _payload_limits(events, payloads):
     ("finding", "level", "said"),
     [
         (findings.version((2, 15, 1)), "ok", "2.15.1;"),
-        (findings.version((2, 12, 1)), "ok", "2.14.4 or newer is recommended"),
+        (findings.version((2, 12, 1)), "ok", "2.15.1 or newer is recommended"),
         (findings.permissions([]), "ok", "all subjects"),
         (findings.permissions(None), "unknown", ""),
         (findings.permissions(["cs.>"], ["x"]), "problem", "cs.>"),

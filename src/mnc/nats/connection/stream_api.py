@@ -130,7 +130,10 @@ class StreamApi:
             raise SinkUnavailableError(error.message) from error
 
     async def purge(self, subject: str) -> None:
-        """Remove all messages of a subject. Raises like `query`."""
+        """Remove all messages of a subject. Raises like `query`.
+
+        Not for the stream of events, whose consumers it would disturb; see `mnc.nats.removal`.
+        """
         await self.query("STREAM.PURGE", {"filter": subject})
 
     async def delete(self, stream_seq: StreamSeq) -> None:
@@ -317,11 +320,3 @@ async def count_dead_letters(api: StreamApi) -> Mapping[str, int]:
     """Count the stream's dead letters by the collection's subject token. Raises SinkError."""
     found = await api.subjects(dead_letter_subject(api.stream))
     return {subject.rpartition(".")[2]: count for subject, count in found.items()}
-
-
-async def discard_all(api: StreamApi) -> int:
-    """Purge the dead letters of all collections; return their count. Raises SinkError."""
-    dead_letters = dead_letter_subject(api.stream)
-    after = await api.last_seq() + 1
-    answer = await api.ask("STREAM.PURGE", {"filter": dead_letters, "seq": after})
-    return int(answer["purged"])

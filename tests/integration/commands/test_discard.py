@@ -1,0 +1,92 @@
+"""`mnc dead-letters discard` makes no consumer skip events."""
+
+import pytest
+from tests.support.forked import run_mnc
+from tests.support.jetstream import ask_jetstream, change_stream, create_stream, publish_message
+from tests.support.nats_reader import request
+from tests.support.servers import OLD_SERVERS, login
+
+_USERS = """
+no_auth_user: operator
+authorization { users: [
+  {user: operator, password: secret1}
+  {user: purger, password: purger, permissions: {publish: [
+    "$JS.API.STREAM.INFO.cs", "$JS.API.STREAM.PURGE.cs"
+  ]}}
+] }
+"""
+
+_BOTH = ["cs.users.>", "cs_deadletter.users"]
+
+
+def _fill(server, filters, *, ack_policy="explicit", delivered=0):
+    """Store two events, each followed by a dead letter, for a consumer that acknowledges none."""
+    url = server.url
+    create_stream(url, "cs")
+    config = {"durable_name": "audit", "filter_subjects": filters, "ack_policy": ack_policy}
+    ask_jetstream(url, "CONSUMER.CREATE.cs.audit", {"stream_name": "cs", "config": config})
+    for number in range(2):
+        publish_message(url, f"cs.users.insert.{number}", b"{}")
+        publish_message(url, "cs_deadletter.users", b"{}", {"Mnc-Dead-Letter": "sink_refused"})
+    for _ in range(delivered):
+        request(url, "$JS.API.CONSUMER.MSG.NEXT.cs.audit", b"1")
+    return url
+
+
+def _discard(url, *arguments):
+    return run_mnc("dead-letters", "discard", *arguments, env={"NATS_SERVER_URL": url})
+
+
+def _left(url):
+    """Return how many messages the stream has, and how many the consumer has yet to handle."""
+    consumer = ask_jetstream(url, "CONSUMER.INFO.cs.audit")
+    stored = ask_jetstream(url, "STREAM.INFO.cs")["state"]["messages"]
+    return stored, consumer["num_pending"] + consumer["num_ack_pending"]
+
+
+@pytest.mark.parametrize("version", OLD_SERVERS)
+@pytest.mark.parametrize(
+    ("filters", "options"), [(["cs.>", "cs_deadletter.*"], ()), (_BOTH, ("--collection", "users"))]
+)
+def test_a_consumer_with_two_filters_keeps_its_events(start_own_nats, version, filters, options):
+    url = _fill(start_own_nats(version=version), filters)
+    assert _discard(url, "--all", *options).stdout == "removed 2 dead letters\n"
+    assert _left(url) == (2, 2)
+
+
+@pytest.mark.parametrize(
+    ("version", "filters", "delivered", "is_safe"),
+    [
+        (OLD_SERVERS[-1], ["cs.>"], 1, True),
+        (OLD_SERVERS[-1], ["cs.>", "cs_deadletter.*"], 0, True),
+        (OLD_SERVERS[-1], _BOTH, 0, False),
+        (None, [], 2, False),
+    ],
+)
+def test_a_stream_with_deny_delete_is_purged_only_if_that_is_safe(
+    start_own_nats, version, filters, delivered, is_safe
+):
+    url = _fill(start_own_nats(version=version), filters, delivered=delivered)
+    change_stream(url, "cs", deny_delete=True)
+    done = _discard(url, "--all")
+    assert (done.returncode, _left(url)) == ((0, (2, 2)) if is_safe else (1, (4, 4)))
+    assert is_safe or "consumer audit skip events" in done.stderr
+
+
+def test_a_user_who_may_only_purge_endangers_no_unseen_consumer(start_own_nats):
+    url = _fill(start_own_nats(version=OLD_SERVERS[-1], extra_config=_USERS), _BOTH)
+    purger, options = login(url, "purger"), ("--all", "--timeout", "3")
+    assert "$JS.API.CONSUMER.LIST.cs" in _discard(purger, *options).stderr
+    assert _left(url) == (4, 4)
+    ask_jetstream(url, "CONSUMER.DELETE.cs.audit")
+    assert _discard(purger, *options).stdout == "removed 2 dead letters\n"
+
+
+def test_a_dead_letter_stays_while_its_removal_would_acknowledge_events(start_own_nats):
+    url = _fill(start_own_nats(), [], ack_policy="all", delivered=2)
+    for argument in ("--all", "2"):
+        done = _discard(url, argument)
+        assert _left(url) == (4, 4)
+        assert "ack policy `all`" in done.stderr
+    assert _discard(url, "4").returncode == 0
+    assert _left(url) == (3, 3)
