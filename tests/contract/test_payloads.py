@@ -409,3 +409,56 @@ async def test_a_sweep_without_a_bucket_does_nothing(payloads):
     """Most streams have no large events."""
     assert await payloads.sweep(0) == 0
     assert "error" in await payloads.ask("STREAM.INFO")
+
+
+async def _listed(payloads):
+    """Fetch each object by the name under which nats-py lists it."""
+
+    async def fetch(jetstream):
+        store = await jetstream.object_store(payloads.bucket.name)
+        return {it.name: (await store.get(it.name)).data for it in await store.list()}
+
+    return await payloads.consume(fetch)
+
+
+async def test_the_object_of_an_entry_is_listed_and_fetched_by_its_message_id(payloads):
+    """Under any other listed name, the sweeps of earlier releases would remove it."""
+    first = await payloads.store.put("82AB", b"first", key="$KV.users.a")
+    assert await _listed(payloads) == {"82AB": b"first"}
+    assert await payloads.other_store().put("82AB", b"first", key="$KV.users.a") == first
+    for store in (payloads.store, payloads.other_store()):
+        assert await payloads.read(await store.put("82AB", b"later", key="$KV.users.a")) == b"later"
+    assert await _listed(payloads) == {first.object: b"first"}
+
+
+@pytest.mark.parametrize("frozen_before", [2, 3], ids=["chunk", "meta"])
+async def test_a_former_owner_leaves_the_object_of_an_entry_alone(
+    payloads, monkeypatch, frozen_before
+):
+    await payloads.store.put("82AA", b"creates the bucket")
+    stored = []
+
+    async def take_over():
+        stored.append(await payloads.other_store().put("82AB", b"successor", key="$KV.users.a"))
+
+    _before_request(monkeypatch, payloads.session, frozen_before, take_over)
+    with pytest.raises(SinkUnavailableError):
+        await payloads.store.put("82AB", b"stale", key="$KV.users.a")
+    assert await payloads.read(stored[0]) == b"successor"
+    assert await payloads.chunks() == 2
+
+
+async def test_a_sweep_lets_the_listed_name_of_an_earlier_releases_object_resolve(
+    payloads, entries
+):
+    """`5e662fa2` stored it only under the name with the writer's id."""
+    values, keys = entries
+    reference = await payloads.store.put("820", b"of 5e662fa2", key=keys[0])
+    await payloads.ask("STREAM.PURGE", {"filter": payloads.bucket.meta_subject("820")})
+    for _ in range(2):
+        await payloads.sweep(0, has_keys=True)
+    assert (await _listed(payloads))["820"] == await payloads.read(reference) == b"of 5e662fa2"
+    await values.store(keys[0], b"small")
+    for _ in range(6):
+        await payloads.store.sweep(0)
+    assert await payloads.objects() == await payloads.chunks() == 19

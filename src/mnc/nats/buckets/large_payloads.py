@@ -16,6 +16,12 @@ process only writes its own objects. A former owner that wakes up can add an orp
 a payload that its successor has stored. A process replaces its own object only when it retries an
 event that it has found to be absent from the stream.
 
+An object for a key-value entry must be *listed* under the bare message id, because the sweeps of
+all releases compare that name with the entry's id. So that clients can fetch it by its listed name,
+the first writer stores it under the message id, and nobody replaces it. Only a writer that finds
+another version there uses its own name. Release `5e662fa2` always did, so a sweep gives such an
+object an *alias*: a copy of its meta under the message id, if that name is free.
+
 This module doesn't use nats-py's object store, whose errors don't distinguish a broken connection
 from a missing permission.
 """
@@ -62,6 +68,8 @@ _CHUNK_BYTES = 960 * 1024
 
 _REMOTE_CHUNK_BYTES = 120 * 1024
 """The chunk size behind a leaf node, whose link may be slow and whose hub may allow less."""
+
+_EXPECTED_SEQ: Final = "Nats-Expected-Last-Subject-Sequence"
 
 _MAX_GROWTHS: Final = 3
 """How often one payload asks for room in the bucket, which other lanes may use up first."""
@@ -117,11 +125,13 @@ class JetStreamPayloadStore:
         """The bucket's last sequence number when its subjects were last listed."""
         self._suspects: list[str] = []
         """The subjects of chunks that may be orphaned, but were too young or too many to remove."""
+        self._unaliased: list[str] | None = None
+        """The metas that may still need an alias; None before the first sweep."""
 
     async def put(self, message_id: str, payload: bytes, *, key: str = "") -> PayloadReference:
         """Store the payload of an event that isn't in the stream, and return a reference to it.
 
-        This replaces any payload that this store has put for the same `message_id`.
+        This may replace a payload that this store has put for the same `message_id`.
         The payload is readable when this returns. `key` becomes `StoredObject.key`.
 
         Raises SinkUnavailableError, StreamFullError or SinkRefusedError.
@@ -139,7 +149,10 @@ class JetStreamPayloadStore:
             "metadata": {KEY_METADATA: key} if key else {},
         }
         try:
-            await self._put_with_room(name, payload, described)
+            if key and await self._put_with_room(message_id, payload, described, replaces=False):
+                name = message_id
+            else:
+                await self._put_with_room(name, payload, described, replaces=True)
         except (FenceLostError, OutcomeUnknownError, StreamMissingError) as error:
             # It is safe to store it again.
             raise SinkUnavailableError(error.message, remedy=error.remedy) from error
@@ -154,20 +167,23 @@ class JetStreamPayloadStore:
         )
 
     async def _put_with_room(
-        self, name: str, payload: bytes, described: Mapping[str, object]
-    ) -> None:
-        """Store an object, after creating or growing the bucket if necessary."""
+        self, name: str, payload: bytes, described: Mapping[str, object], *, replaces: bool
+    ) -> bool:
+        """Call `_put`, after creating or growing the bucket if necessary."""
         # Each chunk is stored with its subject, and the meta takes room too.
         size_bytes = len(payload) + len(payload) // 16 + 16 * 1024
         for _ in range(_MAX_GROWTHS):
             try:
-                return await self._put(name, payload, described)
+                return await self._put(name, payload, described, replaces=replaces)
             except (StreamFullError, StreamMissingError):
                 if not await self._make_room(size_bytes):
                     raise
-        return await self._put(name, payload, described)
+        return await self._put(name, payload, described, replaces=replaces)
 
-    async def _put(self, name: str, payload: bytes, described: Mapping[str, object]) -> None:
+    async def _put(
+        self, name: str, payload: bytes, described: Mapping[str, object], *, replaces: bool
+    ) -> bool:
+        """Store or reuse an object. Without `replaces`, return False if another has the name."""
         subject = self._bucket.meta_subject(name)
         earlier = await self._of_bucket.find({"last_by_subj": subject})
         found = None if earlier is None else self._bucket.read_meta(earlier.payload)
@@ -176,7 +192,9 @@ class JetStreamPayloadStore:
             and found.digest == described["digest"]
             and time.time() - found.begun_at_s < await self._reusable_for_s()
         ):
-            return
+            return True
+        if found is not None and not replaces:
+            return False
         # A new subject, because a cancelled attempt may have left chunks.
         chunks_subject = self._bucket.chunks_subject(name, self._nuid.next().decode())
         meta = {
@@ -187,7 +205,7 @@ class JetStreamPayloadStore:
         headers = {
             "Nats-Rollup": "sub",
             # The meta of an attempt that timed out must not arrive later and replace this one.
-            "Nats-Expected-Last-Subject-Sequence": str(earlier.stream_seq if earlier else 0),
+            _EXPECTED_SEQ: str(earlier.stream_seq if earlier else 0),
         }
         try:
             meta["chunks"] = await self._store_chunks(chunks_subject, payload)
@@ -201,6 +219,7 @@ class JetStreamPayloadStore:
             raise
         if found is not None:
             await self._of_bucket.purge(found.chunks_subject)
+        return True
 
     async def _store_chunks(self, subject: str, payload: bytes) -> int:
         """Store a payload on `subject`, and return the number of chunks."""
@@ -272,7 +291,23 @@ class JetStreamPayloadStore:
             return 0
         oldest_s = await self._oldest_message_at_s(now_s)
         removed = await self._sweep_objects(state, before_s=oldest_s - min_age_s)
-        return removed + await self._sweep_chunks(state, before_s=now_s - min_age_s)
+        removed += await self._sweep_chunks(state, before_s=now_s - min_age_s)
+        with suppress(StreamFullError):  # the next sweep continues
+            await self._add_aliases()
+        return removed
+
+    async def _add_aliases(self) -> None:
+        """Make the objects that existed at the first sweep available under their listed names."""
+        if self._unaliased is None:
+            metas = await self._subjects(self._bucket.all_metas) if self.has_keys else ()
+            self._unaliased = list(filter(self._bucket.has_writer, metas))
+        for _ in range(min(len(self._unaliased), MAX_REMOVED)):
+            meta = await self._of_bucket.find({"last_by_subj": self._unaliased[-1]})
+            if meta and (stored := self._bucket.read_meta(meta.payload)) and stored.key:
+                alias = self._bucket.meta_subject(stored.name)
+                with suppress(FenceLostError):  # the name is taken
+                    await self._of_bucket.store(alias, meta.payload, {_EXPECTED_SEQ: "0"})
+            self._unaliased.pop()
 
     async def _keep_for_ever(self, config: Mapping[str, object]) -> None:
         """Remove the bucket's `max_age`, so that only sweeps remove objects."""
@@ -322,12 +357,22 @@ class JetStreamPayloadStore:
         stored = self._bucket.read_meta(meta.payload)
         if stored is not None and await self._is_in_bucket(stored):
             return False
-        # Only up to this meta, because the object may have been stored again meanwhile.
-        up_to_meta = {"filter": meta.subject, "seq": meta.stream_seq + 1}
-        await self._of_bucket.query("STREAM.PURGE", up_to_meta)
+        if (
+            stored is not None
+            and (listed := self._bucket.meta_subject(stored.name)) != meta.subject
+        ):
+            alias = await self._of_bucket.find({"last_by_subj": listed})
+            if alias is not None and alias.payload == meta.payload:
+                await self._remove_meta(alias)
+        await self._remove_meta(meta)
         if stored is not None:
             await self._of_bucket.purge(stored.chunks_subject)
         return True
+
+    async def _remove_meta(self, meta: StreamMessage) -> None:
+        # Only up to this meta, because the object may have been stored again meanwhile.
+        up_to_meta = {"filter": meta.subject, "seq": meta.stream_seq + 1}
+        await self._of_bucket.query("STREAM.PURGE", up_to_meta)
 
     async def _is_in_bucket(self, stored: StoredObject) -> bool:
         """Return whether the current value of a key-value entry refers to the object."""
@@ -385,7 +430,7 @@ class JetStreamPayloadStore:
         subjects: list[str] = []
         while True:
             query = {"subjects_filter": subject_filter, "offset": len(subjects)}
-            info = await self._of_bucket.query("STREAM.INFO", query)
+            info = await self._of_bucket.leader_info(query)
             page = info["state"].get("subjects") or {}
             subjects += page
             if not page or len(subjects) >= info.get("total", 0):

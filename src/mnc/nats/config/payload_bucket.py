@@ -24,7 +24,7 @@ class StoredObject:
 
     name: str
     """For an object with a `key`, this is only the message id. The sweeps of all versions compare
-    it with the id of the key's entry. Readers find an object by its meta's subject instead."""
+    it with the id of the key's entry. `large_payloads` explains how that name resolves."""
     chunks_subject: str
     size_bytes: int
     digest: str
@@ -86,6 +86,15 @@ class Bucket:
     def meta_subject(self, name: str) -> str:
         """Return the subject of the meta of object `name`."""
         return f"$O.{self.name}.M.{base64.urlsafe_b64encode(name.encode()).decode()}"
+
+    @staticmethod
+    def has_writer(meta_subject: str) -> bool:
+        """Return whether the name in a meta's subject ends with the id of its writer."""
+        try:
+            name = base64.urlsafe_b64decode(meta_subject.rpartition(".")[2])
+        except ValueError:
+            return False
+        return re.search(rb":[A-Za-z0-9]{22}$", name) is not None
 
     def chunks_subject(self, name: str, nuid: str) -> str:
         """Return the subject for an object's chunks. `nuid` is unique to each upload attempt."""
