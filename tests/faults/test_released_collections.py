@@ -101,12 +101,38 @@ def test_a_released_collection_keeps_its_alarms_and_takes_commands(deploy, tmp_p
     assert "tenant_1 was dropped or doesn't exist yet" in verified.stderr
     assert deployment.run("pause", "tenant_*").returncode == 2
     assert deployment.run("rewind", "tenant_1", "--ago", "1s").returncode == 0
-    assert deployment.run("pause", "tenant_1", "tenant_2").returncode == 0
+    assert deployment.run("pause", "tenant_1").returncode == 0
     tenant.insert_one({"_id": "new"})
-    assert deployment.run("snapshot", "tenant_3", "--wait").returncode == 0
+    assert deployment.run("snapshot", "tenant_3", "--wait").returncode == 1
     assert _inserted(deployment) == ["old"]
     assert deployment.run("resume", "tenant_1").returncode == 0
     wait_until(lambda: _inserted(deployment) == ["old", "new"], timeout_s=60, what="the new event")
+
+
+def test_a_misspelt_name_is_not_taken_for_a_released_collection(deploy, tmp_path):
+    """`mnc pause ordres && migrate` must not migrate while `orders` is published."""
+    deployment = deploy(collections=["tenant_1"], MONGO_WATCH_COLLECTIONS="tenant_*")
+    connector = deployment.start_ready()
+    for name in ("tenant_2", "tenant_1"):
+        deployment.db[name].insert_one({"_id": "old"})
+    wait_until(lambda: _inserted(deployment) == ["old"], timeout_s=60, what="the first event")
+    for name in ("tenant_1", "tenant_2"):
+        deployment.db[name].drop()
+    _wait_until_only(deployment)
+    connector.kill()
+
+    verify = ("verify", "--state-dir", str(tmp_path / "v"))
+    for command in (["pause"], ["resume"], ["snapshot"], ["rewind", "--ago", "1s"], verify):
+        done = deployment.run(*command, "tenant_l")
+        assert (done.returncode, "tenant_l isn't watched" in done.stderr) == (1, True), command
+    assert deployment.checkpoint_document("tenant_l") is None
+
+    expired = {"filter": f"{deployment.stream}.tenant_2.>"}
+    ask_jetstream(deployment.nats_url, f"STREAM.PURGE.{deployment.stream}", expired)
+    assert deployment.run("pause", "--no-wait", "tenant_2").returncode == 0
+    deployment.db[TOKENS].update_many({}, {"$unset": {"release.recent": ""}})  # as by `5e662fa2`
+    deployment.db.create_collection("tenant_new")
+    assert deployment.run("pause", "--no-wait", "tenant_1", "tenant_new").returncode == 0
 
 
 def _inserted(deployment):

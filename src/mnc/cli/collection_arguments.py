@@ -10,12 +10,18 @@ import click
 import trio
 
 from mnc.cli.command_settings import GLOB_REMEDY, watched
+from mnc.cli.nats_connection import connected_stream
 from mnc.config import Settings
 from mnc.config.selection import is_glob
+from mnc.errors import SinkError
 from mnc.model import Namespace
 from mnc.mongo.checkpoints.requests import MongoRequests
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.read.documents import collection_kinds
+from mnc.nats.markers.history import History
+from mnc.nats.read.lookup import MessageLookup
+
+_NATS_TIMEOUT_S = 5.0
 
 
 def named_collections(settings: Settings, names: Sequence[str]) -> Sequence[Namespace]:
@@ -50,6 +56,24 @@ async def _unknown(settings: Settings, named: Iterable[Namespace]) -> Sequence[N
     ]
     await mongo.close()
     return unknown
+
+
+async def has_existed(settings: Settings, requests: MongoRequests, namespace: Namespace) -> bool:
+    """Return whether a name without a checkpoint is a collection's, rather than misspelt.
+
+    A release record covers every name that matches its globs, and lists only the latest released
+    ones. Earlier ones are recognised by their events, if NATS answers. Raises CheckpointError.
+    """
+    if await requests.was_released_recently(namespace) or await requests.exists(namespace):
+        return True
+    stream, has_events = settings.stream_of(namespace), False
+    history = History.assumed(settings.subjects_of(stream), settings.key_of(namespace))
+    try:
+        async with connected_stream(settings, "mnc", _NATS_TIMEOUT_S, stream=stream) as api:
+            has_events = any(await MessageLookup(api).last(history.filters))
+    except* SinkError:
+        pass  # these commands only require access to MongoDB
+    return has_events
 
 
 def _glob_error(name: str) -> click.UsageError:

@@ -13,9 +13,9 @@ from mnc.nats.connection.stream_api import StreamApi
 
 @asynccontextmanager
 async def connected_stream(
-    settings: Settings, command: str, timeout_s: float
+    settings: Settings, command: str, timeout_s: float, *, stream: str = ""
 ) -> AsyncIterator[StreamApi]:
-    """Connect to the stream NATS_STREAM_NAME. Raises SinkUnavailableError after `timeout_s`."""
+    """Connect to `stream` or NATS_STREAM_NAME. Raises SinkUnavailableError after `timeout_s`."""
     session = NatsSession(settings.nats_servers, name=command, security=settings)
     async with trio.open_nursery() as nursery:
         await nursery.start(session.run)
@@ -26,5 +26,5 @@ async def connected_stream(
                 f"NATS can't be reached: {session.last_error or 'no answer in time'}",
                 remedy="run `mnc check`",
             )
-        yield StreamApi(session, stream=settings.nats_stream_name, timeout_s=timeout_s)
+        yield StreamApi(session, stream=stream or settings.nats_stream_name, timeout_s=timeout_s)
         nursery.cancel_scope.cancel()

@@ -18,7 +18,7 @@ import click
 import trio
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from mnc.cli.collection_arguments import named_collections
+from mnc.cli.collection_arguments import has_existed, named_collections
 from mnc.cli.command_settings import command_settings
 from mnc.cli.console import EscapingConsole
 from mnc.cli.output import print_json, print_line, tell
@@ -48,7 +48,8 @@ json_option = click.option(
 )
 
 
-def _unwatched(name: str, stream: str) -> CheckpointRefusedError:
+def unwatched(name: str, stream: str) -> CheckpointRefusedError:
+    """Return the error for a name that has no checkpoint and wasn't released."""
     return CheckpointRefusedError(
         f"{name} isn't watched for stream {stream} yet",
         remedy="check that the collection exists, and start `mnc serve` first; with "
@@ -70,7 +71,7 @@ class Request:
     """Whether to report how many documents were published, too."""
     needs_idle: bool = False
     """Whether to reject the request while a snapshot or a rewind is in progress."""
-    no_checkpoint: Callable[[str, str], CheckpointRefusedError] = _unwatched
+    no_checkpoint: Callable[[str, str], CheckpointRefusedError] = unwatched
     """Returns the error for a collection without a checkpoint, given its name and its stream."""
     is_lost_with_checkpoint: bool = True
     """Whether the request fails if its checkpoint disappears without a release."""
@@ -187,7 +188,8 @@ async def _check_preconditions(
         name = settings.key_of(namespace)
         state = await requests.state(namespace)
         if state is None:
-            if await requests.released_until(namespace) is None:
+            is_covered = await requests.released_until(namespace) is not None
+            if not (is_covered and await has_existed(settings, requests, namespace)):
                 rejections.append(request.no_checkpoint(name, settings.stream_of(namespace)))
             else:
                 tell(f"{name} was dropped or doesn't exist yet; the request applies to its name")

@@ -14,11 +14,12 @@ from typing import Any, Literal
 import click
 import trio
 
-from mnc.cli.collection_arguments import named_collections
+from mnc.cli.collection_arguments import has_existed, named_collections
 from mnc.cli.command_settings import SETTINGS_HELP, command_settings
 from mnc.cli.nats_connection import connected_stream
 from mnc.cli.options import timeout_option
 from mnc.cli.output import print_json, print_row, tell
+from mnc.cli.requests import unwatched
 from mnc.cli.signals import run_until_signal
 from mnc.config import NO_PIPELINE, CollectionSettings, Settings
 from mnc.config.filter_mistakes import rejects_all
@@ -197,6 +198,8 @@ class _Comparison:
 
         requests = MongoRequests.of(settings, self._mongo)
         if await requests.state(namespace) is None and await requests.released_until(namespace):
+            if not await has_existed(settings, requests, namespace):
+                raise unwatched(collection, api.stream)
             tell(f"{collection} was dropped or doesn't exist yet, so it has no documents")
         wanted = await self._bucket_of(namespace, horizon)
         name = hashlib.sha256(f"{own.nats_stream_name} {namespace}".encode()).hexdigest()[:16]

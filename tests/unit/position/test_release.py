@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 from tests.fakes.values import DATABASE, ns, token
 
-from mnc.model import ALL_DATABASES
-from mnc.position.release import ReleaseRecord
+from mnc.model import ALL_DATABASES, Namespace
+from mnc.position.release import ReleaseRecord, recent_after
 
 _RECORD = ReleaseRecord(
     database=DATABASE,
@@ -44,3 +44,9 @@ def test_a_record_of_all_databases_tells_collections_of_the_same_name_apart():
     )
     names = ("t_1.users", "t_2.users", "crm.users")
     assert [name for name in names if record.covers(ns(name))] == ["t_2.users"]
+
+
+def test_a_record_lists_only_the_latest_released_collections_each_once():
+    names = [Namespace("shop", f"tenant_{number:04}") for number in range(1001)]
+    last = replace(_RECORD, recent=tuple(names[:1000]))
+    assert recent_after(last, {names[0], names[1000]}) == (*names[2:1000], names[0], names[1000])
