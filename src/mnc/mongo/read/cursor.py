@@ -6,7 +6,7 @@ Replies stay raw BSON, and their events are decoded later (`mnc.mongo.decode.dec
 """
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import dataclass
@@ -23,10 +23,11 @@ from pymongo.client_session import ClientSession
 from pymongo.errors import ConfigurationError, ExecutionTimeout, PyMongoError
 from pymongo.read_preferences import ReadPreference
 
-from mnc.model import ALL_DATABASES
+from mnc.model import ALL_DATABASES, Namespace
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.connection.read_member import ReadMember
 from mnc.mongo.decode.decoding import Document, Events, decode, decode_reply
+from mnc.mongo.read.event_names import EventNames
 
 _AWAIT_MS = 500
 """How long the server waits for an event by default, before it sends an empty reply."""
@@ -79,10 +80,12 @@ class ChangeCursor:
         *,
         database: str | None,
         member: ReadMember | None = None,
+        namespaces: Collection[Namespace] = (),
     ) -> None:
         """`database` is a name, ALL_DATABASES, or None for the database that MONGO_URI names.
 
-        Several cursors may share a `member`. None reads from the primary.
+        Several cursors may share a `member`. None reads from the primary. `namespaces` are the
+        collections that the pipelines select, if they select by name.
         """
         self._connection = connection
         self._member = member or ReadMember(ReadPreference.PRIMARY)
@@ -92,6 +95,7 @@ class ChangeCursor:
         """The connection's client when the session began."""
         self._has_all_databases = database == ALL_DATABASES
         self._database = connection.database.name if database is None else database or "admin"
+        self._names = EventNames(self._database if database is None else database, namespaces)
         self._session: ClientSession | None = None
         self._ending = Lock()
         """Acquired, and never released, by the thread that ends the session. If two threads end a
@@ -160,7 +164,7 @@ class ChangeCursor:
         cursor, events = decode_reply(raw)
         self._id = cursor["id"]
         return CursorReply(
-            events=events,
+            events=self._names.corrected(events),
             token=cursor["postBatchResumeToken"],
             size_bytes=len(raw),
             is_last=self._id == 0,

@@ -21,6 +21,7 @@ from mnc.mongo.connection.failures import source_error
 from mnc.mongo.read.change_stream import MongoChangeSource, MongoChangeStream, StartAt
 from mnc.mongo.read.cursor import Stage
 from mnc.mongo.read.documents import collection_kinds
+from mnc.mongo.read.event_names import SELECTED_DATABASE
 from mnc.mongo.read.name_filter import NAME, has_collection, is_among, name_in
 
 _LISTED_TOGETHER = 16
@@ -97,7 +98,7 @@ class MongoDiscoverySource:
         stages: list[Stage] = [
             {"$match": {"$expr": is_new}},
             # This keeps events small: they can't be too large, and a busy collection costs little.
-            {"$project": {"ns": 1, "to": 1, "operationType": 1}},
+            {"$project": {"ns": 1, "to": 1, "operationType": 1, SELECTED_DATABASE: "$ns.db"}},
         ]
         stream = MongoChangeStream(self._connection, stages, options=self._options)
         try:

@@ -1,0 +1,99 @@
+"""Events with a database name that the change stream didn't select are never skipped."""
+
+import json
+
+import pytest
+from tests.injection.shared_tier import TENANT, shared_tier
+from tests.support import lookups
+from tests.support.jetstream import read_messages
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture
+def proxy(mongod):
+    with shared_tier(mongod.port) as proxy:
+        yield proxy
+
+
+@pytest.fixture
+def deployment(proxy, deploy):
+    deployment = deploy(
+        collections=["users"], MONGO_WATCH_OPERATIONS="insert,update,rename,drop,dropDatabase"
+    )
+    host, port = proxy.server_address
+    deployment.settings["MONGO_URI"] = (
+        f"mongodb://{host}:{port}/{deployment.database}?directConnection=true"
+    )
+    return deployment
+
+
+def _events(deployment, count):
+    """Wait for at least `count` events, and return their payloads."""
+
+    def stored():
+        messages = read_messages(deployment.nats_url, deployment.stream)
+        return [json.loads(it.payload) for it in messages if "_position." not in it.subject]
+
+    wait_until(lambda: len(stored()) >= count, timeout_s=60, what=f"{count} events")
+    return stored()
+
+
+@pytest.mark.parametrize("watched", ["users,users2", "users*", "*{}.users*"])
+def test_a_backlog_with_the_tenants_prefix_is_published_under_the_right_name(deployment, watched):
+    """That includes the target of a rename, and collections that only discovery's events show."""
+    deployment.settings["MONGO_WATCH_COLLECTIONS"] = watched.format(deployment.database)
+    deployment.start_ready().kill()
+    deployment.db.users.insert_one({"_id": 1})
+    deployment.db.users.rename("users2")
+    deployment.db.users2.drop()
+    deployment.start_ready()
+    events = _events(deployment, 4)
+    assert sorted(it["operationType"] for it in events) == ["drop", "insert", "rename", "rename"]
+    assert {it[place]["db"] for it in events for place in it.keys() & {"ns", "to"}} == {
+        deployment.database
+    }
+
+
+def test_a_rewind_finds_events_with_the_prefix(deployment):
+    deployment.start_ready()
+    deployment.db.users.insert_one({"_id": 1})
+    (first,) = _events(deployment, 1)
+    done = deployment.run("rewind", "users", "--to", first["wallTime"]["$date"])
+    assert done.returncode == 0, done.stderr
+    assert [it["ns"]["db"] for it in _events(deployment, 2)] == [deployment.database] * 2
+
+
+async def test_a_bulk_lookup_reads_the_right_database(deployment):
+    database = deployment.db
+    database.users.insert_many({"_id": number} for number in range(50))
+    start = lookups.now(database)
+    database.users.update_many({}, {"$set": {"age": 30}})
+    reading = await lookups.compare(
+        deployment.settings["MONGO_URI"], database, ["users"], start, count=50
+    )
+    assert reading.bulk_replies
+
+
+def test_an_event_with_an_unexplained_name_holds_up_its_collection(deployment, proxy):
+    connector = deployment.start_ready()
+    proxy.prefix = "other-"
+    deployment.db.users.insert_one({"_id": 1})
+    wait_until(
+        lambda: "didn't select" in connector.get("/readyz").text, timeout_s=60, what="the report"
+    )
+    proxy.prefix = ""
+    deployment.db.users.insert_one({"_id": 2})
+    assert [it["documentKey"]["_id"] for it in _events(deployment, 2)] == [1, 2]
+
+
+@pytest.mark.parametrize(("watched", "count"), [("*{}.users", 3), ("{}*.users", 0)])
+def test_a_database_that_really_has_such_a_name_keeps_it(deployment, proxy, watched, count):
+    """Tenants' databases are often named after an ObjectId. Their drop concerns no other one."""
+    proxy.prefix, real = "", TENANT + deployment.database
+    deployment.start_ready(MONGO_WATCH_COLLECTIONS=watched.format(deployment.database))
+    deployment.db.users.insert_one({"_id": 1})
+    deployment.client[real].users.insert_one({"_id": 1})
+    deployment.client.drop_database(real)
+    deployment.db.users.insert_one({"_id": 2})
+    events = _events(deployment, 2 + count)
+    assert [it["operationType"] for it in events if it["ns"]["db"] != real] == ["insert"] * 2
