@@ -10,6 +10,7 @@ from tests.contract.streams import OwnedStream
 from tests.fakes.values import token
 from tests.injection.faults import Cut, Throttle, Trap
 from tests.injection.proxy import Proxy, nats_url, threaded
+from tests.support.credentials import Operator
 from tests.support.jetstream import change_stream, create_stream, publish_message
 from tests.support.leaf_node import LeafNode, leaf_port
 from tests.support.nats_cluster import NatsCluster
@@ -205,6 +206,32 @@ async def test_a_lookup_behind_a_leaf_node_finds_the_newest_message_of_replicas(
         assert (last.stream_seq, omitted_bytes(last), nothing) == (number, _LARGE_BYTES, None)
     assert (await lookup.whole(await lookup.at(StreamSeq(2)))).payload == payload
     assert not leaf.has_logged("Leafnode connection closed")
+
+
+async def test_a_lookup_reads_only_headers_in_an_account_with_only_the_tier_r3(
+    start_own_nats, nursery, tmp_path
+):
+    """Such an account rejects a consumer with one replica."""
+    operator, creds = Operator(), tmp_path / "user.creds"
+    creds.write_text(operator.creds())
+    config = operator.server_config({"R3": {"disk_storage": 2**30, "streams": 1, "consumer": 100}})
+    url = NatsCluster(start_own_nats, extra_config=config, waits=False).server("n1").url
+    session = NatsSession([url], name="test", security=NatsSecurity(nats_creds_file=str(creds)))
+    await nursery.start(session.run)
+    api = StreamApi(session, stream="cs")
+    with trio.fail_after(60):
+        while True:
+            try:
+                await api.ask(
+                    "STREAM.CREATE", {"name": "cs", "subjects": ["cs.>"], "num_replicas": 3}
+                )
+                await api.store("cs.users.insert.1", bytes(_LARGE_BYTES))
+                break
+            except SinkError:  # the cluster is still electing its leaders
+                await trio.sleep(0.2)
+    await api.store("cs.movies.insert.1", b"")
+    (last,) = await MessageLookup(api, prefers_consumers=True).last(["cs.users.*.*"])
+    assert omitted_bytes(last) == _LARGE_BYTES
 
 
 async def test_a_new_consumer_is_read_although_its_first_requests_are_dropped(

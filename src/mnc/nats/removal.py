@@ -75,7 +75,7 @@ async def purge(api: StreamApi, lasts: Mapping[str, int]) -> int:
             remedy=remedy,
         )
 
-    if consumers is None and lasts and info["state"]["consumer_count"] and not is_fixed:
+    if consumers is None and lasts and not is_fixed:
         raise refusal("consumers", f"permit $JS.API.CONSUMER.LIST.{api.stream}, or {upgrade}")
     for consumer in consumers or ():
         name, filters = f"consumer {consumer['name']}", DurableConsumer.of(consumer).filters
@@ -122,6 +122,8 @@ async def _check_acknowledgements(api: StreamApi, messages: Mapping[StreamSeq, s
 
 async def _consumers(api: StreamApi) -> Sequence[_ConsumerInfo] | None:
     """Return the consumers that read more than dead letters; None if they can't all be listed."""
+    if not (await api.leader_info())["state"]["consumer_count"]:
+        return ()  # without a request that NATS may log as a violation
     found, dead_letters = list[_ConsumerInfo](), dead_letter_subject(api.stream)
     try:
         while True:

@@ -249,6 +249,19 @@ def test_tail_waits_for_the_server_and_the_stream(start_own_nats):
     assert "\tinsert\t" in output
 
 
+def test_a_history_waits_for_the_markers(start_own_nats):
+    """Without them, it would omit the events under earlier subjects, and still exit with 0."""
+    server = start_own_nats()
+    create_stream(server.url, "cs")
+    publish(server, ["cs.users.insert.1"])
+    server.stop()
+    with tail(server, "cs", "--from", "start", "--until-now", "--id", "1") as process:
+        assert "waiting: NATS can't be reached" in process.stderr.readline()
+        start_own_nats(server.data_dir, port=server.port)
+        assert "\tinsert\t" in process.stdout.read()
+        assert process.wait(TIMEOUT_S) == 0
+
+
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
 def test_tail_ends_at_a_signal_without_a_traceback(nats_server, stream, number, code):
     """Ctrl-C ends the command at once, with the exit code that shells give it."""
