@@ -113,3 +113,20 @@ async def test_each_look_lists_one_page_and_the_endangered_consumer_is_shown_fir
     assert await stream.look(at_s=at_s + 8000, times=3) == {"last": "consumer_behind"}
     statuses = stream.watch.statuses()
     assert (stream.watch.count, len(statuses), statuses[0]["name"]) == (301, 100, "last")
+
+
+async def test_the_removal_of_a_pending_event_is_not_taken_for_progress(stream):
+    await stream.write("users")
+    await stream.add("stuck", "users")
+    await stream.take("stuck", acknowledges=False)
+    assert await stream.look(times=3) == {}
+    await stream.api.delete(1)
+    assert await stream.look() == {"stuck": "consumer_lost_events"}
+
+
+async def test_the_consumer_of_a_lookup_causes_no_listing(stream, monkeypatch):
+    """A user without the optional permission would find violations in the server's log."""
+    await stream.write("users")
+    monkeypatch.delattr(ConsumerLister, "page")
+    assert await MessageLookup(stream.api, prefers_consumers=True).first(f"{stream.api.stream}.>")
+    assert await stream.look(times=1) == {}

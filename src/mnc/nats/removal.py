@@ -17,7 +17,6 @@ With the ack policy `all`, that acknowledges their earlier events too, so those 
 from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from functools import partial
-from typing import Any
 
 from mnc.concurrency.fan_out import for_each
 from mnc.encode.subject import dead_letter_subject
@@ -26,11 +25,9 @@ from mnc.formatting import format_version
 from mnc.model import StreamSeq
 from mnc.nats.config.stream_config import SAFE_PURGES, covers, overlap
 from mnc.nats.connection.stream_api import StreamApi
-from mnc.nats.read.durable_consumers import DurableConsumer, consumer_infos
+from mnc.nats.read.durable_consumers import ConsumerLister, ListedConsumer
 from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.setup.publishing_mode import all_have
-
-_ConsumerInfo = Mapping[str, Any]
 
 
 async def remove(
@@ -78,10 +75,10 @@ async def purge(api: StreamApi, lasts: Mapping[str, int]) -> int:
     if consumers is None and lasts and not is_fixed:
         raise refusal("consumers", f"permit $JS.API.CONSUMER.LIST.{api.stream}, or {upgrade}")
     for consumer in consumers or ():
-        name, filters = f"consumer {consumer['name']}", DurableConsumer.of(consumer).filters
+        name, filters = f"consumer {consumer.name}", consumer.filters
         if not is_fixed and lasts.keys() & filters:
             raise refusal(name, f"remove the dead letters from its filters, or {upgrade}")
-        if consumer["num_ack_pending"] and any(map(partial(_reads, consumer), lasts)):
+        if consumer.unacknowledged and any(map(partial(_reads, consumer), lasts)):
             raise refusal(name, "try again when it has acknowledged its messages")
     bodies = [{"filter": subject, "seq": last + 1} for subject, last in lasts.items()]
     return sum([(await api.ask("STREAM.PURGE", body))["purged"] for body in bodies])
@@ -108,39 +105,30 @@ async def _check_acknowledgements(api: StreamApi, messages: Mapping[StreamSeq, s
     if not messages:
         return
     for consumer in await _consumers(api) or ():
-        if consumer["config"]["ack_policy"] != "all" or consumer["num_ack_pending"] <= 1:
+        if consumer.ack_policy != "all" or consumer.unacknowledged <= 1:
             continue
-        floor, delivered = (consumer[it]["stream_seq"] for it in ("ack_floor", "delivered"))
         for stream_seq, subject in messages.items():
-            if floor < stream_seq <= delivered and _reads(consumer, subject):
+            if consumer.done_seq < stream_seq <= consumer.delivered_seq and _reads(
+                consumer, subject
+            ):
                 raise SinkRefusedError(
                     f"removing dead letter {stream_seq} would acknowledge earlier events for "
-                    f"consumer {consumer['name']}, which has the ack policy `all`",
+                    f"consumer {consumer.name}, which has the ack policy `all`",
                     remedy="try again when that consumer has acknowledged the dead letter",
                 )
 
 
-async def _consumers(api: StreamApi) -> Sequence[_ConsumerInfo] | None:
+async def _consumers(api: StreamApi) -> Sequence[ListedConsumer] | None:
     """Return the consumers that read more than dead letters; None if they can't all be listed."""
     if not (await api.leader_info())["state"]["consumer_count"]:
         return ()  # without a request that NATS may log as a violation
-    found, dead_letters = list[_ConsumerInfo](), dead_letter_subject(api.stream)
     try:
-        while True:
-            page = await consumer_infos(api, len(found))
-            if page.get("missing"):
-                return None
-            found += page.get("consumers") or ()
-            if not page.get("consumers") or len(found) >= page["total"]:
-                break
+        found, silent = await ConsumerLister(api).all()
     except (SinkRefusedError, SinkUnavailableError, OutcomeUnknownError):  # an optional request
         return None
-    return [
-        it
-        for it in found
-        if not all(covers(dead_letters, each) for each in DurableConsumer.of(it).filters)
-    ]
+    is_dead_letter = partial(covers, dead_letter_subject(api.stream))
+    return None if silent else [it for it in found if not all(map(is_dead_letter, it.filters))]
 
 
-def _reads(consumer: _ConsumerInfo, subject: str) -> bool:
-    return any(overlap(it, subject) for it in DurableConsumer.of(consumer).filters)
+def _reads(consumer: ListedConsumer, subject: str) -> bool:
+    return any(overlap(it, subject) for it in consumer.filters)

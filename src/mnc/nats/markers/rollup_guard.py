@@ -22,7 +22,7 @@ import trio
 
 from mnc.encode.subject import all_events, marker_subject
 from mnc.errors import Reason, SinkError
-from mnc.nats.config.stream_config import covers, overlap
+from mnc.nats.config.stream_config import SAFE_PURGES, covers, overlap
 from mnc.nats.markers.marker_placement import (
     ROLLED_UP,
     PlacedMarker,
@@ -84,7 +84,7 @@ def exposure_of(consumer: str, config: Mapping[str, Any]) -> tuple[Kind, Reason]
 def _skips_at_rollups(consumer: ListedConsumer, info: Mapping[str, Any]) -> bool:
     """Return whether nats-server#8571 applies, which is the third effect."""
     version = versions_in(info)[0] or ()
-    is_fixed = version >= (2, 15, 1) or (2, 14, 11) <= version < (2, 15)
+    is_fixed = version >= SAFE_PURGES or (2, 14, 11) <= version < (2, 15)
     return len(consumer.filters) > 1 and not is_fixed
 
 

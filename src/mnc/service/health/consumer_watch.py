@@ -27,6 +27,7 @@ from mnc.nats.read.durable_consumers import (
     oldest_unacknowledged,
 )
 from mnc.nats.read.lookup import MessageLookup
+from mnc.nats.read.pull import own_consumers
 from mnc.nats.read.stream_gauge import broker_time_s
 from mnc.problems import Kind, Problem
 from mnc.telemetry.status import ConsumerStatus, finite_seconds
@@ -40,6 +41,8 @@ _TIMES_AT_EDGE: Final = 2
 _EDGE_S, _EDGE_SHARE = 10.0, 0.1
 """An event with less time left than both is at the *edge* of the retention. A consumer that stays
 there is too slow: it keeps acknowledging, but skips whatever expires meanwhile."""
+
+_TIMES_STUCK: Final = 2
 
 _MAX_SHOWN: Final = 100
 
@@ -55,16 +58,23 @@ class _Watched:
     """Whether an event was removed unacknowledged. It stays set until the consumer advances."""
     times_at_edge: int = 0
     """How many searches in a row have found its oldest event at the edge."""
+    times_stuck: int = 0
+    """How many looks in a row have found the consumer unable to acknowledge its oldest event."""
 
-    def update(self, now: ListedConsumer, *, first_seq: int, expired_until_s: float) -> None:
+    def update(
+        self, now: ListedConsumer, *, first_seq: int, expired_until_s: float, acks_remove: bool
+    ) -> None:
         before, oldest, self.consumer = self.consumer, self.oldest, now
         has_advanced = now.acknowledged != before.acknowledged
         self.has_lost &= not has_advanced
+        was_stuck = self.times_stuck >= _TIMES_STUCK and not acks_remove
+        self.times_stuck = self.times_stuck + 1 if now.unacknowledged and not has_advanced else 0
         if oldest is None:
             return
         is_gone = oldest.stream_seq < first_seq or oldest.stored_at_s < expired_until_s
         has_shrunk = now.backlog < before.backlog
-        if is_gone and not has_advanced:
+        # The server acknowledges a pending event when it removes it, which looks like progress.
+        if is_gone and (not has_advanced or (was_stuck and oldest.is_exact)):
             self.has_lost |= oldest.is_exact or has_shrunk
         if is_gone or has_shrunk or now.done_seq >= oldest.stream_seq:
             self.oldest = None
@@ -135,7 +145,9 @@ class ConsumerWatch:
     async def look(self, info: Mapping[str, Any], oldest_event_age_s: float | None) -> None:
         """Look at the next page of consumers. `info` is a new STREAM.INFO. Raises SinkError."""
         self._kept_for_s, self._now_s = kept_for_s(info, oldest_event_age_s), broker_time_s(info)
-        self._has_consumers = bool(info["state"].get("consumer_count"))
+        # Without the optional permission, a listing is a violation in the server's log.
+        own = 0 if self._watched or self._denial else len(own_consumers(self._lookup.api))
+        self._has_consumers = info["state"].get("consumer_count", 0) > own
         if not self._has_consumers:
             self._watched = {}
         else:
@@ -168,7 +180,12 @@ class ConsumerWatch:
                 watched = self._watched[consumer.name] = _Watched(consumer)
             elif watched.consumer.backlog and consumer.backlog:
                 waiting.append(watched)
-            watched.update(consumer, first_seq=state["first_seq"], expired_until_s=expired_until_s)
+            watched.update(
+                consumer,
+                first_seq=state["first_seq"],
+                expired_until_s=expired_until_s,
+                acks_remove=info["config"]["retention"] != "limits",
+            )
             # The lower of the two, because a restored stream reuses sequence numbers.
             watched.clear_seq = min(watched.clear_seq, state["last_seq"])
             if not consumer.backlog:
