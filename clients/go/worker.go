@@ -214,6 +214,9 @@ func (g *group) tryJoin(ctx context.Context) error {
 	}
 	first, err := g.info(ctx, g.api, 0)
 	if hasCode(err, jetstream.JSErrCodeConsumerNotFound) {
+		if g.startSeq > uint64(state.State.LastSeq)+1 {
+			return fmt.Errorf("the start is beyond the stream's last sequence %d", state.State.LastSeq)
+		}
 		if g.partitions, err = g.choosePartitions(ctx, state); err == nil {
 			first, err = g.create(ctx, 0)
 		}

@@ -128,3 +128,15 @@ async def test_a_release_acknowledges_no_events(stream, is_pending, rollup):
     assert await ReleasedMarkers(api, StreamSubjects(api.stream)).expire("users", before=token(99))
     (released,) = await api.last_messages([marker_of(stream.harness)])
     assert (released.headers["Nats-TTL"], released.headers["Nats-Rollup"]) == ("never", rollup)
+
+
+@pytest.mark.parametrize("discard", ["new", "old"])
+async def test_a_rest_ends_before_the_stream_would_reject_the_rollup(stream, discard):
+    await stream.harness.amend({"max_msgs": 2 * _BATCHES + 20, "discard": discard})
+    await stream.add_consumer("explicit")
+    await stream.acknowledge(await stream.fetch())
+    assert not await stream.rolls_up()
+    await stream.harness.port.publish(
+        batch_of(stream.harness, *range(100, 112), collection="movies")
+    )
+    assert await stream.rolls_up() == (discard == "new")

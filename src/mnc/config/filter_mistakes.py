@@ -10,7 +10,7 @@ from fnmatch import fnmatchcase
 from typing import Any, Final
 
 from mnc.config.aggregation_pipeline import DOCUMENT_FIELDS, pipeline_stages, removed_paths
-from mnc.config.collection import CollectionSettings, split_mask
+from mnc.config.collection import CollectionSettings, is_within, split_mask
 from mnc.config.selection import can_overlap
 from mnc.config.settings import Settings
 from mnc.errors import Reason
@@ -123,6 +123,10 @@ _WRITE_FIELDS: Final = _READ_FIELDS.union(
     DOCUMENT_FIELDS,
     ("_id", "clusterTime", "wallTime", "lsid", "txnNumber", "collectionUUID", "commitTimestamp"),
 )
+_EVENT_FIELDS: Final = _WRITE_FIELDS.union(
+    ("to", "operationDescription", "stateBeforeChange", "nsType", "splitEvent", "reshardingUUID")
+)
+_UPDATED: Final = "updateDescription.updatedFields"
 
 
 def setting_mistakes(settings: Settings) -> Sequence[Reason]:
@@ -155,12 +159,48 @@ def _mistakes(own: CollectionSettings) -> Iterator[Reason]:
             "MONGO_PIPELINE passes no document of a snapshot",
             'let it pass the operationType "read", whose events have no times and no pre-image',
         )
+    else:
+        yield from _unknown_fields(own)
+    yield from _left_in_updates(own)
     endings = sorted(it for it in ENDINGS if it in own.operations and rejects_all(own, it))
     if endings and not own.nats_kv_bucket:
         yield Reason(
             f"MONGO_PIPELINE rejects {', '.join(endings)}, so consumers keep removed documents",
             "add them to its condition on operationType, or omit them in MONGO_WATCH_OPERATIONS",
         )
+
+
+def _unknown_fields(own: CollectionSettings) -> Iterator[Reason]:
+    """Yield the conditions on fields that no event has. A negated one passes everything."""
+
+    def paths_in(query: object) -> Iterator[str]:
+        for name, value in query.items() if isinstance(query, dict) else ():
+            if not name.startswith("$"):
+                yield name
+            elif name in {"$and", "$or", "$nor"} and isinstance(value, list):
+                yield from (path for part in value for path in paths_in(part))
+
+    for stage in pipeline_stages(own.mongo_pipeline):
+        for path in paths_in(stage.get("$match")):
+            if path.partition(".")[0] not in _EVENT_FIELDS:
+                yield Reason(
+                    f"MONGO_PIPELINE tests {path}, which no event has", f"write fullDocument.{path}"
+                )
+
+
+def _left_in_updates(own: CollectionSettings) -> Iterator[Reason]:
+    """Yield the fields that the pipeline removes from documents, but not from updates."""
+    if "update" not in own.operations or own.nats_payload.startswith(("document", "field:")):
+        return
+    removed = list(removed_paths(own.mongo_pipeline))
+    covered = [*removed, *(f"{_UPDATED}.{it}" for it in own.hidden_fields)]
+    for root, _, path in (it.partition(".") for it in removed):
+        is_left = not any(is_within(f"{_UPDATED}.{path}", it) for it in covered)
+        if root == "fullDocument" and path and is_left and own.includes(path, partly=True):
+            yield Reason(
+                f"MONGO_PIPELINE removes {path} from documents, but updates still publish it",
+                "list it in MONGO_EXCLUDE_FIELDS",
+            )
 
 
 def rejects_all(own: CollectionSettings, operation: str) -> bool:

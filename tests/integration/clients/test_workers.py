@@ -292,6 +292,7 @@ def test_a_wrong_setup_is_reported(unlinked, serve):
         unlinked.ask(f"CONSUMER.DELETE.cs.{each.name}")
     serve(unlinked.nats, user="reader").expect_exit(1, "permission.*CONSUMER.INFO")
     serve(unlinked.nats, suffix=".1").expect_exit(1, "not a worker's name")
+    serve(unlinked.nats, user="admin", suffix="_3", startSequence=99).expect_exit(1, "beyond")
     misspelt = serve(unlinked.nats, user="admin", suffix="_2", collection="usres")
     misspelt.wait(lambda it: "has no collection usres" in it.log, "the warning").stop()
     running.expect_exit(1, "was deleted")
@@ -363,3 +364,15 @@ def test_the_workers_of_the_manual_and_the_readmes_run(unlinked, drivers, tmp_pa
             finally:
                 run.kill()
         assert output.read_text().startswith(f"insert {language} ")
+
+
+def test_stop_iteration_in_a_blocking_handler_is_a_failure(unlinked):
+    async def main():
+        async with asyncio.timeout(TIMEOUT_S), await nats.connect(unlinked.nats.url) as client:
+            await work(
+                client.jetstream(), "cs", "users", "a", lambda _: next(iter(())), max_attempts=1
+            )
+
+    unlinked.insert([1])
+    with pytest.raises(RuntimeError, match="StopIteration"):
+        asyncio.run(main())

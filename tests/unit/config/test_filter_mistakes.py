@@ -57,6 +57,8 @@ _DROPS = {"mongo_watch_operations": ("insert", "drop")}
     ("query", "others", "problem"),
     [
         ({"status": "paid"}, {}, "no change"),
+        ({"status": {"$ne": "draft"}}, {}, "which no event has"),
+        ({"$nor": [{"status": "draft"}]}, {}, "which no event has"),
         ({"operationType": "INSERT"}, {}, "no change"),
         ({"fullDocumentBeforeChange.n": {"$gt": 1}}, {}, "no change"),
         ({"operationType": "delete", "fullDocument.n": 1}, {}, "no change"),
@@ -72,3 +74,17 @@ _DROPS = {"mongo_watch_operations": ("insert", "drop")}
 def test_a_filter_that_can_pass_nothing_is_recognized_without_data(query, others, problem):
     settings = watching("users", mongo_pipeline=json.dumps([{"$match": query}]), **others)
     assert [problem in it for it in setting_mistakes(settings)] == ([True] if problem else [])
+
+
+@pytest.mark.parametrize(
+    ("removed", "others", "count"),
+    [
+        ([], {}, 1),
+        (["updateDescription"], {}, 0),
+        ([], {"mongo_exclude_fields": "ssn"}, 0),
+        ([], {"nats_payload": "document"}, 0),
+    ],
+)
+def test_an_unset_field_that_updates_still_publish_is_reported(removed, others, count):
+    pipeline = json.dumps([{"$unset": ["fullDocument.ssn", *removed]}])
+    assert len(setting_mistakes(watching("users", mongo_pipeline=pipeline, **others))) == count

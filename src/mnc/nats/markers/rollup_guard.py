@@ -16,7 +16,7 @@ Consumers that can't be listed are protected from the first effect only.
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import trio
 
@@ -88,6 +88,14 @@ def _skips_at_rollups(consumer: ListedConsumer, info: Mapping[str, Any]) -> bool
     return len(consumer.filters) > 1 and not is_fixed
 
 
+class _Rest(NamedTuple):
+    """The time and the gauge's values at the beginning of a rest."""
+
+    began_at: float
+    growth_bytes: float
+    room: float
+
+
 class RollupGuard:
     """Knows one stream's exposed consumers, as of the last `look`."""
 
@@ -102,9 +110,8 @@ class RollupGuard:
         self._last_seq = 0
         self._oldest_event_seq = math.inf
         self._listed_at = self._looked_at = -math.inf
-        self._rested_from: float | None = None
-        """When the last round ended, or when the first look began."""
-        self._rested_from_bytes = 0.0
+        self._rest: _Rest | None = None
+        """The rest after the last round, or from the first look on."""
 
     @property
     def is_needed(self) -> bool:
@@ -113,22 +120,26 @@ class RollupGuard:
 
     def is_resting(self) -> bool:
         """Return whether it is too early for the next round."""
-        if not self.is_needed or self._rested_from is None:
+        gauge, rest = self._gauge, self._rest
+        if not self.is_needed or rest is None:
             return False
-        if self._gauge.growth_bytes > self._rested_from_bytes + _REST_BYTES:
-            return False
-        rest_s = min(_REST_S, self._gauge.max_age_s / _RESTS_PER_MAX_AGE or math.inf)
-        return trio.current_time() < self._rested_from + rest_s
+        rest_s = min(_REST_S, gauge.max_age_s / _RESTS_PER_MAX_AGE or math.inf)
+        return (
+            trio.current_time() < rest.began_at + rest_s
+            and gauge.growth_bytes < rest.growth_bytes + _REST_BYTES
+            # A full stream would reject the rollup too.
+            and (gauge.room > rest.room / 2 or gauge.config["discard"] == "old")
+        )
 
     def end_round(self) -> None:
         """Begin the rest, which only applies while the guard `is_needed`."""
-        self._rested_from, self._rested_from_bytes = trio.current_time(), self._gauge.growth_bytes
+        self._rest = _Rest(trio.current_time(), self._gauge.growth_bytes, self._gauge.room)
 
     async def look(self) -> None:
         """Read the state of the stream and its consumers. Raises SinkError."""
         await self._gauge.read(max_age_s=0)
         info, now = self._gauge.info, trio.current_time()
-        if self._rested_from is None:  # another process may just have ended a round
+        if self._rest is None:  # another process may just have ended a round
             self.end_round()
         count = info["state"].get("consumer_count", 0)
         if not count:

@@ -41,7 +41,7 @@ _YOUNG_S: Final = 30.0
 """A younger message is never far. This covers a process that restarts during a backlog, and so has
 no earlier samples."""
 
-_NEARLY_FULL: Final = 0.9
+_SCARCE_ROOM: Final = 0.1
 
 _READ_EVERY_S: Final = 10.0
 
@@ -153,13 +153,19 @@ class StreamGauge:
         return self._samples[-1].messages + self._published_messages if self._samples else 0
 
     @property
-    def is_nearly_full(self) -> bool:
-        """Whether the stream is close to its own limit of bytes or messages."""
+    def room(self) -> float:
+        """The free share of the stream's own limits of bytes and messages; 1 without a limit."""
         size_bytes = self._samples[-1].size_bytes + self._published_bytes if self._samples else 0
-        return bool(
-            0 < _NEARLY_FULL * self.config.get("max_bytes", 0) <= size_bytes
-            or 0 < _NEARLY_FULL * self.config.get("max_msgs", 0) <= self.messages
-        )
+        room = 1.0
+        for name, used in ("max_bytes", size_bytes), ("max_msgs", self.messages):
+            if (limit := self.config.get(name, 0)) > 0:
+                room = min(room, 1 - used / limit)
+        return room
+
+    @property
+    def is_nearly_full(self) -> bool:
+        """Whether the stream is close to one of its own limits."""
+        return self.room <= _SCARCE_ROOM
 
     @property
     def growth_bytes(self) -> float:
