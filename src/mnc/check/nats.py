@@ -23,8 +23,9 @@ from mnc.nats.config import retention, stream_config
 from mnc.nats.config.account import DEFAULT_REPLICAS, NewStream, Quota, choose_replicas
 from mnc.nats.config.bucket_config import StreamInfo, WantedBucket, plan_bucket
 from mnc.nats.config.payload_bucket import Bucket
-from mnc.nats.config.stream_config import BATCH_FLAGS, common, covers, moves, overlap
+from mnc.nats.config.stream_config import BATCH_FLAGS, moves
 from mnc.nats.config.stream_usage import Reading, UsageHistory
+from mnc.nats.config.subject_patterns import common, covers, overlap
 from mnc.nats.connection.client import WEBSOCKET_PORTS, PatchedClient
 from mnc.nats.connection.failures import (
     BATCH_INCOMPLETE,

@@ -25,7 +25,7 @@ from mnc.encode.subject import StreamSubjects, all_events
 from mnc.errors import ConfigError, SinkError, SinkUnavailableError, StreamMissingError
 from mnc.model import StreamSeq
 from mnc.nats.buckets.complete_messages import CompleteMessages
-from mnc.nats.config.stream_config import disjoint
+from mnc.nats.config.subject_patterns import disjoint
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage
 from mnc.nats.markers.history import History, find_history, find_mixed_histories

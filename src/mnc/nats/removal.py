@@ -23,7 +23,8 @@ from mnc.encode.subject import dead_letter_subject
 from mnc.errors import OutcomeUnknownError, SinkRefusedError, SinkUnavailableError
 from mnc.formatting import format_version
 from mnc.model import StreamSeq
-from mnc.nats.config.stream_config import SAFE_PURGES, covers, overlap
+from mnc.nats.config.stream_config import SAFE_PURGES
+from mnc.nats.config.subject_patterns import covers, overlap
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.read.durable_consumers import ConsumerLister, ListedConsumer
 from mnc.nats.read.lookup import MessageLookup

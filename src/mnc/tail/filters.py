@@ -9,7 +9,7 @@ from mnc.encode.document_id import (
 )
 from mnc.encode.headers import ID_OF_DOCUMENT_HEADER, subject_of
 from mnc.encode.subject import StreamSubjects, SubjectTemplate, dead_letter_subject
-from mnc.nats.config.stream_config import disjoint
+from mnc.nats.config.subject_patterns import disjoint
 from mnc.nats.connection.stream_api import StreamMessage
 from mnc.nats.markers.history import Documents, History, filters_of_documents
 from mnc.nats.read.tail import MessageSource

@@ -13,7 +13,7 @@ from tests.support.servers import OLD_SERVERS, login
 
 from mnc.config import NatsSecurity
 from mnc.model import StreamSeq
-from mnc.nats.config.stream_config import covers
+from mnc.nats.config.subject_patterns import covers
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.read import stretches
 from mnc.nats.read.tail import StreamFollower

@@ -4,6 +4,7 @@
 | --- | --- |
 | `stream_config` | the stream's subjects and flags, and the server versions that they need |
 | `retention` | how a stream differs from the retention settings, and what may be changed |
+| `subject_patterns` | whether subjects with wildcards cover or overlap each other |
 | `subject_transform` | subjects before and after a stream's `subject_transform` |
 | `bucket_config` | the stream behind a key-value bucket |
 | `payload_bucket` | the names and formats of the bucket for large payloads |

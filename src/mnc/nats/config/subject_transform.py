@@ -10,7 +10,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Self
 
-from mnc.nats.config.stream_config import common, disjoint, moves
+from mnc.nats.config.stream_config import moves
+from mnc.nats.config.subject_patterns import common, disjoint
 
 _WILDCARD: Final = re.compile(r"\$(\d+)|\{\{\s*[wW]ildcard\s*\(\s*(\d+)\s*\)\s*\}\}")
 """Matches a destination's reference to a wildcard of the source: `$1` or `{{wildcard(1)}}`."""

@@ -32,7 +32,7 @@ from mnc.encode.subject import (
 from mnc.errors import SinkRefusedError
 from mnc.json_text import from_json
 from mnc.model import Namespace, Operation, StreamSeq
-from mnc.nats.config.stream_config import disjoint
+from mnc.nats.config.subject_patterns import disjoint
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage
 from mnc.nats.markers.position_markers import is_about, is_foreign, last_positions, read_event
 from mnc.nats.read.lookup import MessageLookup

@@ -22,7 +22,8 @@ import trio
 
 from mnc.encode.subject import all_events, marker_subject
 from mnc.errors import Reason, SinkError
-from mnc.nats.config.stream_config import SAFE_PURGES, covers, overlap
+from mnc.nats.config.stream_config import SAFE_PURGES
+from mnc.nats.config.subject_patterns import covers, overlap
 from mnc.nats.markers.marker_placement import (
     ROLLED_UP,
     PlacedMarker,

@@ -31,7 +31,7 @@ from typing import Any, Final, NamedTuple
 from mnc.encode import links
 from mnc.encode.subject import dead_letter_subject
 from mnc.model import StreamSeq
-from mnc.nats.config.stream_config import covers
+from mnc.nats.config.subject_patterns import covers
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage
 from mnc.nats.read.stream_gauge import broker_time_s
 

@@ -16,7 +16,8 @@ from typing import Any, Final, Literal
 from mnc.errors import SinkError
 from mnc.formatting import format_names
 from mnc.json_text import to_json
-from mnc.nats.config.stream_config import moves, overlap
+from mnc.nats.config.stream_config import moves
+from mnc.nats.config.subject_patterns import overlap
 from mnc.nats.connection.failures import parse_reply
 from mnc.nats.connection.session import NatsSession
 

@@ -11,13 +11,12 @@ from mnc.encode.subject import StreamSubjects
 from mnc.nats.config.stream_config import (
     BATCH_FLAGS,
     amended_config,
-    covers,
-    disjoint,
     moves,
     new_config,
     obstacle,
     with_note,
 )
+from mnc.nats.config.subject_patterns import covers, disjoint
 from mnc.nats.config.subject_transform import SubjectTransform
 from mnc.nats.connection.wire_format import ApiSubjects
 from mnc.nats.setup.publishing_mode import BatchPlan, plan_batches, takes_chains
