@@ -1,23 +1,17 @@
 """The settings of mnc: their declarations, loading and validation.
 
 `settings.py`, `collection.py` and `nats.py` declare the settings, and `load.py` reads them from the
-environment and from files. The other modules parse and validate individual values.
+environment and from files. `describe.py` derives help texts and the schema from the declarations.
+The other modules parse and validate individual values.
 """
 
 from mnc.config.aggregation_pipeline import NO_PIPELINE, parse_query, pipeline_stages
 from mnc.config.collection import CollectionSettings, OversizePolicy, PoisonPolicy
 from mnc.config.credentials import mask_credentials
+from mnc.config.describe import SettingDescription, setting_descriptions, toml_schema
 from mnc.config.load import config_path, find_setting_warnings, load_settings, settings_in_force
 from mnc.config.nats import NatsSecurity
 from mnc.config.retention import Retention
 from mnc.config.selection import Selection, Selections, SuspiciousEntry, suspicious_entries
-from mnc.config.settings import (
-    AssignmentPolicy,
-    LogFormat,
-    LogLevel,
-    SettingDescription,
-    Settings,
-    setting_descriptions,
-    toml_schema,
-)
+from mnc.config.settings import AssignmentPolicy, LogFormat, LogLevel, Settings
 from mnc.model import LostHistory
