@@ -26,7 +26,7 @@ from mnc.nats.config.payload_bucket import Bucket
 from mnc.nats.config.stream_config import BATCH_FLAGS, moves
 from mnc.nats.config.stream_usage import Reading, UsageHistory
 from mnc.nats.config.subject_patterns import common, covers, overlap
-from mnc.nats.connection.client import WEBSOCKET_PORTS, PatchedClient
+from mnc.nats.connection.client import PatchedClient
 from mnc.nats.connection.failures import (
     BATCH_INCOMPLETE,
     STORAGE_FULL,
@@ -37,6 +37,7 @@ from mnc.nats.connection.failures import (
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import REFUSED, StreamApi
 from mnc.nats.connection.subscriptions import Msg
+from mnc.nats.connection.transports import WEBSOCKET_PORTS
 from mnc.nats.markers.position_markers import last_positions
 from mnc.nats.markers.rollup_guard import exposure_of, is_exposed
 from mnc.nats.read.durable_consumers import ConsumerLister, ListedConsumer

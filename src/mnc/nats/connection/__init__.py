@@ -11,5 +11,6 @@
 | `hub_limit` | the message size that the hub behind a leaf node allows |
 | `wire_format` | NATS's wire protocol, and the subjects of JetStream's API |
 | `client` | nats-py's client, with workarounds that override its private methods |
+| `transports` | how that client reads and writes TCP connections and WebSockets |
 | `python314` | trio-asyncio, with the patches for Python 3.14 |
 """

@@ -17,9 +17,10 @@ from nats.aio.client import Client
 from nats.aio.transport import TcpTransport
 from tests.support.asyncio_loop import run_asyncio
 
-from mnc.nats.connection.client import DirectTransport, PatchedClient, pass_on
+from mnc.nats.connection.client import PatchedClient
 from mnc.nats.connection.python314 import trio_asyncio
 from mnc.nats.connection.subscriptions import Subscriptions
+from mnc.nats.connection.transports import DirectTransport, pass_on
 
 _INFO = b'INFO {"server_id":"x","version":"2.10.0","proto":1,"max_payload":1048576}\r\n'
 _CLIENTS = 20
