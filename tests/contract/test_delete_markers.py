@@ -14,10 +14,11 @@ from tests.support.jetstream import ask_jetstream, publish_message
 
 from mnc.cli.migrate import last_published
 from mnc.encode.headers import decode_headers
+from mnc.encode.payload_reference import with_reference
 from mnc.errors import FenceLostError
 from mnc.nats.buckets.large_payloads import JetStreamPayloadStore
 from mnc.nats.setup.publishing_mode import PublishingMode
-from mnc.resolve import resolve, with_reference
+from mnc.resolve import resolve
 
 _NS = 10**9
 _EXPIRING = {

@@ -12,6 +12,7 @@ from tests.fakes.payloads import FakePayloadStore
 from tests.fakes.values import event
 from tests.support.jetstream import ask_jetstream, publish_message
 
+from mnc.encode.payload_reference import with_reference
 from mnc.errors import OutcomeUnknownError, SinkUnavailableError, StreamFullError
 from mnc.model import StreamSeq
 from mnc.nats.buckets.large_payloads import JetStreamPayloadStore
@@ -19,7 +20,7 @@ from mnc.nats.config.payload_bucket import Bucket
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker, Position
-from mnc.resolve import PayloadMismatchError, resolve, with_reference
+from mnc.resolve import PayloadMismatchError, resolve
 
 _PAYLOAD = b'{"a":"%b"}' % (b"x" * 1_500_000)
 

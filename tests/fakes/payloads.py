@@ -5,8 +5,8 @@ import hashlib
 import trio
 from tests.fakes.faults import Script, one_millisecond
 
+from mnc.encode.payload_reference import PayloadReference
 from mnc.lane.rejected_events import Remedies
-from mnc.resolve import PayloadReference
 
 
 class FakePayloadStore:

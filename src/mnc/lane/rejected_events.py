@@ -7,10 +7,10 @@ from dataclasses import dataclass
 
 from mnc.config import OversizePolicy, PoisonPolicy
 from mnc.encode.dead_letter import dead_letter
+from mnc.encode.payload_reference import with_reference
 from mnc.errors import PayloadTooLargeError, SinkError
 from mnc.model import EncodedEvent
 from mnc.nats.buckets.large_payloads import JetStreamPayloadStore
-from mnc.resolve import with_reference
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,12 +20,12 @@ from mnc.encode.document_id import (
     from_key,
 )
 from mnc.encode.headers import ID_OF_DOCUMENT_HEADER, TYPE_HEADER, subject_of
+from mnc.encode.payload_reference import read_reference
 from mnc.encode.plan import IfAbsent, Plan, Value, to_frames
 from mnc.encode.raw_events import RawEvent
 from mnc.encode.subject import SubjectTemplate
 from mnc.json_text import Object, Raw, field, from_json, reader_of
 from mnc.model import DOCUMENT_OPERATIONS, ChangeEvent
-from mnc.resolve import read_reference
 
 Content = bytes | str
 """A document's digest or GONE (bytes), or the reason why its content is unknown (str)."""

@@ -14,9 +14,9 @@ from tests.support.publishers import publisher_of
 
 from mnc.encode.dead_letter import CAUSE_HEADER, ERROR_HEADER, SUBJECT_HEADER
 from mnc.encode.headers import decode_headers
+from mnc.encode.payload_reference import PAYLOAD_HEADER, read_reference
 from mnc.errors import PayloadTooLargeError, SinkRefusedError, SinkUnavailableError
 from mnc.lane.rejected_events import Remedies
-from mnc.resolve import PAYLOAD_HEADER, read_reference
 
 _DEAD_LETTERS = "cs_deadletter.users"
 _LARGE = b"." * 2_000_000

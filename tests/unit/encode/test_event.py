@@ -19,11 +19,16 @@ from mnc.encode.bson_json import from_millis, rfc3339, to_plain_json
 from mnc.encode.dead_letter import CAUSE_HEADER, ERROR_HEADER, SUBJECT_HEADER, dead_letter
 from mnc.encode.event import EXISTS, Encoder, EventUnencodableError, token_of
 from mnc.encode.headers import decode_headers
+from mnc.encode.payload_reference import (
+    PAYLOAD_HEADER,
+    PayloadReference,
+    read_reference,
+    with_reference,
+)
 from mnc.encode.payloads import SHORTENED_FROM_BYTES, PayloadWriter, payload_writer
 from mnc.encode.subject import SubjectTemplate
 from mnc.errors import Recovery, SinkError, SinkRefusedError
 from mnc.model import DOCUMENT_OPERATIONS, TOKEN_LIMIT, Operation, ResumeToken
-from mnc.resolve import PAYLOAD_HEADER, PayloadReference, read_reference, with_reference
 
 DATA = "8265F0C0FF000000012B022C0100296E5A1004"
 ID = ObjectId("65f0c0ffee65f0c0ffee65f0")

@@ -41,6 +41,7 @@ from typing import Final
 import trio
 from nats.nuid import NUID
 
+from mnc.encode.payload_reference import PayloadReference
 from mnc.errors import (
     FenceLostError,
     OutcomeUnknownError,
@@ -61,7 +62,6 @@ from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.read.oldest_event import first_stored_at_s
 from mnc.nats.setup.shared_storage import SharedStorage
 from mnc.quoting import shell_word
-from mnc.resolve import PayloadReference
 
 _CHUNK_BYTES = 960 * 1024
 """The chunk size. Each chunk costs a request, so the usual 128 KiB would take twice the CPU."""
