@@ -9,8 +9,8 @@ from bson import ObjectId
 from tests.fakes.values import token
 from tests.support.jetstream import publish_message
 
-from mnc.cli.migrate import last_published
 from mnc.errors import SinkRefusedError, StreamMissingError
+from mnc.migration.takeover import last_published
 from mnc.mongo.checkpoints.other_connector_tokens import EarlierTokens, earlier_tokens
 
 

@@ -1,0 +1,4 @@
+"""`mnc migrate`: take over from an earlier connector, at the position where that one stopped.
+
+`decision.py` chooses each collection's position, and `takeover.py` reads and stores the positions.
+"""
