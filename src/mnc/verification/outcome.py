@@ -1,0 +1,110 @@
+"""Sum up a finished verification, and suggest what has caused its differences."""
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from mnc.config import NO_PIPELINE, CollectionSettings
+from mnc.config.filter_mistakes import rejects_all
+from mnc.encode.subject import SubjectTemplate
+from mnc.quoting import collection_argument, shell_word
+from mnc.verification.expiry import expiring_limits
+from mnc.verification.state import DEAD_LETTER, EXPIRED, Difference, Result, VerificationState
+from mnc.verification.verify import FILTERED
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outcome:
+    """The result for a collection. These fields are printed by --json, so they must not change."""
+
+    documents: int = 0
+    differences: int = 0
+    unknown: Mapping[str, int] = field(default_factory=dict)
+    """The number of documents that couldn't be compared, by reason."""
+    reason: str = ""
+    """Why the whole collection can't be compared."""
+    hints: tuple[str, ...] = ()
+    """What may have caused the differences."""
+
+    @property
+    def result(self) -> Literal["equal", "different", "unknown"]:
+        """The result for the whole collection."""
+        if self.differences:
+            return "different"
+        return "unknown" if self.unknown or self.reason else "equal"
+
+
+def listed_differences(state: VerificationState) -> Iterator[Difference]:
+    """Yield the differences, except for documents whose events have expired meanwhile."""
+    return (it for it in state.differences() if it.explanation != EXPIRED)
+
+
+def outcome_of(
+    collection: str,
+    state: VerificationState,
+    own: CollectionSettings,
+    config: Mapping[str, Any],
+    tell: Callable[[str], None],
+) -> Outcome:
+    """Return what was found. `config` is the stream's, and `tell` gets remarks for the user."""
+    counts, dead_letters = Counter[Result](), Counter[Result]()
+    unknown = Counter(state.unknown())
+    for difference in state.differences():
+        if difference.explanation == EXPIRED:
+            unknown[EXPIRED] += 1  # not listed, like documents that had expired at the start
+            continue
+        counts[difference.result] += 1
+        if difference.explanation.startswith(DEAD_LETTER):
+            dead_letters[difference.result] += 1
+        if difference.result == "unknown":
+            unknown[difference.explanation] += 1
+    del counts["unknown"]
+    hints = list(_hints(collection, counts, dead_letters, own))
+    if unknown[EXPIRED]:
+        hints.append(_expiry_hint(collection, own, config))
+    if own.mongo_pipeline != NO_PIPELINE and (skipped := state.progress.skipped):
+        total = state.progress.documents
+        tell(f"{collection}: MONGO_PIPELINE leaves out {skipped:,} of {total:,} documents")
+        if rejects_all(own, "read"):  # otherwise, there may just be no match yet
+            unknown[FILTERED] = skipped
+            hints.append('no document passes MONGO_PIPELINE with the operationType "read"')
+    return Outcome(
+        documents=state.progress.documents,
+        differences=counts.total(),
+        unknown=unknown,
+        hints=tuple(hints),
+    )
+
+
+def _hints(
+    collection: str,
+    counts: Counter[Result],
+    dead_letters: Counter[Result],
+    own: CollectionSettings,
+) -> Iterator[str]:
+    """Yield what may have caused the differences, and what repairs them."""
+    if dead_letters:
+        yield (
+            f"after fixing the cause, "
+            f"`mnc dead-letters retry --all --collection {shell_word(collection)}` "
+            "publishes the documents of dead letters, or says what to do"
+        )
+    counts = counts - dead_letters
+    if counts["missing"]:
+        yield "documents that predate the first start are only published by a snapshot"
+    if counts["extra"] and "drop" not in own.operations:
+        yield "a drop of the collection is not published, because MONGO_WATCH_OPERATIONS omits drop"
+    if counts and own.mongo_pipeline != NO_PIPELINE:
+        yield "MONGO_PIPELINE may have left out changes"
+    if counts["missing"] or counts["changed"]:
+        yield f"`mnc snapshot {collection_argument(collection)}` publishes all documents again"
+
+
+def _expiry_hint(collection: str, own: CollectionSettings, config: Mapping[str, Any]) -> str:
+    limits = expiring_limits(config, has_id=SubjectTemplate(own.nats_subject).has_id)
+    hint = f"stream {own.nats_stream_name} drops old messages ({', '.join(limits)})"
+    if "max_msgs_per_subject" in limits:
+        return f"{hint}; with {{id}} in NATS_SUBJECT, it would keep the last one of each document"
+    snapshot = f"`mnc snapshot {collection_argument(collection)}`"
+    return f"{hint}; to compare all documents, run {snapshot} first"
