@@ -1,0 +1,74 @@
+"""Read the dead letters of a stream, or of one of its collections."""
+
+from collections.abc import AsyncIterator, Callable, Sequence
+
+from mnc.config import Settings
+from mnc.encode.subject import dead_letter_subject
+from mnc.errors import SinkRefusedError
+from mnc.model import StreamSeq
+from mnc.nats.connection.stream_api import StreamApi, StreamMessage, is_delete_marker
+from mnc.nats.markers.history import (
+    History,
+)
+from mnc.nats.read.lookup import MessageLookup, omitted_bytes
+from mnc.nats.read.tail import StreamFollower
+
+
+def history_of(settings: Settings, collection: str) -> History:
+    """Return a history that locates a collection's dead letters.
+
+    Without MONGO_URI, a name without a database selects only its own subject. The marker of that
+    name can't supply the database, because it may date from another default database.
+    """
+    return History.assumed(settings.subjects_of(settings.nats_stream_name), collection)
+
+
+def _filters(api: StreamApi, history: History | None) -> Sequence[str]:
+    return history.dead_letter_filters if history else [dead_letter_subject(api.stream)]
+
+
+async def batches(
+    api: StreamApi, history: History | None, *, after: int = 0
+) -> AsyncIterator[Sequence[StreamMessage]]:
+    """Yield the dead letters from sequence number `after` (exclusive) to the current end.
+
+    A `history` limits the subjects. The caller still has to check `History.has_dead_letter`.
+    """
+    follower = StreamFollower(
+        api.session,
+        stream=api.stream,
+        subject_filters=_filters(api, history),
+        start=StreamSeq(after + 1),
+        until_now=True,
+    )
+    while not follower.is_at_end:
+        yield await follower.next_batch()
+
+
+async def visit(
+    api: StreamApi, history: History | None, note: Callable[[StreamMessage], None]
+) -> None:
+    """Call `note` at least once with each dead letter of `batches`, even without a consumer."""
+    try:
+        async for messages in batches(api, history):
+            for message in messages:
+                note(message)
+    except SinkRefusedError:  # the user may lack the permission to create a consumer
+        lookup, last = MessageLookup(api), await api.last_seq()
+        for subject in _filters(api, history):
+            start = 1
+            while (found := await lookup.first(subject, start)) and found.stream_seq <= last:
+                start = found.stream_seq + 1
+                if is_delete_marker(found.headers):
+                    continue
+                # Unlike `lookup.whole`, this needs no consumer for a large payload.
+                whole = await api.message(found.stream_seq) if omitted_bytes(found) else found
+                if whole is not None:
+                    note(whole)
+
+
+def own_letters(
+    messages: Sequence[StreamMessage], history: History | None
+) -> Sequence[StreamMessage]:
+    """Return the dead letters of the collection with this `history`; all if it is None."""
+    return messages if history is None else [*filter(history.has_dead_letter, messages)]

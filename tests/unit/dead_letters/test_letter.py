@@ -1,0 +1,107 @@
+"""A dead letter names the document that `mnc dead-letters retry` publishes."""
+
+from datetime import datetime
+
+import pytest
+from bson import ObjectId
+
+from mnc.dead_letters.letter import document_of
+from mnc.encode.dead_letter import dead_letter
+from mnc.encode.event import Encoder
+from mnc.encode.headers import decode_headers
+from mnc.encode.payloads import payload_writer
+from mnc.encode.subject import StreamSubjects, SubjectTemplate
+from mnc.errors import SinkRefusedError
+from mnc.model import StreamSeq
+from mnc.nats.connection.stream_api import StreamMessage
+
+_READ = StreamSubjects("cs").read
+
+_ALL = SubjectTemplate("{stream}.{collection}.{operation}.all")
+_READ_ALL = StreamSubjects("cs", [_ALL], lambda _: _ALL).read
+
+_ID = ObjectId("65f0c0ffee65f0c0ffee65f0")
+
+
+def _change(operation="update", document_id=_ID, **fields):
+    return {
+        "_id": {"_data": "8265E1CA480000000B"},
+        "operationType": operation,
+        "wallTime": datetime(2024, 3, 1),  # noqa: DTZ001 - as bson decodes it
+        "ns": {"db": "shop", "coll": "users"},
+        **({} if document_id is None else {"documentKey": {"_id": document_id}}),
+        "fullDocument": {"_id": document_id, **fields},
+    }
+
+
+def _message(event):
+    return StreamMessage(
+        subject=event.subject,
+        stream_seq=StreamSeq(1),
+        stored_at_s=0,
+        headers=decode_headers(event.headers),
+        payload=event.payload,
+    )
+
+
+def _refused(event):
+    """Return the message of the dead letter in place of an event."""
+    return _message(dead_letter(event, SinkRefusedError(""), subject="cs_deadletter.users"))
+
+
+@pytest.mark.parametrize("operation", ["insert", "update", "replace", "delete", "read"])
+@pytest.mark.parametrize("form", ["event", "document", "debezium"])
+def test_a_large_event_names_its_document(operation, form):
+    """Whatever NATS_PAYLOAD is, its summary has the id, also if the subject has none."""
+    write = payload_writer(form, stream="cs")
+    event = Encoder(stream="cs", write=write, has_cloud_event_headers=form != "event").encode(
+        _change(operation, text="x" * 5000, fullDocumentBeforeChange={}), "users"
+    )
+    message = _refused(event._replace(payload=event.short_payload))
+    if message.payload:  # a plain document that was deleted has none, and is never too large
+        assert document_of(message, _READ_ALL) == ("users", _ID)
+    assert document_of(message, _READ) == ("users", _ID)
+
+
+def test_a_document_is_not_taken_for_an_event():
+    """With NATS_PAYLOAD=document, it may have a field of any name."""
+    event = Encoder(
+        stream="cs", write=payload_writer("document", stream="cs"), has_cloud_event_headers=True
+    ).encode(_change(documentKey={"_id": "another"}), "users")
+    assert document_of(_refused(event), _READ) == ("users", _ID)
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        "{stream}.{collection}.{partition:8}.{operation}.{id}",
+        "{stream}.{operation}.{collection}.{id}",
+    ],
+)
+def test_a_dead_letter_from_before_other_subjects_names_its_document(template):
+    """Its own subject has the collection, and the payload the id."""
+    message = _refused(Encoder(stream="cs").encode(_change(), "users"))
+    template = SubjectTemplate(template)
+    read = StreamSubjects("cs", [template], lambda _: template).read
+    assert document_of(message, read) == ("users", _ID)
+
+
+@pytest.mark.parametrize("document_id", ["x" * 5000, object()])
+def test_an_unknown_id_is_told(document_id):
+    """The id is over a kilobyte, or can't be encoded. It is not taken for null."""
+    encoder = Encoder(stream="cs")
+    change = _change(document_id=document_id)
+    event = encoder.encode_or_dead_letter(change, "users")
+    message = _message(event) if event.dead_letter else _refused(event)
+    message = message._replace(payload=event.short_payload or message.payload)
+    with pytest.raises(ValueError, match="_id is unknown; write to the document"):
+        document_of(message, _READ)
+
+
+@pytest.mark.parametrize("operation", ["drop", "rename", "dropDatabase", "snapshotEnd"])
+def test_an_event_of_a_collection_has_no_document(operation):
+    """It isn't taken for one of the document whose `_id` is null."""
+    change = _change(operation, document_id=None)
+    event = Encoder(stream="cs").encode(change, "users")
+    with pytest.raises(ValueError, match=f"{operation} is not an event of a document"):
+        document_of(_refused(event), _READ)
