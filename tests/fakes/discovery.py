@@ -32,7 +32,7 @@ def discover(selection, known, *, oplog, store, stream=None, **parts):
         "other_markers": _no_markers,
     }
     return DatabaseDiscovery(
-        known=frozenset(known),
+        initial=known,
         selection=selection,
         source=FakeDiscoverySource(oplog, selection.wants),
         store=store,

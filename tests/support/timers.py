@@ -28,8 +28,8 @@ TIMERS = {
     "quiet checkpoints": {"lane.idle_lanes.ROUND_S": 3, "lane.idle_lanes._CHECK_S": 1},
     "releases": {
         "nats.markers.released_markers._RELEASED_TTL": "2s",
-        "service.discovery._RELEASE_AFTER_S": 2,
-        "service.discovery._RELEASE_INTERVAL_S": 1,
+        "service.release_loop._RELEASE_AFTER_S": 2,
+        "service.release_loop._RELEASE_INTERVAL_S": 1,
     },
     "requests": {"service.request_polling._INTERVAL_S": 0.5},
     "retries": {"backoff.RESTART.max_s": 4, "service.kv_buckets._RETRY_PERMANENT_S": 4},
