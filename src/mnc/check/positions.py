@@ -11,7 +11,7 @@ from mnc.check.nats import Markers
 from mnc.config import Settings
 from mnc.errors import CheckpointError, MncError, Recovery, SinkError, SinkRefusedError
 from mnc.formatting import format_duration, format_names
-from mnc.lane.idle_lanes import ROUND_S
+from mnc.lane import ROUND_S
 from mnc.model import ClusterTime, Namespace
 from mnc.mongo.read.oplog_window import is_ending
 from mnc.position.foreign import check_database

@@ -9,7 +9,7 @@ from trio_util import run_and_cancelling
 
 from mnc.config.change_streams import CaptureOptions
 from mnc.errors import CheckpointRefusedError
-from mnc.lane.idle_lanes import ROUND_S
+from mnc.lane import ROUND_S
 from mnc.model import Namespace
 
 _NAMES = [f"c{number}" for number in range(60)]

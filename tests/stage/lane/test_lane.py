@@ -25,6 +25,7 @@ from mnc.errors import (
     StreamFullError,
 )
 from mnc.lane.checkpoint_writer import CheckpointKeeper, WriteBudget
+from mnc.lane.idle_lanes import IdleLanes
 
 _IDLE_PROGRESS_S = 30.0
 _CATCH_UP_S = 10.0
@@ -41,7 +42,8 @@ def _advance(route, to):
 
 
 async def _run_with_rounds(lane):
-    async with run_and_cancelling(lane.idle_lanes.run):
+    idle_lanes = IdleLanes(store=lane.keeper.store, running=lane.running)
+    async with run_and_cancelling(idle_lanes.run):
         await lane.run()
 
 
