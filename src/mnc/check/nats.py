@@ -22,6 +22,7 @@ from mnc.model import Namespace
 from mnc.nats.config import retention, stream_config
 from mnc.nats.config.account import DEFAULT_REPLICAS, NewStream, Quota, choose_replicas
 from mnc.nats.config.bucket_config import StreamInfo, WantedBucket, plan_bucket
+from mnc.nats.config.companions import companions_of
 from mnc.nats.config.payload_bucket import Bucket
 from mnc.nats.config.stream_config import BATCH_FLAGS, moves
 from mnc.nats.config.stream_usage import Reading, UsageHistory
@@ -86,9 +87,13 @@ async def check_nats(
         )
         error = SinkUnavailableError(f"NATS can't be reached: {reason}", remedy=remedy)
         return [findings.problem("reachable", error, Kind.NATS_UNREACHABLE)], None
-    streams = {name: _StreamChecks(session, settings, name, deadline) for name in settings.streams}
+    by_stream = {name: list[Namespace]() for name in settings.streams}
     for namespace in watched:
-        streams[settings.stream_of(namespace)].watched.append(namespace)
+        by_stream[settings.stream_of(namespace)].append(namespace)
+    streams = {
+        name: _StreamChecks(session, settings, name, own, deadline)
+        for name, own in by_stream.items()
+    }
     # Read these before sending requests, because unanswered requests may make the session
     # reconnect.
     found, max_payload_bytes = await session.call(_server), session.max_payload_bytes
@@ -126,7 +131,12 @@ class _StreamChecks:
     """The checks of one stream, and what they have found."""
 
     def __init__(
-        self, session: NatsSession, settings: Settings, stream: str, deadline: float
+        self,
+        session: NatsSession,
+        settings: Settings,
+        stream: str,
+        watched: Sequence[Namespace],
+        deadline: float,
     ) -> None:
         self._session = session
         self._settings = settings
@@ -136,8 +146,9 @@ class _StreamChecks:
         sections = settings.for_sections
         oversizes = {it.nats_oversize for it in sections if it.nats_stream_name == stream}
         self.oversize = min(oversizes, key=_RISKS.index)
-        self.keeps_payloads = "objectstore" in oversizes
-        self.watched: list[Namespace] = []
+        self.watched = watched
+        self._companions = companions_of(settings, stream, self._kv_buckets())
+        self.keeps_payloads = self._companions.payloads is not None
         self.findings: list[Finding] = []
         self.markers: Markers | None = None
         """None if JetStream doesn't answer."""
@@ -309,11 +320,10 @@ class _StreamChecks:
             else:  # a declared stream gives up no room, so the bucket needs its first share
                 share = size and retention.comfortable_bytes(0, size)
                 optional.append(NewStream(self._payload_stream, replicas, share))
-        if self._settings.nats_notices and self._stream == self._settings.nats_stream_name:
-            name = stream_config.notice_stream(self._stream)
-            optional.append(NewStream(name, replicas, stream_config.NOTICES_BYTES))
+        if (notices := self._companions.notices) is not None:
+            optional.append(NewStream(notices.stream, replicas, stream_config.NOTICES_BYTES))
         present = {config["name"] for config in others or ()}
-        buckets = (NewStream(it.bucket_stream, replicas, max_bytes) for it in self._kv_buckets())
+        buckets = (NewStream(it.stream, replicas, max_bytes) for it in self._companions.kv_buckets)
         self.needed_streams += (it for it in buckets if it.name not in present)
         self.optional_streams += (it for it in optional if it.name not in present)
 
@@ -362,19 +372,13 @@ class _StreamChecks:
         infos = {other["config"]["name"]: other for other in others}
         has_keys = self._stream in self._settings.streams_with_buckets
         kept: list[tuple[Mapping[str, Any], Retention]] = [(info, self._wanted)]
+        wanted = {it.stream: it.retention(expected) for it in self._companions.all()}
+        kept += ((infos[name], it) for name, it in wanted.items() if name in infos)
         found: list[Finding] = []
         if (payloads := infos.get(self._payload_stream)) is not None:
-            wanted = retention.of_bucket(self._wanted, expected, expires=not has_keys)
-            kept.append((payloads, wanted))
-            found += findings.payload_limits(
-                expected, retention.applied(payloads, wanted), has_keys=has_keys
-            )
-        wanted = retention.of_bucket(self._wanted, expected, expires=False)
-        buckets = dict.fromkeys(it.bucket_stream for it in self._kv_buckets())
-        kept += ((infos[name], wanted) for name in buckets if name in infos)
-        notices = infos.get(stream_config.notice_stream(self._stream))
-        if notices is not None and self._settings.nats_notices:
-            kept.append((notices, Retention(replicas=wanted.replicas)))
+            # A bucket that remains from another NATS_OVERSIZE keeps its limits.
+            limits = retention.applied(payloads, wanted.get(self._payload_stream, Retention()))
+            found += findings.payload_limits(expected, limits, has_keys=has_keys)
         self._note_changed_streams(kept)
         differences = [it for each in kept for it in retention.differences(*each)]
         denied = {

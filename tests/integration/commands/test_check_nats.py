@@ -181,6 +181,21 @@ def test_changes_that_nats_would_reject_are_problems(settings, start_own_nats):
     assert problems(NATS_STREAM_MAX_AGE="7d", NATS_SERVER_URL=denied) == {"retention"}
 
 
+@pytest.mark.parametrize(("oversize", "is_changed"), [("objectstore", True), ("stop", False)])
+def test_only_a_payload_bucket_in_use_follows_the_settings(
+    settings, start_own_nats, oversize, is_changed
+):
+    """The check must not announce a change that `mnc serve` never makes."""
+    url, stream = start_own_nats().url, settings["NATS_STREAM_NAME"]
+    bucket = f"OBJ_{stream}_payloads"
+    create_stream(url, stream, subjects=[f"{stream}.>"], description=", kept by mnc")
+    create_stream(url, bucket, subjects=["payloads"], description=", kept by mnc")
+    settings |= {"NATS_SERVER_URL": url, "NATS_OVERSIZE": oversize, "NATS_STREAM_MAX_AGE": "7d"}
+    said = run_check(settings, "--json").stdout
+    assert f"stream {stream} has no maximum age" in said
+    assert (f"stream {bucket} has no maximum age" in said) == is_changed
+
+
 def test_leaf_nodes_are_no_problem(settings, start_own_nats):
     """At a leaf node and at its hub, the answers of the other one don't count."""
     hub = start_own_nats(extra_config='leafnodes { listen: "127.0.0.1:-1" }')

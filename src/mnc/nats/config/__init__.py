@@ -6,6 +6,7 @@
 | `retention` | how a stream differs from the retention settings, and what may be changed |
 | `subject_patterns` | whether subjects with wildcards cover or overlap each other |
 | `subject_transform` | subjects before and after a stream's `subject_transform` |
+| `companions` | the buckets and the notice stream that belong to a stream, and their retention |
 | `bucket_config` | the stream behind a key-value bucket |
 | `payload_bucket` | the names and formats of the bucket for large payloads |
 | `account` | what a NATS account has room for |
