@@ -29,6 +29,9 @@ def test_a_release_is_complete(tmp_path):
     bill = f"mnc-{__version__}.cdx.json"
     archives = {f"mnc-{__version__}.tar.gz", f"mnc-{__version__}-py3-none-any.whl"}
     archives |= {path.name for path in out.glob("mnc-*-cp311-abi3-*.whl")}  # if there is a compiler
+    assert not [*out.glob("*-linux_*.whl")], "PyPI rejects this tag"
+    for wheel in out.glob("*-manylinux*_x86_64.whl"):
+        assert wheel.name.partition("-cp311-")[2] in (ROOT / "docs" / "deployment.md").read_text()
     chart = f"mnc-chart-{__version__}.tgz"
     assert {path.name for path in out.iterdir()} == {
         *archives,
