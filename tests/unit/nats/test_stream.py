@@ -122,6 +122,7 @@ class _Refusing:
         self._refusal = refusal
         self._receive = None
         self.consumers = 0
+        self.own_consumers = {}
 
     async def request(self, subject, *_, **__):
         answer = {"created": "now", "state": {"last_seq": 10}, "config": {}}
