@@ -11,6 +11,7 @@ from uuid import UUID
 from bson import Binary, Int64, ObjectId
 from bson.binary import UUID_SUBTYPE
 
+from generate import change_vectors
 from generate.audit_scenarios import records
 from mnc.encode.bson_json import to_extended_json
 from mnc.encode.document_id import encode_document_id, to_key
@@ -79,6 +80,7 @@ def files() -> Mapping[Path, str]:
         for code in codes
     ]
     vectors = {"ids": [*_ids()], "payloads": payloads, "errors": errors, "audits": [*records()]}
+    vectors["changes"] = [*change_vectors.records()]
     return {FILE: _to_text(vectors) + "\n"}
 
 

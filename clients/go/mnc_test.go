@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"os"
+	"reflect"
 	"slices"
 	"strconv"
 	"strings"
@@ -36,6 +37,30 @@ func TestErrors(t *testing.T) {
 	for _, it := range readVectors[vector](t, "errors") {
 		if class := classify(it.Status, it.Code); class != it.Class {
 			t.Errorf("error %d is %s instead of %s", it.Code, class, it.Class)
+		}
+	}
+}
+
+func TestDecoding(t *testing.T) {
+	type vector struct {
+		Operation, Key, Subject, Data string
+		Action                        Action
+		Document                      any
+		Headers                       map[string]string
+	}
+	for _, it := range readVectors[vector](t, "changes") {
+		reply := &nats.Msg{Subject: it.Subject, Data: []byte(it.Data), Header: nats.Header{}}
+		for name, value := range it.Headers {
+			reply.Header.Set(name, value)
+		}
+		change, err := toChange(&message{reply: reply}, reply.Data)
+		found := it
+		found.Operation, found.Action, found.Key, found.Document = change.Operation, change.Action, change.Key, nil
+		if change.Document != nil {
+			found.Document = decode[any](t, change.Document)
+		}
+		if err != nil || !reflect.DeepEqual(found, it) {
+			t.Errorf("%+v became %+v: %v", it, found, err)
 		}
 	}
 }

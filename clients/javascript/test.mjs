@@ -28,9 +28,9 @@ for (const payload of vectors.payloads) {
 
 // The audit is private, so load a copy of the module that exports it.
 const source = readFileSync(new URL("mnc-client.mjs", import.meta.url), "utf8").concat(
-  "export { Audit, StreamState, classify, formatPosition, parsePosition };",
+  "export { Audit, StreamState, classify, formatPosition, parsePosition, toChange };",
 );
-const { Audit, StreamState, classify, formatPosition, parsePosition } = await import(
+const { Audit, StreamState, classify, formatPosition, parsePosition, toChange } = await import(
   `data:text/javascript,${encodeURIComponent(source)}`
 );
 
@@ -46,6 +46,12 @@ const toMessage = ({ subject, seq, stored_s, pending, headers, data }) => ({
   headers: { has: (name) => name in headers, get: (name) => headers[name] ?? "" },
   data: new TextEncoder().encode(data),
 });
+for (const it of vectors.changes) {
+  const message = toMessage({ ...it, stored_s: 0 });
+  const { operation, action, key = "", document = null } = toChange(message, message.data);
+  assert.deepEqual({ ...it, operation, action, key, document }, it);
+}
+
 const toFact = {
   state: (info) => new StreamState(info),
   marker: (link) => link,

@@ -10,8 +10,18 @@ from hashlib import sha256
 import nats as nats_py
 import pytest
 from generate.client_vectors import FILE, files
-from mnc_client import ChangesLostError, _classify, follow, read, to_id, to_key, to_token
+from mnc_client import (
+    ChangesLostError,
+    _classify,
+    _to_change,
+    follow,
+    read,
+    to_id,
+    to_key,
+    to_token,
+)
 from nats.aio.client import Client
+from nats.aio.msg import Msg
 from nats.js import JetStreamContext
 from tests.injection.processes import freeze, thaw
 from tests.support.consumers import copy_clients, install_example, run_tool
@@ -54,6 +64,15 @@ def test_ids_in_python(vector):
 def test_documents_may_have_a_payload_of_their_own(payload):
     """They aren't looked for in the object store."""
     assert asyncio.run(read(None, payload.encode())) == payload.encode()
+
+
+def test_changes_in_python():
+    """Only an upsert has a document, whatever a pipeline has added to the other events."""
+    for it in _VECTORS["changes"]:
+        change = _to_change(Msg(None, it["subject"], headers=it["headers"]), it["data"].encode())
+        names = "operation", "action", "key", "document"
+        assert it | {name: getattr(change, name) for name in names} == it
+        assert json.loads(change.document_json or "null") == it["document"]
 
 
 def test_errors_in_python():
