@@ -19,6 +19,10 @@ _OWNER = {"user": "postgres"} if os.getuid() == 0 else {}
 
 _LOGINS = "host all postgres 127.0.0.1/32 trust\nhost all all 127.0.0.1/32 scram-sha-256\n"
 
+TENANT = "tenant"
+"""What a managed Postgres offers: a role that may own databases and create roles. Its password is
+`secret`."""
+
 
 class Postgres:
     """A server on which `postgres` needs no password, and everybody else does."""
@@ -31,9 +35,14 @@ class Postgres:
         subprocess.run(initdb, check=True, capture_output=True, cwd=folder, **_OWNER)
         (folder / "data" / "pg_hba.conf").write_text(_LOGINS)
         self.start()
+        self.query(f"create role {TENANT} login createrole createdb password 'secret'")
+        self.query(f"alter database postgres owner to {TENANT}")
 
     def url(self, login="postgres", database="postgres"):
         return f"postgresql://{login}@127.0.0.1:{self.port}/{database}"
+
+    def tenant_url(self, database="postgres"):
+        return self.url(f"{TENANT}:secret", database)
 
     def start(self):
         options = ["-p", str(self.port), "-h", "127.0.0.1", "-k", "", "-c", "fsync=off"]
@@ -52,9 +61,9 @@ class Postgres:
         self._server.send_signal(signal.SIGQUIT)
         self._server.wait()
 
-    def query(self, statement, database="postgres"):
-        """Run statements as the superuser; return the rows, or None if a table is missing."""
-        url = self.url(database=database)
+    def query(self, statement, database="postgres", *, as_tenant=False):
+        """Return the rows of some statements, or None if a table is missing."""
+        url = self.tenant_url(database) if as_tenant else self.url(database=database)
         with psycopg.connect(url, autocommit=True, client_encoding="utf8") as connection:
             try:
                 cursor = connection.execute(statement)

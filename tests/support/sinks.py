@@ -114,11 +114,13 @@ class World:
         self.deployment, self.users = deployment, deployment.db["users"]
         self._postgres, self._start = postgres, start
         name = deployment.database
-        postgres.query(f"create database {name} template template0 encoding '{encoding}'")
+        postgres.query(
+            f"create database {name} template template0 encoding '{encoding}'", as_tenant=True
+        )
         self.env = CLIENT_PATH | {
             "NATS_SERVER_URL": deployment.nats_url,
             "NATS_STREAM_NAME": deployment.stream,
-            "POSTGRES_URL": postgres.url(database=name),
+            "POSTGRES_URL": postgres.tenant_url(name),
         }
 
     def sink(self, *arguments, **env):
@@ -153,8 +155,8 @@ class World:
         code = process.exit_code()
         return code, re.findall("^users: (.*)", process.said, re.MULTILINE)
 
-    def query(self, statement):
-        return self._postgres.query(statement, self.deployment.database)
+    def query(self, statement, *, as_tenant=False):
+        return self._postgres.query(statement, self.deployment.database, as_tenant=as_tenant)
 
     def snapshot(self):
         assert self.deployment.run("snapshot", "users", "--wait").returncode == 0

@@ -8,6 +8,7 @@ Changes flow from `mnc_client.changes` through `plan`, which reduces a batch to 
     sink, read_ahead        one collection's loop, through every outage
     status, http_server     the log, `/readyz` and `/metrics`
     table, rows, set_aside  writing a batch, and keeping the changes that Postgres rejects
+    progress_row, witnesses whose table it is, whether to trust it, and whether it was truncated
     schema                  finding, creating and upgrading the tables
     verify, view            `--verify` and `--view`
     pool, nats_connection   the connections, whose credentials `secret_files` reads

@@ -6,6 +6,7 @@ import psycopg
 import pytest
 from tests.support.credentials import Operator
 from tests.support.jetstream import ask_jetstream
+from tests.support.postgres import TENANT
 from tests.support.released import RELEASES, released_version
 from tests.support.sinks import CLIENT_PATH, SINK, TIMEOUT_S
 from tests.support.waiting import wait_until
@@ -205,7 +206,8 @@ def test_a_taken_name_affects_only_its_collection_and_only_while_that_exists(mak
     world.query(
         "create table movies (title text primary key);"
         "create table users (id text primary key, document jsonb, seq bigint, original text,"
-        " likes text references movies on delete cascade)"
+        " likes text references movies on delete cascade)",
+        as_tenant=True,
     )
     for name in "users", "movies":
         world.deployment.db[name].insert_one({"_id": 1})
@@ -233,3 +235,42 @@ def test_a_creds_file_is_read_as_people_save_it(
         path.write_bytes(text.replace("\n", newline).encode(encoding))
         sink = start_process([*SINK, "*", "--verify"], CLIENT_PATH | env)
         assert (sink.exit_code(), answer in sink.said) == (1, True), sink.said
+
+
+def test_a_stopped_table_is_not_complete_until_it_continues(make_world):
+    """An alert may read nothing but that column. The metric only says that a snapshot is needed."""
+    world = make_world()
+    world.deployment.start_ready()
+    sink = world.monitored_sink("users", "movies")
+    sink.wait_for("the table is complete", times=2)
+    world.query(f"revoke update on users from {TENANT}")
+    world.users.insert_one({"_id": 1})
+    world.wait_until_complete(None)
+    assert sink.metric("table_complete", table="users") == 1
+    sink.kill()
+    world.query(f"grant update on users to {TENANT}")
+    world.sink("users")
+    world.wait_until_complete(True)
+    assert world.query("select id from users") == [("1",)]
+
+
+def test_a_sink_leaves_the_table_of_another_collection_alone(make_world):
+    """Whether or not the owner's sink runs, and even if only the databases differ."""
+    world, other = make_world(), make_world()
+    world.users.insert_one({"_id": 1})
+    for each in world, other:
+        each.deployment.start_ready()
+    owner = world.sink("users")
+    owner.wait_for("the table is complete")
+    for collection, where in ("movies", world), ("movies", world), ("users", other):
+        sink = world.sink(collection, "--table=users", f"--stream={where.deployment.stream}")
+        assert (sink.exit_code(), "belongs to the collection" in sink.said) == (1, True)
+        owner.kill()
+    assert world.query("select id, complete from users, users_progress") == [("1", True)]
+    world.query("update users_progress set database = null")  # as the last release leaves it
+    owner = world.sink(f"{world.deployment.database}.users", "--table=users")
+    owner.wait_for("from after message")
+    owner.kill()
+    world.query(sink.said.split("`")[1])
+    world.sink("movies", "--table=users")
+    world.wait_for_rows("table users", [])

@@ -161,12 +161,15 @@ def test_the_example_continues_a_table_of_its_earlier_version(make_world):
     wait_until(inserted, timeout_s=TIMEOUT_S, what="the insert")
     seq, created = inserted()["seq"], ask_jetstream(url, f"STREAM.INFO.{stream}")["created"]
     key = to_key(encode_document_id("ann@example.com"))
-    world.query(f"""
+    world.query(
+        f"""
         create table users (id text primary key, document json not null, seq bigint);
         create table users_progress (position text not null, snapshot bigint not null);
         insert into users values ('{key}', '{{"_id":"ann@example.com"}}', {seq});
         insert into users_progress select concat_ws('@', {seq}, s, s), 0
-        from floor(extract(epoch from '{created}'::timestamptz)) as s""")
+        from floor(extract(epoch from '{created}'::timestamptz)) as s""",
+        as_tenant=True,
+    )
     example = world.example()
     world.users.update_one({}, {"$set": {"text": "a\0b"}})
     expected = [(key, {"_id": "ann@example.com", "text": "a\0b"})]
@@ -271,7 +274,9 @@ def test_the_manual_leads_from_tables_to_a_report_and_a_nightly_check(make_world
     world.deployment.db["orders"].insert_many([{**order}, {**order}])
     connector = world.deployment.start_ready()
     database = world.deployment.database
-    world.query(f"create schema sink; alter database {database} set search_path = sink")
+    world.query(
+        f"create schema sink; alter database {database} set search_path = sink", as_tenant=True
+    )
     sink = world.sink("users", "orders")
     sink.wait_for("the table is complete", times=2)
     world.query(world.views("users", "orders"))
@@ -343,7 +348,7 @@ def test_the_manual_leads_to_a_verified_table_that_survives_every_kill(
         )
         shell = _Shell(deployment, start_process, tmp_path, {4222: nats.port, 5432: postgres.port})
         _, _, connector, _ = map(shell.run, (publish + snapshot).splitlines())
-        postgres.query(role)
+        postgres.query(role, as_tenant=True)
         *_, sink = map(shell.run, install.splitlines())
         sink.wait_for("the table is complete")
         _, verified, selected = map(shell.run, check.splitlines())

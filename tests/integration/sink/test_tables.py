@@ -13,9 +13,11 @@ from mnc_client import Change, Publication
 from mnc_postgres import schema
 from mnc_postgres.errors import SetupError, explain, reason_to_wait
 from mnc_postgres.plan import Progress, plan_batch
-from mnc_postgres.pool import connect
+from mnc_postgres.pool import connect, fetch
+from mnc_postgres.progress_row import withhold_complete
 from mnc_postgres.table import MovedError, OutOfSyncError, Table
 from nats.aio.msg import Msg
+from tests.support.postgres import TENANT
 
 
 class _Writer:
@@ -23,7 +25,7 @@ class _Writer:
 
     def __init__(self, postgres):
         self._postgres, self._database = postgres, f"test_{uuid4().hex[:12]}"
-        postgres.query(f"create database {self._database}")
+        postgres.query(f"create database {self._database} owner {TENANT}")
         self._runner, self._connection = asyncio.Runner(), None
         self.seq, self.warnings = 0, []
 
@@ -38,13 +40,13 @@ class _Writer:
     def run(self, method, *arguments):
         return self._runner.run(method(self._connection, *arguments))
 
-    def start(self, role="postgres"):
+    def start(self, role=None, table="users"):
         """Connect and read the progress, as a new process does."""
         if self._connection is not None:
             self._runner.run(self._connection.close())
-        url = self._postgres.url(f"{role}:secret", self._database)
+        url = self._postgres.url(f"{role or TENANT}:secret", self._database)
         self._connection = connection = self._runner.run(connect(url))
-        names = self._runner.run(schema.locate(connection, None, "users", privilege="update"))
+        names = self._runner.run(schema.locate(connection, None, table, privilege="update"))
         layout = self._runner.run(
             schema.create(connection, names, "users", warn=self.warnings.append)
         )
@@ -371,7 +373,7 @@ def test_a_rename_leaves_the_table_of_its_target_incomplete(collection, is_compl
     event = {"ns": {"db": "shop", "coll": "staging"}, "to": {"db": "shop", "coll": "users"}}
     rename = Change("rename", "clear", Msg(None, data=json.dumps(event).encode()), sequence=9)
     plan = plan_batch([rename], Progress("9@1@1", complete=True), collection, None)
-    assert (plan.progress.complete, plan.remove_before) == (is_complete, 9)
+    assert (plan.progress.complete, plan.remove_before) == (is_complete, 9 if is_complete else 0)
 
 
 def test_a_writer_that_was_replaced_changes_nothing(writer):
@@ -436,6 +438,7 @@ def test_the_progress_table_of_the_last_release_is_upgraded_unless_it_has_subscr
         "drop table users_progress; create table users_progress"
         " (position text not null, snapshot bigint not null, complete boolean);"
         "insert into users_progress values ('7@1@1', 3, true);"
+        f"alter table users_progress owner to {TENANT};"
     )
     writer.query(f"{old} create publication everything for all tables")
     writer.seq = 7
@@ -459,3 +462,98 @@ def test_a_table_later_in_the_search_path_is_only_used_if_the_user_writes_it(wri
         writer.write((role, {}))
     assert writer.documents.keys() == {guest}
     assert writer.query(f"select id from {other}.users") == [(other,)]
+
+
+@pytest.mark.parametrize("moved", ["users", "users_progress", "users users_progress"])
+def test_tables_are_found_wherever_the_search_path_has_them(writer, moved):
+    """An administrator may have moved some of them to where the analysts look."""
+    writer.query(f"drop table users, users_progress; create schema authorization {TENANT}")
+    writer.start()
+    writer.query(f"alter table {TENANT}.users add check (not document ? 'odd')")
+    writer.write("clear", ("a", {}), ("b", {"odd": 1}))
+    before = writer.table.progress
+    for name in moved.split():
+        writer.query(f"alter table {TENANT}.{name} set schema public")
+    writer.start()
+    assert (writer.table.progress, writer.table.set_aside) == (before, 1)
+
+
+@pytest.mark.parametrize("kind", ["current", "guest", "json"])
+def test_complete_is_withheld_while_a_table_is_stopped_or_lacks_a_change(writer, kind):
+    """It returns without a snapshot, after a restart too, and also in earlier versions' tables."""
+    role, complete = None, "select complete from users_progress"
+    if kind == "guest":
+        role = _as_guest(writer)
+        writer.query("alter table users_progress add complete boolean")
+    elif kind == "json":
+        writer.query("alter table users drop original, alter document type json")
+    writer.query(_RULES["the index rule"][0])
+    writer.start(role)
+    writer.write("clear", ("a", {"n": "x"}))
+    writer.start(role)
+    writer.write(("b", {}))
+    assert (writer.query(complete), writer.table.progress.complete) == ([(None,)], True)
+    writer.write(("a", {"n": 1}))
+    assert writer.query(complete) == [(True,)]
+    writer.run(withhold_complete, writer.table.names)
+    writer.start(role)
+    assert writer.query(complete) == [(None,)]
+    writer.write()
+    assert writer.query(complete) == [(True,)]
+
+
+@pytest.mark.parametrize(("database", "meanwhile"), [("shop", "ab"), ("archive", "")])
+def test_a_replaced_collection_keeps_its_rows_until_its_snapshot_ends(writer, database, meanwhile):
+    """`$out` is atomic in MongoDB. A rename to the same name in another database is a drop."""
+    writer.write("clear", ("a", {}), ("b", {}))
+    data = json.dumps({"to": {"db": database, "coll": "users"}}).encode()
+    batch = [Change("rename", "clear", Msg(None, data=data), sequence=4)]
+    publication = Publication("cs.users.>", database="shop")
+    writer.run(writer.table.write, plan_batch(batch, writer.table.progress, "users", publication))
+    assert writer.documents.keys() == set(meanwhile)
+    writer.write("snapshot_begin", ("b", {"n": 2}), "snapshot_end")
+    assert writer.documents == {"b": {"n": 2}}
+
+
+@pytest.mark.parametrize("name", ["excluded", "present", "guard", "it"])
+def test_no_name_of_a_table_or_a_column_breaks_a_statement(writer, name):
+    """The statements use these names themselves."""
+    writer.start(table=name)
+    for table in name, f"{name}_progress":
+        writer.query(f"alter table {table} add {name} int")
+    writer.start(table=name)
+    for number in range(2):
+        writer.write(("a", {"n": number}))
+    assert writer.query(f"select document from {name}") == [({"n": 1},)]
+
+
+def test_an_unchanged_large_document_is_not_stored_again(writer):
+    """A nightly snapshot would double the table. But 1.0 in place of 1 is a change."""
+    document = {"n": 1, "text": Random(0).randbytes(20_000).hex() + "\0"}
+    writer.write(("a", document))
+    size = "select pg_relation_size(reltoastrelid) from pg_class where relname = 'users'"
+    before = writer.query(size)
+    writer.write("snapshot_begin", ("a", document), "snapshot_end")
+    assert writer.query(size) == before
+    writer.write(("a", document | {"n": 1.0}))
+    assert writer.query("select document ->> 'n' from users") == [("1.0",)]
+
+
+@pytest.mark.parametrize("kept", [0, 100])
+def test_batches_skip_the_deleted_rows_that_a_report_still_needs(writer, kept):
+    """Also in a queue, which is empty most of the time. One transaction keeps those rows here."""
+    keys = [f"{number:05}" for number in range(5000)]
+    writer.write(*((key, {"text": "x" * 300}) for key in keys))
+
+    def rows_read():
+        counts = "pg_stat_get_xact_tuples_returned(unnest('{users,users_pkey}'::regclass[]))"
+        return sum(count for (count,) in writer.run(fetch, f"select {counts}"))
+
+    writer.run(psycopg.AsyncConnection.execute, "begin")
+    writer.write(*((key, None) for key in keys[: len(keys) - kept]))
+    before = rows_read()
+    for key in "abcdefghijklmnopqrst":
+        writer.write((key, {}))
+        writer.write((key, None))
+        writer.write()
+    assert rows_read() - before < 4000
