@@ -49,12 +49,35 @@ class Postgres:
         options += ["-c", "wal_level=logical"]
         command = [self._programs / "postgres", "-D", self._folder / "data", *options]
         self._server = subprocess.Popen(command, cwd=self._folder, **_OWNER)
-        ready = [self._programs / "pg_isready", "--quiet", "--dbname", self.url()]
+        self._wait_for(self.url())
+
+    def _wait_for(self, url):
+        ready = [self._programs / "pg_isready", "--quiet", "--dbname", url]
         wait_until(
             lambda: subprocess.run(ready, check=False).returncode == 0,
             timeout_s=60,
             what="Postgres",
         )
+
+    @contextmanager
+    def pooler(self, settings):
+        """Run PgBouncer, and yield its URL. Skips the test if it isn't installed."""
+        program, port = Path("/usr/sbin/pgbouncer"), free_port()
+        if not program.exists():
+            pytest.skip("pgbouncer isn't installed")
+        config = self._folder / "pooler.ini"
+        config.write_text(
+            f"[databases]\n* = host=127.0.0.1 port={self.port} user={TENANT} password=secret\n"
+            f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n"
+            f"auth_type = any\n{settings}\n"
+        )
+        url = f"postgresql://{TENANT}@127.0.0.1:{port}/postgres"
+        with subprocess.Popen([program, config], cwd=self._folder, **_OWNER) as process:
+            try:
+                self._wait_for(url)
+                yield url
+            finally:
+                process.kill()
 
     def crash(self):
         """Kill all of its processes without a checkpoint, so that the next start has to recover."""

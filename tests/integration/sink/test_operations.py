@@ -4,12 +4,14 @@ import signal
 
 import psycopg
 import pytest
-from tests.support.credentials import Operator
+from tests.support.credentials import Authority, Operator
 from tests.support.jetstream import ask_jetstream
 from tests.support.postgres import TENANT
 from tests.support.released import RELEASES, released_version
 from tests.support.sinks import CLIENT_PATH, SINK, TIMEOUT_S
 from tests.support.waiting import wait_until
+
+from mnc.embedded.servers import free_port
 
 _WAITING = "waiting until another sink"
 
@@ -274,3 +276,26 @@ def test_a_sink_leaves_the_table_of_another_collection_alone(make_world):
     world.query(sink.said.split("`")[1])
     world.sink("movies", "--table=users")
     world.wait_for_rows("table users", [])
+
+
+@pytest.mark.parametrize("scheme", ["WS", "wss"])
+def test_a_sink_reads_through_a_websocket_and_reconnects(
+    make_world, start_own_nats, tmp_path, scheme
+):
+    """With a list of URLs as mnc takes it."""
+    port, tls, env = free_port(), "no_tls: true", {}
+    if scheme == "wss":
+        authority = Authority(tmp_path / "authority")
+        tls = authority.issue("localhost").server_config(authority.path)
+        env = {"NATS_TLS_CA_FILE": str(authority.path), "NATS_TLS_HOSTNAME": "localhost"}
+    config = f'websocket {{ listen: "127.0.0.1:{port}", {tls} }}'
+    nats = start_own_nats(tmp_path / "nats", extra_config=config)
+    world = make_world(nats_server=nats)
+    world.users.insert_many({"_id": number, "text": "x" * 400_000} for number in range(5))
+    world.deployment.start_ready()
+    world.sink("users", NATS_SERVER_URL=f"{scheme}://127.0.0.1:{port}/nats, ", **env)
+    world.wait_until_equal()
+    nats.kill()
+    start_own_nats(tmp_path / "nats", port=nats.port, extra_config=config)
+    world.users.delete_one({})
+    world.wait_until_equal()

@@ -7,7 +7,9 @@ from uuid import uuid4
 import psycopg
 import pytest
 from mnc_postgres import pool
+from mnc_postgres.errors import LoginError
 from mnc_postgres.pool import LockKey, Pool
+from tests.support.postgres import running_postgres
 
 
 @pytest.fixture
@@ -26,7 +28,7 @@ def test_a_frozen_sink_loses_its_lock_within_and_between_transactions(postgres, 
     key = LockKey("public", uuid4().hex, "users")
 
     async def take_over():
-        frozen, standby = Pool(postgres.url, 1), Pool(postgres.url, 1)
+        frozen, standby = Pool(postgres.tenant_url, 1), Pool(postgres.tenant_url, 1)
         running = asyncio.create_task(standby.run())
         assert await frozen.try_lock(key)
         async with frozen.connection() as connection, asyncio.timeout(15):
@@ -42,7 +44,7 @@ def test_a_frozen_sink_loses_its_lock_within_and_between_transactions(postgres, 
 
 @asynccontextmanager
 async def _running_pool(postgres):
-    connections = Pool(postgres.url, 1)
+    connections = Pool(postgres.tenant_url, 1)
     running = asyncio.create_task(connections.run())
     try:
         yield connections
@@ -96,3 +98,44 @@ def test_a_read_only_connection_is_replaced(postgres):
             await execute("create temporary table notes ()")
 
     asyncio.run(write_twice())
+
+
+async def _as_writer(url, query):
+    async with Pool(lambda: url, 1).connection() as connection, connection:
+        return await pool.fetch(connection, query)
+
+
+def test_a_writer_skips_the_read_only_servers_of_its_url(postgres):
+    """After a switchover, the first one is the standby."""
+    with running_postgres() as standby:
+        standby.query("alter database postgres set default_transaction_read_only = on")
+        url = postgres.tenant_url().replace("@", f"@127.0.0.1:{standby.port},")
+        assert asyncio.run(_as_writer(url, "select inet_server_port()")) == [(postgres.port,)]
+
+
+@pytest.mark.parametrize("rotates", [0, 1])
+def test_a_transaction_pooler_is_named_and_its_sessions_stay_unchanged(postgres, rotates):
+    """They also serve the application. `--view` and `--verify` work through such a pooler."""
+    changed = (
+        "select name from pg_settings where source = 'session' and name ~ 'timeout'"
+        " union select name from pg_prepared_statements"
+    )
+
+    async def read(url):
+        async with await pool.connect(url) as connection:
+            return [row for _ in range(12) for row in await pool.fetch(connection, changed)]
+
+    with postgres.pooler(f"pool_mode = transaction\nserver_round_robin = {rotates}") as url:
+        with psycopg.connect(url) as first, psycopg.connect(url) as second:
+            for each in first, second:
+                each.execute("select")
+        with pytest.raises(LoginError, match="pooler in transaction mode"):
+            asyncio.run(_as_writer(url, "select"))
+        assert asyncio.run(read(url)) == []
+
+
+@pytest.mark.parametrize("size", [1, 5])
+def test_a_pooler_in_session_mode_works(postgres, size):
+    """Even if it has no session to spare for the check."""
+    with postgres.pooler(f"pool_mode = session\ndefault_pool_size = {size}") as url:
+        assert asyncio.run(_as_writer(url, "show lock_timeout")) == [("2s",)]
