@@ -10,8 +10,9 @@ Changes flow from `mnc_client.changes` through `plan`, which reduces a batch to 
     table, rows, set_aside  writing a batch, and keeping the changes that Postgres rejects
     progress_row, witnesses whose table it is, whether to trust it, and whether it was truncated
     schema                  finding, creating and upgrading the tables
-    verify, view            `--verify` and `--view`
+    verify, view            `--verify` and `--view`, whose SQL functions are in `conversions`
     pool, nats_connection   the connections, whose credentials `secret_files` reads
+    websocket               NATS behind a proxy that only passes HTTP
     errors                  what each error means, and what to do about it
 
 These modules are not a public API.

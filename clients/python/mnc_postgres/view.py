@@ -1,125 +1,69 @@
 """Write a view that has a typed column for each top-level field of a table's documents.
 
-A column gets the type of most of its field's values. Plain JSON has dates, decimals and large
-integers as strings, so those are recognised by their form; Extended JSON says what they are.
-
-The view converts values with SQL functions, which return null instead of failing. They depend on no
-setting of the session, so they are immutable and can be indexed.
+A new column gets a type that keeps all of its field's values. Postgres only replaces a view if its
+columns keep their names, order and types, so those of an existing view take precedence.
 """
 
 import logging
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping
-from typing import Final
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from hashlib import sha256
+from typing import Final, NamedTuple
 
 from psycopg import sql
 
+from mnc_postgres.conversions import FORM, KEPT_FORMS, function_name
+from mnc_postgres.errors import SetupError
 from mnc_postgres.pool import Connection, fetch
 from mnc_postgres.rows import NUL
-from mnc_postgres.schema import Layout, shortened
+from mnc_postgres.schema import Layout, columns_of, shortened
 
 _log = logging.getLogger("mnc_postgres")
 
 _MAX_COLUMNS: Final = 1000
 """Postgres allows 1,600, and a join needs room for the columns of its other tables."""
 
-_DAY: Final = (
-    "[0-9]{4}-((0[13578]|1[02])-31|(0[13-9]|1[0-2])-(29|30)|(0[1-9]|1[0-2])-(0[1-9]|1[0-9]|2[0-8]))"
-    "|([0-9]{2}(0[48]|[2468][048]|[13579][26])|([02468][048]|[13579][26])00)-02-29"
-)
-_TIME: Final = "([01][0-9]|2[0-3]):[0-5][0-9]:[0-5][0-9]([.][0-9]{1,9})?"
-_TIMESTAMP: Final = f"^(?!0000)({_DAY})T{_TIME}(Z|[+-](0[0-9]|1[0-5]):[0-5][0-9])$"
-"""Only matches times that exist. With its offset, such a text is the same time in every session."""
-
-_NUMBER: Final = "^-?(0|[1-9][0-9]{0,39})([.][0-9]{1,40})?([Ee][+-][0-9]{1,4})?$"
-
-_TEXT: Final = "value #>> '{}'"
-
-_FUNCTIONS: Final = {
-    "text": f"""case
-        when jsonb_typeof(value) = 'string' then {_TEXT}
-        when coalesce(value #>> '{{$binary,subType}}', value ->> '$type') = '04'
-            and binary_data ~ '^[A-Za-z0-9+/]{{22}}==$'
-            then encode(decode(binary_data, 'base64'), 'hex')::uuid::text
-        else coalesce(value ->> '$oid', value ->> '$uuid', value ->> '$symbol', binary_data)
-    end
-    from coalesce(value #>> '{{$binary,base64}}', value ->> '$binary') as binary_data""",
-    "numeric": f"""case
-        when jsonb_typeof(value) = 'number' then value::numeric
-        when digits ~ '{_NUMBER}' then digits::numeric
-    end
-    from coalesce(
-        value ->> '$numberInt', value ->> '$numberLong', value ->> '$numberDouble',
-        value ->> '$numberDecimal', {_TEXT}
-    ) as digits""",
-    "timestamptz": f"""case
-        when moment ~ '{_TIMESTAMP}'
-            then moment::timestamptz
-        when value -> '$date' is not null and moment ~ '^(-[0-9]{{1,14}}|[0-9]{{1,15}})$'
-            then (timestamp '1970-01-01' + moment::bigint / 86400000 * interval '1 day'
-                + moment::bigint % 86400000 * interval '1 millisecond') at time zone 'UTC'
-    end
-    from coalesce(value #>> '{{$date,$numberLong}}', value ->> '$date', {_TEXT}) as moment""",
-    "boolean": "case when jsonb_typeof(value) = 'boolean' then value::boolean end",
-}
-"""The query that converts `value` to each type."""
-
-_FORM: Final = f"""case jsonb_typeof(value)
-    when 'string' then case
-        when {_TEXT} ~ '{_TIMESTAMP}' then 'timestamptz'
-        when {_TEXT} !~ '{_NUMBER}' then 'text'
-        when {_TEXT} ~ '[.Ee]' or abs(({_TEXT})::numeric) between 2 ^ 53 and 2 ^ 63 then 'decimal'
-        else 'digits'
-    end
-    when 'object' then case
-        when value ? '$date' then 'timestamptz'
-        when value ?| '{{$numberInt,$numberLong,$numberDouble,$numberDecimal}}' then 'numeric'
-        when value ?| '{{$oid,$uuid,$symbol,$binary}}' then 'text'
-        else 'jsonb'
-    end
-    when 'array' then 'jsonb'
-    when 'number' then 'numeric'
-    else jsonb_typeof(value)
-end"""
-"""A value's SQL type, `null`, or for a string that may be a number `decimal` or `digits`."""
+_EMPTY_NAME: Final = "(empty)"
 
 
-def create_functions(schema: str) -> str:
-    """Return the statements for the functions that a schema's views call."""
-    return "\n".join(
-        f"create or replace function {_quoted(schema, f'mnc_{kind}')}(value jsonb) returns {kind}\n"
-        f"language sql immutable parallel safe as $mnc$\n    select {query}\n$mnc$;\n"
-        for kind, query in _FUNCTIONS.items()
-    )
+class _Column(NamedTuple):
+    field: str
+    kind: str
+    forms: Counter[str]
+    """How many of the field's values have each form, not counting null."""
+    stored_as: str | None = None
+    """The table's generated column that has this conversion."""
+
+    @property
+    def printed_value(self) -> str:
+        """How Postgres prints the end of the expression that reads the field."""
+        return "-> '{}'::text)".format(self.field.replace("'", "''"))
 
 
 async def create_view(connection: Connection, layout: Layout) -> str:
-    """Return the statement for a table's view. Postgres reads the whole table for it."""
-    schema, table, rows = layout.names.schema, layout.names.table, layout.names.quoted["rows"]
-    document = "document"
-    if layout.columns["document"] == "json":
-        replacement = _literal(r"\1\\ufffd")
-        document = f"regexp_replace(document::text, {_literal(NUL.pattern)}, {replacement}, 'g')"
-        document += "::jsonb"
-    query = f"select key, {_FORM}, count(*) from {rows}, jsonb_each({document}) group by 1, 2"
-    forms = defaultdict[str, Counter[str]](Counter)
-    # With ids as field names, there is no limit to the fields.
-    frequent = f"{query} order by 3 desc, 1 limit {10 * _MAX_COLUMNS}"
-    for field, form, count in await (await connection.execute(frequent)).fetchall():
-        forms[field][form] = count
-    if not forms:
+    """Return the statements for a table's view. Postgres reads the whole table for them.
+
+    Raises SetupError if replacing the view would discard what its user has added.
+    """
+    table, rows = layout.names.table, layout.names.quoted["rows"]
+    view = await _view_name(connection, layout.names.schema, table)
+    fields = await _count_forms(connection, layout)
+    if not fields:
         _log.warning("%s: the table is empty, so its view only has the column _id", table)
-    fields = sorted(forms.keys() - {"_id"}, key=lambda it: (-forms[it].total(), it))
     if len(fields) >= _MAX_COLUMNS:
         _log.warning("%s: the view only has the %d most frequent fields", table, _MAX_COLUMNS)
-    columns = [
-        f"{_conversion(schema, f'{document} -> {_literal(field)}', field, forms[field])} as {name}"
-        for field, name in _column_names(["_id", *sorted(fields[: _MAX_COLUMNS - 1])])
-    ]
-    select = ",\n    ".join(columns)
+    existing = await columns_of(connection, view)
+    columns = await _with_stored(connection, layout, _plan_columns(fields, existing))
+    options = await _options_of(connection, view, [columns[name] for name in existing])
+    for name, column in columns.items():
+        for warning in _warnings(column, view) if column.field in fields else ():
+            _log.warning("%s: the column %r %s", table, name, warning)
+    select = ",\n    ".join(
+        f"{_conversion(layout, column)} as {_quoted(name)}" for name, column in columns.items()
+    )
     return (
-        f"create view {await _view_name(connection, schema, table)} as\nselect\n    {select}\n"
-        f"from {rows}\nwhere document is not null;\n"
+        f"create or replace view {view}{options} as\nselect\n    {select}\n"
+        f"from {rows}\nwhere document is not null;\n\n{_create_index(layout, columns['_id'])}"
     )
 
 
@@ -131,29 +75,144 @@ async def _view_name(connection: Connection, schema: str, table: str) -> str:
     return _quoted(schema, shortened(f"{table}_typed_view")) if is_taken else name
 
 
-def _column_names(fields: Iterable[str]) -> list[tuple[str, str]]:
-    return [(field, _quoted(shortened(field) or "(empty)")) for field in fields]
+async def _count_forms(connection: Connection, layout: Layout) -> Mapping[str, Counter[str]]:
+    """Return the forms of the most frequent fields. With ids as names, there is no end to them."""
+    query = f"""
+    select key, jsonb_object_agg(form, total) - 'null' from (
+        select key, {FORM} as form, count(*) as total
+        from (select document from {layout.names.quoted["rows"]}) as documents,
+            jsonb_each({_document(layout)})
+        group by 1, 2
+    ) as forms
+    group by key order by sum(total) desc, key limit {10 * _MAX_COLUMNS}
+    """
+    return {field: Counter(forms) async for field, forms in await connection.execute(query)}
 
 
-def _types_of(forms: Mapping[str, int]) -> Counter[str]:
-    """Count a field's values by SQL type. Digits are only numbers beside other numbers."""
-    has_numbers = "numeric" in forms or "decimal" in forms
-    renamed = {"decimal": "numeric", "digits": "numeric" if has_numbers else "text"}
-    types = Counter[str]()
-    for form, count in sorted(forms.items()):
-        if form != "null":
-            types[renamed.get(form, form)] += count
-    return types
+def _plan_columns(
+    fields: Mapping[str, Counter[str]], existing: Mapping[str, str]
+) -> Mapping[str, _Column]:
+    """Return the view's columns by name: the `existing` ones with their types, and new ones."""
+    found: dict[str, _Column] = {}
+    for field, forms in {"_id": Counter[str](), **fields}.items():
+        name = shortened(field) or _EMPTY_NAME
+        while name != field and name in fields:
+            name = shortened(f"{name}_")
+        found[name] = _Column(field, _best_type(field, forms), forms)
+    columns = {}
+    for name, kind in existing.items():
+        absent = _Column("" if name == _EMPTY_NAME else name, kind, Counter())
+        short_kind = kind.replace("timestamp with time zone", "timestamptz")
+        columns[name] = found.pop(name, absent)._replace(kind=short_kind)
+    added = [*found][: max(_MAX_COLUMNS - len(columns), "_id" in found)]
+    return columns | {name: found[name] for name in sorted(added, key=lambda it: (it != "_id", it))}
 
 
-def _conversion(schema: str, value: str, field: str, forms: Mapping[str, int]) -> str:
-    types = _types_of(forms)
-    if field == "_id" and len(types) != 1:  # no document may lose its id
-        return f"coalesce({_quoted(schema, 'mnc_text')}({value}), {value} #>> '{{}}')"
-    kind = types.most_common(1)[0][0] if types else "jsonb"
+async def _with_stored(
+    connection: Connection, layout: Layout, columns: Mapping[str, _Column]
+) -> Mapping[str, _Column]:
+    """Add the generated columns with which users avoid a conversion in each report."""
+    query = """
+    select regexp_replace(pg_get_expr(adbin, adrelid), '^[^(]*[.]', ''), attname
+    from pg_attrdef join pg_attribute on (attrelid, attnum) = (adrelid, adnum)
+    where adrelid = to_regclass(%s) and attgenerated = 's'
+    """
+    stored = dict(await fetch(connection, query, layout.names.quoted["rows"]))
+    return {
+        name: it._replace(stored_as=stored.get(f"mnc_{it.kind}((document {it.printed_value})"))
+        for name, it in columns.items()
+    }
+
+
+def _best_type(field: str, forms: Counter[str]) -> str:
+    """Return the type that loses no value. Only NaN and infinity don't keep numbers from theirs."""
+    if not forms or "nested" in forms:
+        return "text" if field == "_id" and len(forms) != 1 else "jsonb"
+    # Digits are whole decimals if there are other decimals. Beside a few numbers, they are codes.
+    has_numbers = "decimal" in forms or forms["number"] + forms["nan"] >= max(forms["digits"], 1)
+    tolerated = set() if field == "_id" else {"nan", "nan_text"}
+    if has_numbers and forms.keys() <= KEPT_FORMS["numeric"] | tolerated:
+        return "numeric"
+    return next((it for it in ("timestamptz", "boolean") if forms.keys() <= KEPT_FORMS[it]), "text")
+
+
+def _count_others(forms: Counter[str], kind: str) -> int:
+    """Return for how many values a type's function returns null."""
+    return sum(count for form, count in forms.items() if form not in KEPT_FORMS[kind])
+
+
+def _warnings(column: _Column, view: str) -> Iterator[str]:
+    field, kind, forms, _ = column
+    total, best = forms.total(), _best_type(field, forms)
+    remedy = f"to make it {best}, run `drop view {view}` and then --view again"
+    if not forms:
+        yield f"is always null, so its type is unknown; it is {kind} for now"
+    elif kind not in {"text", "jsonb"}:
+        if lost := _count_others(forms, kind):
+            why = "they are NaN or infinite" if kind == best else remedy
+            yield f"is {kind}, so {lost} of its {total} values are null: {why}"
+    elif kind == "jsonb" and kind != best:
+        yield f"stays jsonb: {remedy}"
+    elif kind == best:
+        for other in KEPT_FORMS:
+            if other != kind and 0 < (lost := _count_others(forms, other)) < total / 2:
+                yield f"is {kind}, because as {other}, {lost} of its {total} values would be null"
+
+
+async def _options_of(connection: Connection, view: str, columns: list[_Column]) -> str:
+    """Return an existing view's WITH clause. Raises SetupError if it has more than conversions."""
+    if not columns:
+        return ""
+    query = "select pg_get_viewdef(oid), reloptions from pg_class where oid = to_regclass(%s)"
+    ((definition, options),) = await fetch(connection, query, view)
+
+    def is_field(column: _Column) -> bool:
+        is_gone = not column.forms and len(column.field.encode()) > 59  # its name was shortened
+        is_read = column.printed_value in definition or column.stored_as is not None
+        return (is_read or is_gone) and column.kind in {*KEPT_FORMS, "jsonb"}
+
+    is_nested = "::text) ->" in definition
+    is_filtered = not definition.endswith("document IS NOT NULL);")
+    if is_nested or is_filtered or not all(map(is_field, columns)):
+        raise SetupError(
+            f"the view {view} has columns or conditions that --view would discard; rename that "
+            "view with `alter view`, and run --view again"
+        )
+    return f" with ({', '.join(options)})" if options else ""
+
+
+def _document(layout: Layout) -> str:
+    if layout.columns["document"] != "json":
+        return "document"
+    replacement = _literal(r"\1\\ufffd")
+    return f"regexp_replace(document::text, {_literal(NUL.pattern)}, {replacement}, 'g')::jsonb"
+
+
+def _conversion(layout: Layout, column: _Column) -> str:
+    (field, kind, forms, stored_as), schema = column, layout.names.schema
+    value = f"{_document(layout)} -> {_literal(field)}"
     if kind == "jsonb":
         return f"nullif({value}, 'null')"
-    return f"{_quoted(schema, f'mnc_{kind}')}({value})"
+    call = f"{function_name(schema, kind)}({value})"
+    if kind == "text" and (_count_others(forms, kind) or not forms):
+        return f"coalesce({call}, {function_name(schema, 'any_text')}({value}))"
+    return _quoted(stored_as) if stored_as else call
+
+
+def _create_index(layout: Layout, column: _Column) -> str:
+    """Return the statement that indexes `_id`, if its user may. A B-tree would reject long ids."""
+    expression, rows = _conversion(layout, column), layout.names.quoted["rows"]
+    name = shortened(f"mnc_id_{sha256(expression.encode()).hexdigest()[:6]}_{layout.names.table}")
+    warning = _literal(f"_id has no index unless the owner of {rows} runs this statement")
+    block = (
+        f"begin\n    create index if not exists {_quoted(name)}\n"
+        f"    on {rows} using hash (({expression}));\n    analyze {rows};\n"
+        f"exception when insufficient_privilege then\n    raise warning '%', {warning};\nend"
+    )
+    quote = "$mnc$"
+    while quote in block:
+        quote = f"{quote[:-1]}_$"
+    return f"do {quote} {block} {quote};\n"
 
 
 def _quoted(*names: str) -> str:

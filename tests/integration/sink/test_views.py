@@ -10,6 +10,7 @@ import bson
 import psycopg
 import pytest
 from bson import Binary, Decimal128, Int64, ObjectId, json_util
+from tests.support.released import released_version
 from tests.support.sinks import CLIENT_PATH, SINK
 
 from mnc.encode.bson_json import to_plain_json
@@ -26,8 +27,8 @@ _DIALECTS = {
 def view_of(postgres):
     """Store documents in a table, create its view, and return a connection."""
     name = f"test_{uuid4().hex[:12]}"
-    postgres.query(f"create database {name}")
-    url = postgres.url(database=name)
+    postgres.query(f"create database {name}", as_tenant=True)
+    url = postgres.tenant_url(name)
     with psycopg.connect(url, autocommit=True, client_encoding="utf8") as connection:
 
         def create(texts, *, kind="jsonb", prepare="select"):
@@ -37,11 +38,24 @@ def view_of(postgres):
             )
             for row in enumerate(texts):
                 connection.execute("insert into users values (%s, %s)", row)
-            env = CLIENT_PATH | {"POSTGRES_URL": url}
-            connection.execute(subprocess.check_output([*SINK, "users", "--view"], env=env))
+            _run_view(connection)
             return connection
 
         yield create
+
+
+def _run_view(connection, *, exit_code=0, **env):
+    """Run the SQL that `--view` prints, and return the command's log."""
+    env = CLIENT_PATH | {"POSTGRES_URL": connection.info.dsn, "PGPASSWORD": "secret"} | env
+    command = [*SINK, "users", "--view"]
+    result = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+    assert result.returncode == exit_code, result.stderr
+    connection.execute(result.stdout)
+    return result.stderr
+
+
+def _insert(connection, text):
+    connection.execute("insert into users values (gen_random_uuid(), %s)", [text])
 
 
 def _rows(connection):
@@ -50,7 +64,7 @@ def _rows(connection):
 
 
 @pytest.mark.parametrize("dialect", _DIALECTS)
-def test_each_field_has_its_type_and_other_values_are_null(view_of, dialect):
+def test_each_field_has_its_type_and_later_values_of_other_types_are_null(view_of, dialect):
     """In every time zone, and in an index, which only accepts immutable conversions."""
     key, uuid = ObjectId(), UUID(int=7)
     times = {
@@ -62,8 +76,9 @@ def test_each_field_has_its_type_and_other_values_are_null(view_of, dialect):
     document = same | {"_id": key, "price": Decimal128("12.50"), "ratio": 0.1}
     document |= {"device": Binary.from_uuid(uuid), "tags": ["a"], "address": {"city": "Bern"}}
     odd = dict.fromkeys(document.keys() - {"_id", "tags", "address"}, "2023-02-29T00:00:00.000Z")
-    odd |= {"_id": 5, "zip": False, "device": [], "ratio": Decimal128("NaN"), "tags": None}
-    connection = view_of(map(_DIALECTS[dialect], [document, document, odd]))
+    odd |= {"_id": "5", "zip": False, "device": [], "ratio": Decimal128("NaN"), "tags": None}
+    connection = view_of(map(_DIALECTS[dialect], [document, document]))
+    _insert(connection, _DIALECTS[dialect](odd))
     connection.execute("set timezone = 'Asia/Tehran'; set datestyle = 'iso, dmy'")
     first, _, last = _rows(connection)
     assert first == document | {
@@ -102,9 +117,12 @@ def test_no_text_makes_a_conversion_fail(view_of):
 def test_field_names_stay_text(view_of):
     """Also in a table of the earliest version, whose `json` can hold U+0000."""
     names = ['a"; drop table users; --', "b'\\%s{}", "Name", "name", "select", "é\n", ""]
-    names += ["long" * 20, "long" * 21]
+    names += ["long" * 20, "long" * 21, "(empty)", "xmin", "$mnc$", "value", "document"]
     document = {"_id": 1, "nul": "\0"} | {name: number for number, name in enumerate(names)}
-    (row,) = _rows(view_of([json.dumps(document)], kind="json"))
+    connection = view_of([json.dumps(document)], kind="json")
+    connection.execute("alter table users add key int, add value int, add form int")
+    _run_view(connection)
+    (row,) = _rows(connection)
     assert (row.pop("_id"), row.pop("nul")) == (1, "\ufffd")
     assert sorted(row.values()) == list(range(len(names)))
     assert [row[name] for name in names[:6]] == list(range(6))
@@ -121,3 +139,87 @@ def test_a_view_has_the_most_frequent_of_too_many_fields(view_of):
     wide = {f"id{number}": 1 for number in range(1700)}
     first, _ = _rows(view_of([json.dumps(wide | {"zone": 1}), '{"zone": 2}']))
     assert (len(first), first["zone"]) == (1000, 1)
+
+
+@pytest.mark.parametrize("dialect", _DIALECTS)
+def test_a_type_keeps_every_value_or_the_command_counts_the_others(view_of, dialect):
+    """One imported document must not hide the values of the others, nor lose its own."""
+    usual = {"zip": "8001", "age": 3, "seen": datetime.now(UTC), "on": True, "tag": "a", "x": 1.5}
+    odd = {"zip": 94110, "age": "n/a", "seen": "", "on": 0, "tag": ["a"], "x": Decimal128("Inf")}
+    documents = [usual | {"_id": 1}, usual | {"_id": 2, "zip": "01001"}, odd | {"_id": "c"}]
+    connection = view_of(_DIALECTS[dialect](it | {"left": None}) for it in documents)
+    first, second, last = _rows(connection)
+    assert [name for name, value in first.items() if value is None] == ["left"]
+    assert (second["_id"], second["zip"], second["age"], second["x"]) == ("2", "01001", "3", 1.5)
+    assert last == odd | {"_id": "c", "zip": "94110", "on": "0", "x": None, "left": None}
+    log = _run_view(connection)
+    assert "'x' is numeric, so 1 of its 3 values are null" in log
+    assert "'age' is text, because as numeric, 1 of its 3 values would be null" in log
+    assert "'left' is always null" in log
+
+
+def test_a_view_gains_fields_and_keeps_what_depends_on_it(view_of):
+    """So its columns keep their types, even if a field is gone or no longer fits."""
+    connection = view_of(['{"_id": 1, "gone": true, "n": 1}'])
+    connection.execute("create view report as select n from users_view; delete from users")
+    connection.execute("alter view users_view set (security_barrier)")
+    _insert(connection, '{"_id": 2, "added": "a", "n": "x"}')
+    assert "1 of its 1 values are null: to make it text" in _run_view(connection)
+    assert connection.execute("table users_view").fetchall() == [(2, None, None, "a")]
+    options = "select reloptions from pg_class where relname = 'users_view'"
+    assert connection.execute(options).fetchone() == (["security_barrier=true"],)
+    connection.execute("alter view users_view rename n to amount")
+    assert "would discard" in _run_view(connection, exit_code=1)
+
+
+@pytest.mark.parametrize("ids", [[1, 2], [{"$oid": "1"}], [1, "a"], [{"a": 1}], []])
+def test_a_lookup_by_id_uses_an_index_and_calls_no_function(view_of, ids):
+    """A function that Postgres doesn't inline makes a report ten times as slow."""
+    connection = view_of(json.dumps({"_id": it, "n": 1, "s": "a", "b": True}) for it in ids)
+    _insert(connection, json.dumps({"_id": "".join(uuid4().hex for _ in range(500))}))
+    connection.execute("set enable_seqscan = off")
+    query = "explain verbose select * from users_view where _id = '1'"
+    plan = str(connection.execute(query).fetchall())
+    assert "Index Cond" in plan
+    assert plan.count("mnc_") == plan.count("mnc_id_")
+
+
+def test_the_functions_keep_the_results_that_existing_indexes_have(view_of):
+    """For each text that differs from a valid one in a character, bare and in each wrapper."""
+    valid = "2024-02-29T23:59:59.999Z", "1000-10-30T20:00:00Z", "-10.5E+3", "1" * 40 + ".5"
+    texts = {
+        text[:index] + other + text[index + 1 :]
+        for text in (*valid, "2023-04-20T14:00:00Z", "A" * 22 + "==", "86400001")
+        for index in range(len(text))
+        for other in [*"0123469/:- \\é\n", ""]
+    }
+    values = [*texts, True, False, None, 1, 1.5, {}, ["$binary"], [valid[0]], [True]]
+    wrappers = "$date", "$numberInt", "$numberDecimal", "$oid", "$binary"
+    values += [{name: it, "$type": "04"} for name in wrappers for it in values]
+    values += [{"$date": {"$numberLong": it}} for it in texts]
+    kinds = "text", "numeric", "timestamptz", "boolean"
+    calls = ", ".join(f"mnc_{kind}(value)::text" for kind in kinds)
+    query = f"select value, {calls} from jsonb_array_elements(%s)", [json.dumps(values)]
+    connection = view_of(['{"_id": 1, "n": 2}'])
+    connection.execute("drop view users_view")
+    _run_view(connection, **released_version("5e662fa2"))
+    connection.execute("create index on users (mnc_numeric(document -> 'n'))")
+    before = connection.execute(*query).fetchall()
+    _run_view(connection)
+    assert connection.execute(*query).fetchall() == before
+    connection.execute("set enable_seqscan = off")
+    plan = connection.execute("explain select from users_view where n = 2").fetchall()
+    assert "Index Cond" in str(plan)
+
+
+def test_a_view_reads_a_stored_conversion(view_of):
+    """Checking a date takes longer than the rest of a report."""
+    connection = view_of(['{"_id": 1, "born": "2000-01-01T00:00:00Z"}'])
+    before, conversion = _rows(connection), "mnc_timestamptz(document -> 'born')"
+    connection.execute(
+        f"alter table users add b timestamptz generated always as ({conversion}) stored"
+    )
+    for _ in range(2):
+        _run_view(connection)
+    assert _rows(connection) == before
+    assert "mnc_" not in str(connection.execute("explain verbose table users_view").fetchall())
