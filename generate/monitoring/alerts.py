@@ -253,6 +253,22 @@ ALERTS: Sequence[Alert] = (
         ),
     ),
     Alert(
+        name="MncPostgresTableStale",
+        severity="critical",
+        # A table that is behind the stream or incomplete has its own alert.
+        expr=(
+            f"min by ({_TABLE}) (mnc_postgres_source_lag_seconds) > 120 "
+            f"and max by ({_TABLE}) (mnc_postgres_lag_seconds) <= 120 "
+            f"unless min by ({_TABLE}) (mnc_postgres_table_complete) == 0"
+        ),
+        lasting="10m",
+        summary="The Postgres table {{ $labels.table }} is more than two minutes behind MongoDB",
+        description=(
+            "The sink works, but mnc doesn't confirm that the stream has the changes of "
+            "{{ $labels.collection }}. Run `mnc status`."
+        ),
+    ),
+    Alert(
         name="MncPostgresTableIncomplete",
         severity="warning",
         expr=f"min by ({_TABLE}) (mnc_postgres_table_complete) == 0",

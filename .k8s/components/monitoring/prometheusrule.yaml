@@ -206,6 +206,18 @@ spec:
         description: Queries return stale rows. Postgres or NATS is unavailable, the table is locked,
           or the sink has a backlog. The sink's /readyz endpoint gives the reason.
         runbook_url: docs/operations.md#mncpostgrestablebehind
+    - alert: MncPostgresTableStale
+      expr: min by (namespace, job, collection, table) (mnc_postgres_source_lag_seconds) > 120 and max
+        by (namespace, job, collection, table) (mnc_postgres_lag_seconds) <= 120 unless min by (namespace,
+        job, collection, table) (mnc_postgres_table_complete) == 0
+      for: 10m
+      labels:
+        severity: critical
+      annotations:
+        summary: The Postgres table {{ $labels.table }} is more than two minutes behind MongoDB
+        description: The sink works, but mnc doesn't confirm that the stream has the changes of {{ $labels.collection
+          }}. Run `mnc status`.
+        runbook_url: docs/operations.md#mncpostgrestablestale
     - alert: MncPostgresTableIncomplete
       expr: min by (namespace, job, collection, table) (mnc_postgres_table_complete) == 0
       for: 30m

@@ -6,6 +6,7 @@ Changes flow from `mnc_client.changes` through `plan`, which reduces a batch to 
     command, options        the command line, signals and exit codes
     service, selection      which collections have a sink, and what happens when one stops
     sink, read_ahead        one collection's loop, through every outage
+    freshness               up to which time in MongoDB a table is current
     status, http_server     the log, `/readyz` and `/metrics`
     table, rows, set_aside  writing a batch, and keeping the changes that Postgres rejects
     progress_row, witnesses whose table it is, whether to trust it, and whether it was truncated

@@ -263,6 +263,7 @@ class _Shell:
         return None
 
 
+@pytest.mark.short_timers("freshness")
 def test_the_manual_leads_from_tables_to_a_report_and_a_nightly_check(make_world, start_process):
     """An analyst can run the join and the query for monitoring, and can't read the tables."""
     _, join, grants = _blocks("postgres.md", "Query the tables")
@@ -283,7 +284,14 @@ def test_the_manual_leads_from_tables_to_a_report_and_a_nightly_check(make_world
     with psycopg.connect(world.url_of(database), autocommit=True) as analyst:
         world.query(grants.replace("analyst", database))
         assert analyst.execute(join).fetchall() == [("Ada", 25)]
-        assert analyst.execute(monitoring).fetchall() == []
+        wait_until(
+            lambda: (
+                world.users.update_one({}, {"$inc": {"n": 1}})
+                and not analyst.execute(monitoring).fetchall()
+            ),
+            timeout_s=TIMEOUT_S,
+            what="a fresh table",
+        )
         with pytest.raises(psycopg.errors.InsufficientPrivilege):
             analyst.execute("table users")
     world.query("alter table users add check (document ? 'name')")

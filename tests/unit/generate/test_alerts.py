@@ -260,6 +260,14 @@ _CASES = {
         (_SILENT, "a short outage", "15m", _table("replicating", lag_seconds="0+15x30 5x60")),
         (_SILENT, "it has stopped", "15m", _table("stopped", lag_seconds="0+15x100")),
     ],
+    "MncPostgresTableStale": [
+        (outcome, case, "15m", _table("replicating", lag_seconds=lag, source_lag_seconds=source))
+        for outcome, case, lag, source in (
+            (_FIRES, "mnc is down", "35x100", "30+15x100"),
+            (_SILENT, "the collection is quiet", "35x100", "75x100"),
+            (_SILENT, "the sink is behind", "0+15x100", "30+15x100"),
+        )
+    ],
     "MncPostgresTableIncomplete": [
         (_FIRES, "it is", "35m", _table("replicating", table_complete="0x200")),
         (_SILENT, "its snapshot ended", "35m", _table("replicating", table_complete="0x80 1x120")),
