@@ -14,6 +14,7 @@ from mnc_client import (
     ChangesLostError,
     _classify,
     _to_change,
+    changes,
     follow,
     read,
     to_id,
@@ -257,3 +258,27 @@ def test_a_large_payload_that_was_replaced_is_an_error(start_own_nats):
     assert asyncio.run(read_after_putting(b"original")) == b"original"
     with pytest.raises(ValueError, match="has changed"):
         asyncio.run(read_after_putting(b"replaced"))
+
+
+def test_a_long_idle_pull_is_neither_an_outage_nor_a_delay(start_own_nats, monkeypatch):
+    """A sink with hundreds of tables would otherwise poll for each of them every second."""
+    monkeypatch.setattr("mnc_client.QUIET_S", 3600)
+    url = start_own_nats().url
+    _make(url, "cs", "cs.>")
+
+    async def read_after_silence():
+        async with await nats_py.connect(url) as client:
+            jetstream = client.jetstream()
+            event = "cs.users.drop.k:null", b'{"operationType":"drop"}'
+            await jetstream.publish(*event)
+            batches = changes(jetstream, "cs", "users", idle_pull_s=lambda: 3600)
+            async with aclosing(batches), asyncio.timeout(60):
+                assert [len((await anext(batches))[0]) for _ in range(2)] == [1, 0]
+                sent = client.stats["out_msgs"]
+                waiting = asyncio.ensure_future(anext(batches))
+                await asyncio.sleep(11)  # longer than the timeout of other requests, and a check
+                assert client.stats["out_msgs"] == sent + 1
+                await jetstream.publish(*event)
+                assert len((await waiting)[0]) == 1
+
+    asyncio.run(read_after_silence())
