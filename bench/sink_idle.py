@@ -2,7 +2,7 @@
 
     python -m bench.sink_idle [--tables 400]
 
-It needs Postgres, and psycopg from the development environment.
+It needs the programs of a Postgres server.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
     python -m bench.sink_views
 
-It needs Postgres, and psycopg from the development environment.
+It needs the programs of a Postgres server.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from datetime import datetime, timedelta
 from pathlib import Path
 
+import click
 import psycopg
 from bson import Decimal128, ObjectId
 from tests.support.postgres import running_postgres
@@ -62,6 +63,7 @@ def _cpu_ms(connection: psycopg.Connection, query: str) -> float:
     return (int(counter.read_text().split()[0]) - before_ns) / 1e6
 
 
+@click.command()
 def main() -> None:
     """Print the least CPU time of 15 runs of each report."""
     rows = []
