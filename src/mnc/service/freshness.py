@@ -23,6 +23,7 @@ from typing import Final
 import trio
 
 from mnc.concurrency.fan_out import in_turns
+from mnc.config import Settings
 from mnc.errors import OutcomeUnknownError, SinkError, SinkRefusedError
 from mnc.json_text import to_json
 from mnc.lane.idle_lanes import IdleLanes
@@ -38,6 +39,12 @@ _DENIED_S: Final = 600.0
 
 _ENVELOPE_BYTES: Final = 512
 _MAX_PART_BYTES: Final = 16 * 1024
+
+
+def streams_for_sinks(settings: Settings) -> list[str]:
+    """Return the streams that are set up for a sink. Users of others need no new permission."""
+    suitable = (it for it in settings.for_sections if "snapshotEnd" in it.mongo_watch_operations)
+    return sorted({it.nats_stream_name for it in suitable})
 
 
 def stored_before_s(lane: Lane) -> int | None:

@@ -1,5 +1,6 @@
 """A table says up to which time in MongoDB it is current, and never claims more."""
 
+import math
 import re
 from datetime import UTC, datetime
 
@@ -49,7 +50,7 @@ def test_one_query_detects_a_pause_a_dead_sink_and_a_dead_connector_but_not_quie
     _wait_until_current(world, "users")
     _wait_until_current(world, "movies")
     assert sink.metric("source_lag_seconds", table="users") >= 0
-    assert sink.metric("source_lag_seconds", table="unwatched") is None
+    assert math.isnan(sink.metric("source_lag_seconds", table="unwatched"))
 
     of_movies.kill()
     assert deployment.run("pause", "users").returncode == 0
