@@ -108,7 +108,8 @@ FORM: Final = f"""case jsonb_typeof(value)
         when {_TEXT} ~ '{_TIMESTAMP}' then 'date_text'
         when {_TEXT} in ('NaN', 'Infinity', '-Infinity') then 'nan_text'
         when {_TEXT} !~ '{_NUMBER}' then 'text'
-        when {_TEXT} ~ '[.Ee]' or abs(({_TEXT})::numeric) between 2 ^ 53 and 2 ^ 63 then 'decimal'
+        when {_TEXT} ~ '[.Ee]' then 'decimal'
+        when abs(({_TEXT})::numeric) between 2 ^ 53 and 2 ^ 63 then 'long'
         else 'digits'
     end
     when 'object' then case
@@ -124,8 +125,8 @@ end"""
 """The form of `value`. Plain JSON has dates, decimals and large integers as strings."""
 
 KEPT_FORMS: Final = {
-    "text": {"text", "date_text", "nan_text", "decimal", "digits"},
-    "numeric": {"number", "decimal", "digits"},
+    "text": {"text", "date_text", "nan_text", "decimal", "long", "digits"},
+    "numeric": {"number", "decimal", "long", "digits"},
     "timestamptz": {"date", "date_text"},
     "boolean": {"boolean"},
 }

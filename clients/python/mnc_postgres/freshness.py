@@ -47,11 +47,13 @@ class Claims:
 
     def advance(self, progress: Progress) -> Progress:
         """Return `progress` with the latest time that holds for it."""
+        if progress.complete is False:  # the claims hold once its snapshot has ended
+            return progress
         position = Position.parse(progress.position)
         reached = [it for it in self._waiting if it.seq <= position.seq]
         del self._waiting[: len(reached)]
         times = [it.before for it in reached if it.created_s == position.created_s]
-        if not times or progress.complete is False:
+        if not times:
             return progress
         return replace(progress, source_until=max(progress.source_until or times[0], *times))
 

@@ -51,7 +51,7 @@ async def create_view(connection: Connection, layout: Layout) -> str:
     if not fields:
         _log.warning("%s: the table is empty, so its view only has the column _id", table)
     if len(fields) >= _MAX_COLUMNS:
-        _log.warning("%s: the view only has the %d most frequent fields", table, _MAX_COLUMNS)
+        _log.warning("%s: the view omits fields beyond %d columns", table, _MAX_COLUMNS)
     existing = await columns_of(connection, view)
     columns = await _with_stored(connection, layout, _plan_columns(fields, existing))
     options = await _options_of(connection, view, [columns[name] for name in existing])
@@ -128,8 +128,11 @@ def _best_type(field: str, forms: Counter[str]) -> str:
     """Return the type that loses no value. Only NaN and infinity don't keep numbers from theirs."""
     if not forms or "nested" in forms:
         return "text" if field == "_id" and len(forms) != 1 else "jsonb"
+    if field == "_id" and "decimal" in forms:  # as numbers, "1.1" and "1.10" would be one id
+        return "text"
     # Digits are whole decimals if there are other decimals. Beside a few numbers, they are codes.
-    has_numbers = "decimal" in forms or forms["number"] + forms["nan"] >= max(forms["digits"], 1)
+    is_mostly_numbers = forms["number"] + forms["nan"] >= max(forms["digits"], 1)
+    has_numbers = is_mostly_numbers or "decimal" in forms or "long" in forms
     tolerated = set() if field == "_id" else {"nan", "nan_text"}
     if has_numbers and forms.keys() <= KEPT_FORMS["numeric"] | tolerated:
         return "numeric"

@@ -124,3 +124,11 @@ def test_a_claim_holds_for_a_complete_table_that_has_reached_it(position, comple
         claims.add(Claim(1, 10 * second, datetime.fromtimestamp(second, UTC)))
     until = claims.advance(Progress(position, complete=complete)).source_until
     assert (until and until.timestamp()) == expected_s
+
+
+def test_a_claim_outlasts_a_reload():
+    """After each `$out`, the first batch that reaches a claim makes the table incomplete."""
+    claims, before = Claims(), datetime.fromtimestamp(1, UTC)
+    claims.add(Claim(1, 10, before))
+    claims.advance(Progress("11@1", complete=False))
+    assert claims.advance(Progress("15@1", complete=True)).source_until == before

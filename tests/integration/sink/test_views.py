@@ -223,3 +223,11 @@ def test_a_view_reads_a_stored_conversion(view_of):
         _run_view(connection)
     assert _rows(connection) == before
     assert "mnc_" not in str(connection.execute("explain verbose table users_view").fetchall())
+
+
+@pytest.mark.parametrize(
+    ("ids", "expected"), [(["1.1", "1.10"], {"1.1", "1.10"}), ([str(2**60), 1], {2**60, 1})]
+)
+def test_different_ids_stay_different(view_of, ids, expected):
+    connection = view_of(json.dumps({"_id": it}) for it in ids)
+    assert {it["_id"] for it in _rows(connection)} == expected
