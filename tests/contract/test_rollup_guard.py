@@ -140,3 +140,17 @@ async def test_a_rest_ends_before_the_stream_would_reject_the_rollup(stream, dis
         batch_of(stream.harness, *range(100, 112), collection="movies")
     )
     assert await stream.rolls_up() == (discard == "new")
+
+
+@pytest.mark.usefixtures("rested")
+async def test_a_round_waits_for_a_consumer_that_is_about_to_acknowledge(stream, monkeypatch):
+    """A busy collection's last marker is pending at almost every first look."""
+    await stream.add_consumer("all")
+    look, messages = rollup_guard.RollupGuard.look, await stream.fetch()
+
+    async def look_and_acknowledge(guard):
+        await look(guard)
+        await stream.acknowledge(messages[-1:])
+
+    monkeypatch.setattr(rollup_guard.RollupGuard, "look", look_and_acknowledge)
+    assert await stream.rolls_up()
