@@ -90,6 +90,8 @@ class ReadMember(Nearest):
         self._best: tuple[Address, TopologyDescription] | None = None
         """The member that `has_better` last found best, and the topology description for which that
         result is valid."""
+        self._round_trip: tuple[TopologyDescription, float] | None = None
+        """The last result of `round_trip_s`, which holds until the next heartbeat."""
 
     @property
     def document(self) -> dict[str, Any]:
@@ -128,13 +130,16 @@ class ReadMember(Nearest):
 
     def round_trip_s(self, topology: TopologyDescription) -> float:
         """Return the round-trip time of heartbeats to this member; infinite if it is unknown."""
+        if self._round_trip is not None and self._round_trip[0] is topology:
+            return self._round_trip[1]
         times = [
             # The minimum of the last ten ignores pauses of this process, but needs two heartbeats.
             it.min_round_trip_time or it.round_trip_time
             for it in topology.known_servers
             if self._address in (None, it.address)
         ]
-        return min(filter(None, times), default=inf)
+        self._round_trip = topology, min(filter(None, times), default=inf)
+        return self._round_trip[1]
 
     def pinned(self) -> ReadMember:
         """Return a read preference that stays on the current member even if this one moves on."""

@@ -37,6 +37,7 @@ from mnc.mongo.decode.incremental_decoder import (
     TYPE_NAMES,
     IncrementalDecoder,
     Span,
+    as_document,
     decode_at_once,
     decode_run,
     elements,
@@ -64,6 +65,7 @@ at least 100 µs."""
 
 _TYPE_NAME = re.compile(rb"\$(?:%b)\x00" % "|".join(name[1:] for name in TYPE_NAMES).encode())
 
+_CURSOR: Final = b"\x03cursor\x00"
 _FULL_DOCUMENT: Final = b"\x03fullDocument\x00"
 _WRAPPER_BYTES: Final = 7
 """The size of a document without the value of its only field, whose name is empty."""
@@ -174,7 +176,15 @@ def decode_reply(raw: bytes, *, batch: bytes = b"nextBatch") -> Reply:
     _, cursor = find_container(raw, b"cursor")
     element, documents = find_container(raw, batch, cursor)
     rest = raw[cursor.begin : element.begin] + raw[element.end : cursor.end]
-    return Reply(decode(_INT32.pack(len(rest) + 5) + rest + b"\x00"), Events(raw, documents))
+    return Reply(decode(as_document(rest)), Events(raw, documents))
+
+
+def decode_envelope(raw: bytes) -> Document:
+    """Decode a reply's outcome and cluster time, and skip a leading `cursor`. Raises BSONError."""
+    if not raw.startswith(_CURSOR, _INT32.size):
+        return decode(raw)
+    begin = _INT32.size + len(_CURSOR)
+    return decode(as_document(raw[begin + _INT32.unpack_from(raw, begin)[0] : -1]))
 
 
 def decode(raw: bytes) -> Document:

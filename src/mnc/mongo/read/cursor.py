@@ -25,6 +25,7 @@ from pymongo.read_preferences import ReadPreference
 
 from mnc.model import ALL_DATABASES, Namespace
 from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.connection.cursor_connection import CursorConnection, is_repeatable
 from mnc.mongo.connection.read_member import ReadMember
 from mnc.mongo.decode.decoding import Document, Events, decode, decode_reply
 from mnc.mongo.read.event_names import EventNames
@@ -102,6 +103,8 @@ class ChangeCursor:
         session at once, pymongo fails, or later hands the same session to two cursors."""
         self._id = 0
         self._collection = ""
+        self._kept: CursorConnection | None = None
+        """The connection of the open cursor."""
         self._prefetched: Future[CursorReply] | None = None
         self._quickest_s = inf
         """The duration of the quickest command so far."""
@@ -152,7 +155,7 @@ class ChangeCursor:
         Thread(target=fetch, name="prefetch", daemon=True).start()
 
     def _get_more(self, batch_size: int, await_ms: int) -> CursorReply:
-        reply = self._command(
+        raw = self._command(
             {
                 "getMore": bson.Int64(self._id),
                 "collection": self._collection,
@@ -160,7 +163,6 @@ class ChangeCursor:
                 "maxTimeMS": await_ms,
             }
         )
-        raw = reply.raw
         cursor, events = decode_reply(raw)
         self._id = cursor["id"]
         return CursorReply(
@@ -172,6 +174,9 @@ class ChangeCursor:
 
     def leave(self) -> None:
         """Close the cursor if the server can be reached, and keep the session."""
+        kept, self._kept = self._kept, None
+        if kept is not None:
+            kept.close()
         if not self._id or self._session is None:
             return
         # The server never times out a cursor while its session lives, and pymongo reuses sessions.
@@ -212,27 +217,39 @@ class ChangeCursor:
             "cursor": {"batchSize": batch_size},
             "readConcern": {"level": "majority"},
         }
-        reply = decode(self._command(command | options).raw)
+        reply = decode(self._command(command | options))
         self._host = self._member.pinned()
         self._id = reply["cursor"]["id"]
         self._collection = reply["cursor"]["ns"].partition(".")[2]
+        if self._session is not None:
+            self._kept = CursorConnection(self._session, self._database, self._member)
         return reply
 
-    def _command(self, command: Document) -> RawDocument:
-        # pymongo would end an implicit session after `aggregate`, and the server would then reject
-        # `getMore`.
+    def _command(self, command: Document) -> bytes:
+        if self._session is None:
+            self._client = self._connection.client
         try:
-            if self._session is None:
-                self._client = self._connection.client
             with self._connection.explaining(self._client):
+                # pymongo would end an implicit session after `aggregate`, and the server would then
+                # reject `getMore`.
                 if self._session is None:
                     self._session = self._connection.start_session()
                 began_at = time.monotonic()
-                reply = self._session.client[self._database].command(
-                    command, codec_options=RAW, session=self._session, read_preference=self._member
-                )
+                reply = self._send(command, self._session)
                 self._quickest_s = min(self._quickest_s, time.monotonic() - began_at)
                 return reply
         except ConfigurationError:  # the connection lacks sessions; see `renew_connections`
             self._connection.renew_connections()
             raise
+
+    def _send(self, command: Document, session: ClientSession) -> bytes:
+        if (kept := self._kept) is not None:
+            try:
+                return kept.command(command)
+            except PyMongoError as error:
+                if not is_repeatable(error):
+                    raise
+        database = session.client[self._database]
+        return database.command(
+            command, codec_options=RAW, session=session, read_preference=self._member
+        ).raw
