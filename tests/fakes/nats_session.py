@@ -29,7 +29,12 @@ class FakeSession(NatsSession):
 
     async def run(self, *, task_status=trio.TASK_STATUS_IGNORED):
         """See `NatsSession.run`. This task receives, so a frozen process receives nothing."""
-        task_status.started()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._pending.run_timer)
+            task_status.started()
+            await self._stay_connected()
+
+    async def _stay_connected(self):
         while True:
             await _sleep_until(lambda: self._offline_until)
             self._client = connection = _Connection(self, self._subscriptions.wanted)

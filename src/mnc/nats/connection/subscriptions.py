@@ -5,6 +5,7 @@ path takes longer than the rest of the request, so here the answer wakes the wai
 """
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import count
@@ -104,8 +105,17 @@ class Subscriptions:
 class _Request:
     accepts: Callable[[Msg], bool] | None = None
     deniable: str | None = None
+    late_at: float = math.inf
+    """When the timer wakes the request, on trio's clock."""
     done: trio.Event = field(default_factory=trio.Event)
     answer: Msg | None = None
+
+    def wake(self) -> None:
+        """Wake the task that waits for `done`, without ending the request."""
+        self.late_at = math.inf
+        if not self.done.is_set():
+            self.done.set()
+            self.done = trio.Event()
 
 
 class PendingRequests:
@@ -117,8 +127,25 @@ class PendingRequests:
         """The wildcard subject that matches the inboxes of all requests."""
         self._numbers = count(1)
         self._requests: dict[str, _Request] = {}
+        self._timer = trio.CancelScope()
+        """Its deadline is at most the earliest `late_at`."""
         self.late_acks = 0
         """How many messages JetStream has acknowledged after their request had ended."""
+
+    async def run_timer(self) -> None:
+        """Wake the requests whose answer is late, until cancelled. `wait` depends on this task.
+
+        Nearly every answer comes in time, and a cancel scope for each request would take 3 % of a
+        lone event's CPU. The shared timer expires only once per timeout.
+        """
+        while True:
+            times = (request.late_at for request in self._requests.values())
+            with trio.move_on_at(min(times, default=math.inf)) as self._timer:
+                await trio.sleep_forever()
+            now = trio.current_time()
+            for request in self._requests.values():
+                if request.late_at <= now:
+                    request.wake()
 
     def new_inbox(self) -> str:
         """Return the subject for the answer to a new request."""
@@ -142,13 +169,12 @@ class PendingRequests:
 
         With a subject as `deniable`, also returns None after `fail_denied` for that subject.
         """
-        request = self._requests[inbox] = _Request(accepts, deniable)
-        # The usual case has one cancel scope and one wait, because each costs about 1% of the CPU
-        # time for an event.
         first_s = timeout_s if explain is None else 0.4 * timeout_s  # then the answer is late
+        request = self._requests[inbox] = _Request(accepts, deniable, trio.current_time() + first_s)
+        if request.late_at < self._timer.deadline:  # noqa: PLR1730 - setting it is the cost
+            self._timer.deadline = request.late_at
         try:
-            with trio.move_on_after(first_s):
-                await request.done.wait()
+            await request.done.wait()
             if explain is not None and not request.done.is_set():
                 with trio.move_on_after(timeout_s - first_s):
                     reason = await explain()

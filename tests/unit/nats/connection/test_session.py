@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import re
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
@@ -115,9 +116,10 @@ async def test_a_request_fails_with_its_connection():
 
 
 @pytest.mark.parametrize("comes_meanwhile", [False, True])
-async def test_a_late_answer_is_explained(autojump_clock, comes_meanwhile):
+async def test_a_late_answer_is_explained(autojump_clock, nursery, comes_meanwhile):
     """The explanation is raised early, unless the answer comes after all."""
     session = _Session()
+    nursery.start_soon(session._pending.run_timer)
 
     async def explain():
         if comes_meanwhile:
@@ -325,9 +327,30 @@ async def test_a_missing_answer_ends_the_wait():
     assert trio.current_time() - began_at == pytest.approx(19 * 0.1 + 5)
 
 
-async def test_a_request_that_nobody_answers_ends(autojump_clock):
+async def test_a_request_that_nobody_answers_ends(autojump_clock, nursery):
     """Its outcome is unknown."""
+    session = _Session()
+    nursery.start_soon(session._pending.run_timer)
     with pytest.raises(OutcomeUnknownError):
-        await _Session().request("a", b"", timeout_s=60)
+        await session.request("a", b"", timeout_s=60)
     assert trio.current_time() == pytest.approx(60, abs=1)
     assert autojump_clock.autojump_threshold == 0
+
+
+@virtual_time
+async def test_each_request_ends_at_its_own_timeout():
+    """The requests share a timer, whose first deadline here belongs to an answered request."""
+    pending, waited_s = PendingRequests("_INBOX"), {}
+
+    async def wait(timeout_s):
+        began_at = trio.current_time()
+        with suppress(trio.TooSlowError):
+            await pending.wait(f"inbox{timeout_s}", timeout_s=timeout_s)
+        waited_s[timeout_s] = trio.current_time() - began_at
+
+    async with run_and_cancelling(pending.run_timer), trio.open_nursery() as nursery:
+        for timeout_s in (6, 60, 1, 0, 9):
+            nursery.start_soon(wait, timeout_s)
+            await trio.sleep(1)
+        pending.receive(Msg(None, subject="inbox6"))
+    assert waited_s == pytest.approx({6: 5, 60: 60, 1: 1, 0: 0, 9: 9})
