@@ -6,7 +6,6 @@ They are immutable, and don't depend on the MongoDB and NATS clients.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
-from operator import attrgetter
 from typing import Final, Literal, NamedTuple, NewType, Self, get_args
 
 from mnc.errors import MncError
@@ -93,8 +92,6 @@ DISCOVERY_NAME: Final = ""
 CACHED_COLLECTIONS: Final = 32_768
 """The size of per-collection caches. It is more than an instance owns at a time, and bounds memory
 when tenants are created and dropped continuously."""
-
-_TEXTS = (attrgetter("payload"), attrgetter("short_payload"), attrgetter("headers"))
 
 ChangeEvent = Mapping[str, object]
 """A decoded change event. The order of its fields depends on MongoDB's version."""
@@ -300,8 +297,10 @@ class EncodedEvent(NamedTuple):
 
 def held_bytes(events: Sequence[EncodedEvent]) -> int:
     """Return the sum of the events' `size_bytes`, without a Python call for each event."""
-    texts_bytes = sum(sum(map(len, map(text_of, events))) for text_of in _TEXTS)
-    return texts_bytes + EVENT_OVERHEAD_BYTES * len(events)
+    size_bytes = EVENT_OVERHEAD_BYTES * len(events)
+    for event in events:
+        size_bytes += len(event.payload) + len(event.short_payload) + len(event.headers)
+    return size_bytes
 
 
 GroupId = NewType("GroupId", str)

@@ -38,7 +38,11 @@ class Position:
     def __post_init__(self) -> None:
         if self.quiet_since == self.token:
             object.__setattr__(self, "quiet_since", None)
-        if self.quiet_since is None and self.last_event == self.token.event_time:
+        if (
+            self.last_event
+            and self.quiet_since is None
+            and self.last_event == self.token.event_time
+        ):
             object.__setattr__(self, "last_event", None)
 
     @property

@@ -100,9 +100,11 @@ class DirectTransport(TcpTransport):
             sent_bytes = os.writev(connection.get_extra_info("socket").fileno(), pieces[:_IOV_MAX])
         except OSError:  # asyncio will wait, or report it
             return pieces
+        if sent_bytes == sum(map(len, pieces)):
+            return []
         ends = list(accumulate(map(len, pieces)))
         whole = bisect(ends, sent_bytes)
-        return pieces[whole:] and [pieces[whole][sent_bytes - ends[whole] :], *pieces[whole + 1 :]]
+        return [pieces[whole][sent_bytes - ends[whole] :], *pieces[whole + 1 :]]
 
     def at_eof(self) -> bool:
         """Return whether the server has ended the connection."""
@@ -167,7 +169,7 @@ def pass_on(client: Client, data: bytes) -> tuple[bytes, bytes]:
         )
         begin = end + len(_END)
     rest = data[begin:]
-    return (b"", rest) if _is_begun(rest) else (rest, b"")
+    return (b"", rest) if rest and _is_begun(rest) else (rest, b"")
 
 
 def _is_begun(data: bytes) -> bool:
