@@ -1,13 +1,12 @@
 """Measure the latency from an insert until a consumer receives its event.
 
-    python -m bench.latency [--rate 100 --rate 1000 --rate 5000] [--seconds 20] [--gather-ms 8]
+    python -m bench.latency [--rate 100 --rate 1000 --rate 5000] [--seconds 20]
 
 Each insert has a due time, from which its latency counts; see `bench.open_loop`. For comparison,
 the bench also measures the two parts that mnc can't avoid: from the insert until a raw change
 stream has it, and from publishing a message until JetStream has acknowledged it. Then it measures
 plain connectors, which make none of mnc's promises: `bench.naive`, `bench.naive_trio`, and
-`bench/peer` if Go is there. At rates that those can't follow, it measures what `mnc` would do if
-events gathered by the clock (`bench.gathering_serve`).
+`bench/peer` if Go is there.
 """
 
 from __future__ import annotations
@@ -25,7 +24,6 @@ from tests.support.waiting import wait_until
 
 from bench.child_processes import Child, begin_together
 from bench.figures import per_event_us, percentile, print_table
-from bench.gathering_serve import GATHERING_SERVE
 from bench.open_loop import Load, Seen, consume, publish, watch_raw, write
 from bench.peer_build import build_peer
 from bench.servers import STREAM, Servers, fresh_servers
@@ -100,16 +98,7 @@ class _AtRate:
 @click.option(
     "--warm-up", "warm_up_s", default=3.0, show_default=True, help="Seconds before measuring."
 )
-@click.option(
-    "--gather-ms",
-    "gathers_ms",
-    type=click.FloatRange(min=0),
-    multiple=True,
-    help="Also measure with events gathering for this time. Can be repeated.",
-)
-def main(
-    *, rates: Sequence[int], seconds: float, warm_up_s: float, gathers_ms: Sequence[float]
-) -> None:
+def main(*, rates: Sequence[int], seconds: float, warm_up_s: float) -> None:
     """Print percentiles of the latency at several rates."""
     measured = []
     with TemporaryDirectory(prefix="mnc-bench-") as folder:
@@ -122,7 +111,7 @@ def main(
         for rate in rates:
             click.echo(f"{rate:,} a second ...", err=True)
             load = Load(per_s=rate, seconds=seconds, warm_up_s=warm_up_s)
-            measured.append(_measure(load, commands, gathers_ms))
+            measured.append(_measure(load, commands))
     print_table(
         "Latency",
         ("", *COLUMNS, "p50 / sum of both parts", "writer late, p99 ms"),
@@ -139,9 +128,7 @@ def main(
     )
 
 
-def _measure(
-    load: Load, plain: Mapping[str, Sequence[str]], gathers_ms: Sequence[float]
-) -> _AtRate:
+def _measure(load: Load, plain: Mapping[str, Sequence[str]]) -> _AtRate:
     """Measure at one rate; `plain` are the commands of plain connectors."""
     with fresh_servers() as servers:
         ask_jetstream(
@@ -168,11 +155,6 @@ def _measure(
         for language, command in plain.items() if load.per_s <= _PLAIN_PER_S else ():
             name, collection = f"a plain connector in {language}", f"other{len(others)}"
             others[name] = measure(name, collection, _start_plain(servers, collection, command))
-        for gather_ms in gathers_ms if load.per_s > _PLAIN_PER_S else ():
-            name, collection = f"{gather_ms:g} ms to gather", f"other{len(others)}"
-            connector = servers.start([collection], command=(*GATHERING_SERVE, str(gather_ms)))
-            connector.wait_ready()
-            others[name] = measure(name, collection, connector)
     return _AtRate(
         name=f"{load.per_s:,}/s",
         source=source,

@@ -1,6 +1,6 @@
 """Compare inserts into one collection with other connectors.
 
-    python -m bench.peers [--debezium FOLDER] [--events 60000]
+    python -m bench.peers [--debezium FOLDER] [--events 60000] [--rounds 1]
 
 The peers are the plain connector in Go (`bench/peer`, skipped without Go) and Debezium Server with
 its JetStream sink. FOLDER is the unpacked `debezium-server-dist` from Maven Central, which needs
@@ -61,7 +61,8 @@ _TUNED = {
     help="The folder of Debezium Server, with its run.sh.",
 )
 @click.option("--events", default=60_000, show_default=True, help="Inserts in the backlog.")
-def main(*, debezium: Path | None, events: int) -> None:
+@click.option("--rounds", default=1, type=click.IntRange(min=1), show_default=True)
+def main(*, debezium: Path | None, events: int, rounds: int) -> None:
     """Print the throughput, cost and latency of each connector."""
     with tempfile.TemporaryDirectory(prefix="mnc-bench-") as folder:
         connectors: dict[str, _Prepare] = {"mnc": _prepare_mnc}
@@ -70,10 +71,10 @@ def main(*, debezium: Path | None, events: int) -> None:
         if debezium is not None:
             connectors["Debezium"] = partial(_prepare_debezium, debezium, {})
             connectors["Debezium, tuned"] = partial(_prepare_debezium, debezium, _TUNED)
-        measured = {}
-        for name, prepare in connectors.items():
+        measured: dict[str, list[Sequence[float]]] = {name: [] for name in connectors}
+        for name, prepare in [*connectors.items()] * rounds:
             click.echo(f"{name} ...", err=True)
-            measured[name] = [_measure(prepare, events)]
+            measured[name].append(_measure(prepare, events))
     print_medians(f"A backlog of {events:,} inserts, then 100 inserts a second", _COLUMNS, measured)
 
 

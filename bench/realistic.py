@@ -4,12 +4,13 @@
 
 `bench.workload` describes the writes. The stream has three replicas, and the connectors are 2 ms
 away from both MongoDB and NATS. The run compares the working tree with the plain connector in Go
-(`bench/peer`, skipped without Go), and with the commit in `--against`. It takes about four minutes
+(`bench/peer`, skipped without Go), and with the commit in `--against`. It takes about five minutes
 on two cores.
 
 First, each connector publishes the same backlog. Its throughput is divided by that of a client at
 the same distance that only reads a raw change stream with `updateLookup`. Then each connector
-follows live writes at a fixed rate, and a consumer measures the latency from when a write was due.
+follows live writes at fixed rates, and a consumer measures the latency from when a write was due.
+Two cores sustain the lower rate. At the higher one, the servers and the writer saturate them.
 
 The versions of mnc alternate, because the speed of a shared core changes by the minute, and the
 tables show the median of the rounds. The Go connector is too slow for more than one round.
@@ -118,10 +119,12 @@ class _Run:
 )
 @click.option(
     "--rate",
-    default=1000,
+    "rates",
+    multiple=True,
+    default=(100, 1000),
     type=click.IntRange(min=WRITES_PER_REQUEST),
     show_default=True,
-    help="Live events a second.",
+    help="Live events a second. Can be repeated.",
 )
 @click.option(
     "--seconds",
@@ -145,7 +148,7 @@ def main(
     *,
     rounds: int,
     events: int,
-    rate: int,
+    rates: Sequence[int],
     seconds: float,
     round_trip_ms: float,
     against: str | None,
@@ -176,12 +179,13 @@ def main(
         where = f"3 replicas, {round_trip_ms:g} ms to both servers"
         backlog = _measure_backlog(servers, workload, runs("backlog"), events=events)
         print_medians(f"Backlog of {events:,} events; {where}", _BACKLOG_COLUMNS, backlog)
-        live = {"no connector": [_measure_writes_alone(servers, workload, rate=rate)]}
-        for run in runs("live"):
-            click.echo(f"{run.name}: {rate:,} events a second ...", err=True)
-            figures = _measure_live(servers, workload, run, rate=rate, seconds=seconds)
-            live.setdefault(run.name, []).append(figures)
-        print_medians(f"{rate:,} events a second; {where}", _LIVE_COLUMNS, live)
+        for rate in rates:
+            live = {"no connector": [_measure_writes_alone(servers, workload, rate=rate)]}
+            for run in runs(f"live{rate}r"):
+                click.echo(f"{run.name}: {rate:,} events a second ...", err=True)
+                figures = _measure_live(servers, workload, run, rate=rate, seconds=seconds)
+                live.setdefault(run.name, []).append(figures)
+            print_medians(f"{rate:,} events a second; {where}", _LIVE_COLUMNS, live)
 
 
 _Figures = Sequence[float | None]

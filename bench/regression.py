@@ -1,10 +1,10 @@
-"""Compare inserts, the latency of a lone event, and memory with an earlier commit.
+"""Compare a backlog, a lone event, the steady state and memory with an earlier commit.
 
     python -m bench.regression [--against COMMIT] [--rounds 3]
 
-These are the simple cases, which tuning for other workloads must not make worse: one collection,
-and one MongoDB and one nats-server on the same machine. The versions alternate, and the tables show
-the median of the rounds. `bench.drain`, `bench.latency` and `bench.memory` describe the methods.
+These are the simple cases, which tuning for other workloads must not make worse: one MongoDB and
+one nats-server on the same machine. The versions alternate, and the tables show the median of the
+rounds. `bench.drain`, `bench.latency`, `bench.steady` and `bench.memory` describe the methods.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from bench.memory import SCENARIOS, measure_memory
 from bench.open_loop import Load
 from bench.release_build import build_versions
 from bench.servers import fresh_servers
+from bench.steady import print_steady_state
 
 _Versions = Mapping[str, Mapping[str, str]]
 _Measured = Mapping[str, Sequence[Sequence[float]]]
@@ -58,6 +59,7 @@ def main(*, against: str, rounds: int, events: int) -> None:
         print_medians(f"Backlog of {events:,} inserts", _INSERT_COLUMNS, inserts)
         latency = _measure_lone_events(versions, rounds=rounds)
         print_medians("Latency of a lone event", {"p50 ms": "{:.2f}", "p99 ms": "{:.2f}"}, latency)
+        print_steady_state(versions, rates=[200], seconds=8, rounds=rounds)
         print_medians("Peak RSS MB", dict.fromkeys(versions, "{:.0f}"), _measure_memory(versions))
 
 

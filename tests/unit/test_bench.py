@@ -17,7 +17,7 @@ _ROOT = Path(__file__).parents[2]
 _COMMANDS = {
     path.stem for path in _ROOT.glob("bench/*.py") if '__name__ == "__main__"' in path.read_text()
 }
-_STARTED_BY_OTHERS = {"gathering_serve", "naive", "naive_trio", "traced_serve"}
+_STARTED_BY_OTHERS = {"naive", "naive_trio", "traced_serve"}
 
 
 def test_the_manual_cites_each_bench():
