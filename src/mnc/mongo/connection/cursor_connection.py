@@ -111,7 +111,7 @@ def _give_back(lease: _Lease) -> None:
 def is_repeatable(error: PyMongoError) -> bool:
     """Return whether the server didn't run a command, because of overload or an expired login.
 
-    pymongo's own `command` recovers from both. Repeating a `getMore` that did run would skip events.
+    pymongo's own `command` recovers from both. Repeating any other `getMore` could skip events.
     """
     has_expired = getattr(error, "code", None) == _REAUTHENTICATION_REQUIRED
     return has_expired or all(map(error.has_error_label, _NOT_ADMITTED))
