@@ -1,5 +1,5 @@
 # The Postgres sink. An overlay adds the Secret "mnc-postgres-sink", with the keys postgres-url and
-# nats-server-url: docs/deployment.md#the-sink-on-kubernetes.
+# nats-server-url: docs/postgres.md#the-sink-on-kubernetes.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 # The selectors and the pods' labels are written out. With includeSelectors, Kustomize would let the

@@ -335,7 +335,7 @@ def test_the_manual_leads_to_a_verified_table_that_survives_every_kill(
     deploy, start_own_nats, start_process, tmp_path
 ):
     """With least-privilege users everywhere and a maximum age, under writes, and after expiry."""
-    publish, snapshot, role, install, check = _blocks("consumers.md", "Replicate to Postgres")
+    publish, snapshot, role, install, check = _blocks("postgres.md", "Start the sink")
     nats = start_own_nats(tmp_path / "nats", extra_config=_users_of_nats())
     with (
         guarded_mongod(tmp_path / "mongodb") as mongod,
