@@ -1,4 +1,4 @@
-"""Generates the manual's tables of settings, metrics and problems from the code.
+"""Generates the manual's lists of settings, commands, metrics and problems from the code.
 
 In a page, a generated part lies between `<!-- NAME: ... -->` and `<!-- end -->`.
 """
@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from itertools import groupby
 from pathlib import Path
 
+from generate.commands import reference
 from mnc.cluster.status import ClusterTelemetry
 from mnc.config import SettingDescription, setting_descriptions
 from mnc.problems import SEVERITIES, Kind, Readiness
@@ -71,6 +72,7 @@ _PARTS: Mapping[str, Callable[[], Iterator[str]]] = {
     "sections": _sections,
     "metrics": _metrics,
     "problems": _problems,
+    "commands": reference,
 }
 
 

@@ -1,7 +1,7 @@
 """Sphinx's settings for the documentation site, which `.scripts/site` builds.
 
-The site consists of the manual's Markdown files, unchanged. The table in the README's section
-"Manual" determines the order of the menu.
+The site consists of the manual's Markdown files, unchanged. The README's section "Manual"
+determines the groups and the order of the menu.
 """
 
 from __future__ import annotations
@@ -33,8 +33,10 @@ def _add_menu(_app: Sphinx, page: str, source: list[str]) -> None:
     if page != root_doc:
         return
     manual = source[0].partition("\n## Manual\n")[2].partition("\n## ")[0]
-    pages = re.findall(r"\]\(([\w/-]+)\.md\)", manual)
-    source[0] += "\n".join(["\n```{toctree}", ":hidden:", "", *pages, "CHANGELOG", "```\n"])
+    for group in manual.split("\n### ")[1:]:
+        caption = ":caption: " + group.partition("\n")[0]
+        pages = re.findall(r"\]\(([\w/-]+)\.md\)", group)
+        source[0] += "\n".join(["\n```{toctree}", ":hidden:", caption, "", *pages, "```\n"])
 
 
 def setup(app: Sphinx) -> dict[str, Any]:

@@ -8,8 +8,10 @@ from pathlib import Path
 import click
 import pytest
 from generate.manual import FOLDER, rewritten
+from generate.monitoring.alerts import groups
 
 from mnc.cli import main
+from mnc.problems import Kind
 
 _ROOT = Path(__file__).parents[2]
 _PAGES = [*sorted(_ROOT.glob("*.md")), *sorted(FOLDER.glob("*.md"))]
@@ -29,7 +31,7 @@ def test_every_event_of_the_log_is_documented():
     for path in (_ROOT / "src").rglob("*.py"):
         for event, level in _logged(path):
             logged.setdefault(event, set()).add(level)
-    text = (FOLDER / "observability.md").read_text()
+    text = (FOLDER / "telemetry.md").read_text()
     documented = {
         event: set(levels.split(", "))
         for events, levels in re.findall(rf"^\| (`.+?`) \| ({_SHOWN}) \|", text, re.MULTILINE)
@@ -61,10 +63,59 @@ def test_other_files_link_to_the_manual_rightly():
         path = _ROOT / name
         if path.suffix in {".md", ".png"} or not path.is_file():
             continue
-        for target in re.findall(r"\bdocs/\w+\.md(?:#[\w-]+)?", path.read_text(errors="replace")):
+        for target in re.findall(
+            r"\bdocs/[\w-]+\.md(?:#[\w-]+)?", path.read_text(errors="replace")
+        ):
             _check_link(target, _ROOT / "README.md")
             found += 1
     assert found > 10
+
+
+def test_links_that_were_ever_printed_still_work():
+    """They live on in pagers, tickets and installed clients. Add new ones, and remove none."""
+    recorded = (_ROOT / "tests" / "interface" / "links.txt").read_text().split()
+    for target in recorded:
+        _check_link(target, _ROOT / "README.md")
+    clients = ("python/**/*.py", "javascript/*.mjs", "go/*.go")
+    sources = [
+        *_ROOT.glob("src/**/*.py"),
+        *(p for it in clients for p in _ROOT.glob(f"clients/{it}")),
+    ]
+    text = str(groups()) + "".join(path.read_text() for path in sources)
+    printed = {*re.findall(r"docs/[\w-]+\.md#[\w-]+", text), *(kind.runbook for kind in Kind)}
+    assert printed - set(recorded) == set()
+
+
+def test_each_page_is_in_one_group_of_the_readme():
+    """The site's menu is made from these groups."""
+    manual = (_ROOT / "README.md").read_text().partition("\n## Manual\n")[2].partition("\n## ")[0]
+    listed = re.findall(r"\]\(([\w/-]+\.md)\)", manual.partition("\n### ")[2])
+    assert sorted(_ROOT / name for name in ("README.md", *listed)) == sorted(_PAGES)
+
+
+def test_troubleshooting_quotes_real_error_messages():
+    """Users search the page for what they see. A … stands for a value in the message."""
+    page = (FOLDER / "troubleshooting.md").read_text()
+    section = page.partition("\n## Error messages\n")[2].partition("\n## ")[0]
+    quoted = re.findall(r"^\| `(.+?)` \|", section, re.MULTILINE)
+    trees = (ast.parse(path.read_text()) for path in (_ROOT / "src").rglob("*.py"))
+    messages = "\n".join(text for tree in trees for text in _strings(tree))
+    assert len(quoted) > 20
+    assert [text for text in quoted if text not in messages] == []
+
+
+def _strings(node):
+    """Yield the string literals other than docstrings, with … for each formatted value."""
+    match node:
+        case ast.Expr(value=ast.Constant()):
+            pass
+        case ast.Constant(value=str(text)):
+            yield text
+        case ast.JoinedStr(values=parts):
+            yield "".join(it.value if isinstance(it, ast.Constant) else "…" for it in parts)
+        case _:
+            for child in ast.iter_child_nodes(node):
+                yield from _strings(child)
 
 
 @_each

@@ -2,13 +2,16 @@
 
 import json
 import re
+import subprocess
 
 import jsonschema
 import pytest
 import yaml
 from generate.helm_chart import FOLDER, files
 from generate.kustomize import NoKustomizeError
+from generate.monitoring.alerts import groups
 from tests.deploy.charts import templated
+from tests.deploy.checkout import ROOT
 from tests.deploy.manifests import rendered
 
 _VALUES = yaml.safe_load((FOLDER / "values.yaml").read_text())
@@ -73,3 +76,32 @@ def test_a_misspelt_setting_is_refused():
     settings = {**_VALUES["settings"], "MONGO_WATCH_COLLECTION": "users"}
     with pytest.raises(jsonschema.ValidationError, match="MONGO_WATCH_COLLECTION"):
         jsonschema.validate({**_VALUES, "settings": settings}, _SCHEMA)
+
+
+def test_runbook_links_are_made_absolute_as_the_manual_says(tmp_path):
+    """A pager can open them, and nothing else in the rules changes, with or without Helm."""
+    page = (ROOT / "docs" / "operations.md").read_text()
+    values, command = re.findall(r"```\w+\n(.*?)```", page, re.DOTALL)
+    (tmp_path / ".k8s").symlink_to(ROOT / ".k8s")
+    subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
+    absolute = json.dumps(groups()).replace(
+        '"docs/', '"https://git.example.com/mnc/blob/main/docs/'
+    )
+    expected = {"groups": json.loads(absolute)}
+    assert yaml.safe_load((tmp_path / "mnc-rules.yaml").read_text()) == expected
+    assert _deployed(yaml.safe_load(values), tmp_path)["PrometheusRule"]["spec"] == expected
+
+
+def test_the_alerts_follow_the_name_of_the_release(tmp_path):
+    """Otherwise they would watch pods that don't exist, and never fire."""
+    found = _by_kind(templated({"monitoring": {"enabled": True}}, tmp_path, release="shop"))
+    monitor = found["ServiceMonitor"]["spec"]
+    assert monitor["selector"]["matchLabels"] == found["Service"]["metadata"]["labels"]
+    assert monitor["endpoints"][0]["relabelings"] == [{"targetLabel": "job", "replacement": "mnc"}]
+    rules = str(found["PrometheusRule"])
+    assert set(re.findall(r'(?:pod|deployment)=~?"(\w+)', rules)) == {"shop"}
+
+
+def test_values_from_a_chart_without_monitoring_deploy_the_same(tmp_path):
+    """`helm upgrade --reuse-values` passes no defaults for new values."""
+    assert templated({"monitoring": None}, tmp_path) == templated({}, tmp_path)

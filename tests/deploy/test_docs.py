@@ -7,7 +7,7 @@ import yaml
 from tests.deploy.checkout import ROOT
 from tests.deploy.manifests import rendered
 
-_PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
+_PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted(ROOT.glob("docs/*.md"))]
 _TEXT = "\n".join(page.read_text() for page in _PAGES)
 
 

@@ -45,10 +45,13 @@ def test_the_site_loads_nothing_from_elsewhere(site):
 def test_the_search_finds_a_setting(url, open_tab):
     """It runs in the browser."""
     tab = open_tab(f"{url}/search.html?q=MONGO_PIPELINE")
-    for page in ("Settings", "Events"):
+    for page in ("Settings", "Choose what is published"):
         tab.sees(page, within="#search-results")
 
 
 def test_the_menu_has_every_page(url, open_tab):
     pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")]
-    assert len(open_tab(f"{url}/").texts(".sidebar-tree a")) == len(pages) - 1
+    tab = open_tab(f"{url}/")
+    assert len(tab.texts(".sidebar-tree a")) == len(pages) - 1
+    groups = [text.lower() for text in tab.texts(".sidebar-tree .caption")]
+    assert groups == ["getting started", "guides", "operations", "reference", "internals"]

@@ -34,8 +34,8 @@ def _permit(server, deployment, *uses, bucket=""):
     """Give the user mnc what these uses need, and nothing else."""
     permitted = {}
     for verb in ("publish", "subscribe"):
-        [listed] = re.findall(rf"^  {verb}: \[\n(.+?)^  \]", _MANUAL, re.DOTALL | re.MULTILINE)
-        by_use = dict(re.findall(r"# (.+)\n([^#]+)", listed))
+        lists = re.findall(rf"^  {verb}: \[\n(.+?)^  \]", _MANUAL, re.DOTALL | re.MULTILINE)
+        by_use = dict(re.findall(r"# (.+)\n([^#]+)", "".join(lists)))
         subjects = [it for use in uses for it in re.findall('"(.+)"', by_use.get(use, ""))]
         permitted[verb] = (
             json.dumps(subjects)[1:-1]
@@ -65,6 +65,39 @@ def deployment(deploy, server):
 def _assert_nothing_was_denied(server, *, but=None):
     lines = server.log_path.read_text().splitlines()
     assert [line for line in lines if "Violation" in line and not (but and but in line)] == []
+
+
+def test_the_default_block_is_ready_to_paste(server, deploy, tmp_path):
+    """Unedited, it is enough for a cluster with the default names, and for the commands."""
+    block = _MANUAL.partition("\n## Permissions in NATS\n")[2].split("```")[1].removeprefix("text")
+    unpermitted = _CONFIG.format(publish="", subscribe="")
+    reload(server, unpermitted.replace(", permissions: {publish: [], subscribe: []}", block))
+    deployment = deploy(
+        nats_server=server,
+        make_stream=False,
+        **{**_LOGIN, "NATS_INBOX_PREFIX": "_INBOX"},
+        NATS_STREAM_NAME="cs",
+        RAFT_CLUSTER_NAME="connector",
+        RAFT_CLUSTER_SIZE="3",
+    )
+    instances = [
+        deployment.start(RAFT_NODE_NAME=name, RAFT_LOG_PATH=str(tmp_path / name)) for name in "abc"
+    ]
+    for instance in instances:
+        instance.wait_ready()
+    deployment.db["users"].insert_one({"large": "x" * 200_000})
+    for command in (
+        "snapshot users --wait",
+        "check",
+        "tail --from start --until-now --json",
+        f"verify users --state-dir {tmp_path / 'verify'}",
+        "dead-letters discard --all",
+    ):
+        done = deployment.run(*command.split())
+        assert done.returncode == 0, (command, done.stdout, done.stderr)
+    _assert_nothing_was_denied(server)
+    deployment.settings["NATS_STREAM_NAME"] = "other"
+    assert "NATS denies publishing to" in deployment.run("dead-letters").stderr
 
 
 def test_events_are_published(server, deployment):

@@ -1,7 +1,7 @@
 """The connector that sequences are played on: its servers, one run of it, and its commands.
 
 All that the sequences need of mnc's own interfaces is here. The settings are those with which
-consumers keep a copy of a collection; see docs/consumers.md.
+consumers keep a copy of a collection; see docs/sinks.md.
 """
 
 import math

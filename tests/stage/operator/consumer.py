@@ -51,7 +51,7 @@ def messages_of(stream, collection):
 
 
 def copy_of(messages):
-    """Keep a copy as docs/consumers.md says; return when each document was written."""
+    """Keep a copy as docs/sinks.md says; return when each document was written."""
     copy, begun = {}, 0
     for it in messages:
         if it.operation in _GONE:

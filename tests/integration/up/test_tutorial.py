@@ -1,0 +1,135 @@
+"""The tutorial's commands, typed into one shell beside the demo, print what the page shows."""
+
+import os
+import pty
+import re
+import select
+import signal
+import subprocess
+import sys
+import time
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+from tests.support.forked import ForkedProcess
+from tests.support.waiting import wait_until
+
+from mnc.embedded.programs import install
+from mnc.embedded.servers import free_port
+
+_ROOT = Path(__file__).parents[3]
+_TIMEOUT_S = 120
+
+_STEP = re.compile(r"```sh\n(.*?)```\n(?:(?:(?!```).)*```text\n(.*?)```)?", re.DOTALL)
+"""Commands, and their output if the page shows one."""
+
+_OBSERVATIONS = ("mnc status", "mnc tail", "cat worker.log")
+"""Commands that the test repeats, because it types faster than a reader."""
+
+_VARYING = re.compile(
+    r"\d+:\d\d:\d\d(\.\d+)?|(?<= )\d+\.\d+\.\d+(?=\s)|mnc-[abc]\b(?! has)"
+    r"|[\d,.]+ (ms|s|min|bytes|[kKMG]?i?B)\b|caught up|this instance"
+)
+"""Times, versions, owners, sizes and lags. Counts must match."""
+
+
+def _normalised(text):
+    lines = (" ".join(line.split()) for line in _VARYING.sub("#", text).splitlines())
+    return "".join(f"{line}\n" for line in lines if line)
+
+
+def _shows(output, shown):
+    """Return whether the output has the shown lines. A line of only … stands for any lines."""
+    pattern = "".join(
+        r"(?:.*\n)*" if line == "…" else re.escape(line).replace("…", ".*") + r"\n"
+        for line in _normalised(shown).splitlines()
+    )
+    return re.search(f"^{pattern}", _normalised(output), re.MULTILINE) is not None
+
+
+class _Terminal:
+    """A bash that writes to a terminal, and prints FAILED after a command that fails."""
+
+    def __init__(self, folder):
+        (folder / ".venv").symlink_to(sys.prefix)
+        (folder / "clients").symlink_to(_ROOT / "clients")
+        site = str(folder / "site")
+        environ = {"PATH": os.environ["PATH"], "TMPDIR": str(folder), "PYTHONPATH": site}
+        environ |= {"COLUMNS": "100", "LINES": "50", "LANG": "C.UTF-8"}
+        # pip must neither change the environment of the tests nor download anything.
+        environ |= {"PIP_TARGET": site, "PIP_NO_DEPS": "1", "PIP_NO_BUILD_ISOLATION": "0"}
+        self._screen, terminal = pty.openpty()
+        self._bash = subprocess.Popen(
+            ["bash"],
+            cwd=folder,
+            env=environ,
+            stdin=subprocess.PIPE,
+            stdout=terminal,
+            stderr=terminal,
+            bufsize=0,
+            start_new_session=True,
+        )
+        os.close(terminal)
+        self.run("trap 'echo FAILED: $BASH_COMMAND' ERR\n")
+
+    def run(self, commands):
+        """Return the output without its colours."""
+        self._bash.stdin.write(f"{commands}echo END OF STEP\n".encode())
+        output = b""
+        while b"END OF STEP" not in output:
+            assert select.select([self._screen], [], [], _TIMEOUT_S)[0], (commands, output)
+            output += os.read(self._screen, 65536)
+        return re.sub(r"\x1b\[[\d;?]*[a-zA-Z]|\r|END OF STEP", "", output.decode())
+
+    def close(self):
+        with suppress(ProcessLookupError):
+            os.killpg(self._bash.pid, signal.SIGKILL)
+        self._bash.communicate()
+        os.close(self._screen)
+
+
+@pytest.fixture
+def demo(tmp_path):
+    """Run what `.scripts/run` runs, on free ports, and return its first lines."""
+    install()
+    path = tmp_path / "demo.txt"
+    ports = ("--mongo-port", "0", "--nats-port", "0", "--http-port", "0")
+    with path.open("wb") as file:
+        process = ForkedProcess(
+            ["up", "--demo", "--data-dir", str(tmp_path / "data"), *ports],
+            env={"PATH": os.environ["PATH"]},
+            output=file.fileno(),
+            errors=file.fileno(),
+        )
+    try:
+        wait_until(lambda: "insert" in path.read_text(), timeout_s=_TIMEOUT_S, what="the demo")
+        yield path.read_text()
+    finally:
+        process.send_signal(signal.SIGTERM)
+        process.wait(_TIMEOUT_S)
+
+
+def test_each_step_prints_what_the_tutorial_shows(demo, tmp_path):
+    """A new user's first quarter of an hour depends on it."""
+    ports = {
+        "27017": re.search(r"mongodb://127.0.0.1:(\d+)", demo)[1],
+        "4222": re.search(r"nats://127.0.0.1:(\d+)", demo)[1],
+        **{port: str(free_port()) for port in ("3001", "3002", "3003")},
+    }
+    page = (_ROOT / "docs" / "tutorial.md").read_text()
+    page = re.sub(rf"\b({'|'.join(ports)})\b", lambda it: ports[it[0]], page)
+    (start, addresses), *steps = _STEP.findall(page)
+    assert 1 + sum(bool(shown) for _, shown in steps) == page.count("```text")
+    assert start == ".scripts/run\n"
+    assert _shows(demo, addresses), demo
+
+    with closing(_Terminal(tmp_path)) as terminal:
+        for commands, shown in steps:
+            deadline = time.monotonic() + _TIMEOUT_S
+            while True:
+                output = terminal.run(commands)
+                if "FAILED" not in output and _shows(output, shown):
+                    break
+                assert commands.startswith(_OBSERVATIONS), f"{commands}\n{output}"
+                assert time.monotonic() < deadline, f"{commands}\n{output}"
