@@ -1,6 +1,7 @@
 """The backlog of durable consumers on a real stream, and what finding it costs."""
 
 import json
+from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
@@ -47,7 +48,7 @@ class _Stream:
         for _ in range(times):
             info = await self.api.info()
             if at_s is not None:
-                info["ts"] = datetime.fromtimestamp(at_s, UTC).isoformat()
+                info = replace(info, answered=datetime.fromtimestamp(at_s, UTC).isoformat())
             await self.watch.look(info, None)
         return {it.subject: it.kind.code for it in self.watch.problems()}
 

@@ -64,7 +64,7 @@ class _World:
 
     async def limits_mib(self):
         infos = [await it.info() for it in (self.stream, self.bucket)]
-        return [it["config"]["max_bytes"] / _MIB for it in infos]
+        return [it.config.max_bytes / _MIB for it in infos]
 
 
 @asynccontextmanager

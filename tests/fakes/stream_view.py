@@ -13,6 +13,7 @@ from types import SimpleNamespace
 
 import trio
 from tests.fakes.stream import FakeWriter
+from tests.fakes.stream_info import info_with
 from tests.fakes.values import DATABASE
 
 from mnc.json_text import from_json, to_json
@@ -111,11 +112,10 @@ class _Api:
         self.session = SimpleNamespace(is_remote=False)
         self._stream = stream
 
-    async def ask(self, verb, body):
+    async def existing_info(self, body):
         """Describe a stream that is so small that every marker is near its end."""
-        assert (verb, body) == ("STREAM.INFO", None)
-        state = {"last_seq": 0, "messages": 0, "bytes": 0}
-        return {"config": {}, "state": state, "ts": "2024-01-01T00:00:00Z"}
+        assert body is None
+        return info_with()
 
     async def messages(self, queries):
         """Return the message for each body of STREAM.MSG.GET."""

@@ -222,7 +222,7 @@ def create_quickly_aging_stream(deployment):
     """
     url, stream = deployment.nats_url, deployment.stream
     create_stream(url, stream, duplicate_window_s=DUPLICATE_WINDOW_S)
-    change_stream(url, stream, description=new_config(stream, ())["description"])
+    change_stream(url, stream, description=new_config(stream, ()).description)
 
 
 def _fill(aged, markers, size_bytes):

@@ -21,12 +21,14 @@ from mnc.json_text import from_json, to_json
 from mnc.model import Namespace
 from mnc.nats.config import retention, stream_config
 from mnc.nats.config.account import DEFAULT_REPLICAS, NewStream, Quota, choose_replicas
-from mnc.nats.config.bucket_config import StreamInfo, WantedBucket, plan_bucket
+from mnc.nats.config.bucket_config import BucketMetadata, WantedBucket, plan_bucket
 from mnc.nats.config.companions import companions_of
 from mnc.nats.config.payload_bucket import Bucket
-from mnc.nats.config.stream_config import BATCH_FLAGS, moves
+from mnc.nats.config.stream_config import BATCH_FLAGS
+from mnc.nats.config.stream_info import StreamConfig, StreamInfo
 from mnc.nats.config.stream_usage import Reading, UsageHistory
 from mnc.nats.config.subject_patterns import common, covers, overlap
+from mnc.nats.config.subject_transform import SubjectTransform
 from mnc.nats.connection.client import PatchedClient
 from mnc.nats.connection.failures import (
     BATCH_INCOMPLETE,
@@ -44,7 +46,6 @@ from mnc.nats.markers.rollup_guard import exposure_of, is_exposed
 from mnc.nats.read.durable_consumers import ConsumerLister, ListedConsumer
 from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.read.oldest_event import oldest_event_at_s
-from mnc.nats.read.stream_gauge import broker_time_s
 from mnc.nats.setup.publishing_mode import BatchPlan, check_servers, plan_for, possible_holders
 from mnc.nats.setup.remote_stream import check_remote_stream
 from mnc.nats.setup.republishing import check_republishing
@@ -152,13 +153,13 @@ class _StreamChecks:
         self.findings: list[Finding] = []
         self.markers: Markers | None = None
         """None if JetStream doesn't answer."""
-        self.config: Mapping[str, Any] | None = None
+        self.config: StreamConfig | None = None
         """The stream's configuration; None if it doesn't exist."""
         self.account: _Answer | None = None
         """The answer to $JS.API.INFO; None if the user lacks the permission."""
         self.needed_streams: list[NewStream] = []
         """The streams and buckets that `mnc serve` has to create, or whose retention it changes."""
-        self.known_configs: dict[str, Mapping[str, Any]] = {}
+        self.known_configs: dict[str, StreamConfig] = {}
         """By name, the configurations of the streams that this user may read."""
         self.optional_streams: list[NewStream] = []
         """The missing streams for large payloads and notices. Publishing starts without them."""
@@ -171,7 +172,7 @@ class _StreamChecks:
     async def run(self) -> None:
         """Run all checks of the stream, and collect the results in `findings`."""
         stored = self._subjects.stored
-        user, account, streams, found, *names = await self._ask_all(
+        user, account, streams, answer, *names = await self._ask_all(
             [
                 (_USER_INFO, b""),
                 ("$JS.API.INFO", b""),
@@ -182,6 +183,7 @@ class _StreamChecks:
         )
         self._user = {} if isinstance(user, SinkError) else user
         self.account = None if isinstance(account, SinkError) else account
+        found = answer if isinstance(answer, SinkError) else StreamInfo.of(answer)
         others = await self._streams(streams)
         plan = await self._plan_batches(found)
         info, refused = None, None
@@ -194,7 +196,7 @@ class _StreamChecks:
                 refused = error
         elif not isinstance(found, StreamMissingError):
             refused = found
-        config = self.config = None if info is None else info["config"]
+        config = self.config = None if info is None else info.config
         needed = self._needed_subjects(config, has_markers=not plan.waits_for_upgrade)
         for_payloads = self._needed_for_payloads(others) if self.keeps_payloads else ()
         self.findings.append(findings.permissions(self._denied(needed), self._denied(for_payloads)))
@@ -206,18 +208,19 @@ class _StreamChecks:
             )
             return
         self.markers = {} if config is None else await self._read_markers()
-        moved_to = config["subject_transform"]["dest"] if config and moves(config, stored) else ""
+        transform = None if config is None else SubjectTransform.of(config, stored)
+        moved_to = "" if transform is None else transform.destination
         without_batches = plan.refusal or self._may_not_add(config)
         flags = () if plan.refusal else BATCH_FLAGS
-        configs = [other["config"] for other in others]
-        self.known_configs = {it["name"]: it for it in (*configs, config) if it is not None}
+        configs = [other.config for other in others]
+        self.known_configs = {it.name: it for it in (*configs, config) if it is not None}
         is_clustered = self._is_clustered(info)
         expected = (
             self._new_config(is_clustered)
             if info is None
             else retention.applied(info, self._wanted)
         )
-        quota = None if self.account is None else Quota.of(self.account, expected["num_replicas"])
+        quota = None if self.account is None else Quota.of(self.account, expected.num_replicas)
         self._note_missing_streams(expected, None if isinstance(streams, SinkError) else configs)
         self.findings += [
             findings.jetstream(quota),
@@ -234,46 +237,45 @@ class _StreamChecks:
         if info is None:
             self.findings.append(findings.limits(expected))
             return
-        takes_batches = plan.refusal is None and not self._lacks_for_batches(info["config"])
+        takes_batches = plan.refusal is None and not self._lacks_for_batches(info.config)
         rejection = await self._probe_storage() if takes_batches else None
         has_full_disk = rejection is not None and rejection.code == BATCH_INCOMPLETE
         if rejection is not None and rejection.code in STORAGE_FULL:
             self.findings.append(findings.problem("server storage", rejection))
-        self.findings += self._contents({**info, "config": expected}, has_full_disk=has_full_disk)
+        self.findings += self._contents(replace(info, config=expected), has_full_disk=has_full_disk)
         self.findings += await self._retention(info, expected, others, quota)
-        self.findings += await self._exposed_consumers({**info, "config": expected})
+        self.findings += await self._exposed_consumers(replace(info, config=expected))
         self.findings += self._buckets(info, others)
-        timeout_s = self._left_s()
         if republishing := await check_republishing(
-            self._session, info["config"], timeout_s=timeout_s
+            self._session, info.config, timeout_s=self._left_s()
         ):
             check = Check("NATS", "republish")
             self.findings.append(
                 check.at(republishing.level, republishing.found, republishing.remedy)
             )
 
-    def _is_clustered(self, info: _Answer | None) -> bool | None:
+    def _is_clustered(self, info: StreamInfo | None) -> bool | None:
         """Return whether JetStream is clustered, or None if that can't be determined."""
         server = self._user.get("server", {})
         # Two cases look like a cluster but aren't. A leaf node reports its own name as the name of
         # its cluster. A standalone server reports `cluster` for a stream, with itself as the leader
         # but without a name.
-        names = (info or {}).get("cluster", {}).get("name"), server.get("cluster")
+        names = None if info is None else info.cluster.name, server.get("cluster")
         if any(name not in {None, server.get("name")} for name in names):
             return True
         is_here = server.get("jetstream") and self._session.api.is_local
         return False if info is not None or is_here else None
 
     async def _replicas(
-        self, expected: Mapping[str, Any], info: _Answer | None, *, is_clustered: bool | None
+        self, expected: StreamConfig, info: StreamInfo | None, *, is_clustered: bool | None
     ) -> Finding:
         """Check the replicas of the `expected` configuration against the servers."""
-        has_them = info is not None and info["config"]["num_replicas"] >= expected["num_replicas"]
+        has_them = info is not None and info.config.num_replicas >= expected.num_replicas
         servers = None
         # Without the setting, a new stream falls back to one replica.
         if is_clustered and not has_them and (self._wanted.replicas or 1) > 1:
             here = self._session.server_name if self._session.api.is_local else ""
-            holder = here if info is None else info.get("cluster", {}).get("leader", "")
+            holder = here if info is None else info.cluster.leader or ""
             with suppress(SinkError):
                 answered = await check_servers(self._session, [holder])
                 if any(server.name == holder for server in answered):
@@ -286,7 +288,7 @@ class _StreamChecks:
             servers=servers,
         )
 
-    def _new_config(self, is_clustered: bool | None) -> Mapping[str, Any]:
+    def _new_config(self, is_clustered: bool | None) -> StreamConfig:
         """Return the configuration that `mnc serve` would create the stream with."""
         replicas = self._wanted.replicas
         if replicas is None and is_clustered is False:
@@ -296,25 +298,21 @@ class _StreamChecks:
             if self.keeps_payloads:
                 new.append(new[0]._replace(name=self._payload_stream, shares=True))
             replicas = choose_replicas(self.account, new, list(self.known_configs.values()))
-        return {
-            **stream_config.new_config(self._stream, self._subjects.stored),
-            **retention.as_config(replace(self._wanted, replicas=replicas or DEFAULT_REPLICAS)),
-            "max_msgs": -1,
-            "max_msgs_per_subject": -1,
-        }
+        limits = retention.as_config(replace(self._wanted, replicas=replicas or DEFAULT_REPLICAS))
+        return stream_config.new_config(self._stream, self._subjects.stored).with_fields(**limits)
 
     def _note_missing_streams(
-        self, expected: Mapping[str, Any], others: Sequence[Mapping[str, Any]] | None
+        self, expected: StreamConfig, others: Sequence[StreamConfig] | None
     ) -> None:
         """Note which streams are missing. `others` is None if this user may not list streams."""
-        replicas, max_bytes = expected["num_replicas"], self._wanted.max_bytes
+        replicas, max_bytes = expected.num_replicas, self._wanted.max_bytes
         if self.config is None:
             self.needed_streams.append(NewStream(self._stream, replicas, max_bytes))
         elif others is None:
             return
         optional = []
         if self.keeps_payloads:  # if the account requires max_bytes, the bucket uses the stream's
-            size = max_bytes or (max(expected["max_bytes"], 0) if self._requires_size() else None)
+            size = max_bytes or (expected.max_bytes if self._requires_size() else None)
             if stream_config.is_created_by_mnc(expected):
                 optional.append(NewStream(self._payload_stream, replicas, size, shares=True))
             else:  # a declared stream gives up no room, so the bucket needs its first share
@@ -322,7 +320,7 @@ class _StreamChecks:
                 optional.append(NewStream(self._payload_stream, replicas, share))
         if (notices := self._companions.notices) is not None:
             optional.append(NewStream(notices.stream, replicas, stream_config.NOTICES_BYTES))
-        present = {config["name"] for config in others or ()}
+        present = {config.name for config in others or ()}
         buckets = (NewStream(it.stream, replicas, max_bytes) for it in self._companions.kv_buckets)
         self.needed_streams += (it for it in buckets if it.name not in present)
         self.optional_streams += (it for it in optional if it.name not in present)
@@ -334,44 +332,45 @@ class _StreamChecks:
     def _kv_buckets(self) -> Iterator[WantedBucket]:
         return filter(None, (WantedBucket.of(self._settings, it) for it in self.watched))
 
-    def _contents(self, found: _Answer, *, has_full_disk: bool) -> Iterator[Finding]:
+    def _contents(self, found: StreamInfo, *, has_full_disk: bool) -> Iterator[Finding]:
         """Check the stream's storage, limits and duplicate window."""
-        config, consumers = found["config"], found["state"].get("consumer_count", 0)
-        limits = [config] if self.account is None else [config, *_all_limits(self.account)]
-        allowed = [it for each in limits if (it := each.get("max_consumers", 0)) > 0]
+        config, consumers = found.config, found.state.consumer_count
+        of_account = () if self.account is None else _all_limits(self.account)
+        limits = [config.max_consumers, *(each.get("max_consumers", 0) for each in of_account)]
+        allowed = [it for it in limits if it > 0]
         yield findings.storage(config, has_full_disk=has_full_disk)
         yield findings.limits(config, consumers=consumers)
         yield from findings.consumers(self._stream, consumers, limit=min(allowed, default=0))
         yield findings.message_size(config, self.oversize)
         yield findings.window(config)
 
-    async def _exposed_consumers(self, info: _Answer) -> Sequence[Finding]:
+    async def _exposed_consumers(self, info: StreamInfo) -> Sequence[Finding]:
         """Name the consumers that receive markers, if this user is known to be allowed to list."""
         denied = self._denied([f"$JS.API.CONSUMER.LIST.{self._stream}"])
         listed: Sequence[ListedConsumer] = ()
-        if info["state"].get("consumer_count") and denied is not None and not denied:
+        if info.state.consumer_count and denied is not None and not denied:
             with suppress(SinkError), trio.move_on_after(self._left_s()):
                 listed, _ = await ConsumerLister(
                     StreamApi(self._session, stream=self._stream)
                 ).all()
         check = Check("NATS", "consumer filter")
-        exposures = [exposure_of(it.name, info["config"]) for it in listed if is_exposed(it, info)]
+        exposures = [exposure_of(it.name, info.config) for it in listed if is_exposed(it, info)]
         return [check.warning(why.message, why.remedy, kind) for kind, why in exposures]
 
     async def _retention(
         self,
-        info: _Answer,
-        expected: Mapping[str, Any],
-        others: Sequence[Mapping[str, Any]],
+        info: StreamInfo,
+        expected: StreamConfig,
+        others: Sequence[StreamInfo],
         quota: Quota | None,
     ) -> Sequence[Finding]:
         """Report the stream's usage, and compare the stream and its buckets with the settings.
 
         `expected` is the stream's configuration once `mnc serve` has applied the settings.
         """
-        infos = {other["config"]["name"]: other for other in others}
+        infos = {other.config.name: other for other in others}
         has_keys = self._stream in self._settings.streams_with_buckets
-        kept: list[tuple[Mapping[str, Any], Retention]] = [(info, self._wanted)]
+        kept = [(info, self._wanted)]
         wanted = {it.stream: it.retention(expected) for it in self._companions.all()}
         kept += ((infos[name], it) for name, it in wanted.items() if name in infos)
         found: list[Finding] = []
@@ -388,64 +387,62 @@ class _StreamChecks:
         api = StreamApi(self._session, stream=self._stream, timeout_s=self._left_s())
         with suppress(SinkError):  # the findings on positions and permissions report the cause
             oldest_at_s = await oldest_event_at_s(MessageLookup(api, is_optional=True), info)
-            age_s = None if oldest_at_s is None else max(broker_time_s(info) - oldest_at_s, 0)
+            age_s = None if oldest_at_s is None else max(info.broker_time_s - oldest_at_s, 0)
             reading = Reading(events=info, payloads=payloads, oldest_event_age_s=age_s, quota=quota)
             usage = UsageHistory().add(reading, now_s=0)
             # A full payload bucket stops only the collections that have a large event.
             events = UsageHistory().add(replace(reading, payloads=None), now_s=0)
-            stays_full = events["full_in_s"] == 0 and expected == info["config"]
+            stays_full = events["full_in_s"] == 0 and expected == info.config
             found.insert(0, findings.usage(usage, stays_full=stays_full))
         return found
 
-    def _note_changed_streams(self, kept: Sequence[tuple[Mapping[str, Any], Retention]]) -> None:
-        """Note the streams that `mnc serve` changes, among these STREAM.INFOs with their settings.
+    def _note_changed_streams(self, kept: Sequence[tuple[StreamInfo, Retention]]) -> None:
+        """Note the streams that `mnc serve` changes, among these streams with their settings.
 
         The payload bucket gives up its reservation if the stream needs it.
         """
-        after = [(info["config"], retention.applied(info, wanted)) for info, wanted in kept]
+        after = [(info.config, retention.applied(info, wanted)) for info, wanted in kept]
         stream_changes = after[0][0] != after[0][1]
         for before, config in after:
-            is_bucket = config["name"] == self._payload_stream and self.keeps_payloads
+            is_bucket = config.name == self._payload_stream and self.keeps_payloads
             shares = is_bucket and stream_config.is_created_by_mnc(config)
             if config != before or (shares and stream_changes):
                 max_bytes = retention.full_limit_bytes(config) or None
-                new = NewStream(config["name"], config["num_replicas"], max_bytes, shares=shares)
+                new = NewStream(config.name, config.num_replicas, max_bytes, shares=shares)
                 self.needed_streams.append(new)
 
-    def _lacks_for_batches(self, config: Mapping[str, Any]) -> bool:
+    def _lacks_for_batches(self, config: StreamConfig) -> bool:
         """Return whether the stream lacks a flag or a subject that atomic batches need.
 
         The last of the stored subjects is for dead letters, which batches don't need.
         """
         return stream_config.amended_config(config, self._subjects.stored[:-1]) is not None
 
-    async def _streams(self, page: _Answer | SinkError) -> Sequence[Mapping[str, Any]]:
+    async def _streams(self, page: _Answer | SinkError) -> Sequence[StreamInfo]:
         """Return the info of all streams. `page` is the first page of the STREAM.LIST response.
 
         If this user may not list streams, only the payload bucket is found.
         """
         if isinstance(page, SinkError) and self.keeps_payloads:
             (bucket,) = await self._ask_all([(f"$JS.API.STREAM.INFO.{self._payload_stream}", b"")])
-            return [] if isinstance(bucket, SinkError) else [bucket]
-        found: list[Mapping[str, Any]] = []
+            return [] if isinstance(bucket, SinkError) else [StreamInfo.of(bucket)]
+        found: list[StreamInfo] = []
         while not isinstance(page, SinkError) and (streams := page.get("streams")):
-            found += streams
+            found += map(StreamInfo.of, streams)
             if len(found) >= page["total"]:
                 break
             (page,) = await self._ask_all([(_STREAMS, to_json({"offset": len(found)}))])
         return found
 
-    def _buckets(self, found: _Answer, others: Sequence[Mapping[str, Any]]) -> Sequence[Finding]:
+    def _buckets(self, events: StreamInfo, others: Sequence[StreamInfo]) -> Sequence[Finding]:
         """Return the distinct reasons why `mnc serve` can't maintain the key-value buckets."""
-        events = StreamInfo.of(found)
-        infos = {other["config"]["name"]: StreamInfo.of(other) for other in others}
+        infos = {other.config.name: other for other in others}
         refusals = {}
         for wanted in self._kv_buckets():
             bucket = infos.get(wanted.bucket_stream)
             # Assume that the bucket's generation is current; only the lane's owner knows.
-            generation = BucketGeneration(
-                "", events.last_seq, (bucket and bucket.generation_id) or ""
-            )
+            generation_id = None if bucket is None else BucketMetadata.of(bucket).generation_id
+            generation = BucketGeneration("", events.state.last_seq, generation_id or "")
             plan = plan_bucket(wanted, bucket, events, generation=generation)
             change = f"$JS.API.STREAM.{'UPDATE' if bucket else 'CREATE'}.{wanted.bucket_stream}"
             refusal = plan.refusal
@@ -462,10 +459,11 @@ class _StreamChecks:
             for refusal in refusals.values()
         ]
 
-    async def _plan_batches(self, found: _Answer | SinkError) -> BatchPlan:
+    async def _plan_batches(self, found: StreamInfo | SinkError) -> BatchPlan:
         """Return whether the servers allow atomic batches; assume so if there is no answer."""
         if isinstance(found, StreamMissingError):
-            found = {"config": stream_config.new_config(self._stream, self._subjects.stored)}
+            new = stream_config.new_config(self._stream, self._subjects.stored)
+            return await plan_for(self._session, new, subjects=self._subjects.stored)
         if isinstance(found, SinkError):
             return BatchPlan()
         return await plan_for(self._session, found, subjects=self._subjects.stored)
@@ -530,9 +528,7 @@ class _StreamChecks:
             others.update(answer.get("streams") or ())
         return others - {self._stream}
 
-    def _needed_subjects(
-        self, config: Mapping[str, Any] | None, *, has_markers: bool
-    ) -> Sequence[str]:
+    def _needed_subjects(self, config: StreamConfig | None, *, has_markers: bool) -> Sequence[str]:
         """Return the subjects that the user must be allowed to publish to."""
         verbs = ["INFO", "MSG.GET"]
         if config is None:
@@ -547,10 +543,10 @@ class _StreamChecks:
             *(markers if has_markers else ()),
         ]
 
-    def _needed_for_payloads(self, others: Sequence[Mapping[str, Any]]) -> Sequence[str]:
+    def _needed_for_payloads(self, others: Sequence[StreamInfo]) -> Sequence[str]:
         """Return the subjects that the user must be allowed to publish to for large payloads."""
         bucket = Bucket.of_stream(self._stream)
-        is_there = any(other["config"]["name"] == bucket.stream for other in others)
+        is_there = any(other.config.name == bucket.stream for other in others)
         verbs = ["INFO", *(() if is_there else ["CREATE"]), "PURGE", "MSG.GET"]
         return [
             *(f"$JS.API.STREAM.{verb}.{bucket.stream}" for verb in verbs),
@@ -565,7 +561,7 @@ class _StreamChecks:
         sent = map(self._session.api.sent, needed)
         return denied_subjects(permissions.get("publish") or {}, sent)
 
-    def _may_not_add(self, config: Mapping[str, Any] | None) -> SinkRefusedError | None:
+    def _may_not_add(self, config: StreamConfig | None) -> SinkRefusedError | None:
         """Return an error if atomic batches need a stream update that the user may not make."""
         if config is None or not self._lacks_for_batches(config):
             return None
@@ -618,7 +614,7 @@ class _StreamChecks:
         return max(self._deadline - trio.current_time(), _ANSWER_MIN_S)
 
 
-def copies_of(stream: str, configs: Iterable[Mapping[str, Any]]) -> Mapping[str, bool]:
+def copies_of(stream: str, configs: Iterable[StreamConfig]) -> Mapping[str, bool]:
     """Return the streams that mirror or source `stream`, and whether markers pile up there. Pure.
 
     Markers pile up in a stream that receives them, unless it allows rollups: it then keeps only one
@@ -627,14 +623,13 @@ def copies_of(stream: str, configs: Iterable[Mapping[str, Any]]) -> Mapping[str,
     markers = marker_subject(stream)
     copies: dict[str, bool] = {}
     for config in configs:
-        for origin in (config.get("mirror"), *(config.get("sources") or ())):
-            if not origin or origin["name"] != stream or origin.get("external"):
+        for origin in (config.mirror, *config.sources):
+            if origin is None or origin.name != stream or origin.is_external:
                 continue
-            transforms = origin.get("subject_transforms") or ()
-            filters = [each["src"] for each in transforms] or [origin.get("filter_subject") or ">"]
+            filters = [it.source for it in origin.subject_transforms] or [origin.filter_subject]
             collects = any(overlap(each, markers) for each in filters)
-            collects &= not config.get("allow_rollup_hdrs")
-            copies[config["name"]] = copies.get(config["name"], False) or collects
+            collects &= not config.allow_rollup_hdrs
+            copies[config.name] = copies.get(config.name, False) or collects
     return copies
 
 

@@ -1,11 +1,10 @@
 """Turns the answers of NATS into findings, with one function for each check. Pure.
 
-A stream's `config` is that of a STREAM.INFO response. Unless a docstring says otherwise, an
-argument is None if the server didn't report it.
+Unless a docstring says otherwise, an argument is None if the server didn't report it.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any, assert_never
+from typing import assert_never
 
 from mnc.check.finding import Check, Finding, Level
 from mnc.config import OversizePolicy
@@ -20,11 +19,10 @@ from mnc.nats.config.stream_config import (
     keep_all_events,
     more_consumers,
 )
+from mnc.nats.config.stream_info import StreamConfig, StreamInfo
 from mnc.problems import Kind
 from mnc.quoting import shell_word
 from mnc.telemetry.status import StreamStatus
-
-Config = Mapping[str, Any]
 
 _EVENT_MAX_BYTES = 16 * 1024 * 1024
 """The largest event that MongoDB can return. As JSON it may be larger or smaller."""
@@ -123,17 +121,22 @@ def publishing(
 
 
 def stream(
-    name: str, info: Config | None, stored: Sequence[str], *, flags: Sequence[str], may_add: bool
+    name: str,
+    info: StreamInfo | None,
+    stored: Sequence[str],
+    *,
+    flags: Sequence[str],
+    may_add: bool,
 ) -> Finding:
     """Check that the stream is usable, and list the `stored` subjects and `flags` that it lacks.
 
-    `info` is the answer to STREAM.INFO, or None if the stream doesn't exist. The list is omitted
-    unless `mnc serve` `may_add` them.
+    `info` is None if the stream doesn't exist. The list is omitted unless `mnc serve` `may_add`
+    them.
     """
     check = Check("NATS", "stream")
     if info is None:
         return check.ok(f"{name} doesn't exist yet; mnc serve will create it")
-    config = info["config"]
+    config = info.config
     if obstacle := stream_config.obstacle(config):
         return check.problem(f"{name} {obstacle[0]}", obstacle[1])
     amended = stream_config.amended_config(config, stored, flags=flags) or config
@@ -141,7 +144,7 @@ def stream(
         return check.warning(f"{name} {intrusion[0]}", intrusion[1])
     lacks = stream_config.lacking(config, stored, flags=flags) if may_add else ()
     adds = f"; if it is allowed to, mnc serve will add {', '.join(lacks)}" if lacks else ""
-    return check.ok(f"{name} has {info['state']['messages']} messages{adds}")
+    return check.ok(f"{name} has {info.state.messages} messages{adds}")
 
 
 def subjects(
@@ -176,7 +179,7 @@ def copies(name: str, copies: Mapping[str, bool]) -> Iterator[Finding]:
 
 
 def replicas(
-    config: Config,
+    config: StreamConfig,
     *,
     exists: bool,
     is_clustered: bool | None,
@@ -189,7 +192,7 @@ def replicas(
     connected one, as with a leaf node. `has_them` is False if an existing stream has yet to get
     more replicas. `servers` is the number of servers that are online and can hold the stream.
     """
-    check, count = Check("NATS", "replicas"), config["num_replicas"]
+    check, count = Check("NATS", "replicas"), config.num_replicas
     needs_servers = count > 1 and not (exists and has_them)
     if needs_servers and is_clustered is False:
         return check.problem(
@@ -212,10 +215,10 @@ def replicas(
     )
 
 
-def storage(config: Config, *, has_full_disk: bool = False) -> Finding:
+def storage(config: StreamConfig, *, has_full_disk: bool = False) -> Finding:
     """Check the storage type, and that the server's disk has room for a batch."""
     check = Check("NATS", "storage")
-    if config["storage"] == "memory":
+    if config.storage == "memory":
         return check.warning(
             "memory: a restart of the server loses the events",
             "create a stream with file storage; the storage type of a stream can't be changed",
@@ -227,14 +230,14 @@ def storage(config: Config, *, has_full_disk: bool = False) -> Finding:
             "restarted",
             Kind.STREAM_FULL,
         )
-    return check.ok(config["storage"])
+    return check.ok(config.storage)
 
 
-def limits(config: Config, *, consumers: int = 0) -> Finding:
+def limits(config: StreamConfig, *, consumers: int = 0) -> Finding:
     """Warn about limits that make the stream drop or reject events."""
-    check, name = Check("NATS", "limits"), config["name"]
-    of_subject, retention = _limit(config["max_msgs_per_subject"]), config["retention"]
-    if config.get("discard_new_per_subject"):
+    check, name = Check("NATS", "limits"), config.name
+    of_subject, retention = config.max_msgs_per_subject, config.retention
+    if config.discard_new_per_subject:
         return check.problem(
             "the stream rejects further events for a document and operation once it has "
             f"{of_subject} (discard_new_per_subject), and the collection then stops",
@@ -250,10 +253,10 @@ def limits(config: Config, *, consumers: int = 0) -> Finding:
             f"the stream only keeps the last {of_subject} events for each document and operation",
             f"if consumers need all of them, run: {keep_all_events(name)}",
         )
-    messages, size = _limit(config["max_msgs"]), full_limit_bytes(config)
+    messages, size = config.max_msgs, full_limit_bytes(config)
     sizes = [f"{messages} messages"] if messages else []
     sizes += [format_bytes(size)] if size else []
-    if sizes and config["discard"] == "old":
+    if sizes and config.discard == "old":
         return check.warning(
             f"beyond {' or '.join(sizes)} the stream drops the oldest events (discard old)",
             f"run: nats stream edit {shell_word(name)} --discard new; "
@@ -262,9 +265,9 @@ def limits(config: Config, *, consumers: int = 0) -> Finding:
     return _expiry(check, config, sizes)
 
 
-def _expiry(check: Check, config: Config, sizes: Sequence[str]) -> Finding:
+def _expiry(check: Check, config: StreamConfig, sizes: Sequence[str]) -> Finding:
     """Check the stream's retention time. `sizes` are the limits at which it rejects new events."""
-    age_s, retention = _limit(config["max_age"]) / _NS, config["retention"]
+    age_s, retention = config.max_age_s, config.retention
     if 0 < age_s < _AGE_MIN_S:
         return check.warning(
             f"events expire after {format_duration(age_s)}",
@@ -296,20 +299,20 @@ def consumers(name: str, consumers: int, *, limit: int) -> Iterator[Finding]:
         )
 
 
-def window(config: Config) -> Finding:
+def window(config: StreamConfig) -> Finding:
     """Report the duplicate window, in which the stream remembers message ids."""
-    window = format_duration(config.get("duplicate_window", 0) / _NS)
+    window = format_duration(config.duplicate_window_ns / _NS)
     return Check("NATS", "duplicate window").ok(window)
 
 
-def message_size(config: Config, oversize: OversizePolicy) -> Finding:
+def message_size(config: StreamConfig, oversize: OversizePolicy) -> Finding:
     """Check the stream's max_msg_size against the policy for oversized events."""
-    limit, check = _limit(config["max_msg_size"]), Check("NATS", "message size")
+    limit, check = config.max_msg_bytes, Check("NATS", "message size")
     if not limit:
         return check.ok("not limited")
     if limit >= _EVENT_MAX_BYTES:
         return check.ok(format_bytes(limit))
-    fix = f"run: nats stream edit {shell_word(config['name'])} --max-msg-size=-1"
+    fix = f"run: nats stream edit {shell_word(config.name)} --max-msg-size=-1"
     return _small_limit(check, limit, oversize, fix=fix)
 
 
@@ -341,13 +344,15 @@ def _small_limit(check: Check, limit: int, oversize: OversizePolicy, *, fix: str
             assert_never(oversize)
 
 
-def payload_limits(events: Config, payloads: Config, *, has_keys: bool) -> Iterator[Finding]:
+def payload_limits(
+    events: StreamConfig, payloads: StreamConfig, *, has_keys: bool
+) -> Iterator[Finding]:
     """Check that the limits of the payload bucket fit those of its stream.
 
     `has_keys` means that key-value buckets source the stream. Their entries refer to payloads even
     after the events have expired, so a payload bucket without limits is then expected.
     """
-    check, name = Check("NATS", "payload bucket"), payloads["name"]
+    check, name = Check("NATS", "payload bucket"), payloads.name
     stream, bucket = retention_in(events), retention_in(payloads)
     edit = f"nats stream edit {shell_word(name)}"
     if bucket.max_age_s and not 0 < (stream.max_age_s or 0) <= bucket.max_age_s:
@@ -404,10 +409,10 @@ def usage(usage: StreamStatus, *, stays_full: bool = False) -> Finding:
 def account(
     account: Account,
     *,
-    existing: Sequence[Config],
+    existing: Sequence[StreamConfig],
     needed: Sequence[NewStream],
     optional: Sequence[NewStream],
-    others: Sequence[Config] = (),
+    others: Sequence[StreamConfig] = (),
 ) -> Iterator[Finding]:
     """Report account limits that prevent creating streams, or updating the `existing` ones.
 
@@ -417,11 +422,11 @@ def account(
     """
     changed = {stream.name for stream in needed}
     for config in existing:
-        quota = Quota.of(account, config["num_replicas"])
-        lacks_size = not _limit(config["max_bytes"]) and config["name"] not in changed
+        quota = Quota.of(account, config.num_replicas)
+        lacks_size = not config.max_bytes and config.name not in changed
         if quota and quota.limits.get("max_bytes_required") and lacks_size:
             yield Check("NATS", "stream size").warning(
-                f"the account requires max_bytes, but {config['name']} has none",
+                f"the account requires max_bytes, but {config.name} has none",
                 _set_or_run(config, "NATS_STREAM_MAX_BYTES=10GiB", "--max-bytes=10GiB"),
             )
     at_start = {each.check for each in shortages(account, needed, others)}
@@ -430,12 +435,14 @@ def account(
         yield Check("NATS", name).at(level, reason.message, reason.remedy)
 
 
-def server_storage(planned: Sequence[NewStream], existing: Sequence[Config]) -> Iterator[Finding]:
+def server_storage(
+    planned: Sequence[NewStream], existing: Sequence[StreamConfig]
+) -> Iterator[Finding]:
     """Say which new reservations can't be checked, because NATS doesn't report a server's storage.
 
     Only the system account may ask for it.
     """
-    before = {it["name"]: (_limit(it["max_bytes"]), it["num_replicas"]) for it in existing}
+    before = {it.name: (it.max_bytes, it.num_replicas) for it in existing}
 
     def grows(stream: NewStream) -> bool:
         max_bytes, replicas = before.get(stream.name, (0, 0))
@@ -450,13 +457,8 @@ def server_storage(planned: Sequence[NewStream], existing: Sequence[Config]) -> 
         )
 
 
-def _set_or_run(config: Config, setting: str, option: str) -> str:
+def _set_or_run(config: StreamConfig, setting: str, option: str) -> str:
     """Return how to change a stream: by a setting if `mnc` created it, and else by a command."""
     if stream_config.is_created_by_mnc(config):
         return f"set {setting}"
-    return f"run: nats stream edit {shell_word(config['name'])} {shell_word(option)}"
-
-
-def _limit(value: int) -> int:
-    """Return a stream's limit, or 0 if there is none, which JetStream writes as 0 or -1."""
-    return max(value, 0)
+    return f"run: nats stream edit {shell_word(config.name)} {shell_word(option)}"

@@ -66,7 +66,7 @@ async def purge(api: StreamApi, lasts: Mapping[str, int]) -> int:
     upgrade = f"upgrade to nats-server {format_version(SAFE_PURGES)}"
 
     def refusal(endangered: str, remedy: str) -> SinkRefusedError:
-        if not info["config"].get("deny_delete"):
+        if not info.config.deny_delete:
             remedy = f"grant the permissions that the manual lists for this command, or {remedy}"
         return SinkRefusedError(
             f"the dead letters can only be purged, which could make {endangered} skip events",
@@ -121,7 +121,7 @@ async def _check_acknowledgements(api: StreamApi, messages: Mapping[StreamSeq, s
 
 async def _consumers(api: StreamApi) -> Sequence[ListedConsumer] | None:
     """Return the consumers that read more than dead letters; None if they can't all be listed."""
-    if not (await api.leader_info())["state"]["consumer_count"]:
+    if not (await api.leader_info()).state.consumer_count:
         return ()  # without a request that NATS may log as a violation
     try:
         found, silent = await ConsumerLister(api).all()

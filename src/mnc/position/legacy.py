@@ -95,14 +95,14 @@ def adopts_bucket(generation: BucketGeneration, bucket_generation_id: str | None
 
 
 def is_own_bucket(
-    sources: Sequence[Mapping[str, Any]], own_transforms: Sequence[Mapping[str, str]]
+    sources: Sequence[Sequence[tuple[str, str]]], own_transforms: Sequence[tuple[str, str]]
 ) -> bool:
     """Return whether a bucket without metadata is a collection's, judging by its `sources`.
 
-    The first releases with buckets wrote no metadata. `own_transforms` are the subject transforms
-    that the collection would have in the stream of the first source.
+    The first releases with buckets wrote no metadata. `sources` has the subject transforms of each
+    source. `own_transforms` are those that the collection would have in the first source's stream.
     """
-    return len(sources) == 1 and sources[0].get("subject_transforms") == own_transforms
+    return len(sources) == 1 and sources[0] == own_transforms
 
 
 def may_lack_payloads(*, has_metadata: bool) -> bool:

@@ -97,10 +97,10 @@ class FreshnessSignal:
                 times[str(namespace)] = before_s
                 acknowledged_seq = max(acknowledged_seq, publisher.reached.stream_seq)
         info = await self.api.leader_info()  # only now, so that it includes those changes
-        seq = info["state"]["last_seq"]
+        seq = info.state.last_seq
         if seq < acknowledged_seq:
             return  # the stream lost acknowledged messages
-        envelope = {"created": info["created"], "seq": seq, "database": self.database}
+        envelope = {"created": info.created, "seq": seq, "database": self.database}
         for part in _split(times, max_bytes=session.max_payload_bytes - _ENVELOPE_BYTES):
             payload = to_json(envelope | {"before": part})
             await session.send([session.encode(self._subject, payload)])

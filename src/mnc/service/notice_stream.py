@@ -19,6 +19,7 @@ from mnc.errors import (
 from mnc.json_text import to_json
 from mnc.model import Namespace
 from mnc.nats.config.stream_config import NOTICES_BYTES, NOTICES_DESCRIPTION, notice_stream
+from mnc.nats.config.stream_info import StreamConfig
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.problems import Kind
@@ -79,7 +80,7 @@ class NoticeStream:
     async def last_seq(self) -> int:
         """Return a number that changes with each notice of any instance."""
         info = await self._api.info()
-        return 0 if info is None else int(info["state"]["last_seq"])
+        return 0 if info is None else info.state.last_seq
 
     async def subjects_of(self, topic: str) -> Collection[str]:
         """Return the subjects that hold notices of a topic."""
@@ -146,7 +147,7 @@ class NoticeStream:
             raise SinkUnavailableError(error.message) from error  # the next attempt checks again
 
     async def _create(self) -> None:
-        events = (await self._events.ask("STREAM.INFO"))["config"]
+        events = (await self._events.existing_info()).config
         config = {
             "name": self._api.stream,
             "description": NOTICES_DESCRIPTION,
@@ -156,6 +157,6 @@ class NoticeStream:
             "discard": "old",
             "max_bytes": NOTICES_BYTES,
             "max_msgs_per_subject": 10,  # a subject is one topic of one collection
-            "num_replicas": events.get("num_replicas", 1),
+            "num_replicas": events.num_replicas,
         }
-        await self._api.ask("STREAM.CREATE", config)
+        await self._api.create(StreamConfig.of(config))

@@ -1,13 +1,12 @@
 """Choose what a collection is compared with, its events or its bucket, and run the comparison."""
 
 import hashlib
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from secrets import token_hex
-from typing import Any
 
 from mnc.config import CollectionSettings, Settings
 from mnc.encode.payloads import VALUE
@@ -22,6 +21,7 @@ from mnc.mongo.read.change_stream import MongoChangeSource
 from mnc.mongo.read.documents import MongoDocuments
 from mnc.nats.buckets.complete_messages import CompleteMessages
 from mnc.nats.config.bucket_config import WantedBucket
+from mnc.nats.config.stream_info import StreamConfig
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.markers.history import find_history
@@ -67,8 +67,8 @@ class Comparison:
         settings, own = self.settings, self.settings.for_collection(namespace)
         collection = settings.key_of(namespace)
         api = StreamApi(self.session, stream=own.nats_stream_name, timeout_s=_ANSWER_S)
-        info = await api.ask("STREAM.INFO")
-        config = info["config"]
+        info = await api.existing_info()
+        config = info.config
         if reason := _why_incomparable(own, config):
             return Outcome(reason=reason)
         subjects = settings.subjects_of(own.nats_stream_name)
@@ -96,7 +96,7 @@ class Comparison:
         # Saved state is valid only for the same stream and the same settings (as `repr`, because
         # JSON can't express them all). A bucket's verification is never resumed, because its delete
         # markers expire.
-        identity = f"{info['created']} {own!r}" if wanted is None else token_hex()
+        identity = f"{info.created} {own!r}" if wanted is None else token_hex()
         with VerificationState.open(self.state_dir / f"{name}.db", identity=identity) as state:
             if state.progress.documents:
                 self.tell(f"{collection}: continuing after {state.progress.documents} documents")
@@ -169,9 +169,9 @@ async def _nothing_expires() -> float:
     return 0
 
 
-def _why_incomparable(own: CollectionSettings, config: Mapping[str, Any]) -> str:
+def _why_incomparable(own: CollectionSettings, config: StreamConfig) -> str:
     """Return why a collection can't be rebuilt from its messages, or an empty string."""
-    if config["retention"] != "limits":
+    if config.retention != "limits":
         return f"stream {own.nats_stream_name} removes messages that were consumed"
     if left_out := [name for name in WRITES if name not in own.operations]:
         return f"MONGO_WATCH_OPERATIONS leaves out {', '.join(left_out)}"

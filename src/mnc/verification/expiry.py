@@ -8,44 +8,44 @@ The *horizon* is the sequence number below which events may be missing.
 """
 
 import math
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from mnc.encode import links
 from mnc.model import StreamSeq
+from mnc.nats.config.stream_info import StreamConfig, StreamInfo
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage
-from mnc.nats.read.stretches import age_s, oldest_after_expiry
+from mnc.nats.read.stretches import oldest_after_expiry
 from mnc.nats.read.tail import StreamFollower
 
 
-def expiring_limits(config: Mapping[str, Any], *, has_id: bool) -> Sequence[str]:
+def expiring_limits(config: StreamConfig, *, has_id: bool) -> Sequence[str]:
     """Return the limits of a stream that can remove the last event of a document.
 
     `has_id` says whether each document has subjects of its own.
     """
-    limits = ["max_age"]
-    if config.get("discard") == "old":  # otherwise the stream rejects new messages
-        limits += ["max_bytes", "max_msgs"]
-    if not has_id and not config.get("discard_new_per_subject"):
-        limits.append("max_msgs_per_subject")
-    return [limit for limit in limits if config.get(limit, 0) > 0]
+    limits = {"max_age": config.max_age_ns}
+    if config.discard == "old":  # otherwise the stream rejects new messages
+        limits |= {"max_bytes": config.max_bytes, "max_msgs": config.max_msgs}
+    if not has_id and not config.discard_new_per_subject:
+        limits["max_msgs_per_subject"] = config.max_msgs_per_subject
+    return [name for name, limit in limits.items() if limit]
 
 
-def horizon(info: Mapping[str, Any], *, has_id: bool, first_seq: int, link: int | None) -> float:
+def horizon(info: StreamInfo, *, has_id: bool, first_seq: int, link: int | None) -> float:
     """Return the sequence number below which a collection's events may have expired.
 
     The result is 0 if nothing has expired, and infinite if events may be missing anywhere.
 
-    `info` is the reply to STREAM.INFO. `first_seq` is the sequence number of the collection's
-    oldest event, or the stream's next sequence number if there is no event. `link` is that event's
-    link to its predecessor (see `mnc.encode.links`): 0 if it is the first, and None if unknown.
+    `first_seq` is the sequence number of the collection's oldest event, or the stream's next
+    sequence number if there is no event. `link` is that event's link to its predecessor (see
+    `mnc.encode.links`): 0 if it is the first, and None if unknown.
     """
-    limits = expiring_limits(info["config"], has_id=has_id)
+    limits = expiring_limits(info.config, has_id=has_id)
     if "max_msgs_per_subject" in limits:
         return math.inf
     if not limits or link == 0:
         return 0
-    if link is None and limits == ["max_age"] and age_s(info) < info["config"]["max_age"] / 1e9:
+    if link is None and limits == ["max_age"] and info.age_s < info.config.max_age_s:
         return 0
     return first_seq
 
@@ -58,10 +58,10 @@ async def find_horizon(
     `last_link` is the link in the collection's marker. `is_mixed` means that NATS_SUBJECT has
     changed, so the filters may also select events of other collections.
     """
-    info = await api.ask("STREAM.INFO")
-    if not expiring_limits(info["config"], has_id=has_id):
+    info = await api.existing_info()
+    if not expiring_limits(info.config, has_id=has_id):
         return 0
-    first_seq, link = info["state"]["last_seq"] + 1, last_link
+    first_seq, link = info.state.last_seq + 1, last_link
     if oldest := await _oldest_event(api, filters):
         first_seq, link = oldest.stream_seq, links.read(oldest.headers)
     return horizon(info, has_id=has_id, first_seq=first_seq, link=None if is_mixed else link)

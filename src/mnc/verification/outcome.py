@@ -3,11 +3,12 @@
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Literal
 
 from mnc.config import NO_PIPELINE, CollectionSettings
 from mnc.config.filter_mistakes import rejects_all
 from mnc.encode.subject import SubjectTemplate
+from mnc.nats.config.stream_info import StreamConfig
 from mnc.quoting import collection_argument, shell_word
 from mnc.verification.expiry import expiring_limits
 from mnc.verification.state import DEAD_LETTER, EXPIRED, Difference, Result, VerificationState
@@ -44,7 +45,7 @@ def outcome_of(
     collection: str,
     state: VerificationState,
     own: CollectionSettings,
-    config: Mapping[str, Any],
+    config: StreamConfig,
     tell: Callable[[str], None],
 ) -> Outcome:
     """Return what was found. `config` is the stream's, and `tell` gets remarks for the user."""
@@ -101,7 +102,7 @@ def _hints(
         yield f"`mnc snapshot {collection_argument(collection)}` publishes all documents again"
 
 
-def _expiry_hint(collection: str, own: CollectionSettings, config: Mapping[str, Any]) -> str:
+def _expiry_hint(collection: str, own: CollectionSettings, config: StreamConfig) -> str:
     limits = expiring_limits(config, has_id=SubjectTemplate(own.nats_subject).has_id)
     hint = f"stream {own.nats_stream_name} drops old messages ({', '.join(limits)})"
     if "max_msgs_per_subject" in limits:

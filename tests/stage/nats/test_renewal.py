@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 import trio
+from tests.fakes.stream_info import info_with
 from tests.fakes.values import token
 from tests.fakes.virtual_time import virtual_time
 
@@ -52,10 +53,10 @@ class _Stream:
     async def last_messages(self, subjects):
         return [self._markers[it].message for it in subjects]
 
-    async def ask(self, _verb, _body):
+    async def existing_info(self, _body):
         state = {"last_seq": self.last_seq, "messages": self.last_seq, "bytes": self.size_bytes}
         now = datetime.fromtimestamp(trio.current_time(), UTC).isoformat()
-        return {"config": self._config, "state": state, "ts": now}
+        return info_with(self._config, state, ts=now)
 
     async def store(self, subject, payload, _headers, **_):
         if self.is_full:

@@ -1,6 +1,7 @@
 """An instance that was frozen doesn't update a stream with the configuration from before."""
 
 import trio
+from tests.fakes.stream_info import info_with
 from tests.fakes.virtual_time import virtual_time
 
 from mnc.config import Retention
@@ -16,18 +17,18 @@ class _FreezingApi:
     stream = "cs"
 
     def __init__(self):
-        self.config = {**new_config("cs", ["cs.>"]), "max_age": _DAY_NS, "num_replicas": 1}
+        self.config = new_config("cs", ["cs.>"]).with_fields(max_age=_DAY_NS)
         self._has_frozen = False
 
     async def info(self):
-        answer = {"config": self.config, "state": {"bytes": 0}}
+        answer = info_with(self.config.fields)
         if not self._has_frozen:
             self._has_frozen = True
-            self.config = {**self.config, "max_age": 30 * _DAY_NS}
+            self.config = self.config.with_fields(max_age=30 * _DAY_NS)
             await trio.sleep(3600)
         return answer
 
-    async def ask(self, _verb, config):
+    async def update(self, config):
         self.config = config
         return await self.info()
 
@@ -37,4 +38,4 @@ async def test_a_late_update_does_not_bring_back_a_shorter_maximum_age():
     """nats-server would delete the older events at once."""
     api = _FreezingApi()
     await RetentionKeeper(api).apply(Retention(replicas=3))
-    assert (api.config["max_age"], api.config["num_replicas"]) == (30 * _DAY_NS, 3)
+    assert (api.config.max_age_ns, api.config.num_replicas) == (30 * _DAY_NS, 3)

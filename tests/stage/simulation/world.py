@@ -94,7 +94,7 @@ class World:
         """By collection, the ids that it had at each request for a snapshot."""
         self.violations = []
         self.nats = FakeNatsServer(unix_time, is_cluster=setup.is_nats_cluster)
-        config = new_config("cs", setup.settings.subjects_of("cs").stored)
+        config = new_config("cs", setup.settings.subjects_of("cs").stored).fields
         # Without a duplicate window, JetStream can't hide a duplicate.
         config |= {"max_age": setup.max_age_s * 10**9, "duplicate_window": 0}
         self.stream = self.nats.jetstream.streams["cs"] = Stream(config, unix_time)

@@ -1,6 +1,7 @@
 """`mnc check` derives facts from nats-server's answers."""
 
 import pytest
+from tests.fakes.stream_info import config_with
 
 from mnc.check.nats import copies_of, denied_subjects
 from mnc.encode.subject import StreamSubjects
@@ -31,7 +32,7 @@ def test_what_is_denied_is_named(publish, denied):
 def test_what_a_stream_lacks_is_named():
     """These are the subjects and flags that `mnc serve` would add."""
     config = {"name": "cs", "subjects": ["cs.>"], "allow_rollup_hdrs": True, "allow_atomic": False}
-    assert set(lacking(config, StreamSubjects("cs").stored)) == {
+    assert set(lacking(config_with(**config), StreamSubjects("cs").stored)) == {
         "subject cs_position.*",
         "subject cs_deadletter.*",
         "allow_atomic",
@@ -60,4 +61,4 @@ def test_what_a_stream_lacks_is_named():
 def test_copies_say_whether_they_collect_position_markers(config, collects):
     """They don't if they filter markers out, or allow rollups."""
     expected = {} if collects is None else {"copy": collects}
-    assert copies_of("cs", [{"name": "copy", **config}, {"name": "cs"}]) == expected
+    assert copies_of("cs", [config_with(name="copy", **config), config_with()]) == expected

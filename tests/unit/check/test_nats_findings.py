@@ -1,6 +1,7 @@
 """Judge what NATS and the other instances answer, and report it."""
 
 import pytest
+from tests.fakes.stream_info import config_with, info_with
 
 from mnc.check import nats_findings as findings
 from mnc.errors import SinkRefusedError
@@ -9,25 +10,12 @@ from mnc.nats.config.stream_config import new_config
 
 _MIB = 1024 * 1024
 _NS = 1_000_000_000
-_OWN = {"description": new_config("cs", [])["description"]}
+_OWN = {"description": new_config("cs", []).description}
 _OLD = SinkRefusedError("too old", remedy="run a newer one")
 
 
 def _config(**changes):
-    return {
-        "name": "cs",
-        "retention": "limits",
-        "max_msgs": -1,
-        "max_bytes": -1,
-        "max_age": 0,
-        "max_msgs_per_subject": -1,
-        "max_msg_size": -1,
-        "discard": "new",
-        "storage": "file",
-        "num_replicas": 1,
-        "duplicate_window": 120 * _NS,
-        **changes,
-    }
+    return config_with(discard="new", duplicate_window=120 * _NS).with_fields(**changes)
 
 
 def _account(limit):
@@ -35,7 +23,7 @@ def _account(limit):
 
 
 def _stream(flags=(), subjects=("cs.>",), **changes):
-    info = {"config": _config(subjects=subjects, **changes), "state": {"messages": 5}}
+    info = info_with(_config(subjects=subjects, **changes).fields, {"messages": 5})
     return findings.stream("cs", info, ["cs.>"], flags=flags, may_add=True)
 
 

@@ -7,6 +7,7 @@ import pytest
 import trio
 from nats.aio.client import Client
 from nats.aio.msg import Msg
+from tests.fakes.stream_info import reply_with
 
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import OutcomeUnknownError, SinkError, SinkUnavailableError, StreamFullError
@@ -37,14 +38,14 @@ def _stream(answer):
 async def test_a_stream_without_a_leader_is_down():
     """Its server still answers, but the stream stores nothing."""
     with pytest.raises(SinkUnavailableError, match="no leader"):
-        await _stream({"config": {"name": "cs"}, "cluster": {"replicas": []}}).check()
+        await _stream(reply_with(cluster={"replicas": []})).check()
 
 
 async def test_a_stream_that_is_led_or_does_not_exist_is_up():
     """A single server names no cluster, and a missing stream will be created."""
     answers = (
-        {"config": {}, "cluster": {"leader": "n1"}},
-        {"config": {}},
+        reply_with(cluster={"leader": "n1"}),
+        reply_with(),
         {"error": {"code": 404, "err_code": 10059, "description": "stream not found"}},
     )
     for answer in answers:
@@ -65,7 +66,7 @@ class _Dropping:
         answer = {"error": {"err_code": WRONG_STREAM}}
         if subject == "$JS.API.STREAM.INFO.cs":
             state, config = {"last_seq": self.last_seq}, {"num_replicas": 1}
-            answer = {"cluster": self.cluster, "state": state, "config": config}
+            answer = reply_with(config, state, cluster=self.cluster)
         return Msg(Client(), subject=subject, data=json.dumps(answer).encode())
 
 
@@ -125,7 +126,7 @@ class _Refusing:
         self.own_consumers = {}
 
     async def request(self, subject, *_, **__):
-        answer = {"created": "now", "state": {"last_seq": 10}, "config": {}}
+        answer = reply_with(state={"last_seq": 10})
         if "CONSUMER.CREATE" in subject:
             self.consumers += 1
             answer["name"] = f"c{self.consumers}"

@@ -1,6 +1,7 @@
 """What follows from the servers and streams around mnc's stream."""
 
 import pytest
+from tests.fakes.stream_info import config_with
 
 from mnc.nats.connection.hub_limit import probe_sizes
 from mnc.nats.setup.publishing_mode import Server, possible_holders
@@ -40,7 +41,7 @@ def test_a_stream_can_move_through_gateways_but_not_to_leaf_nodes():
 )
 def test_the_destination_of_republished_events_becomes_a_filter(source, destination, expected):
     config = {"name": "cs", "republish": {"src": source, "dest": destination}}
-    assert destination_of(config) == expected
+    assert destination_of(config_with(**config)) == expected
 
 
 def test_probes_include_the_usual_limits_and_end_with_the_failed_size():

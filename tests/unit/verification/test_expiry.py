@@ -3,6 +3,7 @@
 import math
 
 import pytest
+from tests.fakes.stream_info import info_with
 
 from mnc.verification.expiry import horizon
 
@@ -13,7 +14,7 @@ _OLDEST = 50
 
 def _info(config, *, created="2025-01-01T00:00:00Z", first_ts="2025-01-01T11:30:00Z"):
     state = {"messages": 1, "first_ts": first_ts}
-    return {"config": config, "state": state, "created": created, "ts": "2025-01-01T12:00:00Z"}
+    return info_with(config, state, created=created, ts="2025-01-01T12:00:00Z")
 
 
 @pytest.mark.parametrize(

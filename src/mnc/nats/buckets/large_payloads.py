@@ -54,6 +54,7 @@ from mnc.errors import (
 from mnc.json_text import to_json
 from mnc.nats.config.payload_bucket import KEY_METADATA, Bucket, StoredObject
 from mnc.nats.config.retention import full_limit_bytes, has_share, retention_in
+from mnc.nats.config.stream_info import StreamConfig, StreamInfo, StreamState
 from mnc.nats.connection.failures import SIZE_DEMANDED, lacks_storage
 from mnc.nats.connection.hub_limit import hub_limit_of
 from mnc.nats.connection.session import NatsSession
@@ -236,7 +237,7 @@ class JetStreamPayloadStore:
 
     async def _reusable_for_s(self) -> float:
         """Return the age up to which an object is reused, so that it expires with its event."""
-        config = (await self._of_bucket.query("STREAM.INFO"))["config"]
+        config = StreamInfo.of(await self._of_bucket.query("STREAM.INFO")).config
         return min(REUSED_FOR_S, (retention_in(config).max_age_s or math.inf) / 20)
 
     async def _find(self, meta_subject: str | None) -> StoredObject | None:
@@ -249,14 +250,14 @@ class JetStreamPayloadStore:
             found = await self._of_bucket.info()
             if found is None:
                 await self._create_bucket(added_bytes)
-            elif found["state"]["bytes"] + added_bytes > found["config"]["max_bytes"]:
-                if not has_share(found["config"]):
+            elif found.state.size_bytes + added_bytes > found.config.max_bytes:
+                if not has_share(found.config):
                     return False
-                await self._storage.fit_bucket(found["config"], found, added_bytes=added_bytes)
+                await self._storage.fit_bucket(found.config, found, added_bytes=added_bytes)
             return True
 
     async def _create_bucket(self, added_bytes: int) -> None:
-        of_stream = (await self._of_stream.query("STREAM.INFO"))["config"]
+        of_stream = StreamInfo.of(await self._of_stream.query("STREAM.INFO")).config
 
         async def create(max_bytes: int | None) -> None:
             config = self._bucket.config(of_stream, max_bytes=max_bytes, has_keys=self.has_keys)
@@ -280,14 +281,14 @@ class JetStreamPayloadStore:
         and publishing its event. Raises SinkError.
         """
         try:
-            info = await self._of_bucket.query("STREAM.INFO")
+            info = StreamInfo.of(await self._of_bucket.query("STREAM.INFO"))
         except StreamMissingError:
             return 0
-        if self.has_keys and info["config"].get("max_age"):
-            await self._keep_for_ever(info["config"])
-        now_s = datetime.fromisoformat(info["ts"]).timestamp()
-        state = info["state"]
-        if not state["messages"]:
+        if self.has_keys and info.config.max_age_ns:
+            await self._keep_for_ever(info.config)
+        now_s = info.broker_time_s
+        state = info.state
+        if not state.messages:
             return 0
         oldest_s = await self._oldest_message_at_s(now_s)
         removed = await self._sweep_objects(state, before_s=oldest_s - min_age_s)
@@ -309,10 +310,10 @@ class JetStreamPayloadStore:
                     await self._of_bucket.store(alias, meta.payload, {_EXPECTED_SEQ: "0"})
             self._unaliased.pop()
 
-    async def _keep_for_ever(self, config: Mapping[str, object]) -> None:
+    async def _keep_for_ever(self, config: StreamConfig) -> None:
         """Remove the bucket's `max_age`, so that only sweeps remove objects."""
         try:
-            await self._of_bucket.query("STREAM.UPDATE", {**config, "max_age": 0})
+            await self._of_bucket.query("STREAM.UPDATE", config.with_fields(max_age=0).fields)
         except SinkRefusedError as error:
             raise SinkRefusedError(
                 f"large documents of key-value buckets expire after the max_age of the bucket "
@@ -321,17 +322,17 @@ class JetStreamPayloadStore:
                 code=error.code,
             ) from error
 
-    async def _sweep_objects(self, state: Mapping[str, int], *, before_s: float) -> int:
+    async def _sweep_objects(self, state: StreamState, *, before_s: float) -> int:
         """Remove orphans among the objects that were stored before `before_s`.
 
         Key-value entries can keep any number of those objects, so successive sweeps go round them.
         Each new message in the bucket pays for checking one more, and an object has at least two
         messages. So a round ends before the bucket has grown by half.
         """
-        last_seq = state["last_seq"]
+        last_seq = state.last_seq
         if self._next_seq is None or self._swept_seq is None:
             # At random, so that a process that is restarted often still reaches every object.
-            self._next_seq = random.randint(state["first_seq"], last_seq)  # noqa: S311
+            self._next_seq = random.randint(state.first_seq, last_seq)  # noqa: S311
             self._swept_seq = last_seq
         may_keep = _KEPT_PER_SWEEP + max(last_seq - self._swept_seq, 0)
         self._swept_seq = last_seq
@@ -395,22 +396,22 @@ class JetStreamPayloadStore:
         try:
             stored_at_s = await first_stored_at_s(self._in_stream, ">")
         except SinkRefusedError:  # an earlier time only makes the sweep remove less
-            state = (await self._of_stream.query("STREAM.INFO"))["state"]
-            stored_at_s = datetime.fromisoformat(state["first_ts"]).timestamp()
+            state = StreamInfo.of(await self._of_stream.query("STREAM.INFO")).state
+            stored_at_s = state.first_stored_at_s
         return default if stored_at_s is None else min(default, stored_at_s)
 
-    async def _sweep_chunks(self, state: Mapping[str, int], *, before_s: float) -> int:
+    async def _sweep_chunks(self, state: StreamState, *, before_s: float) -> int:
         """Remove the chunks that belong to no object, which an interrupted upload leaves behind.
 
         Finding them takes a list of all subjects. It is made at the first sweep, which may follow a
         crash, and then only after the bucket has received enough messages to pay for it.
         """
-        added = None if self._listed_seq is None else state["last_seq"] - self._listed_seq
-        if added is None or not 0 <= added < _LIST_AT_GROWTH * state["messages"]:
+        added = None if self._listed_seq is None else state.last_seq - self._listed_seq
+        if added is None or not 0 <= added < _LIST_AT_GROWTH * state.messages:
             chunks = await self._subjects(self._bucket.all_chunks)
             metas = await self._subjects(self._bucket.all_metas)
             self._suspects = list(self._bucket.suspect_chunks(chunks, metas))
-            self._listed_seq = state["last_seq"]
+            self._listed_seq = state.last_seq
         removed, young = 0, []
         for subject in self._suspects[:MAX_REMOVED]:
             (last,) = await self._in_bucket.last([subject])
@@ -431,7 +432,7 @@ class JetStreamPayloadStore:
         while True:
             query = {"subjects_filter": subject_filter, "offset": len(subjects)}
             info = await self._of_bucket.leader_info(query)
-            page = info["state"].get("subjects") or {}
+            page = info.state.subjects
             subjects += page
-            if not page or len(subjects) >= info.get("total", 0):
+            if not page or len(subjects) >= info.matching_subjects:
                 return subjects

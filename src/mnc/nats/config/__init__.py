@@ -2,6 +2,7 @@
 
 | Module | Contents |
 | --- | --- |
+| `stream_info` | what JetStream reports about a stream, as types |
 | `stream_config` | the stream's subjects and flags, and the server versions that they need |
 | `retention` | how a stream differs from the retention settings, and what may be changed |
 | `subject_patterns` | whether subjects with wildcards cover or overlap each other |

@@ -16,9 +16,9 @@ from typing import Any, Final, NamedTuple, Self
 
 from mnc.errors import Reason
 from mnc.formatting import format_bytes, format_names
+from mnc.nats.config.stream_info import StreamConfig
 
 Account = Mapping[str, Any]
-Config = Mapping[str, Any]
 
 DEFAULT_REPLICAS: Final = 3
 """The replicas of a new stream if NATS_STREAM_REPLICAS is unset and there is room for them."""
@@ -87,7 +87,7 @@ class Shortage(NamedTuple):
 
 
 def shortages(
-    account: Account, new: Sequence[NewStream], existing: Sequence[Config] = ()
+    account: Account, new: Sequence[NewStream], existing: Sequence[StreamConfig] = ()
 ) -> Iterator[Shortage]:
     """Yield each limit of the account that the `new` streams exceed together.
 
@@ -111,17 +111,17 @@ def shortages(
 
 
 def _without(
-    quota: Quota, new: Sequence[NewStream], account: Account, existing: Sequence[Config]
+    quota: Quota, new: Sequence[NewStream], account: Account, existing: Sequence[StreamConfig]
 ) -> Quota:
     """Return `quota` without the streams that `new` replaces, and with the copies of the others."""
     names = {stream.name for stream in new}
     streams, reserved_bytes = quota.streams, quota.reserved_bytes
     for config in existing:
-        own = Quota.of(account, config["num_replicas"])
+        own = Quota.of(account, config.num_replicas)
         if own is None or own.name != quota.name:
             continue
-        limit = max(config["max_bytes"], 0) if config["storage"] == "file" else 0
-        if config["name"] in names:
+        limit = config.max_bytes if config.storage == "file" else 0
+        if config.name in names:
             streams, reserved_bytes = streams - 1, reserved_bytes - limit
         else:
             reserved_bytes += limit * (own.copies - 1)
@@ -159,7 +159,7 @@ def _exceeded(quota: Quota, new: Sequence[NewStream], needed_bytes: int) -> Iter
 
 
 def choose_replicas(
-    account: Account, new: Sequence[NewStream], existing: Sequence[Config] = ()
+    account: Account, new: Sequence[NewStream], existing: Sequence[StreamConfig] = ()
 ) -> int:
     """Return the replicas for new streams: DEFAULT_REPLICAS, unless one exceeds fewer limits."""
 

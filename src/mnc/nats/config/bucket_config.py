@@ -13,7 +13,7 @@ messages.
 
 import hashlib
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Self
 
@@ -22,6 +22,7 @@ from mnc.encode.subject import SubjectTemplate
 from mnc.errors import SinkRefusedError
 from mnc.model import NO_MESSAGE, Namespace, StreamSeq
 from mnc.nats.config.stream_config import moves
+from mnc.nats.config.stream_info import StreamConfig, StreamInfo, SubjectMapping
 from mnc.position import legacy
 from mnc.position.model import BucketGeneration
 from mnc.quoting import shell_word
@@ -84,65 +85,53 @@ def legal_name(name: str, *, cut_at: int) -> str:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StreamInfo:
-    """The parts of STREAM.INFO that matter here, for a bucket or for the event stream."""
+class BucketMetadata:
+    """What `mnc` has recorded in a bucket's metadata. None or 0 stands for a missing entry."""
 
-    config: Mapping[str, Any]
-    created: str = ""
-    """The creation time, which distinguishes the stream from an earlier one of the same name."""
-    messages: int = 0
-    last_seq: StreamSeq = NO_MESSAGE
-    bytes: int = 0
-    waiting: int = 0
-    """The source lag: how many messages of its source a bucket hasn't stored yet."""
-    silent_s: float = 0
-    """How long a bucket has heard nothing from its source, unless nats-server reports an error."""
+    collection: str | None
+    """The collection's full name."""
+    stream_created: str | None
+    """The `StreamInfo.created` of the event stream from which the bucket was filled."""
+    generation_id: str | None
+    """The id of the generation with which the bucket was filled."""
+    since: StreamSeq
+    """The bucket's last sequence number when its current source was set."""
+    source_number: int
+    """How many times the bucket has been given a new source."""
 
     @classmethod
-    def of(cls, info: Mapping[str, Any]) -> Self:
-        """Read the answer to STREAM.INFO."""
-        state, sources = info["state"], info.get("sources") or ()
-        silences_ns = [source["active"] for source in sources if not source.get("error")]
+    def of(cls, bucket: StreamInfo) -> Self:
+        """Read the metadata of a bucket's stream."""
+        metadata = bucket.config.metadata
+
+        def number(name: str) -> int:
+            text = metadata.get(name, "")
+            return int(text) if text.isdecimal() else 0
+
         return cls(
-            config=info["config"],
-            created=info["created"],
-            messages=state["messages"],
-            last_seq=StreamSeq(state["last_seq"]),
-            bytes=state["bytes"],
-            waiting=sum(source["lag"] for source in sources),
-            silent_s=max(silences_ns, default=0) / 1e9,
+            collection=metadata.get(_COLLECTION),
+            stream_created=metadata.get(_CREATED),
+            generation_id=metadata.get(_GENERATION),
+            since=StreamSeq(number(_SINCE)),
+            source_number=number(_NUMBER),
         )
 
     @property
     def is_noted(self) -> bool:
-        """Whether a bucket's metadata names its collection."""
-        return _COLLECTION in _metadata(self.config)
+        """Whether the metadata names the bucket's collection."""
+        return self.collection is not None
 
-    @property
-    def generation_id(self) -> str | None:
-        """The id of the generation with which a bucket was filled, if it has stored one."""
-        return _metadata(self.config).get(_GENERATION)
 
-    @property
-    def since(self) -> StreamSeq:
-        """The bucket's last sequence number when its current source was set."""
-        return StreamSeq(_noted_number(self.config, _SINCE))
+def copied_from(bucket: StreamInfo) -> StreamSeq:
+    """Return the sequence number in the event stream at which a bucket's source starts."""
+    sources = bucket.config.sources
+    return sources[0].start_seq if sources else StreamSeq(1)
 
-    @property
-    def source_number(self) -> int:
-        """How many times a bucket has been given a new source."""
-        return _noted_number(self.config, _NUMBER)
 
-    @property
-    def copied_from(self) -> StreamSeq:
-        """The sequence number in the event stream at which the bucket's source starts."""
-        sources = _sources(self.config)
-        return StreamSeq((sources and sources[0].get("opt_start_seq")) or 1)
-
-    def is_stuck(self, earlier: Self, *, largest_bytes: int) -> bool:
-        """Return whether a bucket is full and has stored nothing since `earlier`, despite lag."""
-        has_room = not 0 < self.config.get("max_bytes", -1) < self.bytes + largest_bytes
-        return bool(self.waiting) and self.last_seq == earlier.last_seq and not has_room
+def is_stuck(bucket: StreamInfo, earlier: StreamInfo, *, largest_bytes: int) -> bool:
+    """Return whether a bucket is full and has stored nothing since `earlier`, despite lag."""
+    is_full = 0 < bucket.config.max_bytes < bucket.state.size_bytes + largest_bytes
+    return is_full and bool(bucket.source_lag) and bucket.state.last_seq == earlier.state.last_seq
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -194,7 +183,7 @@ class WantedBucket:
 class BucketPlan(NamedTuple):
     """The result of `plan_bucket`: a configuration to store, an error to raise, both or neither."""
 
-    config: Mapping[str, Any] | None = None
+    config: StreamConfig | None = None
     """The configuration to store; None if the bucket already has it."""
     is_needed: bool = True
     """Whether the bucket would be wrong without `config`, rather than merely outdated."""
@@ -229,7 +218,7 @@ def plan_bucket(
 
     def noted(number: int, since: StreamSeq) -> Mapping[str, str]:
         return {
-            **_metadata(found.config if found else {}),
+            **(found.config.metadata if found else {}),
             _COLLECTION: wanted.namespace,
             _CREATED: events.created,
             _NUMBER: str(number),
@@ -238,38 +227,40 @@ def plan_bucket(
         }
 
     if found is None:
-        new = _new_config(wanted, events, generation) | ttls | {"metadata": noted(0, NO_MESSAGE)}
+        new = _new_config(wanted, events, generation)
+        new = new.with_fields(**ttls, metadata=noted(0, NO_MESSAGE))
         return BucketPlan(new) if refusal is None else BucketPlan(refusal=refusal)
     if taken := _taken(found, wanted, was_right=was_right):
         return BucketPlan(refusal=taken)
-    config = {**found.config, **_NEEDED}
-    if not found.is_noted:
-        config["metadata"] = noted(0, NO_MESSAGE)
-    generation_id = found.generation_id
+    config, metadata = found.config.with_fields(**_NEEDED), BucketMetadata.of(found)
+    lacks_settings = config != found.config
+    if not metadata.is_noted:
+        config = config.with_fields(metadata=noted(0, NO_MESSAGE))
+    generation_id = metadata.generation_id
     if legacy.adopts_bucket(generation, generation_id):
-        config["metadata"] = {**_metadata(config), _GENERATION: generation.id}
+        config = config.with_fields(metadata={**config.metadata, _GENERATION: generation.id})
         generation_id = generation.id
     if refusal is not None:
         # Stop sourcing, so that the bucket isn't corrupted. It gets a new source once the event
         # stream is fixed.
-        config["sources"] = None
-        return BucketPlan(config if _sources(found.config) else None, refusal=refusal)
+        config = config.with_fields(sources=None)
+        return BucketPlan(config if found.config.sources else None, refusal=refusal)
     is_right = (
         is_sound and generation_id == generation.id and _is_filled_from(found, events, wanted)
     )
-    is_needed = not is_right or any(found.config.get(name) != _NEEDED[name] for name in _NEEDED)
-    if not is_right or (has_payloads and legacy.may_lack_payloads(has_metadata=found.is_noted)):
-        number = found.source_number + 1
-        config["sources"] = [_source(wanted, generation, number=number)]
-        config["metadata"] = noted(number, found.last_seq)
-    config |= {"duplicate_window": _SHORTEST_WINDOW_NS, **ttls}
+    is_needed = not is_right or lacks_settings
+    if not is_right or (has_payloads and legacy.may_lack_payloads(has_metadata=metadata.is_noted)):
+        number = metadata.source_number + 1
+        config = config.with_fields(sources=[_source(wanted, generation, number=number)])
+        config = config.with_fields(metadata=noted(number, found.state.last_seq))
+    config = config.with_fields(duplicate_window=_SHORTEST_WINDOW_NS, **ttls)
     return BucketPlan(None if config == found.config else config, is_needed)
 
 
 def _new_config(
     wanted: WantedBucket, events: StreamInfo, generation: BucketGeneration
-) -> dict[str, Any]:
-    return {
+) -> StreamConfig:
+    fields = {
         **_NEEDED,
         "name": wanted.bucket_stream,
         "description": f"The documents of {wanted.collection}, kept by mnc",
@@ -278,11 +269,12 @@ def _new_config(
         "max_msgs_per_subject": 1,
         "max_bytes": wanted.retention.max_bytes or -1,
         "duplicate_window": _SHORTEST_WINDOW_NS,
-        "storage": events.config.get("storage", "file"),
-        "num_replicas": events.config.get("num_replicas", 1),
+        "storage": events.config.storage,
+        "num_replicas": events.config.num_replicas,
         "allow_direct": True,
         "deny_delete": True,
     }
+    return StreamConfig.of(fields)
 
 
 def _source(
@@ -294,53 +286,59 @@ def _source(
         unused = wanted.template.matching(
             stream, wanted.collection, operation="source", document_id=str(number)
         )
-        transforms.append({"src": unused, "dest": f"{wanted.keys}.=source"})
-    return {"name": stream, "opt_start_seq": generation.since + 1, "subject_transforms": transforms}
+        transforms.append(SubjectMapping(unused, f"{wanted.keys}.=source"))
+    return {
+        "name": stream,
+        "opt_start_seq": generation.since + 1,
+        "subject_transforms": [{"src": it.source, "dest": it.destination} for it in transforms],
+    }
 
 
-def _transforms(wanted: WantedBucket, stream: str) -> list[Mapping[str, str]]:
+def _transforms(wanted: WantedBucket, stream: str) -> list[SubjectMapping]:
     """Return the transforms that map events to keys. All events of a document share a key."""
     template = wanted.template
     keys = dict.fromkeys(OF_DOCUMENTS, f"{{{{wildcard({template.wildcard_of_id})}}}}")
     return [
-        {
-            "src": template.matching(stream, wanted.collection, operation=operation),
-            "dest": f"{wanted.keys}.{key}",
-        }
+        SubjectMapping(
+            template.matching(stream, wanted.collection, operation=operation),
+            f"{wanted.keys}.{key}",
+        )
         for operation, key in (keys | BOUNDARY_KEYS).items()
     ]
 
 
 def _is_filled_from(found: StreamInfo, events: StreamInfo, wanted: WantedBucket) -> bool:
-    sources = _sources(found.config)
-    if len(sources) != 1 or sources[0].get("name") != wanted.stream:
+    sources = found.config.sources
+    if len(sources) != 1 or sources[0].name != wanted.stream:
         return False
-    transforms = sources[0].get("subject_transforms") or []
+    transforms = sources[0].subject_transforms
     expected = _transforms(wanted, wanted.stream)
     if transforms[: len(expected)] != expected:
         return False
-    return _metadata(found.config).get(_CREATED, events.created) == events.created
+    return BucketMetadata.of(found).stream_created in {None, events.created}
 
 
 def _taken(found: StreamInfo, wanted: WantedBucket, *, was_right: bool) -> SinkRefusedError | None:
     """Return an error if the bucket belongs to something else; None if it may be used."""
-    noted = _metadata(found.config).get(_COLLECTION)
-    sources = _sources(found.config)
-    others = [str(source.get("name")) for source in sources if source.get("name") != wanted.stream]
+    noted = BucketMetadata.of(found).collection
+    sources = found.config.sources
+    others = [source.name for source in sources if source.name != wanted.stream]
     if noted not in {None, wanted.namespace}:
         reason = f"belongs to the collection {noted}"
-    elif found.config.get("mirror"):
+    elif found.config.mirror:
         reason = "is a mirror"
     elif was_right and others:
         reason = f"is filled by another connector now, from stream {others[0]}"
-    elif noted is None and not sources and found.messages:
+    elif noted is None and not sources and found.state.messages:
         reason = "has keys that aren't from this collection"
     elif (
         noted is None
         and sources
-        and not legacy.is_own_bucket(sources, _transforms(wanted, str(sources[0].get("name"))))
+        and not legacy.is_own_bucket(
+            [it.subject_transforms for it in sources], _transforms(wanted, sources[0].name)
+        )
     ):
-        reason = f"is filled from stream {sources[0].get('name')}"
+        reason = f"is filled from stream {sources[0].name}"
     else:
         return None
     return SinkRefusedError(
@@ -350,38 +348,25 @@ def _taken(found: StreamInfo, wanted: WantedBucket, *, was_right: bool) -> SinkR
     )
 
 
-def _unusable(events: Mapping[str, Any], template: SubjectTemplate) -> SinkRefusedError | None:
+def _unusable(events: StreamConfig, template: SubjectTemplate) -> SinkRefusedError | None:
     """Return why a bucket can't source correctly from this event stream, or None."""
-    name = events["name"]
-    if events.get("retention") != "limits":
+    name = events.name
+    if events.retention != "limits":
         return SinkRefusedError(
             f"stream {name} removes messages that were consumed, which mnc needs to keep a bucket "
             "right",
             remedy="publish to a stream with the retention limits, or remove NATS_KV_BUCKET",
         )
-    if events.get("subject_delete_marker_ttl") and events.get("max_age"):
+    if events.subject_delete_marker_ttl_ns and events.max_age_ns:
         return SinkRefusedError(
             f"stream {name} leaves delete markers when events expire, and in a bucket they would "
             "delete the documents, too",
             remedy=f"run: nats stream edit {shell_word(name)} --subject-del-markers-ttl=0s; "
             "or publish to another stream, or remove NATS_KV_BUCKET",
         )
-    if moves(events, [template.wildcards(str(name))]):
+    if moves(events, [template.wildcards(name)]):
         return SinkRefusedError(
             f"stream {name} has a subject_transform, so no bucket finds the events",
             remedy="publish to another stream, or remove NATS_KV_BUCKET",
         )
     return None
-
-
-def _sources(config: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
-    return config.get("sources") or []
-
-
-def _metadata(config: Mapping[str, Any]) -> Mapping[str, str]:
-    return config.get("metadata") or {}
-
-
-def _noted_number(config: Mapping[str, Any], name: str) -> int:
-    text = _metadata(config).get(name, "")
-    return int(text) if text.isdecimal() else 0

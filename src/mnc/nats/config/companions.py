@@ -9,15 +9,16 @@
 If the stream has key-value buckets, its payloads don't expire, because keys still refer to them.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import Self
 
 from mnc.config import Retention, Settings
 from mnc.nats.config.bucket_config import WantedBucket
 from mnc.nats.config.payload_bucket import Bucket
 from mnc.nats.config.retention import of_bucket
 from mnc.nats.config.stream_config import notice_stream
+from mnc.nats.config.stream_info import StreamConfig
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +35,7 @@ class Companion:
         """Return the stream behind a key-value bucket."""
         return cls(bucket.bucket_stream, bucket.retention)
 
-    def retention(self, events: Mapping[str, Any]) -> Retention:
+    def retention(self, events: StreamConfig) -> Retention:
         """Return this stream's retention, given the event stream's configuration."""
         return of_bucket(self.followed, events, expires=self.expires)
 

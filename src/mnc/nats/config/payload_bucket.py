@@ -6,13 +6,14 @@
 import base64
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, Self
 
 from mnc.json_text import from_json
 from mnc.nats.config.bucket_config import legal_name
+from mnc.nats.config.stream_info import StreamConfig
 
 KEY_METADATA: Final = "mnc.key"
 """The field of an object's metadata that holds `StoredObject.key`."""
@@ -62,26 +63,27 @@ class Bucket:
         return f"$O.{self.name}.M.>"
 
     def config(
-        self, of_stream: Mapping[str, object], *, max_bytes: object = None, has_keys: bool = False
-    ) -> Mapping[str, object]:
+        self, of_stream: StreamConfig, *, max_bytes: int | None = None, has_keys: bool = False
+    ) -> StreamConfig:
         """Return the configuration of a new bucket, with the replicas and `max_age` of a stream.
 
         `has_keys` means that key-value buckets source from the stream. Their entries outlive the
         events, so the objects then get no `max_age`.
         """
-        return {
+        fields = {
             "name": self.stream,
             "description": "Large payloads of MongoDB change events, kept by mnc",
             "subjects": [self.all_chunks, self.all_metas],
             "storage": "file",
             "retention": "limits",
             "discard": "new",
-            "num_replicas": of_stream.get("num_replicas", 1),
-            "max_age": 0 if has_keys else of_stream.get("max_age", 0),
+            "num_replicas": of_stream.num_replicas,
+            "max_age": 0 if has_keys else of_stream.max_age_ns,
             "max_bytes": max_bytes or -1,
             "allow_rollup_hdrs": True,
             "allow_direct": True,
         }
+        return StreamConfig.of(fields)
 
     def meta_subject(self, name: str) -> str:
         """Return the subject of the meta of object `name`."""

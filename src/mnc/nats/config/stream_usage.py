@@ -11,9 +11,8 @@ event does.
 """
 
 from collections import deque
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from mnc.errors import Reason
 from mnc.formatting import format_bytes, format_duration
@@ -25,6 +24,7 @@ from mnc.nats.config.retention import (
     has_share,
     retention_in,
 )
+from mnc.nats.config.stream_info import StreamInfo
 from mnc.telemetry.status import StreamStatus
 
 WARN_BEFORE_S: Final = 3 * 86400
@@ -43,17 +43,14 @@ _FULL_WITHIN_BYTES: Final = 16 * 2**20
 A stream rejects a whole batch or payload that doesn't fit, so it stalls before its limit.
 """
 
-_Info = Mapping[str, Any]
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reading:
     """What JetStream reported about a stream at one moment."""
 
-    events: _Info
-    """The stream's STREAM.INFO."""
-    payloads: _Info | None = None
-    """The payload bucket's STREAM.INFO; None without a bucket or without the permission."""
+    events: StreamInfo
+    payloads: StreamInfo | None = None
+    """The payload bucket; None without a bucket or without the permission."""
     oldest_event_age_s: float | None = None
     quota: Quota | None = None
     """The account's limits; None without the permission for $JS.API.INFO."""
@@ -73,7 +70,7 @@ class UsageHistory:
 
     def add(self, reading: Reading, now_s: float) -> StreamStatus:
         """Add a reading, and return the usage with its forecast. `now_s` must never go back."""
-        config, age_s = reading.events["config"], reading.oldest_event_age_s
+        config, age_s = reading.events.config, reading.oldest_event_age_s
         limits = retention_in(config)
         new = _Sample(now_s, _stored(reading.events), _stored(reading.payloads))
         if not self._samples:
@@ -82,7 +79,7 @@ class UsageHistory:
         while self._samples[1].at_s <= now_s - _WINDOW_S:
             self._samples.popleft()
         return StreamStatus(
-            stream=config["name"],
+            stream=config.name,
             bytes=_stored(reading.events) + _stored(reading.payloads),
             payload_bytes=_stored(reading.payloads),
             max_bytes=full_limit_bytes(config) or None,
@@ -90,7 +87,7 @@ class UsageHistory:
             replicas=limits.replicas or 1,
             oldest_event_age_s=None if age_s is None else round(age_s, 1),
             full_in_s=_earliest_full_s(reading, self._samples[0], new),
-            subjects=reading.events["state"].get("num_subjects", 0),  # omitted if there are none
+            subjects=reading.events.state.num_subjects,
         )
 
 
@@ -129,7 +126,7 @@ def _earliest_full_s(reading: Reading, old: _Sample, new: _Sample) -> int | None
             limit_bytes=limit,
             bytes_per_s=growth,
             oldest_age_s=reading.oldest_event_age_s or 0,
-            max_age_s=retention_in(info["config"]).max_age_s or 0,
+            max_age_s=retention_in(info.config).max_age_s or 0,
         )
         for info, size, growth, limit in candidates
         if info is not None and limit is not None
@@ -166,17 +163,17 @@ def full_in_s(
     return full_s if full_s <= max_age_s else None
 
 
-def _stored(info: _Info | None) -> int:
-    return 0 if info is None else int(info["state"]["bytes"])
+def _stored(info: StreamInfo | None) -> int:
+    return 0 if info is None else info.state.size_bytes
 
 
-def _capacity(info: _Info | None) -> float | None:
+def _capacity(info: StreamInfo | None) -> float | None:
     """Return the size at which a stream rejects messages; None if it never does."""
-    if info is None or info["config"].get("discard") != "new":
+    if info is None or info.config.discard != "new":
         return None
-    config, state = info["config"], info["state"]
-    average_bytes = state["bytes"] / max(state["messages"], 1)
-    limits = (full_limit_bytes(config), config.get("max_msgs", 0) * average_bytes)
+    config, state = info.config, info.state
+    average_bytes = state.size_bytes / max(state.messages, 1)
+    limits = (full_limit_bytes(config), config.max_msgs * average_bytes)
     return min((limit for limit in limits if limit > 0), default=None)
 
 
@@ -184,10 +181,10 @@ def _shared_capacity(reading: Reading) -> float | None:
     """Return what a stream and its payload bucket can hold together; None unless they share."""
     if reading.payloads is None:
         return None
-    stream, bucket = reading.events["config"], reading.payloads["config"]
-    if min(stream["max_bytes"], bucket["max_bytes"]) <= 0:
+    stream, bucket = reading.events.config, reading.payloads.config
+    if min(stream.max_bytes, bucket.max_bytes) <= 0:
         return None
-    reserved: int = stream["max_bytes"] + bucket["max_bytes"]
+    reserved = stream.max_bytes + bucket.max_bytes
     if has_share(stream):  # so there is no other storage, and neither gives up its headroom
         return reserved - HEADROOM * full_limit_bytes(stream)
     return reserved if has_share(bucket) else None

@@ -6,11 +6,12 @@ must filter by the stored subject, but shows users the published one.
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Self
+from typing import Final, Self
 
 from mnc.nats.config.stream_config import moves
+from mnc.nats.config.stream_info import StreamConfig
 from mnc.nats.config.subject_patterns import common, disjoint
 
 _WILDCARD: Final = re.compile(r"\$(\d+)|\{\{\s*[wW]ildcard\s*\(\s*(\d+)\s*\)\s*\}\}")
@@ -28,12 +29,11 @@ class SubjectTransform:
     destination: str
 
     @classmethod
-    def of(cls, config: Mapping[str, Any], filters: Sequence[str]) -> Self | None:
+    def of(cls, config: StreamConfig, filters: Sequence[str]) -> Self | None:
         """Return a stream's transform, or None if it changes no subject that `filters` match."""
-        if not moves(config, filters):
+        if config.subject_transform is None or not moves(config, filters):
             return None
-        transform = config["subject_transform"]
-        return cls(transform.get("src") or _REST, transform["dest"])
+        return cls(*config.subject_transform)
 
     @property
     def is_reversible(self) -> bool:

@@ -2,7 +2,6 @@
 
 import base64
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from datetime import datetime
 from functools import partial
 from itertools import chain
 from typing import Any, NamedTuple
@@ -21,6 +20,7 @@ from mnc.errors import (
 )
 from mnc.json_text import to_json
 from mnc.model import StreamSeq
+from mnc.nats.config.stream_info import ClusterInfo, StreamConfig, StreamInfo, unix_time_s
 from mnc.nats.connection.failures import (
     MESSAGE_NOT_FOUND,
     WRONG_STREAM,
@@ -41,6 +41,7 @@ The stream's leader rejects such a message by itself. A wrong fence can't be use
 nats-server 2.11, each replica checks the fence again, and newer replicas then store the message.
 """
 
+_Body = Mapping[str, object] | None
 _Explain = Callable[[], Awaitable[SinkError | None]]
 
 
@@ -73,7 +74,7 @@ class StreamApi:
         self._dropping_since = 0.0
 
     async def query(
-        self, verb: str, body: object = None, *, explain: _Explain | None = None
+        self, verb: str, body: _Body = None, *, explain: _Explain | None = None
     ) -> dict[str, Any]:
         """Send a request and return the answer. Raises OutcomeUnknownError if there is none.
 
@@ -114,14 +115,14 @@ class StreamApi:
         found = reply["message"]
         return StreamMessage(
             subject=found["subject"],
-            stored_at_s=datetime.fromisoformat(found["time"]).timestamp(),
+            stored_at_s=unix_time_s(found["time"]),
             headers=read_headers(base64.b64decode(found.get("hdrs", ""))),
             payload=base64.b64decode(found.get("data", "")),
             stream_seq=StreamSeq(found["seq"]),
         )
 
     async def ask(
-        self, verb: str, body: object = None, *, explain: _Explain | None = None
+        self, verb: str, body: _Body = None, *, explain: _Explain | None = None
     ) -> dict[str, Any]:
         """Send an idempotent request. Without an answer, raises SinkUnavailableError."""
         try:
@@ -140,37 +141,52 @@ class StreamApi:
         """Remove one message. Raises like `ask`."""
         await self.ask("STREAM.MSG.DELETE", {"seq": stream_seq, "no_erase": True})
 
-    async def info(self, body: object = None) -> dict[str, Any] | None:
+    async def create(self, config: StreamConfig) -> StreamInfo:
+        """Create the stream. Raises like `ask`."""
+        return StreamInfo.of(await self.ask("STREAM.CREATE", config.fields))
+
+    async def update(self, config: StreamConfig) -> StreamInfo:
+        """Replace the stream's whole configuration. Raises like `ask`."""
+        return StreamInfo.of(await self.ask("STREAM.UPDATE", config.fields))
+
+    async def existing_info(self, body: _Body = None) -> StreamInfo:
+        """Return the answer to STREAM.INFO. Raises like `ask`, also if there is no stream."""
+        return StreamInfo.of(await self.ask("STREAM.INFO", body))
+
+    async def info(self) -> StreamInfo | None:
         """Return the answer to STREAM.INFO, or None if the stream doesn't exist."""
         try:
-            return await self.ask("STREAM.INFO", body)
+            return await self.existing_info()
         except StreamMissingError:
             return None
 
-    async def leader_info(self, body: object = None) -> dict[str, Any]:
+    async def leader_info(self, body: _Body = None) -> StreamInfo:
         """Return the answer of the stream's leader to STREAM.INFO. Raises like `ask`.
 
         A replica answers too if it knows no leader, or has just started. It describes its own copy,
         which may lack any number of messages.
         """
-        replies = list[dict[str, Any]]()
+        of_replicas = list[dict[str, Any]]()
 
         def accepts(answer: Msg) -> bool:
             try:
-                replies.append(parse_reply(answer.data))
+                reply = parse_reply(answer.data)
             except OutcomeUnknownError:  # such as "no responders", which `request` reports
                 return True
-            return _is_from_leader(replies[-1])
+            if ClusterInfo.in_reply(reply).is_from_leader:
+                return True
+            of_replicas.append(reply)
+            return False
 
         subject, payload = f"$JS.API.STREAM.INFO.{self.stream}", to_json(body) if body else b""
         try:
             answer = await self.session.request(
                 subject, payload, timeout_s=self._timeout_s, accepts=accepts
             )
-            return self._checked(answer)
+            return StreamInfo.of(self._checked(answer))
         except OutcomeUnknownError as error:
-            for reply in replies:
-                check_leader(reply)
+            for reply in of_replicas:
+                check_leader(StreamInfo.of(reply))
             raise SinkUnavailableError(error.message) from error
 
     async def subjects(self, matching: str) -> Mapping[str, int]:
@@ -179,11 +195,11 @@ class StreamApi:
             info = await self.leader_info({"subjects_filter": matching})
         except StreamMissingError:
             return {}
-        return info["state"].get("subjects") or {}
+        return info.state.subjects
 
     async def last_seq(self) -> StreamSeq:
         """Return the stream's last sequence number, even if that message was removed."""
-        return StreamSeq((await self.leader_info())["state"]["last_seq"])
+        return (await self.leader_info()).state.last_seq
 
     async def message(self, stream_seq: StreamSeq) -> StreamMessage | None:
         """Return the message with this sequence number, or None. Use it for small messages only."""
@@ -262,18 +278,17 @@ class StreamApi:
         stored nothing since.
         """
         try:
-            info = await self.ask("STREAM.INFO")
+            info = await self.existing_info()
             answer = await self.session.request(
                 subject, b"", timeout_s=self._timeout_s, headers=REFUSED
             )
             code = error_code(parse_reply(answer.data))
         except SinkError:
             return None
-        cluster = info.get("cluster") or {}
         # A stream also has a Raft group while it moves.
-        if code != WRONG_STREAM or info["config"]["num_replicas"] > 1 or cluster.get("raft_group"):
+        if code != WRONG_STREAM or info.config.num_replicas > 1 or info.cluster.raft_group:
             return None
-        state = cluster.get("leader"), info["state"]["last_seq"]
+        state = info.cluster.leader, info.state.last_seq
         if state != self._dropping:
             self._dropping, self._dropping_since = state, trio.current_time()
         if sent_at < self._dropping_since:
@@ -295,16 +310,6 @@ async def read_account(
     if (code := error_code(reply)) is not None:
         raise SinkUnavailableError(f"JetStream doesn't describe the account (code {code})")
     return reply
-
-
-def replicas_in(info: Mapping[str, Any]) -> Sequence[str]:
-    """Return the servers with a copy of a stream, except for the one that answered STREAM.INFO."""
-    return [it["name"] for it in (info.get("cluster") or {}).get("replicas") or ()]
-
-
-def _is_from_leader(info: Mapping[str, Any]) -> bool:
-    others = replicas_in(info)
-    return not others or info["cluster"].get("leader", "") not in {"", *others}
 
 
 def is_delete_marker(headers: Mapping[str, str]) -> bool:

@@ -21,6 +21,7 @@ from mnc.concurrency.batched_calls import BatchedCalls
 from mnc.encode.subject import StreamSubjects, marker_subject
 from mnc.errors import FenceLostError, SinkRefusedError
 from mnc.model import ALL_DATABASES, NO_MESSAGE, ResumeToken, StreamSeq
+from mnc.nats.config.stream_config import BATCH_FLAGS
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.markers.marker_format import MarkerContent, StoredMarker
 from mnc.nats.markers.marker_placement import (
@@ -136,11 +137,8 @@ class ReleasedMarkers:
         continues without a fence. So the markers of a work queue must not expire.
         """
         info = await self._api.info()
-        if info is None:
-            return False
-        config = info["config"]
-        return keeps_markers(config) and all(
-            config.get(flag) for flag in ("allow_msg_ttl", "allow_rollup_hdrs", "allow_atomic")
+        return (
+            info is not None and keeps_markers(info.config) and info.config.has_flags(BATCH_FLAGS)
         )
 
     async def note_release(self, marker: Marker) -> None:
@@ -224,7 +222,7 @@ class ReleasedMarkers:
         guard, gauge = self._guard, self._gauge
         await self._look(None)
         placed = PlacedMarker.of(stored, gauge)
-        if allows_appending(gauge.config) and (
+        if allows_appending(gauge.info.config) and (
             gauge.is_far(placed.oldest) or guard.endangered_by(placed)
         ):
             return appended_to(placed, gauge).headers

@@ -15,14 +15,15 @@ Consumers that can't be listed are protected from the first effect only.
 """
 
 import math
-from collections.abc import Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 import trio
 
 from mnc.encode.subject import all_events, marker_subject
 from mnc.errors import Reason, SinkError
 from mnc.nats.config.stream_config import SAFE_PURGES
+from mnc.nats.config.stream_info import StreamConfig, StreamInfo
 from mnc.nats.config.subject_patterns import covers, overlap
 from mnc.nats.markers.marker_placement import (
     ROLLED_UP,
@@ -56,10 +57,10 @@ _REACH_MESSAGES: Final = 10_000
 """How far an active consumer may advance between a look and the rollup."""
 
 
-def is_exposed(consumer: ListedConsumer, info: Mapping[str, Any]) -> bool:
-    """Return whether a rollup of markers can harm a consumer. `info` is a STREAM.INFO."""
-    markers = marker_subject(info["config"]["name"])
-    if not info["config"].get("allow_atomic"):  # the stream gets no markers
+def is_exposed(consumer: ListedConsumer, info: StreamInfo) -> bool:
+    """Return whether a rollup of markers can harm a consumer."""
+    markers = marker_subject(info.config.name)
+    if not info.config.allow_atomic:  # the stream gets no markers
         return False
     if consumer.ack_policy != "none":
         return any(overlap(it, markers) for it in consumer.filters)
@@ -68,13 +69,13 @@ def is_exposed(consumer: ListedConsumer, info: Mapping[str, Any]) -> bool:
     )
 
 
-def exposure_of(consumer: str, config: Mapping[str, Any]) -> tuple[Kind, Reason]:
+def exposure_of(consumer: str, config: StreamConfig) -> tuple[Kind, Reason]:
     """Return the problem of an exposed consumer of the stream with this configuration."""
     kind, effect = Kind.CONSUMER_RECEIVES_MARKERS, "can delay its redeliveries"
-    if not allows_appending(config) or config.get("max_msgs_per_subject", 0) > 0:
+    if not allows_appending(config) or config.max_msgs_per_subject > 0:
         # Every new marker removes an older one, whatever the guard decides.
         kind, effect = Kind.CONSUMER_AT_RISK, "can make it lose events in this stream"
-    stream = config["name"]
+    stream = config.name
     return kind, Reason(
         f"consumer {consumer} of stream {stream} receives the position markers, "
         f"whose removal {effect}",
@@ -82,7 +83,7 @@ def exposure_of(consumer: str, config: Mapping[str, Any]) -> tuple[Kind, Reason]
     )
 
 
-def _skips_at_rollups(consumer: ListedConsumer, info: Mapping[str, Any]) -> bool:
+def _skips_at_rollups(consumer: ListedConsumer, info: StreamInfo) -> bool:
     """Return whether nats-server#8571 applies, which is the third effect."""
     version = versions_in(info)[0] or ()
     is_fixed = version >= SAFE_PURGES or (2, 14, 11) <= version < (2, 15)
@@ -129,7 +130,7 @@ class RollupGuard:
             trio.current_time() < rest.began_at + rest_s
             and gauge.growth_bytes < rest.growth_bytes + _REST_BYTES
             # A full stream would reject the rollup too.
-            and (gauge.room > rest.room / 2 or gauge.config["discard"] == "old")
+            and (gauge.room > rest.room / 2 or gauge.info.config.discard == "old")
         )
 
     def end_round(self) -> None:
@@ -142,17 +143,17 @@ class RollupGuard:
         info, now = self._gauge.info, trio.current_time()
         if self._rest is None:  # another process may just have ended a round
             self.end_round()
-        count = info["state"].get("consumer_count", 0)
+        count = info.state.consumer_count
         if not count:
             self._exposed, self._has_unseen = (), False
         elif (
             self.is_needed or count != self._consumer_count or now > self._listed_at + _LIST_EVERY_S
         ):
             await self._list(info)
-        self._consumer_count, self._last_seq = count, info["state"]["last_seq"]
+        self._consumer_count, self._last_seq = count, info.state.last_seq
         self._looked_at = trio.current_time()
 
-    async def _list(self, info: Mapping[str, Any]) -> None:
+    async def _list(self, info: StreamInfo) -> None:
         try:
             listed, silent = await self._lister.all()
         except SinkError:
@@ -168,7 +169,7 @@ class RollupGuard:
     def placement_after(self, marker: PlacedMarker) -> Placement:
         """Return how to store the successor of `marker` right now."""
         gauge = self._gauge
-        if gauge.config and not allows_appending(gauge.config):
+        if gauge.is_read and not allows_appending(gauge.info.config):
             return ROLLED_UP
         if self._is_informed() and needs_rollup(marker, gauge) and not self.endangered_by(marker):
             return ROLLED_UP
@@ -178,7 +179,7 @@ class RollupGuard:
         """Return whether the last look allows rollups at this time."""
         gauge = self._gauge
         if not self.is_needed and gauge.is_nearly_full:  # the room is gone before the next look
-            return bool(gauge.info["state"].get("consumer_count", 0) == self._consumer_count)
+            return gauge.info.state.consumer_count == self._consumer_count
         return trio.current_time() < self._looked_at + _VALID_S and not self.is_resting()
 
     def endangered_by(self, marker: PlacedMarker) -> Sequence[ListedConsumer]:

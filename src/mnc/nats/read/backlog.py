@@ -1,13 +1,14 @@
 """Read the stretches of a large stream (see `mnc.nats.read.stretches`), and merge them in order."""
 
 from collections import defaultdict, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from operator import attrgetter
-from typing import Any, Final
+from typing import Final
 
 import trio
 
 from mnc.model import StreamSeq
+from mnc.nats.config.stream_info import StreamInfo
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage
 from mnc.nats.read.consumer import BATCH_S, Consumer, End
 from mnc.nats.read.stretches import Stretch, Way
@@ -24,9 +25,9 @@ class Backlog:
     """The messages of some stretches, in order. After an error, it has to be replaced."""
 
     def __init__(
-        self, api: StreamApi, info: Mapping[str, Any], stretches: Sequence[Stretch], seqs: range
+        self, api: StreamApi, info: StreamInfo, stretches: Sequence[Stretch], seqs: range
     ) -> None:
-        """`stretches` have all wanted messages in `seqs`. `info` is the answer to STREAM.INFO."""
+        """`stretches` have all wanted messages in `seqs`."""
         self.next_seq = StreamSeq(seqs.start)
         """Every wanted message before this sequence number has been returned."""
         self._stop = seqs.stop
@@ -64,7 +65,7 @@ class Backlog:
 class _Consumed:
     """Reads one range through a consumer, which is created when the range is reached."""
 
-    def __init__(self, api: StreamApi, info: Mapping[str, Any], subject: str, seqs: range) -> None:
+    def __init__(self, api: StreamApi, info: StreamInfo, subject: str, seqs: range) -> None:
         self._api, self._info, self._subject, self._seqs = api, info, subject, seqs
         self._consumer: Consumer | None = None
         self.next_seq = StreamSeq(seqs.start)

@@ -7,6 +7,7 @@ import trio
 from nats.aio.msg import Msg
 
 from mnc.model import StreamSeq
+from mnc.nats.config.stream_info import StreamInfo
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage
 from mnc.nats.read.pull import (
     MAX_WAIT_S,
@@ -66,14 +67,14 @@ class Consumer:
     async def create(
         cls,
         api: StreamApi,
-        info: Mapping[str, Any],
+        info: StreamInfo,
         *,
         filters: Sequence[str],
         start: StreamSeq,
         headers_only: bool = False,
         waits: bool = False,
     ) -> Self:
-        """Create a consumer. `info` is the answer to STREAM.INFO. Raises SinkError.
+        """Create a consumer. Raises SinkError.
 
         With `waits`, `read` waits up to a second for a message, rather than return none at once.
         """

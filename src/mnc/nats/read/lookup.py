@@ -34,8 +34,9 @@ from mnc.errors import (
     StreamMissingError,
 )
 from mnc.model import NO_MESSAGE, StreamSeq
+from mnc.nats.config.stream_info import ClusterInfo, StreamInfo
 from mnc.nats.connection.failures import CONSUMERS_FULL
-from mnc.nats.connection.stream_api import StreamApi, StreamMessage, is_delete_marker, replicas_in
+from mnc.nats.connection.stream_api import StreamApi, StreamMessage, is_delete_marker
 from mnc.nats.read.pull import create_consumer, delivered_message, pull, wait_until_reachable
 from mnc.nats.read.stream_gauge import Place, StreamGauge
 
@@ -348,7 +349,7 @@ class MessageLookup:
 
         try:
             # A consumer would take a message out of a work queue.
-            if info["config"]["retention"] == "limits":
+            if info.config.retention == "limits":
                 await for_each(queries, consume)
                 return found
         except StreamMissingError:
@@ -362,13 +363,13 @@ class MessageLookup:
     # --- temporary consumers ----------------------------------------------------------------------
 
     async def _consume(
-        self, query: _Query, info: Mapping[str, Any], *, headers_only: bool
+        self, query: _Query, info: StreamInfo, *, headers_only: bool
     ) -> StreamMessage | None:
         """Answer a query through a consumer. `info` is the leader's recent STREAM.INFO.
 
         A replica may lack the last messages, so its word that there is no later one doesn't count.
         """
-        replicas = replicas_in(info)
+        replicas = info.cluster.replicas
         for _ in range(_PLACEMENTS_PER_SERVER * (len(replicas) + 1)):
             consumer = await self._create_consumer(query, info, headers_only=headers_only)
             found = None
@@ -380,10 +381,8 @@ class MessageLookup:
             if self._is_exclusive:  # even the leader may have changed since `info`
                 return await self._confirmed(query, found)
             # Asking the leader directly could fetch a large message that was just published.
-            is_on_leader = consumer.get("cluster", {}).get("leader") == info["cluster"]["leader"]
-            if is_on_leader or (
-                found is not None and found.stream_seq >= info["state"]["last_seq"]
-            ):
+            is_on_leader = ClusterInfo.in_reply(consumer).leader == info.cluster.leader
+            if is_on_leader or (found is not None and found.stream_seq >= info.state.last_seq):
                 return found
         raise SinkUnavailableError(
             f"NATS places no consumer on the leader of stream {self.api.stream}",
@@ -400,7 +399,7 @@ class MessageLookup:
         return last
 
     async def _create_consumer(
-        self, query: _Query, info: Mapping[str, Any], *, headers_only: bool
+        self, query: _Query, info: StreamInfo, *, headers_only: bool
     ) -> Mapping[str, Any]:
         while True:
             try:

@@ -15,15 +15,14 @@ JetStream doesn't report a distance, so the gauge takes the larger of two estima
 
 import math
 from collections import deque
-from collections.abc import Mapping
-from datetime import datetime
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import trio
 
 from mnc.encode.subject import marker_subject
 from mnc.model import StreamSeq
 from mnc.nats.config.retention import retention_in
+from mnc.nats.config.stream_info import StreamInfo
 from mnc.nats.connection.stream_api import StreamApi
 
 _FILE_BYTES: Final = 8_000_000
@@ -81,12 +80,9 @@ class StreamGauge:
     def __init__(self, api: StreamApi, *, counts_markers: bool = False) -> None:
         """With `counts_markers`, the limits for distances grow with the number of collections."""
         self._api = api
-        self.info: Mapping[str, Any] = {}
-        """The STREAM.INFO of the last `read`."""
-        self.config: Mapping[str, Any] = {}
-        """The stream's configuration at the last `read`."""
+        self._info: StreamInfo | None = None
         self.max_age_s = 0
-        """The maximum age in `config`; 0 if there is none."""
+        """The maximum age at the last `read`; 0 if there is none."""
         self._samples = deque[_Sample]()
         """The newest sample that is older than `_INDEXED_S`, if any, and all later samples."""
         self._published_bytes = self._published_messages = 0
@@ -106,32 +102,32 @@ class StreamGauge:
             if now >= self._count_at:
                 markers = marker_subject(self._api.stream)
                 body = {"subjects_filter": markers, "offset": _AFTER_ALL_SUBJECTS}
-            info = await self._api.ask("STREAM.INFO", body)
+            info = await self._api.existing_info(body)
             if body is not None:
-                self.markers = info.get("total", 0)
+                self.markers = info.matching_subjects
                 # The first count may precede the collections' first markers.
                 self._count_at = now + (_COUNT_EVERY_S if self._samples else 0)
             self._add(info, now)
 
-    def _add(self, info: Mapping[str, Any], now: float) -> None:
-        state, samples, growth_bytes = info["state"], self._samples, 0.0
+    def _add(self, info: StreamInfo, now: float) -> None:
+        state, samples, growth_bytes = info.state, self._samples, 0.0
         if samples:
             last = samples[-1]
             growth_bytes = last.growth_bytes + max(
-                self._published_bytes, state["bytes"] - last.size_bytes
+                self._published_bytes, state.size_bytes - last.size_bytes
             )
             if now - last.at > _INDEXED_S:  # what was stored in the gap may be on disk only
                 samples.clear()
-        self.info, self.config = info, info["config"]
+        self._info = info
         self._published_bytes = self._published_messages = 0
-        self.max_age_s = retention_in(self.config).max_age_s or 0
+        self.max_age_s = retention_in(info.config).max_age_s or 0
         samples.append(
             _Sample(
                 at=now,
-                broker_time_s=broker_time_s(info),
-                last_seq=state["last_seq"],
-                messages=state["messages"],
-                size_bytes=state["bytes"],
+                broker_time_s=info.broker_time_s,
+                last_seq=state.last_seq,
+                messages=state.messages,
+                size_bytes=state.size_bytes,
                 growth_bytes=growth_bytes,
             )
         )
@@ -148,6 +144,17 @@ class StreamGauge:
         self._published_messages += messages
 
     @property
+    def is_read(self) -> bool:
+        """Whether a `read` has succeeded."""
+        return self._info is not None
+
+    @property
+    def info(self) -> StreamInfo:
+        """The stream at the last `read`, which must have happened."""
+        assert self._info is not None  # noqa: S101 - the caller has read it
+        return self._info
+
+    @property
     def messages(self) -> int:
         """About how many messages the stream has."""
         return self._samples[-1].messages + self._published_messages if self._samples else 0
@@ -155,10 +162,12 @@ class StreamGauge:
     @property
     def room(self) -> float:
         """The free share of the stream's own limits of bytes and messages; 1 without a limit."""
-        size_bytes = self._samples[-1].size_bytes + self._published_bytes if self._samples else 0
-        room = 1.0
-        for name, used in ("max_bytes", size_bytes), ("max_msgs", self.messages):
-            if (limit := self.config.get(name, 0)) > 0:
+        if self._info is None:
+            return 1.0
+        size_bytes = self._info.state.size_bytes + self._published_bytes
+        config, room = self._info.config, 1.0
+        for limit, used in (config.max_bytes, size_bytes), (config.max_msgs, self.messages):
+            if limit:
                 room = min(room, 1 - used / limit)
         return room
 
@@ -216,7 +225,11 @@ class StreamGauge:
 
         A message that is neither near nor far is followed by a few files, or only by recent ones.
         """
-        if self.config.get("storage") != "file" or self.age_s(place) < _YOUNG_S:
+        if (
+            self._info is None
+            or self._info.config.storage != "file"
+            or self.age_s(place) < _YOUNG_S
+        ):
             return False
         return self._distance(place, self._samples[0]) > _FAR_FACTOR * self.near_bytes
 
@@ -233,8 +246,3 @@ class StreamGauge:
         by_count = later * to.size_bytes / max(to.messages, 1)
         by_growth = to.growth_bytes + more_bytes - place.growth_bytes
         return min(max(by_count, by_growth, 0), to.size_bytes + more_bytes)
-
-
-def broker_time_s(info: Mapping[str, Any]) -> float:
-    """Return the broker's Unix time in a STREAM.INFO answer, which may differ from this clock's."""
-    return datetime.fromisoformat(info["ts"]).timestamp()

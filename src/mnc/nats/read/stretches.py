@@ -24,16 +24,15 @@ Messages that other applications have published inside a skipped gap are not fou
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from datetime import datetime
 from enum import Enum, auto
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from mnc.encode import links
 from mnc.encode.subject import dead_letter_subject
 from mnc.model import StreamSeq
+from mnc.nats.config.stream_info import StreamState
 from mnc.nats.config.subject_patterns import covers
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage
-from mnc.nats.read.stream_gauge import broker_time_s
 
 SEARCH_BYTES: Final = 64 * 2**20
 """How much the server may read for one request, as far as the average message size tells."""
@@ -85,25 +84,19 @@ class Stretch(NamedTuple):
     way: Way
 
 
-def searchable_messages(state: Mapping[str, Any]) -> int:
+def searchable_messages(state: StreamState) -> int:
     """Return how many messages of a stream with this `state` make up about SEARCH_BYTES."""
-    return max(int(SEARCH_BYTES * state["messages"] // max(state["bytes"], 1)), 1)
+    return max(int(SEARCH_BYTES * state.messages // max(state.size_bytes, 1)), 1)
 
 
-def is_large(state: Mapping[str, Any]) -> bool:
+def is_large(state: StreamState) -> bool:
     """Return whether a search through a whole stream with this `state` would read too much."""
-    return bool(state.get("bytes", 0) > SEARCH_BYTES)
-
-
-def age_s(info: Mapping[str, Any]) -> float:
-    """Return a stream's age, or its oldest message's if that is greater, as after a restore."""
-    times = [info["created"], *([info["state"]["first_ts"]] if info["state"]["messages"] else [])]
-    return broker_time_s(info) - min(datetime.fromisoformat(time).timestamp() for time in times)
+    return state.size_bytes > SEARCH_BYTES
 
 
 async def find_stretches(
     api: StreamApi,
-    state: Mapping[str, Any],
+    state: StreamState,
     filters: Sequence[str],
     *,
     start: StreamSeq,
@@ -111,11 +104,11 @@ async def find_stretches(
 ) -> Sequence[Stretch]:
     """Return stretches with all messages that `filters` select from `start` on. They may overlap.
 
-    `state` is from STREAM.INFO. `of_documents` are filters for single documents, which have few
+    `state` is the stream's. `of_documents` are filters for single documents, which have few
     subjects. This function fetches whole messages, so don't call it behind a leaf node. Raises
     SinkError.
     """
-    start = StreamSeq(max(start, state["first_seq"]))
+    start = StreamSeq(max(start, state.first_seq))
     narrow = [*of_documents, dead_letter_subject(api.stream)]
     found = list[Stretch]()
     for wanted in filters:
@@ -125,21 +118,21 @@ async def find_stretches(
         elif last := await _last(api, wanted, start):
             walk = _Walk(api, state, wanted, start, last)
             stretches = await walk.stretches()
-            if start == state["first_seq"] and walk.suits_filtered_consumer:
+            if start == state.first_seq and walk.suits_filtered_consumer:
                 stretches = [Stretch(range(start, last.stream_seq + 1), wanted, Way.CONSUMER)]
             found += stretches
     return found
 
 
 async def _of_subjects(
-    api: StreamApi, state: Mapping[str, Any], counts: Mapping[str, int], start: StreamSeq
+    api: StreamApi, state: StreamState, counts: Mapping[str, int], start: StreamSeq
 ) -> Sequence[Stretch]:
     """Return the stretches of some subjects, given the number of messages on each."""
     found = list[Stretch]()
     for subject, count in counts.items():
         if not (last := await _last(api, subject, start)):
             continue
-        is_counted = last.stream_seq <= state["last_seq"]  # or it was stored a moment ago
+        is_counted = last.stream_seq <= state.last_seq  # or it was stored a moment ago
         first = last if is_counted and count == 1 else await _next(api, subject, 1) or last
         if is_counted and count <= _ENDS:
             ends = {it.stream_seq for it in (first, last) if it.stream_seq >= start}
@@ -154,7 +147,7 @@ async def _of_subjects(
 
 
 async def _of_document(
-    api: StreamApi, state: Mapping[str, Any], start: StreamSeq, last: StreamMessage
+    api: StreamApi, state: StreamState, start: StreamSeq, last: StreamMessage
 ) -> Sequence[Stretch]:
     """Return the stretches of the subject of the event `last`, from `start` up to that event."""
     step = searchable_messages(state)
@@ -197,13 +190,13 @@ async def oldest_after_expiry(api: StreamApi, subject: str) -> StreamMessage | N
     When a subject's first message expires, the index still points there, so the server would search
     from the beginning of the stream. Raises SinkError.
     """
-    info = await api.ask("STREAM.INFO")
-    config, state = info["config"], info["state"]
-    may_expire = config.get("discard") == "old" or 0 < config.get("max_age", 0) / 1e9 <= age_s(info)
+    info = await api.existing_info()
+    config, state = info.config, info.state
+    may_expire = config.discard == "old" or 0 < config.max_age_s <= info.age_s
     if not (may_expire and is_large(state)) or api.session.is_remote:
         return None
-    last = await _last(api, subject, state["first_seq"])
-    return last and await _Walk(api, state, subject, state["first_seq"], last).first_if_quiet()
+    last = await _last(api, subject, state.first_seq)
+    return last and await _Walk(api, state, subject, state.first_seq, last).first_if_quiet()
 
 
 class _Walk:
@@ -212,7 +205,7 @@ class _Walk:
     def __init__(
         self,
         api: StreamApi,
-        state: Mapping[str, Any],
+        state: StreamState,
         subject: str,
         start: StreamSeq,
         last: StreamMessage,

@@ -11,10 +11,9 @@ published subject to each message's headers.
 
 import math
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import KW_ONLY, dataclass
-from datetime import datetime
-from typing import Any, Protocol
+from typing import Protocol
 
 import trio
 
@@ -22,9 +21,10 @@ from mnc.backoff import Backoff
 from mnc.encode.dead_letter import SUBJECT_HEADER
 from mnc.errors import SinkError, SinkRefusedError, SinkUnavailableError, StreamMissingError
 from mnc.model import StreamSeq
+from mnc.nats.config.stream_info import StreamInfo
 from mnc.nats.config.subject_transform import SubjectTransform
 from mnc.nats.connection.session import NatsSession
-from mnc.nats.connection.stream_api import StreamApi, StreamMessage, is_delete_marker, replicas_in
+from mnc.nats.connection.stream_api import StreamApi, StreamMessage, is_delete_marker
 from mnc.nats.read.backlog import Backlog
 from mnc.nats.read.consumer import Consumer
 from mnc.nats.read.pull import MAX_WAIT_S
@@ -96,7 +96,8 @@ class StreamFollower:
         self._next_seq = self.start
         self._end = math.inf
         """The last sequence number to return."""
-        self._info: Mapping[str, Any] = {}
+        self._info: StreamInfo
+        """Set by `open`, which precedes every reader."""
         self._transform: SubjectTransform | None = None
         self._created: str | None = None
         self._reader: Consumer | Backlog | None = None
@@ -123,8 +124,8 @@ class StreamFollower:
             if self._next_seq is None or self._created is not None:
                 self._next_seq, self._created = _FIRST, None  # a recreated stream starts again at 1
             raise
-        created, last_seq = info["created"], info["state"]["last_seq"]
-        self._transform = SubjectTransform.of(info["config"], self.subject_filters)
+        created, last_seq = info.created, info.state.last_seq
+        self._transform = SubjectTransform.of(info.config, self.subject_filters)
         self._info, self._opened_at = info, trio.current_time()
         if self.until_now and self._end == math.inf:
             self._end = last_seq
@@ -167,7 +168,8 @@ class StreamFollower:
                 return []
             reader = await self._new_reader()
         messages, end = await reader.read(self.max_messages)
-        is_in_doubt = end == "no more" and replicas_in(self._info) and reader.next_seq <= self._end
+        is_replicated = bool(self._info.cluster.replicas)
+        is_in_doubt = end == "no more" and is_replicated and reader.next_seq <= self._end
         if is_in_doubt and not self._is_live:
             end = await self._stream_end.check(self._stored_at(), reader.next_seq)
             is_in_doubt = False
@@ -198,17 +200,17 @@ class StreamFollower:
     async def _new_reader(self) -> Consumer | Backlog:
         """Return a reader from the position on. It may return more than the filters select."""
         assert self._next_seq is not None  # noqa: S101 - `open` has set it
-        filters, start, state = self._stored_at(), self._next_seq, self._info["state"]
+        filters, start, state = self._stored_at(), self._next_seq, self._info.state
         self._selected = _pattern_of(filters)
         self._useless += 1  # until it has answered
         self._next_consumer_at = trio.current_time() + _NEXT_CONSUMER.longest_s(self._useless)
         if self._is_behind(start):
             if any(it.endswith(EVERYTHING) for it in filters):
                 # There are no gaps to skip, but a filtered consumer would count its messages.
-                if state["first_seq"] < start < state["last_seq"] - _LATEST:
+                if state.first_seq < start < state.last_seq - _LATEST:
                     filters = [EVERYTHING]
             elif (stretches := await self._stretches(filters, start)) is not None:
-                seqs = range(start, int(min(state["last_seq"], self._end)) + 1)
+                seqs = range(start, int(min(state.last_seq, self._end)) + 1)
                 return Backlog(self._api, self._info, stretches, seqs)
         return await Consumer.create(
             self._api,
@@ -221,13 +223,13 @@ class StreamFollower:
 
     def _is_behind(self, start: StreamSeq) -> bool:
         """Return whether a filtered consumer could make the server read much from disk."""
-        state = self._info["state"]
+        state = self._info.state
         return (
             is_large(state)
-            and start <= state["last_seq"]
+            and start <= state.last_seq
             and trio.current_time() > self._caught_up_at + _CACHED_S
             # From a work queue, an unfiltered consumer would remove others' messages.
-            and self._info["config"]["retention"] == "limits"
+            and self._info.config.retention == "limits"
         )
 
     async def _stretches(
@@ -240,7 +242,7 @@ class StreamFollower:
         try:
             return await find_stretches(
                 self._api,
-                self._info["state"],
+                self._info.state,
                 filters,
                 start=start,
                 of_documents=self.document_filters,
@@ -270,13 +272,12 @@ class StreamFollower:
         return message._replace(headers={**original, **message.headers})
 
 
-def _predates_creation(info: Mapping[str, Any]) -> bool:
+def _predates_creation(info: StreamInfo) -> bool:
     """Return whether a stream has a message from before its creation time, which is then wrong.
 
     After an update and a restart, nats-server before 2.14.6 reports a later creation time.
     """
-    state, parse = info["state"], datetime.fromisoformat
-    return bool(state["messages"]) and parse(state["first_ts"]) < parse(info["created"])
+    return bool(info.state.messages) and info.state.first_stored_at_s < info.created_at_s
 
 
 def _pattern_of(filters: Sequence[str]) -> re.Pattern[str]:

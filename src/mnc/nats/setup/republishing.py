@@ -9,14 +9,15 @@ sourcing removes these headers.
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 from mnc.errors import SinkError
 from mnc.formatting import format_names
 from mnc.json_text import to_json
 from mnc.nats.config.stream_config import moves
+from mnc.nats.config.stream_info import StreamConfig
 from mnc.nats.config.subject_patterns import overlap
 from mnc.nats.connection.failures import parse_reply
 from mnc.nats.connection.session import NatsSession
@@ -34,15 +35,13 @@ class Republishing:
     remedy: str = ""
 
 
-def destination_of(config: Mapping[str, Any]) -> str | None:
+def destination_of(config: StreamConfig) -> str | None:
     """Return a filter for the subjects to which a stream republishes events, or None. Pure."""
-    republish, events = config.get("republish") or {}, f"{config['name']}.>"
-    if not republish or not (
-        overlap(republish.get("src") or ">", events) or moves(config, [events])
-    ):
+    republish, events = config.republish, f"{config.name}.>"
+    if republish is None or not (overlap(republish.source, events) or moves(config, [events])):
         return None
     tokens: list[str] = []
-    for token in _FUNCTION.sub(_wildcard_for, republish.get("dest") or ">").split("."):
+    for token in _FUNCTION.sub(_wildcard_for, republish.destination or ">").split("."):
         if ">" in token:
             return ".".join([*tokens, ">"])
         tokens.append("*" if "*" in token else token)
@@ -55,7 +54,7 @@ def _wildcard_for(function: re.Match[str]) -> str:
 
 
 async def check_republishing(
-    session: NatsSession, config: Mapping[str, Any], *, timeout_s: float
+    session: NatsSession, config: StreamConfig, *, timeout_s: float
 ) -> Republishing | None:
     """Check where a stream republishes events; return None if it doesn't republish any."""
     destination = destination_of(config)
@@ -68,7 +67,7 @@ async def check_republishing(
         streams = None if "error" in reply else reply.get("streams") or ()
     except SinkError:  # only `mnc check` needs this permission
         streams = None
-    return _judge(config["name"], destination, streams)
+    return _judge(config.name, destination, streams)
 
 
 def _judge(name: str, destination: str, streams: Sequence[str] | None) -> Republishing:

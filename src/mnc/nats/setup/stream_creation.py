@@ -5,10 +5,9 @@ online, their free space and the account's tiers, and the connected server may b
 from them. So without NATS_STREAM_REPLICAS, `mnc` asks for three and falls back to one.
 """
 
-from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 import structlog
 
@@ -17,6 +16,7 @@ from mnc.errors import SinkError
 from mnc.nats.config.account import DEFAULT_REPLICAS, NewStream, choose_replicas
 from mnc.nats.config.payload_bucket import Bucket
 from mnc.nats.config.retention import as_config
+from mnc.nats.config.stream_info import StreamConfig, StreamInfo
 from mnc.nats.connection.failures import NO_ROOM_FOR_REPLICAS, NO_TIER
 from mnc.nats.connection.stream_api import StreamApi, read_account
 from mnc.nats.setup.shared_storage import storage_of
@@ -25,19 +25,17 @@ _ACCOUNT_TIMEOUT_S: Final = 2.0
 
 
 async def create_stream(
-    api: StreamApi, config: Mapping[str, Any], wanted: Retention, *, has_payloads: bool
-) -> Mapping[str, Any]:
+    api: StreamApi, config: StreamConfig, wanted: Retention, *, has_payloads: bool
+) -> StreamInfo:
     """Create a stream from `config` and `wanted`, and return its STREAM.INFO. Raises SinkError.
 
     Cancellation: the stream may have been created.
     """
 
-    async def create(replicas: int) -> Mapping[str, Any]:
-        new = {**config, **as_config(replace(wanted, replicas=replicas))}
+    async def create(replicas: int) -> StreamInfo:
+        new = config.with_fields(**as_config(replace(wanted, replicas=replicas)))
         # The payload bucket of a deleted stream may still reserve a part of the storage.
-        info = await (
-            storage_of(api).fit_stream(new, None) if has_payloads else api.ask("STREAM.CREATE", new)
-        )
+        info = await (storage_of(api).fit_stream(new, None) if has_payloads else api.create(new))
         structlog.get_logger().info("stream.created", stream=api.stream, replicas=replicas)
         return info
 

@@ -9,15 +9,16 @@ that search, and the result is kept until the consumer has passed it.
 
 import heapq
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import Any, Final
+from typing import Final
 
 import trio
 
 from mnc.errors import Reason, SinkRefusedError
 from mnc.formatting import format_duration
+from mnc.nats.config.stream_info import StreamInfo
 from mnc.nats.markers.rollup_guard import exposure_of, is_exposed
 from mnc.nats.read.durable_consumers import (
     ConsumerLister,
@@ -28,7 +29,6 @@ from mnc.nats.read.durable_consumers import (
 )
 from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.read.pull import own_consumers
-from mnc.nats.read.stream_gauge import broker_time_s
 from mnc.problems import Kind, Problem
 from mnc.telemetry.status import ConsumerStatus, finite_seconds
 
@@ -142,12 +142,12 @@ class ConsumerWatch:
             return math.inf
         return max(watched.oldest.stored_at_s + self._kept_for_s - self._now_s, 0)
 
-    async def look(self, info: Mapping[str, Any], oldest_event_age_s: float | None) -> None:
+    async def look(self, info: StreamInfo, oldest_event_age_s: float | None) -> None:
         """Look at the next page of consumers. `info` is a new STREAM.INFO. Raises SinkError."""
-        self._kept_for_s, self._now_s = kept_for_s(info, oldest_event_age_s), broker_time_s(info)
+        self._kept_for_s, self._now_s = kept_for_s(info, oldest_event_age_s), info.broker_time_s
         # Without the optional permission, a listing is a violation in the server's log.
         own = 0 if self._watched or self._denial else len(own_consumers(self._lookup.api))
-        self._has_consumers = info["state"].get("consumer_count", 0) > own
+        self._has_consumers = info.state.consumer_count > own
         if not self._has_consumers:
             self._watched = {}
         else:
@@ -158,8 +158,7 @@ class ConsumerWatch:
                 self._denial, self._watched = error, {}
         exposed = [name for name, it in self._watched.items() if is_exposed(it.consumer, info)]
         self._exposed = [
-            Problem(*exposure_of(name, info["config"]), subject=name)
-            for name in exposed[:_MAX_SHOWN]
+            Problem(*exposure_of(name, info.config), subject=name) for name in exposed[:_MAX_SHOWN]
         ]
         self._worst = heapq.nsmallest(
             _MAX_SHOWN,
@@ -167,13 +166,13 @@ class ConsumerWatch:
             key=lambda it: (self._time_left_s(it), -it.consumer.backlog, it.consumer.name),
         )
 
-    async def _list(self, info: Mapping[str, Any]) -> Sequence[_Watched]:
+    async def _list(self, info: StreamInfo) -> Sequence[_Watched]:
         """Update a page of consumers; return those whose oldest pending event has to be found."""
         if not self._offset:
             self._unlisted = set(self._watched)
         page = await self._lister.page(self._offset)
         durable = [it for it in page.consumers if it.is_durable]
-        state, expired_until_s, waiting = info["state"], self._now_s - kept_for_s(info, None), []
+        state, expired_until_s, waiting = info.state, self._now_s - kept_for_s(info, None), []
         for consumer in durable:
             watched = self._watched.get(consumer.name)
             if watched is None or watched.consumer.created != consumer.created:
@@ -182,21 +181,21 @@ class ConsumerWatch:
                 waiting.append(watched)
             watched.update(
                 consumer,
-                first_seq=state["first_seq"],
+                first_seq=state.first_seq,
                 expired_until_s=expired_until_s,
-                acks_remove=info["config"]["retention"] != "limits",
+                acks_remove=info.config.retention != "limits",
             )
             # The lower of the two, because a restored stream reuses sequence numbers.
-            watched.clear_seq = min(watched.clear_seq, state["last_seq"])
+            watched.clear_seq = min(watched.clear_seq, state.last_seq)
             if not consumer.backlog:
-                watched.clear_seq, watched.times_at_edge = state["last_seq"], 0
+                watched.clear_seq, watched.times_at_edge = state.last_seq, 0
         self._unlisted.difference_update(page.silent, (it.name for it in durable))
         self._offset = page.next_offset
         for name in () if self._offset else self._unlisted:
             self._watched.pop(name, None)
         return [it for it in waiting if it.oldest is None and not it.has_lost]
 
-    async def _search(self, info: Mapping[str, Any], waiting: Sequence[_Watched]) -> None:
+    async def _search(self, info: StreamInfo, waiting: Sequence[_Watched]) -> None:
         deadline = trio.current_time() + _SEARCH_S
         for watched in sorted(waiting, key=attrgetter("searched_at")):
             if self._kept_for_s == math.inf:
@@ -213,4 +212,4 @@ class ConsumerWatch:
             is_at_edge = is_exact and self._time_left_s(watched) < edge_s
             watched.times_at_edge = watched.times_at_edge + 1 if is_at_edge else 0
             if watched.oldest is None:
-                watched.clear_seq = info["state"]["last_seq"]
+                watched.clear_seq = info.state.last_seq

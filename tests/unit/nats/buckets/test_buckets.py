@@ -7,13 +7,16 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.fakes.stream_info import config_with, info_with
 
 from mnc.nats.buckets.kv_bucket import Boundaries, Expiring, is_sound
 from mnc.nats.config.bucket_config import (
+    BucketMetadata,
     BucketPlan,
-    StreamInfo,
     WantedBucket,
     bucket_name,
+    copied_from,
+    is_stuck,
     plan_bucket,
 )
 from mnc.nats.config.payload_bucket import Bucket
@@ -21,14 +24,12 @@ from mnc.nats.connection.stream_api import StreamMessage
 from mnc.position.model import BucketGeneration
 
 _WANTED = WantedBucket(name="users", collection="users", namespace="shop.users", stream="cs")
-_EVENTS = StreamInfo(
-    config={"name": "cs", "retention": "limits", "num_replicas": 3}, created="Monday", last_seq=70
-)
+_EVENTS = info_with({"num_replicas": 3}, {"last_seq": 70}, created="Monday")
 _MARKERS = {"subject_delete_marker_ttl": 60, "max_age": 3600}
 
 
 def _events(**config):
-    return replace(_EVENTS, config={**_EVENTS.config, **config})
+    return replace(_EVENTS, config=_EVENTS.config.with_fields(**config))
 
 
 def _generation(begin):
@@ -39,23 +40,23 @@ def _generation(begin):
 def _created(**changes):
     """Return a bucket that was created as planned, and copied nine messages."""
     config = plan_bucket(_WANTED, None, _EVENTS, generation=_generation(5)).config
-    return StreamInfo(config={**config, **changes}, messages=9, last_seq=9)
+    return info_with(config.fields | changes, {"messages": 9, "last_seq": 9})
 
 
 def _of_earlier_version(**changes):
     """Return a bucket of a version that wrote no metadata, and copied all events."""
     found = _created(**changes)
-    [source] = found.config["sources"]
-    config = {**found.config, "sources": [{**source, "opt_start_seq": None}]}
+    [source] = found.config.fields["sources"]
+    config = {**found.config.fields, "sources": [{**source, "opt_start_seq": None}]}
     del config["metadata"], config["allow_msg_ttl"]
-    return replace(found, config=config)
+    return replace(found, config=config_with(**config))
 
 
 def test_a_new_bucket_is_as_safe_as_its_stream_and_needs_no_change():
     """It copies what came since the process started."""
     found = _created()
-    assert found.config["num_replicas"] == 3
-    assert found.copied_from == 5
+    assert found.config.fields["num_replicas"] == 3
+    assert copied_from(found) == 5
     assert plan_bucket(_WANTED, found, _EVENTS, generation=_generation(70)) == BucketPlan(
         None, is_needed=False
     )
@@ -68,25 +69,25 @@ def test_a_new_bucket_is_as_safe_as_its_stream_and_needs_no_change():
         (_created(), replace(_EVENTS, created="Tuesday"), _WANTED),
         (_created(sources=[]), _EVENTS, _WANTED),
         (_of_earlier_version(), _EVENTS, replace(_WANTED, stream="other")),
-        (StreamInfo(config={"name": "KV_users"}), _EVENTS, _WANTED),
+        (info_with({"name": "KV_users"}), _EVENTS, _WANTED),
     ],
     ids=["another stream", "made again", "cut off", "of an earlier version", "made by hand"],
 )
 def test_a_bucket_gets_another_source(found, events, wanted):
     """It differs from each earlier one, or nats-server would go on where that one was."""
-    events = replace(events, config={**events.config, "name": wanted.stream})
-    sources = [found.config.get("sources")]
+    events = replace(events, config=events.config.with_fields(name=wanted.stream))
+    sources = [found.config.fields.get("sources")]
     for _ in range(3):
         plan = plan_bucket(
             wanted, found, events, generation=_generation(71), is_sound=len(sources) == 1
         )
         assert plan.is_needed
-        [source] = plan.config["sources"]
+        [source] = plan.config.fields["sources"]
         assert (source["name"], source["opt_start_seq"]) == (wanted.stream, 71)
-        assert plan.config["sources"] not in sources
-        sources.append(plan.config["sources"])
+        assert plan.config.fields["sources"] not in sources
+        sources.append(plan.config.fields["sources"])
         found = replace(found, config=plan.config)
-        assert found.since == found.last_seq
+        assert BucketMetadata.of(found).since == found.state.last_seq
     assert plan_bucket(wanted, found, events, generation=_generation(99)).config is None
 
 
@@ -95,11 +96,11 @@ def test_a_bucket_of_an_earlier_version_works_as_it_is():
     found = _of_earlier_version()
     plan = plan_bucket(_WANTED, found, _EVENTS, generation=_generation(71))
     assert not plan.is_needed
-    assert plan.config["allow_msg_ttl"]
-    assert plan.config["sources"] == found.config["sources"]
+    assert plan.config.fields["allow_msg_ttl"]
+    assert plan.config.fields["sources"] == found.config.fields["sources"]
     plan = plan_bucket(_WANTED, found, _EVENTS, generation=_generation(71), has_payloads=True)
     assert not plan.is_needed
-    assert plan.config["sources"] != found.config["sources"]
+    assert plan.config.fields["sources"] != found.config.fields["sources"]
 
 
 @pytest.mark.parametrize(
@@ -126,9 +127,9 @@ def test_operators_choose_the_rest():
             _created(metadata={"mnc.collection": "staging.users"}),
             "belongs to the collection staging.users",
         ),
-        (StreamInfo(config={"name": "KV_users"}, messages=1), "has keys that aren't from this"),
-        (StreamInfo(config={"mirror": {"name": "KV_all"}}), "is a mirror"),
-        (StreamInfo(config={"sources": [{"name": "orders"}]}), "is filled from stream orders"),
+        (info_with({"name": "KV_users"}, {"messages": 1}), "has keys that aren't from this"),
+        (info_with({"mirror": {"name": "KV_all"}}), "is a mirror"),
+        (info_with({"sources": [{"name": "orders"}]}), "is filled from stream orders"),
     ],
 )
 def test_a_bucket_of_others_is_left_alone(found, reason):
@@ -166,21 +167,25 @@ def test_a_stream_that_spoils_buckets_is_cut_off(found, config):
     assert plan.refusal.remedy
     plan = plan_bucket(_WANTED, found, events, generation=_generation(71))
     assert plan.refusal
-    assert not plan.config["sources"]
+    assert not plan.config.fields["sources"]
     found = replace(found, config=plan.config)
     assert plan_bucket(_WANTED, found, events, generation=_generation(71)).config is None
-    assert plan_bucket(_WANTED, found, _EVENTS, generation=_generation(71), was_right=True).config[
-        "sources"
-    ]
+    assert plan_bucket(
+        _WANTED, found, _EVENTS, generation=_generation(71), was_right=True
+    ).config.fields["sources"]
 
 
 def test_a_full_bucket_is_noticed():
     """It copies nothing, though events wait and there is no room for a large one."""
-    full = StreamInfo(config={"max_bytes": 1000}, bytes=950, last_seq=9, waiting=3)
-    assert full.is_stuck(full, largest_bytes=100)
-    assert not full.is_stuck(replace(full, last_seq=8), largest_bytes=100)
-    assert not replace(full, waiting=0).is_stuck(full, largest_bytes=100)
-    assert not replace(full, config={"max_bytes": -1}).is_stuck(full, largest_bytes=100)
+
+    def bucket(max_bytes=1000, last_seq=9, lag=3):
+        state, source = {"bytes": 950, "last_seq": last_seq}, {"lag": lag, "active": 0}
+        return info_with({"max_bytes": max_bytes}, state, sources=[source])
+
+    assert is_stuck(bucket(), bucket(), largest_bytes=100)
+    assert not is_stuck(bucket(), bucket(last_seq=8), largest_bytes=100)
+    assert not is_stuck(bucket(lag=0), bucket(), largest_bytes=100)
+    assert not is_stuck(bucket(max_bytes=-1), bucket(), largest_bytes=100)
 
 
 def test_names_of_buckets_are_legal_and_unique():
@@ -373,7 +378,7 @@ def test_a_plain_name_stays_readable():
 
 def test_a_bucket_is_as_safe_as_its_stream():
     """It has as many replicas and the same age limit, and never drops old payloads."""
-    config = _BUCKET.config({"num_replicas": 3, "max_age": 7})
+    config = _BUCKET.config(config_with(num_replicas=3, max_age=7)).fields
     assert (config["num_replicas"], config["max_age"]) == (3, 7)
     assert (config["storage"], config["discard"]) == ("file", "new")
 

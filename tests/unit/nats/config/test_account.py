@@ -1,6 +1,7 @@
 """What an account with or without tiers has room for."""
 
 import pytest
+from tests.fakes.stream_info import config_with
 
 from mnc.nats.config.account import NewStream, Quota, choose_replicas, shortages
 
@@ -77,5 +78,5 @@ def test_a_tier_limits_one_replica_but_reports_all():
 )
 def test_existing_streams_count_as_nats_admits_them(account, new, fits):
     """An updated stream replaces its own reservation."""
-    jobs = {"name": "jobs", "num_replicas": 3, "max_bytes": 20, "storage": "file"}
+    jobs = config_with(name="jobs", num_replicas=3, max_bytes=20, storage="file")
     assert (not list(shortages(account, [new], [jobs]))) == fits

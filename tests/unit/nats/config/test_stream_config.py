@@ -6,6 +6,7 @@ from itertools import product
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.fakes.stream_info import config_with
 
 from mnc.encode.subject import StreamSubjects
 from mnc.nats.config.stream_config import (
@@ -71,24 +72,23 @@ def test_a_pattern_covers_another_when_it_matches_all_of_it(wide, narrow):
         unique=True,
     ),
     st.dictionaries(st.sampled_from(BATCH_FLAGS), st.booleans()),
-    st.dictionaries(
-        st.sampled_from(["max_age", "max_bytes", "discard", "num_replicas", "description"]),
-        st.integers() | st.text(),
-    ),
+    st.dictionaries(st.sampled_from(["max_age", "max_bytes", "num_replicas"]), st.integers()),
+    st.dictionaries(st.sampled_from(["discard", "description", "unknown"]), st.text()),
 )
-def test_an_amendment_adds_what_is_missing_and_keeps_the_rest(subjects, flags, chosen):
+def test_an_amendment_adds_what_is_missing_and_keeps_the_rest(subjects, flags, numbers, texts):
     """An amended stream has all it needs, loses no subject, and keeps every other setting.
 
     Amending it once more changes nothing.
     """
-    config = {"name": "cs", "subjects": subjects, **flags, **chosen}
+    chosen = numbers | texts
+    config = config_with(subjects=subjects, **flags, **chosen)
     amended = amended_config(config, _SUBJECTS) or config
-    assert all(amended[flag] for flag in BATCH_FLAGS)
-    held = amended["subjects"]
+    assert all(amended.fields[flag] for flag in BATCH_FLAGS)
+    held = amended.fields["subjects"]
     assert isinstance(held, list)
     for subject in (*_SUBJECTS, *subjects):
         assert any(covers(pattern, subject) for pattern in held)
-    assert {name: amended[name] for name in chosen} == chosen
+    assert {name: amended.fields[name] for name in chosen} == chosen
     assert amended_config(amended, _SUBJECTS) is None
 
 
@@ -104,8 +104,8 @@ def test_an_amendment_adds_what_is_missing_and_keeps_the_rest(subjects, flags, c
 )
 def test_a_wider_subject_replaces_what_it_covers(held, expected):
     """Subjects of a stream must not overlap."""
-    amended = amended_config({"subjects": held, **dict.fromkeys(BATCH_FLAGS, True)}, _SUBJECTS)
-    assert (amended or {"subjects": held})["subjects"] == expected
+    config = config_with(subjects=held).with_flags(BATCH_FLAGS)
+    assert (amended_config(config, _SUBJECTS) or config).subjects == expected
 
 
 @pytest.mark.parametrize(
@@ -123,7 +123,7 @@ def test_a_wider_subject_replaces_what_it_covers(held, expected):
 )
 def test_a_stream_that_would_lose_events_is_an_obstacle(chosen, said):
     """There is a remedy for each such setting."""
-    found = obstacle({**new_config("cs", ["cs.*.*.*"]), **chosen})
+    found = obstacle(new_config("cs", ["cs.*.*.*"]).with_fields(**chosen))
     assert said in "; ".join(found)
 
 
@@ -139,7 +139,7 @@ def test_a_stream_that_would_lose_events_is_an_obstacle(chosen, said):
 )
 def test_a_transform_moves_what_it_begins_with(source, expected):
     """Both subjects may have wildcards."""
-    config = {"subject_transform": {"src": source, "dest": "x"}}
+    config = config_with(subject_transform={"src": source, "dest": "x"})
     assert moves(config, ["cs.*.*.*", "cs_deadletter.*"]) is expected
 
 
@@ -155,8 +155,8 @@ def test_a_transform_moves_what_it_begins_with(source, expected):
 )
 def test_chains_are_for_streams_that_keep_batches_on_a_disk(setting, expected):
     """In a NATS cluster, in memory, or where events are removed, each is an atomic batch."""
-    config = {"storage": "file", "retention": "limits"}
-    assert takes_chains({**config, **setting}, in_cluster=False) is expected
+    config = config_with(storage="file", retention="limits")
+    assert takes_chains(config.with_fields(**setting), in_cluster=False) is expected
     assert not takes_chains(config, in_cluster=True)
 
 
@@ -167,7 +167,7 @@ _FLAGS = dict.fromkeys(BATCH_FLAGS, True)
 
 def _plan(versions, *, note=None, now=_NOW, is_urgent=False, **config):
     subjects = ["cs.*.*.*", "cs_position.*"]
-    config = with_note({"name": "cs", "subjects": subjects, **config}, note)
+    config = with_note(config_with(subjects=subjects, **config), note)
     return plan_batches(config, versions, subjects=subjects, now=now, is_urgent=is_urgent)
 
 
@@ -228,7 +228,7 @@ def test_nothing_is_published_meanwhile_so_batches_come_at_once():
 def test_a_moved_event_tells_where_it_was_sent(source, destination, sent_to, stored_at):
     """So it is read like any other. What the transform doesn't match stays where it is."""
     transform = SubjectTransform.of(
-        {"subject_transform": {"src": source, "dest": destination}}, ["cs.>"]
+        config_with(subject_transform={"src": source, "dest": destination}), ["cs.>"]
     )
     assert transform.is_reversible
     assert transform.sent_to(stored_at) == sent_to
@@ -273,7 +273,7 @@ def test_a_transform_may_hide_where_events_were_sent(source, destination):
 )
 def test_most_streams_move_nothing(transform):
     """Their messages are returned as they are."""
-    assert SubjectTransform.of({"subject_transform": transform}, ["cs.>"]) is None
+    assert SubjectTransform.of(config_with(subject_transform=transform), ["cs.>"]) is None
 
 
 @pytest.mark.parametrize(

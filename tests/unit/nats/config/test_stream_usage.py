@@ -1,6 +1,7 @@
 """The forecast of when a stream will be full."""
 
 import pytest
+from tests.fakes.stream_info import info_with
 
 from mnc.nats.config.account import Quota
 from mnc.nats.config.retention import with_share
@@ -12,7 +13,7 @@ _GB, _HOUR_S, _DAY_S = 10**9, 3600, 86400
 def _info(gigabytes, *, limit=0, age_days=0, **changes):
     config = {"name": "cs", "discard": "new", "max_bytes": limit * _GB or -1}
     config |= {"max_age": age_days * _DAY_S * 10**9, **changes}
-    return {"config": config, "state": {"bytes": round(gigabytes * _GB), "messages": 1000}}
+    return info_with(config, {"bytes": round(gigabytes * _GB), "messages": 1000})
 
 
 def _days(usage):
@@ -53,8 +54,7 @@ def test_the_earliest_limit_is_reported():
 
 def test_a_bucket_that_can_grow_is_not_full():
     """It shares the storage with its stream, so only their sum matters."""
-    payloads = _info(1)
-    payloads["config"] = with_share(payloads["config"], _GB, of=9 * _GB)
+    payloads = _info(1, **with_share(_info(1).config, _GB, of=9 * _GB).fields)
     assert _days(_at_once(_info(1, limit=9), 1, payloads=payloads)) == 4
 
 

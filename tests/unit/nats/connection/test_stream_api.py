@@ -5,6 +5,7 @@ import json
 import pytest
 from nats.aio.client import Client
 from nats.aio.msg import Msg
+from tests.fakes.stream_info import reply_with
 
 from mnc.errors import OutcomeUnknownError, SinkUnavailableError
 from mnc.nats.connection.stream_api import StreamApi
@@ -24,7 +25,7 @@ class _Answering:
 
 def _info(last_seq, replicas, **leader):
     cluster = {"replicas": [{"name": it} for it in replicas], **leader}
-    info = {"config": {"name": "cs"}, "state": {"last_seq": last_seq}, "cluster": cluster}
+    info = reply_with(state={"last_seq": last_seq}, cluster=cluster)
     return Msg(Client(), data=json.dumps(info).encode())
 
 

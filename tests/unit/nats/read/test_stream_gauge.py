@@ -4,6 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 import trio
+from tests.fakes.stream_info import info_with
 from tests.fakes.values import token
 from tests.fakes.virtual_time import virtual_time
 
@@ -34,9 +35,9 @@ class _Stream:
         self._markers = markers
         self._config = {"retention": "limits", "storage": "file", "max_age": max_age_s * 10**9}
 
-    async def ask(self, _verb, _body):
+    async def existing_info(self, _body):
         now = datetime.fromtimestamp(trio.current_time(), UTC).isoformat()
-        return {"config": self._config, "state": self.state, "ts": now, "total": self._markers}
+        return info_with(self._config, self.state, ts=now, total=self._markers)
 
     async def grow(self, *, messages, size_bytes, expired=False):
         """Let another process publish, and ten seconds pass."""
