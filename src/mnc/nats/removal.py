@@ -2,8 +2,8 @@
 
 Messages are deleted one by one, because a purge also changes the consumers that read its subject:
 
-- Before `SAFE_PURGES`, a purge that covers one of a consumer's several filters moves the whole
-  consumer past its unread messages.
+- Unless the server `has_safe_purges`, a purge that covers one of a consumer's several filters moves
+  the whole consumer past its unread messages.
 - On every version, a purge empties a consumer's redelivery queue, and the ack floor may pass
   messages that weren't acknowledged.
 
@@ -23,7 +23,7 @@ from mnc.encode.subject import dead_letter_subject
 from mnc.errors import OutcomeUnknownError, SinkRefusedError, SinkUnavailableError
 from mnc.formatting import format_version
 from mnc.model import StreamSeq
-from mnc.nats.config.stream_config import SAFE_PURGES
+from mnc.nats.config.stream_config import SAFE_PURGES, has_safe_purges
 from mnc.nats.config.subject_patterns import covers, overlap
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.read.durable_consumers import ConsumerLister, ListedConsumer
@@ -62,7 +62,7 @@ async def purge(api: StreamApi, lasts: Mapping[str, int]) -> int:
     Raises SinkRefusedError if that endangers a consumer, and other SinkErrors.
     """
     info, consumers = await api.leader_info(), await _consumers(api)
-    is_fixed = await all_have(api.session, info, SAFE_PURGES)
+    is_fixed = await all_have(api.session, info, has_safe_purges)
     upgrade = f"upgrade to nats-server {format_version(SAFE_PURGES)}"
 
     def refusal(endangered: str, remedy: str) -> SinkRefusedError:

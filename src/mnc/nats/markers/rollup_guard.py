@@ -22,7 +22,7 @@ import trio
 
 from mnc.encode.subject import all_events, marker_subject
 from mnc.errors import Reason, SinkError
-from mnc.nats.config.stream_config import SAFE_PURGES
+from mnc.nats.config.stream_config import has_safe_purges
 from mnc.nats.config.stream_info import StreamConfig, StreamInfo
 from mnc.nats.config.subject_patterns import covers, overlap
 from mnc.nats.markers.marker_placement import (
@@ -85,9 +85,7 @@ def exposure_of(consumer: str, config: StreamConfig) -> tuple[Kind, Reason]:
 
 def _skips_at_rollups(consumer: ListedConsumer, info: StreamInfo) -> bool:
     """Return whether nats-server#8571 applies, which is the third effect."""
-    version = versions_in(info)[0] or ()
-    is_fixed = version >= SAFE_PURGES or (2, 14, 11) <= version < (2, 15)
-    return len(consumer.filters) > 1 and not is_fixed
+    return len(consumer.filters) > 1 and not has_safe_purges(versions_in(info)[0] or ())
 
 
 class _Rest(NamedTuple):
