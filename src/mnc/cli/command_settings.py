@@ -69,6 +69,20 @@ def nats_settings(environ: Mapping[str, str]) -> Settings:
     return settings_without_mongo(environ, "NATS_", *needed)
 
 
+def why_unwatched(collection: str) -> str:
+    """Return a remark if the settings don't watch a collection, or else an empty string.
+
+    It is for commands that work without MongoDB's settings, and also empty if those are missing.
+    """
+    with suppress(ConfigError):
+        settings = load_settings(os.environ)
+        try:
+            watched(settings, [collection])
+        except ConfigError as error:
+            return str(error)
+    return ""
+
+
 def watched(settings: Settings, names: Sequence[str]) -> Sequence[Namespace]:
     """Return the collections with these names, each once. Raises ConfigError if unwatched."""
     for name in names:

@@ -10,7 +10,7 @@ from itertools import chain
 import click
 import trio
 
-from mnc.cli.command_settings import command_settings, nats_settings, watched
+from mnc.cli.command_settings import command_settings, nats_settings, watched, why_unwatched
 from mnc.cli.console import EscapingConsole, text_table
 from mnc.cli.nats_connection import connected_stream
 from mnc.cli.options import collection_option, timeout_option
@@ -85,6 +85,8 @@ def discard(
         print_json(to_json({"removed": removed}))
     else:
         print_line(text)
+    if not removed and collection is not None:
+        tell(why_unwatched(collection) or f"there are no dead letters of {collection}")
 
 
 @dead_letters.command()

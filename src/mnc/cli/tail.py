@@ -1,6 +1,5 @@
 """`mnc tail`: follow the events in the stream."""
 
-import os
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -11,18 +10,18 @@ import click
 import trio
 
 from mnc.cli.async_output import Output
-from mnc.cli.command_settings import command_settings, nats_settings, watched
+from mnc.cli.command_settings import command_settings, nats_settings, why_unwatched
 from mnc.cli.console import EscapingConsole
 from mnc.cli.event_format import event_table, json_line, plain_line
 from mnc.cli.nats_connection import connected_stream
 from mnc.cli.options import collection_option
 from mnc.cli.output import tell
 from mnc.cli.signals import run_until_signal
-from mnc.config import Settings, load_settings
+from mnc.config import Settings
 from mnc.encode.dead_letter import CAUSE_HEADER
 from mnc.encode.document_id import ids_written_as
 from mnc.encode.subject import StreamSubjects, all_events
-from mnc.errors import ConfigError, SinkError, SinkUnavailableError, StreamMissingError
+from mnc.errors import SinkError, SinkUnavailableError, StreamMissingError
 from mnc.model import StreamSeq
 from mnc.nats.buckets.complete_messages import CompleteMessages
 from mnc.nats.config.subject_patterns import disjoint
@@ -232,12 +231,8 @@ async def _why_quiet(session: NatsSession, subjects: StreamSubjects, collection:
     """
     if collection is None:
         return ""
-    with suppress(ConfigError):  # this command works without MongoDB's settings
-        settings = load_settings(os.environ)
-        try:
-            watched(settings, [collection])
-        except ConfigError as error:
-            return str(error)
+    if reason := why_unwatched(collection):
+        return reason
     api = StreamApi(session, stream=subjects.stream, timeout_s=_ANSWER_S)
     with suppress(SinkError):  # `next_events` reports the error
         history = await find_history(api, subjects, collection)

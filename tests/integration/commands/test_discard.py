@@ -90,3 +90,23 @@ def test_a_dead_letter_stays_while_its_removal_would_acknowledge_events(start_ow
         assert "ack policy `all`" in done.stderr
     assert _discard(url, "4").returncode == 0
     assert _left(url) == (3, 3)
+
+
+def test_a_misspelt_collection_is_pointed_out(start_own_nats):
+    """It is no error, because a collection that is no longer watched may have dead letters."""
+    url = _fill(start_own_nats(), [])
+
+    def discard(collection):
+        env = {"MONGO_URI": "mongodb://127.0.0.1:1/shop", "MONGO_WATCH_COLLECTIONS": "orders"}
+        arguments = "dead-letters", "discard", "--all", "--collection", collection
+        done = run_mnc(*arguments, env={"NATS_SERVER_URL": url, **env})
+        assert done.returncode == 0
+        return done.stdout, done.stderr
+
+    output, remarks = discard("ordres")
+    assert output == "removed 0 dead letters\n"
+    assert "'ordres' is not a watched collection" in remarks
+    assert "did you mean 'orders'?" in remarks
+    assert "watched" not in discard("orders")[1]
+    assert "no dead letters of usres" in _discard(url, "--all", "--collection", "usres").stderr
+    assert discard("users") == ("removed 2 dead letters\n", "")
