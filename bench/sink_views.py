@@ -11,6 +11,7 @@ import subprocess
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 from pathlib import Path
+from statistics import median
 
 import click
 import psycopg
@@ -25,23 +26,27 @@ _ROWS = 50_000
 _REPORTS = {
     "sum by text": "select {status}, sum({cents}) from {orders} group by 1",
     "sum of decimals by text": "select {status}, sum({total}) from {orders} group by 1",
+    "count with a text": "select count(*) from {orders} where {status} = 'paid'",
+    "sum of integers": "select sum({cents}) from {orders}",
+    "count of booleans": "select count(*) from {orders} where {gift}",
+    "count by ObjectId": "select {customer}, count(*) from {orders} group by 1",
     "sum by month": "select date_trunc('month', {placed}), sum({cents}) from {orders} group by 1",
     "count since a date": "select count(*) from {orders} where {placed} > '2024-06-01'",
 }
 _PLAIN = {
     "orders": "orders",
     "status": "document ->> 'status'",
+    "customer": "document ->> 'customer'",
+    "gift": "(document -> 'gift')::boolean",
     "cents": "(document -> 'cents')::numeric",
     "total": "(document ->> 'total')::numeric",
     "placed": "(document ->> 'placed')::timestamptz",
 }
 _EXTENDED = _PLAIN | {
+    "customer": "document -> 'customer' ->> '$oid'",
     "total": "(document -> 'total' ->> '$numberDecimal')::numeric",
     "placed": "(document -> 'placed' ->> '$date')::timestamptz",
 }
-_STORE = """alter table orders
-add placed timestamptz generated always as (mnc_timestamptz(document -> 'placed')) stored,
-add total numeric generated always as (mnc_numeric(document -> 'total')) stored"""
 _TYPED = {name: name for name in _PLAIN} | {"orders": "orders_view"}
 
 
@@ -51,6 +56,8 @@ def _orders() -> Iterator[dict[str, object]]:
             "_id": ObjectId(),
             "status": ("new", "paid", "sent")[number % 3],
             "cents": number,
+            "customer": ObjectId(f"{number % 1000:024}"),
+            "gift": number % 5 == 0,
             "total": Decimal128(f"{number / 100:.2f}"),
             "placed": datetime.fromisoformat("2024-01-01") + timedelta(seconds=number * 601.007),
         }
@@ -65,10 +72,12 @@ def _cpu_ms(connection: psycopg.Connection, query: str) -> float:
 
 @click.command()
 def main() -> None:
-    """Print the least CPU time of 15 runs of each report."""
+    """Print the median CPU time of 15 alternating runs of each report."""
     rows = []
     with running_postgres() as postgres, psycopg.connect(postgres.url(), autocommit=True) as db:
         db.execute("set max_parallel_workers_per_gather = 0")
+        # The view must not win through an index that the documents lack.
+        db.execute("set enable_indexscan = off; set enable_bitmapscan = off")
         for payload, write, fields in (
             ("document", to_plain_json, _PLAIN),
             ("event", to_extended_json, _EXTENDED),
@@ -78,13 +87,15 @@ def main() -> None:
             db.execute("insert into orders (document) select unnest(%b::text[])::jsonb", [texts])
             env = CLIENT_PATH | {"POSTGRES_URL": postgres.url()}
             for has_stored in False, True:
-                db.execute(_STORE if has_stored else "select")
-                db.execute(subprocess.check_output([*SINK, "orders", "--view"], env=env))
+                options = [] if has_stored else ["--no-stored-columns"]
+                db.execute(subprocess.check_output([*SINK, "orders", "--view", *options], env=env))
                 for name, report in _REPORTS.items():
                     queries = report.format_map(fields), report.format_map(_TYPED)
+                    if len({frozenset(db.execute(it)) for it in queries}) > 1:
+                        raise click.ClickException(f"the view changes the result of the {name}")
                     runs = [[_cpu_ms(db, query) for query in queries] for _ in range(15)]
-                    plain, typed = map(min, zip(*runs, strict=True))
-                    title = f"{name}, stored" if has_stored else name
+                    plain, typed = map(median, zip(*runs, strict=True))
+                    title = name if has_stored else f"{name}, --no-stored-columns"
                     rows.append(
                         (title, payload, *(f"{it:.1f}" for it in (plain, typed, typed / plain)))
                     )

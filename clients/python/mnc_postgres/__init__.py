@@ -9,9 +9,12 @@ Changes flow from `mnc_client.changes` through `plan`, which reduces a batch to 
     freshness               up to which time in MongoDB a table is current
     status, http_server     the log, `/readyz` and `/metrics`
     table, rows, set_aside  writing a batch, and keeping the changes that Postgres rejects
-    progress_row, witnesses whose table it is, whether to trust it, and whether it was truncated
+    unchanged               the rows that a snapshot doesn't have to write
+    progress_row, witnesses whether to trust a table, and whether it was truncated
+    source, owner           a table's collection, and whether the table is another's
     schema                  finding, creating and upgrading the tables
     verify, view            `--verify` and `--view`, whose SQL functions are in `conversions`
+    stored_columns          generated columns for a view's slow conversions
     pool, nats_connection   the connections, whose credentials `secret_files` reads
     websocket               NATS behind a proxy that only passes HTTP
     errors                  what each error means, and what to do about it

@@ -114,7 +114,7 @@ FORM: Final = f"""case jsonb_typeof(value)
     end
     when 'object' then case
         when value ? '$date' and {_ANY_TIME} is not null then 'date'
-        when {_DIGITS} ~ '{_NUMBER}' then 'number'
+        when {_DIGITS} ~ '{_NUMBER}' then 'wrapped'
         when {_DIGITS} in ('NaN', 'Infinity', '-Infinity') then 'nan'
         when {_EXPRESSIONS["text"]} is not null then 'text'
         else 'nested'
@@ -126,7 +126,7 @@ end"""
 
 KEPT_FORMS: Final = {
     "text": {"text", "date_text", "nan_text", "decimal", "long", "digits"},
-    "numeric": {"number", "decimal", "long", "digits"},
+    "numeric": {"number", "wrapped", "decimal", "long", "digits"},
     "timestamptz": {"date", "date_text"},
     "boolean": {"boolean"},
 }

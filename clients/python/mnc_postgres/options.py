@@ -10,7 +10,7 @@ from nats.js import JetStreamContext
 from mnc_postgres.schema import names_of, table_for
 from mnc_postgres.secret_files import read_secret
 from mnc_postgres.selection import Selection
-from mnc_postgres.sink import Source
+from mnc_postgres.source import Source
 
 _DEFAULT_NATS_URL: Final = "nats://127.0.0.1:4222"
 
@@ -40,6 +40,7 @@ class Options:
     verify: bool
     every_row: bool
     view: bool
+    stores_columns: bool
 
     def nats_url(self) -> str:
         """Return the URL of NATS, which may be in a file. Raises LoginError."""
@@ -116,6 +117,12 @@ def _parser(environment: Mapping[str, str]) -> argparse.ArgumentParser:
         help="print SQL that creates a view with typed columns for each table, and exit",
     )
     add("--every-row", action="store_true", help="with --verify, fail if any row can't be compared")
+    add(
+        "--no-stored-columns",
+        dest="stores_columns",
+        action="store_false",
+        help="with --view, don't rewrite tables to store dates and decimals; reports are slower",
+    )
     return parser
 
 
@@ -141,6 +148,8 @@ def parse(arguments: Sequence[str] | None, environment: Mapping[str, str]) -> Op
         parser.error(f"--http-port takes a number from 1 to 65535, not {options.http_port}")
     if options.every_row and not options.verify:
         parser.error("--every-row only works with --verify")
+    if not (options.stores_columns or options.view):
+        parser.error("--no-stored-columns only works with --view")
     names = [name for each in selection.names for name in names_of(options.table_of(each))]
     if twice := next((name for name in names if names.count(name) > 1), None):
         parser.error(f"two tables would be called {twice}; choose another name with --table")

@@ -1,23 +1,34 @@
-"""What a progress row says besides the position: whose table it is, and whether to trust it.
+"""Read and write the columns of a progress row that earlier versions must not misread.
 
 Monitoring reads the column `complete`, so a table that has received every document *withholds* that
 value while it is stopped or lacks a rejected change. The column is null then. False would make an
 earlier version demand a snapshot after a rollback.
+
+An earlier version would end a snapshot by removing the rows that are listed as unchanged. So while
+there is such a list, the real position is in `snapshot_position`, and `position` has a *fallback*:
+the snapshot's beginning, from which a sink without the list writes every row. As soon as such a
+sink moves `position`, `snapshot_position` no longer applies.
 """
 
 from collections.abc import Mapping
 from typing import Any
 
-from mnc_postgres.errors import NameTakenError
-from mnc_postgres.plan import qualified
+from mnc_client import Position
+
 from mnc_postgres.pool import Connection, fetch
 from mnc_postgres.schema import Layout, Names, columns_of
 
 
-async def read_progress_row(connection: Connection, layout: Layout) -> Mapping[str, Any]:
-    """Return the row's columns, or nothing if there is no row.
+def fallback_position(position: str, snapshot: int) -> str:
+    """Return the position of a snapshot's beginning, in a form that no client yields."""
+    return f"{snapshot}@{Position.parse(position).created_s}"
 
-    If `complete` is withheld, it is returned as True, and so is `is_withheld`.
+
+async def read_progress_row(connection: Connection, layout: Layout) -> Mapping[str, Any]:
+    """Return the row's columns, if there is a row, and `is_checked` for `checked_position`.
+
+    If `complete` is withheld, it is returned as True, and so is `is_withheld`. `position` is the
+    real one, and `has_fallback` is True if the column has another.
     """
     query = layout.names.fill("select to_jsonb(it.*) from {progress} as it")
     found = await fetch(connection, query) if layout.progress_columns else []
@@ -27,6 +38,10 @@ async def read_progress_row(connection: Connection, layout: Layout) -> Mapping[s
     was_complete = row.get("was_complete") or (layout.is_jsonb and row.get("snapshot"))
     if row.get("complete", False) is None and was_complete:
         row |= {"complete": True, "is_withheld": True}
+    row["is_checked"] = row.get("checked_position", row.get("position")) == row.get("position")
+    real = row.get("snapshot_position")
+    if real and row["position"] == fallback_position(real, row["snapshot"]):
+        row |= {"position": real, "has_fallback": True}
     return row
 
 
@@ -34,22 +49,10 @@ async def withhold_complete(connection: Connection, names: Names) -> None:
     """Show that a table has stopped. Its next batch restores the column."""
     columns = await columns_of(connection, names.quoted["progress"])
     if {"position", "snapshot", "complete"} <= columns.keys():
-        note = ", was_complete = true" if "was_complete" in columns else ""
-        await names.run(connection, f"update {{progress}} set complete = null{note} where complete")
-
-
-def owner_in(row: Mapping[str, Any]) -> str:
-    """Return the table's collection, with its database if that is known; empty if neither is."""
-    return qualified(row["collection"], row.get("database")) if row.get("collection") else ""
-
-
-class OtherOwnerError(NameTakenError):
-    """A table has the documents of another collection."""
-
-    def __init__(self, layout: Layout, owner: str, collection: str) -> None:
-        names = layout.names
-        super().__init__(
-            f"the table {names.table} belongs to the collection {owner}, not to {collection}. To "
-            f"replace its rows, stop its sink and run `delete from {names.quoted['progress']}`. To "
-            "keep them, use another table"
+        query = (
+            "select has_column_privilege(%s, 'was_complete', 'update')",
+            names.quoted["progress"],
         )
+        may_note = "was_complete" in columns and await fetch(connection, *query) == [(True,)]
+        note = ", was_complete = true" if may_note else ""
+        await names.run(connection, f"update {{progress}} set complete = null{note} where complete")

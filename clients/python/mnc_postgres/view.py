@@ -5,9 +5,11 @@ columns keep their names, order and types, so those of an existing view take pre
 """
 
 import logging
+import re
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from hashlib import sha256
+from itertools import islice
 from typing import Final, NamedTuple
 
 from psycopg import sql
@@ -17,6 +19,7 @@ from mnc_postgres.errors import SetupError
 from mnc_postgres.pool import Connection, fetch
 from mnc_postgres.rows import NUL
 from mnc_postgres.schema import Layout, columns_of, shortened
+from mnc_postgres.stored_columns import MAX_STORED, store_conversions, stored_name
 
 _log = logging.getLogger("mnc_postgres")
 
@@ -24,6 +27,14 @@ _MAX_COLUMNS: Final = 1000
 """Postgres allows 1,600, and a join needs room for the columns of its other tables."""
 
 _EMPTY_NAME: Final = "(empty)"
+
+_PRINTED_NAME: Final = r'(?:"[^"]*")+|\w+'
+_PRINTED_FIELD: Final = r"-> '((?:[^']|'')*)'::text\)"
+_PRINTED_COLUMN: Final = re.compile(
+    rf"(?:{_PRINTED_FIELD}(?:, 'null'::jsonb)?\)+|(?P<stored>{_PRINTED_NAME}))"
+    rf" AS (?P<name>{_PRINTED_NAME})"
+)
+"""The end of a column in a view's definition, as Postgres prints it."""
 
 
 class _Column(NamedTuple):
@@ -35,14 +46,20 @@ class _Column(NamedTuple):
     """The table's generated column that has this conversion."""
 
     @property
+    def has_users_column(self) -> bool:
+        """Whether the generated column is one that a user has added."""
+        return self.stored_as not in {None, stored_name(self.field, self.kind)}
+
+    @property
     def printed_value(self) -> str:
         """How Postgres prints the end of the expression that reads the field."""
         return "-> '{}'::text)".format(self.field.replace("'", "''"))
 
 
-async def create_view(connection: Connection, layout: Layout) -> str:
+async def create_view(connection: Connection, layout: Layout, *, stores: bool) -> str:
     """Return the statements for a table's view. Postgres reads the whole table for them.
 
+    With `stores`, they add generated columns for slow conversions.
     Raises SetupError if replacing the view would discard what its user has added.
     """
     table, rows = layout.names.table, layout.names.quoted["rows"]
@@ -53,7 +70,8 @@ async def create_view(connection: Connection, layout: Layout) -> str:
     if len(fields) >= _MAX_COLUMNS:
         _log.warning("%s: the view omits fields beyond %d columns", table, _MAX_COLUMNS)
     existing = await columns_of(connection, view)
-    columns = await _with_stored(connection, layout, _plan_columns(fields, existing))
+    planned = _plan_columns(fields, existing, await _renamed_fields(connection, layout, view))
+    columns = await _with_stored(connection, layout, planned)
     options = await _options_of(connection, view, [columns[name] for name in existing])
     for name, column in columns.items():
         for warning in _warnings(column, view) if column.field in fields else ():
@@ -61,9 +79,12 @@ async def create_view(connection: Connection, layout: Layout) -> str:
     select = ",\n    ".join(
         f"{_conversion(layout, column)} as {_quoted(name)}" for name, column in columns.items()
     )
+    slow = _choose_stored(layout, columns.values(), adds=stores)
+    store = _do(store_conversions(layout.names, view, slow)) + "\n" if slow else ""
     return (
         f"create or replace view {view}{options} as\nselect\n    {select}\n"
-        f"from {rows}\nwhere document is not null;\n\n{_create_index(layout, columns['_id'])}"
+        f"from {rows}\nwhere document is not null;\n\n"
+        f"{store}{_create_index(layout, columns['_id'])}"
     )
 
 
@@ -89,39 +110,91 @@ async def _count_forms(connection: Connection, layout: Layout) -> Mapping[str, C
     return {field: Counter(forms) async for field, forms in await connection.execute(query)}
 
 
+async def _renamed_fields(connection: Connection, layout: Layout, view: str) -> Mapping[str, str]:
+    """Return the fields, by column, that an existing view couldn't give their own names."""
+    query = "select coalesce(pg_get_viewdef(to_regclass(%s)), '')"
+    ((definition,),) = await fetch(connection, query, view)
+    generated = {name: it for it, name in (await _generated_columns(connection, layout)).items()}
+    renamed = {}
+    for match in _PRINTED_COLUMN.finditer(definition):
+        expression = generated.get(_unquoted(match["stored"] or ""), match[0])
+        if value := re.search(_PRINTED_FIELD, expression):
+            field, name = value[1].replace("''", "'"), _unquoted(match["name"])
+            if name != field and name in islice(_names_for(field), _MAX_COLUMNS):
+                renamed[name] = field
+    return renamed
+
+
+def _unquoted(name: str) -> str:
+    return name[1:-1].replace('""', '"') if name.startswith('"') else name
+
+
+def _names_for(field: str) -> Iterator[str]:
+    """Yield the names that a field's column can have, the best one first."""
+    name = shortened(field) or _EMPTY_NAME
+    while True:
+        yield name
+        name = shortened(f"{name}_")
+
+
 def _plan_columns(
-    fields: Mapping[str, Counter[str]], existing: Mapping[str, str]
+    fields: Mapping[str, Counter[str]], existing: Mapping[str, str], renamed: Mapping[str, str]
 ) -> Mapping[str, _Column]:
     """Return the view's columns by name: the `existing` ones with their types, and new ones."""
-    found: dict[str, _Column] = {}
-    for field, forms in {"_id": Counter[str](), **fields}.items():
-        name = shortened(field) or _EMPTY_NAME
-        while name != field and name in fields:
-            name = shortened(f"{name}_")
-        found[name] = _Column(field, _best_type(field, forms), forms)
-    columns = {}
+    remaining = {"_id": Counter[str](), **fields}
+    columns, found = dict[str, _Column](), dict[str, _Column]()
     for name, kind in existing.items():
-        absent = _Column("" if name == _EMPTY_NAME else name, kind, Counter())
+        field = renamed.get(name, name)
         short_kind = kind.replace("timestamp with time zone", "timestamptz")
-        columns[name] = found.pop(name, absent)._replace(kind=short_kind)
+        columns[name] = _Column(field, short_kind, remaining.pop(field, Counter()))
+    for field, forms in remaining.items():
+        free = (it for it in _names_for(field) if it not in columns and it not in found)
+        name = next(it for it in free if it == field or it not in fields)
+        found[name] = _Column(field, _best_type(field, forms), forms)
     added = [*found][: max(_MAX_COLUMNS - len(columns), "_id" in found)]
     return columns | {name: found[name] for name in sorted(added, key=lambda it: (it != "_id", it))}
+
+
+async def _generated_columns(connection: Connection, layout: Layout) -> Mapping[str, str]:
+    """Return the table's generated columns by their expressions, without the function's schema."""
+    query = """
+    select regexp_replace(pg_get_expr(adbin, adrelid), '^("[^"]*"|[^("])*[.]', ''), attname
+    from pg_attrdef join pg_attribute on (attrelid, attnum) = (adrelid, adnum)
+    where adrelid = to_regclass(%s) and attgenerated = 's'
+    """
+    return dict(await fetch(connection, query, layout.names.quoted["rows"]))
 
 
 async def _with_stored(
     connection: Connection, layout: Layout, columns: Mapping[str, _Column]
 ) -> Mapping[str, _Column]:
-    """Add the generated columns with which users avoid a conversion in each report."""
-    query = """
-    select regexp_replace(pg_get_expr(adbin, adrelid), '^[^(]*[.]', ''), attname
-    from pg_attrdef join pg_attribute on (attrelid, attnum) = (adrelid, adnum)
-    where adrelid = to_regclass(%s) and attgenerated = 's'
-    """
-    stored = dict(await fetch(connection, query, layout.names.quoted["rows"]))
+    """Add the generated columns that avoid a conversion in each report."""
+    stored = await _generated_columns(connection, layout)
     return {
         name: it._replace(stored_as=stored.get(f"mnc_{it.kind}((document {it.printed_value})"))
         for name, it in columns.items()
     }
+
+
+def _choose_stored(layout: Layout, columns: Iterable[_Column], *, adds: bool) -> Mapping[str, str]:
+    """Return the types of the fields that are stored already, or have the most values to parse."""
+    kept, parsed = dict[str, str](), Counter[tuple[str, str]]()
+    for it in columns:
+        count = it.forms.total() - it.forms["number"]
+        if it.has_users_column or it.field == "_id" or it.kind not in {"numeric", "timestamptz"}:
+            continue
+        if it.stored_as:
+            kept[it.field] = it.kind
+        elif adds and count > it.forms.total() / 20 and layout.columns["document"] == "jsonb":
+            parsed[it.field, it.kind] = count
+    added = dict(key for key, _ in parsed.most_common(MAX_STORED - len(kept)))
+    if added:
+        _log.info(
+            "%s: the SQL locks and rewrites the table to store %s; --no-stored-columns avoids that",
+            layout.names.table,
+            ", ".join(map(repr, added)),
+        )
+    return kept | added
 
 
 def _best_type(field: str, forms: Counter[str]) -> str:
@@ -131,7 +204,7 @@ def _best_type(field: str, forms: Counter[str]) -> str:
     if field == "_id" and "decimal" in forms:  # as numbers, "1.1" and "1.10" would be one id
         return "text"
     # Digits are whole decimals if there are other decimals. Beside a few numbers, they are codes.
-    is_mostly_numbers = forms["number"] + forms["nan"] >= max(forms["digits"], 1)
+    is_mostly_numbers = forms["number"] + forms["wrapped"] + forms["nan"] >= max(forms["digits"], 1)
     has_numbers = is_mostly_numbers or "decimal" in forms or "long" in forms
     tolerated = set() if field == "_id" else {"nan", "nan_text"}
     if has_numbers and forms.keys() <= KEPT_FORMS["numeric"] | tolerated:
@@ -170,9 +243,8 @@ async def _options_of(connection: Connection, view: str, columns: list[_Column])
     ((definition, options),) = await fetch(connection, query, view)
 
     def is_field(column: _Column) -> bool:
-        is_gone = not column.forms and len(column.field.encode()) > 59  # its name was shortened
         is_read = column.printed_value in definition or column.stored_as is not None
-        return (is_read or is_gone) and column.kind in {*KEPT_FORMS, "jsonb"}
+        return is_read and column.kind in {*KEPT_FORMS, "jsonb"}
 
     is_nested = "::text) ->" in definition
     is_filtered = not definition.endswith("document IS NOT NULL);")
@@ -199,7 +271,7 @@ def _conversion(layout: Layout, column: _Column) -> str:
     call = f"{function_name(schema, kind)}({value})"
     if kind == "text" and (_count_others(forms, kind) or not forms):
         return f"coalesce({call}, {function_name(schema, 'any_text')}({value}))"
-    return _quoted(stored_as) if stored_as else call
+    return _quoted(stored_as) if stored_as and column.has_users_column else call
 
 
 def _create_index(layout: Layout, column: _Column) -> str:
@@ -212,6 +284,10 @@ def _create_index(layout: Layout, column: _Column) -> str:
         f"    on {rows} using hash (({expression}));\n    analyze {rows};\n"
         f"exception when insufficient_privilege then\n    raise warning '%', {warning};\nend"
     )
+    return _do(block)
+
+
+def _do(block: str) -> str:
     quote = "$mnc$"
     while quote in block:
         quote = f"{quote[:-1]}_$"

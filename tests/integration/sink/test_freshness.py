@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 import pytest
 from mnc_postgres.freshness import Claim, Claims
 from mnc_postgres.plan import Progress
+from tests.support.sharded_cluster import ShardedCluster
 from tests.support.sinks import TIMEOUT_S
 from tests.support.waiting import wait_until
 
@@ -64,6 +65,30 @@ def test_one_query_detects_a_pause_a_dead_sink_and_a_dead_connector_but_not_quie
 
     connector.kill()
     assert not _is_current(world, "users", _wait_until_current(world, "users", "current_until"))
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    cluster = ShardedCluster(tmp_path_factory.mktemp("cluster"))
+    yield cluster
+    cluster.kill()
+
+
+@pytest.mark.own_topology
+def test_a_current_table_has_the_changes_of_every_shard(cluster, make_world):
+    """It also advances while its collection and one of the shards are quiet."""
+    world = make_world(
+        mongod=cluster,
+        collections=["users", "orders"],
+        NATS_STREAM_MAX_AGE="20s",
+        make_stream=False,
+    )
+    cluster.shard_collection(f"{world.deployment.database}.users", key="region", split=5)
+    world.deployment.start_ready()
+    world.sink("users").wait_for("the table is complete")
+    world.users.insert_many({"region": number % 10} for number in range(500))
+    _wait_until_current(world, "users")
+    assert world.query("select count(*) from users") == [(500,)]
 
 
 def test_a_dead_letter_keeps_a_table_from_being_current(make_world):

@@ -104,6 +104,32 @@ def test_a_release_and_this_version_take_turns(make_world, commit):
     assert world.query("""select count(*) from "Team B's 100%".users""") == [(4,)]
 
 
+@pytest.mark.parametrize("commit", RELEASES)
+def test_a_release_and_this_version_finish_each_others_snapshots(make_world, commit):
+    """A lock on the last row holds the first sink up. A release knows no list of unchanged rows."""
+    world, old_env = make_world(), released_version(commit)
+    world.users.insert_many({"_id": number} for number in range(2500))
+    world.deployment.start_ready()
+    active = world.sink("users")
+    active.wait_for("the table is complete")
+    blocked = "select 1 from pg_stat_activity where datname = current_database() and wait_event = "
+    for env in old_env, {}, {}:
+        world.query("insert into users values ('gone', '{}', 1)")
+        world.query("update users set document = '{}' where id = '2499'")
+        ((last_seq,),) = world.query("select max(seq) from users")
+        with psycopg.connect(world.env["POSTGRES_URL"]) as other:
+            other.execute("select from users where id = '2499' for update")
+            world.snapshot()
+            world.wait_for_rows(f"{blocked} 'transactionid'", [(1,)])
+            assert world.query(f"select snapshot > {last_seq} from users_progress") == [(True,)]
+            active.kill()
+        active = world.sink("users", **env)
+        world.wait_until_equal()
+        assert "ERROR" not in active.said
+    assert world.query(f"select id from users where seq > {last_seq}") == [("2499",)]
+    assert world.verify("--every-row")[0] == 0
+
+
 def test_a_sink_works_within_the_limits_of_a_hosted_database(make_world, tmp_path):
     """A timeout, one connection and a publication. A trigger stands for the size of a table."""
     world = make_world()
@@ -268,6 +294,9 @@ def test_a_sink_leaves_the_table_of_another_collection_alone(make_world):
         sink = world.sink(collection, "--table=users", f"--stream={where.deployment.stream}")
         assert (sink.exit_code(), "belongs to the collection" in sink.said) == (1, True)
         owner.kill()
+    for action in "--verify", "--view":
+        reader = world.sink("movies", "--table=users", action)
+        assert (reader.exit_code(), "belongs to the collection" in reader.said) == (1, True)
     assert world.query("select id, complete from users, users_progress") == [("1", True)]
     world.query("update users_progress set database = null")  # as the last release leaves it
     owner = world.sink(f"{world.deployment.database}.users", "--table=users")
@@ -276,6 +305,26 @@ def test_a_sink_leaves_the_table_of_another_collection_alone(make_world):
     world.query(sink.said.split("`")[1])
     world.sink("movies", "--table=users")
     world.wait_for_rows("table users", [])
+
+
+def test_a_position_shows_whose_table_it_is_if_the_progress_row_does_not(make_world):
+    """Whether the other collection's last event is older or newer than the table's."""
+    world = make_world(collections=["users", "movies", "orders"])
+    world.deployment.start_ready()
+    owner = world.sink("users", "--table=people", **released_version("5fb6efc2"))
+    world.sink("movies", "orders").wait_for("the table is complete", times=2)
+    world.users.insert_one({"_id": 1})
+    world.wait_for_rows("select id from people", [("1",)])
+    owner.kill()
+    for name in "users", "orders":
+        world.deployment.db[name].insert_one({"_id": 2})
+    world.wait_until_equal("orders")
+    for name in "movies", "orders":
+        sink = world.sink(name, "--table=people")
+        assert (sink.exit_code(), "belongs to another collection" in sink.said) == (1, True)
+    world.remove("insert.1")
+    world.sink("users", "--table=people")
+    world.wait_for_rows("select id from people order by id", [("1",), ("2",)])
 
 
 @pytest.mark.parametrize("scheme", ["WS", "wss"])

@@ -4,6 +4,7 @@ import asyncio
 import json
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from random import Random
 from uuid import uuid4
 
@@ -27,7 +28,7 @@ class _Writer:
         self._postgres, self._database = postgres, f"test_{uuid4().hex[:12]}"
         postgres.query(f"create database {self._database} owner {TENANT}")
         self._runner, self._connection = asyncio.Runner(), None
-        self.seq, self.warnings = 0, []
+        self.seq, self.warnings, self._is_copying = 0, [], False
 
     def query(self, statement):
         return self._postgres.query(statement, self._database)
@@ -57,21 +58,23 @@ class _Writer:
         self._runner.run(self._connection.close())
         self._runner.close()
 
-    def write(self, *changes):
+    def write(self, *changes, at_s=1):
         """Each change is an action, or a key and a document, which is None for a delete."""
         batch = [self._change(each) for each in changes]
-        progress = replace(self.table.progress, position=f"{self.seq}@1@1")
+        progress = replace(self.table.progress, position=f"{self.seq}@1@{at_s}")
         self.run(self.table.write, plan_batch(batch, progress, "users", None))
 
     def _change(self, change):
         self.seq += 1
         message = Msg(None, subject="cs.users.any.id")
         if isinstance(change, str):
+            self._is_copying = change == "snapshot_begin"
             return Change("drop", change, message, sequence=self.seq)
         key, document = change
+        operation = "read" if self._is_copying else "insert"
         if document is None:
             return Change("delete", "delete", message, key, sequence=self.seq)
-        return Change("insert", "upsert", message, key, json.dumps(document).encode(), self.seq)
+        return Change(operation, "upsert", message, key, json.dumps(document).encode(), self.seq)
 
     def retry(self):
         while self.run(self.table.retry):
@@ -537,6 +540,96 @@ def test_an_unchanged_large_document_is_not_stored_again(writer):
     assert writer.query(size) == before
     writer.write(("a", document | {"n": 1.0}))
     assert writer.query("select document ->> 'n' from users") == [("1.0",)]
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 20])
+@pytest.mark.parametrize("kind", ["jsonb", "json"])
+def test_a_snapshot_only_writes_the_rows_that_differ(writer, size, kind):
+    """In batches of any size, through restarts, and even if its end is repeated."""
+    if kind == "json":
+        writer.query("alter table users drop original, alter document type json")
+        writer.start()
+    writer.write(*((key, {"n": 1}) for key in "abcd"))
+    versions = "select ctid, xmin, xmax, seq from users where id in ('a', 'd') order by id"
+    before, copies = writer.query(versions), {"a": {"n": 1}, "b": {"n": 1.0}, "d": {"n": 1}}
+    events = ["snapshot_begin", ("c", {"n": 1}), "snapshot_begin", *copies.items()]
+    events += ["snapshot_end"] * 2
+    for start in range(0, len(events), size):
+        writer.write(*events[start : start + size])
+        writer.start()
+        assert writer.table.progress.seq == writer.seq
+    assert (writer.documents, writer.query(versions)) == (copies, before)
+    assert repr(writer.documents["b"]["n"]) == "1.0"
+    assert not writer.query("table mnc_unchanged_users")
+
+
+@pytest.mark.parametrize("loss", ["truncate", "drop table"])
+def test_a_snapshot_is_applied_again_if_its_list_of_unchanged_rows_is_lost(writer, loss):
+    """A crash empties the list if it is unlogged, which keeps it out of a publication."""
+    writer.query("create publication everything for all tables")
+    writer.write(("a", {}), ("b", {}))
+    writer.write("snapshot_begin", ("a", {}))
+    assert writer.query("select count(*) from pg_publication_tables") == [(2,)]
+    writer.query(f"{loss} mnc_unchanged_users")
+    with pytest.raises(MovedError):
+        writer.write("snapshot_end")
+    writer.start()
+    assert writer.table.progress.seq == 3
+    writer.write(("a", {}))
+    writer.write("snapshot_end")
+    assert writer.documents == {"a": {}}
+
+
+def test_a_cancelled_snapshot_does_not_hold_back_the_position_for_a_rollback(writer):
+    """If the snapshot was only paused, its end still keeps the right rows."""
+    writer.write(("a", {}), ("b", {}))
+    writer.write("snapshot_begin", ("a", {}))
+    for at_s, position in (30, "3@1"), (600, "3@1"), (700, "4@1@700"):
+        writer.write(at_s=at_s)
+        assert writer.query("select position from users_progress") == [(position,)]
+    writer.write("snapshot_end", at_s=800)
+    assert writer.documents == {"a": {}}
+
+
+def test_a_writer_that_was_replaced_during_a_snapshot_changes_nothing(writer):
+    writer.write(("a", {}))
+    writer.write("snapshot_begin")
+    writer.query("update users_progress set snapshot_position = '9@1@1'")
+    with pytest.raises(MovedError):
+        writer.write(("b", {}))
+
+
+def test_a_user_who_may_not_create_the_list_rewrites_unchanged_rows_until_it_exists(writer):
+    role = _as_guest(writer)
+    writer.query(writer.warnings.pop().partition("subscribers: ")[2])
+    writer.start(role)
+    writer.write(("a", {}), ("b", {}))
+    for _ in range(2):
+        writer.write("snapshot_begin", ("a", {}))
+        writer.write("snapshot_end")
+        assert writer.query("select id, seq from users") == [("a", 4)]
+        if writer.warnings:
+            writer.query(writer.warnings.pop().split("`")[1])
+            writer.query(f"grant select, insert, delete on mnc_unchanged_users to {role}")
+
+
+def test_a_missing_schema_is_named_with_its_remedy(writer):
+    _as_guest(writer)
+    create = partial(schema.create, warn=writer.warnings.append), schema.Names("X", "t"), "t"
+    with pytest.raises(SetupError, match="no schema X; check --schema"):
+        writer.run(schema.find_existing, "X", "t")
+    with pytest.raises(SetupError, match="no schema X") as raised:
+        writer.run(*create)
+    writer.query(str(raised.value).split("`")[1])
+    assert writer.run(*create).columns
+
+
+def test_complete_is_withheld_if_only_the_earlier_columns_are_writable(writer):
+    writer.write("clear")
+    writer.query(f"revoke update on users_progress from {TENANT}")
+    writer.query(f"grant update (position, snapshot, complete) on users_progress to {TENANT}")
+    writer.run(withhold_complete, writer.table.names)
+    assert writer.query("select complete from users_progress") == [(None,)]
 
 
 @pytest.mark.parametrize("kept", [0, 100])

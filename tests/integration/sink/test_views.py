@@ -44,10 +44,10 @@ def view_of(postgres):
         yield create
 
 
-def _run_view(connection, *, exit_code=0, **env):
+def _run_view(connection, *options, exit_code=0, **env):
     """Run the SQL that `--view` prints, and return the command's log."""
     env = CLIENT_PATH | {"POSTGRES_URL": connection.info.dsn, "PGPASSWORD": "secret"} | env
-    command = [*SINK, "users", "--view"]
+    command = [*SINK, "users", "--view", *options]
     result = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
     assert result.returncode == exit_code, result.stderr
     connection.execute(result.stdout)
@@ -223,6 +223,66 @@ def test_a_view_reads_a_stored_conversion(view_of):
         _run_view(connection)
     assert _rows(connection) == before
     assert "mnc_" not in str(connection.execute("explain verbose table users_view").fetchall())
+
+
+_DAY = datetime(2024, 1, 31, tzinfo=UTC)
+
+
+def _converts(connection, columns="*"):
+    plan = connection.execute(f"explain verbose select {columns} from users_view").fetchall()
+    return "document ->" in str(plan)
+
+
+@pytest.mark.parametrize("dialect", _DIALECTS)
+def test_dates_and_decimals_are_stored_once_unless_the_user_declines(view_of, dialect):
+    connection = view_of(['{"_id": 1}'])
+    connection.execute("alter view users_view set (security_barrier)")
+    _insert(connection, _DIALECTS[dialect]({"a'\\%$mnc$": _DAY, "n": Decimal128("1.50")}))
+    columns = '"a\'\\%$mnc$", n'
+    _run_view(connection, "--no-stored-columns")
+    before = _rows(connection)
+    assert _converts(connection, columns)
+    assert "rewrites the table" in _run_view(connection)
+    files = "select relfilenode, reloptions from pg_class where relname ~ '^users' order by 1"
+    stored = connection.execute(files).fetchall()
+    assert "rewrites the table" not in _run_view(connection)
+    assert (connection.execute(files).fetchall(), _rows(connection)) == (stored, before)
+    assert (stored[0][1], _converts(connection, columns)) == (["security_barrier=true"], False)
+
+
+@pytest.mark.parametrize(
+    "obstacle",
+    [
+        "create index on users (seq, mnc_timestamptz(document -> 'born'))",
+        "alter table users owner to postgres; grant select on users to public",
+        "alter table users add mnc_timestamptz_born int",
+        "alter table users replica identity full",
+    ],
+)
+def test_a_view_keeps_converting_what_cannot_be_stored(view_of, postgres, obstacle):
+    connection, warnings = view_of([]), []
+    _insert(connection, _DIALECTS["plain"]({"born": _DAY}))
+    postgres.query(obstacle, connection.info.dbname)
+    connection.add_notice_handler(lambda it: warnings.append(it.message_primary))
+    _run_view(connection)
+    assert (_rows(connection)[0]["born"], _converts(connection, "born")) == (_DAY, True)
+    assert "in each report" in warnings[0]
+
+
+@pytest.mark.parametrize("value", [1, [1], _DAY])
+@pytest.mark.parametrize("names", [("", "(empty)"), ("(empty)", "")])
+def test_a_column_keeps_its_field_when_another_field_wants_its_name(view_of, names, value):
+    """Also after both fields have been gone."""
+    first = _DIALECTS["plain"]({names[0]: value, "long" * 20: value})
+    connection = view_of([first])
+    _insert(connection, json.dumps({names[1]: "x"}))
+    _run_view(connection)
+    connection.execute("delete from users")
+    _run_view(connection)
+    _insert(connection, first)
+    _insert(connection, json.dumps({names[1]: "x"}))
+    rows = connection.execute("table users_view").fetchall()
+    assert rows == [(None, value, value, None), (None, None, None, "x")]
 
 
 @pytest.mark.parametrize(

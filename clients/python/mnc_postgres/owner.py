@@ -1,0 +1,111 @@
+"""Check that a table belongs to a collection, before it is written, verified or given a view.
+
+The progress row names the owner. If it is older than that column, its position is the evidence:
+the last event that the table has applied must be one of the collection's.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextlib import aclosing, suppress
+from typing import Any
+
+from mnc_client import (
+    Change,
+    ChangesLostError,
+    PermissionDeniedError,
+    Position,
+    Publication,
+    changes,
+    describe,
+    to_name,
+)
+from nats.js.errors import NotFoundError
+
+from mnc_postgres.errors import NameTakenError
+from mnc_postgres.plan import qualified
+from mnc_postgres.schema import Layout, table_for
+from mnc_postgres.source import Source
+
+
+class OtherOwnerError(NameTakenError):
+    """A table has the documents of another collection."""
+
+    def __init__(self, layout: Layout, owner: str, collection: str) -> None:
+        names = layout.names
+        whose = f"the collection {owner}" if owner else "another collection, by its position"
+        self.fact = f"the table {names.table} belongs to {whose}, not to {collection}"
+        super().__init__(
+            f"{self.fact}. To replace its rows, stop its sink and run "
+            f"`delete from {names.quoted['progress']}`. To keep them, use another table"
+        )
+
+    def for_readers(self) -> str:
+        """Return the message for a command that doesn't write the table."""
+        return f"{self.fact}; pass the same collection, --stream, --schema and --table as its sink"
+
+
+def _owner_in(row: Mapping[str, Any]) -> str:
+    """Return the table's collection, with its database if that is known; empty if neither is."""
+    return qualified(row["collection"], row.get("database")) if row.get("collection") else ""
+
+
+def check_owner_by_name(collection: str, layout: Layout, row: Mapping[str, Any]) -> None:
+    """Raise OtherOwnerError if the names alone, without NATS, show another owner."""
+    owner = _owner_in(row)
+    database = next((it.partition(".")[0] for it in (owner, collection) if "." in it), None)
+    if owner and qualified(owner, database) != qualified(collection, database):
+        raise OtherOwnerError(layout, owner, collection)
+
+
+async def check_owner(source: Source, layout: Layout, row: Mapping[str, Any]) -> None:
+    """Raise OtherOwnerError if the progress row is that of another collection."""
+    owner, collection = _owner_in(row), source.collection
+    if owner == collection or not layout.columns or not (owner or row.get("position")):
+        return
+    own = await _describe(source, collection)
+    name, is_same = qualified(collection, own.database), True
+    if not owner:
+        # The sink reports an invalid position or a loss when it reads the stream.
+        with suppress(ValueError, ChangesLostError):
+            is_same = not await _is_foreign(source, own, Position.parse(row["position"]))
+    elif "." in owner and "." in name:
+        is_same = owner == name
+    else:  # `users` and `shop.users` are the same collection if they have the same events
+        is_same = (await _describe(source, row["collection"])).subject == own.subject
+    if not is_same:
+        raise OtherOwnerError(layout, owner, name)
+
+
+async def _describe(source: Source, collection: str) -> Publication:
+    try:
+        return await describe(source.jetstream, source.stream, collection)
+    except (NotFoundError, PermissionDeniedError):
+        return Publication(f"{source.stream}.{to_name(collection)}.>")
+
+
+async def _is_foreign(source: Source, own: Publication, position: Position) -> bool:
+    """Return whether a position is another collection's; False in doubt."""
+    if not position.anchor or own.last_event_seq in {None, position.anchor}:
+        return False
+    created_s = (await _first_batch(source, ""))[1].created_s
+    if created_s == position.created_s:
+        # A restored stream lacks the event too, which is likelier for the collection's usual table.
+        if source.table == table_for(source.collection):
+            return False
+    elif created_s >= position.stored_ns // 10**9:
+        return False  # the stream may have been recreated
+    if (own.last_event_seq or 0) < position.anchor:
+        return True
+    events, _ = await _first_batch(source, f"{position.anchor - 1}@{created_s}")
+    if not events or events[0].sequence == position.anchor:
+        return False
+    link = (events[0].message.headers or {}).get("Mnc-Previous", "").partition(" ")[0]
+    return link.isdecimal() and int(link) < position.anchor
+
+
+async def _first_batch(source: Source, after: str) -> tuple[Sequence[Change], Position]:
+    batches = changes(
+        source.jetstream, source.stream, source.collection, after, raise_unreadable=False
+    )
+    async with aclosing(batches):
+        events, position = await anext(batches)
+    return events, Position.parse(position)
