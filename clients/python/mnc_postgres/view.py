@@ -79,8 +79,9 @@ async def create_view(connection: Connection, layout: Layout, *, stores: bool) -
     select = ",\n    ".join(
         f"{_conversion(layout, column)} as {_quoted(name)}" for name, column in columns.items()
     )
-    slow = _choose_stored(layout, columns.values(), adds=stores)
-    store = _do(store_conversions(layout.names, view, slow)) + "\n" if slow else ""
+    # Two statements, so that the view keeps its stored columns if new ones can't be added.
+    slow = filter(None, _choose_stored(layout, columns.values(), adds=stores))
+    store = "".join(_do(store_conversions(layout.names, view, it)) + "\n" for it in slow)
     return (
         f"create or replace view {view}{options} as\nselect\n    {select}\n"
         f"from {rows}\nwhere document is not null;\n\n"
@@ -176,8 +177,10 @@ async def _with_stored(
     }
 
 
-def _choose_stored(layout: Layout, columns: Iterable[_Column], *, adds: bool) -> Mapping[str, str]:
-    """Return the types of the fields that are stored already, or have the most values to parse."""
+def _choose_stored(
+    layout: Layout, columns: Iterable[_Column], *, adds: bool
+) -> tuple[Mapping[str, str], Mapping[str, str]]:
+    """Return the types of the stored fields, and of those others with the most values to parse."""
     kept, parsed = dict[str, str](), Counter[tuple[str, str]]()
     for it in columns:
         count = it.forms.total() - it.forms["number"]
@@ -194,7 +197,7 @@ def _choose_stored(layout: Layout, columns: Iterable[_Column], *, adds: bool) ->
             layout.names.table,
             ", ".join(map(repr, added)),
         )
-    return kept | added
+    return kept, added
 
 
 def _best_type(field: str, forms: Counter[str]) -> str:

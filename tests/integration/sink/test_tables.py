@@ -650,3 +650,12 @@ def test_batches_skip_the_deleted_rows_that_a_report_still_needs(writer, kept):
         writer.write((key, None))
         writer.write()
     assert rows_read() - before < 4000
+
+
+def test_a_snapshot_removes_a_stray_row_whatever_its_seq(writer):
+    writer.start()
+    writer.write(("a", {}))
+    writer.query("insert into users values ('stray', '{}', 999999)")
+    writer.write("snapshot_begin", ("a", {}), ("b", {}))
+    writer.write("snapshot_end")
+    assert writer.documents == {"a": {}, "b": {}}

@@ -291,3 +291,11 @@ def test_a_column_keeps_its_field_when_another_field_wants_its_name(view_of, nam
 def test_different_ids_stay_different(view_of, ids, expected):
     connection = view_of(json.dumps({"_id": it}) for it in ids)
     assert {it["_id"] for it in _rows(connection)} == expected
+
+
+def test_stored_columns_stay_in_use_if_another_cannot_be_added(view_of):
+    connection = view_of([_DIALECTS["plain"]({"born": _DAY})])
+    _insert(connection, _DIALECTS["plain"]({"seen": _DAY}))
+    connection.execute("alter table users add mnc_timestamptz_seen int")
+    _run_view(connection)
+    assert (_converts(connection, "born"), _converts(connection, "seen")) == (False, True)
