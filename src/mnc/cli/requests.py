@@ -57,13 +57,23 @@ def unwatched(name: str, stream: str) -> CheckpointRefusedError:
     )
 
 
+def is_backfilled(state: RequestState) -> bool:
+    """Return whether a backfill is complete. Raises CheckpointRefusedError if it was cancelled."""
+    if not state.is_copying and state.stored.was_cancelled:
+        raise CheckpointRefusedError(
+            "the request was cancelled by `mnc snapshot --cancel` or `mnc forget`",
+            remedy="run the command again to publish everything",
+        )
+    return not state.is_copying
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
     """How to submit one kind of request, and how to recognise that it is complete."""
 
     store: Callable[[MongoRequests, Namespace], Awaitable[bool]]
     """Stores the request for a collection. Returns False if the collection isn't watched."""
-    is_done: Callable[[RequestState], bool] = lambda state: not state.is_copying
+    is_done: Callable[[RequestState], bool] = is_backfilled
     """Returns whether the request is complete. Raises CheckpointRefusedError if it has failed."""
     done: str = "done"
     """The word to print when the request is complete."""

@@ -8,7 +8,14 @@ import click
 
 from mnc.cli.command_settings import SETTINGS_HELP
 from mnc.cli.options import as_duration
-from mnc.cli.requests import Request, collections_argument, json_option, no_wait_option, submit
+from mnc.cli.requests import (
+    Request,
+    collections_argument,
+    is_backfilled,
+    json_option,
+    no_wait_option,
+    submit,
+)
 from mnc.errors import CheckpointRefusedError
 from mnc.mongo.checkpoints.requests import MongoRequests, RequestState
 
@@ -72,4 +79,4 @@ def _is_rewound(state: RequestState) -> bool:
     """Return whether a rewind is complete. Raises CheckpointRefusedError if it has failed."""
     if not state.is_copying and state.rewind_error:
         raise CheckpointRefusedError(state.rewind_error)
-    return not state.is_copying
+    return is_backfilled(state)

@@ -1,6 +1,7 @@
 """`mnc pause`, `mnc resume` and `mnc rewind`: what they say, and what they refuse."""
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 
 import pytest
@@ -347,3 +348,21 @@ def test_dead_letters_are_published_again(deploy, tmp_path):
     wait_until(lambda: connector.counted("dead_letters") == 0, what="none of them")
     assert deployment.run("dead-letters").stderr == "mnc: there are no dead letters\n"
     assert [it.subject.split(".")[2] for it in _stored(deployment)] == ["update", "read", "read"]
+
+
+@pytest.mark.short_timers("requests")
+@pytest.mark.parametrize("ending", [("snapshot", "--cancel"), ("forget", "--yes")], ids=" ".join)
+def test_waiting_for_a_cancelled_snapshot_fails(deploy, ending):
+    """A script would otherwise go on as if every document had been published."""
+    deployment = deploy()
+    deployment.db["users"].insert_many({"_id": number} for number in range(500))
+    deployment.start_ready()
+    with ThreadPoolExecutor(1) as thread:
+        waiter = thread.submit(deployment.run, "snapshot", "users", "--wait", "--documents-per-s=2")
+        wait_until(lambda: _stored(deployment), what="the first document")
+        assert deployment.run(*ending, "users").returncode == 0
+        cancelled = waiter.result()
+    assert (cancelled.returncode, "published" in cancelled.stdout) == (1, False)
+    assert "was cancelled" in cancelled.stderr
+    again = deployment.run("snapshot", "users", "--wait")
+    assert (again.returncode, again.stdout) == (0, "users: published 500 documents\n")
