@@ -25,9 +25,9 @@ from pymongo.read_preferences import ReadPreference
 
 from mnc.model import ALL_DATABASES, Namespace
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.connection.cursor_connection import CursorConnection, is_repeatable
 from mnc.mongo.connection.read_member import ReadMember
 from mnc.mongo.decode.decoding import Document, Events, decode, decode_reply
+from mnc.mongo.read.cursor_connection import CursorConnection, is_repeatable
 from mnc.mongo.read.event_names import EventNames
 
 _AWAIT_MS = 500
