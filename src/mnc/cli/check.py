@@ -24,9 +24,10 @@ def check(timeout_s: float, *, as_json: bool) -> int:
 
     Changes nothing on either server. On a terminal, the output is a table. Piped, each finding is a
     line of tab-separated fields: the level (ok, unknown, warning or problem), the area, the check,
-    the result and the remedy.
+    the result and any remedy.
 
     The exit code is 1 if a problem keeps `mnc serve` from working, and 2 if a setting is wrong.
+    HTTP_PORT isn't tested, because a running instance may be using it.
     """
     settings = command_settings()
     findings = [*settings_findings(settings), *trio.run(check_servers, settings, timeout_s)]
