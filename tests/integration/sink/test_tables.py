@@ -6,6 +6,7 @@ from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from random import Random
+from unittest.mock import patch
 from uuid import uuid4
 
 import psycopg
@@ -659,3 +660,14 @@ def test_a_snapshot_removes_a_stray_row_whatever_its_seq(writer):
     writer.write("snapshot_begin", ("a", {}), ("b", {}))
     writer.write("snapshot_end")
     assert writer.documents == {"a": {}, "b": {}}
+
+
+def test_a_batch_within_a_snapshot_takes_one_round_trip(writer):
+    writer.start()
+    writer.write(("same", {}), ("changed", {}), ("gone", {}))
+    writer.write("snapshot_begin")
+    with patch.object(writer._connection, "execute", wraps=writer._connection.execute) as execute:
+        writer.write(("same", {}), ("changed", {"n": 1}), ("new", {}))
+    writer.write("snapshot_end")
+    assert execute.call_count == 1
+    assert dict(writer.query("select id, seq from users")) == {"same": 1, "changed": 6, "new": 7}
