@@ -4,13 +4,13 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import trio
-from pymongo.synchronous.pool import Connection
 from tests.fakes.source import FakeSource
 from tests.fakes.values import DATABASE
 
 from mnc.encode.event import token_of
 from mnc.model import Namespace
 from mnc.mongo.read.change_stream import StartAfter, StartAt
+from mnc.mongo.read.cursor_connection import CursorConnection
 
 
 class FakeSourceHarness:
@@ -75,14 +75,13 @@ class MongoHarness:
     def note_waits(self, patch):
         """Note what MongoDB is asked for: its profiler leaves out change streams."""
         noted = []
-        send = Connection.command
+        send = CursorConnection.command
 
-        def command(connection, database, command, *args, **options):
-            if "getMore" in command:
-                noted.append(command["maxTimeMS"] / 1000)
-            return send(connection, database, command, *args, **options)
+        def command(connection, command):
+            noted.append(command["maxTimeMS"] / 1000)
+            return send(connection, command)
 
-        patch.setattr(Connection, "command", command)
+        patch.setattr(CursorConnection, "command", command)
         return noted
 
 
