@@ -1,0 +1,49 @@
+"""One timer finds the slow batches of all lanes."""
+
+import pytest
+import trio
+from tests.fakes.virtual_time import virtual_time
+from trio_util import run_and_cancelling
+
+from mnc.lane.slow_batches import SlowBatches
+
+
+class _Keeper:
+    def __init__(self):
+        self.hurried_at = []
+
+    def hurry(self):
+        self.hurried_at.append(trio.current_time())
+
+
+@virtual_time
+async def test_each_slow_batch_hurries_its_own_checkpoint_after_a_second():
+    """Whichever batch the timer was set for, and however quick the other lanes are."""
+    batches = SlowBatches()
+    quick, first, second, after_a_pause = (_Keeper() for _ in range(4))
+
+    async def store(keeper, begins_at, takes_s):
+        await trio.sleep_until(begins_at)
+        batches.begin(keeper)
+        await trio.sleep(takes_s)
+        batches.end(keeper)
+
+    async with run_and_cancelling(batches.run), trio.open_nursery() as nursery:
+        for number in range(3):
+            nursery.start_soon(store, quick, number, 0.9)
+        nursery.start_soon(store, first, 2.2, 5)
+        nursery.start_soon(store, second, 2.5, 5)
+        nursery.start_soon(store, after_a_pause, 100, 5)
+    assert quick.hurried_at == []
+    hurried_at = first.hurried_at + second.hurried_at + after_a_pause.hurried_at
+    assert hurried_at == pytest.approx([3.2, 3.5, 101])
+
+
+@virtual_time
+async def test_idle_lanes_need_no_timer():
+    batches, keeper = SlowBatches(), _Keeper()
+    async with run_and_cancelling(batches.run):
+        batches.begin(keeper)
+        batches.end(keeper)
+        await trio.sleep(5)
+        assert trio.lowlevel.current_statistics().seconds_to_next_deadline > 3600
