@@ -152,7 +152,8 @@ class Account:
             raise ValueError("an account gives back at most what it holds")
         self.held_bytes -= size_bytes
         self.budget.used_bytes -= size_bytes
-        self.budget.admit()
+        if self.budget.waiting:
+            self.budget.admit()
 
     def close(self) -> None:
         """Give back everything and wake the task that waits on this account. Idempotent."""

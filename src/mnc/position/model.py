@@ -36,7 +36,7 @@ class Position:
     """The time of the collection's last change. Read it through `known_event`."""
 
     def __post_init__(self) -> None:
-        if self.quiet_since == self.token:
+        if self.quiet_since is not None and self.quiet_since == self.token:
             object.__setattr__(self, "quiet_since", None)
         if (
             self.last_event
@@ -161,6 +161,22 @@ class Marker:
     which has read that event needs no snapshot."""
     is_released: bool = False
     """Whether the collection was dropped and released; see `mnc.position.release`."""
+
+    def moved_to(self, position: Position) -> "Marker":
+        """Return the same marker at another position."""
+        # Each batch needs one, and `dataclasses.replace` would take 2 % of a lone event's CPU.
+        return Marker(
+            position=position,
+            database=self.database,
+            connector=self.connector,
+            checkpoints_id=self.checkpoints_id,
+            generation=self.generation,
+            is_paused=self.is_paused,
+            pause_changed_at=self.pause_changed_at,
+            inherited_rewind=self.inherited_rewind,
+            began_empty=self.began_empty,
+            is_released=self.is_released,
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

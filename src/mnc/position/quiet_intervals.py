@@ -33,9 +33,9 @@ _MAX_INTERVALS: Final = 16
 def remember(known: QuietIntervals, reached: LaneProgress, until: ResumeToken) -> QuietIntervals:
     """Add the fact that nothing is left to publish after `reached` and before `until`."""
     since = reached.position.quiet_from
-    begin, end = since.cluster_time, until.cluster_time
-    if end.seconds - begin.seconds < _MIN_LENGTH_S:
+    if until.seconds - since.seconds < _MIN_LENGTH_S:
         return known
+    begin, end = since.cluster_time, until.cluster_time
     if any(_contains(it, since) and end <= it.until for it in known):
         return known
 

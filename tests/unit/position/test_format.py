@@ -136,6 +136,12 @@ def test_equality_ignores_no_field(kind):
     assert all(field.compare for field in fields(kind))
 
 
+def test_a_moved_marker_keeps_every_other_field():
+    """Otherwise the next batch would erase a field that was added to markers."""
+    marker = Marker(**{field.name: object() for field in fields(Marker)})
+    assert marker.moved_to(_QUIET) == replace(marker, position=_QUIET)
+
+
 def test_positions_with_the_same_meaning_are_equal():
     """A marker leaves out what its token implies, and a checkpoint doesn't."""
     explicit = Position(token=_EVENT, quiet_since=_EVENT, last_event=_EVENT.cluster_time)

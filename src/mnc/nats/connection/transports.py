@@ -74,6 +74,8 @@ class DirectTransport(TcpTransport):
         self.__dict__.update(connected.__dict__)
         self._client = client
         self._has_ended = False
+        self._sending: tuple[asyncio.Transport, int | None] | None = None
+        """From the first `send_some` on: the connection, and its descriptor unless it has TLS."""
         self.begun = b""
         """The beginning of a message whose rest hasn't arrived yet."""
 
@@ -92,12 +94,17 @@ class DirectTransport(TcpTransport):
 
     def send_some(self, pieces: list[bytes]) -> list[bytes]:
         """Send the first pieces without joining them, if the socket takes any; return the rest."""
-        connection = self._connection
-        is_encrypted = connection.get_extra_info("sslcontext") is not None
-        if is_encrypted or connection.is_closing() or connection.get_write_buffer_size() > 0:
+        if self._sending is None:
+            info = self._connection.get_extra_info
+            self._sending = (
+                self._connection,
+                None if info("sslcontext") else info("socket").fileno(),
+            )
+        connection, descriptor = self._sending
+        if descriptor is None or connection.is_closing() or connection.get_write_buffer_size() > 0:
             return pieces
         try:
-            sent_bytes = os.writev(connection.get_extra_info("socket").fileno(), pieces[:_IOV_MAX])
+            sent_bytes = os.writev(descriptor, pieces[:_IOV_MAX])
         except OSError:  # asyncio will wait, or report it
             return pieces
         if sent_bytes == sum(map(len, pieces)):

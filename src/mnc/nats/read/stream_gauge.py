@@ -85,8 +85,12 @@ class StreamGauge:
         """The maximum age at the last `read`; 0 if there is none."""
         self._samples = deque[_Sample]()
         """The newest sample that is older than `_INDEXED_S`, if any, and all later samples."""
-        self._published_bytes = self._published_messages = 0
+        self._published_bytes = 0
         """What this process has published since the last sample."""
+        self.messages = 0
+        """About how many messages the stream has."""
+        self.growth_bytes = 0.0
+        """How much the stream has stored since the first `read`."""
         self.markers = 0
         """The number of subjects with markers."""
         self._count_at = -math.inf if counts_markers else math.inf
@@ -119,7 +123,7 @@ class StreamGauge:
             if now - last.at > _INDEXED_S:  # what was stored in the gap may be on disk only
                 samples.clear()
         self._info = info
-        self._published_bytes = self._published_messages = 0
+        self._published_bytes, self.messages, self.growth_bytes = 0, state.messages, growth_bytes
         self.max_age_s = retention_in(info.config).max_age_s or 0
         samples.append(
             _Sample(
@@ -141,7 +145,9 @@ class StreamGauge:
     def note_published(self, size_bytes: int, *, messages: int) -> None:
         """Count what this process has stored, which the next `read` would show too late."""
         self._published_bytes += size_bytes
-        self._published_messages += messages
+        if self._samples:
+            self.messages += messages
+            self.growth_bytes += size_bytes
 
     @property
     def is_read(self) -> bool:
@@ -153,11 +159,6 @@ class StreamGauge:
         """The stream at the last `read`, which must have happened."""
         assert self._info is not None  # noqa: S101 - the caller has read it
         return self._info
-
-    @property
-    def messages(self) -> int:
-        """About how many messages the stream has."""
-        return self._samples[-1].messages + self._published_messages if self._samples else 0
 
     @property
     def room(self) -> float:
@@ -175,11 +176,6 @@ class StreamGauge:
     def is_nearly_full(self) -> bool:
         """Whether the stream is close to one of its own limits."""
         return self.room <= _SCARCE_ROOM
-
-    @property
-    def growth_bytes(self) -> float:
-        """How much the stream has stored since the first `read`."""
-        return self._samples[-1].growth_bytes + self._published_bytes if self._samples else 0
 
     @property
     def read_at(self) -> float:

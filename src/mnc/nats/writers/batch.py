@@ -24,12 +24,12 @@ UNREACHABLE_SEQ: Final = StreamSeq(2**62)
 """A sequence number that no message will ever have."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class Batch:
     """One collection's events in order, followed by its new marker; or only a marker.
 
     `expected_seq` is the fence: the stream rejects the batch unless the collection's marker has
-    this sequence number. 0 means that there is no marker.
+    this sequence number. 0 means that there is no marker. Change a batch only with `replace`.
     """
 
     events: Sequence[EncodedEvent] = ()
@@ -46,18 +46,16 @@ class Batch:
     """The sequence number of the collection's last event, if only the checkpoint still knows it."""
     supersedes_events: bool = False
     """Whether the marker takes precedence even over a stored event with a later position."""
+    size_bytes: int = field(init=False)
+    """The size of the payloads, without headers and the marker."""
+    messages: int = field(init=False)
+    """The number of messages, including the marker."""
 
-    @property
-    def size_bytes(self) -> int:
-        """The size of the payloads, without headers and the marker."""
-        return sum(map(len, map(attrgetter("payload"), self.events)))
+    def __post_init__(self) -> None:
+        self.size_bytes = sum(map(len, map(attrgetter("payload"), self.events)))
+        self.messages = len(self.events) + 1
 
     @property
     def stored_bytes(self) -> int:
         """An estimate of how much the batch adds to the stream."""
         return self.size_bytes + self.messages * _MESSAGE_OVERHEAD_BYTES
-
-    @property
-    def messages(self) -> int:
-        """The number of messages, including the marker."""
-        return len(self.events) + 1
