@@ -6,14 +6,13 @@ Raft's metrics are in `mnc.cluster`, and the metrics of stream sizes are in `str
 """
 
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, islice
 
 from prometheus_client import (
     CollectorRegistry,
     Gauge,
-    Histogram,
     Info,
     ProcessCollector,
     generate_latest,
@@ -26,6 +25,7 @@ from mnc.telemetry.exposition import (
     MAX_LINES,
     CollectionLabels,
     Family,
+    ProcessHistogram,
     collection_labels,
     in_chunks,
 )
@@ -72,7 +72,12 @@ class Metrics(CollectionMetrics):
         ProcessCollector(registry=registry)
         build = Info("mnc_build", "The running version of mnc.", registry=registry)
         build.info({"version": __version__})
-        histogram, gauge = partial(Histogram, registry=registry), partial(Gauge, registry=registry)
+        gauge = partial(Gauge, registry=registry)
+
+        def histogram(name: str, help_text: str, *, buckets: Sequence[float]) -> ProcessHistogram:
+            registry.register(made := ProcessHistogram(name, help_text, buckets))
+            return made
+
         self.batch_events = histogram(
             "mnc_batch_events", "Events per published batch.", buckets=_BATCH_BUCKETS
         )

@@ -32,9 +32,6 @@ class Stall(NamedTuple):
     """The task that took most of the time, or NO_STEP."""
 
 
-_NONE: Final = Stall(seconds=0.0, during=NO_STEP)
-
-
 class StallWatch(trio.abc.Instrument):
     """Measures stalls while it runs."""
 
@@ -49,8 +46,8 @@ class StallWatch(trio.abc.Instrument):
         self._longest_step_s = 0.0
         self._longest_task: Task | None = None
         """The task with the longest step of the current turn."""
-        self._longest_in_window = _NONE
-        self.longest = _NONE
+        self._longest_in_window_s = 0.0
+        self.longest = Stall(seconds=0.0, during=NO_STEP)
 
     async def run(self) -> None:
         """Measure until cancelled."""
@@ -77,17 +74,15 @@ class StallWatch(trio.abc.Instrument):
     def after_io_wait(self, timeout: float) -> None:
         """Measure the last turn, and how much longer than `timeout` the wait took."""
         now, ended_at = self._clock(), self._step_began_at
-        took_s = ended_at - self._turn_began_at
-        if took_s > self._longest_in_window.seconds:
-            task = self._longest_task if self._longest_step_s > took_s / 2 else None
-            self._longest_in_window = Stall(seconds=took_s, during=task.name if task else NO_STEP)
-        late_s = now - ended_at - timeout
-        if late_s > self._longest_in_window.seconds:
-            self._longest_in_window = Stall(seconds=late_s, during=NO_STEP)
+        took_s, late_s = ended_at - self._turn_began_at, now - ended_at - timeout
+        if (stall_s := max(took_s, late_s)) > self._longest_in_window_s:
+            self._longest_in_window_s = stall_s
+            if stall_s > self.longest.seconds:
+                is_step = took_s >= late_s and self._longest_step_s > took_s / 2
+                task = self._longest_task if is_step else None
+                self.longest = Stall(seconds=stall_s, during=task.name if task else NO_STEP)
         self._longest_step_s, self._longest_task = 0.0, None
         self._turn_began_at = self._step_began_at = now
         if now - self._window_began_at >= _WINDOW_S:
-            self._observe(self._longest_in_window.seconds)
-            if self._longest_in_window.seconds > self.longest.seconds:
-                self.longest = self._longest_in_window
-            self._window_began_at, self._longest_in_window = now, _NONE
+            self._observe(self._longest_in_window_s)
+            self._window_began_at, self._longest_in_window_s = now, 0.0

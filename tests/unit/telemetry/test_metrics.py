@@ -15,7 +15,7 @@ from mnc.lifecycle import Capturing, Lifecycle, Lifecycles, Starting
 from mnc.model import StreamSeq
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker, Position
-from mnc.telemetry.exposition import Family, collection_labels
+from mnc.telemetry.exposition import Family, ProcessHistogram, collection_labels
 from mnc.telemetry.lane import LaneTelemetries, LaneTelemetry
 from mnc.telemetry.metrics import Metrics
 
@@ -179,6 +179,19 @@ def _text(family):
 
 def _without_times(text):
     return re.sub(r"(_created\{.*\}) \S+", r"\1", text)
+
+
+def test_a_histogram_of_the_process_equals_that_of_the_prometheus_client():
+    theirs, ours, bounds = CollectorRegistry(), CollectorRegistry(), (0.001, 1, 4**12)
+    histogram = ProcessHistogram("mnc_a", "Spreads.", bounds)
+    ours.register(histogram)
+    for it in histogram, client.Histogram("mnc_a", "Spreads.", buckets=bounds, registry=theirs):
+        for value in _VALUES:
+            it.observe(value)
+    texts = [
+        re.sub(rb"(?m)^(mnc_a_created) .*", rb"\1", generate_latest(it)) for it in (ours, theirs)
+    ]
+    assert texts[0] == texts[1]
 
 
 def test_the_text_equals_that_of_the_prometheus_client():
