@@ -18,11 +18,11 @@ from typing import Any
 
 import click
 import trio
-from pymongo import network_layer
 
 from mnc.capture.route import Route
 from mnc.cli import run
 from mnc.mongo.read.change_stream import MongoChangeStream
+from mnc.mongo.read.get_more import GetMore
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.writers import Batch, CollectionWriter
 
@@ -81,12 +81,12 @@ def _wrap(owner: object, name: str, make: Callable[[Any], Any]) -> None:
 
 
 _received = threading.local()
-"""`at` is when the thread last got data from MongoDB."""
+"""`at` is when the thread last got data from MongoDB, and `spent_s` its CPU at its last reply."""
 
 
-def _note_data(receive_data: Any) -> Any:
+def _note_data(receive: Any) -> Any:
     def wrapped(*arguments: Any) -> Any:
-        data = receive_data(*arguments)
+        data = receive(*arguments)
         _received.at = time.monotonic()
         return data
 
@@ -94,10 +94,11 @@ def _note_data(receive_data: Any) -> Any:
 
 
 def _note_reply(next_reply: Any) -> Any:
-    def wrapped(stream: MongoChangeStream, batch_size: int) -> Any:
-        began_s = time.thread_time()
-        reply = next_reply(stream, batch_size)
-        _meter.spent_s[_READING] += time.thread_time() - began_s
+    def wrapped(stream: MongoChangeStream, *request: Any) -> Any:
+        reply = next_reply(stream, *request)
+        spent_s, _received.spent_s = getattr(_received, "spent_s", None), time.thread_time()
+        if spent_s is not None:
+            _meter.spent_s[_READING] += _received.spent_s - spent_s
         if reply.events:
             _passed["received from MongoDB"].append((len(reply.events), _received.at))
         _note("passed on by the reading thread", len(reply.events))
@@ -143,7 +144,7 @@ def _note_sending(send_now: Any) -> Any:
 @click.argument("notes", type=click.Path(dir_okay=False, path_type=Path))
 def main(notes: Path) -> None:
     """Run `mnc serve`, and write what it noted to the file NOTES at the end."""
-    _wrap(network_layer, "receive_data", _note_data)
+    _wrap(GetMore, "receive", _note_data)
     _wrap(MongoChangeStream, "_next_reply", _note_reply)
     _wrap(Route, "_put", _note_delivery)
     _wrap(CollectionWriter, "publish", _note_publishing)

@@ -75,13 +75,13 @@ class MongoHarness:
     def note_waits(self, patch):
         """Note what MongoDB is asked for: its profiler leaves out change streams."""
         noted = []
-        send = CursorConnection.command
+        send = CursorConnection.get_more
 
-        def command(connection, command):
-            noted.append(command["maxTimeMS"] / 1000)
-            return send(connection, command)
+        def get_more(connection, batch_size, await_ms):
+            noted.append(await_ms / 1000)
+            return send(connection, batch_size, await_ms)
 
-        patch.setattr(CursorConnection, "command", command)
+        patch.setattr(CursorConnection, "get_more", get_more)
         return noted
 
 

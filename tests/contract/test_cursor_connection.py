@@ -1,14 +1,24 @@
 """A cursor keeps its connection between replies, and loses nothing of what pymongo would do."""
 
+import random
 import socket
+import struct
+from collections import deque
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 from itertools import count
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from pymongo import MongoClient
-from pymongo.errors import AutoReconnect, OperationFailure
+from pymongo.errors import (
+    AutoReconnect,
+    InvalidOperation,
+    NetworkTimeout,
+    OperationFailure,
+    PyMongoError,
+)
+from pymongo.pool_options import PoolOptions
 from tests.support.servers import failing
 from tests.support.waiting import wait_until
 
@@ -28,8 +38,8 @@ class _Reading:
         (server,) = self.client._topology._servers.values()
         self.pool = server.pool
 
-    def write_and_read(self):
-        document = {"_id": next(self._ids)}
+    def write_and_read(self, **fields):
+        document = {"_id": next(self._ids), **fields}
         self.other[self.app].users.insert_one(document)
         (event,) = wait_until(lambda: list(self.cursor.get_more(9).events), what="the event")
         assert event["fullDocument"] == document
@@ -44,14 +54,20 @@ class _Reading:
         return failing(self.other, "getMore", code=code, app=self.app, mode={"times": 1}, **more)
 
 
-@pytest.fixture
-def reading(mongod, database):
+@contextmanager
+def _open(mongod, database, options=""):
     uri = mongod.database_uri(database)
-    uri += f"{'&' if '?' in uri else '?'}heartbeatFrequencyMS=600000"
+    uri += f"{'&' if '?' in uri else '?'}heartbeatFrequencyMS=600000{options}"
     connection = MongoConnection(uri, app_name=database)
     cursor = ChangeCursor(connection, database=None)
     with connection.client, MongoClient(mongod.uri) as other, closing(cursor):
         yield _Reading(connection, cursor, other)
+
+
+@pytest.fixture
+def reading(mongod, database):
+    with _open(mongod, database) as reading:
+        yield reading
 
 
 def test_the_pool_is_asked_once_per_heartbeat(reading):
@@ -115,3 +131,131 @@ def test_pymongo_learns_of_a_broken_connection(reading):
         reading.cursor.get_more(1)
     assert reading.pool.gen.get_overall() > generation
     assert reading.pool.active_sockets == 0
+
+
+# --- prefetching ---------------------------------------------------------------------------------
+
+
+def test_a_prefetched_reply_outlasts_a_heartbeat(reading):
+    """The cursor would otherwise change its connection, and skip the events of that reply."""
+    reading.cursor.prefetch(9)
+    reading.heartbeat()
+    reading.write_and_read()
+    assert not reading.cursor.has_prefetched
+
+
+def test_waiting_for_a_prefetched_reply_loses_none_of_it(reading):
+    document = {"_id": "large", "text": "x" * 1_000_000}
+    reading.other[reading.app].users.insert_one(document)
+    reading.cursor.prefetch(9)
+    for _ in range(3):
+        reading.cursor.wait()
+    (event,) = wait_until(lambda: list(reading.cursor.get_more(9).events), what="the event")
+    assert event["fullDocument"] == document
+
+
+def test_nobody_else_gets_the_prefetched_reply_of_a_closed_cursor(reading):
+    reading.cursor.prefetch(9)
+    kept = reading.cursor._kept
+    (lease,) = kept._idle
+    kept.close()
+    assert lease.connection.closed
+    assert reading.pool.active_sockets == 0
+    with pytest.raises(InvalidOperation):
+        kept.get_more(9, 1)  # another command would skip the events of the lost reply
+
+
+def test_opening_again_waits_for_the_prefetched_reply_and_discards_it(reading):
+    reading.other[reading.app].users.insert_one({"_id": "before"})
+    reading.cursor.prefetch(9)
+    (lease,) = reading.cursor._kept._idle
+    reading.cursor.open([{"$changeStream": {}}, {"$match": {"documentKey._id": {"$ne": "before"}}}])
+    assert not lease.connection.closed
+    reading.write_and_read()
+
+
+def test_a_prefetched_command_that_did_not_run_is_repeated(reading):
+    with reading.failing_once(391):
+        reading.cursor.prefetch(9)
+        reading.write_and_read()
+
+
+def test_a_prefetched_reply_says_nothing_about_the_round_trip(reading):
+    """It is there at once, so a distant server would seem near, and get too small requests."""
+    reading.cursor._quickest_s = 1000.0
+    reading.cursor.prefetch(9)
+    reading.cursor.get_more(9)
+    assert reading.cursor._quickest_s == 1000.0
+
+
+# --- reading a reply -----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("compressor", ["", "snappy", "zlib", "zstd"])
+def test_replies_of_any_size_are_read_with_each_compressor(mongod, database, compressor):
+    options = f"&compressors={compressor}" if compressor else ""
+    with _open(mongod, database, options) as reading:
+        (lease,) = reading.cursor._kept._idle
+        assert (lease.connection.compression_context is not None) == bool(compressor)
+        for size_bytes in 0, 65_000, 66_000, 5_000_000:
+            reading.write_and_read(data=random.Random(1).randbytes(size_bytes))
+
+
+def _answering(reading, pieces_of):
+    """Let the cursor receive its next reply as `pieces_of` changes it, one piece at a time."""
+    (lease,) = reading.cursor._kept._idle
+    reading.cursor.prefetch(9)
+    real = lease.connection.conn.get_conn
+    real.settimeout(30)
+    (length,) = struct.unpack("<i", real.recv(4, socket.MSG_PEEK))
+    pieces = deque(pieces_of(real.recv(length)))
+
+    def recv_into(buffer):
+        piece = pieces.popleft() if pieces else b""
+        if rest := piece[len(buffer) :]:
+            pieces.appendleft(rest)
+        buffer[: len(piece)] = piece[: len(buffer)]
+        return len(piece) - len(rest)
+
+    fake = Mock(wraps=real, recv=lambda _: pieces.popleft(), recv_into=recv_into)
+    return patch.object(lease.connection.conn, "conn", fake)
+
+
+@pytest.mark.parametrize("first_bytes", [1, 15, 16, 17, 100])
+def test_a_reply_may_arrive_in_pieces(reading, first_bytes):
+    with _answering(reading, lambda it: (it[:first_bytes], it[first_bytes:-1], it[-1:])):
+        assert reading.cursor.get_more(9).token["_data"]
+    reading.write_and_read()
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda it: it[:8] + b"\xff\xff\xff\x7f" + it[12:],
+        lambda it: b"\xff\xff\xff\x7f" + it[4:],
+        lambda it: it[:12] + b"\x01\x00\x00\x00" + it[16:],
+        lambda it: it + b"more",
+        lambda it: it[:-1],
+        lambda _: b"",
+    ],
+    ids=["another request", "huge", "another operation", "too long", "cut off", "missing"],
+)
+def test_a_damaged_reply_is_an_error_and_ends_its_connection(reading, damage):
+    (lease,) = reading.cursor._kept._idle
+    with _answering(reading, lambda it: [damage(it)]), pytest.raises(PyMongoError):
+        reading.cursor.get_more(9)
+    assert lease.connection.closed
+
+
+def test_the_socket_timeout_ends_the_wait(reading):
+    """Behind a load balancer, nothing else notices that a mongos has stopped answering."""
+    with patch.object(PoolOptions, "socket_timeout", 0.1), pytest.raises(NetworkTimeout):
+        wait_until(lambda: not reading.cursor.get_more(9, await_ms=20_000), what="the timeout")
+
+
+def test_pymongo_can_interrupt_the_wait(reading):
+    """It does so when its monitor has lost the server."""
+    (lease,) = reading.cursor._kept._idle
+    lease.connection.cancel_context.cancel()
+    with pytest.raises(AutoReconnect, match="cancelled"):
+        wait_until(lambda: not reading.cursor.get_more(9, await_ms=20_000), what="the error")

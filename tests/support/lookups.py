@@ -19,7 +19,7 @@ from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.read import document_lookup, update_lookup
 from mnc.mongo.read.change_stream import MongoChangeSource, StartAt
 from mnc.mongo.read.cursor import RAW, ChangeCursor
-from mnc.mongo.read.cursor_connection import CursorConnection
+from mnc.mongo.read.get_more import GetMore
 from mnc.mongo.read.lookup_choice import LookupChoice, Workload
 
 BULK, SERVER = "default", "updateLookup"
@@ -43,6 +43,9 @@ class _AlwaysBulk(LookupChoice):
     def __init__(self):
         super().__init__()
         self.is_bulk = True
+
+    def is_unaffected_by(self, _events):
+        return False
 
     def note(self, _workload):
         self.is_bulk = True
@@ -99,15 +102,15 @@ def now(database):
 
 async def read(uri, collections, start, *, count, is_forced=True, batch_size=300, **options):
     """Read `count` events from the time `start` on. `is_forced` begins with bulk lookups."""
-    reading, send, exchange = Reading(), Connection.command, CursorConnection._exchange
+    reading, send, send_get_more = Reading(), Connection.command, GetMore.send
 
     def noting(connection, database, command, *args, **kwargs):
         reading.commands.append({**command, "port": connection.address[1]})
         return send(connection, database, command, *args, **kwargs)
 
-    def noting_get_more(kept, connection, command):
-        reading.commands.append({**command, "port": connection.address[1]})
-        return exchange(kept, connection, command)
+    def noting_get_more(command, connection, *limits):
+        reading.commands.append({"getMore": limits, "port": connection.address[1]})
+        return send_get_more(command, connection, *limits)
 
     connection = MongoConnection(uri, app_name="lookups")
     source = MongoChangeSource(connection, options=CaptureOptions(**options))
@@ -117,7 +120,7 @@ async def read(uri, collections, start, *, count, is_forced=True, batch_size=300
         nearby(),
         patch.object(document_lookup, "_EXPLAIN_S", _TIMEOUT_S),
         patch.object(Connection, "command", noting),
-        patch.object(CursorConnection, "_exchange", noting_get_more),
+        patch.object(GetMore, "send", noting_get_more),
         always_bulk() if is_forced else nullcontext(),
     ):
         at = StartAt(ClusterTime(start.time, start.inc))

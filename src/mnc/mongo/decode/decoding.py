@@ -37,7 +37,6 @@ from mnc.mongo.decode.incremental_decoder import (
     TYPE_NAMES,
     IncrementalDecoder,
     Span,
-    as_document,
     decode_at_once,
     decode_run,
     elements,
@@ -65,7 +64,9 @@ at least 100 µs."""
 
 _TYPE_NAME = re.compile(rb"\$(?:%b)\x00" % "|".join(name[1:] for name in TYPE_NAMES).encode())
 
-_CURSOR: Final = b"\x03cursor\x00"
+_LEADING_BATCH: Final = re.compile(rb"....\x03cursor\0....\x04(\w+)\0", re.DOTALL)
+"""Matches a reply that begins with its batch of documents, as those of a mongod do."""
+
 _FULL_DOCUMENT: Final = b"\x03fullDocument\x00"
 _WRAPPER_BYTES: Final = 7
 """The size of a document without the value of its only field, whose name is empty."""
@@ -165,26 +166,31 @@ class Events:
 class Reply(NamedTuple):
     """The server's reply to a query or to `getMore`."""
 
-    cursor: Document
-    """The fields about the cursor, without the documents."""
+    fields: Document
+    """The reply, in which the batch is empty."""
     events: Events
     """The batch: change events, or the documents of a collection."""
 
 
 def decode_reply(raw: bytes, *, batch: bytes = b"nextBatch") -> Reply:
     """Split a reply into its `batch` of documents and the rest. Raises BSONError for other data."""
+    cursor, documents = _find_batch(raw, batch)
+    rest = bytearray(raw[: documents.begin] + raw[documents.end :])
+    for at in 0, cursor - _INT32.size, documents.begin - _INT32.size:  # the enclosing lengths
+        (length,) = _INT32.unpack_from(raw, at)
+        _INT32.pack_into(rest, at, max(length - len(raw) + len(rest), 0))
+    return Reply(decode(bytes(rest)), Events(raw, documents))
+
+
+def _find_batch(raw: bytes, name: bytes) -> tuple[int, Span]:
+    """Return the offset of the first element in a reply's `cursor`, and the span of its batch."""
+    if (head := _LEADING_BATCH.match(raw)) and head[1] == name:  # a search takes 2 % of an event
+        begin = head.end() + _INT32.size
+        end = head.end() + int.from_bytes(raw[head.end() : begin], "little") - 1
+        if begin <= end < len(raw):
+            return head.start(1) - 1, Span(begin, end)
     _, cursor = find_container(raw, b"cursor")
-    element, documents = find_container(raw, batch, cursor)
-    rest = raw[cursor.begin : element.begin] + raw[element.end : cursor.end]
-    return Reply(decode(as_document(rest)), Events(raw, documents))
-
-
-def decode_envelope(raw: bytes) -> Document:
-    """Decode a reply's outcome and cluster time, and skip a leading `cursor`. Raises BSONError."""
-    if not raw.startswith(_CURSOR, _INT32.size):
-        return decode(raw)
-    begin = _INT32.size + len(_CURSOR)
-    return decode(as_document(raw[begin + _INT32.unpack_from(raw, begin)[0] : -1]))
+    return cursor.begin, find_container(raw, name, cursor)[1]
 
 
 def decode(raw: bytes) -> Document:

@@ -5,6 +5,7 @@
 | `change_stream` | change streams; the modules up to `unreadable_events` serve it |
 | `cursor` | a change stream's cursor, one reply at a time |
 | `cursor_connection` | the connection that a cursor keeps between replies |
+| `get_more` | the command `getMore` on that connection |
 | `name_filter` | the server-side filter on collection names |
 | `event_names` | events that name a collection which the filter didn't select |
 | `lookup_choice` | whether MongoDB or `mnc` looks up the documents of updates |

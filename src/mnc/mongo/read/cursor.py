@@ -6,12 +6,11 @@ Replies stay raw BSON, and their events are decoded later (`mnc.mongo.decode.dec
 """
 
 import time
-from collections.abc import Collection, Mapping, Sequence
-from concurrent.futures import Future, wait
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from math import inf
-from threading import Lock, Thread
+from threading import Lock
 from typing import Any, cast
 
 import bson
@@ -26,7 +25,7 @@ from pymongo.read_preferences import ReadPreference
 from mnc.model import ALL_DATABASES, Namespace
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.connection.read_member import ReadMember
-from mnc.mongo.decode.decoding import Document, Events, decode, decode_reply
+from mnc.mongo.decode.decoding import Document, Events, Reply, decode, decode_reply
 from mnc.mongo.read.cursor_connection import CursorConnection, is_repeatable
 from mnc.mongo.read.event_names import EventNames
 
@@ -58,7 +57,7 @@ UTF-8."""
 Stage = Mapping[str, object]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class CursorReply:
     """The server's reply to `getMore`."""
 
@@ -105,7 +104,6 @@ class ChangeCursor:
         self._collection = ""
         self._kept: CursorConnection | None = None
         """The connection of the open cursor."""
-        self._prefetched: Future[CursorReply] | None = None
         self._quickest_s = inf
         """The duration of the quickest command so far."""
 
@@ -138,39 +136,35 @@ class ChangeCursor:
 
         After `prefetch`, this returns the result of that call instead, whatever the arguments.
         """
-        prefetched, self._prefetched = self._prefetched, None
-        return prefetched.result() if prefetched else self._get_more(batch_size, await_ms)
-
-    def prefetch(self, batch_size: int) -> None:
-        """Send the next `getMore` from another thread. Opening the cursor again discards it."""
-        prefetched = self._prefetched = Future[CursorReply]()
-
-        def fetch() -> None:
-            try:
-                prefetched.set_result(self._get_more(batch_size, _AWAIT_MS))
-            except Exception as error:  # noqa: BLE001 - `get_more` raises it
-                prefetched.set_exception(error)
-
-        # Not an executor, whose threads would keep the process from exiting while MongoDB hangs.
-        Thread(target=fetch, name="prefetch", daemon=True).start()
-
-    def _get_more(self, batch_size: int, await_ms: int) -> CursorReply:
-        raw = self._command(
-            {
-                "getMore": bson.Int64(self._id),
-                "collection": self._collection,
-                "batchSize": batch_size,
-                "maxTimeMS": await_ms,
-            }
-        )
-        cursor, events = decode_reply(raw)
+        fields, events = self._get_more(batch_size, await_ms)
+        cursor = fields["cursor"]
         self._id = cursor["id"]
         return CursorReply(
             events=self._names.corrected(events),
             token=cursor["postBatchResumeToken"],
-            size_bytes=len(raw),
+            size_bytes=len(events.raw),
             is_last=self._id == 0,
         )
+
+    @property
+    def has_prefetched(self) -> bool:
+        """Whether the next `get_more` returns the result of `prefetch`."""
+        kept = self._kept
+        return kept is not None and kept.has_prefetched
+
+    def prefetch(self, batch_size: int) -> None:
+        """Send the next `getMore` now. Opening the cursor again discards its reply."""
+        if (kept := self._kept) is not None:
+            try:
+                kept.prefetch(batch_size, _AWAIT_MS)
+            except Exception:
+                with self._explaining():
+                    raise
+
+    def wait(self) -> None:
+        """After `prefetch`, wait up to half a second until the reply begins to arrive."""
+        if (kept := self._kept) is not None:
+            kept.wait()
 
     def leave(self) -> None:
         """Close the cursor if the server can be reached, and keep the session."""
@@ -203,9 +197,9 @@ class ChangeCursor:
         self, pipeline: Sequence[Stage], *, batch_size: int, **options: object
     ) -> Document:
         """Open the cursor in place of the previous one, and return the whole reply."""
-        if (prefetched := self._prefetched) is not None:
-            self._prefetched = None
-            wait([prefetched])  # a session allows one command at a time
+        if (kept := self._kept) is not None and kept.has_prefetched:
+            with suppress(PyMongoError):  # a session allows one command at a time
+                kept.get_more(batch_size, _AWAIT_MS)
         self.leave()
         if self._has_all_databases:
             first, *others = pipeline
@@ -222,34 +216,48 @@ class ChangeCursor:
         self._id = reply["cursor"]["id"]
         self._collection = reply["cursor"]["ns"].partition(".")[2]
         if self._session is not None:
-            self._kept = CursorConnection(self._session, self._database, self._member)
+            self._kept = CursorConnection(self._session, self._database, self._member, self._named)
         return reply
+
+    @property
+    def _named(self) -> Document:
+        """The fields that name the cursor in `getMore`."""
+        return {"getMore": bson.Int64(self._id), "collection": self._collection}
+
+    def _get_more(self, batch_size: int, await_ms: int) -> Reply:
+        if (kept := self._kept) is not None:
+            began_at = -inf if kept.has_prefetched else time.monotonic()  # -inf: not a round trip
+            try:
+                reply = kept.get_more(batch_size, await_ms)
+            except Exception as error:
+                if not (isinstance(error, PyMongoError) and is_repeatable(error)):
+                    with self._explaining():
+                        raise
+            else:
+                self._quickest_s = min(self._quickest_s, time.monotonic() - began_at)
+                return reply
+        command = {**self._named, "batchSize": batch_size, "maxTimeMS": await_ms}
+        return decode_reply(self._command(command))
 
     def _command(self, command: Document) -> bytes:
         if self._session is None:
             self._client = self._connection.client
+        with self._explaining():
+            # pymongo would end an implicit session after `aggregate`, and the server would then
+            # reject `getMore`.
+            session = self._session = self._session or self._connection.start_session()
+            began_at = time.monotonic()
+            reply = session.client[self._database].command(
+                command, codec_options=RAW, session=session, read_preference=self._member
+            )
+            self._quickest_s = min(self._quickest_s, time.monotonic() - began_at)
+            return reply.raw
+
+    @contextmanager
+    def _explaining(self) -> Iterator[None]:
         try:
             with self._connection.explaining(self._client):
-                # pymongo would end an implicit session after `aggregate`, and the server would then
-                # reject `getMore`.
-                if self._session is None:
-                    self._session = self._connection.start_session()
-                began_at = time.monotonic()
-                reply = self._send(command, self._session)
-                self._quickest_s = min(self._quickest_s, time.monotonic() - began_at)
-                return reply
+                yield
         except ConfigurationError:  # the connection lacks sessions; see `renew_connections`
             self._connection.renew_connections()
             raise
-
-    def _send(self, command: Document, session: ClientSession) -> bytes:
-        if (kept := self._kept) is not None:
-            try:
-                return kept.command(command)
-            except PyMongoError as error:
-                if not is_repeatable(error):
-                    raise
-        database = session.client[self._database]
-        return database.command(
-            command, codec_options=RAW, session=session, read_preference=self._member
-        ).raw

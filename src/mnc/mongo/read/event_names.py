@@ -11,6 +11,7 @@ selected is corrected. If that doesn't explain the event, reading fails rather t
 
 import re
 from collections.abc import Collection, Mapping
+from itertools import starmap
 from typing import Any, Final
 
 import bson
@@ -46,14 +47,14 @@ class EventNames:
     def corrected(self, events: Events) -> Events:
         """Return the events with the right names. Raises ExplainedError for an unknown name."""
         found = _NS.findall(events.raw)
-        if len(found) >= len(events) and all(self._is_usual(*it) for it in set(found)):
+        if len(found) >= len(events) and all(starmap(self._is_usual, set(found))):
             return events
         raws = events.raws()
         corrected = list(map(self._corrected, raws))
         return events if corrected == raws else Events.of(corrected)
 
-    def _is_usual(self, *names: bytes) -> bool:
-        database, collection = (it.decode(errors="replace") for it in names)
+    def _is_usual(self, db: bytes, coll: bytes) -> bool:
+        database, collection = db.decode(errors="replace"), coll.decode(errors="replace")
         return self._has(database, collection) if self._databases else not _PREFIX.match(database)
 
     def _has(self, database: str, collection: str | None) -> bool:

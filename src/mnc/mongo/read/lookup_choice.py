@@ -73,6 +73,10 @@ class LookupChoice:
         """Negative after a failed bulk lookup, until the penalty is paid off."""
         self._penalty_s = 0.0
 
+    def is_unaffected_by(self, events: int) -> bool:
+        """Return whether `note` would change nothing for a reply with so many events."""
+        return events <= 1 and self._balance_s <= 0 and not self.is_bulk
+
     def note(self, workload: Workload) -> None:
         """Update the balance and the choice after a non-empty reply, with either kind of lookup."""
         if not workload.updates and workload.events >= _BACKLOG_EVENTS:

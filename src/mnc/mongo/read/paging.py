@@ -64,7 +64,8 @@ def read_all_bson(
     If the result has several pages, the command runs twice.
     """
     raw = database.command(dict(command), codec_options=RAW, read_preference=member).raw
-    cursor, documents = decode_reply(raw, batch=b"firstBatch")
+    fields, documents = decode_reply(raw, batch=b"firstBatch")
+    cursor = fields["cursor"]
     if cursor["id"]:
         collection = cursor["ns"].partition(".")[2]
         kill = {"killCursors": collection, "cursors": [bson.Int64(cursor["id"])]}

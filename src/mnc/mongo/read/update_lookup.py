@@ -104,6 +104,8 @@ class UpdateLookup:
 
     def observe(self, reply: CursorReply, *, round_trip_s: float) -> None:
         """Update `choice` after a reply for which MongoDB has looked up the documents."""
+        if self.choice.is_unaffected_by(len(reply.events)):
+            return
         if not (self.is_possible and reply.events and isinstance(reply.events, Events)):
             return
         raw = reply.events.raw

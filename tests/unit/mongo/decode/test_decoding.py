@@ -41,11 +41,21 @@ def test_events_equal_those_of_the_reply(events):
     """They have the same order and values as if bson decoded the reply at once."""
     raw = _reply(events)
     reply = decode_reply(raw)
-    assert reply.cursor == {"postBatchResumeToken": _TOKEN, "id": 7, "ns": "test.$cmd"}
+    assert reply.fields == decode(_reply([]))
     assert len(reply.events) == len(events)
     decoded = list(reply.events)
     assert repr(decoded) == repr(decode(raw)["cursor"]["nextBatch"])
     assert {type(event) for event in decoded} <= {dict}
+
+
+@pytest.mark.parametrize("before", [{}, {"ok": 1.0}])
+@pytest.mark.parametrize("in_cursor", [{}, {"id": 7}, {"otherBatch": [{"a": 1}]}])
+def test_the_batch_may_be_anywhere_in_a_reply(before, in_cursor):
+    def reply(events):
+        return {**before, "cursor": {**in_cursor, "nextBatch": events, "ns": "a.b"}, "last": 1}
+
+    fields, events = decode_reply(bson.encode(reply([{"_id": 1}, {"_id": 2}])))
+    assert (fields, list(events)) == (reply([]), [{"_id": 1}, {"_id": 2}])
 
 
 @pytest.mark.parametrize(

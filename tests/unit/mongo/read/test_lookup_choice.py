@@ -70,3 +70,17 @@ def test_a_lookup_that_keeps_failing_is_rarely_tried_but_never_given_up():
 def test_many_round_trips_are_worse_than_reading_again():
     assert Workload(events=500, updates=500, commands=50, round_trip_s=0.05).is_prohibitive
     assert not _LONE._replace(round_trip_s=0.05).is_prohibitive
+
+
+@pytest.mark.parametrize("is_sharded", [False, True])
+def test_a_reply_is_only_skipped_if_it_changes_nothing(is_sharded):
+    """Lone updates have to end bulk lookups, and cost nothing afterwards."""
+    choice, lone = LookupChoice(), _LONE._replace(is_sharded=is_sharded, round_trip_s=0.0005)
+    skipped = []
+    for workload in [lone, _BACKLOG, *200 * [lone]]:
+        before = dict(vars(choice))
+        skipped.append(choice.is_unaffected_by(workload.events))
+        choice.note(workload)
+        assert not skipped[-1] or vars(choice) == before
+    assert skipped[0]
+    assert skipped[-1]

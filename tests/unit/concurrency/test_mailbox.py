@@ -1,0 +1,39 @@
+"""A task receives what a thread puts into a mailbox."""
+
+import os
+from contextlib import closing
+
+import pytest
+import trio
+
+from mnc.concurrency.mailbox import Mailbox
+
+
+async def test_items_from_a_thread_arrive_once_and_in_order():
+    with closing(Mailbox()) as mailbox, trio.fail_after(10):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(trio.to_thread.run_sync, lambda: [*map(mailbox.put, range(300))])
+            assert [await mailbox.get() for _ in range(300)] == list(range(300))
+
+
+async def test_a_cancelled_wait_takes_nothing():
+    with closing(Mailbox()) as mailbox, trio.fail_after(10):
+        mailbox.put("reply")
+        with trio.move_on_after(0) as scope:
+            await mailbox.get()
+        assert scope.cancelled_caught
+        assert await mailbox.get() == "reply"
+
+
+async def test_a_late_thread_writes_to_nobody_after_the_close():
+    """The next file or socket gets the number of the closed pipe."""
+    mailbox = Mailbox()
+    mailbox.close()
+    readable, writable = os.pipe2(os.O_NONBLOCK)
+    try:
+        mailbox.put("reply")
+        with pytest.raises(BlockingIOError):
+            os.read(readable, 1)
+    finally:
+        os.close(readable)
+        os.close(writable)
