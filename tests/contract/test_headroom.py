@@ -1,6 +1,7 @@
 """Close to an account's storage limit, a stream with one replica gets no atomic batches."""
 
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 import trio
@@ -61,8 +62,8 @@ async def test_the_size_of_a_batch_counts_against_the_room(limited):
     """Between two readings of the account, batches could otherwise fill the reserve unnoticed."""
     harness = await limited("9MB")  # 1 MB more than the reserve
     batch = batch_of(harness, 1, 2, 3)
-    batch.events[:] = [it._replace(payload=it.payload.ljust(500_000)) for it in batch.events]
-    await harness.port.publish(batch)
+    events = [it._replace(payload=it.payload.ljust(500_000)) for it in batch.events]
+    await harness.port.publish(replace(batch, events=events))
     assert ["Nats-Batch-Id" in it for it in await _headers(harness)] == [False] * 4
 
 
