@@ -95,7 +95,7 @@ async def connect(nursery):
         return OwnedStream(
             session,
             subjects=subjects_with(stream, template),
-            ack_timeout_s=_DENIED_S,
+            ack_timeout_s=_DENIED_S if "@" in url else _ACK_TIMEOUT_S,  # only a user is denied
             require_fencing=require_fencing,
         )
 

@@ -33,8 +33,12 @@ _VARYING = re.compile(
 )
 """Times, versions, owners, sizes and lags. Counts must match."""
 
+_PROGRESS = re.compile(r"^mnc: \w+: (read the stream|compared|rechecked|waiting)\b.*", re.MULTILINE)
+"""What `mnc verify` prints in between if it takes more than a second."""
+
 
 def _normalised(text):
+    text = _PROGRESS.sub("", text)
     lines = (" ".join(line.split()) for line in _VARYING.sub("#", text).splitlines())
     return "".join(f"{line}\n" for line in lines if line)
 
