@@ -169,7 +169,8 @@ SHARDS_STALLED = Reason(
 MEMBER_STALLED = Reason(
     "MongoDB's change stream has stalled, while the cluster time advances",
     "rs.status() shows members that are down or behind, and db.currentOp() whether the change "
-    "stream is searching a long oplog; no event is lost",
+    "stream is searching a long oplog; if neither applies, a proxy may hold its connection, so "
+    "restart mnc; no event is lost",
 )
 _WRONG_LOGIN = Reason(
     "MongoDB rejects the user or the password in MONGO_URI",
