@@ -164,7 +164,7 @@ class Marker:
 
     def moved_to(self, position: Position) -> "Marker":
         """Return the same marker at another position."""
-        # Each batch needs one, and `dataclasses.replace` would take 2 % of a lone event's CPU.
+        # Each batch needs one, and `dataclasses.replace` would inspect every field each time.
         return Marker(
             position=position,
             database=self.database,

@@ -1,7 +1,7 @@
 """Export all metrics, and define those of the process. Users' dashboards and alerts rely on them.
 
 Metrics with a series per collection are in `collection_metrics.py`, and use `exposition.Family`;
-the others use prometheus-client.
+the others are in prometheus-client's registry.
 Raft's metrics are in `mnc.cluster`, and the metrics of stream sizes are in `stream_metrics.py`.
 """
 

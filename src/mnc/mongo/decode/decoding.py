@@ -184,7 +184,7 @@ def decode_reply(raw: bytes, *, batch: bytes = b"nextBatch") -> Reply:
 
 def _find_batch(raw: bytes, name: bytes) -> tuple[int, Span]:
     """Return the offset of the first element in a reply's `cursor`, and the span of its batch."""
-    if (head := _LEADING_BATCH.match(raw)) and head[1] == name:  # a search takes 2 % of an event
+    if (head := _LEADING_BATCH.match(raw)) and head[1] == name:  # spares the search below
         begin = head.end() + _INT32.size
         end = head.end() + int.from_bytes(raw[head.end() : begin], "little") - 1
         if begin <= end < len(raw):

@@ -157,7 +157,7 @@ class ChangeCursor:
         if (kept := self._kept) is not None:
             try:
                 kept.prefetch(batch_size, _AWAIT_MS)
-            except Exception:
+            except Exception:  # a new connection logs in, which may fail with any error
                 with self._explaining():
                     raise
 
