@@ -1,7 +1,6 @@
 """Virtual time: a test's hours pass in an instant, and a test that hangs fails at once."""
 
 import random
-import sys
 from functools import wraps
 from itertools import count
 from unittest.mock import patch
@@ -9,8 +8,6 @@ from unittest.mock import patch
 import trio
 from trio._core import _run  # to seed it: there is no public way
 from trio.testing import MockClock
-
-from mnc.concurrency import offload
 
 BEGIN_S = 1_700_000_000
 """The Unix time at which virtual time begins."""
@@ -24,12 +21,17 @@ def unix_time():
     return BEGIN_S + trio.current_time()
 
 
+async def _run_inline(function, *args, **_):
+    await trio.lowlevel.checkpoint()
+    return function(*args)
+
+
 def run_in_virtual_time(function, *args, **kwargs):
     """Run `function` with a clock that jumps to the next deadline whenever every task waits.
 
     Tasks that can run at the same time do so in an order that is random, and always the same.
     A `random.Random()` without a seed repeats too, so the jitter of every backoff does.
-    Nothing is encoded in a thread: virtual time doesn't wait for threads.
+    `trio.to_thread` uses no thread: the clock would run on for as long as the thread takes.
     """
     _run._r.seed(0)
     in_order = patch.object(_run, "_ALLOW_DETERMINISTIC_SCHEDULING", True)  # not that of addresses
@@ -45,7 +47,7 @@ def run_in_virtual_time(function, *args, **kwargs):
     with (
         in_order,
         patch.object(random.Random, "seed", seed_repeatably),
-        patch.object(offload, "_INLINE_BYTES", sys.maxsize),
+        patch.object(trio.to_thread, "run_sync", _run_inline),
     ):
         return trio.run(bounded, clock=MockClock(autojump_threshold=0))
 
