@@ -1,10 +1,11 @@
 """A size limit that fits the storage once is enough for a stream and its large payloads."""
 
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 
 import pytest
 import trio
-from tests.support.nats_cluster import NatsCluster
+from tests.support.nats_cluster import NODES, NatsCluster
 from tests.support.servers import OLD_SERVERS
 
 from mnc.config import Retention
@@ -158,17 +159,53 @@ async def test_a_declared_stream_keeps_its_limit(start_own_nats):
         assert (await world.limits_mib())[0] == 18
 
 
+async def _start_cluster(start_own_nats):
+    def start(*args, extra_config, **options):
+        return start_own_nats(*args, extra_config=f"{extra_config}\n{_VOLUME}", **options)
+
+    return await trio.to_thread.run_sync(NatsCluster, start)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("replicas", [3, 1])
 async def test_replicas_share_their_storage_too(start_own_nats, replicas):
     """With one replica, there is room for two full limits. With three, they have to share."""
-
-    def start(*args, extra_config, **options):
-        return start_own_nats(*args, extra_config=f"{extra_config}\n{_VOLUME}", **options)
-
-    async with _connected(await trio.to_thread.run_sync(NatsCluster, start)) as world:
+    async with _connected(await _start_cluster(start_own_nats)) as world:
         await world.start(20, replicas=replicas)
         await world.put(3)
         assert await world.start(20, replicas=3) == []
         await world.put(5)
         assert sum(await world.limits_mib()) == 20
+
+
+@pytest.mark.slow
+async def test_the_bucket_can_grow_while_it_gets_replicas(start_own_nats, monkeypatch):
+    """A replica that is created with a rejected limit would block all updates on its server."""
+    cluster = await _start_cluster(start_own_nats)
+    update = StreamApi.update
+
+    async def reject_late(api, config):
+        try:
+            return await update(api, config)
+        except StreamFullError:
+            if config.max_bytes < 20 * _MIB:  # the meta leader itself rejects the full limit
+                await trio.sleep(1)  # so that the replicas are created before the next attempt
+            raise
+
+    async with _connected(cluster) as world:
+        await world.start(20, replicas=3)
+        await world.put(1)
+        bucket = world.bucket
+        for home in NODES[:2]:  # the meta leader would reject the limit in time
+            await trio.to_thread.run_sync(cluster.lead, bucket.stream, home)
+            await trio.to_thread.run_sync(partial(cluster.scale, bucket.stream, replicas=1))
+            await trio.sleep(2)  # until the servers have reported the free room
+            config = (await bucket.info()).config
+            found = await bucket.update(config.with_fields(num_replicas=3))
+            with monkeypatch.context() as patch:
+                patch.setattr(StreamApi, "update", reject_late)
+                await storage_of(world.stream).fit_bucket(
+                    found.config, found, added_bytes=config.max_bytes
+                )
+            await trio.to_thread.run_sync(cluster.wait_replicated, bucket.stream)
+            assert sum(await world.limits_mib()) == 20

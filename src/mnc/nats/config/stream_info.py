@@ -214,18 +214,27 @@ class ClusterInfo:
     replicas: Sequence[str] = ()
     """The servers with a copy, except for the one that answered."""
     raft_group: str | None = None
+    pending_replicas: Sequence[str] = ()
+    """The servers that are chosen for a copy, but not yet assigned. Since nats-server 2.15."""
 
     @classmethod
     def in_reply(cls, reply: _Json) -> Self:
         """Parse the `cluster` of any answer, which may have none."""
         if (fields := reply.get("cluster")) is None:
             return cls()
+
+        def replicas_in(group: _Json) -> tuple[str, ...]:
+            return tuple(it["name"] for it in group.get("replicas") or ())
+
+        leader, replicas = fields.get("leader"), replicas_in(fields)
+        desired = replicas_in(fields.get("desired") or {})
         return cls(
             name=fields.get("name"),
-            leader=fields.get("leader"),
-            is_leaderless=not fields.get("leader"),
-            replicas=tuple(it["name"] for it in fields.get("replicas") or ()),
+            leader=leader,
+            is_leaderless=not leader,
+            replicas=replicas,
             raft_group=fields.get("raft_group"),
+            pending_replicas=tuple(it for it in desired if it != leader and it not in replicas),
         )
 
     @property

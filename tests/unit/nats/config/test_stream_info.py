@@ -92,6 +92,20 @@ def test_the_last_sequence_number_has_no_default():
 
 
 @pytest.mark.parametrize(
+    ("cluster", "pending"),
+    [
+        ({"replicas": [{"name": "a"}]}, ("b", "c")),
+        ({"leader": "a"}, ("b", "c")),
+        ({"leader": "a", "replicas": [{"name": "b"}, {"name": "c"}, {"name": "d"}]}, ()),
+    ],
+)
+def test_a_desired_replica_is_pending_until_it_is_assigned(cluster, pending):
+    desired = {"replicas": [{"name": it} for it in "abc"]}
+    reply = {"cluster": cluster | {"desired": desired}}
+    assert ClusterInfo.in_reply(reply).pending_replicas == pending
+
+
+@pytest.mark.parametrize(
     ("reply", "is_leaderless", "is_from_leader"),
     [
         ({}, False, True),
