@@ -1,0 +1,59 @@
+"""No size limit is requested while a stream or its payload bucket has pending replicas."""
+
+import pytest
+import trio
+from tests.fakes.stream_info import info_with
+from tests.fakes.virtual_time import virtual_time
+
+from mnc.errors import SinkUnavailableError
+from mnc.nats.setup.shared_storage import SharedStorage
+
+_LIMIT_BYTES = 2**20
+
+
+class _Stream:
+    """A stream whose second replica is pending until `assigned_at`."""
+
+    def __init__(self, name, *, assigned_at=0.0, max_bytes=_LIMIT_BYTES):
+        self.stream = name
+        self.updated_at = None
+        self._config = {"name": name, "max_bytes": max_bytes}
+        self._assigned_at = assigned_at
+
+    async def info(self):
+        cluster = {"name": "c", "leader": "a"}
+        if trio.current_time() < self._assigned_at:
+            cluster["desired"] = {"replicas": [{"name": "a"}, {"name": "b"}]}
+        return info_with(self._config, cluster=cluster)
+
+    async def update(self, config):
+        self.updated_at = trio.current_time()
+        return info_with(config.fields)
+
+
+async def _raise_limit(fit, stream):
+    found = await stream.info()
+    await fit(found.config.with_fields(max_bytes=2 * _LIMIT_BYTES), found)
+
+
+@pytest.mark.parametrize(("stream_at", "bucket_at"), [(2, 0), (0, 2), (1, 2)])
+@virtual_time
+async def test_the_bucket_waits_for_its_own_replicas_and_the_streams(stream_at, bucket_at):
+    stream, bucket = _Stream("cs", assigned_at=stream_at), _Stream("OBJ", assigned_at=bucket_at)
+    await _raise_limit(SharedStorage(stream=stream, bucket=bucket).fit_bucket, bucket)
+    assert 2 <= bucket.updated_at < 2.5
+
+
+@virtual_time
+async def test_a_replica_that_stays_pending_is_an_error():
+    stream = _Stream("cs", assigned_at=3600)
+    with pytest.raises(SinkUnavailableError, match="waiting for its new replicas"):
+        await _raise_limit(SharedStorage(stream=stream, bucket=_Stream("OBJ")).fit_stream, stream)
+    assert stream.updated_at is None
+
+
+@virtual_time
+async def test_the_replicas_of_a_stream_without_a_limit_delay_nothing():
+    stream, bucket = _Stream("cs", assigned_at=3600, max_bytes=-1), _Stream("OBJ")
+    await _raise_limit(SharedStorage(stream=stream, bucket=bucket).fit_bucket, bucket)
+    assert bucket.updated_at == 0
