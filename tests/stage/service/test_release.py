@@ -722,9 +722,7 @@ async def _take_over_after(steps, *, is_killed, recreates):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "stride", [pytest.param(3, marks=pytest.mark.timeout(900)), pytest.param(1, marks=SOAK)]
-)
+@pytest.mark.parametrize("stride", [3, pytest.param(1, marks=SOAK)])
 @pytest.mark.parametrize(
     ("is_killed", "recreates", "first"), [(True, False, 1), (False, False, 2), (False, True, 3)]
 )
