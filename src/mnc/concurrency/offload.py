@@ -1,14 +1,14 @@
 """Run large encoding jobs in a worker thread, so that they don't stall the event loop."""
 
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Final, TypeVar
 
 import trio
 
 _Result = TypeVar("_Result")
 
 
-_INLINE_BYTES = 32 * 1024
+_INLINE_BYTES: Final = 32 * 1024
 """Up to this size, events are encoded on the event loop, which takes about a millisecond.
 
 A thread would add a third of a millisecond, a noticeable latency for a single event.

@@ -1,4 +1,4 @@
-"""No size limit is requested while a stream or its payload bucket has pending replicas."""
+"""A resize waits for pending replicas: a stream for its own, a bucket also for its stream's."""
 
 import pytest
 import trio
