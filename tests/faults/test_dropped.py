@@ -1,6 +1,9 @@
 """Dropped and re-created collections and databases: the change stream ends, the lanes don't."""
 
+from contextlib import contextmanager
+
 import pytest
+from tests.support.servers import is_sharded
 from tests.support.soak import SOAK
 from tests.support.waiting import wait_until
 
@@ -55,6 +58,44 @@ def test_no_write_is_lost_around_drops_and_renames(deploy, rounds):
     written = 2 * len(harms) * rounds
     possible = writer.possible_events
     deployment.finish(range(possible.start + written, possible.stop + written))
+
+
+@contextmanager
+def paused_in_a_yield(collection):
+    """Pause queries of `collection` after each document, while they hold no lock.
+
+    Yields a function that waits until a query has paused.
+    """
+    admin = collection.database.client.admin
+    hang, only = "setYieldAllLocksHang", {"namespace": collection.full_name}
+    usual = admin.command("setParameter", 1, internalQueryExecYieldIterations=1)["was"]
+    before = admin.command("configureFailPoint", hang, mode="alwaysOn", data=only)["count"]
+    try:
+        yield lambda: admin.command(
+            "waitForFailPoint", hang, timesEntered=before + 1, maxTimeMS=30_000
+        )
+    finally:
+        admin.command("configureFailPoint", hang, mode="off")
+        admin.command("setParameter", 1, internalQueryExecYieldIterations=usual)
+
+
+@pytest.mark.skipif(is_sharded(), reason="a mongos doesn't pass fail points on to its shards")
+@pytest.mark.parametrize("harm", [rename_away, drop_collections, drop_database])
+def test_a_write_that_a_drop_or_rename_kills_is_captured_as_far_as_it_got(deploy, harm):
+    deployment = deploy(MONGO_FULL_DOCUMENT="off")  # or a lookup could pause instead of a write
+    deployment.start_ready()
+    name = deployment.collections[0]
+    writer = deployment.writer(seed=1, pause_s=0.001, collections=[name])
+    filled = 20
+    writer.fill(filled)
+    with writer:
+        with paused_in_a_yield(deployment.db[name]) as wait_until_paused:
+            wait_until_paused()
+            harm(deployment)
+        writer.wait_for_events(20)
+    assert writer.uncertain > 0
+    possible = writer.possible_events
+    deployment.finish(range(possible.start + filled, possible.stop + filled))
 
 
 def test_drops_while_the_connector_is_down_lose_nothing(deploy):

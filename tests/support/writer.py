@@ -25,8 +25,11 @@ _TRANSACTION_SHARE = 0.07
 _MOST_EVENTS = 5
 """The most events that one write causes."""
 
-_REFUSED = {189, 215}
-"""Error codes: the primary has stepped down, or the database is being dropped."""
+_INTERRUPTED = {
+    175,  # QueryPlanKilled: the collection was dropped or renamed during the write
+    189,  # PrimarySteppedDown
+    215,  # DatabaseDropPending
+}
 
 _ANSWERED_MS = 20_000
 """How long a write waits for its reply, which never comes if the connection outlives the server."""
@@ -44,8 +47,8 @@ class Writer:
     It slows down while no test is waiting for events, because most of a fault test is waiting.
 
     Invariants: `events` is the number of change events of the writes that MongoDB acknowledged;
-    `uncertain` is an upper bound for the events of writes that got no reply because MongoDB was
-    down.
+    `uncertain` is an upper bound for the events of writes that an outage, a drop or a rename
+    interrupted.
     """
 
     def __init__(self, mongo_uri, database, collections, *, seed, pause_s=_PAUSE_S):
@@ -65,7 +68,7 @@ class Writer:
 
     @property
     def possible_events(self):
-        """The possible numbers of change events; a single number unless MongoDB was down."""
+        """The possible numbers of change events; a single number unless a write failed."""
         return range(self.events, self.events + self.uncertain + 1)
 
     def fill(self, documents):
@@ -125,7 +128,7 @@ class Writer:
             else:
                 events = self._change_one(collections[0], None)
         except PyMongoError as error:
-            if not _is_outage(error):
+            if not _is_interruption(error):
                 raise
             self.uncertain += _MOST_EVENTS
             for ids in self._deleted.values():
@@ -166,12 +169,12 @@ class Writer:
         return self._rng.choice(ids)
 
 
-def _is_outage(error):
-    """Return whether an error means that MongoDB was down, by its type, code or labels.
+def _is_interruption(error):
+    """Return whether an outage, a drop or a rename caused an error, by its type, code or labels.
 
     An interrupted write to many documents has no label, only a code or a write concern error.
     """
-    if isinstance(error, OperationFailure) and error.code in _REFUSED:
+    if isinstance(error, OperationFailure) and error.code in _INTERRUPTED:
         return True
     labels = ("TransientTransactionError", "UnknownTransactionCommitResult", "RetryableWriteError")
     is_outage = isinstance(error, ConnectionFailure | WriteConcernError)
