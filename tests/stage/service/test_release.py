@@ -721,23 +721,28 @@ async def _take_over_after(steps, *, is_killed, recreates):
     return has_stalled
 
 
+_PARTS = 3
+"""How many tests share the steps of a scenario, so that none comes near the time limit."""
+
+
 @pytest.mark.slow
+@pytest.mark.parametrize("part", range(_PARTS))
 @pytest.mark.parametrize("stride", [3, pytest.param(1, marks=SOAK)])
 @pytest.mark.parametrize(
     ("is_killed", "recreates", "first"), [(True, False, 1), (False, False, 2), (False, True, 3)]
 )
-def test_an_instance_may_crash_or_stall_at_every_step(is_killed, recreates, first, stride):
+def test_an_instance_may_crash_or_stall_at_every_step(is_killed, recreates, first, stride, part):
     """A stale owner or leader that wakes up after a release has no marker to fence it."""
     outcomes = []
 
     async def play(steps):
         outcomes.append(await _take_over_after(steps, is_killed=is_killed, recreates=recreates))
 
-    for steps in count(min(first, stride), stride):
+    for steps in count(min(first, stride) + part * stride, stride * _PARTS):
         run_in_virtual_time(play, steps)
         if not outcomes[-1]:
             break
-    assert len(outcomes) * stride > 50
+    assert sum(outcomes) * stride * _PARTS > 50
 
 
 async def _play(seed):
