@@ -62,9 +62,15 @@ def deployment(deploy, server):
     return deploy(nats_server=server, make_stream=False, **_LOGIN)
 
 
-def _assert_nothing_was_denied(server, *, but=None):
-    lines = server.log_path.read_text().splitlines()
-    assert [line for line in lines if "Violation" in line and not (but and but in line)] == []
+_LISTING = "CONSUMER.LIST"
+"""The request for warnings about slow consumers, whose permission is optional.
+
+mnc sends it if the stream happens to have a consumer at a periodic look, such as the oracle's."""
+
+
+def _assert_nothing_was_denied(server, *, but=()):
+    denials = [line for line in server.log_path.read_text().splitlines() if "Violation" in line]
+    assert [line for line in denials if not any(subject in line for subject in but)] == []
 
 
 def test_the_default_block_is_ready_to_paste(server, deploy, tmp_path):
@@ -111,7 +117,7 @@ def test_events_are_published(server, deployment):
     wait_until(lambda: "CONSUMER.CREATE" in problem(), timeout_s=10, what="the reason")
     deployment.db["users"].insert_one({})
     deployment.finish(1)
-    _assert_nothing_was_denied(server, but="CONSUMER.CREATE")
+    _assert_nothing_was_denied(server, but=["CONSUMER.CREATE", _LISTING])
 
 
 def test_large_payloads_are_kept_and_read(server, deployment):
@@ -121,7 +127,7 @@ def test_large_payloads_are_kept_and_read(server, deployment):
     deployment.db["users"].insert_one({"large": "x" * 4_000_000})
     deployment.db["users"].delete_many({})
     deployment.finish(2)
-    _assert_nothing_was_denied(server)
+    _assert_nothing_was_denied(server, but=[_LISTING])
     _permit(
         server,
         deployment,
@@ -132,7 +138,7 @@ def test_large_payloads_are_kept_and_read(server, deployment):
     )
     tail = deployment.run("tail", "--from", "start", "--count", "2", "--json")
     assert "x" * 4_000_000 in tail.stdout
-    _assert_nothing_was_denied(server)
+    _assert_nothing_was_denied(server, but=[_LISTING])
 
 
 def test_a_key_value_bucket_is_kept(server, deployment):
@@ -159,7 +165,7 @@ def test_a_key_value_bucket_is_kept(server, deployment):
     config = ask_jetstream(server.url, "STREAM.INFO.KV_users")["config"]
     ask_jetstream(server.url, "STREAM.UPDATE.KV_users", {**config, "max_age": 10**12})
     deployment.start_ready(**settings).wait_for_log("kv.bucket_corrected")
-    _assert_nothing_was_denied(server)
+    _assert_nothing_was_denied(server, but=[_LISTING])
 
 
 def test_instances_work_together(server, deploy, tmp_path):
@@ -213,7 +219,7 @@ def test_instances_work_together(server, deploy, tmp_path):
     cluster.kill(last)
     silent = [it for it in wait_seen("capturing", "unknown").values() if it["state"] == "unknown"]
     assert all(f"mnc-{last}, doesn't answer" in it["reason"] for it in silent)
-    _assert_nothing_was_denied(server)
+    _assert_nothing_was_denied(server, but=[_LISTING])
 
 
 def test_the_dead_letters_of_a_collection_are_discarded_without_a_consumer(server, deployment):
@@ -226,4 +232,4 @@ def test_the_dead_letters_of_a_collection_are_discarded_without_a_consumer(serve
     done = deployment.run("dead-letters", "discard", "--all", "--collection", "users")
     assert (done.returncode, done.stdout) == (0, "removed 2 dead letters\n"), done.stderr
     assert deployment.run("dead-letters", "discard", "--all").stdout == "removed 1 dead letter\n"
-    _assert_nothing_was_denied(server, but="CONSUMER.CREATE")
+    _assert_nothing_was_denied(server, but=["CONSUMER.CREATE"])
