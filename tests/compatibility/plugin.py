@@ -44,6 +44,10 @@ _SAMPLE = (
 )
 """What `--sample` runs. A file stands for those of its tests that aren't marked as slow."""
 
+_HUNG_UP = r"(?s)Exception in thread \S+ \(accept\).*sendall.*(ConnectionReset|BrokenPipe)Error"
+"""The stub server in a release's test_status.py fails if `mnc status` hangs up on an oversized
+answer, as the test demands, before the rest of that answer fits into the socket's buffers."""
+
 
 def pytest_addoption(parser):
     parser.addoption("--release", help="the full hash of the commit that the tests are from")
@@ -86,6 +90,7 @@ def _read_and_close(descriptor):
 
 
 def pytest_configure(config):
+    config.addinivalue_line("filterwarnings", f"ignore:{_HUNG_UP}")
     config.pluginmanager.register(_Compatibility(config))
 
 

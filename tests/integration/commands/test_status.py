@@ -3,7 +3,7 @@
 import json
 import socket
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 from tests.support.forked import run_mnc
@@ -27,8 +27,9 @@ def serve_bytes():
                     except OSError:  # closed at the end of the test
                         return
                     cleanup.callback(connection.close)
-                    connection.recv(4096)
-                    connection.sendall(answer)
+                    with suppress(ConnectionError):  # the command hangs up on an oversized answer
+                        connection.recv(4096)
+                        connection.sendall(answer)
 
             threading.Thread(target=accept, daemon=True).start()
             cleanup.callback(listener.shutdown, socket.SHUT_RDWR)
