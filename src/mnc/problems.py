@@ -172,6 +172,13 @@ class Kind(Enum):
         "give the consumer a filter that excludes the markers, such as `cs.>`",
         _MARKER_CONSUMERS,
     )
+    MARKERS_PILING_UP = _Definition(
+        "warning",
+        "superseded position markers pile up in a stream, because removing them could make a "
+        "consumer lose events",
+        "give the consumer a filter that excludes the markers, such as `cs.>`",
+        _MARKER_CONSUMERS,
+    )
     CONSUMER_RECEIVES_MARKERS = _Definition(
         "info",
         "a durable consumer receives the position markers, which can delay its redeliveries",

@@ -14,6 +14,7 @@ from mnc.encode.subject import StreamSubjects
 from mnc.errors import FenceLostError, OutcomeUnknownError
 from mnc.json_text import from_json
 from mnc.nats.connection.stream_api import StreamApi
+from mnc.nats.markers import marker_placement
 from mnc.nats.markers.released_markers import ReleasedMarkers
 from mnc.nats.read import stream_gauge
 from mnc.nats.read.lookup import MessageLookup
@@ -119,7 +120,7 @@ async def test_a_renewal_that_arrives_after_a_takeover_is_rejected(jetstream, co
     await port.gauge.read(max_age_s=0)
     monkeypatch.setattr(StreamApi, "store", store_late)
     await port.renew_markers()
-    assert [it.stream_seq for it in await _markers(jetstream)] == fences
+    assert [it.stream_seq for it in await _markers(jetstream)] == [fences[1]]
 
 
 async def _take_over(harness, connect):
@@ -194,9 +195,22 @@ async def test_renewals_search_for_events_at_most_once(
     assert len(searches) == expected
 
 
-async def test_superseded_markers_are_counted_across_restarts_and_then_removed(jetstream, connect):
+async def test_each_batch_replaces_the_marker_even_after_a_restart(jetstream, connect):
+    """The removal of several markers at once would make the server recount its consumers."""
     fence = 0
-    for numbers, expected in (range(1, 12), 11), (range(12, 23), 1):
+    for numbers in (1, 2, 3), (4, 5):
+        port = await _take_over(jetstream, connect)
+        for number in numbers:
+            fence = await port.publish(batch_of(jetstream, number, fence=fence))
+            assert [it.stream_seq for it in await _markers(jetstream)] == [fence]
+
+
+async def test_far_markers_are_counted_across_restarts_and_removed_at_the_budget(
+    jetstream, connect, monkeypatch
+):
+    monkeypatch.setattr(marker_placement, "_MIN_BUDGET", 20)
+    _, fence = await _leave_behind(jetstream, connect)
+    for numbers, expected in (range(3, 14), 12), (range(14, 25), 1):
         port = await _take_over(jetstream, connect)
         for number in numbers:
             fence = await port.publish(batch_of(jetstream, number, fence=fence))
@@ -204,11 +218,10 @@ async def test_superseded_markers_are_counted_across_restarts_and_then_removed(j
         assert len(await _markers(jetstream)) == expected
 
 
-async def test_superseded_markers_take_no_room_from_events(jetstream, connect):
-    await jetstream.port.ensure()
-    await jetstream.amend({"max_msgs": 100})
-    port, fence = await _take_over(jetstream, connect), 0
-    for number in range(1, 99):
+async def test_a_burst_after_a_far_marker_leaves_the_room_to_events(jetstream, connect):
+    """The stream would be full before the next renewal."""
+    port, fence = await _leave_behind(jetstream, connect, max_msgs=143)
+    for number in range(3, 101):
         fence = await port.publish(batch_of(jetstream, number, fence=fence))
     assert len(await _markers(jetstream)) == 1
 

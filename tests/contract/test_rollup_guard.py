@@ -9,7 +9,7 @@ from tests.fakes.values import token
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import SinkRefusedError
 from mnc.nats.connection.stream_api import StreamApi
-from mnc.nats.markers import rollup_guard
+from mnc.nats.markers import exposed_consumers, marker_placement, rollup_guard
 from mnc.nats.markers.released_markers import ReleasedMarkers
 from mnc.nats.read import durable_consumers
 from mnc.nats.read.pull import pull
@@ -48,14 +48,19 @@ class _Stream:
 
 
 @pytest.fixture
-async def stream(jetstream, nats_session):
-    port, fence = jetstream.port, 0
+async def stream(jetstream, nats_session, monkeypatch):
+    """Publish beside an unfiltered consumer, which is deleted afterwards."""
+    monkeypatch.setattr(marker_placement, "_MIN_BUDGET", 20)
+    stream, port, fence = _Stream(jetstream, nats_session), jetstream.port, 0
     await port.ensure()
+    await stream.add_consumer("explicit")
     await port.read_position("users")
     port.open("users").keep_marker()
     for number in range(_BATCHES):
         fence = await port.publish(batch_of(jetstream, number + 1, fence=fence))
-    return _Stream(jetstream, nats_session)
+    await nats_session.request(f"$JS.API.CONSUMER.DELETE.{stream.name}.worker", b"", timeout_s=10)
+    async with port.noticing_consumers():
+        yield stream
 
 
 @pytest.fixture
@@ -114,7 +119,7 @@ async def test_an_abandoned_consumer_holds_markers_only_as_long_as_its_events(st
     ("version", "is_safe"), [((2, 14, 6), False), ((2, 14, 11), True), ((2, 15, 0), False)]
 )
 async def test_no_rollup_moves_a_consumer_with_two_filters(stream, monkeypatch, version, is_safe):
-    monkeypatch.setattr(rollup_guard, "versions_in", lambda _: [version])
+    monkeypatch.setattr(exposed_consumers, "versions_in", lambda _: [version])
     await stream.add_consumer("none", "cs.users.>", "cs_position.users")
     assert await stream.rolls_up() == is_safe
 

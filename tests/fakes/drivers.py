@@ -1,5 +1,6 @@
 """The drivers with which `build_service` builds the real service on fakes."""
 
+from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -61,6 +62,12 @@ class _ServedStream:
 
     async def renew_markers(self):
         """Renew nothing, because the markers of a fake stream don't age."""
+
+    def noticing_consumers(self):
+        return nullcontext()
+
+    def marker_problems(self):
+        return ()
 
 
 class _CompleteBucket:

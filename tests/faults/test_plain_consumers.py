@@ -3,9 +3,10 @@
 import json
 import time
 from contextlib import closing
+from functools import partial
 
 import pytest
-from tests.support.jetstream import ask_jetstream, read_messages
+from tests.support.jetstream import ask_jetstream, last_of_subject, read_messages
 from tests.support.nats_reader import Connection, request
 from tests.support.waiting import wait_until
 
@@ -78,3 +79,46 @@ def test_rejected_events_come_again_through_rollups_and_a_restart(deploy, start_
     report = deployment.run("check").stdout
     assert [f"consumer {it.name} " in report for it in workers] == [False, True] * 2
     deployment.finish(len(written))
+
+
+_NO_LISTING = 'publish: {deny: "$JS.API.CONSUMER.LIST.*"}'
+_NO_ADVISORIES = 'subscribe: {deny: "$JS.EVENT.>"}'
+
+
+@pytest.mark.parametrize(
+    ("permissions", "is_first"),
+    [
+        pytest.param("", False, id="all permissions"),
+        pytest.param(_NO_LISTING, False, id="no listing"),
+        pytest.param(f"{_NO_LISTING}, {_NO_ADVISORIES}", True, id="no optional permission"),
+    ],
+)
+def test_an_unfiltered_consumer_that_joins_between_batches_loses_nothing(
+    deploy, start_own_nats, permissions, is_first
+):
+    """The new consumers reject all their first events, while more are published."""
+    users = f"{{user: mnc, password: a-password, permissions: {{{permissions}}}}}, {{user: test}}"
+    server = start_own_nats(extra_config=f"authorization {{users: [{users}]}}\nno_auth_user: test")
+    login = {"NATS_USER": "mnc", "NATS_PASSWORD": "a-password"}
+    deployment = deploy(nats_server=server, collections=["users"], **login)
+    connector, stream = deployment.start_ready(), deployment.stream
+    add_worker = partial(_Worker, server.url, stream)
+    if not is_first:
+        add_worker("explicit", has_filter=True)
+    workers = []
+    for number in range(20):
+        deployment.db.users.insert_one({"_id": number})
+        subject = f"{stream}.users.insert.{number}"
+        wait_until(partial(last_of_subject, server.url, stream, subject), what="the event")
+        if number == 9:
+            workers = [add_worker(it, has_filter=False) for it in ("explicit", "all")]
+        for worker in workers:
+            worker.work(is_broken=True)
+
+    def have_handled_all():
+        return all(it.work() or it.handled == {*range(20)} for it in workers)
+
+    wait_until(have_handled_all, what="redeliveries")
+    assert sum("_position." in it.subject for it in read_messages(server.url, stream)) > 10
+    assert not connector.log("nats.permission_denied")
+    deployment.finish(20)

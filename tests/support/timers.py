@@ -34,7 +34,10 @@ TIMERS = {
     },
     "requests": {"service.request_polling._INTERVAL_S": 0.5},
     "retries": {"backoff.RESTART.max_s": 4, "service.kv_buckets._RETRY_PERMANENT_S": 4},
-    "rollups": {"nats.markers.rollup_guard._REST_S": 4},
+    "rollups": {
+        "nats.markers.rollup_guard._REST_S": 4,
+        "nats.markers.marker_placement._MIN_BUDGET": 19,
+    },
     "stalls": {"capture.progress.STALL_S": 12},
     "watches": {
         "service.health.dead_letter_watch._INTERVAL_S": 1,

@@ -41,8 +41,8 @@ from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import REFUSED, StreamApi
 from mnc.nats.connection.subscriptions import Msg
 from mnc.nats.connection.transports import WEBSOCKET_PORTS
+from mnc.nats.markers.exposed_consumers import exposure_of, is_exposed
 from mnc.nats.markers.position_markers import last_positions
-from mnc.nats.markers.rollup_guard import exposure_of, is_exposed
 from mnc.nats.read.durable_consumers import ConsumerLister, ListedConsumer
 from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.read.oldest_event import oldest_event_at_s

@@ -45,13 +45,14 @@ async def watch_for_data_loss(stream: JetStream) -> None:
 async def keep_renewing_markers(stream: JetStream) -> None:
     """Renew the markers of the collections that this instance owns."""
     log = structlog.get_logger().bind(stream=stream.name)
-    while True:
-        await trio.sleep(1)
-        try:
-            await stream.renew_markers()
-        except SinkError as error:  # the lanes report the cause when they have events
-            log.debug("stream.renewal_failed", kind=error.kind, error=str(error))
-            await trio.sleep(1 if error.is_transient else _RENEW_AGAIN_S)
+    async with stream.noticing_consumers():
+        while True:
+            await trio.sleep(1)
+            try:
+                await stream.renew_markers()
+            except SinkError as error:  # the lanes report the cause when they have events
+                log.debug("stream.renewal_failed", kind=error.kind, error=str(error))
+                await trio.sleep(1 if error.is_transient else _RENEW_AGAIN_S)
 
 
 async def keep_renewing_release_markers(

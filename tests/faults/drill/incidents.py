@@ -10,6 +10,7 @@ from tests.injection.faults import Heal, Throttle
 from tests.support.credentials import Authority
 from tests.support.jetstream import change_stream
 from tests.support.nats_cluster import NatsCluster
+from tests.support.nats_reader import request
 from tests.support.servers import reload
 from tests.support.waiting import wait_until
 
@@ -203,6 +204,19 @@ def consumer_without_a_filter(scene):
     scene.add_consumer("invoicing", "")
     yield
     scene.add_consumer("invoicing", f"{scene.deployment.stream}.>")
+
+
+@incident("markers_piling_up", "invoicing")
+def consumer_without_a_filter_that_never_acknowledges(scene):
+    scene.deploy().start()
+    stream = scene.deployment.stream
+    scene.add_consumer("invoicing", "")
+    scene.repeat(lambda: scene.db.users.insert_one({}), every_s=0.2)
+    pull = f"$JS.API.CONSUMER.MSG.NEXT.{stream}.invoicing"
+    for _ in range(5):
+        request(scene.nats.url, pull, b"1")
+    yield
+    scene.ask_stream("CONSUMER.DELETE", None, name="invoicing")
 
 
 @incident("consumer_at_risk", "invoicing")

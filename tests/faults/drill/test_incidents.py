@@ -29,7 +29,9 @@ def _alerts_about(code, scene):
     return {name for name, about in fired([scene.scrape()], scene.folder) if about == code}
 
 
-@pytest.mark.short_timers("problems", "notices", "retries", "requests", "buckets", "watches")
+@pytest.mark.short_timers(
+    "problems", "notices", "retries", "requests", "buckets", "watches", "rollups"
+)
 @pytest.mark.parametrize(
     "incident",
     [pytest.param(it, id=it.play.__name__, marks=() if it.is_in_ci else SOAK) for it in INCIDENTS],

@@ -13,7 +13,7 @@ from mnc.encode.subject import StreamSubjects
 from mnc.errors import SinkError, StreamFullError
 from mnc.nats.connection.stream_api import StreamMessage
 from mnc.nats.markers.marker_format import MarkerContent, StoredMarker
-from mnc.nats.markers.marker_placement import ROLLED_UP, is_due
+from mnc.nats.markers.marker_placement import ROLLED_UP, needs_copy
 from mnc.nats.read.lookup import MessageLookup
 from mnc.nats.writers import renewal
 from mnc.nats.writers.renewal import MarkerRenewal
@@ -40,12 +40,12 @@ class _Stream:
         self._config = {"retention": "limits", "storage": "file", "max_age": max_age_s * 10**9}
         self._markers = {}
         self.renewal = MarkerRenewal(MessageLookup(self), StreamSubjects("cs"))
-        monkeypatch.setattr(renewal, "is_due", self._is_due)
+        monkeypatch.setattr(renewal, "needs_copy", self._needs_copy)
         monkeypatch.setattr(renewal, "last_positions", self._last_positions)
 
-    def _is_due(self, *arguments):
+    def _needs_copy(self, *arguments):
         self.looks += 1
-        return is_due(*arguments)
+        return needs_copy(*arguments)
 
     async def _last_positions(self, _api, _subjects, collection, **_):
         return SimpleNamespace(stored=self._markers[collection], event=None)
@@ -83,7 +83,6 @@ class _Stream:
     async def run(self, seconds):
         for _ in range(seconds // 10):
             await trio.sleep(10)
-            await self.renewal.lookup.gauge.read()
             await self.renewal.renew_due()
 
 

@@ -7,6 +7,7 @@
 | `marker_format` | a marker's message |
 | `position_markers` | a collection's position, from its marker and its last event |
 | `marker_placement` | when to renew a marker, and whether to roll up its predecessors |
+| `exposed_consumers` | which consumers a rollup can harm |
 | `rollup_guard` | when a rollup harms no consumer |
 | `released_markers` | the expiry of the markers of released collections |
 | `other_streams` | a collection's markers in the account's other streams |

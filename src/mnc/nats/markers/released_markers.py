@@ -29,10 +29,12 @@ from mnc.nats.markers.marker_placement import (
     ROLLED_UP,
     TTL,
     PlacedMarker,
+    Placement,
     allows_appending,
     appended_to,
+    budget,
     fence_headers,
-    is_due,
+    needs_cleanup,
     needs_copy,
 )
 from mnc.nats.markers.position_markers import LastPositions, last_positions
@@ -153,7 +155,7 @@ class ReleasedMarkers:
             placement = FIRST
             if last is not None:
                 await self._guard.look()
-                placement = self._guard.placement_after(PlacedMarker.of(last, self._gauge))
+                placement = self._placement_after(PlacedMarker.of(last, self._gauge))
             with suppress(FenceLostError):
                 await self._store(subject, payload, fence or NO_MESSAGE, placement.headers)
                 self._placed.pop(subject, None)
@@ -165,11 +167,11 @@ class ReleasedMarkers:
             return
         subjects = map(self._release_subject, databases)
         self._placed = {it: await self._renew_if_due(it, self._placed.get(it)) for it in subjects}
-        self._guard.end_round()
+        self._guard.end_turn(is_last=True)
 
     async def _renew_if_due(self, subject: str, known: PlacedMarker | None) -> PlacedMarker | None:
         """Return the marker as it was found, or None if the next call has to read it again."""
-        if known is not None and not is_due(known, self._gauge):
+        if known is not None and not self._is_due(known):
             return known
         last = await self._read(subject)
         if last is None:
@@ -177,16 +179,26 @@ class ReleasedMarkers:
         await self._gauge.read()
         if known is None or known.place.stream_seq != last.stream_seq:
             known = PlacedMarker.of(last, self._gauge)
-        if not is_due(known, self._gauge):
+        if not self._is_due(known):
             return known
         await self._guard.look()
-        placement = self._guard.placement_after(known)
+        placement = self._placement_after(known)
         if placement is not ROLLED_UP and not needs_copy(known, self._gauge):
             return known
         payload = last.encode_renewed(covers=last.content.covers)
         with suppress(FenceLostError):
             await self._store(subject, payload, last.stream_seq, placement.headers)
         return None
+
+    def _is_due(self, marker: PlacedMarker) -> bool:
+        return needs_copy(marker, self._gauge) or self._needs_cleanup(marker)
+
+    def _needs_cleanup(self, marker: PlacedMarker) -> bool:
+        is_over_budget = marker.predecessors > budget(self._gauge)
+        return needs_cleanup(marker, self._gauge, is_over_budget=is_over_budget)
+
+    def _placement_after(self, marker: PlacedMarker) -> Placement:
+        return self._guard.placement_in_round(marker, is_cleanup=self._needs_cleanup(marker))
 
     async def _read(self, subject: str) -> StoredMarker | None:
         (message,) = await self._api.last_messages([subject])

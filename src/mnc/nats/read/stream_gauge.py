@@ -40,7 +40,8 @@ _YOUNG_S: Final = 30.0
 """A younger message is never far. This covers a process that restarts during a backlog, and so has
 no earlier samples."""
 
-_SCARCE_ROOM: Final = 0.1
+_MARKER_BYTES: Final = 1000
+"""The stored size of a typical marker, rounded up."""
 
 _READ_EVERY_S: Final = 10.0
 
@@ -93,6 +94,8 @@ class StreamGauge:
         """How much the stream has stored since the first `read`."""
         self.markers = 0
         """The number of subjects with markers."""
+        self.round_trip_s = 0.0
+        """How long the last `read` waited for its answer."""
         self._count_at = -math.inf if counts_markers else math.inf
         self._lock = trio.Lock()
 
@@ -107,6 +110,7 @@ class StreamGauge:
                 markers = marker_subject(self._api.stream)
                 body = {"subjects_filter": markers, "offset": _AFTER_ALL_SUBJECTS}
             info = await self._api.existing_info(body)
+            self.round_trip_s = trio.current_time() - now
             if body is not None:
                 self.markers = info.matching_subjects
                 # The first count may precede the collections' first markers.
@@ -161,21 +165,17 @@ class StreamGauge:
         return self._info
 
     @property
-    def room(self) -> float:
-        """The free share of the stream's own limits of bytes and messages; 1 without a limit."""
-        if self._info is None:
-            return 1.0
-        size_bytes = self._info.state.size_bytes + self._published_bytes
-        config, room = self._info.config, 1.0
-        for limit, used in (config.max_bytes, size_bytes), (config.max_msgs, self.messages):
-            if limit:
-                room = min(room, 1 - used / limit)
-        return room
+    def room_markers(self) -> float:
+        """How many more markers fit into the stream's own limits; infinite without a limit.
 
-    @property
-    def is_nearly_full(self) -> bool:
-        """Whether the stream is close to one of its own limits."""
-        return self.room <= _SCARCE_ROOM
+        A stream that discards old messages makes room, so its whole limit counts.
+        """
+        config = self.info.config
+        room_bytes, room_messages = config.max_bytes or math.inf, config.max_msgs or math.inf
+        if config.discard != "old":
+            room_bytes -= self.info.state.size_bytes + self._published_bytes
+            room_messages -= self.messages
+        return max(min(room_bytes / _MARKER_BYTES, room_messages), 0)
 
     @property
     def read_at(self) -> float:
@@ -193,7 +193,7 @@ class StreamGauge:
         return max(_FILE_BYTES, self.markers * _BYTES_PER_MARKER)
 
     @property
-    def _now_s(self) -> float:
+    def now_s(self) -> float:
         """The present Unix time on the broker's clock; 0 before the first `read`."""
         if not self._samples:
             return 0
@@ -201,7 +201,7 @@ class StreamGauge:
 
     def place_of_new(self, stream_seq: StreamSeq) -> Place:
         """Return the place of a message that was just stored."""
-        return Place(stream_seq, self._now_s, self.growth_bytes)
+        return Place(stream_seq, self.now_s, self.growth_bytes)
 
     def place_of(self, stream_seq: StreamSeq, stored_at_s: float) -> Place:
         """Return the place of a message that was read from the stream."""
@@ -210,7 +210,7 @@ class StreamGauge:
 
     def age_s(self, place: Place) -> float:
         """Return for how long a message has been stored."""
-        return self._now_s - place.stored_at_s
+        return self.now_s - place.stored_at_s
 
     def is_near(self, place: Place) -> bool:
         """Return whether at most `near_bytes` follow a message."""

@@ -14,7 +14,8 @@ A lane only uses its `CollectionWriter`, whose `publish` states the contract. Be
 | `work_queue` | the sender for streams whose consumers may remove markers |
 | `unmarked` | the senders for servers and streams without atomic batches |
 | `tracked_marker` | where a marker is, and whether events may be ahead of it |
-| `renewal` | the copies that keep a marker near the end of the stream, and roll up the others |
+| `renewal` | the copies that keep a marker near the end of the stream |
+| `cleanup` | the paced removal of superseded markers |
 | `sizing` | how large a batch should be, from the round-trip time and the throughput |
 | `batch_limit` | how many messages the server allows in an atomic batch |
 | `event_limits` | whether an event is too large for the server, the stream or a hub |

@@ -14,8 +14,11 @@ from mnc.nats.markers.marker_placement import (
     ROLLED_UP,
     PlacedMarker,
     Superseded,
-    is_due,
-    needs_rollup,
+    budget,
+    is_cheap_to_replace,
+    is_crowded,
+    needs_cleanup,
+    needs_copy,
 )
 from mnc.nats.read.stream_gauge import StreamGauge
 from mnc.position.model import Marker, Position
@@ -29,11 +32,12 @@ class _Stream:
 
     stream = "cs"
 
-    def __init__(self, *, markers=2, messages=10**6, size_bytes=1000 * _MB, max_age_s=0):
+    def __init__(self, *, markers=2, messages=10**6, size_bytes=1000 * _MB, max_age_s=0, **limits):
         self.state = {"last_seq": messages, "messages": messages, "bytes": size_bytes}
         self.gauge = StreamGauge(self, counts_markers=True)
         self._markers = markers
         self._config = {"retention": "limits", "storage": "file", "max_age": max_age_s * 10**9}
+        self._config |= limits
 
     async def existing_info(self, _body):
         now = datetime.fromtimestamp(trio.current_time(), UTC).isoformat()
@@ -60,9 +64,9 @@ class _Stream:
         return PlacedMarker.of(StoredMarker.decode(message), self.gauge)
 
     def verdict(self, marker):
-        if not is_due(marker, self.gauge):
+        if not needs_copy(marker, self.gauge):
             return "keep"
-        return "renew" if needs_rollup(marker, self.gauge) else "append"
+        return "renew" if is_cheap_to_replace(marker, self.gauge) else "append"
 
 
 @virtual_time
@@ -123,23 +127,40 @@ async def test_twenty_thousand_markers_are_renewed_less_often():
 async def test_a_marker_is_renewed_after_a_quarter_of_the_maximum_age():
     """Even one that is far behind, because a starting server would remove it."""
     stream = _Stream(max_age_s=8 * _DAY_S)
-    assert not is_due(await stream.found(age_s=_DAY_S), stream.gauge)
-    assert is_due(await stream.found(age_s=3 * _DAY_S), stream.gauge)
-    assert is_due(await stream.found(behind=500_000, age_s=3 * _DAY_S), stream.gauge)
+    assert not needs_copy(await stream.found(age_s=_DAY_S), stream.gauge)
+    assert needs_copy(await stream.found(age_s=3 * _DAY_S), stream.gauge)
+    assert needs_copy(await stream.found(behind=500_000, age_s=3 * _DAY_S), stream.gauge)
 
 
 @pytest.mark.parametrize(
-    ("markers", "behind", "age_s", "expected"),
+    ("behind", "age_s", "expected"),
+    [(200, 60, False), (200, 4000, True), (20_000, 60, True), (500_000, _DAY_S, False)],
+)
+@virtual_time
+async def test_within_the_budget_superseded_markers_are_judged_by_the_oldest(
+    behind, age_s, expected
+):
+    stream = _Stream()
+    oldest, last = await stream.found(behind=behind, age_s=age_s), await stream.found(age_s=0)
+    marker = last._replace(superseded=Superseded(1, oldest.place))
+    assert not is_cheap_to_replace(marker, stream.gauge)
+    assert needs_cleanup(marker, stream.gauge, is_over_budget=False) == expected
+    assert needs_cleanup(marker, stream.gauge, is_over_budget=True)
+
+
+@pytest.mark.parametrize(
+    ("options", "allowed", "crowd"),
     [
-        (100, 200, 60, "keep"),
-        (1, 200, 4000, "renew"),
-        (1, 20_000, 60, "renew"),
-        (19_000, 500_000, _DAY_S, "keep"),
-        (21_000, 500_000, _DAY_S, "renew"),
+        ({}, 20_000, 750_000),
+        ({"messages": 12_000}, 500, 10_000),
+        ({"max_bytes": 1001 * _MB, "discard": "new"}, 100, 500),
+        ({"max_msgs": 1_000_100, "discard": "new"}, 10, 50),
+        ({"max_msgs": 1000, "messages": 1000, "discard": "old"}, 100, 500),
     ],
 )
 @virtual_time
-async def test_superseded_markers_are_judged_by_the_oldest(markers, behind, age_s, expected):
-    stream = _Stream()
-    oldest, last = await stream.found(behind=behind, age_s=age_s), await stream.found(age_s=0)
-    assert stream.verdict(last._replace(superseded=Superseded(markers, oldest.place))) == expected
+async def test_the_budget_depends_on_the_size_and_the_room_of_a_stream(options, allowed, crowd):
+    gauge = _Stream(**options).gauge
+    await gauge.read()
+    assert budget(gauge) == allowed
+    assert [is_crowded(it, gauge) for it in (crowd, crowd + 1)] == [False, True]
