@@ -5,7 +5,7 @@ Each language has a worker program with this protocol:
 - Its argument is a JSON object with `url`, `name` and the keys of `_DEFAULTS`. With `skips`, it
   gives up after `maxAttempts`. With `decodes`, it reads the stream with a consumer of its own.
 - The document directs the handler: it waits until the file `gate` exists, and fails in the first
-  `failures` attempts.
+  `failures` attempts. With `unskippable`, giving up fails too.
 - It prints a line with the change for each step: `began`, `handled` or `skipped`. The replicas of
   a service append to one file, which therefore has the true order.
 - It shuts down at SIGTERM. After an error, it prints that and exits with 1.

@@ -46,6 +46,14 @@ func handle(ctx context.Context, change mnc.Change) error {
 	return errors.New("the mail server is down")
 }
 
+func giveUp(_ context.Context, change mnc.Change, _ error) error {
+	var document struct{ Unskippable bool }
+	if _ = json.Unmarshal(change.Document, &document); document.Unskippable {
+		return errors.New("the dead letter was not stored")
+	}
+	return report("skipped", change)
+}
+
 func main() {
 	var options struct {
 		mnc.Worker
@@ -68,7 +76,7 @@ func main() {
 	worker.JetStream, worker.Stream = js, "cs"
 	worker.RetryDelay, worker.AckWait = options.RetryDelayMs*time.Millisecond, options.AckWaitMs*time.Millisecond
 	if options.Skips {
-		worker.OnGiveUp = func(_ context.Context, change mnc.Change, _ error) error { return report("skipped", change) }
+		worker.OnGiveUp = giveUp
 	}
 	must(0, worker.Run(ctx, handle))
 }

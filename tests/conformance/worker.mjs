@@ -25,6 +25,12 @@ async function handle(change) {
   report("handled", change);
 }
 
+async function giveUp(change) {
+  if (!change.document?.unskippable) return report("skipped", change);
+  await connection.flush(); // takes a round trip, in which a premature acknowledgement is sent
+  throw new Error("the dead letter was not stored");
+}
+
 const { url, collection, name, skips, decodes, ...options } = JSON.parse(process.argv[2]);
 const { host: servers, username: user, password: pass } = new URL(url);
 const reconnects = { maxReconnectAttempts: -1, reconnectTimeWait: 100, waitOnFirstConnect: true };
@@ -37,7 +43,7 @@ if (decodes) {
 }
 const stop = new AbortController();
 process.once("SIGTERM", () => stop.abort());
-const onGiveUp = skips ? (change) => report("skipped", change) : undefined;
+const onGiveUp = skips ? giveUp : undefined;
 await work(connection, "cs", collection, name, handle, {
   ...options,
   onGiveUp,

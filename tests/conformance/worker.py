@@ -34,6 +34,8 @@ def handle(change):
 
 
 async def give_up(change, _):
+    if (change.document or {}).get("unskippable"):
+        raise RuntimeError("the dead letter was not stored")
     report("skipped", change)
 
 

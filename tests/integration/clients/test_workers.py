@@ -231,6 +231,37 @@ def test_the_user_chooses_what_follows_the_last_attempt(unlinked, serve):
         assert steps == [("began", 4), ("began", 5), ("skipped", 5)], each.name
 
 
+def test_a_change_stays_if_giving_up_fails(unlinked, serve):
+    """A change that is neither handled nor stored as a dead letter would be lost."""
+    _publish(unlinked, {"_id": 1, "failures": 1, "unskippable": True})
+    unlinked.insert([2])
+    serve(unlinked.nats, maxAttempts=1, skips=True).expect_exit(1, "dead letter was not stored")
+    serve(unlinked.nats).expect([1, 2])
+
+
+def test_a_python_worker_awaits_what_a_plain_callable_returns(unlinked):
+    """Otherwise `lambda change: send(mailer, change)` would acknowledge without sending."""
+    unlinked.insert([1])
+    calls = []
+
+    async def fail(step, change):
+        calls.append((step, change.attempt))
+        raise RuntimeError(step)
+
+    class GiveUp:
+        async def __call__(self, change, _):
+            await fail("give up", change)
+
+    async def main():
+        async with asyncio.timeout(TIMEOUT_S), await nats.connect(unlinked.nats.url) as client:
+            run = partial(work, client.jetstream(), "cs", "users", "mailer", retry_delay_s=0.01)
+            await run(lambda change: fail("handle", change), max_attempts=2, on_give_up=GiveUp())
+
+    with pytest.raises(RuntimeError, match="give up"):
+        asyncio.run(main())
+    assert calls == [("handle", 1), ("handle", 2), ("give up", 2)]
+
+
 @pytest.mark.parametrize("version", [None, pytest.param(OLD_SERVERS[0], marks=SOAK)])
 def test_a_worker_starts_from_now_only_once(version, start_stream, serve):
     """A new mailer skips the history, but not the changes during its next deployment."""
