@@ -31,6 +31,7 @@
 | `writer` | seeded random changes to a few collections |
 | `tenants` | seeded changes to databases with the same collection names |
 | `live_consumer` | a consumer that keeps up with an expiring stream |
+| `bystanders` | a worker, a stopped consumer and a lagging one |
 
 | Checks | |
 | --- | --- |
@@ -53,7 +54,7 @@
 | `programs` | the programs that tests need besides Python packages |
 | `selection` | the markers by which the scripts select tests |
 | `timers` | the marker `short_timers` |
-| `soak` | the soak test's marker and report |
+| `soak` | the soak test's marker, measurements and report |
 | `sanitizers` | the pytest plugin of `.scripts/sanitize` |
 | `setting_coverage` | the marker `setting` |
 | `logs` | the logging configuration |
