@@ -31,13 +31,20 @@ from tests.support.servers import (
 )
 from tests.support.setting_coverage import add_option, declared_settings, pytest_generate_tests
 from tests.support.sharded_cluster import ShardedCluster
-from tests.support.soak import SoakReport
+from tests.support.soak import SoakReport, soak_cpu
 
 from mnc.embedded import servers as embedded_servers
 from mnc.embedded.programs import RELEASES
 from mnc.embedded.servers import start_mongod, start_nats_server
 
-__all__ = ["browser", "declared_settings", "marked_servers", "open_tab", "pytest_generate_tests"]
+__all__ = [
+    "browser",
+    "declared_settings",
+    "marked_servers",
+    "open_tab",
+    "pytest_generate_tests",
+    "soak_cpu",
+]
 
 # Generating is slow while the machine is busy with servers, and deadlines would measure that.
 settings.register_profile(

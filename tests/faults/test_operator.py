@@ -46,6 +46,7 @@ class _Operator:
             make_stream=False,
             MNC_CONFIG=str(config),
             MONGO_SNAPSHOT="when_needed",
+            NATS_STREAM_NAME=do.Start().stream,
             NATS_PAYLOAD="document",
             NATS_KV_BUCKET="{collection}",
         )

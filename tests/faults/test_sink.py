@@ -91,7 +91,12 @@ def test_a_report_has_the_same_figures_in_postgres_as_in_mongodb(
     """With a glob, unique indexes, typed views, and documents that don't fit."""
     rng, nats = Random(seed), start_own_nats(tmp_path / "nats")
     with running_postgres() as postgres:
-        world = make_world(own_postgres=postgres, nats_server=nats, MONGO_WATCH_COLLECTIONS="*")
+        world = make_world(
+            own_postgres=postgres,
+            nats_server=nats,
+            collections=["orders"],
+            MONGO_WATCH_COLLECTIONS="*",
+        )
         db = world.deployment.db
         shop = _Shop(db, rng)
         shop.trade(has_odd_stock=False)

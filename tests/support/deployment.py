@@ -11,7 +11,7 @@ from tests.support.connector import ConnectorProcess
 from tests.support.forked import run_mnc
 from tests.support.jetstream import ask_jetstream, create_stream, delete_buckets, last_of_subject
 from tests.support.oracle import Oracle
-from tests.support.soak import note_figures
+from tests.support.soak import beside_bystanders, note_figures, wants_bystanders
 from tests.support.timers import short_timers
 from tests.support.waiting import wait_until
 from tests.support.writer import Writer
@@ -151,7 +151,8 @@ def deploy(request, tmp_path, start_own_mongod, start_own_nats):
     """Make deployments on the session's servers, or on a test's own; they are gone afterwards.
 
     `settings` are the connectors', by their names. The stream exists already, with a duplicate
-    window of DUPLICATE_WINDOW_S, unless `make_stream` is False.
+    window of DUPLICATE_WINDOW_S, unless `make_stream` is False. In the soak test, the deployments
+    of fault tests get `bystanders`.
     """
     del start_own_mongod, start_own_nats  # requested so that their servers outlive deployments
     deployments = []
@@ -179,6 +180,8 @@ def deploy(request, tmp_path, start_own_mongod, start_own_nats):
             cleanup.callback(deployment.kill)
             if make_stream:
                 create_stream(sink.url, deployment.stream, duplicate_window_s=DUPLICATE_WINDOW_S)
+            if collections and wants_bystanders(request.node):
+                cleanup.enter_context(beside_bystanders(request.node, deployment, tmp_path))
             return deployment
 
         yield make
