@@ -1,14 +1,19 @@
-"""Count the bytes that nats-server reads on a small and on a large stream with cold caches.
+"""Measure nats-server's reads and CPU on a small and on a large stream with cold caches.
 
     python -m bench.aged [--small-mb 200] [--large-mb 2000] [--idle-s 60]
 
 mnc fills each stream: an event of each quiet collection, then 70,000 small documents of a busy one,
-and then documents of 100 KB up to the size. The stream has a maximum age.
+and then documents of 100 KB up to the size. The stream has a maximum age. Then the busy collection
+gets a worker with eight partitions, a stopped consumer and a lagging one, which stay for all counts
+(`tests.support.bystanders`). When nats-server starts, it counts their backlogs, which warms the
+caches of the blocks before their positions. These positions are among the small documents, so the
+large documents, by which the two streams differ, stay cold.
 
 Each count begins after a restart of nats-server, which empties its caches, and ends a few seconds
 after the action. So it includes the reconnect of a running mnc, and work that mnc defers.
 nats-server reads whole blocks of 8 MB, and the last block may have any size up to that. So the
 ratio treats a count below two blocks as two blocks. The exit code is 1 if a ratio is above 2.
+The CPU depends on the machine's load, so it is only reported.
 """
 
 from __future__ import annotations
@@ -16,17 +21,21 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
-from typing import Final
+from contextlib import ExitStack, contextmanager
+from itertools import cycle, islice
+from typing import Final, NamedTuple
+from zlib import crc32
 
 import click
 from tests.support.aged import BLOCK_BYTES, SUBJECTS, Reads, create_quickly_aging_stream
+from tests.support.bystanders import PARTITIONED, PARTITIONS
 from tests.support.cluster import Cluster
 from tests.support.deployment import Deployment
 from tests.support.jetstream import ask_jetstream, last_of_subject
 from tests.support.waiting import wait_until
 
 from bench.figures import print_table
+from bench.processes import cpu_s
 from bench.servers import Servers, fresh_servers
 
 _BUSY: Final = "orders"
@@ -45,21 +54,34 @@ _FLOOR_BYTES: Final = 2 * BLOCK_BYTES
 _MAX_RATIO: Final = 2.0
 
 
+class _Cost(NamedTuple):
+    """What an action cost nats-server."""
+
+    read_bytes: int
+    cpu_s: float
+
+
 @click.command()
 @click.option("--small-mb", default=200, show_default=True, help="The size of the small stream.")
 @click.option("--large-mb", default=2000, show_default=True, help="The size of the large stream.")
 @click.option("--idle-s", default=60, show_default=True, help="How long to count while idle.")
 def main(*, small_mb: int, large_mb: int, idle_s: int) -> None:
-    """Print what an event, a restart, a failover and an idle minute make nats-server read."""
+    """Print what events, a restart, a failover and an idle minute cost nats-server."""
     small, large = (_measure(size_mb * 10**6, idle_s) for size_mb in (small_mb, large_mb))
-    ratios = {name: ratio(small[name], large[name]) for name in small}
+    ratios = {name: ratio(small[name].read_bytes, large[name].read_bytes) for name in small}
+    sizes = (f"stream of {small_mb:,} MB", f"stream of {large_mb:,} MB")
     print_table(
         f"Megabytes that nats-server read; in the ratio, at least {_FLOOR_BYTES / 1e6:.1f} each",
-        ("", f"stream of {small_mb:,} MB", f"stream of {large_mb:,} MB", "ratio"),
+        ("", *sizes, "ratio"),
         [
-            (name, f"{small[name] / 1e6:.1f}", f"{large[name] / 1e6:.1f}", f"{value:.1f}")
+            (name, *(f"{it[name].read_bytes / 1e6:.1f}" for it in (small, large)), f"{value:.1f}")
             for name, value in ratios.items()
         ],
+    )
+    print_table(
+        "CPU seconds of nats-server",
+        ("", *sizes),
+        [(name, *(f"{it[name].cpu_s:.2f}" for it in (small, large))) for name in small],
     )
     if growing := [name for name, value in ratios.items() if value > _MAX_RATIO]:
         sys.exit(f"the ratio is above {_MAX_RATIO:g} for: {', '.join(growing)}")
@@ -70,8 +92,8 @@ def ratio(small_bytes: int, large_bytes: int) -> float:
     return max(large_bytes, _FLOOR_BYTES) / max(small_bytes, _FLOOR_BYTES)
 
 
-def _measure(size_bytes: int, idle_s: int) -> Mapping[str, int]:
-    """Return the bytes of each action. The actions that may replace markers come last."""
+def _measure(size_bytes: int, idle_s: int) -> Mapping[str, _Cost]:
+    """Return the cost of each action. The actions that may replace markers come last."""
     found = {}
     with _new_stream() as stream:
         connector = stream.deployment.start_ready()
@@ -82,6 +104,7 @@ def _measure(size_bytes: int, idle_s: int) -> Mapping[str, int]:
             lambda: stream.deployment.start().wait_ready(timeout_s=_TIMEOUT_S)
         )
         found["event of a quiet collection"] = stream.count(lambda: stream.insert(_QUIET[0]))
+        found["10 MB of events"] = stream.count(stream.insert_burst)
     # A new group would replace all markers, so the instances have to fill a stream themselves.
     with _new_stream() as stream:
         cluster = Cluster(stream.deployment, folder=stream.servers.folder)
@@ -102,13 +125,14 @@ def _measure(size_bytes: int, idle_s: int) -> Mapping[str, int]:
 class _Stream:
     """A stream on fresh servers."""
 
-    def __init__(self, servers: Servers, deployment: Deployment) -> None:
+    def __init__(self, servers: Servers, deployment: Deployment, cleanup: ExitStack) -> None:
         self.servers = servers
         self.deployment = deployment
+        self._cleanup = cleanup
         self._inserted = 0
 
     def fill(self, size_bytes: int) -> None:
-        """Let the running connectors fill the stream up to about this size."""
+        """Let the running connectors fill the stream up to about this size; add the bystanders."""
         click.echo(f"filling a stream of {size_bytes / 1e6:,.0f} MB ...", err=True)
         for collection in _QUIET:
             self.insert(collection)
@@ -118,6 +142,12 @@ class _Stream:
             count = min(missing_bytes, _INSERT_BYTES) // _LARGE_BYTES
             self.insert(_BUSY, count=count, size_bytes=_LARGE_BYTES)
         time.sleep(_NOTICED_S + _SETTLE_S)
+        self._cleanup.enter_context(self.servers.bystanders(_BUSY, stream=self.deployment.stream))
+
+    def insert_burst(self) -> None:
+        """Write more than a block in many batches, so that mnc has markers to remove."""
+        for collection in islice(cycle(_QUIET), _INSERT_BYTES // _LARGE_BYTES):
+            self.insert(collection, size_bytes=_LARGE_BYTES)
 
     def insert(self, collection: str, *, count: int = 1, size_bytes: int = 10) -> None:
         """Insert documents, and wait until the stream has the last one."""
@@ -126,7 +156,8 @@ class _Stream:
         text = "x" * size_bytes
         self.deployment.db[collection].insert_many({"_id": it, "text": text} for it in ids)
         url, stream = self.deployment.nats_url, self.deployment.stream
-        subject = f"{stream}.{collection}.insert.{ids[-1]}"
+        partition = crc32(str(ids[-1]).encode()) % PARTITIONS  # a wildcard would cause reads
+        subject = f"{stream}.{collection}.{partition}.insert.{ids[-1]}"
 
         def is_stored() -> bool:
             try:
@@ -136,14 +167,15 @@ class _Stream:
 
         wait_until(is_stored, timeout_s=_TIMEOUT_S, what=f"the events of {collection}")
 
-    def count(self, action: Callable[[], object]) -> int:
-        """Restart nats-server, and return the bytes that it reads because of `action`."""
+    def count(self, action: Callable[[], object]) -> _Cost:
+        """Restart nats-server, and return what `action` costs it."""
         self.servers.nats_server.stop(_TIMEOUT_S)
         self.servers.restart_nats_server()
-        reads = Reads(self.servers.nats_server.pid)
+        pid = self.servers.nats_server.pid
+        reads, before_s = Reads(pid), cpu_s(pid)
         action()
         time.sleep(_SETTLE_S)
-        return int(reads.bytes)
+        return _Cost(reads.bytes, cpu_s(pid) - before_s)
 
     def _size_bytes(self) -> int:
         info = ask_jetstream(self.deployment.nats_url, f"STREAM.INFO.{self.deployment.stream}")
@@ -152,20 +184,18 @@ class _Stream:
 
 @contextmanager
 def _new_stream() -> Iterator[_Stream]:
-    with fresh_servers() as servers:
+    with fresh_servers() as servers, ExitStack() as cleanup:
         deployment = Deployment(
             mongo_uri=servers.mongod.uri,
             nats_url=servers.nats_server.url,
             collections=(_BUSY, *_QUIET),
-            settings={"NATS_STREAM_MAX_AGE": "7d"},
+            settings={"NATS_STREAM_MAX_AGE": "7d", "NATS_SUBJECT": PARTITIONED},
             folder=servers.folder,
         )
         create_quickly_aging_stream(deployment)
-        try:
-            yield _Stream(servers, deployment)
-        finally:
-            deployment.kill()
-            deployment.client.close()
+        cleanup.callback(deployment.client.close)
+        cleanup.callback(deployment.kill)
+        yield _Stream(servers, deployment, cleanup)
 
 
 if __name__ == "__main__":

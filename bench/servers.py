@@ -11,6 +11,7 @@ from typing import Any
 
 from pymongo import MongoClient
 from pymongo.database import Database
+from tests.support.bystanders import Bystanders
 from tests.support.connector import ConnectorProcess
 from tests.support.jetstream import ask_jetstream, create_stream
 from tests.support.nats_cluster import NODES, NatsCluster
@@ -94,6 +95,13 @@ class Servers:
                 "nats-server": [self.nats_server.pid],
             }
         )
+
+    @contextmanager
+    def bystanders(self, collection: str, *, stream: str = STREAM) -> Iterator[None]:
+        """Run a worker, a stopped consumer and a lagging one. The collection must have a marker."""
+        with Bystanders(self.nats_server.url, stream, collection, folder=self.folder) as bystanders:
+            bystanders.wait_ready()
+            yield
 
     def create_stream(self, *, max_age_s: float = 0) -> None:
         """Create the stream. It keeps its messages for `max_age_s` seconds; 0 means for ever."""

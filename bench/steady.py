@@ -13,6 +13,7 @@ import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -63,7 +64,12 @@ def main(*, rates: Sequence[int], seconds: float, rounds: int, against: str | No
 
 
 def print_steady_state(
-    versions: Mapping[str, Mapping[str, str]], *, rates: Sequence[int], seconds: float, rounds: int
+    versions: Mapping[str, Mapping[str, str]],
+    *,
+    rates: Sequence[int],
+    seconds: float,
+    rounds: int,
+    has_bystanders: bool = False,
 ) -> None:
     """Measure the versions in turn, and print the medians of their rounds."""
     measured = defaultdict[str, list[Sequence[float]]](list)
@@ -71,12 +77,15 @@ def print_steady_state(
         click.echo(f"{rate:,} single updates a second ...", err=True)
         load = Load(per_s=rate, seconds=seconds, warm_up_s=_WARM_UP_S, call_size=1)
         for name in [*versions] * rounds:
-            measured[f"{rate:,}/s: {name}"].append(_measure(versions[name], load))
+            figures = _measure(versions[name], load, has_bystanders=has_bystanders)
+            measured[f"{rate:,}/s: {name}"].append(figures)
     print_medians(f"Single updates of {len(_COLLECTIONS)} collections", _COLUMNS, measured)
 
 
-def _measure(environment: Mapping[str, str], load: Load) -> Sequence[float]:
-    with fresh_servers() as servers:
+def _measure(
+    environment: Mapping[str, str], load: Load, *, has_bystanders: bool
+) -> Sequence[float]:
+    with fresh_servers() as servers, ExitStack() as cleanup:
         step = len(_COLLECTIONS)
         for first, name in enumerate(_COLLECTIONS):
             servers.database[name].insert_many(map(order, range(first, load.calls + step, step)))
@@ -84,6 +93,8 @@ def _measure(environment: Mapping[str, str], load: Load) -> Sequence[float]:
         servers.environment = environment
         connector = servers.start(_COLLECTIONS)
         connector.wait_ready()
+        if has_bystanders:
+            cleanup.enter_context(servers.bystanders(_COLLECTIONS[0]))
         consumer = Child(consume, servers.nats_server.url, f"{STREAM}.>", load)
         writer = Child(_update, servers.uri, load)
         start_at = begin_together([consumer, writer])
