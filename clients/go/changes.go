@@ -133,6 +133,10 @@ type ChangeFollower struct {
 	Collection string
 	// Subject is an optional filter, such as that of one partition.
 	Subject string
+	// CollectionEvents applies if Subject selects a partition. With new(true), Next also returns the
+	// collection's drops, renames and snapshot boundaries. Apply them only to that partition's
+	// documents. Nil works like new(false), with a warning.
+	CollectionEvents *bool
 	// Position, Complete and FromNow work as in Follower.
 	Position string
 	Complete bool
@@ -152,7 +156,7 @@ func (f *ChangeFollower) Next(ctx context.Context) ([]Change, error) {
 		return nil, errors.New("ChangeFollower.Collection is empty")
 	}
 	deliveries, err := f.cursor.peek(ctx, f.Position, func() (*reader, error) {
-		return newReader(f.JetStream, f.Stream, f.Subject, f.Collection, f.Position, f.Complete, f.FromNow)
+		return newReader(f.JetStream, f.Stream, f.Subject, f.Collection, f.Position, f.Complete, f.FromNow, f.CollectionEvents)
 	})
 	if err != nil {
 		return nil, err

@@ -111,7 +111,7 @@ type Follower struct {
 // nothing: the next call continues the same request.
 func (f *Follower) Next(ctx context.Context) ([]jetstream.Msg, error) {
 	deliveries, err := f.cursor.peek(ctx, f.Position, func() (*reader, error) {
-		return newReader(f.JetStream, f.Stream, f.Subject, "", f.Position, f.Complete, f.FromNow)
+		return newReader(f.JetStream, f.Stream, f.Subject, "", f.Position, f.Complete, f.FromNow, new(false))
 	})
 	if errors.Is(err, ErrChangesLost) && !errors.Is(err, ErrHistoryIncomplete) {
 		return nil, ErrChangesLost // callers of version 1.0 may compare with ==
@@ -977,7 +977,8 @@ type reader struct {
 	owesEmptyRound      bool // whether to return the next new position without waiting for quietInterval
 	hasWarned           bool
 	fromNow             bool
-	mayLackDrops        bool   // whether the filter may be a partition's, and no marker has settled that yet
+	wantsDrops          bool
+	mayLackDrops        bool   // whether a marker that names the partitions may yet call for drops or a warning
 	drops               string // the second filter of a partition's follower, for drops and snapshot boundaries
 
 	audit       *audit
@@ -990,7 +991,9 @@ type reader struct {
 var streamName = regexp.MustCompile(`^[^\s.*>]+$`)
 
 // newReader takes the filter from the collection's marker if subject is empty and collection is not.
-func newReader(js jetstream.JetStream, stream, subject, collection, start string, complete, fromNow bool) (_ *reader, err error) {
+func newReader(
+	js jetstream.JetStream, stream, subject, collection, start string, complete, fromNow bool, collectionEvents *bool,
+) (_ *reader, err error) {
 	if !streamName.MatchString(stream) {
 		return nil, fmt.Errorf("%w: %q", jetstream.ErrInvalidStreamName, stream)
 	}
@@ -1002,7 +1005,8 @@ func newReader(js jetstream.JetStream, stream, subject, collection, start string
 		subject: cmp.Or(subject, ">"), collection: collection, name: toName(collection),
 		followsMarker: subject == "" && collection != "", needsHistory: complete && start == "",
 		owesEmptyRound: collection != "", returnedAt: time.Now(),
-		fromNow: fromNow, mayLackDrops: collection != "" && numericToken.MatchString(subject),
+		fromNow: fromNow, wantsDrops: collectionEvents != nil && *collectionEvents,
+		mayLackDrops: numericToken.MatchString(subject) && (collectionEvents == nil || *collectionEvents),
 	}
 	tokens := strings.Split(subject, ".")
 	if r.followsMarker {
@@ -1113,7 +1117,8 @@ func (r *reader) filters() (string, []string) {
 	return ">", []string{r.subject, r.drops}
 }
 
-// addDrops adds the second filter if the marker calls for it, and says whether that happened.
+// addDrops adds the second filter if a partition's follower wants it, and says whether it was added.
+// It can't be the default: followers that share a table would erase each other's rows.
 func (r *reader) addDrops() bool {
 	if !r.mayLackDrops || r.publication == nil || r.publication.partitions.count == 0 {
 		return false
@@ -1121,8 +1126,15 @@ func (r *reader) addDrops() bool {
 	r.mayLackDrops = false
 	p, tokens := r.publication.partitions, strings.Split(r.subject, ".")
 	index := slices.Index(strings.Split(p.pattern, "."), "{partition}")
-	if index >= 0 && index < len(tokens) && numericToken.MatchString(tokens[index]) {
+	if index < 0 || index >= len(tokens) || !numericToken.MatchString(tokens[index]) {
+		return false
+	}
+	if r.wantsDrops {
 		r.drops = p.drops()
+	} else {
+		slog.Warn(fmt.Sprintf("mnc: the follower of the partition %s misses drops, renames and snapshot boundaries, "+
+			"so it may keep removed documents: set CollectionEvents to new(true) and apply them only to this "+
+			"partition's documents, or to new(false) to go without; see docs/clients.md#follow-one-partition", r.subject))
 	}
 	return r.drops != ""
 }
@@ -1164,10 +1176,33 @@ func (r *reader) search(ctx context.Context) (*search, error) {
 		return nil, err
 	}
 	oldest, err := r.api.find(ctx, subject, r.audit.state, jetstream.ConsumerConfig{HeadersOnly: true, FilterSubjects: filters})
-	if oldest == nil {
+	if err == nil && (oldest == nil || oldest.seq > r.audit.position.seq) {
+		var anchor *message
+		anchor, err = r.findAnchorAmongDrops(ctx)
+		oldest = cmp.Or(anchor, oldest)
+	}
+	if err != nil || oldest == nil {
 		return &search{}, err
 	}
 	return &search{oldest.seq, oldest.Subject(), cmp.Or(newer, &message{}).seq}, nil
+}
+
+// findAnchorAmongDrops looks outside the filter, in case the position is from a run with the second filter.
+func (r *reader) findAnchorAmongDrops(ctx context.Context) (*message, error) {
+	if r.drops != "" || r.publication == nil || r.publication.partitions.count == 0 {
+		return nil, nil
+	}
+	p := r.audit.position
+	found, err := r.api.find(ctx, r.publication.partitions.drops(), r.audit.state, jetstream.ConsumerConfig{
+		DeliverPolicy: jetstream.DeliverByStartSequencePolicy, OptStartSeq: uint64(p.anchor), HeadersOnly: true,
+	})
+	if found != nil && found.seq == p.anchor && found.stored().UnixNano() == p.anchorNs {
+		return found, nil
+	}
+	if errors.Is(err, ErrPermissionDenied) {
+		return nil, nil
+	}
+	return nil, err
 }
 
 // describe reads the collection's marker, if there is one that the user may read, and returns its link.

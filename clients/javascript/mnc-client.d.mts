@@ -40,6 +40,12 @@ export function follow(connection: NatsConnection, stream: string, options?: Sta
     position: string;
 }, void>;
 /**
+ * @typedef {object} PartitionOptions
+ * @property {boolean} [collectionEvents] If `subject` selects a partition: whether to yield the
+ *   collection's drops, renames and snapshot boundaries too. Apply them only to that partition's
+ *   documents. Omitting the option works like false, with a warning.
+ */
+/**
  * Yield a collection's changes in order, with the position after them.
  *
  * Works with any NATS_SUBJECT and any payload that contains the document, and resolves large
@@ -53,10 +59,10 @@ export function follow(connection: NatsConnection, stream: string, options?: Sta
  * @param {NatsConnection} connection
  * @param {string} stream
  * @param {string} collection
- * @param {StartOptions & RequestOptions & {yieldUnreadable?: boolean}} [options]
+ * @param {StartOptions & PartitionOptions & RequestOptions & {yieldUnreadable?: boolean}} [options]
  * @returns {AsyncGenerator<{changes: Change<Document>[], position: string}, void>}
  */
-export function followChanges<Document = Record<string, unknown>>(connection: NatsConnection, stream: string, collection: string, options?: StartOptions & RequestOptions & {
+export function followChanges<Document = Record<string, unknown>>(connection: NatsConnection, stream: string, collection: string, options?: StartOptions & PartitionOptions & RequestOptions & {
     yieldUnreadable?: boolean;
 }): AsyncGenerator<{
     changes: Change<Document>[];
@@ -204,6 +210,14 @@ export type StartOptions = {
      * Without a position, skip the messages that the stream already has.
      */
     fromNow?: boolean | undefined;
+};
+export type PartitionOptions = {
+    /**
+     * If `subject` selects a partition: whether to yield the
+     * collection's drops, renames and snapshot boundaries too. Apply them only to that partition's
+     * documents. Omitting the option works like false, with a warning.
+     */
+    collectionEvents?: boolean | undefined;
 };
 /**
  * `fromNow`, `startSequence` and `ackWaitMs` only apply when the worker's name is first used.

@@ -20,6 +20,7 @@ func main() {
 	var options struct {
 		URL, Stream, Subject, Collection, Position, Inbox, Creds string
 		Complete, FromNow, Unreadable, Nak                       bool
+		CollectionEvents                                         *bool
 	}
 	must(0, json.Unmarshal([]byte(os.Args[1]), &options))
 	settings := []nats.Option{
@@ -38,6 +39,7 @@ func main() {
 	changes := mnc.ChangeFollower{
 		JetStream: js, Stream: options.Stream, Collection: options.Collection, Subject: options.Subject,
 		Position: options.Position, Complete: options.Complete, FromNow: options.FromNow, ReturnUnreadable: options.Unreadable,
+		CollectionEvents: options.CollectionEvents,
 	}
 	requests, output := bufio.NewScanner(os.Stdin), json.NewEncoder(os.Stdout)
 	for {

@@ -53,6 +53,7 @@ async def main(
                 complete=complete,
                 from_now=flags["fromNow"],
                 subject=subject or None,
+                collection_events=flags.get("collectionEvents"),
                 raise_unreadable=not unreadable,
             )
         else:

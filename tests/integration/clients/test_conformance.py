@@ -285,8 +285,11 @@ def test_a_follower_of_a_partition_learns_of_drops_and_snapshots(start_own_nats,
     assert stream.connector.terminate() == 0  # its marker stays until the next event
     subjects = "{stream}.{collection}.{operation}.{partition:2}"
     stream.connector = stream.deployment.start_ready(NATS_SUBJECT=subjects)
-    follow = partial(consume, stream.nats, collection="users", subject="cs.users.*.1")
+    unchosen = partial(consume, stream.nats, collection="users", subject="cs.users.*.1")
+    follow = partial(unchosen, collectionEvents=True)
+    warned = unchosen(user="partition").run()
     early = follow(user="partition").run().wait(lambda it: it.reports, "a position")
+    warned.wait(lambda it: it.reports, "a position")
     stream.insert([1, 4])  # in the partitions 1 and 0
     assert stream.deployment.run("snapshot", "users", "--wait").returncode == 0
     stream.users.drop()
@@ -296,6 +299,61 @@ def test_a_follower_of_a_partition_learns_of_drops_and_snapshots(start_own_nats,
     follow(positions, user="partition").run().expect("id", [2])
     restricted = follow().run().expect("id", [1, 1, 2])
     restricted.wait(lambda it: re.search("misses drops.*CONSUMER.CREATE", it.log), "a warning")
+    warned.expect("id", [1, 1, 2]).wait(_is_asked_to_choose, "one warning")
+
+
+def _is_asked_to_choose(consumer):
+    return len(re.findall("(?i)misses drops.*collection_?events", consumer.log)) == 1
+
+
+@pytest.fixture
+def partitioned(start_own_nats, deploy):
+    """Publish the ids 4 to 7 in partition 0, and the ids 1 to 3 in partition 1."""
+    return LinkedStream(
+        start_own_nats,
+        deploy,
+        MONGO_WATCH_OPERATIONS=f"{_OPERATIONS},rename",
+        NATS_SUBJECT="{stream}.{collection}.{partition:2}.{operation}.{id}",
+    )
+
+
+def _wait_for_event(stream, name):
+    wait_until(lambda: any(f".{name}" in it.subject for it in stream.events()), what=name)
+
+
+def test_a_follower_of_a_partition_gets_collection_events_only_on_request(partitioned, consume):
+    """Followers that share a table would erase each other's rows at a snapshot, drop or rename."""
+    partitioned.insert([1, 4])
+    assert partitioned.deployment.run("snapshot", "users", "--wait").returncode == 0
+    partitioned.users.drop()
+    partitioned.users.insert_one({"_id": 2})
+    partitioned.users.rename("former")
+    partitioned.users.insert_one({"_id": 3})
+    follow = partial(consume, partitioned.nats, user="admin", collection="users")
+    unchosen = follow(subject="cs.users.1.>").run().expect("id", [1, 1, 2, 3])
+    unchosen.wait(_is_asked_to_choose, "one warning")
+    declined = follow(subject="cs.users.1.>", collectionEvents=False).run()
+    chosen = follow(subject="cs.users.0.>", collectionEvents=True).run()
+    declined.expect("id", [1, 1, 2, 3])
+    chosen.expect("operation", ["insert", "snapshotBegin", "read", "snapshotEnd", "drop", "rename"])
+    assert not any("misses drops" in it.log for it in (*declined, *chosen))
+
+
+def test_a_position_survives_a_change_of_collection_events(partitioned, consume):
+    """Its last message may be outside the new filter, which must not look like a purge."""
+    follow = partial(consume, partitioned.nats, collection="users", subject="cs.users.1.>")
+    with_events = partial(follow, user="admin", collectionEvents=True)
+    partitioned.insert([4])
+    partitioned.users.drop()
+    at_drop = with_events().run().expect("action", ["clear"]).kill()
+    partitioned.users.insert_many([{"_id": 5}, {"_id": 1}])
+    partitioned.users.rename("former")
+    _wait_for_event(partitioned, "rename")
+    running = follow(at_drop).run().expect("id", [1])
+    past_rename = running.wait(lambda it: not it.reports[-1].get("items"), "an empty batch").kill()
+    with_events(past_rename).run().expect("operation", ["rename"]).kill()
+    partitioned.ask("STREAM.PURGE.cs", {"filter": "cs.users.>", "keep": 1})
+    follow(at_drop).expect_error("changes_lost")
 
 
 def test_a_name_may_have_the_default_database(linked, consume):
