@@ -235,6 +235,98 @@ async def test_set_invents_no_document(piped, fields, lookup, expected):
     assert not [name for name in update if name.startswith(("_mncAbsent", "fullDocumentBefore"))]
 
 
+_UPDATED = "$updateDescription.updatedFields"
+_CITY = f"{_UPDATED}.city"
+_IN_OSLO = {"$match": {"fullDocument.to": "Oslo"}}
+_COMPUTED_FILTERS = {
+    "changed paths": [
+        {"$set": {"fullDocument.changed": {"$objectToArray": _UPDATED}}},
+        {"$match": {"fullDocument.changed.k": {"$regex": "^city"}}},
+        {"$unset": "fullDocument.changed"},
+    ],
+    "nested": [{"$addFields": {"fullDocument": {"to": _CITY, "n": _ITEMS}}}, _IN_OSLO],
+    "fallback": [{"$set": {"fullDocument.to": {"$ifNull": ["$fullDocument.a", _CITY]}}}, _IN_OSLO],
+    "two steps": [
+        {"$set": {"fullDocument.geändert": {"$objectToArray": _UPDATED}}},
+        {"$set": {"fullDocument.n": {"$size": "$fullDocument.geändert"}}},
+        {"$match": {"$expr": {"$eq": ["$fullDocument.n", 2]}}},
+    ],
+    "pre-image": [
+        {"$set": {"fullDocumentBeforeChange.to": _CITY}},
+        {"$match": {"fullDocumentBeforeChange": {"to": "Oslo"}}},
+    ],
+    "negation": [
+        {"$set": {"fullDocument.noise": {"$not": [_CITY]}}},
+        {"$match": {"fullDocument.noise": {"$ne": True}}},
+    ],
+}
+
+
+async def _updates_without_documents(piped, stages, lookup):
+    """Update a document twice and delete it. Return the first two of its updates and the drop."""
+    operations = {"$match": {"operationType": {"$nin": ["insert", "delete"]}}}
+    mongo = piped(operations, *stages, full_document=lookup)
+    start = await mongo.source.current_token()
+
+    def write(users):
+        users.insert_one({"_id": 1})
+        users.update_one({}, {"$set": {"visits": 1}})
+        users.update_one({}, {"$set": {"visits": 2, "city": "Oslo"}})
+        users.delete_one({})
+        users.drop()
+
+    await _write(mongo, write)
+    return await read_after(mongo.source, ["users"], start, count=2)
+
+
+@pytest.mark.parametrize(("lookup", "document"), [("off", "absent"), ("updateLookup", None)])
+@pytest.mark.parametrize("name", _COMPUTED_FILTERS)
+async def test_a_filter_sees_computed_fields_of_an_absent_document(piped, name, lookup, document):
+    """A pipeline may not add top-level fields, so it keeps temporary values in a document."""
+    update, drop = await _updates_without_documents(piped, _COMPUTED_FILTERS[name], lookup)
+    assert update["updateDescription"]["updatedFields"] == {"visits": 2, "city": "Oslo"}
+    assert update.get("fullDocument", "absent") == document
+    assert "fullDocumentBeforeChange" not in update
+    assert (drop["operationType"], "fullDocument" in drop) == ("drop", False)
+
+
+async def test_a_computed_field_does_not_fail_on_an_absent_document(piped):
+    """The update of a document that has since been deleted would stop its collection."""
+    gone = "$fullDocument.gone"
+    empty, zero = {"$substrCP": [gone, 0, 4]}, {"$sum": gone}
+    failing = [
+        *({it: gone} for it in ("$size", "$strLenCP", "$anyElementTrue")),
+        *({it: [[1], gone]} for it in ("$in", "$setEquals", "$setIsSubset")),
+        *({it: empty} for it in ("$toInt", "$toDate", "$toObjectId")),
+        {"$size": {"$filter": {"input": gone, "cond": "$$this"}}},
+        {"$let": {"vars": {"it": gone}, "in": {"$range": [0, {"$size": "$$it"}]}}},
+        {"$cond": [{"$eq": ["$operationType", "delete"]}, 0, _ITEMS]},
+        {"$substrCP": [gone, 0, {"$indexOfCP": [gone, "@"]}]},
+        {"$firstN": {"input": gone, "n": 1}},
+        {"$divide": [1, zero]},
+        {"$ln": zero},
+        {"$switch": {"branches": [{"case": gone, "then": 1}]}},
+        {"$dateFromString": {"dateString": empty}},
+        {"$arrayToObject": [[{"k": gone, "v": 1}]]},
+    ]
+    results = [
+        *((it, {"$exists": False}) for it in failing),
+        ({"$size": {"$ifNull": [gone, []]}}, 0),
+        ({"$cond": [{"$isArray": gone}, {"$size": gone}, -1]}, -1),
+        ({"$in": [gone, ["test"]]}, False),
+        ({"$convert": {"input": empty, "to": "int", "onError": 7}}, 7),
+    ]
+    by_path = {f"fullDocument.f{number}": it for number, it in enumerate(results)}
+    stages = [
+        {"$set": {path: value for path, (value, _) in by_path.items()}},
+        {"$set": {"fullDocument.to": _CITY, "fullDocument.unread": {"$toInt": "$ns.coll"}}},
+        {"$match": {path: result for path, (_, result) in by_path.items()}},
+        _IN_OSLO,
+    ]
+    update, _ = await _updates_without_documents(piped, stages, "updateLookup")
+    assert update["fullDocument"] is None
+
+
 async def test_the_manuals_recipe_ignores_only_updates_of_last_seen(piped):
     manual = (Path(__file__).parents[2] / "docs/events.md").read_text()
     section = manual.partition("### Ignore updates of a field")[2]

@@ -5,9 +5,12 @@ also remove drops and renames, and its `$set` would create a document where ther
 
 - A condition on a document never rejects an event about a collection. Conditions on other fields,
   such as `operationType` and `ns`, still do.
-- A `$set` isn't evaluated for a document that the event lacks, and the document stays absent.
+- A document that the event lacks is still absent after the last stage. Until then, it holds the
+  fields of a `$set` that a later stage may read, so that a filter can test a computed field. Its
+  other fields aren't evaluated, because that could only fail.
 """
 
+import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
@@ -16,6 +19,7 @@ from mnc.config import pipeline_stages
 from mnc.config.aggregation_pipeline import DOCUMENT_FIELDS
 from mnc.model import DOCUMENT_OPERATIONS, ENDINGS
 from mnc.mongo.read.cursor import Stage
+from mnc.mongo.read.lenient_expression import lenient
 
 _OPERATIONS: Final = sorted(DOCUMENT_OPERATIONS)
 _IS_ABOUT_DOCUMENT: Final = {"$in": ["$operationType", _OPERATIONS]}
@@ -30,7 +34,8 @@ def adapted_stages(pipeline: str, *, passes_endings: bool = False) -> Sequence[S
     """Return the stages to send to MongoDB. The arguments are as in CaptureOptions."""
     stages: list[Stage] = []
     is_replaced: dict[str, bool] = {}
-    for stage in pipeline_stages(pipeline):
+    written = pipeline_stages(pipeline)
+    for number, stage in enumerate(written, 1):
         match stage:
             case {"$match": dict(query)}:
                 adapted = {"$match": _query(query, otherwise=True)}
@@ -42,7 +47,7 @@ def adapted_stages(pipeline: str, *, passes_endings: bool = False) -> Sequence[S
                     root = path.partition(".")[0]
                     is_whole = path == root and not _has_fields(value)
                     is_replaced[root] = is_replaced.get(root, False) or is_whole
-                    guarded[path] = _unless_absent(root, value)
+                    guarded[path] = _guarded(path, value, later=written[number:])
                 stages.append({"$set": guarded})
             case _:
                 stages.append(stage)
@@ -115,10 +120,22 @@ def _has_fields(value: object) -> bool:
     return isinstance(value, dict) and bool(value) and not any(it.startswith("$") for it in value)
 
 
-def _unless_absent(root: str, value: Any) -> object:
+def _guarded(path: str, value: Any, *, later: Sequence[Stage]) -> object:
+    """Return the value that `$set` assigns to `path`, with a case for an absent document."""
     if _has_fields(value):
-        return {name: _unless_absent(root, it) for name, it in value.items()}
-    return {"$cond": [f"${_ABSENT}{root}", "$$REMOVE", value]}
+        return {name: _guarded(f"{path}.{name}", it, later=later) for name, it in value.items()}
+    if_absent: object = "$$REMOVE"
+    if _may_read(later, path):
+        if_absent = {"$cond": [_IS_ABOUT_DOCUMENT, lenient(value), "$$REMOVE"]}
+    return {"$cond": [f"${_ABSENT}{path.partition('.')[0]}", if_absent, value]}
+
+
+def _may_read(stages: Sequence[Stage], path: str) -> bool:
+    """Return whether stages name the top-level field of `path`, its document or the whole event."""
+    root, *names = path.split(".")
+    field = json.dumps(".".join([root, *names[:1]]))[1:-1]
+    text = json.dumps([it for it in stages if not it.keys() & {"$unset", "$project"}], default=str)
+    return any(it in text for it in (field, f'{root}"', "$$ROOT", "$$CURRENT"))
 
 
 def _absence(root: str, *, is_replaced: bool) -> object:
