@@ -35,7 +35,7 @@ jobs:
         run: sudo env "PATH=$PATH" .ci/run
       # One Python tests what mnc does without its compiled module.
       - if: matrix.python != '3.11'
-        run: sudo env "PATH=$PATH" "HATCH_BUILD_NO_HOOKS=$PURE" sh -c '.ci/tools; .scripts/test --all'
+        run: sudo env "PATH=$PATH" "HATCH_BUILD_NO_HOOKS=$PURE" MNC_REQUIRE_TOOLS=1 sh -c '.ci/tools && .scripts/test --all'
         env:
           PURE: ${{ matrix.python == '3.12' }}
 
@@ -60,7 +60,8 @@ jobs:
       - uses: actions/setup-python@v7
         with:
           python-version: "3.13"
-      - run: sudo env "PATH=$PATH" .ci/test_on --sample ${{ matrix.server }}
+      - run: sudo env "PATH=$PATH" .ci/tools
+      - run: sudo env "PATH=$PATH" MNC_REQUIRE_TOOLS=1 .ci/test_on --sample ${{ matrix.server }}
 
   nightly:
     if: startsWith(github.ref, 'refs/tags/v')

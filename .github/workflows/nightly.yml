@@ -38,7 +38,7 @@ jobs:
         with:
           python-version: "3.13"
       - run: sudo env "PATH=$PATH" .ci/tools
-      - run: sudo env "PATH=$PATH" ${{ matrix.command }}
+      - run: sudo env "PATH=$PATH" MNC_REQUIRE_TOOLS=1 ${{ matrix.command }}
 
   soak:
     if: github.event_name != 'push'
@@ -53,4 +53,4 @@ jobs:
         with:
           python-version: "3.13"
       - run: sudo env "PATH=$PATH" .ci/tools
-      - run: sudo env "PATH=$PATH" .scripts/soak
+      - run: sudo env "PATH=$PATH" MNC_REQUIRE_TOOLS=1 .scripts/soak

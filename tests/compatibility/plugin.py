@@ -4,6 +4,7 @@ import builtins
 import inspect
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -47,6 +48,9 @@ _SAMPLE = (
 _HUNG_UP = r"(?s)Exception in thread \S+ \(accept\).*sendall.*(ConnectionReset|BrokenPipe)Error"
 """The stub server in a release's test_status.py fails if `mnc status` hangs up on an oversized
 answer, as the test demands, before the rest of that answer fits into the socket's buffers."""
+
+_MISSING = re.compile(r"on PATH|isn't installed|no registry|no history|no Docker")
+"""Why a release without `tests/support/missing.py` skips a test that must fail in CI."""
 
 
 def pytest_addoption(parser):
@@ -142,6 +146,9 @@ class _Compatibility:
         if entry and hasattr(report, "wasxfail") and entry["error"] not in call.excinfo.exconly():
             del report.wasxfail  # the listed reason doesn't explain this failure
             report.outcome = "failed"
+        is_missing = report.skipped and _MISSING.search(str(call.excinfo.value))
+        if is_missing and os.environ.get("MNC_REQUIRE_TOOLS") == "1":
+            report.outcome, report.longrepr = "failed", str(call.excinfo.value)
         report.reworded = sorted(self._wording.excluded)
         self._wording.excluded.clear()
         return report

@@ -8,6 +8,7 @@ import xml.etree.ElementTree as ET
 
 import pytest
 from tests.deploy.checkout import ROOT, output_of
+from tests.support.missing import skip_or_fail
 from tests.support.released import LAST_RELEASE, released_version
 
 pytestmark = pytest.mark.slow
@@ -79,7 +80,7 @@ def test_a_fault_in_any_current_program_fails_the_old_tests(checkout, tmp_path):
     assert len(noticed) == len(cases) - len(skipped), done.stdout
     assert done.returncode == 1
     if skipped:
-        pytest.skip(f"not every program was checked: {skipped}")
+        skip_or_fail(f"not every program was checked: {skipped}")
 
 
 def test_an_mnc_from_elsewhere_is_rejected(checkout):

@@ -3,16 +3,15 @@
 import json
 import shutil
 
-import pytest
 import yaml
 from generate.helm_chart import FOLDER
 from tests.deploy.checkout import output_of
+from tests.support.missing import require_program
 
 
 def templated(values, folder, *options, release="mnc", chart=FOLDER):
     """Return the manifests that Helm renders with these values; skip the test without Helm."""
-    if shutil.which("helm") is None:
-        pytest.skip("helm is not on PATH")
+    require_program("helm")
     path = folder / "values.yaml"
     path.write_text(json.dumps(values, ensure_ascii=False))
     options = ("--values", str(path), "--kube-version", "1.31", *options)

@@ -8,8 +8,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-import pytest
 from tests.deploy.checkout import ROOT, dockerfile, output_of
+from tests.support.missing import skip_or_fail
 
 IMAGE = "localhost/mnc:test"
 
@@ -59,7 +59,7 @@ class Engine:
 
     def _use_podman(self, home):
         if os.geteuid() != 0 or not shutil.which("podman") or not shutil.which("mmdebstrap"):
-            pytest.skip("there is no Docker, and podman needs root and mmdebstrap")
+            skip_or_fail("there is no Docker, and podman needs root and mmdebstrap")
         settings = home / ".config" / "containers"
         settings.mkdir(parents=True)
         for name, text in _PODMAN_SETTINGS.items():

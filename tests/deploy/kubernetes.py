@@ -7,6 +7,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 import trustme
 from tests.deploy.checkout import output_of
+from tests.support.missing import require_program
 
 from mnc.embedded.servers import ServerProcess, free_port
 
@@ -39,8 +40,7 @@ _OPTIONS = {
 @contextmanager
 def serve_kubernetes(folder):
     """Serve Kubernetes to `kubectl` and `helm`, with its data in a folder; skip without it."""
-    if shutil.which("kube-apiserver") is None:
-        pytest.skip("kube-apiserver is not on PATH")
+    require_program("kube-apiserver")
     port, token = free_port(), os.urandom(16).hex()
     places = {"folder": folder, "port": port, "store": f"http://127.0.0.1:{free_port()}"}
     (folder / "config").write_text(_CONFIG.format(port=port, token=token))

@@ -3,10 +3,10 @@
 import re
 from functools import cache
 
-import pytest
 import yaml
 from generate.kustomize import NoKustomizeError, kustomize
 from tests.deploy.checkout import ROOT
+from tests.support.missing import skip_or_fail
 
 INSTANCE_LABELS = {"app.kubernetes.io/name": "mnc"}
 """What the pods of the connector are selected by."""
@@ -17,7 +17,7 @@ def rendered(folder):
     try:
         built = kustomize(ROOT / ".k8s" / folder)
     except NoKustomizeError as error:
-        pytest.skip(str(error))
+        skip_or_fail(str(error))
     return list(yaml.safe_load_all(built))
 
 

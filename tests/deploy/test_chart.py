@@ -13,6 +13,7 @@ from generate.monitoring.alerts import groups
 from tests.deploy.charts import templated
 from tests.deploy.checkout import ROOT
 from tests.deploy.manifests import rendered
+from tests.support.missing import skip_or_fail
 
 _VALUES = yaml.safe_load((FOLDER / "values.yaml").read_text())
 _SCHEMA = json.loads((FOLDER / "values.schema.json").read_text())
@@ -31,7 +32,7 @@ def test_the_chart_is_up_to_date():
     try:
         made = files()
     except NoKustomizeError as error:
-        pytest.skip(str(error))
+        skip_or_fail(str(error))
     assert made == {path: path.read_text() for path in made}
 
 

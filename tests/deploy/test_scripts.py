@@ -70,16 +70,18 @@ def test_scripts_have_no_lint(path):
 
 
 @pytest.mark.parametrize(
-    ("failing", "code"), [(".ci/tools", 0), (".scripts/check", 1), (".scripts/sanitize", 1)]
+    ("failing", "code"), [("nothing", 0), (".ci/tools", 1), (".scripts/sanitize", 1)]
 )
-def test_ci_runs_every_step_and_fails_with_any_but_the_installation(tmp_path, failing, code):
+def test_ci_runs_every_step_and_fails_with_any(tmp_path, failing, code):
     steps = re.findall(r"^step (.*)", (ROOT / ".ci" / "run").read_text(), re.MULTILINE)
     for name in {it.split()[0] for it in steps}:
         (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text(f"#!/bin/sh\nexit {int(name == failing)}")
+        command = "false" if name == failing else 'test "$MNC_REQUIRE_TOOLS" = 1'
+        (tmp_path / name).write_text(f"#!/bin/sh\n{command}")
         (tmp_path / name).chmod(0o755)
     script = shutil.copy(ROOT / ".ci" / "run", tmp_path / ".ci")
-    done = subprocess.run([script], capture_output=True, text=True, check=False)
+    environ = {"PATH": os.environ["PATH"]}
+    done = subprocess.run([script], env=environ, capture_output=True, text=True, check=False)
     summary = re.findall(r"\d:\d\d +(ok|FAILED) +(.*)", done.stdout.rpartition("\n\n")[2])
     assert summary == [("FAILED" if it.startswith(failing) else "ok", it) for it in steps]
     assert done.returncode == code

@@ -7,6 +7,7 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from tests.deploy.checkout import ROOT, output_of
+from tests.support.missing import skip_or_fail
 
 pytestmark = pytest.mark.slow
 
@@ -16,7 +17,7 @@ _LOADS = re.compile(r"""(<(script|img|link|iframe)\b[^>]*|url\(["']?|@import ["'
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     if not (ROOT / ".venv-site").exists():
-        pytest.skip("the packages for the site are missing; run .scripts/site once")
+        skip_or_fail("the packages for the site are missing; run .scripts/site once")
     folder = tmp_path_factory.mktemp("site")
     output_of(ROOT / ".scripts" / "site", folder)
     return folder

@@ -1,11 +1,11 @@
 """The service of systemd: a valid unit with few privileges, and settings that mnc accepts."""
 
 import re
-import shutil
 import subprocess
 
 import pytest
 from tests.deploy.checkout import ROOT
+from tests.support.missing import require_program, skip_or_fail
 
 from mnc.config import Settings, load_settings
 
@@ -24,13 +24,12 @@ _MOST_EXPOSURE = 20
 
 
 def _analyze(*arguments):
-    if shutil.which("systemd-analyze") is None:
-        pytest.skip("systemd-analyze is not on PATH")
+    require_program("systemd-analyze")
     done = subprocess.run(
         ["systemd-analyze", "--no-pager", *arguments], capture_output=True, text=True, check=False
     )
     if "unrecognized option" in done.stderr:
-        pytest.skip("this systemd-analyze can't judge files")
+        skip_or_fail("this systemd-analyze can't judge files")
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stderr
 

@@ -1,12 +1,11 @@
 """The workflow that tests and releases on GitHub: valid, pinned, and with minimal privileges."""
 
 import re
-import shutil
 import tomllib
 
-import pytest
 import yaml
 from tests.deploy.checkout import ROOT, linter, output_of
+from tests.support.missing import require_program
 
 _PATH = ROOT / ".github" / "workflows" / "mnc.yml"
 _NIGHTLY = _PATH.with_name("nightly.yml")
@@ -15,8 +14,7 @@ _WORKFLOW = yaml.safe_load(_PATH.read_text())
 
 def test_actionlint_finds_nothing():
     """GitHub would find a mistake only when the workflow runs, perhaps on the day of a release."""
-    if shutil.which("actionlint") is None:
-        pytest.skip("actionlint is not on PATH")
+    require_program("actionlint")
     output_of("actionlint", "-shellcheck", linter("shellcheck"), _PATH, _NIGHTLY)
 
 
@@ -36,6 +34,17 @@ def test_whatever_a_change_only_samples_runs_in_full_each_night():
     }
     nightly = yaml.safe_load(_NIGHTLY.read_text())["jobs"]["tests"]["strategy"]["matrix"]["command"]
     assert set(nightly) == sampled
+
+
+def test_each_job_that_tests_has_and_requires_all_programs_and_commits():
+    """The variable must be on the command line, because sudo drops the environment."""
+    testing = re.compile(r"\.ci/test_on|\.scripts/(test|soak|compatibility)|matrix\.command")
+    for name, job in (_WORKFLOW["jobs"] | yaml.safe_load(_NIGHTLY.read_text())["jobs"]).items():
+        commands = [step.get("run", "") for step in job.get("steps", ())]
+        for command in filter(testing.search, commands):
+            assert " MNC_REQUIRE_TOOLS=1 " in command, name
+            assert any(re.search(r"\.ci/tools( &&|$)", it) for it in commands), name
+            assert job["steps"][0]["with"]["fetch-depth"] == 0, name
 
 
 def test_only_a_release_may_write():

@@ -5,8 +5,8 @@ import re
 import shutil
 import subprocess
 
-import pytest
 from generate.monitoring.files import FOLDER
+from tests.support.missing import require_program
 
 _HELD_S = 1200
 """For how long the last scrape is repeated, which is longer than the `for` of any alert of mnc."""
@@ -28,9 +28,7 @@ def scrape(instance, name):
 
 def fired(scrapes, folder, *, interval_s=15):
     """Return the name and the code of each alert that fires if the last scrape stays as it is."""
-    promtool = shutil.which("promtool")
-    if promtool is None:
-        pytest.skip("promtool is not on PATH")
+    promtool = require_program("promtool")
     series = []
     for name in {name for it in scrapes for name in it}:
         values = " ".join(f"{it[name]:f}" if name in it else "stale" for it in scrapes)

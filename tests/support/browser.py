@@ -1,11 +1,11 @@
 """A real browser, in a thread of its own, because its event loop would disturb trio's."""
 
 import asyncio
-import shutil
 import threading
 from contextlib import contextmanager
 
 import pytest
+from tests.support.missing import require_program
 
 _ONLY_THIS_MACHINE = "--host-resolver-rules=MAP * ~NOTFOUND , EXCLUDE 127.0.0.1"
 _TIMEOUT_S = 60.0
@@ -150,9 +150,7 @@ class Tab:
 
 @pytest.fixture(scope="session")
 def browser():
-    program = shutil.which("chromium")
-    if program is None:
-        pytest.skip("there is no chromium on PATH; on Debian: apt-get install chromium")
+    program = require_program("chromium")
     with Chromium(program).running() as chromium:
         yield chromium
 

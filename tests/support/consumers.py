@@ -6,7 +6,7 @@ import sys
 import tomllib
 from pathlib import Path
 
-import pytest
+from tests.support.missing import require_program, skip_or_fail
 
 _ROOT = Path(__file__).parents[2]
 _TIMEOUT_S = 240
@@ -53,13 +53,12 @@ def require_current_node():
     """Skip the test unless Node can run TypeScript files and write exact JSON numbers."""
     check = ["node", "--eval", "process.exit(process.features.typescript ? 0 : 1)"]
     if shutil.which("node") is None or subprocess.run(check, check=False).returncode:
-        pytest.skip("Node 22.18 or newer is not on PATH; .ci/tools installs it")
+        skip_or_fail("Node 22.18 or newer is not on PATH; .ci/tools installs it")
 
 
 def run_tool(tool, *arguments, cwd):
     """Run a tool that needs packages. Without the tool or a registry, skip the test."""
-    if shutil.which(tool) is None:
-        pytest.skip(f"{tool} is not on PATH")
+    require_program(tool)
     result = subprocess.run(
         [tool, *arguments],
         cwd=cwd,
@@ -71,5 +70,5 @@ def run_tool(tool, *arguments, cwd):
         check=False,
     )
     if result.returncode and any(error in result.stdout for error in _UNREACHABLE):
-        pytest.skip(f"{tool} reaches no registry")
+        skip_or_fail(f"{tool} reaches no registry")
     assert result.returncode == 0, result.stdout

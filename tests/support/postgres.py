@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import psycopg
-import pytest
+from tests.support.missing import skip_or_fail
 from tests.support.waiting import wait_until
 
 from mnc.embedded.servers import free_port
@@ -64,7 +64,7 @@ class Postgres:
         """Run PgBouncer, and yield its URL. Skips the test if it isn't installed."""
         program, port = Path("/usr/sbin/pgbouncer"), free_port()
         if not program.exists():
-            pytest.skip("pgbouncer isn't installed")
+            skip_or_fail("pgbouncer isn't installed")
         config = self._folder / "pooler.ini"
         config.write_text(
             f"[databases]\n* = host=127.0.0.1 port={self.port} user={TENANT} password=secret\n"
@@ -100,7 +100,7 @@ def running_postgres():
     """Run a new server. Skips the test if Postgres isn't installed."""
     programs = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"))
     if not programs:
-        pytest.skip("postgres isn't installed")
+        skip_or_fail("postgres isn't installed")
     with tempfile.TemporaryDirectory(prefix="mnc-postgres-") as folder:
         if _OWNER:
             shutil.chown(folder, "postgres")

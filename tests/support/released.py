@@ -7,7 +7,7 @@ import tempfile
 from functools import cache
 from pathlib import Path
 
-import pytest
+from tests.support.missing import require_program, skip_or_fail
 
 LAST_RELEASE = "5e662fa2"
 """The commit that runs beside this one, and to which users can roll back."""
@@ -23,13 +23,13 @@ RELEASES = (LAST_RELEASE, WITHOUT_EXTENSIONS)
 def released_version(commit):
     """Return the environment for a commit's connector and sink; skip without that history."""
     archive = subprocess.run(
-        ["git", "archive", commit],
+        [require_program("git"), "archive", commit],
         cwd=Path(__file__).parents[2],
         capture_output=True,
         check=False,
     )
     if archive.returncode != 0:
-        pytest.skip(f"commit {commit} isn't here: the checkout has no history that far back")
+        skip_or_fail(f"commit {commit} isn't here; in a shallow clone, run `git fetch --unshallow`")
     folder = Path(tempfile.mkdtemp(prefix="mnc-released-"))
     atexit.register(shutil.rmtree, folder)
     subprocess.run(["tar", "--extract"], cwd=folder, input=archive.stdout, check=True)

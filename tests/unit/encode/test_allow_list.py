@@ -12,6 +12,7 @@ from bson import Code, DBRef, Timestamp
 from hypothesis import given, seed
 from hypothesis import strategies as st
 from tests.fakes.values import ns
+from tests.support.missing import require_compiled_encoder
 
 from mnc.config import load_settings
 from mnc.encode.event import Encoder
@@ -23,7 +24,7 @@ from mnc.errors import ConfigError
 from mnc.model import PayloadForm
 from mnc.mongo.decode.decoding import decode_reply
 
-pytest.importorskip("mnc.encode._transcoder", reason="mnc was installed without a compiler")
+require_compiled_encoder()
 
 _TOKEN = {"_data": "826B243889000000012B022C0100296E5A100498BCA2B642474D4A9FD50C06D8396E4A0004"}
 _STAMP = Stamp(("826B24388900000001S01",), datetime(2026, 12, 17))  # noqa: DTZ001

@@ -9,8 +9,9 @@ from unittest.mock import patch
 import pytest
 from tests.fuzz.comparison import SETTINGS, compare
 from tests.fuzz.inputs import mutate, seed_corpus
+from tests.support.missing import require_compiled_encoder
 
-pytest.importorskip("mnc.encode._transcoder", reason="mnc was installed without a compiler")
+require_compiled_encoder()
 
 
 def test_the_c_encoder_writes_every_seed_in_all_settings():

@@ -17,6 +17,7 @@ from bson.raw_bson import RawBSONDocument
 from hypothesis import example, given
 from hypothesis import strategies as st
 from tests.fakes.values import ns
+from tests.support.missing import require_compiled_encoder
 from tests.unit.encode.bson_values import (
     binaries,
     damaged,
@@ -47,7 +48,7 @@ from mnc.mongo.decode import decoding
 from mnc.mongo.decode.decoding import decode_reply, document_keys, documents_as_events
 from mnc.mongo.decode.incremental_decoder import TYPE_NAMES, Span
 
-pytest.importorskip("mnc.encode._transcoder", reason="mnc was installed without a compiler")
+require_compiled_encoder()
 
 _TOKEN = {"_data": "826B243889000000012B022C0100296E5A100498BCA2B642474D4A9FD50C06D8396E4A0004"}
 _HIDDEN = HiddenFields.of(

@@ -1,7 +1,6 @@
 """Alerts use existing metrics, and each has a runbook."""
 
 import re
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from generate.monitoring.files import FOLDER
 from tests.fakes.reporting import Instance
 from tests.fakes.virtual_time import virtual_time
 from tests.support.exposed import exposed
+from tests.support.missing import require_program
 
 from mnc.cluster.status import ClusterTelemetry
 from mnc.telemetry.metrics import Metrics
@@ -502,9 +502,7 @@ async def test_the_dashboard_shows_the_totals_of_all_instances(tmp_path):
 
 
 def _evaluate(cases, tmp_path):
-    promtool = shutil.which("promtool")
-    if promtool is None:
-        pytest.skip("promtool is not on PATH")
+    promtool = require_program("promtool")
     (tmp_path / "rules.yaml").write_text((FOLDER / "rules.yaml").read_text())
     tests = {"rule_files": ["rules.yaml"], "tests": cases}
     (tmp_path / "tests.yaml").write_text(yaml.safe_dump(tests))

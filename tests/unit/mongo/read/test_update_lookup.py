@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.lookups import IDS
+from tests.support.missing import require_compiled_encoder
 from tests.unit.encode.bson_values import damaged
 
 from mnc.encode.raw_events import find_updates, read_id
@@ -15,7 +16,7 @@ from mnc.mongo.read import document_lookup
 from mnc.mongo.read.document_lookup import CannotLookUpError, id_of
 from mnc.mongo.read.update_lookup import search_updates
 
-pytest.importorskip("mnc.encode._transcoder", reason="mnc was installed without a compiler")
+require_compiled_encoder()
 
 _PLACEHOLDER = bytes(range(16))
 _FIELD = bson.encode({"fullDocument": _PLACEHOLDER})[4:-1]

@@ -1,0 +1,30 @@
+"""CI can't pass because a program or a commit is missing."""
+
+import re
+from pathlib import Path
+
+import pytest
+from tests.support.missing import require_program
+from tests.support.released import released_version
+
+_TESTS = Path(__file__).parents[1]
+
+_SKIP = re.compile(r"pytest\.(importor)?skip\(|skipif\(\s*[^\n]*\b(which|exists|find_spec)\(")
+
+
+def test_only_one_function_skips_for_what_is_missing():
+    """Call `skip_or_fail`. `skipif` is for tests that don't apply to a platform or a server."""
+    skipping = {it for it in _TESTS.rglob("*.py") if _SKIP.search(it.read_text())}
+    assert {str(it.relative_to(_TESTS)) for it in skipping} == {
+        "support/missing.py",
+        "integration/cluster/test_raft_disk.py",  # a container may forbid mounts even to root
+    }
+
+
+@pytest.mark.parametrize("require", [require_program, released_version])
+@pytest.mark.parametrize(("value", "outcome"), [("", "skip"), ("1", "fail")])
+def test_what_is_missing_fails_a_test_only_in_ci(monkeypatch, require, value, outcome):
+    monkeypatch.setenv("MNC_REQUIRE_TOOLS", value)
+    with pytest.raises((pytest.skip.Exception, pytest.fail.Exception)) as caught:
+        require("does-not-exist")
+    assert caught.type is getattr(pytest, outcome).Exception
