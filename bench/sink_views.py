@@ -87,7 +87,7 @@ def main() -> None:
             db.execute("insert into orders (document) select unnest(%b::text[])::jsonb", [texts])
             env = CLIENT_PATH | {"POSTGRES_URL": postgres.url()}
             for has_stored in False, True:
-                options = [] if has_stored else ["--no-stored-columns"]
+                options = ["--stored-columns" if has_stored else "--no-stored-columns"]
                 db.execute(subprocess.check_output([*SINK, "orders", "--view", *options], env=env))
                 for name, report in _REPORTS.items():
                     queries = report.format_map(fields), report.format_map(_TYPED)
@@ -95,7 +95,7 @@ def main() -> None:
                         raise click.ClickException(f"the view changes the result of the {name}")
                     runs = [[_cpu_ms(db, query) for query in queries] for _ in range(15)]
                     plain, typed = map(median, zip(*runs, strict=True))
-                    title = name if has_stored else f"{name}, --no-stored-columns"
+                    title = f"{name}, --stored-columns" if has_stored else name
                     rows.append(
                         (title, payload, *(f"{it:.1f}" for it in (plain, typed, typed / plain)))
                     )

@@ -40,7 +40,8 @@ class Options:
     verify: bool
     every_row: bool
     view: bool
-    stores_columns: bool
+    stores_columns: bool | None
+    """None if the user hasn't chosen."""
 
     def nats_url(self) -> str:
         """Return the URL of NATS, which may be in a file. Raises LoginError."""
@@ -118,11 +119,14 @@ def _parser(environment: Mapping[str, str]) -> argparse.ArgumentParser:
     )
     add("--every-row", action="store_true", help="with --verify, fail if any row can't be compared")
     add(
-        "--no-stored-columns",
+        "--stored-columns",
         dest="stores_columns",
-        action="store_false",
-        help="with --view, don't rewrite tables to store dates and decimals; reports are slower",
+        action=argparse.BooleanOptionalAction,
+        help="with --view, add generated columns for dates and decimals to the tables, which "
+        "rewrites them and makes reports faster; default: only say where that would help",
     )
+    # These abbreviations were unambiguous in earlier versions.
+    add("--st", dest="stream", default=argparse.SUPPRESS, help=argparse.SUPPRESS)
     return parser
 
 
@@ -148,8 +152,9 @@ def parse(arguments: Sequence[str] | None, environment: Mapping[str, str]) -> Op
         parser.error(f"--http-port takes a number from 1 to 65535, not {options.http_port}")
     if options.every_row and not options.verify:
         parser.error("--every-row only works with --verify")
-    if not (options.stores_columns or options.view):
-        parser.error("--no-stored-columns only works with --view")
+    if options.stores_columns is not None and not options.view:
+        option = "--stored-columns" if options.stores_columns else "--no-stored-columns"
+        parser.error(f"{option} only works with --view")
     names = [name for each in selection.names for name in names_of(options.table_of(each))]
     if twice := next((name for name in names if names.count(name) > 1), None):
         parser.error(f"two tables would be called {twice}; choose another name with --table")

@@ -56,10 +56,10 @@ class _Column(NamedTuple):
         return "-> '{}'::text)".format(self.field.replace("'", "''"))
 
 
-async def create_view(connection: Connection, layout: Layout, *, stores: bool) -> str:
+async def create_view(connection: Connection, layout: Layout, *, stores: bool | None) -> str:
     """Return the statements for a table's view. Postgres reads the whole table for them.
 
-    With `stores`, they add generated columns for slow conversions.
+    With `stores`, they add generated columns for slow conversions. With None, the log suggests it.
     Raises SetupError if replacing the view would discard what its user has added.
     """
     table, rows = layout.names.table, layout.names.quoted["rows"]
@@ -178,7 +178,7 @@ async def _with_stored(
 
 
 def _choose_stored(
-    layout: Layout, columns: Iterable[_Column], *, adds: bool
+    layout: Layout, columns: Iterable[_Column], *, adds: bool | None
 ) -> tuple[Mapping[str, str], Mapping[str, str]]:
     """Return the types of the stored fields, and of those others with the most values to parse."""
     kept, parsed = dict[str, str](), Counter[tuple[str, str]]()
@@ -188,16 +188,20 @@ def _choose_stored(
             continue
         if it.stored_as:
             kept[it.field] = it.kind
-        elif adds and count > it.forms.total() / 20 and layout.columns["document"] == "jsonb":
+        elif count > it.forms.total() / 20 and layout.columns["document"] == "jsonb":
             parsed[it.field, it.kind] = count
     added = dict(key for key, _ in parsed.most_common(MAX_STORED - len(kept)))
-    if added:
+    table, fields = layout.names.table, ", ".join(map(repr, added))
+    if added and adds:
+        _log.info("%s: the SQL locks and rewrites the table to store %s", table, fields)
+    elif added and adds is None:
         _log.info(
-            "%s: the SQL locks and rewrites the table to store %s; --no-stored-columns avoids that",
-            layout.names.table,
-            ", ".join(map(repr, added)),
+            "%s: reports on %s would be faster with --stored-columns, which adds generated "
+            "columns to the table",
+            table,
+            fields,
         )
-    return kept, added
+    return kept, added if adds else {}
 
 
 def _best_type(field: str, forms: Counter[str]) -> str:

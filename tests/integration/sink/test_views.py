@@ -31,14 +31,14 @@ def view_of(postgres):
     url = postgres.tenant_url(name)
     with psycopg.connect(url, autocommit=True, client_encoding="utf8") as connection:
 
-        def create(texts, *, kind="jsonb", prepare="select"):
+        def create(texts, *options, kind="jsonb", prepare="select"):
             connection.execute(prepare)
             connection.execute(
                 f"create table users (id text primary key, document {kind}, seq int)"
             )
             for row in enumerate(texts):
                 connection.execute("insert into users values (%s, %s)", row)
-            _run_view(connection)
+            _run_view(connection, *options)
             return connection
 
         yield create
@@ -234,20 +234,24 @@ def _converts(connection, columns="*"):
 
 
 @pytest.mark.parametrize("dialect", _DIALECTS)
-def test_dates_and_decimals_are_stored_once_unless_the_user_declines(view_of, dialect):
+def test_dates_and_decimals_are_only_stored_on_request_and_then_stay_in_use(view_of, dialect):
+    """A new column would break `insert into archive select * from users`."""
     connection = view_of(['{"_id": 1}'])
     connection.execute("alter view users_view set (security_barrier)")
     _insert(connection, _DIALECTS[dialect]({"a'\\%$mnc$": _DAY, "n": Decimal128("1.50")}))
     columns = '"a\'\\%$mnc$", n'
-    _run_view(connection, "--no-stored-columns")
+    assert "stored-columns" not in _run_view(connection, "--no-stored-columns")
+    assert "would be faster with --stored-columns" in _run_view(connection)
+    assert len(connection.execute("table users").description) == 3
     before = _rows(connection)
     assert _converts(connection, columns)
-    assert "rewrites the table" in _run_view(connection)
+    assert "rewrites the table" in _run_view(connection, "--stored-columns")
     files = "select relfilenode, reloptions from pg_class where relname ~ '^users' order by 1"
     stored = connection.execute(files).fetchall()
-    assert "rewrites the table" not in _run_view(connection)
-    assert (connection.execute(files).fetchall(), _rows(connection)) == (stored, before)
-    assert (stored[0][1], _converts(connection, columns)) == (["security_barrier=true"], False)
+    for options in [], ["--stored-columns"], ["--no-stored-columns"]:
+        assert "store" not in _run_view(connection, *options)
+        assert (connection.execute(files).fetchall(), _rows(connection)) == (stored, before)
+        assert (stored[0][1], _converts(connection, columns)) == (["security_barrier=true"], False)
 
 
 @pytest.mark.parametrize(
@@ -264,7 +268,7 @@ def test_a_view_keeps_converting_what_cannot_be_stored(view_of, postgres, obstac
     _insert(connection, _DIALECTS["plain"]({"born": _DAY}))
     postgres.query(obstacle, connection.info.dbname)
     connection.add_notice_handler(lambda it: warnings.append(it.message_primary))
-    _run_view(connection)
+    _run_view(connection, "--stored-columns")
     assert (_rows(connection)[0]["born"], _converts(connection, "born")) == (_DAY, True)
     assert "in each report" in warnings[0]
 
@@ -274,7 +278,7 @@ def test_a_view_keeps_converting_what_cannot_be_stored(view_of, postgres, obstac
 def test_a_column_keeps_its_field_when_another_field_wants_its_name(view_of, names, value):
     """Also after both fields have been gone."""
     first = _DIALECTS["plain"]({names[0]: value, "long" * 20: value})
-    connection = view_of([first])
+    connection = view_of([first], "--stored-columns")
     _insert(connection, json.dumps({names[1]: "x"}))
     _run_view(connection)
     connection.execute("delete from users")
@@ -293,9 +297,11 @@ def test_different_ids_stay_different(view_of, ids, expected):
     assert {it["_id"] for it in _rows(connection)} == expected
 
 
-def test_stored_columns_stay_in_use_if_another_cannot_be_added(view_of):
-    connection = view_of([_DIALECTS["plain"]({"born": _DAY})])
+def test_stored_columns_stay_in_use_if_another_is_not_added(view_of):
+    """Because the user hasn't asked for it, or because its name is taken."""
+    connection = view_of([_DIALECTS["plain"]({"born": _DAY})], "--stored-columns")
     _insert(connection, _DIALECTS["plain"]({"seen": _DAY}))
+    assert "reports on 'seen' would be faster" in _run_view(connection)
     connection.execute("alter table users add mnc_timestamptz_seen int")
-    _run_view(connection)
+    _run_view(connection, "--stored-columns")
     assert (_converts(connection, "born"), _converts(connection, "seen")) == (False, True)
