@@ -1,8 +1,12 @@
 """The command line of `mnc-postgres`."""
 
 import argparse
+import tomllib
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from importlib import metadata
+from pathlib import Path
 from typing import Final
 
 from nats.js import JetStreamContext
@@ -12,6 +16,7 @@ from mnc_postgres.secret_files import read_secret
 from mnc_postgres.selection import Selection
 from mnc_postgres.source import Source
 
+_DISTRIBUTION: Final = "mnc-client"
 _DEFAULT_NATS_URL: Final = "nats://127.0.0.1:4222"
 
 _EPILOG: Final = """\
@@ -69,6 +74,17 @@ class Options:
         )
 
 
+def _version() -> str:
+    """Return the version of the running code. A checkout may run beside an installed release."""
+    folder = Path(__file__).parents[1]
+    with suppress(OSError, ValueError, KeyError):
+        project = tomllib.loads((folder / "pyproject.toml").read_text("utf-8"))["project"]
+        if project["name"] == _DISTRIBUTION:
+            return str(project["version"])
+    installed = metadata.distributions(name=_DISTRIBUTION, path=[str(folder)])
+    return next((it.version for it in installed), "unknown")
+
+
 def _parser(environment: Mapping[str, str]) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="mnc-postgres",
@@ -117,6 +133,11 @@ def _parser(environment: Mapping[str, str]) -> argparse.ArgumentParser:
         action="store_true",
         help="print SQL that creates a view with typed columns for each table, and exit",
     )
+    # These abbreviations were unambiguous in earlier versions.
+    actions.add_argument(
+        "--ve", "--ver", dest="verify", action="store_true", help=argparse.SUPPRESS
+    )
+    add("--st", dest="stream", default=argparse.SUPPRESS, help=argparse.SUPPRESS)
     add("--every-row", action="store_true", help="with --verify, fail if any row can't be compared")
     add(
         "--stored-columns",
@@ -125,8 +146,7 @@ def _parser(environment: Mapping[str, str]) -> argparse.ArgumentParser:
         help="with --view, add generated columns for dates and decimals to the tables, which "
         "rewrites them and makes reports faster; default: only say where that would help",
     )
-    # These abbreviations were unambiguous in earlier versions.
-    add("--st", dest="stream", default=argparse.SUPPRESS, help=argparse.SUPPRESS)
+    add("--version", action="version", version=f"%(prog)s {_version()}")
     return parser
 
 
