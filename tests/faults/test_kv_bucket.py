@@ -147,6 +147,22 @@ def test_a_bucket_is_filled_once(deploy):
         assert count_reads(deployment) == once
 
 
+def test_a_bucket_follows_a_changed_allow_list(deploy):
+    """A field that is taken off the list must also leave the documents that never change."""
+    deployment = deploy(MONGO_WATCH_COLLECTIONS="users", **_SETTINGS)
+    ada = {"_id": "ada", "name": "Ada", "ssn": 7, "city": "Rome"}
+    deployment.db["users"].insert_one(ada)
+    for fields in ["name", "ssn"], ["name"], ["city"]:
+        connector = deployment.start_ready(MONGO_INCLUDE_FIELDS=",".join(fields))
+        expected = {"ada": {name: ada[name] for name in ("_id", *fields)}}
+        wait_until(
+            lambda expected=expected: read_bucket(deployment.nats_url, "mongo_users") == expected,
+            timeout_s=_SOON_S,
+            what=f"a bucket with {fields}",
+        )
+        assert connector.terminate() == 0
+
+
 def test_earlier_messages_are_left_out(deploy):
     """A bucket is asked for after the stream was used with other settings, and by people."""
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users,movies")

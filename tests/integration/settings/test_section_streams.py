@@ -104,6 +104,23 @@ def test_a_broken_stream_holds_up_its_own_collections(split):
     deployment.finish(writer.events)
 
 
+def test_the_loss_of_a_sections_stream_is_reported(split):
+    """Its consumers lack events, which nobody would repair without an alert."""
+    deployment = split.deployment
+    connector = deployment.start_ready()
+    deployment.db["pay_in"].insert_one({"_id": 1})
+    assert split.oracle.report(timeout_s=30).is_exact
+    assert connector.terminate() == 0
+    split.ask("STREAM.DELETE")
+    connector = deployment.start_ready()
+
+    def losses():
+        problems = connector.get("/page.json").json()["troubles"]
+        return [it["collections"] for it in problems if it["code"] == "stream_lost"]
+
+    assert wait_until(losses, timeout_s=30, what="the loss") == [[f"{deployment.database}.pay_in"]]
+
+
 @pytest.mark.soak
 def test_batches_that_wait_for_a_stream_leave_room_for_others(deploy, start_own_nats, tmp_path):
     """A stream whose only server is away keeps none of what may be in flight for another."""

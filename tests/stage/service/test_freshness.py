@@ -1,6 +1,8 @@
 """The freshness signal never covers a change that the stream hasn't acknowledged."""
 
 import trio
+from tests.fakes.faults import Script
+from tests.fakes.stream import NEVER_STORED
 from tests.fakes.values import events
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.lane.lane_world import make_world
@@ -27,3 +29,20 @@ async def test_a_lane_that_is_behind_is_only_current_up_to_its_oldest_waiting_ch
         assert stored_before_s(lane) == frontier.cluster_time.seconds
         world.stream.suspect_data_loss()
         assert stored_before_s(lane) is None
+
+
+@virtual_time
+async def test_a_batch_in_flight_is_covered_only_after_its_acknowledgement():
+    """The batch has left the queue, but a table that claimed its time would lack its changes."""
+    world = await make_world()
+    world.stream.publish_faults = Script(NEVER_STORED)
+    lane, batch, frontier = world.lane(), events(1, 3), ResumeToken("8265F0C0FF00000001")
+    lane.route.follow(shared := SharedFrontier(lane.route.frontier))
+    await lane.route.deliver(batch)
+    shared.advance(frontier)
+    async with run_and_cancelling(lane.run):
+        await trio.sleep(0.5)  # the attempt times out after a second
+        assert len(world.stream.batches) == 1
+        assert stored_before_s(lane) == batch[0].token.cluster_time.seconds
+        await trio.sleep(60)
+        assert stored_before_s(lane) == frontier.cluster_time.seconds
