@@ -15,6 +15,7 @@ import the release's `mnc` package, and there `plugin.py` sends command lines to
 import argparse
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -22,7 +23,10 @@ import tempfile
 from pathlib import Path
 
 from tests.compatibility import wording
+from tests.support.consumers import CLIENT_VERSION
 from tests.support.released import LAST_RELEASE
+
+from mnc import __version__
 
 _ROOT = Path(__file__).parents[2]
 
@@ -96,6 +100,7 @@ def _add_release(commit, checkout, release):
     _extract(commit, ["src", "pyproject.toml"], release)
     with (release / "src" / "mnc" / "__init__.py").open("a") as package:
         package.write(_IMPORT_GUARD)
+    _use_current_versions(checkout, release)
     wording.prepare(checkout / "tests")
     shutil.copytree(Path(__file__).parent, checkout / "tests/compatibility", dirs_exist_ok=True)
     with tempfile.TemporaryDirectory() as name:
@@ -103,6 +108,15 @@ def _add_release(commit, checkout, release):
         released = wording.messages_in(Path(name))
     messages = {"released": released, "current": wording.messages_in(checkout)}
     (release / "messages.json").write_text(json.dumps(messages))
+
+
+def _use_current_versions(checkout, release):
+    """Make the release's tests expect the current versions, and its manual install them."""
+    with (release / "src" / "mnc" / "__init__.py").open("a") as package:
+        package.write(f"__version__ = {__version__!r}\n")
+    client = re.compile(r"(mnc[-_]client-(?:go-)?|mnc@v)\d+\.\d+\.\d+")
+    for page in (checkout / "docs").glob("*.md"):
+        page.write_text(client.sub(rf"\g<1>{CLIENT_VERSION}", page.read_text()))
 
 
 def _extract(commit, paths, folder):

@@ -26,11 +26,11 @@ _BROKEN_FILES = {
 
 _WRONG_USAGE = "tests/unit/cli/test_entry_point.py::test_wrong_usage_is_2[args0]"
 _ONE_TEST_OF_EACH = (
-    _WRONG_USAGE,  # calls the command line in the test's process
-    "tests/integration/test_bad_input.py::test_wrong_settings_are_told_all_at_once",  # forks
-    "tests/integration/test_clients.py::test_ids_in_python[ann]",
-    "tests/integration/test_clients_postgres.py::test_mistakes_are_explained",
-    "tests/integration/test_examples.py::test_an_example_starts_from_a_checkout[copy_users.py]",
+    _WRONG_USAGE,  # calls the command line in the test's process; the next one forks
+    "tests/integration/settings/test_bad_input.py::test_wrong_settings_are_told_all_at_once",
+    "tests/integration/clients/test_clients.py::test_ids_in_python[ann]",
+    "tests/integration/sink/test_sink.py::test_mistakes_are_explained",
+    "tests/integration/clients/test_examples.py::test_an_example_starts_from_a_checkout[copy_users.py]",
     "tests/deploy/test_chart.py::test_settings_reach_the_instances_as_they_are_written",
     "tests/deploy/test_manifests.py::test_production_spreads_over_nodes",
 )

@@ -8,7 +8,13 @@ from datetime import UTC, datetime
 import pytest
 from tests.support.cluster import SIZE, Cluster
 from tests.support.jetstream import ask_jetstream, count_events, read_messages
-from tests.support.released import LAST_RELEASE, RELEASES, WITHOUT_EXTENSIONS, released_version
+from tests.support.released import (
+    LAST_RELEASE,
+    RELEASES,
+    WITHOUT_EXTENSIONS,
+    WITHOUT_SUPERSEDED_MARKERS,
+    released_version,
+)
 from tests.support.soak import SOAK
 from tests.support.waiting import wait_until
 
@@ -48,9 +54,11 @@ mongo_snapshot = "initial"
     ("commit", "seed", "rounds"),
     [
         (LAST_RELEASE, 1, 1),
+        (WITHOUT_SUPERSEDED_MARKERS, 8, 1),
         (WITHOUT_EXTENSIONS, 6, 1),
         (_OLDEST_ROLLING, 3, 1),
         pytest.param(LAST_RELEASE, 2, 10, marks=SOAK),
+        pytest.param(WITHOUT_SUPERSEDED_MARKERS, 9, 10, marks=SOAK),
         pytest.param(WITHOUT_EXTENSIONS, 7, 10, marks=SOAK),
         pytest.param(_OLDEST_ROLLING, 5, 10, marks=SOAK),
         pytest.param(_WITHOUT_QUIET_TIMES, 4, 10, marks=SOAK),
@@ -112,7 +120,7 @@ def test_a_stopped_cluster_of_the_first_release_is_continued(deploy, tmp_path):
 
 @pytest.mark.parametrize(
     ("commit", "how"),
-    [(LAST_RELEASE, "kill"), (WITHOUT_EXTENSIONS, "terminate"), (WITHOUT_EXTENSIONS, "kill")],
+    [*((it, "kill") for it in RELEASES), (WITHOUT_EXTENSIONS, "terminate")],
 )
 @pytest.mark.short_timers("quiet checkpoints")
 def test_a_release_continues_collections_whose_checkpoints_were_extended(deploy, commit, how):
@@ -303,10 +311,10 @@ def test_what_operators_asked_an_earlier_version_is_finished(deploy, tmp_path):
     _assert_verified(deployment, tmp_path)
 
 
-def test_the_last_release_continues_after_superseded_markers_and_removes_them(deploy):
+def test_an_older_release_continues_after_superseded_markers_and_removes_them(deploy):
     deployment = deploy(collections=["users"])
     url, stream, markers = deployment.nats_url, deployment.stream, []
-    for settings in {}, released_version(LAST_RELEASE), {}:
+    for settings in {}, released_version(WITHOUT_SUPERSEDED_MARKERS), {}:
         connector = deployment.start_ready(**settings)
         for _ in range(3):
             deployment.db.users.insert_one({})

@@ -9,19 +9,28 @@ from pathlib import Path
 
 from tests.support.missing import require_program, skip_or_fail
 
-LAST_RELEASE = "5e662fa2"
+LAST_RELEASE = "1aaff7ff"
 """The commit that runs beside this one, and to which users can roll back."""
+
+WITHOUT_SUPERSEDED_MARKERS = "5e662fa2"
+"""A release that removes a collection's previous markers with each batch."""
 
 WITHOUT_EXTENSIONS = "5fb6efc2"
 """A release that reads neither extensions nor Raft snapshots in chunks."""
 
-RELEASES = (LAST_RELEASE, WITHOUT_EXTENSIONS)
+RELEASES = (LAST_RELEASE, WITHOUT_SUPERSEDED_MARKERS, WITHOUT_EXTENSIONS)
 """The releases to and from which tests pass unfinished work."""
 
 
-@cache
 def released_version(commit):
     """Return the environment for a commit's connector and sink; skip without that history."""
+    folder = released_checkout(commit)
+    return {"PYTHONPATH": f"{folder / 'src'}:{folder / 'clients' / 'python'}"}
+
+
+@cache
+def released_checkout(commit):
+    """Return a folder with a commit's files; skip without that history."""
     archive = subprocess.run(
         [require_program("git"), "archive", commit],
         cwd=Path(__file__).parents[2],
@@ -35,4 +44,4 @@ def released_version(commit):
     subprocess.run(["tar", "--extract"], cwd=folder, input=archive.stdout, check=True)
     # The successor of a package that earlier versions import has the same functions.
     (folder / "src" / "orjson.py").write_text("from meteorjson import *\n")
-    return {"PYTHONPATH": f"{folder / 'src'}:{folder / 'clients' / 'python'}"}
+    return folder
