@@ -322,7 +322,7 @@ class Verification:
         await self._read_stream()
         # The collection is read as of this position or later, so that it isn't behind the stream.
         position = await self._with_retries(self._position)
-        has_suspects = False
+        has_suspects, count = False, 0
         for suspects in self._suspects():
             stored = self.state.find(suspect.key for suspect in suspects)
             contents = await self._find(suspects, position.token.cluster_time)
@@ -335,7 +335,8 @@ class Verification:
                     others.append(seen)
             self.state.record_recheck(equal, suspects=others)
             has_suspects |= bool(others)
-            self.report(f"rechecked documents up to {suspects[-1].key}")
+            count += len(suspects)
+            self.report(f"rechecked {count} documents")
         return has_suspects
 
     async def _decide(self, *, is_last: bool) -> None:
