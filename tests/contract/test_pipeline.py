@@ -263,7 +263,7 @@ _COMPUTED_FILTERS = {
 
 
 async def _updates_without_documents(piped, stages, lookup):
-    """Update a document twice and delete it. Return the first two of its updates and the drop."""
+    """Update a document twice and delete it. Return the updates that pass, and the final drop."""
     operations = {"$match": {"operationType": {"$nin": ["insert", "delete"]}}}
     mongo = piped(operations, *stages, full_document=lookup)
     start = await mongo.source.current_token()
@@ -276,7 +276,10 @@ async def _updates_without_documents(piped, stages, lookup):
         users.drop()
 
     await _write(mongo, write)
-    return await read_after(mongo.source, ["users"], start, count=2)
+    found = await read_after(mongo.source, ["users"], start, count=1)
+    while found[-1]["operationType"] != "drop":
+        found += await read_after(mongo.source, ["users"], token_of(found[-1]), count=1)
+    return found
 
 
 @pytest.mark.parametrize(("lookup", "document"), [("off", "absent"), ("updateLookup", None)])
