@@ -28,18 +28,19 @@ _SAMPLE = (
     "tests/deploy/test_chart.py",
     "tests/deploy/test_manifests.py",
     "tests/faults/test_kill.py",
-    "tests/integration/clients/test_clients.py",
+    "tests/integration/clients/test_clients.py::test_ids_in_python",
     "tests/integration/clients/test_conformance.py::test_a_killed_consumer_continues_exactly",
     "tests/integration/clients/test_conformance.py::test_bad_arguments_are_errors",
     "tests/integration/clients/test_conformance.py::test_the_loss_of_the_last_event_is_an_error",
     "tests/integration/sink/test_sink.py::test_documents_that_jsonb_rejects_are_kept",
     "tests/integration/sink/test_sink.py::test_erasing_what_a_sink_has_read_is_no_loss",
     "tests/integration/sink/test_sink.py::test_verify_lists_the_rows_that_differ",
-    "tests/integration/commands/test_event_schema.py",
+    "tests/integration/commands/test_event_schema.py::test_messages_match_their_schema",
     "tests/integration/commands/test_requests.py",
     "tests/integration/settings/test_settings.py",
     "tests/integration/commands/test_status.py",
-    "tests/integration/commands/test_stream_commands.py",
+    "tests/integration/commands/test_stream_commands.py::test_a_document_has_its_history",
+    "tests/integration/commands/test_stream_commands.py::test_dead_letters_are_listed_and_removed",
     "tests/integration/commands/test_verify.py",
     "tests/unit/cli/test_entry_point.py",
 )
@@ -191,7 +192,7 @@ def _is_internal(item):
 
 
 def _sample_entries(item):
-    names = {item.nodeid}
+    names = {item.nodeid.partition("[")[0]}
     if not item.get_closest_marker("slow"):
         names.add(item.nodeid.partition("::")[0])
     return names.intersection(_SAMPLE)
