@@ -10,6 +10,7 @@ Changes flow from `mnc_client.changes` through `plan`, which reduces a batch to 
     status, http_server     the log, `/readyz` and `/metrics`
     table, rows, set_aside  writing a batch, and keeping the changes that Postgres rejects
     unchanged               the rows that a snapshot doesn't have to write
+    staging                 the documents of a replaced collection, until all have arrived
     progress_row, witnesses whether to trust a table, and whether it was truncated
     source, owner           a table's collection, and whether the table is another's
     schema                  finding, creating and upgrading the tables

@@ -8,6 +8,9 @@ An earlier version would end a snapshot by removing the rows that are listed as 
 there is such a list, the real position is in `snapshot_position`, and `position` has a *fallback*:
 the snapshot's beginning, from which a sink without the list writes every row. As soon as such a
 sink moves `position`, `snapshot_position` no longer applies.
+
+While changes are staged, `position` is held back too; see `mnc_postgres.staging`. Then
+`snapshot_position` only shows `--verify` that the sink advances.
 """
 
 from collections.abc import Mapping
@@ -15,6 +18,7 @@ from typing import Any
 
 from mnc_client import Position
 
+from mnc_postgres.plan import Progress
 from mnc_postgres.pool import Connection, fetch
 from mnc_postgres.schema import Layout, Names, columns_of
 
@@ -22,6 +26,17 @@ from mnc_postgres.schema import Layout, Names, columns_of
 def fallback_position(position: str, snapshot: int) -> str:
     """Return the position of a snapshot's beginning, in a form that no client yields."""
     return f"{snapshot}@{Position.parse(position).created_s}"
+
+
+def position_before_rename(progress: Progress) -> str:
+    """Return the position from which a sink reads all staged changes again."""
+    return fallback_position(progress.position, progress.replaced_at - 1)
+
+
+def staged_seq(row: Mapping[str, Any]) -> int:
+    """Return up to which sequence number changes are staged, or 0, for `read_progress_row`."""
+    is_staging = row.get("snapshot_position") and row["position"].count("@") == 1
+    return Position.parse(row["snapshot_position"]).seq if is_staging else 0
 
 
 async def read_progress_row(connection: Connection, layout: Layout) -> Mapping[str, Any]:

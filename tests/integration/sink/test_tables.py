@@ -68,6 +68,9 @@ class _Writer:
     def _change(self, change):
         self.seq += 1
         message = Msg(None, subject="cs.users.any.id")
+        if change == "rename":
+            message.data = b'{"to": {"coll": "users"}}'
+            return Change("rename", "clear", message, sequence=self.seq)
         if isinstance(change, str):
             self._is_copying = change == "snapshot_begin"
             return Change("drop", change, message, sequence=self.seq)
@@ -517,6 +520,100 @@ def test_a_replaced_collection_keeps_its_rows_until_its_snapshot_ends(writer, da
     assert writer.documents.keys() == set(meanwhile)
     writer.write("snapshot_begin", ("b", {"n": 2}), "snapshot_end")
     assert writer.documents == {"b": {"n": 2}}
+
+
+def _replacement(documents):
+    return ["rename", "snapshot_begin", *documents.items(), "snapshot_end"]
+
+
+@pytest.mark.parametrize("rule", _UNIQUE)
+@pytest.mark.parametrize("prefix", ["old", "new"])
+def test_a_replacement_takes_over_the_unique_values_at_once(writer, rule, prefix):
+    """With new ids, or with the same ids in a reversed ranking, and across several pages."""
+    old = {f"old{n}": {"n": n} for n in range(1200)}
+    new = {f"{prefix}{n}": {"n": 1199 - n} for n in range(1200)}
+    writer.query(_UNIQUE[rule])
+    writer.write(*old.items())
+    events = _replacement(new)
+    writer.write(*events[:1100])
+    assert writer.documents == old
+    writer.write(*events[1100:])
+    assert (writer.documents, writer.warnings) == (new, [])
+    assert writer.query("table mnc_staged_users") == []
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_readers_only_see_whole_editions_of_a_collection(writer, seed):
+    """With changes, gaps, drops, further renames and restarts during the snapshots."""
+    rng, visible, steps = Random(seed), {"kept": {}}, []
+    writer.query(_UNIQUE["index"])
+    writer.write(*visible.items())
+    for edition in range(25):
+        keys = rng.sample("abcdefgh", 4)
+        new = {key: {"n": n} for n, key in enumerate(keys)}
+        events = [*_replacement(new)[:-1], (keys[0], None), ("late", {"edition": edition})]
+        steps += [(event, visible) for event in events]
+        match rng.choice(["end", "end", "gap", "drop", "rename"]):
+            case "end":
+                visible = {key: new[key] for key in keys[1:]} | dict(events[-1:])
+                again = ["snapshot_end", "snapshot_begin", *visible.items(), "snapshot_end"]
+                steps += [(event, visible) for event in again[: rng.choice([1, 4, 7])]]
+            case "gap":
+                steps += [("unreadable", visible), ("snapshot_end", visible)]
+            case "drop":
+                visible = {"a": {"n": 1}}
+                steps += [("clear", {}), (("a", {"n": 1}), visible)]
+    while writer.seq <= len(steps):
+        batch = steps[writer.seq - 1 :][: rng.choice([1, 3, 5, 14])]
+        writer.write(*(event for event, _ in batch))
+        assert (writer.documents, writer.warnings) == (batch[-1][1], [])
+        if rng.random() < 0.2:
+            writer.start()
+            assert writer.table.progress.seq == writer.seq
+
+
+def test_a_replacement_only_sets_aside_what_postgres_rejects(writer):
+    """And it leaves an unchanged row alone, to which other tables may refer."""
+    writer.write(("same", {}), ("held", {}), ("old", {"n": 1}))
+    writer.query(
+        f"{_UNIQUE['index']}; alter table users add check (not document ? 'odd');"
+        "create table notes (id text references users); insert into notes values ('held'), ('same')"
+    )
+    writer.write(*_replacement({"same": {}, "new": {"n": 1}, "odd": {"odd": 1}})[:-1])
+    writer.write("snapshot_end")
+    assert writer.documents.keys() == {"same", "held", "new"}
+    assert writer.query("select id from mnc_set_aside_users order by id") == [("held",), ("odd",)]
+    assert writer.query("select seq from users where id = 'same'") == [(1,)]
+
+
+@pytest.mark.parametrize("loss", ["truncate", "drop table"])
+def test_a_replacement_is_read_again_if_its_staged_documents_are_lost(writer, loss):
+    """A crash empties their table, which is unlogged so that no subscriber has to have it."""
+    writer.query("create publication everything for all tables")
+    writer.write(("a", {}))
+    writer.write("rename", "snapshot_begin", ("b", {}))
+    assert writer.query("select count(*) from pg_publication_tables") == [(2,)]
+    writer.query(f"{loss} mnc_staged_users")
+    with pytest.raises(MovedError):
+        writer.write("snapshot_end")
+    writer.start()
+    assert (writer.table.progress.seq, writer.documents) == (1, {"a": {}})
+
+
+def test_a_user_who_may_create_no_table_at_all_removes_the_old_rows_first(writer):
+    """Until somebody runs the statement in the log."""
+    role = _as_guest(writer)
+    writer.query(f"revoke temporary on database {writer._database} from public")
+    writer.write(("a", {}))
+    writer.write("rename", "snapshot_begin", ("b", {}))
+    assert writer.documents.keys() == {"b"}
+    writer.query(writer.warnings[-1].split("`")[1])
+    writer.query(f"grant select, insert, update, delete on mnc_staged_users to {role}")
+    writer.write("snapshot_end", "rename", "snapshot_begin", ("c", {}))
+    writer.start(role)
+    assert writer.documents.keys() == {"b"}
+    writer.write("snapshot_end")
+    assert writer.documents.keys() == {"c"}
 
 
 @pytest.mark.parametrize("name", ["excluded", "present", "guard", "it"])
