@@ -3,6 +3,7 @@
 `$out` and a rename replace a collection at once, but the new documents arrive with a snapshot, in
 many batches. Beside the old rows, they would be counted twice and collide in unique indexes. So
 every change from the rename on is *staged*, and the snapshot's end applies them in one transaction.
+So does a change that arrives without a snapshot in progress, but the table is then incomplete.
 
 Staged documents can always be read again: meanwhile, the progress row has the position just before
 the rename. The real position is in the staging table's *bookmark*, the row with the empty id.

@@ -3,7 +3,8 @@
 In a stream without markers, a collection's position is read from its last message, and any message
 may turn out to be the last one before a crash. So every message that is stored during a backfill
 carries the backfill's progress, including the changes between a snapshot's documents. Consumers
-also recognise a rewind by `Mnc-Rewind`; `Mnc-Snapshot` is internal.
+also recognise a rewind by `Mnc-Rewind`; `Mnc-Snapshot` is internal, except that the Postgres sink
+relies on its presence in the changes that are published during a snapshot.
 """
 
 from typing import Final

@@ -76,6 +76,7 @@ class _Writer:
             return Change("drop", change, message, sequence=self.seq)
         key, document = change
         operation = "read" if self._is_copying else "insert"
+        message.headers = {"Mnc-Snapshot": ""} if self._is_copying else None
         if document is None:
             return Change("delete", "delete", message, key, sequence=self.seq)
         return Change(operation, "upsert", message, key, json.dumps(document).encode(), self.seq)
@@ -570,6 +571,17 @@ def test_readers_only_see_whole_editions_of_a_collection(writer, seed):
         if rng.random() < 0.2:
             writer.start()
             assert writer.table.progress.seq == writer.seq
+
+
+@pytest.mark.parametrize("batch_size", [1, 9])
+def test_changes_continue_after_a_cancelled_replacement(writer, batch_size):
+    writer.write(("old", {}), ("same", {}))
+    events = ["rename", "snapshot_begin", ("same", {}), ("new", {}), "none", ("later", {})]
+    for first in range(0, len(events), batch_size):
+        writer.write(*events[first : first + batch_size])
+    writer.start()
+    assert writer.documents.keys() == {"same", "new", "later"}
+    assert (writer.table.progress.seq, writer.table.progress.complete) == (writer.seq, False)
 
 
 def test_a_replacement_only_sets_aside_what_postgres_rejects(writer):
