@@ -63,6 +63,7 @@ def main():
             *(sys.executable, "-m", "pytest", "-p", "tests.compatibility.plugin"),
             *("-c", release / "pyproject.toml", "--rootdir", checkout, "--confcutdir", checkout),
             *("-o", f"testpaths={_TEST_FOLDERS}"),
+            *("-o", f"pythonpath={checkout} {checkout / 'clients' / 'python'}"),
             *("-o", f"cache_dir={_ROOT / '.pytest_cache' / commit}"),  # for --last-failed
             *("--basetemp", folder / "pytest", "-n", "4", "--dist", "worksteal"),
             f"--release={commit}",

@@ -89,7 +89,7 @@ async def test_single_messages_are_fenced_and_linked(limited):
         await harness.port.publish(batch_of(harness, 5, 6, fence=first))
     assert await numbers_of(harness) == [1, 2, 3, 4]
     links = [it.get("Mnc-Previous") for it in await _headers(harness)]
-    assert links == [None, "1", None, "2", "4", None]
+    assert links == [None, "1", "2", "4", None]
 
 
 async def test_single_messages_link_past_a_dead_letter(limited):

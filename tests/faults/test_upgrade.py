@@ -212,7 +212,9 @@ def test_finished_work_in_several_streams_is_verified_after_a_rollback(
     rng, names = random.Random(seed), [f"c{number}" for number in range(12)]
     config = tmp_path / "mnc.toml"
     config.write_text(_THREE_STREAMS)
-    deployment = deploy(nats_server=start_own_nats(), collections=names, MNC_CONFIG=str(config))
+    deployment = deploy(
+        nats_server=start_own_nats(), collections=names[::-1], MNC_CONFIG=str(config)
+    )
     released = released_version(commit)
     connector = deployment.start_ready(**released)
     for version in ({}, released, {}):
@@ -311,14 +313,37 @@ def test_what_operators_asked_an_earlier_version_is_finished(deploy, tmp_path):
     _assert_verified(deployment, tmp_path)
 
 
-def test_an_older_release_continues_after_superseded_markers_and_removes_them(deploy):
+@pytest.mark.parametrize(
+    ("commit", "keeps_them"), [(LAST_RELEASE, True), (WITHOUT_SUPERSEDED_MARKERS, False)]
+)
+def test_an_older_release_continues_after_superseded_markers(deploy, commit, keeps_them):
+    """They are appended because of a consumer without a filter."""
     deployment = deploy(collections=["users"])
     url, stream, markers = deployment.nats_url, deployment.stream, []
-    for settings in {}, released_version(WITHOUT_SUPERSEDED_MARKERS), {}:
+    consumer = {"stream_name": stream, "config": {"durable_name": "all", "ack_policy": "explicit"}}
+    assert "error" not in ask_jetstream(url, f"CONSUMER.CREATE.{stream}.all", consumer)
+    for settings in {}, released_version(commit), {}:
         connector = deployment.start_ready(**settings)
         for _ in range(3):
             deployment.db.users.insert_one({})
             assert deployment.oracle.report(timeout_s=30).is_exact
         connector.kill()
         markers.append(len(read_messages(url, stream)) - count_events(url, stream))
-    assert [count > 1 for count in markers] == [True, False, True]
+    assert [count > 1 for count in markers] == [True, keeps_them, True]
+
+
+@pytest.mark.short_timers("rollups")
+def test_the_superseded_markers_of_the_last_release_are_removed(deploy):
+    """That release has a limit for each collection, and these stay below it."""
+    deployment = deploy(collections=["users", "movies"])
+    url, stream = deployment.nats_url, deployment.stream
+    connector = deployment.start_ready(**released_version(LAST_RELEASE))
+    for count, name in enumerate(["users", "movies"] * 12, 1):
+        deployment.db[name].insert_one({})
+        wait_until(lambda count=count: count_events(url, stream) == count, what="the event")
+    connector.terminate()
+    assert len(read_messages(url, stream)) > 2 * 24
+    deployment.start_ready()
+    wait_until(lambda: len(read_messages(url, stream)) == 24 + 2, what="the cleanup")
+    deployment.db.users.insert_one({})
+    deployment.finish(25)
