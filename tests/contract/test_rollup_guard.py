@@ -3,6 +3,7 @@
 import json
 
 import pytest
+import trio
 from tests.contract.batches import batch_of, marker_of
 from tests.fakes.values import token
 
@@ -30,7 +31,12 @@ class _Stream:
         config["filter_subjects"] = [it.replace("cs", self.name) for it in filters]
         body = json.dumps({"stream_name": self.name, "config": config}).encode()
         verb = f"$JS.API.CONSUMER.DURABLE.CREATE.{self.name}.worker"
-        assert b'"error"' not in (await self.session.request(verb, body, timeout_s=10)).data
+        # The advisory follows the answer. If it arrived during a round, it would postpone that.
+        advisory, created = f"$JS.EVENT.ADVISORY.CONSUMER.CREATED.{self.name}.worker", trio.Event()
+        async with self.session.subscription(advisory, lambda _: created.set()):
+            assert b'"error"' not in (await self.session.request(verb, body, timeout_s=10)).data
+            await created.wait()
+        await self.harness.ask("STREAM.INFO")  # by now, the guard's subscription has it too
 
     async def fetch(self, count=2 * _BATCHES):
         return await pull(self.session, self.name, "worker", {"batch": count, "expires": 10**10})
