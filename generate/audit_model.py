@@ -17,7 +17,11 @@ from typing import Any, Final
 from generate.programs import GeneratorError
 
 sys.path.append(str(Path(__file__).parents[1] / "clients" / "python"))
-from mnc_client import Position, _Audit, _covers, _Delivery, _Link, _Round, _Search, _StreamState
+from mnc_client.audit import Audit, Round, Search
+from mnc_client.delivery import Delivery, StreamState
+from mnc_client.links import Link
+from mnc_client.names import covers
+from mnc_client.position import Position
 
 Json = dict[str, Any]
 
@@ -77,7 +81,7 @@ class Stream:
 
     def purge(self, subject: str = ">") -> None:
         """Remove the messages that match a filter."""
-        self.messages = [it for it in self.messages if not _covers(subject, it["subject"])]
+        self.messages = [it for it in self.messages if not covers(subject, it["subject"])]
 
     def backup(self) -> tuple[Any, ...]:
         """Return what `restore` needs."""
@@ -95,7 +99,7 @@ class Stream:
 
     def matching(self, subject: str) -> list[Json]:
         """Return the messages that match a filter."""
-        return [it for it in self.messages if _covers(subject, it["subject"])]
+        return [it for it in self.messages if covers(subject, it["subject"])]
 
     def info(self, subject: str = "") -> Json:
         """Return the answer to STREAM.INFO with this `subjects_filter`."""
@@ -153,7 +157,7 @@ class Follower:
     def reconnect(self) -> Follower:
         """Create a new consumer."""
         self._opened = {"open": self._stream.info()}
-        self._next_seq = self._audit.open(_StreamState.of(self._opened["open"]))
+        self._next_seq = self._audit.open(StreamState.of(self._opened["open"]))
         self._opened["start_seq"] = self._next_seq
         return self
 
@@ -226,16 +230,16 @@ class Follower:
         }
 
 
-def audit_for(record: Json) -> _Audit:
+def audit_for(record: Json) -> Audit:
     """Return the audit with which a record begins."""
     position = Position.parse(record["position"]) if record["position"] else None
-    return _Audit("cs", record["subject"], position, complete=record["complete"])
+    return Audit("cs", record["subject"], position, complete=record["complete"])
 
 
-def round_for(step: Json) -> _Round:
+def round_for(step: Json) -> Round:
     """Return a recorded round, without its facts."""
     deliveries = [
-        _Delivery(
+        Delivery(
             SimpleNamespace(subject=it["subject"], data=it["data"].encode()),
             it["headers"],
             seq=it["seq"],
@@ -245,21 +249,21 @@ def round_for(step: Json) -> _Round:
         )
         for it in step["messages"]
     ]
-    return _Round(deliveries, is_due=True)
+    return Round(deliveries, is_due=True)
 
 
-def add_fact(pull: _Round, fact: Json) -> None:
+def add_fact(pull: Round, fact: Json) -> None:
     """Add a recorded fact to a round."""
     kind, value = fact["kind"], fact["value"]
     if kind == "state":
-        pull.state = _StreamState.of(value)
+        pull.state = StreamState.of(value)
     elif kind == "marker":
-        pull.marker = _Link(**value)
+        pull.marker = Link(**value)
     else:
-        pull.search = _Search(**value)
+        pull.search = Search(**value)
 
 
-def outcome(audit: _Audit, verdict: Any) -> Json:
+def outcome(audit: Audit, verdict: Any) -> Json:
     """Return what the three clients have to agree on after a round."""
     return {
         "verdict": verdict.kind,

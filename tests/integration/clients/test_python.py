@@ -90,7 +90,7 @@ def test_the_changes_before_an_unreadable_one_are_delivered(url):
 @pytest.mark.parametrize("arrivals", [0, 5], ids=["at the end", "hidden by new messages"])
 def test_a_purge_in_the_first_backlog_is_an_error(arrivals, url, monkeypatch):
     """Holes from before a new consumer are tolerated, but not those that appear as it reads."""
-    monkeypatch.setattr("mnc_client._PULL_MESSAGES", 2)
+    monkeypatch.setattr("mnc_client.session._PULL_MESSAGES", 2)
     for subject in ("insert.1", "insert.2", "insert.3", "insert.4", "delete.1"):
         publish_message(url, f"cs.users.{subject}")
 
@@ -178,7 +178,7 @@ def _read_at_once(url, references):
 
 def test_payloads_are_read_at_once_with_the_permissions_of_version_1_0(bucket_url, monkeypatch):
     """The connection keeps only its last denial, which all waiting calls have to recognize."""
-    monkeypatch.setattr("mnc_client._TIMEOUTS_S", [3600])  # a call that misses it never ends
+    monkeypatch.setattr("mnc_client.outage._TIMEOUTS_S", [3600])  # a call that misses it never ends
     payloads = [b"%d" % number for number in range(12)]
     payloads.append(b"x" * 6_000_000)  # more than the server sends without flow control
     references = [store_payload(bucket_url, str(n), it) for n, it in enumerate(payloads)]

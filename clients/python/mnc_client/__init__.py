@@ -1,0 +1,53 @@
+"""The Python client for mnc: it delivers every message of a collection in order, or raises.
+
+`work` shares a collection's changes among the replicas of a service, and `changes` yields them to
+one follower that stores its own position. `follow` yields the raw messages, `decode` turns any
+message into a change, `read` resolves a large payload, and `to_key` and `to_id` convert document
+ids. Imports within the package are relative, so that the folder can be copied into a project.
+"""
+
+from .change import Action, Change
+from .change_follower import changes
+from .decoding import decode
+from .errors import (
+    ChangesLostError,
+    DamagedPayloadError,
+    HistoryIncompleteError,
+    NoDocumentError,
+    PermissionDeniedError,
+)
+from .follower import follow
+from .large_payloads import read
+from .names import to_id, to_key, to_name, to_token
+from .position import Position
+from .publication import Partitions, Publication, describe
+from .session import last_sequence
+from .worker import work
+
+__all__ = [
+    "QUIET_S",
+    "Action",
+    "Change",
+    "ChangesLostError",
+    "DamagedPayloadError",
+    "HistoryIncompleteError",
+    "NoDocumentError",
+    "Partitions",
+    "PermissionDeniedError",
+    "Position",
+    "Publication",
+    "changes",
+    "decode",
+    "describe",
+    "follow",
+    "last_sequence",
+    "read",
+    "to_id",
+    "to_key",
+    "to_name",
+    "to_token",
+    "work",
+]
+
+QUIET_S: float = 30
+"""After this long without messages, an empty batch advances the position past other subjects."""

@@ -1,0 +1,56 @@
+"""The errors that the client raises, and its logger."""
+
+from __future__ import annotations
+
+import logging
+
+from nats.js.errors import BucketNotFoundError, NotFoundError, ObjectNotFoundError
+
+log = logging.getLogger("mnc_client")
+
+
+class ChangesLostError(Exception):
+    """The stream has removed messages after the position, or can't prove that it hasn't."""
+
+    def __init__(self, problem: str = "changes were lost") -> None:
+        super().__init__(problem)
+        self.problem = problem
+
+    def __str__(self) -> str:
+        return f"{self.problem}; start without a position, and run `mnc snapshot` to repair a copy"
+
+
+class HistoryIncompleteError(ChangesLostError):
+    """A new consumer asked for the complete history, and its beginning may be gone."""
+
+    def __str__(self) -> str:
+        return f"{self.problem}; start without `complete`, and run `mnc snapshot`"
+
+
+class WorkLostError(ChangesLostError):
+    """A worker has no position, so its remedy is another one."""
+
+    def __str__(self) -> str:
+        return f"{self.problem}: see docs/workers.md#lost-changes"
+
+
+class PermissionDeniedError(Exception):
+    """The NATS user lacks a permission, which the message names."""
+
+
+class DamagedPayloadError(ValueError):
+    """A large payload is missing from the object store, or differs from what was published."""
+
+
+class NoDocumentError(ValueError):
+    """A message lacks its document or the document's id, because of the settings of mnc."""
+
+
+class MissingPayloadError(DamagedPayloadError, ObjectNotFoundError, BucketNotFoundError):
+    """Also one of nats-py's errors, which programs for version 1.0 catch."""
+
+    def __init__(self, problem: str) -> None:
+        NotFoundError.__init__(self, 404, problem)
+
+    def __str__(self) -> str:
+        return str(self.description)
