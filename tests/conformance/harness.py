@@ -13,6 +13,7 @@ Each client has a *driver*, a small program with this protocol:
 """
 
 import json
+import os
 import re
 import shutil
 import signal
@@ -89,34 +90,44 @@ def client_packages(tmp_path_factory):
     return {language: folder / name for language, name in CLIENT_PACKAGES.items()}
 
 
+def _install_python(package, folder):
+    shutil.copy(_HERE / "driver.py", folder)
+    options = ("--quiet", "--no-deps", "--target", folder)
+    run_tool(sys.executable, "-m", "pip", "install", *options, package, cwd=folder)
+    return [sys.executable, folder / "driver.py"]
+
+
+def _install_javascript(package, folder):
+    require_current_node()
+    shutil.copy(_HERE / "driver.mjs", folder)
+    (folder / "package.json").write_text("{}")
+    packages = (package, "@nats-io/transport-node")
+    run_tool("npm", "install", "--no-audit", "--prefer-offline", *packages, cwd=folder)
+    return ["node", folder / "driver.mjs"]
+
+
+def _install_go(package, folder):
+    shutil.copy(_HERE / "driver.go", folder)
+    run_tool("tar", "--extract", "--file", package, cwd=folder)
+    run_tool("go", "mod", "init", "driver", cwd=folder)
+    run_tool("go", "mod", "edit", "-require", f"example.com/mnc@v{CLIENT_VERSION}", cwd=folder)
+    run_tool("go", "mod", "edit", "-replace", "example.com/mnc=./mnc-client", cwd=folder)
+    run_tool("go", "mod", "tidy", cwd=folder)
+    run_tool("go", "build", cwd=folder)
+    return [folder / "driver"]
+
+
 @pytest.fixture(scope="session")
 def drivers(client_packages, tmp_path_factory):
-    """Install each client as the manual says, and return the commands of the drivers."""
-    require_current_node()
-    python, javascript, go = (tmp_path_factory.mktemp(name) for name in client_packages)
+    """Install each client as the manual says, and return the commands of the drivers.
 
-    shutil.copy(_HERE / "driver.py", python)
-    options = ("--quiet", "--no-deps", "--target", python)
-    run_tool(
-        sys.executable, "-m", "pip", "install", *options, client_packages["python"], cwd=python
-    )
-
-    shutil.copy(_HERE / "driver.mjs", javascript)
-    (javascript / "package.json").write_text("{}")
-    packages = (client_packages["javascript"], "@nats-io/transport-node")
-    run_tool("npm", "install", "--no-audit", "--prefer-offline", *packages, cwd=javascript)
-
-    shutil.copy(_HERE / "driver.go", go)
-    run_tool("tar", "--extract", "--file", client_packages["go"], cwd=go)
-    run_tool("go", "mod", "init", "driver", cwd=go)
-    run_tool("go", "mod", "edit", "-require", f"example.com/mnc@v{CLIENT_VERSION}", cwd=go)
-    run_tool("go", "mod", "edit", "-replace", "example.com/mnc=./mnc-client", cwd=go)
-    run_tool("go", "mod", "tidy", cwd=go)
-    run_tool("go", "build", cwd=go)
+    While you work on one client, `MNC_CLIENT=go` saves the time for the others.
+    """
+    installers = {"python": _install_python, "javascript": _install_javascript, "go": _install_go}
+    only = os.environ.get("MNC_CLIENT")
     return {
-        "python": [sys.executable, python / "driver.py"],
-        "javascript": ["node", javascript / "driver.mjs"],
-        "go": [go / "driver"],
+        language: installers[language](client_packages[language], tmp_path_factory.mktemp(language))
+        for language in ([only] if only else installers)
     }
 
 

@@ -4,8 +4,13 @@ Each language has a worker program with this protocol:
 
 - Its argument is a JSON object with `url`, `name` and the keys of `_DEFAULTS`. With `skips`, it
   gives up after `maxAttempts`. With `decodes`, it reads the stream with a consumer of its own.
-- The document directs the handler: it waits until the file `gate` exists, and fails in the first
-  `failures` attempts. With `unskippable`, giving up fails too.
+  `collection` is a string or a list. With `broken`, its handler always fails. With `stopsIfLost`,
+  its callback for missed changes ends the worker. With `bson`, each step also has `bson_id` and
+  `bson_document`, which it has converted back to canonical Extended JSON.
+- The document directs the handler: it waits until the file `gate` exists, kills its process if the
+  document has `kills`, and fails in the first `failures` attempts. With `unskippable`, giving up
+  fails too. A batch does that for each change in turn, and is handled as a whole or not at all.
+- It writes each new phase to standard error, as in `phase: running`.
 - It prints a line with the change for each step: `began`, `handled` or `skipped`. The replicas of
   a service append to one file, which therefore has the true order.
 - It shuts down at SIGTERM. After an error, it prints that and exits with 1.
@@ -14,13 +19,17 @@ Each language has a worker program with this protocol:
 import json
 import re
 import subprocess
+from collections import Counter
 from contextlib import ExitStack
+from functools import partial
 from itertools import count
 from pathlib import Path
 
 import pytest
 from tests.conformance.harness import manual_permissions
+from tests.conformance.streams import LinkedStream, UnlinkedStream
 from tests.support.consumers import run_tool
+from tests.support.jetstream import ask_jetstream
 from tests.support.waiting import wait_until
 
 _HERE = Path(__file__).parent
@@ -37,6 +46,15 @@ _DEFAULTS = {
     "acceptUnreadable": False,
     "ackWaitMs": ACK_WAIT_S * 1000,
     "decodes": False,
+    "operations": [],
+    "waitForStream": False,
+    "concurrency": 1,
+    "batchSize": 0,
+    "window": 0,
+    "timeoutMs": 0,
+    "broken": False,
+    "stopsIfLost": False,
+    "bson": False,
 }
 
 
@@ -68,27 +86,37 @@ def worker_programs(drivers):
     return {
         language: install_program(drivers, language, "worker", (_HERE / f"worker.{it}").read_text())
         for language, it in _SUFFIXES.items()
+        if language in drivers
     }
 
 
 class Service:
     """The replicas of one worker."""
 
-    def __init__(self, name, command, journal):
-        self.name, self._command = name, command
+    def __init__(self, command, options, journal):
+        self.name, self._command, self._options = options["name"], command, options
         self._journal, self._errors = journal, journal.with_suffix(".errors")
         self.replicas = {}
         """The processes by their ids."""
 
-    def add_replica(self):
+    def add_replica(self, command=None, **options):
+        arguments = [*(command or self._command), json.dumps(self._options | options)]
         with self._journal.open("ab") as stdout, self._errors.open("ab") as stderr:
-            process = subprocess.Popen(self._command, stdout=stdout, stderr=stderr)
+            process = subprocess.Popen(arguments, stdout=stdout, stderr=stderr)
         self.replicas[process.pid] = process
+        return process
 
     def steps(self, step=None, **fields):
         *lines, _ = self._journal.read_bytes().split(b"\n")
         wanted = fields | ({"step": step} if step else {})
         return [it for it in map(json.loads, lines) if all(it[k] == v for k, v in wanted.items())]
+
+    def handled(self):
+        """Count how often each change was handled."""
+        return Counter(it["event_id"] for it in self.steps("handled"))
+
+    def info(self, stream, suffix=""):
+        return ask_jetstream(stream.nats.url, f"CONSUMER.INFO.cs.{self.name}{suffix}")
 
     @property
     def log(self):
@@ -119,6 +147,16 @@ class Services(list):
 
     def reach(self, step, **fields):
         return self.wait(lambda it: it.steps(step, **fields), f"{step} {fields}")
+
+    def reach_log(self, pattern):
+        return self.wait(lambda it: re.search(pattern, it.log), f"the log line {pattern}")
+
+    def add_replicas(self, command=None, **options):
+        return [each.add_replica(command, **options) for each in self]
+
+    def pull(self, stream, replicas=1):
+        """Wait until that many replicas of each service are waiting for a message."""
+        return self.wait(lambda it: it.info(stream).get("num_waiting") == replicas, "pulls")
 
     def expect(self, keys):
         """Assert that each service handles exactly the changes with these keys, in any order."""
@@ -152,12 +190,27 @@ def serve(worker_programs, tmp_path):
             services = Services()
             for language, command in worker_programs.items():
                 name = options.get("name", language + suffix)
-                argument = json.dumps(_DEFAULTS | options | {"url": url, "name": name})
+                own = _DEFAULTS | options | {"url": url, "name": name}
                 journal = tmp_path / f"{language}-worker-{next(numbers)}.jsonl"
-                services.append(Service(name, [*command, argument], journal))
+                services.append(Service(command, own, journal))
                 cleanup.callback(services[-1].kill)
                 for _ in range(replicas):
                     services[-1].add_replica()
             return services
 
         yield start
+
+
+@pytest.fixture
+def start_stream(start_own_nats, deploy):
+    def start(version=None, **settings):
+        has_partitions = "partition" in settings.get("NATS_SUBJECT", "")
+        users = {"worker": worker_permissions(has_partitions=has_partitions)}
+        return LinkedStream(partial(start_own_nats, version=version), deploy, users, **settings)
+
+    return start
+
+
+@pytest.fixture
+def unlinked(start_own_nats):
+    return UnlinkedStream(start_own_nats, worker=worker_permissions(has_partitions=False))

@@ -77,12 +77,15 @@ class UnlinkedStream(Stream):
         self._mark("idle")
 
     def insert(self, ids, collection="users"):
-        for each in ids:
-            key = {"_id": each}
-            event = {"operationType": "insert", "documentKey": key, "fullDocument": key}
-            subject = f"cs.{collection}.insert.{each}"
-            publish_message(self.nats.url, subject, json.dumps(event).encode())
+        self.publish(*({"_id": each} for each in ids), collection=collection)
         self._mark(collection)
+
+    def publish(self, *documents, collection="users"):
+        for document in documents:
+            key = {"_id": document["_id"]}
+            event = {"operationType": "insert", "documentKey": key, "fullDocument": document}
+            subject = f"cs.{collection}.insert.{key['_id']}"
+            publish_message(self.nats.url, subject, json.dumps(event).encode())
 
     def _mark(self, collection):
         headers = {"Nats-Rollup": "sub", "Nats-TTL": "never"}

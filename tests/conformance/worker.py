@@ -14,23 +14,48 @@ import nats
 _FIELDS = (
     *("operation", "action", "key", "sequence", "event_id", "attempt", "document"),
     *("previous_document", "updated_fields", "removed_fields"),
+    *("database", "collection", "change_id", "unmatched"),
 )
+options = json.loads(sys.argv[1])
 
 
-def report(step, change):
+def report(step, change, batch=1):
     fields = {name: getattr(change, name) for name in _FIELDS}
+    fields |= {"batch": batch, "time_ms": change.time and round(change.time.timestamp() * 1000)}
+    if not change.document:
+        fields["payload"] = change.payload.decode(errors="replace")
+    if options["bson"]:
+        from bson.json_util import CANONICAL_JSON_OPTIONS, dumps  # noqa: PLC0415
+
+        typed = {"bson_id": change.bson_id, "bson_document": change.bson_document}
+        fields |= json.loads(dumps(typed, json_options=CANONICAL_JSON_OPTIONS))
     os.write(1, json.dumps({"step": step, "pid": os.getpid(), **fields}).encode() + b"\n")
 
 
-def handle(change):
+def handle(argument):
     """Block, as a handler with a synchronous library does."""
-    document = change.document or {}
-    report("began", change)
-    while "gate" in document and not Path(document["gate"]).exists():
-        time.sleep(0.02)
-    if change.attempt <= document.get("failures", 0):
-        raise RuntimeError("the mail server is down")
-    report("handled", change)
+    changes = argument if options["batchSize"] else [argument]
+    for change in changes:
+        document = change.document or {}
+        report("began", change, len(changes))
+        while "gate" in document and not Path(document["gate"]).exists():
+            time.sleep(0.02)
+        if document.get("kills"):
+            os.kill(os.getpid(), signal.SIGKILL)
+        if options["broken"] or change.attempt <= document.get("failures", 0):
+            raise RuntimeError("the mail server is down")
+    for change in changes:
+        report("handled", change, len(changes))
+
+
+def refuse(loss):
+    raise loss
+
+
+def show_phases(state, shown=""):
+    if state.phase != shown:
+        os.write(2, f"phase: {state.phase}\n".encode())
+    asyncio.get_running_loop().call_later(0.1, show_phases, state, state.phase)
 
 
 async def give_up(change, _):
@@ -39,13 +64,14 @@ async def give_up(change, _):
     report("skipped", change)
 
 
-async def main(options):
+async def main():
     client = await nats.connect(options["url"], max_reconnect_attempts=-1, reconnect_time_wait=0.1)
     jetstream, stop = client.jetstream(), asyncio.Event()
     if options["decodes"]:
         async for message in (await jetstream.subscribe(">", stream="cs")).messages:
             report("handled", await mnc_client.decode(jetstream, message))
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+    show_phases(state := mnc_client.WorkerState())
     await mnc_client.work(
         jetstream,
         "cs",
@@ -53,6 +79,14 @@ async def main(options):
         options["name"],
         handle,
         stop=stop,
+        state=state,
+        operations=options["operations"],
+        wait_for_stream=options["waitForStream"],
+        concurrency=options["concurrency"],
+        batch_size=options["batchSize"],
+        window=options["window"],
+        timeout_s=options["timeoutMs"] / 1000,
+        on_lost=refuse if options["stopsIfLost"] else None,
         from_now=options["fromNow"],
         start_sequence=options["startSequence"],
         retry_delay_s=options["retryDelayMs"] / 1000,
@@ -64,4 +98,4 @@ async def main(options):
     await client.close()
 
 
-asyncio.run(main(json.loads(sys.argv[1])))
+asyncio.run(main())

@@ -22,7 +22,8 @@ from .names import to_id, to_key, to_name, to_token
 from .position import Position
 from .publication import Partitions, Publication, describe
 from .session import last_sequence
-from .worker import work
+from .testing import make_change
+from .worker import WorkerState, work
 
 __all__ = [
     "QUIET_S",
@@ -36,11 +37,13 @@ __all__ = [
     "PermissionDeniedError",
     "Position",
     "Publication",
+    "WorkerState",
     "changes",
     "decode",
     "describe",
     "follow",
     "last_sequence",
+    "make_change",
     "read",
     "to_id",
     "to_key",

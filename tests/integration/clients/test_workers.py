@@ -4,7 +4,7 @@ import asyncio
 import json
 import signal
 import subprocess
-from collections import Counter, defaultdict
+from collections import defaultdict
 from functools import partial
 from pathlib import Path
 
@@ -17,50 +17,26 @@ from tests.conformance.services import (
     TIMEOUT_S,
     install_program,
     serve,
-    worker_permissions,
+    start_stream,
+    unlinked,
     worker_programs,
 )
-from tests.conformance.streams import LinkedStream, UnlinkedStream
+from tests.conformance.streams import UnlinkedStream
 from tests.support.jetstream import ask_jetstream, publish_message
 from tests.support.nats_cluster import NatsCluster
 from tests.support.servers import OLD_SERVERS
 from tests.support.soak import SOAK
 from tests.support.waiting import wait_until
 
-__all__ = ["client_packages", "drivers", "serve", "worker_programs"]
+__all__ = ["client_packages", "drivers", "serve", "start_stream", "unlinked", "worker_programs"]
 
 _ROOT = Path(__file__).parents[3]
 _PARTITIONED = "{stream}.{collection}.{operation}.{partition:4}"
 """The ids 4, 2, 5 and 1 are in the partitions 0, 1, 2 and 3."""
 
 
-@pytest.fixture
-def start_stream(start_own_nats, deploy):
-    def start(version=None, **settings):
-        has_partitions = "partition" in settings.get("NATS_SUBJECT", "")
-        users = {"worker": worker_permissions(has_partitions=has_partitions)}
-        return LinkedStream(partial(start_own_nats, version=version), deploy, users, **settings)
-
-    return start
-
-
-@pytest.fixture
-def unlinked(start_own_nats):
-    return UnlinkedStream(start_own_nats, worker=worker_permissions(has_partitions=False))
-
-
 def _info(stream, name):
     return ask_jetstream(stream.nats.url, f"CONSUMER.INFO.cs.{name}")
-
-
-def _wait_pulling(stream, services, replicas=1):
-    return services.wait(lambda it: _info(stream, it.name).get("num_waiting") == replicas, "pulls")
-
-
-def _publish(stream, document):
-    key = {"_id": document["_id"]}
-    event = {"operationType": "insert", "documentKey": key, "fullDocument": document}
-    publish_message(stream.nats.url, f"cs.users.insert.{key['_id']}", json.dumps(event).encode())
 
 
 def _write(users, changes):
@@ -82,10 +58,6 @@ def _assert_in_order(service):
     assert all(each == sorted(each) for each in sequences.values()), service.name
 
 
-def _handled(service):
-    return Counter(it["event_id"] for it in service.steps("handled"))
-
-
 @pytest.mark.parametrize(
     "settings",
     [{"NATS_SUBJECT": _PARTITIONED}, pytest.param({}, marks=SOAK)],
@@ -98,7 +70,7 @@ def test_three_replicas_handle_every_change_in_order(settings, start_stream, ser
     """
     stream = start_stream(**settings)
     stream.insert(["first"])
-    services = _wait_pulling(stream, serve(stream.nats, replicas=3), replicas=3)
+    services = serve(stream.nats, replicas=3).pull(stream, replicas=3)
     total = 1
 
     def run_through(fault, inject):
@@ -112,7 +84,7 @@ def test_three_replicas_handle_every_change_in_order(settings, start_stream, ser
         holders = [it.replicas[it.steps("began", key=fault)[0]["pid"]] for it in services]
         inject(holders)
         gate.touch()
-        services.wait(lambda it: len(_handled(it)) == total, "all changes")
+        services.wait(lambda it: len(it.handled()) == total, "all changes")
         subjects = {it.stream_seq: it.subject for it in stream.events()}
         for service, holder in zip(services, holders, strict=True):
             tries = defaultdict(list)  # the attempts that the handler doesn't fail on purpose
@@ -128,11 +100,11 @@ def test_three_replicas_handle_every_change_in_order(settings, start_stream, ser
         assert (holder.wait(TIMEOUT_S), repeated) == (0, []), service.log
         assert {it["pid"] for it in service.steps("handled")} == service.replicas.keys()
         service.add_replica()
-    _wait_pulling(stream, services, replicas=3)
+    services.pull(stream, replicas=3)
     for service, holder, repeated in run_through("kill", partial(_signal, signal.SIGKILL)):
         assert {it["pid"] for it in repeated} == {holder.pid}, service.name
         service.add_replica()
-    _wait_pulling(stream, services, replicas=3)
+    services.pull(stream, replicas=3)
     for service, _, _ in run_through("restart", lambda _: stream.restart_nats(is_crash=False)):
         assert sum(it.poll() is None for it in service.replicas.values()) == 3, service.log
         _assert_in_order(service)
@@ -156,13 +128,13 @@ def test_workers_survive_a_rolling_restart_of_a_cluster(fault, start_own_nats, d
     services = serve(cluster.server(leader), replicas=3)
     for number, name in enumerate([leader, *cluster.followers("cs")]):
         _write(deployment.db["users"], 500)
-        services.wait(lambda it, done=500 * number: len(_handled(it)) > done, "a change")
+        services.wait(lambda it, done=500 * number: len(it.handled()) > done, "a change")
         getattr(cluster, fault)(name)
         cluster.come_back(name)
         cluster.wait_replicated("cs")
-    for each in services.wait(lambda it: len(_handled(it)) == 1500, "all changes").stop():
+    for each in services.wait(lambda it: len(it.handled()) == 1500, "all changes").stop():
         _assert_in_order(each)
-        assert _handled(each).total() <= 1500 + 3 * 4, each.name
+        assert each.handled().total() <= 1500 + 3 * 4, each.name
 
 
 def test_a_slow_handler_keeps_its_change_and_a_drop_waits_for_it(start_stream, serve, tmp_path):
@@ -185,7 +157,7 @@ def test_a_slow_handler_keeps_its_change_and_a_drop_waits_for_it(start_stream, s
 
 def test_a_frozen_replica_does_not_acknowledge_for_its_successor(unlinked, serve, tmp_path):
     """The next change would start while the successor still handles this one."""
-    _publish(unlinked, {"_id": 1, "gate": str(tmp_path / "gate")})
+    unlinked.publish({"_id": 1, "gate": str(tmp_path / "gate")})
     frozen = serve(unlinked.nats, ackWaitMs=1000).reach("began")
     processes = [process for each in frozen for process in each.replicas.values()]
     _signal(signal.SIGSTOP, processes)
@@ -222,7 +194,7 @@ def test_a_cancelled_python_worker_finishes_its_handler(unlinked):
 
 def test_the_user_chooses_what_follows_the_last_attempt(unlinked, serve):
     """The worker stops at the change, or skips it after a callback. Attempts survive a restart."""
-    _publish(unlinked, {"_id": 1, "failures": 99})
+    unlinked.publish({"_id": 1, "failures": 99})
     unlinked.insert([2])
     for each in serve(unlinked.nats, maxAttempts=3).expect_exit(1, "the mail server is down"):
         assert [(it["key"], it["attempt"]) for it in each.steps()] == [("1", 1), ("1", 2), ("1", 3)]
@@ -233,7 +205,7 @@ def test_the_user_chooses_what_follows_the_last_attempt(unlinked, serve):
 
 def test_a_change_stays_if_giving_up_fails(unlinked, serve):
     """A change that is neither handled nor stored as a dead letter would be lost."""
-    _publish(unlinked, {"_id": 1, "failures": 1, "unskippable": True})
+    unlinked.publish({"_id": 1, "failures": 1, "unskippable": True})
     unlinked.insert([2])
     serve(unlinked.nats, maxAttempts=1, skips=True).expect_exit(1, "dead letter was not stored")
     serve(unlinked.nats).expect([1, 2])
@@ -267,7 +239,7 @@ def test_a_worker_starts_from_now_only_once(version, start_stream, serve):
     """A new mailer skips the history, but not the changes during its next deployment."""
     stream = start_stream(version)
     stream.insert([1])
-    _wait_pulling(stream, serve(stream.nats, fromNow=True)).stop().expect([])
+    serve(stream.nats, fromNow=True).pull(stream).stop().expect([])
     stream.insert([2], text="x" * 1_200_000)
     for each in serve(stream.nats, fromNow=True).expect([2]):
         assert len(each.steps()[0]["document"]["text"]) == 1_200_000
@@ -293,7 +265,7 @@ def test_other_partitions_never_make_a_worker_miss_changes(start_stream, serve):
 @pytest.mark.soak
 @pytest.mark.timeout(600)
 def test_mnc_reports_the_changes_that_a_stopped_worker_loses(start_stream, serve):
-    """The worker itself doesn't check for gaps."""
+    """The worker itself reports them only when it starts again."""
     stream = start_stream(NATS_SUBJECT=_PARTITIONED, NATS_STREAM_MAX_AGE="60s")
     stream.insert([4])
     serve(stream.nats).expect([4]).stop()
@@ -309,7 +281,7 @@ def test_mnc_reports_the_changes_that_a_stopped_worker_loses(start_stream, serve
 def test_a_change_that_expires_during_its_retries_is_an_error(unlinked, serve):
     """JetStream would skip it as if it had been acknowledged."""
     unlinked.limit(max_age=3600 * 10**9)
-    _publish(unlinked, {"_id": 1, "failures": 2})
+    unlinked.publish({"_id": 1, "failures": 2})
     serve(unlinked.nats, suffix="_soon").expect([1]).stop()
     serve(unlinked.nats, retryDelayMs=3_600_000).expect_exit(1, "expires before its next attempt")
 
@@ -333,7 +305,7 @@ def test_a_worker_empties_a_work_queue(start_own_nats, serve):
     """Such a stream allows one consumer for a subject, so all three languages share a name."""
     stream = UnlinkedStream(start_own_nats, {"retention": "workqueue"})
     services = serve(stream.nats, user="admin", name="mailer")
-    _wait_pulling(stream, services, replicas=3)
+    services.pull(stream, replicas=len(services))
     stream.insert(range(30))
     services.wait(lambda _: sum(len(it.steps("handled")) for it in services) == 30, "all").stop()
     assert "subjects" not in stream.ask("STREAM.INFO.cs", {"subjects_filter": "cs.>"})["state"]

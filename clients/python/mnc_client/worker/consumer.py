@@ -1,0 +1,129 @@
+"""Read and change one of a worker's durable consumers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple
+
+from nats.js.errors import APIError
+
+from ..delivery import NS
+from ..errors import PermissionDeniedError
+from ..outage import InterruptionError
+from ..session import Session
+
+NO_CONSUMER: Final = 10014
+_CONSUMER_EXISTS: Final = 10148
+_NOTHING_TO_UPDATE: Final = 10149
+_WINDOW_TOO_LARGE: Final = 10121
+
+PRIORITY_GROUP: Final = "mnc"
+PINNING: Final[Mapping[str, object]] = {
+    "priority_policy": "pinned_client",
+    "priority_groups": [PRIORITY_GROUP],
+    "priority_timeout": 3 * NS,
+}
+
+Config = dict[str, Any]
+
+
+class ConsumerState(NamedTuple):
+    """What a worker needs from the answer to CONSUMER.INFO."""
+
+    config: Config
+    consumer_seq: int
+    delivered_seq: int
+    acknowledged_seq: int
+    """No message up to this one is unacknowledged."""
+    unacknowledged: int
+    undelivered: int
+    waiting_pulls: int
+
+    @classmethod
+    def of(cls, info: Mapping[str, Any]) -> ConsumerState:
+        return cls(
+            info["config"],
+            info["delivered"]["consumer_seq"],
+            info["delivered"]["stream_seq"],
+            info["ack_floor" if info["num_ack_pending"] else "delivered"]["stream_seq"],
+            info["num_ack_pending"],
+            info["num_pending"],
+            info["num_waiting"],
+        )
+
+    @property
+    def metadata(self) -> Mapping[str, str]:
+        return self.config.get("metadata") or {}
+
+    @property
+    def is_pinned(self) -> bool:
+        return self.config.get("priority_groups") == [PRIORITY_GROUP]
+
+
+class Consumer:
+    """The consumer of one partition."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self._updating = asyncio.Lock()
+        self._takes_notes = True
+
+    async def read(self, session: Session) -> ConsumerState:
+        verb = f"CONSUMER.INFO.{session.stream}.{self.name}"
+        return ConsumerState.of(await session.ask(verb, {}))
+
+    async def find(self, session: Session) -> ConsumerState | None:
+        try:
+            return await self.read(session)
+        except APIError as error:
+            if error.err_code != NO_CONSUMER:
+                raise
+            return None
+
+    async def create(self, session: Session, config: Config) -> ConsumerState:
+        return await self._write(session, config | {"durable_name": self.name}, "create")
+
+    async def update(self, session: Session, edit: Callable[[ConsumerState], Config]) -> bool:
+        """Store the configuration that `edit` returns. Returns False if that is unchanged."""
+        async with self._updating:
+            state = await self.read(session)
+            if (config := edit(state)) == state.config:
+                return False
+            await self._write(session, config, "update")
+            return True
+
+    async def note(self, session: Session, name: str, text: str) -> bool:
+        """Leave a note for later replicas in the metadata. Returns False without the permission."""
+        try:
+            if self._takes_notes:
+                await self.update(
+                    session, lambda it: it.config | {"metadata": {**it.metadata, name: text}}
+                )
+        except PermissionDeniedError:  # with partitions, users may revoke it after the first start
+            self._takes_notes = False
+        return self._takes_notes
+
+    async def _write(self, session: Session, config: Config, action: str) -> ConsumerState:
+        verb = f"CONSUMER.CREATE.{session.stream}.{self.name}"
+        verb += f".{subject}" if (subject := config.get("filter_subject")) else ""
+        request = {"stream_name": session.stream, "config": config, "action": action}
+        try:
+            return ConsumerState.of(await session.ask(verb, request))
+        except APIError as error:
+            if error.err_code in {_CONSUMER_EXISTS, _NOTHING_TO_UPDATE}:
+                raise InterruptionError("the consumer has just been created or deleted") from None
+            if error.err_code == _WINDOW_TOO_LARGE:
+                raise ValueError(f"{error.description}: set `window` to that limit") from None
+            raise
+
+
+def resized(window: int, state: ConsumerState) -> Config:
+    """Return the next step towards this window. Only a pinned consumer may have more than one."""
+    config = state.config
+    needs_pin = max(window, config["max_ack_pending"], state.unacknowledged) > 1
+    if needs_pin and not state.is_pinned:
+        return {**config, **PINNING}
+    if state.is_pinned and not needs_pin:
+        return {name: value for name, value in config.items() if name not in PINNING}
+    return config | {"max_ack_pending": window}

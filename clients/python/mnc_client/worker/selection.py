@@ -1,0 +1,77 @@
+"""Decide which collections and operations a worker handles. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final
+from urllib.parse import unquote
+
+from ..change import ACTIONS, Change
+from ..names import to_name
+
+_OPERATIONS: Final = (
+    *ACTIONS,
+    *("create", "createIndexes", "dropIndexes", "modify", "invalidate"),
+    *("shardCollection", "reshardCollection", "refineCollectionShardKey"),
+)
+
+
+class Selection:
+    """Names, globs and exclusions as in MONGO_WATCH_COLLECTIONS. Raises ValueError."""
+
+    def __init__(self, collection: str | Sequence[str], operations: Sequence[str]) -> None:
+        entries = sorted({collection} if isinstance(collection, str) else set(collection or ()))
+        self.text = ",".join(entries)
+        self._included = [_compile(it) for it in entries if not it.startswith("!")]
+        self._excluded = [_compile(it[1:]) for it in entries if it.startswith("!")]
+        self.names = [it for it in entries if not re.search(r"^!|[*?]", it)]
+        self.has_globs = self.names != entries
+        self.is_single = len(entries) == 1 and not self.has_globs
+        if self._excluded and not self._included:
+            raise ValueError(f"{self.text} only excludes collections: add a glob, such as *")
+        self._operations = {operations} if isinstance(operations, str) else set(operations)
+        if unknown := self._operations.difference(_OPERATIONS):
+            raise ValueError(f"{min(unknown)!r} is not an operation: use {', '.join(_OPERATIONS)}")
+        self._by_token: dict[str, str] = {}
+
+    def has_operation(self, change: Change) -> bool:
+        """Return True also if the operation is unknown, so that nothing is skipped silently."""
+        return not (self._operations and change.operation) or change.operation in self._operations
+
+    def collection_of(self, change: Change) -> str:
+        """Return the name of a change's collection, or an empty string if it isn't selected."""
+        if self.is_single:
+            return self.text
+        tokens = change.message.subject.split(".")
+        if "Mnc-Id" in (change.message.headers or {}):  # custom subjects
+            return self._match(change, tokens)
+        if (name := self._by_token.get(tokens[1])) is None:  # saves parsing each payload
+            name = self._match(change, tokens)
+            if change.key and len(self._by_token) < 100_000:
+                self._by_token[tokens[1]] = name
+        return name
+
+    def _match(self, change: Change, tokens: Sequence[str]) -> str:
+        collection = change.collection or unquote(tokens[1])
+        full_name = f"{change.database}.{collection}"
+        # Subjects have the database in the collection's token unless it is the default one.
+        is_default = to_name(full_name) not in tokens
+
+        def matches(patterns: Sequence[tuple[re.Pattern[str] | None, re.Pattern[str]]]) -> bool:
+            return any(
+                name.fullmatch(collection)
+                and (database.fullmatch(change.database) if database else is_default)
+                for database, name in patterns
+            )
+
+        return full_name if matches(self._included) and not matches(self._excluded) else ""
+
+
+def _compile(entry: str) -> tuple[re.Pattern[str] | None, re.Pattern[str]]:
+    """Return the patterns for the database, if the entry has one, and for the collection."""
+    *database, name = (
+        re.compile(re.escape(it).replace(r"\*", ".*").replace(r"\?", "."))
+        for it in entry.split(".", 1)
+    )
+    return database[0] if database else None, name
