@@ -58,11 +58,12 @@ _DEFAULTS = {
 }
 
 
-def worker_permissions(*, has_partitions):
+def worker_permissions(*, has_partitions=False, has_several_collections=False):
     """Return exactly what the manual grants a worker."""
     manual = (_HERE.parents[1] / "docs" / "workers.md").read_text()
     block = manual.partition("\n## Permissions\n")[2].split("```")[1]
-    block = block if has_partitions else block.partition("# only with partitions")[0]
+    if not has_several_collections:
+        block = block.partition("# only with " + ("several" if has_partitions else "partitions"))[0]
     permissions = manual_permissions()
     permissions["publish"] += re.findall(r'"(.+)"', block)
     return permissions

@@ -1,0 +1,261 @@
+"""Workers with concurrency and batches keep each document in order through failures."""
+
+import signal
+import sys
+from collections import Counter, defaultdict
+from types import SimpleNamespace
+
+import pytest
+from pymongo import ReplaceOne
+from tests.conformance.harness import client_packages, drivers
+from tests.conformance.services import TIMEOUT_S, serve, start_stream, unlinked, worker_programs
+from tests.support.jetstream import ask_jetstream, request
+from tests.support.nats_cluster import NatsCluster
+from tests.support.released import released_checkout
+from tests.support.servers import OLD_SERVERS
+from tests.support.waiting import wait_until
+
+__all__ = ["client_packages", "drivers", "serve", "start_stream", "unlinked", "worker_programs"]
+
+_PARALLEL, _BATCHES = {"concurrency": 8}, {"concurrency": 4, "batchSize": 10}
+_WINDOWS = [pytest.param(_PARALLEL, id="concurrency"), pytest.param(_BATCHES, id="batches")]
+_ALL = [pytest.param({}, id="serial"), *_WINDOWS]
+_PATIENT = {"ackWaitMs": 30_000}
+"""For tests that allow no repetition, which a stall of a few seconds would cause."""
+_PARTITIONED = "{stream}.{collection}.{operation}.{partition:4}"
+_WITHOUT_WINDOWS = "1aaff7ff"
+
+
+def _write(users, changes, tag=""):
+    """Change 20 documents in turn. Every seventh change fails once."""
+    documents = [{"failures": int(it % 7 == 0), "version": f"{tag}{it}"} for it in range(changes)]
+    users.bulk_write(
+        [ReplaceOne({"_id": n % 20}, it, upsert=True) for n, it in enumerate(documents)]
+    )
+
+
+def _assert_in_order(service):
+    """A document's changes may be repeated, but none is passed over, and the last one is last."""
+    handled = defaultdict(list)
+    for step in service.steps("handled"):
+        handled[step["key"]].append(step["sequence"])
+    for sequences in handled.values():
+        assert list(dict.fromkeys(sequences)) == sorted(set(sequences)), service.name
+        assert sequences[-1] == max(sequences), service.name
+
+
+def _finish(services, stream, total):
+    services.wait(lambda it: len(it.handled()) == total, f"{total} changes")
+    return services.wait(lambda it: it.info(stream).get("num_ack_pending") == 0, "the answers")
+
+
+def test_a_failing_change_holds_up_only_its_document_within_the_window(unlinked, serve, tmp_path):
+    gated = [{"_id": it, "gate": str(tmp_path / "gate")} for it in range(4)]
+    unlinked.publish({"_id": "bad", "failures": 999}, {"_id": "bad"}, *gated)
+    services = serve(unlinked.nats, concurrency=4, window=6)
+    for key in "0123":  # all at once
+        services.reach("began", key=key)
+    (tmp_path / "gate").touch()
+    unlinked.publish({"_id": 4}, *[{"_id": "bad"}] * 4, {"_id": 5})
+    services.expect(range(5)).reach_log(r"at message 2 failed \(insert in users, document bad\)")
+    services.wait(lambda it: it.info(unlinked)["num_pending"] == 1, "a full window")
+    for each in services:  # as an operator does
+        request(unlinked.nats.url, f"$JS.ACK.cs.{each.name}.1.2.1.0.0", b"+TERM")
+    services.expect([*range(6), *["bad"] * 5]).reach_log("message 2 .* was skipped")
+
+
+@pytest.mark.parametrize("concurrency", [1, 4])
+def test_a_failing_batch_is_narrowed_down_to_the_change(concurrency, unlinked, serve):
+    unlinked.publish(*({"_id": it, "failures": 99 * (it == 13)} for it in range(40)))
+    options = {"batchSize": 16, "concurrency": concurrency, "maxAttempts": 2, "skips": True}
+    services = serve(unlinked.nats, **options, **_PATIENT).reach("skipped")
+    for each in services.expect(set(range(40)) - {13}).stop():
+        assert [(it["key"], it["attempt"]) for it in each.steps("skipped")] == [("13", 2)]
+        assert 1 < max(it["batch"] for it in each.steps()) <= 16
+        ends = [int(it["key"]) for it in each.steps() if it["step"] != "began"]
+        assert concurrency > 1 or ends == list(range(40)), each.name
+
+
+@pytest.mark.parametrize("options", _WINDOWS)
+def test_order_survives_a_handover_a_kill_and_a_freeze(options, start_stream, serve, tmp_path):
+    stream = start_stream()
+    stream.insert(["first"])
+    services, total = serve(stream.nats, replicas=2, **options).pull(stream, 2), 1
+    for fault in (signal.SIGTERM, signal.SIGKILL, signal.SIGSTOP):
+        gate, total = tmp_path / fault.name, total + 122
+        _write(stream.users, 60, f"before {fault}")
+        _finish(services, stream, total - 62)
+        stream.users.insert_one({"_id": fault.name, "gate": str(gate)})
+        services.reach("began", key=fault.name)
+        stream.users.replace_one({"_id": fault.name}, {})
+        services.wait(lambda it: it.info(stream)["num_ack_pending"] == 2, "the waiting change")
+        holders = [it.replicas[it.steps("began", key=fault.name)[-1]["pid"]] for it in services]
+        if fault != signal.SIGSTOP:  # a frozen handler may finish after later changes
+            _write(stream.users, 60, f"during {fault}")
+        for holder in holders:
+            holder.send_signal(fault)
+        if fault == signal.SIGSTOP:
+            _write(stream.users, 60, "frozen")
+            services.reach("began", key=fault.name, attempt=2)
+        else:
+            services.add_replicas()
+        gate.touch()
+        for each in _finish(services, stream, total):
+            _assert_in_order(each)
+            assert fault != signal.SIGTERM or each.handled().total() == total, each.log
+    for holder in holders:
+        holder.send_signal(signal.SIGCONT)
+    services.reach_log("may be handled twice")
+    stream.insert(["last"])
+    for each, holder in zip(_finish(services, stream, total + 1), holders, strict=True):
+        assert not each.steps(key="SIGSTOP", operation="replace", pid=holder.pid), each.name
+
+
+@pytest.mark.parametrize("options", _WINDOWS)
+def test_order_survives_leader_changes(options, start_own_nats, deploy, serve, tmp_path):
+    """A new leader forgets the pin while its former owner still holds changes."""
+    cluster = NatsCluster(start_own_nats)
+    settings = {"NATS_STREAM_NAME": "cs", "NATS_STREAM_REPLICAS": "3"}
+    deployment = deploy(nats_server=cluster, collections=["users"], make_stream=False, **settings)
+    deployment.start_ready()
+    stream, users = SimpleNamespace(nats=cluster), deployment.db["users"]
+    services = serve(cluster.server(cluster.leader("cs")), replicas=2, **options)
+    for turn in range(3):
+        gate = tmp_path / f"gate{turn}"
+        users.replace_one({"_id": 0}, {"gate": str(gate)}, upsert=True)
+        services.reach("began", document={"_id": 0, "gate": str(gate)})
+        _write(users, 100, "a")
+        for each in services:
+            assert ask_jetstream(cluster.url, f"CONSUMER.LEADER.STEPDOWN.cs.{each.name}")["success"]
+        _write(users, 100, "b")
+        gate.touch()
+        _finish(services, stream, 201 * (turn + 1))
+    for each in services.stop():
+        _assert_in_order(each)
+        assert "missed" not in each.log
+
+
+@pytest.mark.parametrize(
+    ("options", "settings"),
+    [(_PARALLEL, {}), (_BATCHES, {"NATS_SUBJECT": _PARTITIONED})],
+    ids=["concurrency", "batches and partitions"],
+)
+def test_a_drop_stays_in_order_with_everything(options, settings, start_stream, serve, tmp_path):
+    stream = start_stream(MONGO_WATCH_OPERATIONS="insert,drop", **settings)
+    stream.insert([1], gate=str(tmp_path / "gate"))
+    services = serve(stream.nats, **options, **_PATIENT).reach("began")
+    stream.insert(range(2, 10), failures=2)
+    stream.users.drop()
+    stream.insert(range(10, 30))
+    services.expect(range(2, 10))
+    (tmp_path / "gate").touch()
+    for each in services.expect(["", *range(1, 30)]).stop():
+        steps = [(it["step"], it["key"]) for it in each.steps()]
+        assert steps[-43:-40] == [("handled", "1"), ("began", ""), ("handled", "")], each.name
+
+
+def test_a_new_replica_gets_its_share_of_the_partitions(start_stream, serve):
+    """Otherwise the first replica would keep all pins, and do all the work."""
+    stream = start_stream(NATS_SUBJECT=_PARTITIONED)
+    stream.insert(range(20))
+    services, turns = serve(stream.nats, **_PARALLEL).expect(range(20)), iter(range(10**6))
+    services.add_replicas()
+
+    def is_shared(service):
+        stream.users.update_many({}, {"$set": {"turn": next(turns)}})
+        return len({it["pid"] for it in service.steps("handled")[-20:]}) == 2
+
+    services.wait(is_shared, "both replicas at work")
+
+
+@pytest.mark.parametrize("options", _ALL)
+def test_a_broken_replica_leaves_the_changes_to_the_others(options, unlinked, serve):
+    """It gives up on none of them, although each of its failures is a last attempt."""
+    unlinked.insert(["old"])
+    services = serve(unlinked.nats, fromNow=True, maxAttempts=1, skips=True, **options, **_PATIENT)
+    healthy = [process for each in services.pull(unlinked) for process in each.replicas.values()]
+    services.add_replicas(broken=True)
+    services.pull(unlinked, 2)
+    total = 0
+    while not all("leaves the changes to the others" in it.log for it in services):
+        unlinked.insert(range(total, total := total + 20))
+        services.expect(range(total))
+        for index, each in enumerate(services):  # a restart gives the broken one another chance
+            if "leaves the changes" not in each.log:
+                healthy[index].terminate()
+                healthy[index].wait(TIMEOUT_S)
+                healthy[index] = each.add_replica()
+                each.wait(lambda it: it.info(unlinked)["num_waiting"] == 2, "the restart")
+    assert not any(it.steps("skipped") for it in services)
+
+
+@pytest.mark.parametrize("options", _ALL)
+def test_only_the_change_that_kills_the_process_is_given_up(options, unlinked, serve):
+    """The other changes in the window are delivered just as often."""
+    unlinked.publish(*({"_id": it, "kills": it == 5} for it in range(12)))
+    services = serve(unlinked.nats, maxAttempts=3, skips=True, ackWaitMs=2000, **options)
+
+    def is_finished():
+        for each in services:
+            if all(it.poll() is not None for it in each.replicas.values()):
+                each.add_replica()
+        ends = [{it["key"] for it in each.steps() if it["step"] != "began"} for each in services]
+        return all(len(it) == 12 for it in ends)
+
+    wait_until(is_finished, timeout_s=2 * TIMEOUT_S, what="all changes")
+    for each in services.reach_log(r"gives up: .*died.*document 5"):
+        assert {it["key"] for it in each.steps("skipped")} == {"5"}, each.name
+        assert len(each.steps("began", key="5")) <= 3, each.name
+
+
+def test_a_hanging_handler_is_reported_and_times_out(unlinked, serve, tmp_path):
+    unlinked.publish({"_id": 1, "gate": str(tmp_path / "never")}, {"_id": 2})
+    services = serve(unlinked.nats, ackWaitMs=2000, timeoutMs=6000, maxAttempts=1, skips=True)
+    services.reach_log(r"has been running for .*\(insert in users, document 1\)")
+    services.reach("skipped", key="1").reach("handled", key="2").reach_log("exceeded its timeout")
+    services.stop()
+
+
+@pytest.mark.parametrize(
+    ("options", "version"),
+    [(_BATCHES, None), (_PARALLEL, OLD_SERVERS[1])],
+    ids=["batches", "concurrency on the oldest server"],
+)
+def test_a_rolling_deploy_adds_and_removes_a_window(
+    options, version, start_stream, serve, tmp_path
+):
+    """The first and the last replicas are those of an earlier release."""
+    release = released_checkout(_WITHOUT_WINDOWS)
+    path, program = release / "clients/python", release / "tests/conformance/worker.py"
+    old = ["env", f"PYTHONPATH={path}", sys.executable, program]
+    stream = start_stream(version)
+    services, total = serve(stream.nats, replicas=0, **_PATIENT), 0
+    stream.insert(["first"], gate=str(tmp_path / "gate"))
+    running = services.add_replicas(old)
+    services.reach("began")
+    for command, own, is_wide in [(None, options, True), (None, {}, False), (old, {}, False)]:
+
+        def has_window(service, is_wide=is_wide):
+            config = service.info(stream)["config"]
+            return (config["max_ack_pending"] > 1) == ("priority_groups" in config) == is_wide
+
+        _write(stream.users, 60, total)
+        stopping, running = running, services.add_replicas(command, **own)
+        services.wait(has_window, "the window")
+        (tmp_path / "gate").touch()
+        for process in stopping:
+            process.terminate()
+            assert process.wait(TIMEOUT_S) == 0
+        _write(stream.users, 20, "later")
+        total += 80
+        _finish(services, stream, total + 1).wait(has_window, "the window")
+    for each in services.stop():
+        _assert_in_order(each)
+        repeats = Counter(it["sequence"] for it in each.steps("handled") if it["key"] != "first")
+        assert set(repeats.values()) == {1}, each.name
+
+
+def test_a_server_without_pinning_is_rejected(start_own_nats, serve):
+    nats = start_own_nats(version=OLD_SERVERS[0])
+    ask_jetstream(nats.url, "STREAM.CREATE.cs", {"name": "cs", "subjects": ["cs.>"]})
+    serve(nats, **_PARALLEL).expect_exit(1, r"nats-server 2\.11 or newer")

@@ -1,0 +1,83 @@
+"""A worker says when it has missed changes, and only then."""
+
+import shutil
+
+import pytest
+from tests.conformance.harness import client_packages, drivers
+from tests.conformance.services import serve, start_stream, worker_programs
+from tests.support.servers import OLD_SERVERS
+
+__all__ = ["client_packages", "drivers", "serve", "start_stream", "worker_programs"]
+
+_MISSED = "ChangesLost.*may have missed changes"
+_PARTITIONS = {"NATS_SUBJECT": "{stream}.{collection}.{operation}.{partition:4}"}
+_LAYOUTS = pytest.mark.parametrize("settings", [{}, _PARTITIONS], ids=["whole", "partitions"])
+
+
+def _purge(stream):
+    stream.ask("STREAM.PURGE.cs", {"filter": "cs.users.>"})
+
+
+@_LAYOUTS
+def test_a_worker_reports_what_was_removed_while_it_was_stopped(settings, start_stream, serve):
+    """A purge also moves the consumer, which then looks as if it had caught up."""
+    stream = start_stream(**settings)
+    stream.insert(["before the worker"])
+    _purge(stream)
+    stream.insert([1, 2])
+    serve(stream.nats, stopsIfLost=True).expect([1, 2]).stop()
+    _purge(stream)  # only of handled changes
+    stream.insert([3])
+    serve(stream.nats, stopsIfLost=True).expect([3]).stop()
+    stream.insert([4, 5])
+    _purge(stream)
+    serve(stream.nats, stopsIfLost=True).expect_exit(1, _MISSED)
+    stream.insert([6])
+    serve(stream.nats).reach_log(_MISSED).expect([6]).stop()
+    stream.insert([7])
+    serve(stream.nats, stopsIfLost=True).expect([7]).stop()
+
+
+def test_a_running_worker_reports_a_single_removed_event(start_stream, serve, tmp_path):
+    """Its callback can keep it from handling the next one."""
+    stream = start_stream()
+    stream.insert([1], gate=str(tmp_path / "gate"))
+    services = serve(stream.nats, stopsIfLost=True).reach("began")
+    stream.insert([2, 3, 4])
+    stream.ask("STREAM.MSG.DELETE.cs", {"seq": stream.events()[2].stream_seq})
+    (tmp_path / "gate").touch()
+    services.expect_exit(1, _MISSED).expect([1, 2])
+
+
+def test_stuck_replicas_report_the_purge_of_their_backlog(start_stream, serve):
+    stream = start_stream(**_PARTITIONS)
+    stream.insert(range(20), failures=99)
+    services = serve(stream.nats, replicas=2, retryDelayMs=500).reach("began", attempt=2)
+    _purge(stream)
+    stream.insert(range(20, 30))
+    services.reach_log(_MISSED).expect(range(20, 30))
+
+
+def test_a_worker_reports_that_the_stream_has_lost_its_end(start_stream, serve, tmp_path):
+    """After a power failure, older servers keep the consumer beyond the stream's end."""
+    stream = start_stream(OLD_SERVERS[2])
+    stream.insert([0])
+    (folder,) = stream.nats.data_dir.glob("**/streams/cs/msgs")
+    services = serve(stream.nats).expect([0])
+    stream.restart_nats(is_crash=False)
+    shutil.copytree(folder, tmp_path / "earlier")
+    stream.insert(range(1, 10))
+    assert not any("missed" in it.log for it in services.reach("handled", key="9"))
+    stream.nats.stop()
+    shutil.rmtree(folder)
+    shutil.move(tmp_path / "earlier", folder)
+    stream.restart_nats()
+    services.reach_log(_MISSED + ".*lost acknowledged messages")
+
+
+def test_a_worker_does_not_start_afresh_with_only_one_partition(start_stream, serve):
+    stream = start_stream(**_PARTITIONS)
+    stream.insert(range(8))
+    for each in serve(stream.nats).expect(range(8)).stop():
+        stream.ask(f"CONSUMER.DELETE.cs.{each.name}")
+    serve(stream.nats).expect_exit(1, "only a part of the changes")
