@@ -12,17 +12,18 @@ from tempfile import TemporaryDirectory
 from generate.programs import GeneratorError
 
 _CLIENT = Path(__file__).parents[1] / "clients" / "javascript"
-_DECLARATIONS = "mnc-client.d.mts"
+_DECLARATIONS = "types"
 
 
 def files() -> Mapping[Path, str]:
     """Return the text of the declarations. Raises GeneratorError."""
     with TemporaryDirectory() as folder:
-        for name in ("package.json", "mnc-client.mjs"):
-            shutil.copy(_CLIENT / name, folder)
+        ignored = shutil.ignore_patterns(_DECLARATIONS, "node_modules", "package-lock.json")
+        shutil.copytree(_CLIENT, folder, ignore=ignored, dirs_exist_ok=True)
         _npm(folder, "install", "--no-audit", "--no-fund")
         _npm(folder, "run", "types")
-        return {_CLIENT / _DECLARATIONS: Path(folder, _DECLARATIONS).read_text()}
+        written = sorted(Path(folder, _DECLARATIONS).rglob("*.d.mts"))
+        return {_CLIENT / path.relative_to(folder): path.read_text() for path in written}
 
 
 def _npm(folder: str, *arguments: str) -> None:

@@ -1,5 +1,5 @@
-package mnc
-
+// Workers, which share a collection's changes among the replicas of a service.
+//
 // Each partition has a durable consumer with MaxAckPending 1, from which every replica pulls. So
 // JetStream keeps the order, shares the work and times the retries. The first consumer has the
 // worker's name, and its configuration fixes the start and the partitions for all replicas.
@@ -9,12 +9,13 @@ package mnc
 //
 // This is a port of the Python client's workers.
 
+package mnc
+
 import (
 	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"hash/crc32"
 	"log/slog"
 	"regexp"
 	"runtime/debug"
@@ -94,39 +95,9 @@ func (w Worker) Run(ctx context.Context, handler func(context.Context, Change) e
 	return r.run()
 }
 
-// persist repeats work for as long as NATS is unavailable.
-func persist(ctx context.Context, a *api, work func(context.Context) error) error {
-	attempt := withBackoff(a, func(ctx context.Context) (any, error) { return nil, work(ctx) })
-	for {
-		if _, err := attempt(ctx); err != errAgain {
-			a.failures, a.silences = 0, 0
-			return err
-		}
-	}
-}
-
-func hasCode(err error, code jetstream.ErrorCode) bool {
-	answer, isAnswer := err.(*jetstream.APIError)
-	return isAnswer && answer.ErrorCode == code
-}
-
 // workLost omits the text of ErrChangesLost, whose remedy is for followers.
 func workLost(problem string) error {
 	return fmt.Errorf("%s: see docs/workers.md#lost-changes%.0w", problem, ErrChangesLost)
-}
-
-// fit says whether the events were published with these partitions.
-func (p partitions) fit(events ...*message) bool {
-	for _, event := range events {
-		if p.count == 1 || event.header("Nats-Marker-Reason") != "" {
-			continue
-		}
-		number := crc32.ChecksumIEEE([]byte(event.header("Mnc-Id"))) % uint32(p.count)
-		if !covers(p.filter(int(number)), event.Subject()) && !covers(p.drops(), event.Subject()) {
-			return false
-		}
-	}
-	return true
 }
 
 // group stands for the durable consumers that a worker's replicas share. After join, only

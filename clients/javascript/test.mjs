@@ -2,6 +2,11 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { read, toId, toKey, toToken } from "./mnc-client.mjs";
+import { Audit } from "./src/audit.mjs";
+import { toChange } from "./src/decoding.mjs";
+import { StreamState } from "./src/delivery.mjs";
+import { classify } from "./src/outage.mjs";
+import { formatPosition, parsePosition } from "./src/position.mjs";
 
 const vectors = JSON.parse(readFileSync(new URL("../vectors.json", import.meta.url)));
 const types = {
@@ -25,14 +30,6 @@ for (const payload of vectors.payloads) {
   const data = new TextEncoder().encode(payload);
   assert.equal(await read(null, data), data);
 }
-
-// The audit is private, so load a copy of the module that exports it.
-const source = readFileSync(new URL("mnc-client.mjs", import.meta.url), "utf8").concat(
-  "export { Audit, StreamState, classify, formatPosition, parsePosition, toChange };",
-);
-const { Audit, StreamState, classify, formatPosition, parsePosition, toChange } = await import(
-  `data:text/javascript,${encodeURIComponent(source)}`
-);
 
 for (const error of vectors.errors) {
   assert.equal(classify(error.status, error.code), error.class, `error ${error.code}`);

@@ -76,7 +76,7 @@ def test_links_that_were_ever_printed_still_work():
     recorded = (_ROOT / "tests" / "interface" / "links.txt").read_text().split()
     for target in recorded:
         _check_link(target, _ROOT / "README.md")
-    clients = ("python/**/*.py", "javascript/*.mjs", "go/*.go")
+    clients = ("python/**/*.py", "javascript/*.mjs", "javascript/src/**/*.mjs", "go/**/*.go")
     sources = [
         *_ROOT.glob("src/**/*.py"),
         *(p for it in clients for p in _ROOT.glob(f"clients/{it}")),

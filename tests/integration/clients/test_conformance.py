@@ -993,8 +993,40 @@ def test_the_packages_have_one_version_and_their_types(client_packages):
 def test_the_typescript_declarations_are_up_to_date(tmp_path):
     """They describe the source, which passes strict checks; if not, run `npm run types`."""
     folder = copy_clients(tmp_path) / "clients" / "javascript"
-    declarations = folder / "mnc-client.d.mts"
-    committed = declarations.read_text()
+    committed = (folder / "types").rename(tmp_path / "committed")
     run_tool("npm", "install", "--no-audit", "--prefer-offline", cwd=folder)
     run_tool("npm", "run", "types", cwd=folder)
-    assert declarations.read_text() == committed
+    run_tool("diff", "--recursive", "--unified", committed, "types", cwd=folder)
+
+
+def test_a_copy_of_the_javascript_folder_has_the_public_exports(tmp_path):
+    """A vendored client needs no installation, and its entry point hides the internals."""
+    copy_clients(tmp_path)
+    exports = [
+        *("ChangesLostError", "DamagedPayloadError", "HistoryIncompleteError", "NoDocumentError"),
+        *("PermissionDeniedError", "decode", "follow", "followChanges", "read", "work"),
+        *("toId", "toKey", "toToken"),
+    ]
+    program = f"""
+        import assert from "node:assert/strict";
+        import * as client from "./clients/javascript/mnc-client.mjs";
+        assert.deepEqual(Object.keys(client), {sorted(exports)});
+    """
+    run_tool("node", "--input-type=module", "--eval", program, cwd=tmp_path)
+
+
+def test_a_typescript_library_can_export_what_the_client_returns(client_packages, tmp_path):
+    """With `declaration`, the compiler must find each inferred type in the entry point."""
+    (tmp_path / "package.json").write_text("{}")
+    (tmp_path / "library.mts").write_text("""
+        import * as mnc from "mnc-client";
+        export const users = (to: mnc.NatsConnection) => mnc.followChanges(to, "cs", "users");
+        export const upsert = (it: mnc.Change) => (it.action === "upsert" ? it : null);
+        export const id = mnc.toId("ann");
+    """)
+    manifest = json.loads((_ROOT / "clients" / "javascript" / "package.json").read_text())
+    compiler = f"typescript@{manifest['devDependencies']['typescript']}"
+    packages = (client_packages["javascript"], compiler)
+    run_tool("npm", "install", "--no-audit", "--prefer-offline", *packages, cwd=tmp_path)
+    options = ("--strict", "--declaration", "--skipDefaultLibCheck", "--module", "nodenext")
+    run_tool("npx", "--no", "--", "tsc", "library.mts", *options, cwd=tmp_path)

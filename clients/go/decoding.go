@@ -1,0 +1,308 @@
+// Decodes a message into a change, for every payload format and subject layout.
+
+package mnc
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/url"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
+)
+
+var markerSubject = regexp.MustCompile(`^[^.]+_position\.[^.]+$`)
+
+// Decode turns a message of your own consumer into a change, and fetches its payload if that is large.
+//
+// A marker has an empty Operation and the action None. A dead letter, a damaged payload and a message
+// without its document are Unreadable, with an Err and the fields that are known. The error may be
+// ErrPermissionDenied or that of ctx. Decode waits while NATS is unavailable.
+func Decode(ctx context.Context, js jetstream.JetStream, msg jetstream.Msg) (Change, error) {
+	m := &message{
+		reply:    &nats.Msg{Subject: msg.Subject(), Header: msg.Headers(), Data: msg.Data()},
+		metadata: &nats.MsgMetadata{NumDelivered: 1},
+	}
+	if metadata, err := msg.Metadata(); err == nil {
+		m.seq, m.metadata.NumDelivered = int64(metadata.Sequence.Stream), metadata.NumDelivered
+	}
+	change, err := decodeMessage(ctx, js, m)
+	change.Message = msg
+	return change, err
+}
+
+func decodeMessage(ctx context.Context, js jetstream.JetStream, m *message) (change Change, err error) {
+	payload := m.Data()
+	switch {
+	case m.header("Nats-Marker-Reason") != "" || (m.header("Mnc-Id") == "" && markerSubject.MatchString(m.Subject())):
+		return newChange(None, m, nil), nil
+	case m.header("Mnc-Dead-Letter") != "":
+		return unreadable(m, nil, fmt.Errorf("%w: it is a dead letter: run `mnc dead-letters`", ErrNoDocument)), nil
+	case m.header("Mnc-Payload") != "":
+		if payload, err = Read(ctx, js, payload); err != nil {
+			payload = m.Data()
+		}
+	}
+	if err == nil {
+		change, err = toChange(m, payload)
+	}
+	if !isUnreadable(err) {
+		return change, err
+	}
+	body := parseObject(payload)
+	change = unreadable(m, body, err)
+	if change.Operation = operationOf(m, body); slices.Contains(documentOperations, change.Operation) {
+		var typedID json.RawMessage
+		if isEvent(m, body) {
+			typedID = parseObject(body["documentKey"])["_id"]
+		}
+		_ = change.identify(m, typedID) // then the key stays empty
+	}
+	return change, nil
+}
+
+func isUnreadable(err error) bool {
+	return errors.Is(err, ErrDamagedPayload) || errors.Is(err, ErrNoDocument)
+}
+
+func unreadable(m *message, body object, err error) Change {
+	change := newChange(Unreadable, m, body)
+	change.Err = err
+	return change
+}
+
+func noDocument(message *message) error {
+	return fmt.Errorf("%w: for message %d, set NATS_PAYLOAD to event, canonical, document or debezium, and "+
+		"MONGO_FULL_DOCUMENT to updateLookup or required; then run `mnc snapshot`", ErrNoDocument, message.seq)
+}
+
+var (
+	documentOperations = []string{"insert", "update", "replace", "delete", "read"}
+	collectionActions  = map[string]Action{
+		"drop": Clear, "rename": Clear, "dropDatabase": Clear,
+		"snapshotBegin": SnapshotBegin, "snapshotEnd": SnapshotEnd,
+	}
+	uuidForm = regexp.MustCompile(`^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$`)
+)
+
+// object is a JSON object. A struct would match the fields of documents case-insensitively.
+type object map[string]json.RawMessage
+
+// parseObject returns nil if data is not a JSON object.
+func parseObject(data []byte) (fields object) {
+	_ = json.Unmarshal(data, &fields)
+	return fields
+}
+
+// text returns the value of a field, or "" if that is not a string.
+func (o object) text(name string) (text string) {
+	_ = json.Unmarshal(o[name], &text)
+	return text
+}
+
+// document returns a field's JSON object, which Debezium's envelope has as a string, or nil.
+func (o object) document(name string) json.RawMessage {
+	value := o[name]
+	if len(value) > 0 && value[0] == '"' {
+		value = json.RawMessage(o.text(name))
+	}
+	if len(value) == 0 || value[0] != '{' {
+		return nil
+	}
+	return value
+}
+
+func operationOf(message *message, body object) string {
+	return cmp.Or(strings.TrimPrefix(message.header("ce-type"), "mongodb."), body.text("operationType"))
+}
+
+// isEvent says whether a payload is a change event, rather than a document that may look like one.
+func isEvent(message *message, body object) bool {
+	if message.header("ce-type") == "" {
+		return true
+	}
+	// The header has only the beginning of a long resume token, and then ends with "G".
+	token := parseObject(body["_id"]).text("_data")
+	return token != "" && strings.HasPrefix(token, strings.TrimSuffix(message.header("ce-id"), "G"))
+}
+
+// isEnvelope says whether a payload has Debezium's format.
+func isEnvelope(body object) bool {
+	return body["_id"] == nil && body["op"] != nil && body["source"] != nil
+}
+
+// newChange sets the fields that don't depend on the action.
+func newChange(action Action, message *message, body object) Change {
+	change := Change{
+		Action: action, Sequence: uint64(message.seq), Message: message,
+		EventID: message.header("Nats-Msg-Id"), Attempt: int(message.metadata.NumDelivered),
+	}
+	switch {
+	case isEnvelope(body):
+		change.PreviousDocument = body.document("before")
+	case isEvent(message, body):
+		change.PreviousDocument = body.document("fullDocumentBeforeChange")
+	default:
+		return change
+	}
+	if description := body.document("updateDescription"); description != nil {
+		var removed []string
+		update, updated := parseObject(description), object{}
+		_ = json.Unmarshal(update.document("updatedFields"), &updated) // a pipeline may have removed them
+		_ = json.Unmarshal(update["removedFields"], &removed)
+		change.UpdatedFields, change.RemovedFields = updated, append([]string{}, removed...)
+	}
+	return change
+}
+
+func toChange(message *message, payload []byte) (Change, error) {
+	body := parseObject(payload)
+	change, operation := newChange(Upsert, message, body), operationOf(message, body)
+	change.Operation = operation
+	if operation != "" && !slices.Contains(documentOperations, operation) {
+		change.Action = cmp.Or(collectionActions[operation], None)
+		return change, nil
+	}
+
+	var typedID json.RawMessage // the _id in Extended JSON, if the payload has it
+	switch {
+	case isEvent(message, body):
+		change.Document, typedID = body["fullDocument"], parseObject(body["documentKey"])["_id"]
+	case body["_id"] != nil:
+		change.Document = payload
+	case isEnvelope(body):
+		change.Document = json.RawMessage(cmp.Or(body.text("after"), "null"))
+		typedID = parseObject(change.Document)["_id"]
+	}
+	switch isMissing := len(payload) == 0 || string(change.Document) == "null"; {
+	case operation == "delete":
+		change.Action, change.Document = Delete, nil
+	case operation == "update" && isMissing: // the document may be gone, or mnc may have omitted it
+		change.Action, change.Document = None, nil
+	case change.Document == nil || isMissing:
+		return change, noDocument(message)
+	}
+	err := change.identify(message, typedID)
+	return change, err
+}
+
+// identify sets Key and ID.
+func (c *Change) identify(message *message, typedID json.RawMessage) (err error) {
+	if c.Key = message.header("Mnc-Id"); c.Key == "" {
+		if c.Key, err = keyOf(message, c.Operation, typedID); err != nil {
+			return err
+		}
+	}
+	if c.ID, err = ID(c.Key); err != nil {
+		c.ID = idInPayload(message, typedID, c.Document)
+	}
+	return nil
+}
+
+func idInPayload(message *message, typedID, document json.RawMessage) any {
+	if typedID != nil {
+		return typedID
+	}
+	if id := parseObject(document)["_id"]; id != nil {
+		return id
+	}
+	if text, hasID := idHeader(message); hasID {
+		quoted, _ := json.Marshal(text)
+		return json.RawMessage(quoted)
+	}
+	return nil
+}
+
+// idHeader returns the _id as text, if a header has it.
+func idHeader(message *message) (string, bool) {
+	text, err := url.PathUnescape(message.header("ce-subject"))
+	return text, err == nil && message.Headers().Values("ce-subject") != nil
+}
+
+// keyOf returns the key of a message without Mnc-Id. Its subject has the default form, unless an
+// earlier version of mnc published it: then the last token may be a partition or a field.
+func keyOf(message *message, operation string, typedID json.RawMessage) (string, error) {
+	idText, hasHeader := idHeader(message)
+	id := fromExtendedJSON(typedID)
+	if typedID == nil && hasHeader {
+		id = guessID(idText)
+	}
+	if !hasHeader {
+		idText = fmt.Sprint(cmp.Or(id, any(string(typedID))))
+	}
+	if tokens := strings.Split(message.Subject(), "."); len(tokens) == 4 && tokens[2] == operation {
+		isCurrentVersion := message.header("Mnc-Previous") != ""
+		if token := keyToToken(tokens[3]); isCurrentVersion || isTokenOf(token, idText) {
+			return token, nil
+		}
+	}
+	if token, err := Token(id); err == nil {
+		return token, nil
+	}
+	return "", fmt.Errorf("%w: message %d has no id: upgrade mnc, or add {id} to NATS_SUBJECT",
+		ErrNoDocument, message.seq)
+}
+
+func isTokenOf(token, idText string) bool {
+	if token == "k:null" { // also stands for a missing field
+		return idText == "null"
+	}
+	if number, err := strconv.ParseFloat(token, 64); err == nil && wholeNumber.MatchString(token) {
+		other, err := strconv.ParseFloat(idText, 64)
+		return err == nil && number == other
+	}
+	id, err := ID(token)
+	return err != nil || fmt.Sprint(id) == idText
+}
+
+var wholeNumber = regexp.MustCompile(`^-?[0-9]+$`)
+
+// fromExtendedJSON returns an id that Token accepts, a float64, or nil.
+func fromExtendedJSON(id json.RawMessage) any {
+	var text string
+	if string(id) != "null" && json.Unmarshal(id, &text) == nil {
+		return text
+	}
+	fields := parseObject(id)
+	number := cmp.Or(fields.text("$numberInt"), fields.text("$numberLong"),
+		fields.text("$numberDouble"), fields.text("$numberDecimal"), string(id))
+	if whole, err := strconv.ParseInt(strings.TrimSuffix(number, ".0"), 10, 64); err == nil {
+		return whole
+	}
+	if other, err := strconv.ParseFloat(number, 64); err == nil {
+		return other
+	}
+	if hex := fields.text("$oid"); hex != "" {
+		return ObjectID(hex)
+	}
+	encoded, subtype := fields["$binary"], fields.text("$type") // as Debezium writes binary data
+	if binary := parseObject(encoded); binary != nil {
+		encoded, subtype = binary["base64"], binary.text("subType")
+	}
+	var b []byte
+	if subtype == "04" && json.Unmarshal(encoded, &b) == nil && len(b) == 16 {
+		return UUID(fmt.Sprintf("%x-%x-%x-%x-%x", b[:4], b[4:6], b[6:8], b[8:10], b[10:]))
+	}
+	return nil
+}
+
+// guessID returns the most likely id for the text of a plain document's _id.
+func guessID(text string) any {
+	if objectID.MatchString(text) {
+		return ObjectID(text)
+	}
+	if number, err := strconv.ParseInt(text, 10, 64); err == nil && wholeNumber.MatchString(text) {
+		return number
+	}
+	if uuidForm.MatchString(text) {
+		return UUID(text)
+	}
+	return text
+}

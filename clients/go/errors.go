@@ -1,0 +1,62 @@
+// The errors of the client: first those that callers handle, then those of requests to JetStream.
+
+package mnc
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/nats-io/nats.go/jetstream"
+)
+
+var (
+	// ErrChangesLost means that messages after the position may be gone: expired, purged, or lost
+	// with the stream.
+	ErrChangesLost = errors.New("the stream may lack changes after the position " +
+		"(start without a position, and run `mnc snapshot` for the collection)")
+	// ErrHistoryIncomplete means that the consumer asked for the complete history, and the stream
+	// may lack its beginning. It also matches ErrChangesLost.
+	ErrHistoryIncomplete = fmt.Errorf("the history is incomplete "+
+		"(start without Complete, and run `mnc snapshot` for the collection)%.0w", // omits that text
+		ErrChangesLost)
+	// ErrPermissionDenied means that the NATS user lacks a permission. The error names the subject.
+	ErrPermissionDenied = errors.New("the NATS user lacks a permission (see docs/clients.md#permissions)")
+	// ErrDamagedPayload means that a large payload is missing from the object store, or differs
+	// from what was published.
+	ErrDamagedPayload = errors.New("a large payload is damaged " +
+		"(skip this message with ReturnUnreadable, and run `mnc snapshot` for the collection)")
+	// ErrNoDocument means that a message lacks the document or its id, because of the connector's settings.
+	ErrNoDocument = errors.New("a message lacks its document")
+
+	// errAgain never reaches the caller: the attempt is repeated.
+	errAgain = errors.New("there is no result yet")
+)
+
+// unavailable is a failure that another attempt, with a new consumer, can fix.
+type unavailable string
+
+func (u unavailable) Error() string { return string(u) }
+
+const (
+	errNoResponders = unavailable("no server offers JetStream")
+	errDisconnected = unavailable("the connection to NATS was lost")
+)
+
+// These are the server's error codes.
+const (
+	tooManyConsumers jetstream.ErrorCode = 10026
+	streamNotFound   jetstream.ErrorCode = 10059
+	noTier           jetstream.ErrorCode = 10120
+	tooManyReplicas  jetstream.ErrorCode = 10126
+	inactiveTooLong  jetstream.ErrorCode = 10153
+)
+
+func isNotFound(err error) bool {
+	var apiError *jetstream.APIError
+	return errors.As(err, &apiError) && apiError.Code == 404
+}
+
+func hasCode(err error, code jetstream.ErrorCode) bool {
+	answer, isAnswer := err.(*jetstream.APIError)
+	return isAnswer && answer.ErrorCode == code
+}

@@ -1,0 +1,148 @@
+// Reads a collection's marker, which says how mnc publishes the collection: its subjects, its
+// partitions and its last event.
+
+package mnc
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"log/slog"
+	"net/url"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/nats-io/nats.go/jetstream"
+)
+
+// publication says how mnc publishes a collection.
+type publication struct {
+	subject        string // the filter for the collection's events
+	link           link   // refers to the last event
+	database       string
+	omitsDocuments bool       // whether an update may lack a document that exists
+	partitions     partitions // the zero value if there are none, or the marker doesn't name them
+}
+
+// partitions says how {partition:N} in NATS_SUBJECT divides a collection's events.
+type partitions struct {
+	pattern string // the subject filter with {partition} in the partition's place
+	count   int
+}
+
+func (p partitions) filter(number int) string {
+	return strings.Replace(p.pattern, "{partition}", strconv.Itoa(number), 1)
+}
+
+// drops returns the filter for events of the whole collection, such as drops and snapshot boundaries.
+func (p partitions) drops() string { return strings.Replace(p.pattern, "{partition}", "k:null", 1) }
+
+// fit says whether the events were published with these partitions.
+func (p partitions) fit(events ...*message) bool {
+	for _, event := range events {
+		if p.count == 1 || event.header("Nats-Marker-Reason") != "" {
+			continue
+		}
+		number := crc32.ChecksumIEEE([]byte(event.header("Mnc-Id"))) % uint32(p.count)
+		if !covers(p.filter(int(number)), event.Subject()) && !covers(p.drops(), event.Subject()) {
+			return false
+		}
+	}
+	return true
+}
+
+var trailingWildcards = regexp.MustCompile(`(\.\*)+$`)
+
+func publicationIn(marker *message, stream string) *publication {
+	_, name, _ := strings.Cut(marker.Subject(), ".")
+	var fields struct {
+		Events, Database string
+		Previous         *int64
+		Settings         struct {
+			FullDocument, Payload string
+			Partitions            struct{ Token, Count int }
+		}
+	}
+	_ = json.Unmarshal(marker.Data(), &fields) // anything else says nothing
+	found := &publication{
+		subject: cmp.Or(fields.Events, stream+"."+name+".*.*"), database: fields.Database,
+		omitsDocuments: slices.Contains([]string{"off", "whenAvailable"}, fields.Settings.FullDocument) ||
+			strings.HasPrefix(fields.Settings.Payload, "field:"),
+	}
+	if tokens, p := strings.Split(found.subject, "."), fields.Settings.Partitions; p.Token > 0 && p.Token < len(tokens) {
+		tokens[p.Token] = "{partition}"
+		found.partitions = partitions{trailingWildcards.ReplaceAllString(strings.Join(tokens, "."), ".>"), p.Count}
+	}
+	// A marker keeps its subject when the default database changes, but the events don't.
+	_, shortName, _ := strings.Cut(name, "%2E")
+	for _, each := range []string{name, shortName, toName(fields.Database) + "%2E" + name} {
+		if strings.HasPrefix(found.subject+".", stream+"."+each+".") {
+			found.subject = stream + "." + each + ".>"
+		}
+	}
+	if fields.Previous != nil {
+		found.link = link{found.subject, resolveLink(*fields.Previous, marker.seq)}
+	}
+	return found
+}
+
+// findPublication looks for a collection under name, which is encoded as in subjects. It returns
+// nil if there is none.
+func (a *api) findPublication(ctx context.Context, name string) (*publication, error) {
+	found, err := a.readMarker(ctx, name)
+	if found != nil || err != nil || strings.Count(name, "%2E") != 1 {
+		return found, err
+	}
+	// Subjects omit the default database, and only the messages say which one that is.
+	database, shortName, _ := strings.Cut(name, "%2E")
+	if found, err = a.readMarker(ctx, shortName); found == nil && err == nil {
+		found, err = a.readLastEvent(ctx, a.stream+"."+shortName+".>")
+	}
+	if errors.Is(err, ErrPermissionDenied) || (found != nil && toName(found.database) != database) {
+		return nil, nil // it is somebody else's collection
+	}
+	return found, err
+}
+
+var lastMessage = jetstream.ConsumerConfig{DeliverPolicy: jetstream.DeliverLastPolicy}
+
+func (a *api) readMarker(ctx context.Context, name string) (*publication, error) {
+	subject := a.stream + "_position." + name
+	state, err := a.streamState(ctx, subject)
+	if err != nil || len(state.State.Subjects) == 0 {
+		return nil, err
+	}
+	marker, err := a.find(ctx, subject, state, lastMessage)
+	if marker == nil || len(marker.Data()) == 0 {
+		return nil, err
+	}
+	return publicationIn(marker, a.stream), nil
+}
+
+func (a *api) readLastEvent(ctx context.Context, subject string) (*publication, error) {
+	state, err := a.streamState(ctx, "")
+	if err != nil {
+		return nil, err
+	}
+	event, err := a.find(ctx, subject, state, lastMessage)
+	if event == nil {
+		return nil, err
+	}
+	var fields struct{ NS struct{ DB string } }
+	if names := strings.Split(event.header("ce-source"), "/"); len(names) > 1 {
+		fields.NS.DB, _ = url.PathUnescape(names[1])
+	} else {
+		_ = json.Unmarshal(event.Data(), &fields) // anything else names no database
+	}
+	return &publication{subject: subject, database: fields.NS.DB}, nil
+}
+
+func warnOfUnpublished(stream, collection string) {
+	slog.Warn(fmt.Sprintf("mnc: the stream %s has no collection %s: check the name, and that "+
+		"MONGO_WATCH_COLLECTIONS has it; waiting for its first change", stream, collection))
+}

@@ -1,0 +1,110 @@
+// Follows a collection's changes: decodes the messages of a follower into batches of changes.
+
+import { commonFields, isUnreadable, noDocument, toChange } from "./decoding.mjs";
+import { parseObject } from "./delivery.mjs";
+import { Reader } from "./follower.mjs";
+import { read } from "./large-payloads.mjs";
+import { formatPosition } from "./position.mjs";
+import { Api } from "./session.mjs";
+
+/** @import { Change } from "./change.mjs" */
+/** @import { Delivery } from "./delivery.mjs" */
+/** @import { PartitionOptions, StartOptions } from "./follower.mjs" */
+/** @import { Position } from "./position.mjs" */
+/** @import { NatsConnection, RequestOptions } from "./session.mjs" */
+
+/** A batch of changes ends once its payloads reach this size. */
+const BATCH_PAYLOAD_BYTES = 16 * 2 ** 20;
+
+/**
+ * Yield a collection's changes in order, with the position after them.
+ *
+ * Works with any NATS_SUBJECT and any payload that contains the document, and resolves large
+ * payloads. `collection` is named as in MONGO_WATCH_COLLECTIONS: `users`, or `crm.users`.
+ *
+ * Behaves like `follow`, and also throws DamagedPayloadError and NoDocumentError, after yielding
+ * the changes before that message. With `yieldUnreadable`, such a message becomes a change with the
+ * action `unreadable` instead.
+ *
+ * @template [Document=Record<string, unknown>] The type of the documents, which isn't validated.
+ * @param {NatsConnection} connection
+ * @param {string} stream
+ * @param {string} collection
+ * @param {StartOptions & PartitionOptions & RequestOptions & {yieldUnreadable?: boolean}} [options]
+ * @returns {AsyncGenerator<{changes: Change<Document>[], position: string}, void>}
+ */
+export async function* followChanges(connection, stream, collection, options = {}) {
+  if (typeof collection !== "string" || !collection) throw new TypeError("name a collection");
+  const api = new Api(connection, stream, options);
+  const reader = new Reader(api, options.subject, options, collection);
+  try {
+    for (;;) yield* toBatches(await reader.next(), reader, options);
+  } finally {
+    api.releaseAll();
+  }
+}
+
+/**
+ * Turn the messages of a round into batches of changes.
+ *
+ * @param {{deliveries: Delivery[], position: Position}} round
+ * @param {Reader} reader
+ * @param {RequestOptions & {yieldUnreadable?: boolean}} options
+ */
+async function* toBatches({ deliveries, position }, reader, options) {
+  /** @type {Change<any>[]} */
+  let batch = [];
+  let payloadBytes = 0;
+  const upTo = (/** @type {Position} */ position) => ({
+    changes: withDeletions(batch),
+    position: formatPosition(position),
+  });
+  for (const [index, { message, position }] of deliveries.entries()) {
+    if (message.headers?.has("Nats-Marker-Reason")) continue;
+    let payload = message.data;
+    try {
+      const isLarge = message.headers?.has("Mnc-Payload");
+      if (isLarge) payload = await read(reader.api.connection, payload, options);
+      payloadBytes += payload.length;
+      const change = toChange(message, payload);
+      const isBareUpdate = change.action === "none" && "key" in change;
+      if (isBareUpdate && (await reader.omitsDocuments(message))) throw noDocument(message);
+      batch.push(change);
+    } catch (error) {
+      if (isUnreadable(error) && options.yieldUnreadable) {
+        const common = commonFields(message, parseObject(payload));
+        batch.push({ operation: "", action: "unreadable", error, ...common });
+        continue;
+      }
+      if (batch.length && !options.signal?.aborted) yield upTo(deliveries[index - 1].position);
+      throw error;
+    }
+    if (payloadBytes >= BATCH_PAYLOAD_BYTES && index < deliveries.length - 1) {
+      yield upTo(position);
+      [batch, payloadBytes] = [[], 0];
+    }
+  }
+  yield upTo(position);
+}
+
+/**
+ * Turn each update without a document into a `delete` if the batch goes on to delete that.
+ *
+ * @param {Change<any>[]} batch
+ */
+function withDeletions(batch) {
+  const deleted = new Set();
+  let isCleared = false;
+  for (const change of batch.toReversed()) {
+    isCleared ||= change.action === "clear";
+    if (change.action === "delete") deleted.add(change.key);
+    else if (
+      change.action === "none" &&
+      "key" in change &&
+      (isCleared || deleted.has(change.key))
+    ) {
+      Object.assign(change, { action: "delete" });
+    }
+  }
+  return batch;
+}

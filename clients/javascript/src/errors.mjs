@@ -1,0 +1,65 @@
+// The errors that callers handle, the errors of requests to JetStream, and warnings.
+
+/** Messages after the position may be gone: expired, purged, or lost with the stream. */
+export class ChangesLostError extends Error {
+  name = "ChangesLostError";
+}
+
+/** The consumer asked for the complete history, and the stream may lack its beginning. */
+export class HistoryIncompleteError extends ChangesLostError {
+  name = "HistoryIncompleteError";
+}
+
+/** The NATS user lacks a permission. The message names the subject. */
+export class PermissionDeniedError extends Error {
+  name = "PermissionDeniedError";
+}
+
+/** A large payload is missing from the object store, or differs from what was published. */
+export class DamagedPayloadError extends Error {
+  name = "DamagedPayloadError";
+}
+
+/** A message lacks the document or its id, because of the connector's settings. */
+export class NoDocumentError extends Error {
+  name = "NoDocumentError";
+}
+
+/** NATS is unavailable, or a reply was lost. Never reaches the caller: the request is retried. */
+export class UnavailableError extends Error {}
+
+export class NoRespondersError extends UnavailableError {}
+
+export const NO_CONSUMER = 10014;
+export const TOO_MANY_CONSUMERS = 10026;
+const STREAM_NOT_FOUND = 10059;
+export const NO_TIER = 10120;
+export const TOO_MANY_REPLICAS = 10126;
+export const CONSUMER_EXISTS = 10148;
+export const INACTIVE_TOO_LONG = 10153;
+
+/** An error that the server has answered with. */
+export class ApiError extends Error {
+  /**
+   * @param {{code: number, err_code: number, description: string}} error
+   * @param {string} verb
+   */
+  constructor({ code, err_code, description }, verb) {
+    super(`${description} (${verb})`);
+    this.name = err_code === STREAM_NOT_FOUND ? "StreamNotFoundError" : "JetStreamApiError";
+    this.status = code;
+    this.code = err_code;
+  }
+}
+
+/** @param {unknown} error */
+export const isNotFound = (error) => error instanceof ApiError && error.status === 404;
+
+/**
+ * @param {unknown} error
+ * @param {number} code
+ */
+export const hasCode = (error, code) => error instanceof ApiError && error.code === code;
+
+/** @param {string} text */
+export const warn = (text) => process.emitWarning(text, "MncWarning");

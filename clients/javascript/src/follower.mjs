@@ -1,0 +1,388 @@
+// Follows a stream's messages in order.
+//
+// A follower reads in rounds: it pulls a batch, has the audit check that nothing is missing before
+// or within the batch, and only then hands the batch to the caller.
+
+import { Audit } from "./audit.mjs";
+import { NO_LINK, toMs } from "./delivery.mjs";
+import {
+  ChangesLostError,
+  HistoryIncompleteError,
+  PermissionDeniedError,
+  UnavailableError,
+  warn,
+} from "./errors.mjs";
+import { checkStreamName, toName } from "./names.mjs";
+import { formatPosition, parsePosition, startAt } from "./position.mjs";
+import { findPublication, warnOfUnpublished } from "./publication.mjs";
+import { Api, PULL_WAIT_MS } from "./session.mjs";
+
+/** @import { JsMsg } from "@nats-io/jetstream" */
+/** @import { Round } from "./audit.mjs" */
+/** @import { Delivery } from "./delivery.mjs" */
+/** @import { Position } from "./position.mjs" */
+/** @import { Publication } from "./publication.mjs" */
+/** @import { Consumer, NatsConnection, RequestOptions } from "./session.mjs" */
+
+/** Without messages, a new position is yielded this often, or five times per `max_age`. */
+export const QUIET_MS = 30_000;
+/** Replaces QUIET_MS until a collection has a marker or an event, which may reveal other subjects. */
+const UNPUBLISHED_MS = 3_000;
+const FOLLOW_MESSAGES = 100;
+
+/**
+ * @typedef {object} StartOptions
+ * @property {string} [subject] The subject filter.
+ * @property {string} [position] Where to continue. The default is the oldest message.
+ * @property {boolean} [complete] Without a position, throw HistoryIncompleteError if earlier
+ *   messages may be gone.
+ * @property {boolean} [fromNow] Without a position, skip the messages that the stream already has.
+ */
+
+/**
+ * Yield a stream's messages in order, up to 100 at a time, with the position after them.
+ *
+ * Store the position together with the effect of the messages, and pass it after a restart. A batch
+ * without messages only advances the position; store that position too.
+ *
+ * Throws ChangesLostError and PermissionDeniedError. Waits while NATS is unavailable. A missing
+ * stream is an error without a position; with one, the function waits for the stream.
+ *
+ * @param {NatsConnection} connection
+ * @param {string} stream
+ * @param {StartOptions & RequestOptions} [options]
+ * @returns {AsyncGenerator<{messages: JsMsg[], position: string}, void>}
+ */
+export async function* follow(connection, stream, options = {}) {
+  const api = new Api(connection, stream, options);
+  const reader = new Reader(api, options.subject || ">", options);
+  try {
+    for (;;) {
+      const { deliveries, position } = await reader.next();
+      if (!deliveries.length) yield { messages: [], position: formatPosition(position) };
+      for (let start = 0; start < deliveries.length; start += FOLLOW_MESSAGES) {
+        const slice = deliveries.slice(start, start + FOLLOW_MESSAGES);
+        const messages = slice.map(({ message }) => message);
+        yield { messages, position: formatPosition(slice[slice.length - 1].position) };
+      }
+    }
+  } finally {
+    api.releaseAll();
+  }
+}
+
+/**
+ * @typedef {object} PartitionOptions
+ * @property {boolean} [collectionEvents] If `subject` selects a partition: whether to yield the
+ *   collection's drops, renames and snapshot boundaries too. Apply them only to that partition's
+ *   documents. Omitting the option works like false, with a warning.
+ */
+
+/** Fetches what the audit asks for, and replaces its consumer after every interruption. */
+export class Reader {
+  /** @type {Audit | null} */
+  #audit = null;
+  /** @type {Consumer | null} */
+  #consumer = null;
+  /** @type {Publication | null} */
+  #publication = null;
+  #describedAtMs = 0;
+  #hasWarned = false;
+  /** The second filter of a partition's follower, for drops and snapshot boundaries. */
+  #drops = "";
+  #yieldedAtMs = performance.now();
+
+  /**
+   * @param {Api} api
+   * @param {string | undefined} subject Undefined for the filter in the collection's marker.
+   * @param {StartOptions & PartitionOptions} options
+   * @param {string} [collection]
+   */
+  constructor(api, subject, options, collection) {
+    const { position, complete = false, fromNow = false, collectionEvents } = options;
+    const { stream } = api;
+    checkStreamName(stream);
+    if (complete && fromNow) throw new TypeError("`complete` and `fromNow` exclude each other");
+    if (/\s/.test(subject ?? "")) throw new TypeError(`"${subject}" is not a subject`);
+    const [first, second, third] = subject?.split(".") ?? [];
+    const named = first === stream && third && second !== "*" ? second : "";
+    this.api = api;
+    this.collection = collection;
+    /** The collection whose marker applies, as in subjects; empty if there is none to read. */
+    this.name = collection ? toName(collection) : named;
+    this.followsMarker = !subject;
+    this.subject = subject || `${stream}.${this.name}.>`;
+    this.start = position ? parsePosition(position) : null;
+    this.needsHistory = complete && !position;
+    this.fromNow = fromNow;
+    this.wantsDrops = !!collectionEvents;
+    const hasNumber = /\.\d+(\.|$)/.test(subject ?? "");
+    /** Whether a marker that names the partitions may yet call for #drops or a warning. */
+    this.mayLackDrops = !!collection && hasNumber && collectionEvents !== false;
+    /** Whether to yield the next new position without waiting for QUIET_MS. */
+    this.owesEmptyRound = !!collection;
+    api.isStreamKnown = !!position;
+  }
+
+  /**
+   * Return the next messages, or none if only the position has advanced.
+   *
+   * @returns {Promise<{deliveries: Delivery[], position: Position}>}
+   */
+  async next() {
+    this.#yieldedAtMs = performance.now();
+    for (;;) {
+      const result = await this.api.retry(() => this.#round());
+      if (result) return result;
+    }
+  }
+
+  /** Pull once and check the result. Return null if there is nothing to yield. */
+  async #round() {
+    if (!this.#consumer || !this.api.has(this.#consumer)) this.#consumer = await this.#open();
+    const audit = /** @type {Audit} */ (this.#audit);
+    const messages = await this.#consumer.pull(Math.min(PULL_WAIT_MS, audit.state.maxAgeMs / 10));
+    if (messages.length && this.mayLackDrops) {
+      await this.#describe();
+      this.#checkFilter(audit);
+      const isCustom = messages[0].headers?.has("Mnc-Id");
+      if (this.mayLackDrops && isCustom) {
+        this.#warnOfDrops("no readable marker names the partitions");
+      }
+      this.mayLackDrops = false;
+    }
+    const atMostMs = this.#isUnpublished(audit) ? UNPUBLISHED_MS : QUIET_MS;
+    const quietMs = Math.min(atMostMs, audit.state.maxAgeMs / 5);
+    const isDue = this.owesEmptyRound || performance.now() - this.#yieldedAtMs >= quietMs;
+    const { kind, reason, deliveries } = await this.#judge(audit, { messages, isDue });
+    if (kind === "reopen" && !deliveries) throw new UnavailableError(reason);
+    if (kind === "reopen") this.api.releaseAll();
+    if (!deliveries) return null;
+    this.api.endOutage();
+    this.needsHistory = false;
+    if (!deliveries.length) {
+      if (!isDue) return null;
+      this.owesEmptyRound = false;
+      this.#warnIfUnpublished(audit);
+    }
+    return { deliveries, position: audit.position };
+  }
+
+  async #open() {
+    const { api } = this;
+    if (this.fromNow && !this.start) {
+      const { lastSeq, createdS, nowMs } = await api.streamState();
+      this.start = { ...startAt(lastSeq, createdS, nowMs, lastSeq), anchor: null };
+    }
+    if (!this.#audit && this.collection) {
+      await this.#describe();
+      if (this.followsMarker && this.#publication) this.subject = this.#publication.subject;
+      this.#addDrops();
+    }
+    const state = await api.streamState();
+    api.isStreamKnown = true;
+    this.#audit ??= new Audit(api.stream, this.subject, this.start, this.needsHistory, state);
+    const start = { deliver_policy: "by_start_sequence", opt_start_seq: this.#audit.open(state) };
+    return this.#withFilters(api.createConsumer, state.leader, start);
+  }
+
+  /**
+   * Add the second filter if a partition's follower wants it, and say whether it was added.
+   *
+   * It can't be the default: followers that share a table would erase each other's rows.
+   */
+  #addDrops() {
+    if (!this.mayLackDrops || !this.#publication?.partitions) return false;
+    this.mayLackDrops = false;
+    const { pattern, drops } = this.#publication.partitions;
+    const token = this.subject.split(".")[pattern.split(".").indexOf("{partition}")];
+    if (!/^\d+$/.test(token ?? "")) return false;
+    if (this.wantsDrops) {
+      this.#drops = drops;
+    } else {
+      warn(
+        `the follower of the partition ${this.subject} misses drops, renames and snapshot ` +
+          "boundaries, so it may keep removed documents: set collectionEvents to true and apply " +
+          "them only to this partition's documents, or to false to go without; see " +
+          "docs/clients.md#follow-one-partition",
+      );
+    }
+    return !!this.#drops;
+  }
+
+  /** @param {string} reason */
+  #warnOfDrops(reason) {
+    [this.mayLackDrops, this.#drops] = [false, ""];
+    warn(
+      `if the filter ${this.subject} selects a partition, it misses drops and snapshot ` +
+        `boundaries: ${reason}`,
+    );
+  }
+
+  /**
+   * Call a method of Api that creates a consumer. Two filters need a permission of their own.
+   *
+   * @template T
+   * @param {(subject: string, leader: string, start: object) => Promise<T>} create
+   * @param {string} leader
+   * @param {object} start
+   */
+  async #withFilters(create, leader, start) {
+    if (this.#drops) {
+      try {
+        const filter_subjects = [this.subject, this.#drops];
+        return await create.call(this.api, ">", leader, { ...start, filter_subjects });
+      } catch (error) {
+        if (!(error instanceof PermissionDeniedError)) throw error;
+        this.#warnOfDrops(error.message);
+      }
+    }
+    return create.call(this.api, this.subject, leader, start);
+  }
+
+  /**
+   * Return the audit's verdict once it has all facts. Throws ChangesLostError.
+   *
+   * @param {Audit} audit
+   * @param {Round} round
+   */
+  async #judge(audit, round) {
+    for (;;) {
+      const verdict = audit.judge(round);
+      switch (verdict.kind) {
+        case "state":
+          round.state = await this.api.streamState(audit.anchorSubject);
+          break;
+        case "marker":
+          round.marker = (await this.#describe())?.link ?? NO_LINK;
+          this.#checkFilter(audit);
+          break;
+        case "search":
+          round.search = await this.#search(audit);
+          break;
+        case "lost":
+          throw this.#lost(audit, String(verdict.reason));
+        default:
+          return verdict;
+      }
+    }
+  }
+
+  /** @param {Audit} audit */
+  async #search({ state, position }) {
+    const find = (/** @type {object} */ start) =>
+      this.#withFilters(this.api.find, state.leader, { ...start, headers_only: true });
+    const after = new Date(toMs(position.anchorNs) + 1);
+    const newer = await find({ deliver_policy: "by_start_time", opt_start_time: after });
+    let oldest = await find({ deliver_policy: "all" });
+    if (!oldest || oldest.seq > position.seq) {
+      oldest = (await this.#findAnchorAmongDrops(state.leader, position)) ?? oldest;
+    }
+    const { seq = 0, subject = "" } = oldest ?? {};
+    return { oldestSeq: seq, oldestSubject: subject, newerSeq: newer?.seq ?? 0 };
+  }
+
+  /**
+   * Look outside the filter, in case the position is from a run with the second filter.
+   *
+   * @param {string} leader
+   * @param {Position} position
+   */
+  async #findAnchorAmongDrops(leader, { anchor, anchorNs }) {
+    const drops = this.#publication?.partitions?.drops;
+    if (this.#drops || !drops) return null;
+    const start = { deliver_policy: "by_start_sequence", opt_start_seq: anchor };
+    try {
+      const found = await this.api.find(drops, leader, { ...start, headers_only: true });
+      return found?.seq === anchor && found.timestampNanos === anchorNs ? found : null;
+    } catch (error) {
+      if (error instanceof PermissionDeniedError) return null;
+      throw error;
+    }
+  }
+
+  /** Read the collection's marker, if there is one that the user may read. */
+  async #describe() {
+    if (!this.name) return null;
+    try {
+      const found = await findPublication(this.api, this.name);
+      this.#publication = found ?? this.#publication;
+      return found;
+    } catch (error) {
+      if (!(error instanceof PermissionDeniedError) || this.followsMarker) throw error;
+      this.name = ""; // users who were set up for version 1.0 can't read markers
+      return null;
+    }
+  }
+
+  /**
+   * Start again if the marker names another filter. Throws ChangesLostError.
+   *
+   * @param {Audit} audit
+   */
+  #checkFilter(audit) {
+    if (this.#addDrops()) throw new UnavailableError("the marker now names the partitions");
+    const subject = this.#publication?.subject ?? this.subject;
+    if (!this.followsMarker || subject === this.subject) return;
+    if (this.#hasRead(audit)) throw this.#lost(audit, "NATS_SUBJECT has changed");
+    const { anchor, floor } = audit.position;
+    this.start = { ...audit.position, seq: anchor === null ? floor : 0 };
+    this.#audit = null;
+    throw new UnavailableError("the collection has got its first marker");
+  }
+
+  /**
+   * Say whether an event may have been delivered. A start from now has no anchor.
+   *
+   * @param {Audit} audit
+   */
+  #hasRead({ position }) {
+    return position.anchor === null ? !this.fromNow : position.anchor > 0;
+  }
+
+  /** @param {Audit} audit */
+  #isUnpublished(audit) {
+    return !!(this.collection && this.name) && !this.#publication && !this.#hasRead(audit);
+  }
+
+  /** @param {Audit} audit */
+  #warnIfUnpublished(audit) {
+    if (!this.#isUnpublished(audit) || this.#hasWarned) return;
+    this.#hasWarned = true;
+    warnOfUnpublished(this.api.stream, String(this.collection));
+  }
+
+  /**
+   * Say whether mnc publishes updates without documents that exist.
+   *
+   * @param {JsMsg} message
+   */
+  async omitsDocuments(message) {
+    // The settings may have changed since the marker was read.
+    if (toMs(message.timestampNanos) > this.#describedAtMs + 1000) {
+      await this.api.retry(async () => {
+        const { nowMs } = await this.api.streamState();
+        await this.#describe();
+        this.#describedAtMs = nowMs;
+      });
+    }
+    return !!this.#publication?.omitsDocuments;
+  }
+
+  /**
+   * @param {Audit} audit
+   * @param {string} reason
+   */
+  #lost({ stream, position }, reason) {
+    const obstacle = this.needsHistory ? "`complete`" : "a position";
+    const remedy = `start without ${obstacle}, and run \`mnc snapshot\` for the collection`;
+    if (this.needsHistory) {
+      return new HistoryIncompleteError(
+        `the stream ${stream} may lack the beginning of ${this.subject}: ${reason}; ${remedy}`,
+      );
+    }
+    return new ChangesLostError(
+      `the stream ${stream} may lack changes after message ${position.seq}: ${reason}; ${remedy}`,
+    );
+  }
+}

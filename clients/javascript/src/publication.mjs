@@ -1,0 +1,153 @@
+// Reads a collection's marker, which says how mnc publishes the collection: its subjects, its
+// partitions and its last event.
+
+import { NO_LINK, parseObject, resolveLink } from "./delivery.mjs";
+import { PermissionDeniedError, warn } from "./errors.mjs";
+import { covers, escape } from "./names.mjs";
+
+/** @import { JsMsg } from "@nats-io/jetstream" */
+/** @import { Link } from "./delivery.mjs" */
+/** @import { Api } from "./session.mjs" */
+
+/**
+ * How mnc publishes a collection.
+ *
+ * @typedef {object} Publication
+ * @property {string} subject The filter for the collection's events.
+ * @property {Link} link Refers to the last event.
+ * @property {boolean} omitsDocuments Whether an update may lack a document that exists.
+ * @property {Partitions} [partitions]
+ */
+
+/** How `{partition:N}` in NATS_SUBJECT divides a collection's events. */
+export class Partitions {
+  /**
+   * @param {string} pattern The subject filter with `{partition}` in the partition's place.
+   * @param {number} count
+   */
+  constructor(pattern, count) {
+    this.pattern = pattern;
+    this.count = count;
+    /** The filter for events of the whole collection, such as drops and snapshot boundaries. */
+    this.drops = this.filter("k:null");
+  }
+
+  /** @param {number | string} token */
+  filter(token) {
+    return this.pattern.replace("{partition}", String(token));
+  }
+
+  /**
+   * Say whether an event was published with these partitions.
+   *
+   * @param {JsMsg} event
+   */
+  fit({ headers, subject }) {
+    if (this.count === 1 || headers?.has("Nats-Marker-Reason")) return true;
+    const number = crc32(headers?.get("Mnc-Id") ?? "") % this.count;
+    return covers(this.filter(number), subject) || covers(this.drops, subject);
+  }
+}
+
+/**
+ * node:zlib has this function only since Node 20.15.
+ *
+ * @param {string} text
+ */
+function crc32(text) {
+  let crc = ~0;
+  for (const byte of Buffer.from(text)) {
+    crc ^= byte;
+    for (let bit = 0; bit < 8; bit++) crc = (crc >>> 1) ^ (crc & 1 ? 0xedb88320 : 0);
+  }
+  return ~crc >>> 0;
+}
+
+/**
+ * @param {string} events
+ * @param {{token: number, count: number}} [setting]
+ */
+function partitionsIn(events, setting) {
+  const tokens = events.split(".");
+  if (!setting || setting.token >= tokens.length) return undefined;
+  tokens[setting.token] = "{partition}";
+  return new Partitions(tokens.join(".").replace(/(\.\*)+$/, ".>"), setting.count);
+}
+
+/**
+ * @param {JsMsg} marker
+ * @param {string} stream
+ * @returns {Publication}
+ */
+export function publicationIn(marker, stream) {
+  const name = marker.subject.slice(marker.subject.indexOf(".") + 1);
+  const fields = parseObject(marker.data) ?? {};
+  const { events = `${stream}.${name}.*.*`, previous, database = "", settings } = fields;
+  // A marker keeps its subject when the default database changes, but the events don't.
+  const names = [name, name.split("%2E").slice(1).join("%2E"), `${escape(database)}%2E${name}`];
+  const [, second] = events.split(".");
+  const subject = names.includes(second) ? `${stream}.${second}.>` : events;
+  const hasLink = typeof previous === "number";
+  return {
+    subject,
+    link: hasLink ? { events: subject, previous: resolveLink(previous, marker.seq) } : NO_LINK,
+    omitsDocuments:
+      ["off", "whenAvailable"].includes(settings?.fullDocument) ||
+      String(settings?.payload).startsWith("field:"),
+    partitions: partitionsIn(events, settings?.partitions),
+  };
+}
+
+/**
+ * Look for a collection under `name`, which is encoded as in subjects.
+ *
+ * @param {Api} api
+ * @param {string} name
+ * @returns {Promise<Publication | null>}
+ */
+export async function findPublication(api, name) {
+  const { stream } = api;
+  const LAST = { deliver_policy: "last" };
+  const readMarker = async (/** @type {string} */ name) => {
+    const subject = `${stream}_position.${name}`;
+    const { hasSubject, leader } = await api.streamState(subject);
+    const marker = hasSubject ? await api.find(subject, leader, LAST) : null;
+    return marker?.data.length ? marker : null;
+  };
+  const marker = await readMarker(name);
+  if (marker) return publicationIn(marker, stream);
+  // Subjects omit the default database, and only the messages say which one that is.
+  const [database, shortName, ...rest] = name.split("%2E");
+  if (!shortName || rest.length) return null;
+  try {
+    const marker = await readMarker(shortName);
+    if (marker) {
+      const isSame = escape(parseObject(marker.data)?.database ?? "") === database;
+      return isSame ? publicationIn(marker, stream) : null;
+    }
+    const subject = `${stream}.${shortName}.>`;
+    const event = await api.find(subject, (await api.streamState()).leader, LAST);
+    const isSame = event && escape(databaseOf(event)) === database;
+    return isSame ? { subject, link: NO_LINK, omitsDocuments: false } : null;
+  } catch (error) {
+    if (error instanceof PermissionDeniedError) return null; // it is somebody else's collection
+    throw error;
+  }
+}
+
+/** @param {JsMsg} event */
+function databaseOf({ headers, data }) {
+  const source = headers?.get("ce-source");
+  return source ? decodeURIComponent(source.split("/")[1]) : (parseObject(data)?.ns?.db ?? "");
+}
+
+/**
+ * @param {string} stream
+ * @param {string} collection
+ */
+export function warnOfUnpublished(stream, collection) {
+  warn(
+    `the stream ${stream} has no collection ${collection}: check the name, and that ` +
+      "MONGO_WATCH_COLLECTIONS has it; waiting for its first change",
+  );
+}

@@ -1,0 +1,468 @@
+// Requests to JetStream, and the ephemeral consumers that read a stream.
+//
+// These are plain requests. @nats-io/jetstream needs more permissions, and doesn't report whether a
+// pull ended because the server had no more messages or because a reply was lost.
+
+import { randomBytes } from "node:crypto";
+import { setTimeout as sleep } from "node:timers/promises";
+import { NS_PER_MS, StreamState, toMessage } from "./delivery.mjs";
+import {
+  ApiError,
+  INACTIVE_TOO_LONG,
+  NO_TIER,
+  NoRespondersError,
+  PermissionDeniedError,
+  TOO_MANY_CONSUMERS,
+  TOO_MANY_REPLICAS,
+  UnavailableError,
+  isNotFound,
+} from "./errors.mjs";
+import { Outage, isWorthRetrying } from "./outage.mjs";
+
+/** @import { ConsumerInfo, StreamInfo } from "@nats-io/jetstream" */
+/** @import { Message, Reply } from "./delivery.mjs" */
+
+/** How long the server holds a pull open, unless the stream's `max_age` requires less. */
+export const PULL_WAIT_MS = 1_000;
+/** The timeout for a message that is larger than a pull should be. */
+export const LARGE_MESSAGE_MS = 60_000;
+/** The server deletes a consumer after this time without a pull, in case the client has crashed. */
+const INACTIVE_MS = 30_000;
+const CREATE_ATTEMPTS = 20;
+/** After so many attempts at a second consumer, a follower gives up its first one to make room. */
+const ATTEMPTS_WITHOUT_SLOT = 6;
+const SLOT_POLL_MS = 250;
+const PULL_MESSAGES = 1_000;
+const MIN_PULL_BYTES = 128 * 2 ** 10;
+const MAX_PULL_BYTES = 8 * 2 ** 20;
+/** How long a pull should occupy the link. The server disconnects a client after ten seconds. */
+const PULL_MS = 2_000;
+
+/** The header with the subject on which a push consumer awaits an answer. */
+export const STALLED = "Nats-Consumer-Stalled";
+
+/**
+ * A connection of `@nats-io/transport-node`. Only what the client uses is declared, because the full
+ * type differs between minor versions of that package.
+ *
+ * @typedef {object} NatsConnection
+ * @property {(subject: string, data?: any, options?: any) => void} publish
+ * @property {(subject: string, options?: any) => {unsubscribe(): void}} subscribe
+ * @property {() => AsyncIterable<object>} status
+ * @property {{max_payload: number}} [info]
+ */
+
+/**
+ * @typedef {object} RequestOptions
+ * @property {AbortSignal} [signal] Stops waiting, and throws the signal's reason.
+ * @property {string} [apiPrefix] For another JetStream domain or account, such as `$JS.hub.API`.
+ */
+
+/** Sends requests about one stream, and owns the consumers that it creates. */
+export class Api {
+  /** Whether a missing stream is worth waiting for, because it has existed. */
+  isStreamKnown = false;
+  /** Version 1.0 created consumers without a name, so its users may only have that permission. */
+  #usesUnnamedConsumers = false;
+  /** @type {Set<Consumer>} */
+  #consumers = new Set();
+  #outage = new Outage();
+
+  /**
+   * @param {NatsConnection} connection
+   * @param {string} stream
+   * @param {RequestOptions} options
+   */
+  constructor(connection, stream, { signal, apiPrefix = "$JS.API" }) {
+    this.connection = connection;
+    this.stream = stream;
+    this.signal = signal;
+    this.prefix = apiPrefix;
+  }
+
+  /**
+   * Call `attempt` until NATS is available. Any failure releases all consumers.
+   *
+   * @template T
+   * @param {() => Promise<T>} attempt
+   */
+  async retry(attempt) {
+    for (;;) {
+      try {
+        return await attempt();
+      } catch (/** @type {any} */ error) {
+        this.releaseAll();
+        if (!isWorthRetrying(error, this.isStreamKnown)) throw error;
+        await this.#outage.pause(this.stream, error);
+      }
+    }
+  }
+
+  endOutage() {
+    this.#outage.end();
+  }
+
+  #newInbox() {
+    // The connection's options are not part of its declared type.
+    const inboxPrefix = /** @type {any} */ (this.connection).options?.inboxPrefix ?? "_INBOX";
+    return `${inboxPrefix}.${uniqueName()}`;
+  }
+
+  /**
+   * Send a request, and pass each reply to `receive` until that returns true. Fails on a denial, a
+   * reconnect, an abort, or the server's silence.
+   *
+   * @param {string} verb
+   * @param {object | undefined} body Or a function that makes it from the subject of the replies.
+   * @param {(reply: Reply) => boolean} receive
+   * @param {number} [minTimeoutMs]
+   * @returns {Promise<void>}
+   */
+  exchange(verb, body, receive, minTimeoutMs = 0) {
+    return this.send(`${this.prefix}.${verb}`, body, receive, minTimeoutMs);
+  }
+
+  /**
+   * Work like `exchange`, for any subject.
+   *
+   * @param {string} subject
+   * @param {object | string | undefined} body A string is sent as it is.
+   * @param {(reply: Reply) => boolean} receive
+   */
+  async send(subject, body, receive, minTimeoutMs = 0) {
+    const { connection, signal } = this;
+    signal?.throwIfAborted();
+    const inbox = this.#newInbox();
+    const needed = new Set([subject, inbox]);
+    const listeners = statusListeners(connection);
+    /** @type {(() => void)[]} */
+    const cleanups = [];
+    try {
+      await new Promise((finish, fail) => {
+        const { timeoutMs } = this.#outage;
+        const onSilence = () => {
+          this.#outage.countSilence();
+          fail(new UnavailableError("JetStream doesn't answer"));
+        };
+        const timer = setTimeout(onSilence, Math.max(timeoutMs, minTimeoutMs));
+        const onAbort = () => fail(signal?.reason);
+        /** @param {any} status */
+        const onStatus = ({ type, error }) => {
+          if (type === "reconnect" || type === "close") fail(new UnavailableError(type));
+          if (error?.name !== "PermissionViolationError" || !needed.has(error.subject)) return;
+          const verb = error.operation === "publish" ? "publish" : "subscribe";
+          const text = `the NATS user lacks the permission to ${verb} to ${error.subject}`;
+          fail(new PermissionDeniedError(`${text}: see docs/clients.md#permissions`));
+        };
+        listeners.add(onStatus);
+        signal?.addEventListener("abort", onAbort);
+        cleanups.push(() => {
+          clearTimeout(timer);
+          listeners.delete(onStatus);
+          signal?.removeEventListener("abort", onAbort);
+        });
+        const replies = connection.subscribe(inbox, {
+          callback(/** @type {Error | null} */ error, /** @type {Reply} */ reply) {
+            if (error) return; // a denial, which the connection's status reports as well
+            timer.refresh();
+            try {
+              const isUnheard = !reply.reply && reply.headers?.code === 503;
+              if (isUnheard) throw new NoRespondersError("no server offers JetStream");
+              if (reply.headers?.has(STALLED)) needed.add(reply.headers.get(STALLED));
+              if (receive(reply)) finish(undefined);
+            } catch (error) {
+              fail(error);
+            }
+          },
+        });
+        cleanups.push(() => replies.unsubscribe());
+        const request = typeof body === "function" ? body(inbox) : body;
+        const data = typeof request === "object" ? JSON.stringify(request) : request;
+        connection.publish(subject, data, { reply: inbox });
+      });
+    } finally {
+      for (const cleanup of cleanups) cleanup();
+    }
+  }
+
+  /**
+   * Return the answer to a request. Throws ApiError if that is an error.
+   *
+   * @param {string} verb
+   * @param {object} [body]
+   * @returns {Promise<any>}
+   */
+  async request(verb, body) {
+    /** @type {any} */
+    let answer;
+    await this.exchange(verb, body, (reply) => Boolean((answer = reply.json())));
+    if (answer.error) throw new ApiError(answer.error, verb);
+    return answer;
+  }
+
+  /** @param {string} [subject] The subject that `hasSubject` is about. */
+  async streamState(subject) {
+    /** @type {StreamInfo} */
+    const info = await this.request(`STREAM.INFO.${this.stream}`, { subjects_filter: subject });
+    if (info.cluster?.name && !info.cluster.leader) {
+      throw new UnavailableError("the stream has no leader");
+    }
+    return new StreamState(info);
+  }
+
+  /**
+   * Return a consumer on the server `host`, or on any if that is empty. JetStream chooses a random
+   * server of the stream, so this takes several attempts.
+   *
+   * @param {string} subject
+   * @param {string} host
+   * @param {object} start
+   */
+  async createConsumer(subject, host, start) {
+    /** @type {Record<string, unknown>} */
+    const config = {
+      ...(subject === ">" ? {} : { filter_subject: subject }),
+      ...start,
+      ack_policy: "none",
+      inactive_threshold: INACTIVE_MS * NS_PER_MS,
+      mem_storage: true, // so that it doesn't outlive a restart that loses messages
+    };
+    const replicas = [3, 5, 2, 4]; // for an account without the tier R1
+    let problem = "no consumer was placed on the stream's leader";
+    for (let attempt = 1; attempt <= CREATE_ATTEMPTS; attempt++) {
+      try {
+        const consumer = await (this.#usesUnnamedConsumers
+          ? this.#create(config)
+          : orIfDenied(
+              () => this.#create({ ...config, name: newConsumerName() }),
+              () => this.#create(config),
+            ));
+        if (!host || !consumer.host || consumer.host === host) return consumer;
+        this.release(consumer);
+      } catch (error) {
+        if (!(error instanceof ApiError)) throw error;
+        problem = error.message;
+        if (error.code === INACTIVE_TOO_LONG) {
+          config.inactive_threshold = 0; // the stream's `consumer_limits` apply
+        } else if ([NO_TIER, TOO_MANY_REPLICAS].includes(error.code) && replicas.length) {
+          config.num_replicas = replicas.shift();
+        } else if (error.code === TOO_MANY_CONSUMERS) {
+          if (attempt >= ATTEMPTS_WITHOUT_SLOT) this.releaseAll();
+          await sleep(SLOT_POLL_MS);
+        } else if (isNotFound(error)) {
+          break; // the stream existed a moment ago
+        } else throw error;
+      }
+    }
+    throw new UnavailableError(problem);
+  }
+
+  /** @param {Record<string, any>} config */
+  async #create(config) {
+    const consumer = new Consumer(this, { ...config });
+    // A named consumer can be released even if the answer is lost.
+    if (config.name) this.#consumers.add(consumer);
+    try {
+      await consumer.create();
+    } catch (error) {
+      const wasRejected = error instanceof ApiError || error instanceof PermissionDeniedError;
+      if (wasRejected) this.#consumers.delete(consumer);
+      throw error;
+    }
+    this.#consumers.add(consumer);
+    this.#usesUnnamedConsumers = !config.name;
+    return consumer;
+  }
+
+  /** @param {Consumer} consumer */
+  has(consumer) {
+    return this.#consumers.has(consumer);
+  }
+
+  /**
+   * Make the server delete a consumer within a second. Shortening the consumer's life needs no
+   * permission beyond the one to create it.
+   *
+   * @param {Consumer} consumer
+   */
+  release(consumer) {
+    this.#consumers.delete(consumer);
+    const config = { ...consumer.config, inactive_threshold: NS_PER_MS };
+    const body = JSON.stringify({ stream_name: this.stream, config, action: "update" });
+    const subject = `${this.prefix}.${consumer.createVerb}`;
+    try {
+      this.connection.publish(subject, body, { reply: this.#newInbox() });
+    } catch {
+      // The connection is closed, so the consumer has to time out.
+    }
+  }
+
+  releaseAll() {
+    for (const consumer of this.#consumers) this.release(consumer);
+  }
+
+  /**
+   * Return the first message that a consumer with these settings delivers, or null.
+   *
+   * MSG.GET would be simpler, but its permission can't be limited to a subject.
+   *
+   * @param {string} subject
+   * @param {string} leader
+   * @param {object} start
+   */
+  async find(subject, leader, start) {
+    const consumer = await this.createConsumer(subject, leader, start);
+    const [message] = consumer.pending ? await consumer.pull(PULL_WAIT_MS, 1) : [null];
+    this.release(consumer);
+    if (message !== undefined) return message;
+    throw new UnavailableError("a message was removed while it was being read");
+  }
+}
+
+/**
+ * Try `fallback` if a permission for `preferred` is missing. If that is denied too, report the
+ * first permission.
+ *
+ * @template T
+ * @param {() => Promise<T>} preferred
+ * @param {() => Promise<T>} fallback
+ */
+export async function orIfDenied(preferred, fallback) {
+  try {
+    return await preferred();
+  } catch (denial) {
+    if (!(denial instanceof PermissionDeniedError)) throw denial;
+    return fallback().catch((error) => {
+      throw error instanceof PermissionDeniedError ? denial : error;
+    });
+  }
+}
+
+/** An ephemeral pull consumer without acknowledgements. Discard it after any error. */
+export class Consumer {
+  /** The name of the consumer's server, which is empty outside of a cluster. */
+  host = "";
+  /** The number of pending messages, as last reported by the server. */
+  pending = 0;
+  #delivered = 0;
+  #maxBatch = PULL_MESSAGES;
+  #maxBytes = MIN_PULL_BYTES;
+
+  /**
+   * @param {Api} api
+   * @param {Record<string, any>} config
+   */
+  constructor(api, config) {
+    this.api = api;
+    this.config = config;
+    const named = config.name
+      ? [config.name, config.filter_subject].filter((it) => it !== undefined)
+      : [];
+    this.createVerb = ["CONSUMER.CREATE", api.stream, ...named].join(".");
+  }
+
+  async create() {
+    const { api, config } = this;
+    /** @type {ConsumerInfo} */
+    const info = await api.request(this.createVerb, { stream_name: api.stream, config });
+    config.name = info.name;
+    this.host = info.cluster?.leader ?? "";
+    this.pending = info.num_pending;
+    this.#maxBatch = Math.min(PULL_MESSAGES, info.config.max_batch || Infinity);
+  }
+
+  /**
+   * Return the pending messages, or wait up to `waitMs` for one. None were lost in transit.
+   *
+   * @param {number} waitMs
+   * @param {number} [limit]
+   * @returns {Promise<Message[]>}
+   */
+  async pull(waitMs, limit = Infinity) {
+    const [werePending, beganMs] = [this.pending > 0, performance.now()];
+    const batch = Math.max(1, Math.min(this.pending, this.#maxBatch, limit));
+    let { messages, status } = await this.#request(batch, waitMs, this.#maxBytes);
+    if (!messages.length && status.includes("MaxBytes")) {
+      ({ messages } = await this.#request(1, waitMs, 0));
+    }
+    this.pending = messages.at(-1)?.info.pending ?? 0;
+    // The pending messages were removed, or the server is slow.
+    if (werePending && !messages.length) return this.pull(waitMs, limit);
+    if (werePending) this.#pace(messages, performance.now() - beganMs);
+    return messages;
+  }
+
+  /**
+   * Return the messages of one pull, and the description of the status that ended it.
+   *
+   * @param {number} batch
+   * @param {number} waitMs
+   * @param {number} maxBytes
+   */
+  async #request(batch, waitMs, maxBytes) {
+    const verb = `CONSUMER.MSG.NEXT.${this.api.stream}.${this.config.name}`;
+    const request = { batch, max_bytes: maxBytes, expires: Math.round(waitMs * NS_PER_MS) };
+    /** @type {Message[]} */
+    const messages = [];
+    let status = "";
+    const receive = (/** @type {Reply} */ reply) => {
+      if (!reply.reply) {
+        // The server has ended the pull, and says how many messages it didn't send.
+        status = reply.headers?.description ?? "";
+        const unsent = Number(reply.headers?.get("Nats-Pending-Messages") || NaN);
+        if (unsent + messages.length === batch) return true;
+        throw new UnavailableError(status || "a pull was cut short");
+      }
+      return messages.push(toMessage(reply, ++this.#delivered)) === batch;
+    };
+    for (const pausesMs = [20, 100]; ;) {
+      try {
+        await this.api.exchange(verb, request, receive, maxBytes ? 0 : LARGE_MESSAGE_MS);
+        return { messages, status };
+      } catch (error) {
+        // A new consumer isn't known on every server at once.
+        const isEarly = error instanceof NoRespondersError && !this.#delivered;
+        if (!isEarly || !pausesMs.length) throw error;
+        await sleep(pausesMs.shift());
+      }
+    }
+  }
+
+  /**
+   * Size the next pull by the speed of the last one.
+   *
+   * @param {Message[]} messages
+   * @param {number} tookMs
+   */
+  #pace(messages, tookMs) {
+    const bytes = messages.reduce((sum, { data }) => sum + data.length + 256, 0); // with headers
+    const fitting = Math.floor((bytes * PULL_MS) / Math.max(tookMs, PULL_MS / 4));
+    const wanted = tookMs > PULL_MS ? fitting : Math.max(fitting, this.#maxBytes);
+    this.#maxBytes = Math.min(Math.max(wanted, MIN_PULL_BYTES), MAX_PULL_BYTES);
+  }
+}
+
+/** @type {WeakMap<NatsConnection, Set<(status: object) => void>>} */
+const listenersByConnection = new WeakMap();
+
+/**
+ * Return the functions that receive a connection's status events. They share one iterator, because
+ * an iterator of `status()` only ends with its connection.
+ *
+ * @param {NatsConnection} connection
+ */
+function statusListeners(connection) {
+  const known = listenersByConnection.get(connection);
+  if (known) return known;
+  /** @type {Set<(status: object) => void>} */
+  const listeners = new Set();
+  listenersByConnection.set(connection, listeners);
+  const statuses = connection.status();
+  (async () => {
+    for await (const status of statuses) for (const listener of listeners) listener(status);
+  })().catch(() => {}); // the next request reports that the connection is closed
+  return listeners;
+}
+
+const uniqueName = () => randomBytes(11).toString("hex");
+export const newConsumerName = () => `mnc-${uniqueName()}`;

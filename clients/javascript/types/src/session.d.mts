@@ -1,0 +1,167 @@
+/**
+ * Try `fallback` if a permission for `preferred` is missing. If that is denied too, report the
+ * first permission.
+ *
+ * @template T
+ * @param {() => Promise<T>} preferred
+ * @param {() => Promise<T>} fallback
+ */
+export function orIfDenied<T>(preferred: () => Promise<T>, fallback: () => Promise<T>): Promise<T>;
+/** @import { ConsumerInfo, StreamInfo } from "@nats-io/jetstream" */
+/** @import { Message, Reply } from "./delivery.mjs" */
+/** How long the server holds a pull open, unless the stream's `max_age` requires less. */
+export const PULL_WAIT_MS: 1000;
+/** The timeout for a message that is larger than a pull should be. */
+export const LARGE_MESSAGE_MS: 60000;
+/** The header with the subject on which a push consumer awaits an answer. */
+export const STALLED: "Nats-Consumer-Stalled";
+/**
+ * A connection of `@nats-io/transport-node`. Only what the client uses is declared, because the full
+ * type differs between minor versions of that package.
+ *
+ * @typedef {object} NatsConnection
+ * @property {(subject: string, data?: any, options?: any) => void} publish
+ * @property {(subject: string, options?: any) => {unsubscribe(): void}} subscribe
+ * @property {() => AsyncIterable<object>} status
+ * @property {{max_payload: number}} [info]
+ */
+/**
+ * @typedef {object} RequestOptions
+ * @property {AbortSignal} [signal] Stops waiting, and throws the signal's reason.
+ * @property {string} [apiPrefix] For another JetStream domain or account, such as `$JS.hub.API`.
+ */
+/** Sends requests about one stream, and owns the consumers that it creates. */
+export class Api {
+    /**
+     * @param {NatsConnection} connection
+     * @param {string} stream
+     * @param {RequestOptions} options
+     */
+    constructor(connection: NatsConnection, stream: string, { signal, apiPrefix }: RequestOptions);
+    /** Whether a missing stream is worth waiting for, because it has existed. */
+    isStreamKnown: boolean;
+    connection: NatsConnection;
+    stream: string;
+    signal: AbortSignal | undefined;
+    prefix: string;
+    /**
+     * Call `attempt` until NATS is available. Any failure releases all consumers.
+     *
+     * @template T
+     * @param {() => Promise<T>} attempt
+     */
+    retry<T>(attempt: () => Promise<T>): Promise<T>;
+    endOutage(): void;
+    /**
+     * Send a request, and pass each reply to `receive` until that returns true. Fails on a denial, a
+     * reconnect, an abort, or the server's silence.
+     *
+     * @param {string} verb
+     * @param {object | undefined} body Or a function that makes it from the subject of the replies.
+     * @param {(reply: Reply) => boolean} receive
+     * @param {number} [minTimeoutMs]
+     * @returns {Promise<void>}
+     */
+    exchange(verb: string, body: object | undefined, receive: (reply: Reply) => boolean, minTimeoutMs?: number): Promise<void>;
+    /**
+     * Work like `exchange`, for any subject.
+     *
+     * @param {string} subject
+     * @param {object | string | undefined} body A string is sent as it is.
+     * @param {(reply: Reply) => boolean} receive
+     */
+    send(subject: string, body: object | string | undefined, receive: (reply: Reply) => boolean, minTimeoutMs?: number): Promise<void>;
+    /**
+     * Return the answer to a request. Throws ApiError if that is an error.
+     *
+     * @param {string} verb
+     * @param {object} [body]
+     * @returns {Promise<any>}
+     */
+    request(verb: string, body?: object): Promise<any>;
+    /** @param {string} [subject] The subject that `hasSubject` is about. */
+    streamState(subject?: string): Promise<StreamState>;
+    /**
+     * Return a consumer on the server `host`, or on any if that is empty. JetStream chooses a random
+     * server of the stream, so this takes several attempts.
+     *
+     * @param {string} subject
+     * @param {string} host
+     * @param {object} start
+     */
+    createConsumer(subject: string, host: string, start: object): Promise<Consumer>;
+    /** @param {Consumer} consumer */
+    has(consumer: Consumer): boolean;
+    /**
+     * Make the server delete a consumer within a second. Shortening the consumer's life needs no
+     * permission beyond the one to create it.
+     *
+     * @param {Consumer} consumer
+     */
+    release(consumer: Consumer): void;
+    releaseAll(): void;
+    /**
+     * Return the first message that a consumer with these settings delivers, or null.
+     *
+     * MSG.GET would be simpler, but its permission can't be limited to a subject.
+     *
+     * @param {string} subject
+     * @param {string} leader
+     * @param {object} start
+     */
+    find(subject: string, leader: string, start: object): Promise<Message | null>;
+    #private;
+}
+/** An ephemeral pull consumer without acknowledgements. Discard it after any error. */
+export class Consumer {
+    /**
+     * @param {Api} api
+     * @param {Record<string, any>} config
+     */
+    constructor(api: Api, config: Record<string, any>);
+    /** The name of the consumer's server, which is empty outside of a cluster. */
+    host: string;
+    /** The number of pending messages, as last reported by the server. */
+    pending: number;
+    api: Api;
+    config: Record<string, any>;
+    createVerb: string;
+    create(): Promise<void>;
+    /**
+     * Return the pending messages, or wait up to `waitMs` for one. None were lost in transit.
+     *
+     * @param {number} waitMs
+     * @param {number} [limit]
+     * @returns {Promise<Message[]>}
+     */
+    pull(waitMs: number, limit?: number): Promise<Message[]>;
+    #private;
+}
+export function newConsumerName(): string;
+/**
+ * A connection of `@nats-io/transport-node`. Only what the client uses is declared, because the full
+ * type differs between minor versions of that package.
+ */
+export type NatsConnection = {
+    publish: (subject: string, data?: any, options?: any) => void;
+    subscribe: (subject: string, options?: any) => {
+        unsubscribe(): void;
+    };
+    status: () => AsyncIterable<object>;
+    info?: {
+        max_payload: number;
+    } | undefined;
+};
+export type RequestOptions = {
+    /**
+     * Stops waiting, and throws the signal's reason.
+     */
+    signal?: AbortSignal | undefined;
+    /**
+     * For another JetStream domain or account, such as `$JS.hub.API`.
+     */
+    apiPrefix?: string | undefined;
+};
+import type { Reply } from "./delivery.mjs";
+import { StreamState } from "./delivery.mjs";
+import type { Message } from "./delivery.mjs";
