@@ -252,9 +252,7 @@ def consume(drivers, tmp_path):
     numbers = count()
     with ExitStack() as cleanup:
 
-        def start(
-            nats, positions=("", "", ""), *, languages=drivers, user="reader", subject="", **options
-        ):
+        def start(nats, positions=None, *, languages=drivers, user="reader", subject="", **options):
             url = nats.url.replace("://", f"://{user}:{user}@") if user else nats.url
             defaults = {
                 "stream": "cs",
@@ -267,7 +265,9 @@ def consume(drivers, tmp_path):
                 "creds": "",
             }
             consumers = Consumers()
-            for language, position in zip(languages, positions, strict=True):
+            for language, position in zip(
+                languages, positions or [""] * len(languages), strict=True
+            ):
                 argument = defaults | options | {"url": url, "subject": subject}
                 argument["position"] = position
                 output = tmp_path / f"{language}-{next(numbers)}.jsonl"

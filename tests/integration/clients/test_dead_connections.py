@@ -1,0 +1,25 @@
+"""The clients replace a connection that a gateway has forgotten, and no other one."""
+
+from types import SimpleNamespace
+
+from tests.conformance.harness import client_packages, consume, drivers
+from tests.conformance.services import serve, unlinked, worker_programs
+from tests.injection.faults import Strand
+from tests.injection.proxy import nats_url, threaded
+
+__all__ = ["client_packages", "consume", "drivers", "serve", "unlinked", "worker_programs"]
+
+
+def test_workers_and_followers_continue_on_a_new_connection(unlinked, serve, consume):
+    """The libraries' own pings take four minutes or more."""
+    unlinked.insert([1])
+    with threaded(unlinked.nats.port) as proxy:
+        gateway = SimpleNamespace(url=nats_url(proxy.port))
+        followers = consume(gateway).run().expect("key", ["1"])
+        workers = serve(gateway, concurrency=4).expect([1])
+        before = proxy.statistics().connections_accepted
+        proxy.inject(Strand())
+        unlinked.insert([2])
+        followers.expect("key", ["1", "2"])
+        workers.reach("handled", key="2").reach_log("hasn't answered a ping").stop()
+        assert proxy.statistics().connections_accepted == 2 * before
