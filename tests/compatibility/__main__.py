@@ -39,6 +39,22 @@ The last three are where a24e598 had its generators.
 _TEST_FOLDERS = "tests/integration tests/faults tests/deploy tests/unit/cli"
 """The tests in the other folders call modules directly, or check the source code."""
 
+_ADAPTATIONS = (
+    # Private names have moved. Test files that import this generator would not even be collected.
+    (
+        "generate/audit_model.py",
+        r"from mnc_client import (Position, _.*)",
+        lambda it: "from mnc_client.audit import " + re.sub(r"_(\w+)", r"\1 as _\1", it[1]),
+    ),
+    # This subscription is optional. Any other denial still fails these tests.
+    (
+        "tests/integration/nats/test_permissions.py",
+        r'if "Violation" in line',
+        r'\g<0> and "ADVISORY.CONSUMER.CREATED" not in line',
+    ),
+)
+"""Substitutions in a release's files, where an expected failure would hide other breaks."""
+
 _IMPORT_GUARD = """
 if "tests.compatibility.plugin" not in __import__("sys").modules:
     raise ImportError("a program under test has imported the release's mnc, not the current one")
@@ -102,6 +118,9 @@ def _add_release(commit, checkout, release):
     with (release / "src" / "mnc" / "__init__.py").open("a") as package:
         package.write(_IMPORT_GUARD)
     _use_current_versions(checkout, release)
+    for name, pattern, replacement in _ADAPTATIONS:
+        if (path := checkout / name).exists():
+            path.write_text(re.sub(pattern, replacement, path.read_text()))
     wording.prepare(checkout / "tests")
     shutil.copytree(Path(__file__).parent, checkout / "tests/compatibility", dirs_exist_ok=True)
     with tempfile.TemporaryDirectory() as name:
