@@ -35,7 +35,7 @@ def _write(users, changes, tag=""):
 
 
 def _assert_in_order(service):
-    """A document's changes may be repeated, but none is passed over, and the last one is last."""
+    """Allow repetitions, as long as no change is passed over, and the last one comes last."""
     handled = defaultdict(list)
     for step in service.steps("handled"):
         handled[step["key"]].append(step["sequence"])

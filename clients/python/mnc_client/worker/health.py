@@ -15,6 +15,8 @@ from ..delivery import Delivery
 MIN_REST_S: Final = 4
 """Longer than a pin lasts, so that another replica gets it."""
 _MAX_REST_S: Final = 64
+_TRUSTED_FAILURES: Final = 5
+"""An earlier success is no proof for ever, because the replica may have broken since."""
 _MAX_PASSES: Final = 2
 """How often a replica passes one change on. Without a limit, none might ever give up."""
 
@@ -60,7 +62,7 @@ class Health:
         """Return whether another change has succeeded right before these failures, or since."""
         if self._successes > failures.successes_before:
             return True
-        return self._successes > 0 and self._streak <= 1
+        return self._successes > 0 and self._streak <= 1 and failures.count <= _TRUSTED_FAILURES
 
     def passes_on(self, failures: Failures, standbys: int) -> bool:
         """Decide whether to leave a change to one of the replicas that are waiting for work."""

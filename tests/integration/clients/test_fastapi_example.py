@@ -1,0 +1,41 @@
+"""The example for FastAPI starts before the stream exists, and reports its worker's state."""
+
+import os
+import re
+import subprocess
+import sys
+from functools import partial
+from pathlib import Path
+
+import httpx
+from tests.conformance.services import TIMEOUT_S, unlinked
+from tests.support.waiting import wait_until
+
+__all__ = ["unlinked"]
+
+_ROOT = Path(__file__).parents[3]
+
+
+def test_the_service_becomes_ready_and_handles_a_change(unlinked, tmp_path):
+    unlinked.ask("STREAM.DELETE.cs")
+    output, wait = tmp_path / "output", partial(wait_until, timeout_s=TIMEOUT_S)
+    command = [sys.executable, "-m", "hypercorn", "-w0", "-b127.0.0.1:0", "fastapi_service:app"]
+    path = f"{_ROOT}/clients/python:{_ROOT}/examples/python"
+    environ = os.environ | {"NATS_URL": unlinked.nats.url, "PYTHONPATH": path}
+    with (
+        output.open("wb") as file,
+        subprocess.Popen(command, env=environ, stdout=file, stderr=file) as service,
+    ):
+        try:
+            url = wait(lambda: re.search(r"(http://\S+) ", output.read_text()), what="the port")[1]
+            probe = partial(httpx.get, f"{url}/readyz", timeout=TIMEOUT_S, trust_env=False)
+            wait(lambda: "waiting for the stream" in output.read_text(), what="the warning")
+            assert probe().status_code == 503
+            unlinked.create()
+            unlinked.insert(["ann"])
+            wait(lambda: "welcome ann" in output.read_text(), what="the change")
+            assert probe().status_code == 200
+            service.terminate()
+            assert service.wait(TIMEOUT_S) == 0
+        finally:
+            service.kill()
