@@ -48,6 +48,27 @@ async def test_the_last_event_is_found_by_the_marker_before_it(jetstream, connec
     assert (await other.read_position("users")).progress == reached_at(3, fence)
 
 
+@pytest.mark.parametrize(
+    "later",
+    [
+        pytest.param("{stream}.v2.{collection}.{operation}.{id}", id="filter"),
+        pytest.param("{stream}.{collection}.{id}.{operation}", id="order"),
+        pytest.param("{stream}.{collection}.all", id="no wildcards"),
+    ],
+)
+async def test_a_marker_with_other_subjects_is_outdated_until_it_is_replaced(
+    jetstream, connect, later
+):
+    await jetstream.port.ensure()
+    fence = await jetstream.port.publish(batch_of(jetstream, 1))
+    for template in (later, _COMMON):
+        port = await connect(jetstream.url, jetstream.name, template=template)
+        await port.ensure()
+        assert (await port.read_position("users")).has_outdated_settings
+        fence = await port.publish(mark_of(reached_at(1, fence)))
+        assert not (await port.read_position("users")).has_outdated_settings
+
+
 async def test_an_event_of_another_collection_is_no_position(jetstream, connect):
     """A tenant may have the name of a collection, whose events would then be lost."""
     await jetstream.port.ensure()

@@ -192,6 +192,9 @@ class StreamPosition:
     former_name: str | None = None
     """The name under which the collection's events were published, if the stream has none under its
     present name. The name changes when MONGO_URI names another database."""
+    has_outdated_settings: bool = False
+    """Whether the marker describes other subjects or settings than this instance publishes with.
+    Consumers configure themselves from the marker, so a start replaces such a marker."""
 
     @classmethod
     def at(cls, marker: Marker, stream_seq: StreamSeq) -> Self:

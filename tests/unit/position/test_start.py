@@ -142,6 +142,10 @@ _RESTARTS = {
     "a quiet interval is skipped": Row(
         Stored(stream_at(at(5)), saved_at(_QUIET)), _continues(_QUIET)
     ),
+    "changed settings get a marker without an event": Row(
+        Stored(replace(stream_at(at(5)), has_outdated_settings=True), saved_at(_QUIET)),
+        _marks(_QUIET),
+    ),
     "events after the marker get their marker": Row(
         Stored(replace(stream_at(at(3)), position=at(5)), saved_at(at(3))), _marks(at(5))
     ),
@@ -477,6 +481,19 @@ _REQUESTS = {
     ),
     "a pause is stored in the marker, and then confirmed": Row(
         _BOTH_AT_5._replace(requests=Requests(pause="pause")), _pauses(at(5))
+    ),
+    "a paused collection keeps the snapshot for its new name when its marker is updated": Row(
+        Stored(
+            replace(
+                stream_at(at(5), is_paused=True),
+                former_name="test.users",
+                has_outdated_settings=True,
+            ),
+            saved_at(at(5)),
+            Requests(pause="paused"),
+        ),
+        _pauses(with_snapshot(at(5))),
+        policy={"takes_snapshots": True},
     ),
     "a stored pause is only confirmed": Row(
         Stored(stream_at(at(5), is_paused=True), saved_at(at(5)), Requests(pause="paused")),
