@@ -282,14 +282,14 @@ def test_a_follower_of_a_partition_learns_of_drops_and_snapshots(start_own_nats,
         {"partition": permissions},
         MONGO_WATCH_OPERATIONS=_OPERATIONS,
     )
-    assert stream.connector.terminate() == 0  # its marker stays until the next event
-    subjects = "{stream}.{collection}.{operation}.{partition:2}"
-    stream.connector = stream.deployment.start_ready(NATS_SUBJECT=subjects)
+    assert stream.connector.terminate() == 0  # the followers first read the outdated marker
     unchosen = partial(consume, stream.nats, collection="users", subject="cs.users.*.1")
     follow = partial(unchosen, collectionEvents=True)
     warned = unchosen(user="partition").run()
     early = follow(user="partition").run().wait(lambda it: it.reports, "a position")
     warned.wait(lambda it: it.reports, "a position")
+    subjects = "{stream}.{collection}.{operation}.{partition:2}"
+    stream.connector = stream.deployment.start_ready(NATS_SUBJECT=subjects)
     stream.insert([1, 4])  # in the partitions 1 and 0
     assert stream.deployment.run("snapshot", "users", "--wait").returncode == 0
     stream.users.drop()

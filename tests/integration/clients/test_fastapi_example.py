@@ -20,7 +20,7 @@ def test_the_service_becomes_ready_and_handles_a_change(unlinked, tmp_path):
     unlinked.ask("STREAM.DELETE.cs")
     output, wait = tmp_path / "output", partial(wait_until, timeout_s=TIMEOUT_S)
     command = [sys.executable, "-m", "hypercorn", "-w0", "-b127.0.0.1:0", "fastapi_service:app"]
-    path = f"{_ROOT}/clients/python:{_ROOT}/examples/python"
+    path = f"{_ROOT}/clients/python:{_ROOT}/examples/fastapi"
     environ = os.environ | {"NATS_URL": unlinked.nats.url, "PYTHONPATH": path}
     with (
         output.open("wb") as file,

@@ -1,6 +1,7 @@
 """A worker says when it has missed changes, and only then."""
 
 import shutil
+from functools import partial
 
 import pytest
 from tests.conformance.harness import client_packages, drivers
@@ -36,6 +37,19 @@ def test_a_worker_reports_what_was_removed_while_it_was_stopped(settings, start_
     serve(stream.nats).reach_log(_MISSED).expect([6]).stop()
     stream.insert([7])
     serve(stream.nats, stopsIfLost=True).expect([7]).stop()
+
+
+def test_a_worker_reports_the_removal_of_the_window_that_it_returned(start_stream, serve):
+    """For JetStream, those changes were delivered."""
+    stream = start_stream()
+    stream.insert([1], failures=99)
+    stream.insert([2])
+    start = partial(serve, stream.nats, concurrency=4, stopsIfLost=True)
+    start().expect([2]).stop()
+    stream.insert([3])
+    start().expect([3]).stop()
+    _purge(stream)
+    start().expect_exit(1, _MISSED)
 
 
 def test_a_running_worker_reports_a_single_removed_event(start_stream, serve, tmp_path):

@@ -2,6 +2,7 @@
 
 from datetime import UTC, datetime
 
+import bson
 import pytest
 from bson import Binary, Decimal128, MaxKey, ObjectId, Timestamp
 from mnc_client import make_change
@@ -19,7 +20,8 @@ _IDS = [
 
 @pytest.mark.parametrize("document_id", _IDS, ids=repr)
 def test_an_id_keeps_its_type_in_a_key_and_in_a_made_change(document_id):
-    assert to_bson(to_extended_json(encode_document_id(document_id))) == document_id
+    stored = bson.decode(bson.encode({"_id": document_id}))["_id"]
+    assert to_bson(to_extended_json(encode_document_id(stored))) == document_id
     assert make_change("insert", {"_id": document_id}).bson_document == {"_id": document_id}
     assert make_change("delete", id=document_id).bson_id == document_id
 

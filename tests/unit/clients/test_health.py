@@ -5,8 +5,10 @@ from types import SimpleNamespace
 from mnc_client.worker.health import Health
 
 
-def _delivery(seq, attempt=1):
-    return SimpleNamespace(seq=seq, attempt=attempt, consumer_seq=seq * 100 + attempt)
+def _delivery(seq, attempt=1, headers=()):
+    return SimpleNamespace(
+        seq=seq, headers=headers, attempt=attempt, consumer_seq=seq * 100 + attempt
+    )
 
 
 def test_a_replica_that_breaks_after_a_success_passes_its_change_on():
@@ -32,3 +34,5 @@ def test_a_replica_without_a_success_waits_for_a_resting_one():
     assert not health.may_give_up(failures, _delivery(1), now_s=60)
     assert health.may_give_up(failures, _delivery(1), now_s=70)
     assert health.may_give_up(health.fail(_delivery(1, 3)), _delivery(1, 3), now_s=60)
+    inherited = _delivery(2, attempt=2, headers={"Nats-Pin-Id": "pin"})
+    assert not health.may_give_up(health.fail(inherited), inherited, now_s=60)

@@ -19,7 +19,7 @@ class _Consumer:
         self.keys, self.window = keys, window
         self.now_s = self.pinned_until_s = 0
         self.pinned = None
-        self.pending, self.deliveries = {}, Counter()
+        self.pending, self.owners, self.deliveries = {}, {}, Counter()
         self.consumer_seq = self.delivered_seq = 0
 
     def pull(self, replica):
@@ -33,6 +33,7 @@ class _Consumer:
         else:
             return None
         self.pending[seq] = self.now_s + _ACK_WAIT_S
+        self.owners[seq] = replica
         self.consumer_seq += 1
         self.deliveries[seq] += 1
         reply = f"$JS.ACK.cs.w.{self.deliveries[seq]}.{seq}.{self.consumer_seq}.0.0"
@@ -64,7 +65,7 @@ class _Replica:
 
     def pull(self):
         may_pull = self.window.mode != "draining" if self.window.entries else not self.running
-        if may_pull and (delivery := self.consumer.pull(self)) and not self.world.fails(0.01):
+        if may_pull and (delivery := self.consumer.pull(self)) and not self.world.fails(0.03):
             self.inbox.append((delivery, self.consumer.now_s))
 
     def receive(self):
@@ -88,6 +89,7 @@ class _Replica:
         assert seqs == sorted(seqs)
         for entry, seq in zip(batch, seqs, strict=True):
             entry.state = "running"
+            assert self.consumer.owners[seq] is self or self.consumer.window == 1
             assert self.consumer.predecessors(seq, is_keyed=self.world.is_keyed) <= set(seqs)
             self.world.started[entry.key].append(seq)
         self.running.append(batch)
@@ -104,6 +106,7 @@ class _Replica:
         entries = window.next_acknowledgements(consumer.now_s)
         arrived = [it for it in entries if not self.world.fails(0.05)]
         for entry in arrived:
+            assert not consumer.predecessors(entry.delivery.seq, is_keyed=True)
             consumer.pending.pop(entry.delivery.seq, None)
         if arrived != entries:
             window.interrupt()
@@ -148,7 +151,7 @@ class _World:
 )
 def test_no_change_overtakes_another_of_its_document_or_a_barrier(window, batch, is_keyed):
     """And each document's last attempt is at its last change, so no copy ends up stale."""
-    for seed in range(12):
+    for seed in range(20):
         print(f"seed {seed}")  # noqa: T201 - pytest shows it with a failure
         world = _World(seed, window, batch, is_keyed)
         consumer = world.consumer

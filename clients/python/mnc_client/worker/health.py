@@ -74,6 +74,8 @@ class Health:
     def may_give_up(self, failures: Failures, delivery: Delivery, now_s: float) -> bool:
         """Return False if a resting replica may still succeed at a change that isn't passed on."""
         was_tried_elsewhere = delivery.attempt > len(failures.deliveries)
+        if "Nats-Pin-Id" in delivery.headers:  # a handover also redelivers untried changes
+            was_tried_elsewhere &= failures.passes > 0
         is_alone = now_s > self.peer_seen_at_s + _MAX_REST_S + MIN_REST_S
         return self.blames_change(failures) or was_tried_elsewhere or is_alone
 
