@@ -161,3 +161,29 @@ def test_no_change_overtakes_another_of_its_document_or_a_barrier(window, batch,
         assert set().union(*world.started.values()) == set(range(1, _CHANGES + 1))
         assert all(seqs[-1] == max(seqs) for seqs in world.started.values())
         assert world.most_at_once > 1 or not is_keyed
+
+
+def _holding_one_change():
+    world = _World(0, window=12, batch=1, is_keyed=True)
+    world.consumer.now_s = 100  # no random faults
+    replica = world.replicas[0]
+    replica.pull()
+    replica.sync()
+    assert replica.window.next_batch(100)
+    return replica, world.consumer
+
+
+def test_nothing_starts_after_a_delivery_was_lost_in_transit():
+    replica, consumer = _holding_one_change()
+    consumer.pull(replica)
+    replica.pull()
+    replica.receive()
+    assert not replica.window.next_batch(consumer.now_s)
+
+
+def test_nothing_starts_that_jetstream_has_queued_for_redelivery():
+    """After an outage, the consumer looks unchanged until another replica pulls."""
+    replica, consumer = _holding_one_change()
+    consumer.now_s += _ACK_WAIT_S
+    replica.sync()
+    assert not replica.window.next_batch(consumer.now_s)
