@@ -54,6 +54,16 @@ def test_a_worker_takes_several_collections_and_later_tenants(
         client.drop_database(f"{tenant}_{name}")
 
 
+def test_a_glob_matches_names_with_a_dot(unlinked, serve):
+    """Their subjects have the database, even if it is the default one."""
+    for number, name in enumerate(["logs.old", "users.old"]):
+        event = {"operationType": "delete", "ns": {"db": "test", "coll": name}}
+        subject = f"cs.test%2E{name.replace('.', '%2E')}.delete.{number}"
+        payload = json.dumps(event | {"documentKey": {"_id": number}}).encode()
+        publish_message(unlinked.nats.url, subject, payload)
+    serve(unlinked.nats, user="admin", collection=["*", "!logs*"]).expect([1])
+
+
 def test_a_misspelt_operation_is_rejected(unlinked, serve):
     serve(unlinked.nats, operations=["isnert"]).expect_exit(1, "isnert.* is not an operation")
 
@@ -104,11 +114,14 @@ def test_a_worker_handles_the_messages_of_an_outbox(start_stream, serve):
         NATS_PAYLOAD="field:body",
     )
     large = {"text": "x" * 1_200_000}
-    for number, body in enumerate([{"order": 7}, "paid", [1], large]):
+    for number, body in enumerate([{"order": 7}, "paid", [1], large, {}]):
         stream.insert([number], to="billing", body=body)
-    for each in serve(stream.nats, batchSize=10).expect(range(4)):
-        bodies = [it["document"] or it["payload"] for it in each.steps("handled")]
-        assert bodies == [{"order": 7}, "paid", "[1]", large], each.name
+    for each in serve(stream.nats, batchSize=10).expect(range(5)):
+        bodies = [
+            it["payload"] if it["document"] is None else it["document"]
+            for it in each.steps("handled")
+        ]
+        assert bodies == [{"order": 7}, "paid", "[1]", large, {}], each.name
 
 
 def test_a_worker_can_start_before_its_stream_and_reports_its_phase(unlinked, serve):

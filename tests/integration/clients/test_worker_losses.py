@@ -52,6 +52,19 @@ def test_a_worker_reports_the_removal_of_the_window_that_it_returned(start_strea
     start().expect_exit(1, _MISSED)
 
 
+def test_a_worker_reports_what_only_its_window_still_had(start_stream, serve):
+    """It drops such a change at a shutdown, or earlier if the change fails."""
+    stream = start_stream()
+    stream.insert([1], failures=99)
+    stream.insert([2])
+    stopping = serve(stream.nats, concurrency=4, ackWaitMs=600_000)
+    running = serve(stream.nats, concurrency=4, suffix="_running").expect([2])
+    stopping.expect([2])
+    _purge(stream)
+    stopping.stop().reach_log(_MISSED)
+    running.reach_log(_MISSED)
+
+
 def test_a_running_worker_reports_a_single_removed_event(start_stream, serve, tmp_path):
     """Its callback can keep it from handling the next one."""
     stream = start_stream()

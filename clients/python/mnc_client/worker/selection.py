@@ -55,17 +55,20 @@ class Selection:
     def _match(self, change: Change, tokens: Sequence[str]) -> str:
         collection = change.collection or unquote(tokens[1])
         full_name = f"{change.database}.{collection}"
-        # Subjects have the database in the collection's token unless it is the default one.
+        # A subject names the database unless it is the default one, but always for a dotted name.
         is_default = to_name(full_name) not in tokens
-
-        def matches(patterns: Sequence[tuple[re.Pattern[str] | None, re.Pattern[str]]]) -> bool:
-            return any(
-                name.fullmatch(collection)
-                and (database.fullmatch(change.database) if database else is_default)
-                for database, name in patterns
+        for assumed in {is_default, is_default or "." in collection}:
+            included, excluded = (
+                any(
+                    name.fullmatch(collection)
+                    and (database.fullmatch(change.database) if database else assumed)
+                    for database, name in patterns
+                )
+                for patterns in (self._included, self._excluded)
             )
-
-        return full_name if matches(self._included) and not matches(self._excluded) else ""
+            if included and not excluded:
+                return full_name
+        return ""
 
 
 def _compile(entry: str) -> tuple[re.Pattern[str] | None, re.Pattern[str]]:
