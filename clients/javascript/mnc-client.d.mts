@@ -4,11 +4,20 @@
 // that has declarations beside it.
 
 export * from "./types/mnc-client.mjs";
-export type { Change, ChangeBase, DocumentIdentity } from "./types/src/change.mjs";
+export type {
+  Change,
+  ChangeBase,
+  ChangeDetails,
+  DeliveredChange,
+  DocumentIdentity,
+  NoIdentity,
+  Unreadable,
+} from "./types/src/change.mjs";
 export type { PartitionOptions, StartOptions } from "./types/src/follower.mjs";
 export type { Id } from "./types/src/names.mjs";
 export type { NatsConnection, RequestOptions } from "./types/src/session.mjs";
-export type { WorkOptions } from "./types/src/worker.mjs";
+export type { MakeChangeOptions } from "./types/src/testing.mjs";
+export type { BatchOptions, WorkOptions } from "./types/src/worker/options.mjs";
 
 // No public function uses these types, but version 1.1 exported them.
 export type { Round, Verdict } from "./types/src/audit.mjs";

@@ -101,7 +101,7 @@ def _install_javascript(package, folder):
     require_current_node()
     shutil.copy(_HERE / "driver.mjs", folder)
     (folder / "package.json").write_text("{}")
-    packages = (package, "@nats-io/transport-node")
+    packages = (package, "@nats-io/transport-node", "bson")
     run_tool("npm", "install", "--no-audit", "--prefer-offline", *packages, cwd=folder)
     return ["node", folder / "driver.mjs"]
 

@@ -3,9 +3,9 @@ import { existsSync, writeSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { jetstream } from "@nats-io/jetstream";
 import { connect } from "@nats-io/transport-node";
-import { decode, work } from "mnc-client";
+import { WorkerState, decode, work } from "mnc-client";
 
-function report(step, change) {
+function report(step, change, batch = 1) {
   const { operation, action, key = "", sequence, attempt, document = null } = change;
   const fields = {
     ...{ step, pid: process.pid, operation, action, key, sequence, attempt, document },
@@ -13,16 +13,36 @@ function report(step, change) {
     previous_document: change.previousDocument ?? null,
     updated_fields: change.updatedFields ?? null,
     removed_fields: change.removedFields ?? null,
+    database: change.database,
+    collection: change.collection,
+    change_id: change.changeId,
+    unmatched: change.unmatched,
+    time_ms: change.time?.getTime() ?? null,
+    batch,
   };
+  if (!document) fields.payload = new TextDecoder().decode(change.payload);
+  if (bson) {
+    const typed = { bson_id: change.bsonId ?? null, bson_document: change.bsonDocument ?? null };
+    Object.assign(fields, EJSON.serialize(typed, { relaxed: false }));
+  }
   writeSync(1, `${JSON.stringify(fields)}\n`);
 }
 
-async function handle(change) {
-  const { gate, failures = 0 } = change.document ?? {};
-  report("began", change);
-  while (gate && !existsSync(gate)) await sleep(20);
-  if (change.attempt <= failures) throw new Error("the mail server is down");
-  report("handled", change);
+async function handle(argument, signal) {
+  const changes = options.batchSize ? argument : [argument];
+  for (const change of changes) {
+    const { gate, kills, failures = 0 } = change.document ?? {};
+    report("began", change, changes.length);
+    while (gate && !existsSync(gate)) await sleep(20, null, { signal });
+    if (kills) process.kill(process.pid, "SIGKILL");
+    if (broken || change.attempt <= failures) throw new Error("the mail server is down");
+  }
+  for (const change of changes) report("handled", change, changes.length);
+}
+
+function showPhases(state, shown) {
+  if (state.phase !== shown) writeSync(2, `phase: ${state.phase}\n`);
+  setTimeout(showPhases, 100, state, state.phase).unref();
 }
 
 async function giveUp(change) {
@@ -31,7 +51,10 @@ async function giveUp(change) {
   throw new Error("the dead letter was not stored");
 }
 
-const { url, collection, name, skips, decodes, ...options } = JSON.parse(process.argv[2]);
+const { url, collection, name, skips, decodes, broken, stopsIfLost, bson, ...options } = JSON.parse(
+  process.argv[2],
+);
+const { EJSON } = bson ? await import("bson") : {};
 const { host: servers, username: user, password: pass } = new URL(url);
 const reconnects = { maxReconnectAttempts: -1, reconnectTimeWait: 100, waitOnFirstConnect: true };
 const connection = await connect({ servers, user, pass, ...reconnects });
@@ -43,10 +66,13 @@ if (decodes) {
 }
 const stop = new AbortController();
 process.once("SIGTERM", () => stop.abort());
-const onGiveUp = skips ? giveUp : undefined;
+const state = new WorkerState();
+showPhases(state);
 await work(connection, "cs", collection, name, handle, {
   ...options,
-  onGiveUp,
+  state,
+  onGiveUp: skips ? giveUp : undefined,
+  onLost: stopsIfLost ? (loss) => Promise.reject(loss) : undefined,
   signal: stop.signal,
 });
 await connection.close();

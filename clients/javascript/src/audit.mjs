@@ -451,7 +451,7 @@ export class Audit {
  * @param {string} stream
  * @returns {Link}
  */
-function linkOf(message, stream) {
+export function linkOf(message, stream) {
   const [first, second] = message.subject.split(".", 2);
   if (message.headers?.has("Nats-Stream-Source")) return NO_LINK; // a copy, with other numbers
   if (first === `${stream}_position`) return publicationIn(message, stream).link;

@@ -8,9 +8,8 @@
  * @typedef {object} ChangeBase
  * @property {string} operation MongoDB's name, or `read`, `snapshotBegin` or `snapshotEnd`.
  * @property {number} sequence The message's sequence number in the stream.
- * @property {string} eventId An idempotency key: unique in the stream, and the same for every
- *   delivery.
- * @property {number} attempt How often JetStream has delivered the change, including this time.
+ * @property {string} eventId The message's id: unique in the stream, and the same for every delivery.
+ * @property {number} attempt 1 the first time, and one more for each retry and each redelivery.
  * @property {Document} [previousDocument] The pre-image, if the message has it.
  * @property {Record<string, unknown>} [updatedFields] The new values of an update by dotted path,
  *   if the message describes the update.
@@ -25,17 +24,51 @@
  */
 
 /**
- * One change. `action` says what a copy of the collection has to do.
+ * These fields are getters, so `{...change}` omits them. The BSON fields need the package `bson`.
+ *
+ * @typedef {object} ChangeDetails
+ * @property {string} database Empty if the message lacks it.
+ * @property {string} collection The collection's name, without its database.
+ * @property {Date | undefined} time When MongoDB committed the change, or a snapshot read the document.
+ * @property {string} changeId An idempotency key: the same for every delivery, and after `mnc rewind`.
+ * @property {boolean} unmatched Whether a `delete` only means that the document no longer matches
+ *   MONGO_QUERY.
+ * @property {Uint8Array} payload The message's data, or the large payload that it refers to.
+ * @property {any} bsonId The `_id` in the driver's types, or undefined without a document.
+ * @property {Record<string, any> | undefined} bsonDocument The document in the driver's types. Of a
+ *   plain document, only the `_id` has its type.
+ * @property {Record<string, any> | undefined} bsonPreviousDocument The pre-image in the driver's types.
+ */
+
+/**
+ * One change. `action` says what a copy of the collection has to do; check it to get the types of
+ * `key` and `document`. The details are optional, so that an object literal can be a Change.
  *
  * @template [Document=Record<string, unknown>]
- * @typedef {ChangeBase<Document> & (
+ * @typedef {ChangeBase<Document> & Partial<ChangeDetails> & (
  *   | DocumentIdentity & {action: "upsert", document: Document}
- *   | DocumentIdentity & {action: "delete"}
- *   | DocumentIdentity & {action: "none"}
- *   | DocumentIdentity & {action: "unreadable", error: DamagedPayloadError | NoDocumentError}
- *   | {action: "unreadable", error: DamagedPayloadError | NoDocumentError}
- *   | {action: "clear" | "snapshot_begin" | "snapshot_end" | "none"}
+ *   | DocumentIdentity & {action: "delete", document?: undefined}
+ *   | DocumentIdentity & {action: "none", document?: undefined}
+ *   | DocumentIdentity & Unreadable & {document?: undefined}
+ *   | NoIdentity & Unreadable
+ *   | NoIdentity & {action: "clear" | "snapshot_begin" | "snapshot_end" | "none"}
  * )} Change
+ */
+
+/** @typedef {{action: "unreadable", error: DamagedPayloadError | NoDocumentError}} Unreadable */
+
+/**
+ * These fields are absent. Declaring them lets a program read them from any change, but also means
+ * that `"document" in change` doesn't narrow. With `any`, code after such a check still compiles.
+ *
+ * @typedef {{key?: any, id?: undefined, document?: any}} NoIdentity
+ */
+
+/**
+ * A change that comes from the client, and therefore has all details.
+ *
+ * @template [Document=Record<string, unknown>]
+ * @typedef {Change<Document> & ChangeDetails} DeliveredChange
  */
 
 export {};

@@ -1,13 +1,12 @@
 // Follows a collection's changes: decodes the messages of a follower into batches of changes.
 
-import { commonFields, isUnreadable, noDocument, toChange } from "./decoding.mjs";
-import { parseObject } from "./delivery.mjs";
+import { contentOf, isUnreadable, newChange, noDocument, toChange } from "./decoding.mjs";
 import { Reader } from "./follower.mjs";
 import { read } from "./large-payloads.mjs";
 import { formatPosition } from "./position.mjs";
 import { Api } from "./session.mjs";
 
-/** @import { Change } from "./change.mjs" */
+/** @import { DeliveredChange } from "./change.mjs" */
 /** @import { Delivery } from "./delivery.mjs" */
 /** @import { PartitionOptions, StartOptions } from "./follower.mjs" */
 /** @import { Position } from "./position.mjs" */
@@ -31,7 +30,7 @@ const BATCH_PAYLOAD_BYTES = 16 * 2 ** 20;
  * @param {string} stream
  * @param {string} collection
  * @param {StartOptions & PartitionOptions & RequestOptions & {yieldUnreadable?: boolean}} [options]
- * @returns {AsyncGenerator<{changes: Change<Document>[], position: string}, void>}
+ * @returns {AsyncGenerator<{changes: DeliveredChange<Document>[], position: string}, void>}
  */
 export async function* followChanges(connection, stream, collection, options = {}) {
   if (typeof collection !== "string" || !collection) throw new TypeError("name a collection");
@@ -52,7 +51,7 @@ export async function* followChanges(connection, stream, collection, options = {
  * @param {RequestOptions & {yieldUnreadable?: boolean}} options
  */
 async function* toBatches({ deliveries, position }, reader, options) {
-  /** @type {Change<any>[]} */
+  /** @type {DeliveredChange<any>[]} */
   let batch = [];
   let payloadBytes = 0;
   const upTo = (/** @type {Position} */ position) => ({
@@ -72,8 +71,13 @@ async function* toBatches({ deliveries, position }, reader, options) {
       batch.push(change);
     } catch (error) {
       if (isUnreadable(error) && options.yieldUnreadable) {
-        const common = commonFields(message, parseObject(payload));
-        batch.push({ operation: "", action: "unreadable", error, ...common });
+        batch.push(
+          newChange(message, contentOf(message, payload), {
+            operation: "",
+            action: "unreadable",
+            error,
+          }),
+        );
         continue;
       }
       if (batch.length && !options.signal?.aborted) yield upTo(deliveries[index - 1].position);
@@ -90,7 +94,7 @@ async function* toBatches({ deliveries, position }, reader, options) {
 /**
  * Turn each update without a document into a `delete` if the batch goes on to delete that.
  *
- * @param {Change<any>[]} batch
+ * @param {DeliveredChange<any>[]} batch
  */
 function withDeletions(batch) {
   const deleted = new Set();

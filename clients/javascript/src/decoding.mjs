@@ -1,18 +1,20 @@
 // Decodes a message into a change, for every payload format and subject layout.
 
 import { parseObject } from "./delivery.mjs";
+import { Change } from "./details.mjs";
 import { DamagedPayloadError, NoDocumentError } from "./errors.mjs";
 import { read } from "./large-payloads.mjs";
 import { hasKnownId, keyToToken, toId, toToken } from "./names.mjs";
 
 /** @import { JsMsg } from "@nats-io/jetstream" */
-/** @import { Change, ChangeBase, DocumentIdentity } from "./change.mjs" */
+/** @import { DeliveredChange, DocumentIdentity, Unreadable } from "./change.mjs" */
+/** @import { Content } from "./details.mjs" */
 /** @import { Id } from "./names.mjs" */
 /** @import { NatsConnection, RequestOptions } from "./session.mjs" */
 
-const DOCUMENT_OPERATIONS = new Set(["insert", "update", "replace", "delete", "read"]);
+export const DOCUMENT_OPERATIONS = new Set(["insert", "update", "replace", "delete", "read"]);
 /** @type {Record<string, "clear" | "snapshot_begin" | "snapshot_end">} */
-const COLLECTION_ACTIONS = {
+export const COLLECTION_ACTIONS = {
   drop: "clear",
   rename: "clear",
   dropDatabase: "clear",
@@ -32,21 +34,35 @@ const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/;
  * @param {NatsConnection} connection
  * @param {JsMsg} message
  * @param {RequestOptions} [options]
- * @returns {Promise<Change<Document>>}
+ * @returns {Promise<DeliveredChange<Document>>}
  */
 export async function decode(connection, message, options = {}) {
-  const { headers, subject } = message;
+  const { headers, subject, data } = message;
   const isMarker = !headers?.has("Mnc-Id") && /^[^.]+_position\.[^.]+$/.test(subject);
   if (isMarker || headers?.has("Nats-Marker-Reason")) {
-    return { operation: "", action: "none", ...commonFields(message) };
+    return newChange(message, opaque(data), { operation: "", action: "none" });
   }
   if (headers?.has("Mnc-Dead-Letter")) {
     const error = new NoDocumentError("the message is a dead letter: run `mnc dead-letters`");
-    return { operation: "", action: "unreadable", error, ...commonFields(message) };
+    return newChange(message, opaque(data), { operation: "", action: "unreadable", error });
   }
-  let payload = message.data;
   try {
-    if (headers?.has("Mnc-Payload")) payload = await read(connection, payload, options);
+    const isLarge = headers?.has("Mnc-Payload");
+    return decodeEvent(message, isLarge ? await read(connection, data, options) : data);
+  } catch (error) {
+    if (!isUnreadable(error)) throw error;
+    return toUnreadable(message, data, error);
+  }
+}
+
+/**
+ * Work like `toChange`, but return an unreadable change instead of throwing.
+ *
+ * @param {JsMsg} message
+ * @param {Uint8Array} payload
+ */
+export function decodeEvent(message, payload) {
+  try {
     return toChange(message, payload);
   } catch (error) {
     if (!isUnreadable(error)) throw error;
@@ -57,15 +73,18 @@ export async function decode(connection, message, options = {}) {
 /**
  * @param {JsMsg} message
  * @param {Uint8Array} payload
- * @returns {Change<any>}
+ * @returns {DeliveredChange<any>}
  */
 export function toChange(message, payload) {
-  const body = parseObject(payload);
-  const [operation, format] = [operationOf(message, body), formatOf(message, body)];
-  const common = commonFields(message, body);
+  const content = contentOf(message, payload);
+  const { body, format } = content;
+  const operation = operationOf(message, body);
   if (!operation) throw noDocument(message);
   if (!DOCUMENT_OPERATIONS.has(operation)) {
-    return { operation, action: COLLECTION_ACTIONS[operation] ?? "none", ...common };
+    return newChange(message, content, {
+      operation,
+      action: COLLECTION_ACTIONS[operation] ?? "none",
+    });
   }
   const isDelete = operation === "delete";
   let document;
@@ -77,10 +96,10 @@ export function toChange(message, payload) {
   if (document === undefined || (document === null && !mayLackDocument)) throw noDocument(message);
 
   const { key, id } = identityOf(message, body, document);
-  if (isDelete) return { operation, action: "delete", key, id, ...common };
+  if (isDelete) return newChange(message, content, { operation, action: "delete", key, id });
   // The document may be gone, or mnc may have omitted it.
-  if (document === null) return { operation, action: "none", key, id, ...common };
-  return { operation, action: "upsert", key, id, document, ...common };
+  if (document === null) return newChange(message, content, { operation, action: "none", key, id });
+  return newChange(message, content, { operation, action: "upsert", key, id, document });
 }
 
 /** @param {unknown} error */
@@ -93,10 +112,11 @@ export const isUnreadable = (error) =>
  * @param {JsMsg} message
  * @param {Uint8Array} payload
  * @param {DamagedPayloadError | NoDocumentError} error
- * @returns {Change<any>}
+ * @returns {DeliveredChange<any>}
  */
 function toUnreadable(message, payload, error) {
-  const body = parseObject(payload);
+  const content = contentOf(message, payload);
+  const { body } = content;
   const operation = operationOf(message, body);
   let identity = {};
   try {
@@ -104,8 +124,40 @@ function toUnreadable(message, payload, error) {
   } catch (problem) {
     if (!isUnreadable(problem)) throw problem;
   }
-  return { operation, action: "unreadable", error, ...identity, ...commonFields(message, body) };
+  return newChange(message, content, { operation, action: "unreadable", error, ...identity });
 }
+
+/**
+ * Make a change readable if its only fault is NATS_PAYLOAD=field:….
+ *
+ * @param {DeliveredChange & Unreadable} change
+ * @returns {DeliveredChange}
+ */
+export function asOutboxMessage(change) {
+  const { message, operation, key, id, error } = change;
+  const content = contentOf(message, change.payload);
+  const isField = message.headers?.has("ce-type") && content.format !== "event";
+  if (!isField || !key || !(error instanceof NoDocumentError)) return change;
+  const hasFields = Object.keys(content.body ?? {}).length > 0;
+  const meaning = hasFields ? { action: "upsert", document: content.body } : { action: "none" };
+  return newChange(message, content, { operation, key, id, ...meaning });
+}
+
+/**
+ * @param {JsMsg} message
+ * @param {Uint8Array} payload
+ * @returns {Content}
+ */
+export function contentOf(message, payload) {
+  const body = parseObject(payload);
+  return { payload, body, format: formatOf(message, body) };
+}
+
+/**
+ * @param {Uint8Array} payload
+ * @returns {Content}
+ */
+const opaque = (payload) => ({ payload, body: undefined, format: "other" });
 
 /**
  * @param {JsMsg} message
@@ -149,31 +201,29 @@ function identityOf(message, body, document) {
 }
 
 /**
- * Return the fields that don't depend on the action.
- *
  * @param {JsMsg} message
- * @param {any} [body]
+ * @param {Content} content
+ * @param {object} specific The operation, the action, and the fields that depend on the action.
+ * @returns {DeliveredChange<any>}
  */
-export function commonFields(message, body) {
-  /** @type {Omit<ChangeBase<any>, "operation">} */
-  const fields = {
-    sequence: message.seq ?? 0,
-    eventId: message.headers?.get("Nats-Msg-Id") ?? "",
-    attempt: message.info?.deliveryCount ?? 1,
-    message,
-  };
-  const format = formatOf(message, body);
-  if (format === "other") return fields;
+export function newChange(message, content, specific) {
+  const { body, format } = content;
+  const change = /** @type {any} */ (Object.assign(new Change(content), specific));
+  change.sequence = message.seq ?? 0;
+  change.eventId = message.headers?.get("Nats-Msg-Id") ?? "";
+  change.attempt = message.info?.deliveryCount ?? 1;
+  change.message = message;
+  if (format === "other") return change;
   // Debezium's envelope has documents as strings.
   const parsed = (/** @type {any} */ value) =>
     typeof value === "string" ? parseObject(Buffer.from(value)) : value;
   const previous = format === "event" ? body.fullDocumentBeforeChange : body.before;
-  if (previous) fields.previousDocument = parsed(previous);
+  if (previous) change.previousDocument = parsed(previous);
   if (body.updateDescription) {
-    fields.updatedFields = parsed(body.updateDescription.updatedFields) ?? {};
-    fields.removedFields = body.updateDescription.removedFields ?? [];
+    change.updatedFields = parsed(body.updateDescription.updatedFields) ?? {};
+    change.removedFields = body.updateDescription.removedFields ?? [];
   }
-  return fields;
+  return change;
 }
 
 /**
@@ -218,7 +268,7 @@ function textOf(id) {
 }
 
 /** @param {any} id */
-function fromExtendedJson(id) {
+export function fromExtendedJson(id) {
   if (id?.$numberInt ?? id?.$numberLong) return BigInt(id.$numberInt ?? id.$numberLong);
   if (id?.$numberDouble ?? id?.$numberDecimal) return Number(id.$numberDouble ?? id.$numberDecimal);
   if ((id?.$binary?.subType ?? id?.$type) !== "04") return typeof id === "boolean" ? undefined : id;

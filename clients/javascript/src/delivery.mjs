@@ -23,7 +23,7 @@ export const toMs = (nanoseconds) => Number(nanoseconds / BigInt(NS_PER_MS));
  * that interface would fail the type checks of applications.
  */
 export class Message {
-  /** @param {Reply} reply */
+  /** @param {Omit<Reply, "json">} reply */
   constructor({ subject, sid, data, headers, reply = "" }) {
     // $JS.ACK.[<domain>.<account>.]<stream>.<consumer>.<count>.<seq>.<consumer seq>.<time>.<pending>
     const tokens = reply.split(".").slice(2);
@@ -150,6 +150,9 @@ export class StreamState {
     this.removesSingleMessages = this.isCompacted || !this.keepsReadMessages;
     /** Whether the stream has a message on the subject that the request asked about. */
     this.hasSubject = Object.keys(state.subjects ?? {}).length > 0;
+    this.hasMarkers = !!config.allow_atomic;
+    /** Whether the stream's server is 2.11 or newer, which also introduced its version metadata. */
+    this.hasPinning = "_nats.level" in (config.metadata ?? {});
   }
 
   /** @param {number} storedMs */

@@ -1,5 +1,7 @@
 // The errors that callers handle, the errors of requests to JetStream, and warnings.
 
+import { inspect } from "node:util";
+
 /** Messages after the position may be gone: expired, purged, or lost with the stream. */
 export class ChangesLostError extends Error {
   name = "ChangesLostError";
@@ -9,6 +11,10 @@ export class ChangesLostError extends Error {
 export class HistoryIncompleteError extends ChangesLostError {
   name = "HistoryIncompleteError";
 }
+
+/** @param {string} problem */
+export const workLost = (problem) =>
+  new ChangesLostError(`${problem}: see docs/workers.md#lost-changes`);
 
 /** The NATS user lacks a permission. The message names the subject. */
 export class PermissionDeniedError extends Error {
@@ -35,7 +41,6 @@ export const TOO_MANY_CONSUMERS = 10026;
 const STREAM_NOT_FOUND = 10059;
 export const NO_TIER = 10120;
 export const TOO_MANY_REPLICAS = 10126;
-export const CONSUMER_EXISTS = 10148;
 export const INACTIVE_TOO_LONG = 10153;
 
 /** An error that the server has answered with. */
@@ -60,6 +65,9 @@ export const isNotFound = (error) => error instanceof ApiError && error.status =
  * @param {number} code
  */
 export const hasCode = (error, code) => error instanceof ApiError && error.code === code;
+
+/** @param {unknown} error */
+export const describeError = (error) => (error instanceof Error && error.stack) || inspect(error);
 
 /** @param {string} text */
 export const warn = (text) => process.emitWarning(text, "MncWarning");

@@ -158,7 +158,7 @@ export class Reader {
     if (kind === "reopen" && !deliveries) throw new UnavailableError(reason);
     if (kind === "reopen") this.api.releaseAll();
     if (!deliveries) return null;
-    this.api.endOutage();
+    this.api.outage.end();
     this.needsHistory = false;
     if (!deliveries.length) {
       if (!isDue) return null;

@@ -28,6 +28,16 @@ export function toName(collection) {
 }
 
 /**
+ * Split `crm.users` into the database and the collection. The database of `users` is empty.
+ *
+ * @param {string} name
+ */
+export function splitName(name) {
+  const dot = name.indexOf(".");
+  return dot < 0 ? ["", name] : [name.slice(0, dot), name.slice(dot + 1)];
+}
+
+/**
  * Return the last token of a document's subjects.
  *
  * The `_id` is a string, a whole number, {$oid: "65f0c0ff…"} or {$uuid: "550e8400-…"}, which plain

@@ -1,14 +1,18 @@
-// The retry policy: which errors are transient, how long to wait for a reply, and how long to pause
-// between attempts.
+// The retry policy: which errors are transient, how long to wait for a reply, how long to pause
+// between attempts, and when to replace the connection.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { ApiError, UnavailableError, warn } from "./errors.mjs";
+
+/** @import { NatsConnection } from "./session.mjs" */
 
 /**
  * The timeout of each attempt at a request, measured from the last message received. The first
  * attempts detect a failed server quickly, and later ones allow for a slow link.
  */
 const TIMEOUTS_MS = [4_000, 4_000, 8_000, 16_000, 32_000];
+/** A ping may take this much longer than a request, because its answer waits behind other data. */
+const PING_MS = 10_000;
 
 /** The errors for a missing account or stream, and for JetStream being disabled. */
 const MISSING = [10035, 10039, 10059, 10076];
@@ -45,6 +49,36 @@ export function isWorthRetrying(error, isStreamKnown) {
   return kind === "transient" || (kind === "missing" && isStreamKnown);
 }
 
+/** The connections with an unanswered ping. All their followers and workers share that. */
+const pinged = new WeakSet();
+
+/**
+ * Reconnect only if the server ignores a ping too, because the connection is the application's.
+ *
+ * @param {any} connection With members that NatsConnection doesn't declare.
+ * @param {number} timeoutMs
+ */
+async function replaceIfDead(connection, timeoutMs) {
+  if (pinged.has(connection) || connection.options?.reconnect === false) return;
+  pinged.add(connection);
+  try {
+    const { inBytes } = connection.stats();
+    // If the process was frozen, the first timer fires before the answer is read.
+    const silence = sleep(timeoutMs, null, { ref: false }).then(() =>
+      sleep(100, true, { ref: false }),
+    );
+    const isSilent = await Promise.race([silence, connection.flush().then(() => false)]);
+    if (isSilent && connection.stats().inBytes === inBytes) {
+      warn(`NATS hasn't answered a ping for ${timeoutMs / 1000} s: reconnecting`);
+      await connection.reconnect();
+    }
+  } catch {
+    // The connection is closed, or is already reconnecting.
+  } finally {
+    pinged.delete(connection);
+  }
+}
+
 /** Counts consecutive failures, which lengthen the pauses and the timeouts. */
 export class Outage {
   #failures = 0;
@@ -54,8 +88,18 @@ export class Outage {
     return TIMEOUTS_MS[Math.min(this.#silences, TIMEOUTS_MS.length - 1)];
   }
 
-  /** Record that a request has timed out. */
-  countSilence() {
+  /** Whether the outage is more than a leader election or a quick reconnect. */
+  get isPersistent() {
+    return this.#failures >= 5 || this.#silences >= 2;
+  }
+
+  /**
+   * Record that a request has timed out, and check the connection while the retries continue.
+   *
+   * @param {NatsConnection} connection
+   */
+  countSilence(connection) {
+    replaceIfDead(connection, PING_MS + this.timeoutMs);
     this.#silences++;
   }
 

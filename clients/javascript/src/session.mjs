@@ -66,7 +66,9 @@ export class Api {
   #usesUnnamedConsumers = false;
   /** @type {Set<Consumer>} */
   #consumers = new Set();
-  #outage = new Outage();
+  /** @type {{unsubscribe(): void} | undefined} The subscription that awaits late messages. */
+  #lastPull;
+  outage = new Outage();
 
   /**
    * @param {NatsConnection} connection
@@ -90,16 +92,21 @@ export class Api {
     for (;;) {
       try {
         return await attempt();
-      } catch (/** @type {any} */ error) {
-        this.releaseAll();
-        if (!isWorthRetrying(error, this.isStreamKnown)) throw error;
-        await this.#outage.pause(this.stream, error);
+      } catch (error) {
+        await this.recover(error);
       }
     }
   }
 
-  endOutage() {
-    this.#outage.end();
+  /**
+   * Pause before the next attempt, or throw `error` if waiting can't fix it.
+   *
+   * @param {any} error
+   */
+  async recover(error) {
+    this.releaseAll();
+    if (!isWorthRetrying(error, this.isStreamKnown)) throw error;
+    await this.outage.pause(this.stream, error);
   }
 
   #newInbox() {
@@ -119,29 +126,59 @@ export class Api {
    * @returns {Promise<void>}
    */
   exchange(verb, body, receive, minTimeoutMs = 0) {
-    return this.send(`${this.prefix}.${verb}`, body, receive, minTimeoutMs);
+    return this.#send([[`${this.prefix}.${verb}`, body]], receive, { minTimeoutMs });
   }
 
   /**
-   * Work like `exchange`, for any subject.
+   * Pull from a durable consumer, and return the status if the server has ended the pull early.
    *
-   * @param {string} subject
-   * @param {object | string | undefined} body A string is sent as it is.
+   * @param {string} consumer
+   * @param {{batch: number}} request
+   * @param {(reply: Reply) => void} deliver Takes each message, even one that trails the status.
+   * @returns {Promise<Reply["headers"]>}
+   */
+  async pull(consumer, request, deliver) {
+    const subject = `${this.prefix}.CONSUMER.MSG.NEXT.${this.stream}.${consumer}`;
+    let status;
+    let wanted = request.batch;
+    const receive = (/** @type {Reply} */ reply) => {
+      if (reply.reply) deliver(reply);
+      else status = reply.headers;
+      return !reply.reply || --wanted === 0;
+    };
+    await this.#send([[subject, request]], receive, { isPull: true });
+    return status;
+  }
+
+  /**
+   * Send acknowledgements, and wait until all are confirmed.
+   *
+   * @param {[subject: string, answer: string][]} answers
+   */
+  answer(answers) {
+    let unconfirmed = answers.length;
+    return this.#send(answers, () => --unconfirmed === 0);
+  }
+
+  /**
+   * Work like `exchange`, for several requests with any subjects. A string is sent as it is.
+   *
+   * @param {[subject: string, body: object | string | undefined][]} requests
    * @param {(reply: Reply) => boolean} receive
    */
-  async send(subject, body, receive, minTimeoutMs = 0) {
+  async #send(requests, receive, { minTimeoutMs = 0, isPull = false } = {}) {
     const { connection, signal } = this;
     signal?.throwIfAborted();
     const inbox = this.#newInbox();
-    const needed = new Set([subject, inbox]);
+    const needed = new Set([requests[0][0], inbox]);
     const listeners = statusListeners(connection);
     /** @type {(() => void)[]} */
     const cleanups = [];
     try {
       await new Promise((finish, fail) => {
-        const { timeoutMs } = this.#outage;
+        const { timeoutMs } = this.outage;
         const onSilence = () => {
-          this.#outage.countSilence();
+          this.outage.countSilence(connection);
           fail(new UnavailableError("JetStream doesn't answer"));
         };
         const timer = setTimeout(onSilence, Math.max(timeoutMs, minTimeoutMs));
@@ -151,7 +188,8 @@ export class Api {
           if (type === "reconnect" || type === "close") fail(new UnavailableError(type));
           if (error?.name !== "PermissionViolationError" || !needed.has(error.subject)) return;
           const verb = error.operation === "publish" ? "publish" : "subscribe";
-          const text = `the NATS user lacks the permission to ${verb} to ${error.subject}`;
+          const subject = error.subject.replace(/^(\$JS\.ACK\..+)(\.\d+){5}$/, "$1.>");
+          const text = `the NATS user lacks the permission to ${verb} to ${subject}`;
           fail(new PermissionDeniedError(`${text}: see docs/clients.md#permissions`));
         };
         listeners.add(onStatus);
@@ -175,10 +213,16 @@ export class Api {
             }
           },
         });
-        cleanups.push(() => replies.unsubscribe());
-        const request = typeof body === "function" ? body(inbox) : body;
-        const data = typeof request === "object" ? JSON.stringify(request) : request;
-        connection.publish(subject, data, { reply: inbox });
+        cleanups.push(() => {
+          if (!isPull) return replies.unsubscribe();
+          this.#lastPull?.unsubscribe();
+          this.#lastPull = replies;
+        });
+        for (const [subject, body] of requests) {
+          const request = typeof body === "function" ? body(inbox) : body;
+          const data = typeof request === "object" ? JSON.stringify(request) : request;
+          connection.publish(subject, data, { reply: inbox });
+        }
       });
     } finally {
       for (const cleanup of cleanups) cleanup();
@@ -298,6 +342,7 @@ export class Api {
   }
 
   releaseAll() {
+    this.#lastPull?.unsubscribe();
     for (const consumer of this.#consumers) this.release(consumer);
   }
 
@@ -451,7 +496,7 @@ const listenersByConnection = new WeakMap();
  *
  * @param {NatsConnection} connection
  */
-function statusListeners(connection) {
+export function statusListeners(connection) {
   const known = listenersByConnection.get(connection);
   if (known) return known;
   /** @type {Set<(status: object) => void>} */

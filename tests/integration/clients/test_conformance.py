@@ -1005,7 +1005,7 @@ def test_a_copy_of_the_javascript_folder_has_the_public_exports(tmp_path):
     exports = [
         *("ChangesLostError", "DamagedPayloadError", "HistoryIncompleteError", "NoDocumentError"),
         *("PermissionDeniedError", "decode", "follow", "followChanges", "read", "work"),
-        *("toId", "toKey", "toToken"),
+        *("toId", "toKey", "toToken", "WorkerState", "makeChange"),
     ]
     program = f"""
         import assert from "node:assert/strict";

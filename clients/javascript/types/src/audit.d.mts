@@ -1,3 +1,11 @@
+/**
+ * Return the link of an event or a marker, or NO_LINK.
+ *
+ * @param {JsMsg} message
+ * @param {string} stream
+ * @returns {Link}
+ */
+export function linkOf(message: JsMsg, stream: string): Link;
 /** Decides whether a follower has missed a message. docs/loss-detection.md explains the rules. */
 export class Audit {
     /**
@@ -62,8 +70,8 @@ export type Verdict = {
      */
     deliveries?: Delivery[] | undefined;
 };
-import type { Position } from "./position.mjs";
-import type { StreamState } from "./delivery.mjs";
 import type { JsMsg } from "@nats-io/jetstream";
 import type { Link } from "./delivery.mjs";
+import type { Position } from "./position.mjs";
+import type { StreamState } from "./delivery.mjs";
 import type { Delivery } from "./delivery.mjs";

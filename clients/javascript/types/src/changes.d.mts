@@ -13,16 +13,16 @@
  * @param {string} stream
  * @param {string} collection
  * @param {StartOptions & PartitionOptions & RequestOptions & {yieldUnreadable?: boolean}} [options]
- * @returns {AsyncGenerator<{changes: Change<Document>[], position: string}, void>}
+ * @returns {AsyncGenerator<{changes: DeliveredChange<Document>[], position: string}, void>}
  */
 export function followChanges<Document = Record<string, unknown>>(connection: NatsConnection, stream: string, collection: string, options?: StartOptions & PartitionOptions & RequestOptions & {
     yieldUnreadable?: boolean;
 }): AsyncGenerator<{
-    changes: Change<Document>[];
+    changes: DeliveredChange<Document>[];
     position: string;
 }, void>;
 import type { NatsConnection } from "./session.mjs";
 import type { StartOptions } from "./follower.mjs";
 import type { PartitionOptions } from "./follower.mjs";
 import type { RequestOptions } from "./session.mjs";
-import type { Change } from "./change.mjs";
+import type { DeliveredChange } from "./change.mjs";

@@ -9,29 +9,60 @@
  * @param {NatsConnection} connection
  * @param {JsMsg} message
  * @param {RequestOptions} [options]
- * @returns {Promise<Change<Document>>}
+ * @returns {Promise<DeliveredChange<Document>>}
  */
-export function decode<Document = Record<string, unknown>>(connection: NatsConnection, message: JsMsg, options?: RequestOptions): Promise<Change<Document>>;
+export function decode<Document = Record<string, unknown>>(connection: NatsConnection, message: JsMsg, options?: RequestOptions): Promise<DeliveredChange<Document>>;
+/**
+ * Work like `toChange`, but return an unreadable change instead of throwing.
+ *
+ * @param {JsMsg} message
+ * @param {Uint8Array} payload
+ */
+export function decodeEvent(message: JsMsg, payload: Uint8Array): DeliveredChange<any>;
 /**
  * @param {JsMsg} message
  * @param {Uint8Array} payload
- * @returns {Change<any>}
+ * @returns {DeliveredChange<any>}
  */
-export function toChange(message: JsMsg, payload: Uint8Array): Change<any>;
+export function toChange(message: JsMsg, payload: Uint8Array): DeliveredChange<any>;
 /**
- * Return the fields that don't depend on the action.
+ * Make a change readable if its only fault is NATS_PAYLOAD=field:….
  *
- * @param {JsMsg} message
- * @param {any} [body]
+ * @param {DeliveredChange & Unreadable} change
+ * @returns {DeliveredChange}
  */
-export function commonFields(message: JsMsg, body?: any): Omit<ChangeBase<any>, "operation">;
+export function asOutboxMessage(change: DeliveredChange & Unreadable): DeliveredChange;
+/**
+ * @param {JsMsg} message
+ * @param {Uint8Array} payload
+ * @returns {Content}
+ */
+export function contentOf(message: JsMsg, payload: Uint8Array): Content;
+/**
+ * @param {JsMsg} message
+ * @param {Content} content
+ * @param {object} specific The operation, the action, and the fields that depend on the action.
+ * @returns {DeliveredChange<any>}
+ */
+export function newChange(message: JsMsg, content: Content, specific: object): DeliveredChange<any>;
+/** @param {any} id */
+export function fromExtendedJson(id: any): any;
 /** @param {JsMsg} message */
 export function noDocument(message: JsMsg): NoDocumentError;
+/** @import { JsMsg } from "@nats-io/jetstream" */
+/** @import { DeliveredChange, DocumentIdentity, Unreadable } from "./change.mjs" */
+/** @import { Content } from "./details.mjs" */
+/** @import { Id } from "./names.mjs" */
+/** @import { NatsConnection, RequestOptions } from "./session.mjs" */
+export const DOCUMENT_OPERATIONS: Set<string>;
+/** @type {Record<string, "clear" | "snapshot_begin" | "snapshot_end">} */
+export const COLLECTION_ACTIONS: Record<string, "clear" | "snapshot_begin" | "snapshot_end">;
 export function isUnreadable(error: unknown): error is DamagedPayloadError | NoDocumentError;
 import type { NatsConnection } from "./session.mjs";
 import type { JsMsg } from "@nats-io/jetstream";
 import type { RequestOptions } from "./session.mjs";
-import type { Change } from "./change.mjs";
-import type { ChangeBase } from "./change.mjs";
+import type { DeliveredChange } from "./change.mjs";
+import type { Unreadable } from "./change.mjs";
+import type { Content } from "./details.mjs";
 import { NoDocumentError } from "./errors.mjs";
 import { DamagedPayloadError } from "./errors.mjs";

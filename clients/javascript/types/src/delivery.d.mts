@@ -25,8 +25,8 @@ export function toMs(nanoseconds: bigint): number;
  * that interface would fail the type checks of applications.
  */
 export class Message {
-    /** @param {Reply} reply */
-    constructor({ subject, sid, data, headers, reply }: Reply);
+    /** @param {Omit<Reply, "json">} reply */
+    constructor({ subject, sid, data, headers, reply }: Omit<Reply, "json">);
     subject: string;
     sid: number;
     data: Uint8Array<ArrayBufferLike>;
@@ -80,6 +80,9 @@ export class StreamState {
     removesSingleMessages: boolean;
     /** Whether the stream has a message on the subject that the request asked about. */
     hasSubject: boolean;
+    hasMarkers: boolean;
+    /** Whether the stream's server is 2.11 or newer, which also introduced its version metadata. */
+    hasPinning: boolean;
     /** @param {number} storedMs */
     isExpired(storedMs: number): boolean;
 }

@@ -4,6 +4,7 @@ export class ChangesLostError extends Error {
 /** The consumer asked for the complete history, and the stream may lack its beginning. */
 export class HistoryIncompleteError extends ChangesLostError {
 }
+export function workLost(problem: string): ChangesLostError;
 /** The NATS user lacks a permission. The message names the subject. */
 export class PermissionDeniedError extends Error {
 }
@@ -22,7 +23,6 @@ export const NO_CONSUMER: 10014;
 export const TOO_MANY_CONSUMERS: 10026;
 export const NO_TIER: 10120;
 export const TOO_MANY_REPLICAS: 10126;
-export const CONSUMER_EXISTS: 10148;
 export const INACTIVE_TOO_LONG: 10153;
 /** An error that the server has answered with. */
 export class ApiError extends Error {
@@ -40,4 +40,5 @@ export class ApiError extends Error {
 }
 export function isNotFound(error: unknown): boolean;
 export function hasCode(error: unknown, code: number): boolean;
+export function describeError(error: unknown): string;
 export function warn(text: string): void;

@@ -7,6 +7,12 @@ export function escape(text: string): string;
  */
 export function toName(collection: string): string;
 /**
+ * Split `crm.users` into the database and the collection. The database of `users` is empty.
+ *
+ * @param {string} name
+ */
+export function splitName(name: string): string[];
+/**
  * Return the last token of a document's subjects.
  *
  * The `_id` is a string, a whole number, {$oid: "65f0c0ff…"} or {$uuid: "550e8400-…"}, which plain

@@ -15,8 +15,14 @@ export function isWorthRetrying(error: unknown, isStreamKnown: boolean): boolean
 /** Counts consecutive failures, which lengthen the pauses and the timeouts. */
 export class Outage {
     get timeoutMs(): number;
-    /** Record that a request has timed out. */
-    countSilence(): void;
+    /** Whether the outage is more than a leader election or a quick reconnect. */
+    get isPersistent(): boolean;
+    /**
+     * Record that a request has timed out, and check the connection while the retries continue.
+     *
+     * @param {NatsConnection} connection
+     */
+    countSilence(connection: NatsConnection): void;
     /**
      * Wait before the next attempt, and warn if the outage lasts.
      *
@@ -27,3 +33,4 @@ export class Outage {
     end(): void;
     #private;
 }
+import type { NatsConnection } from "./session.mjs";

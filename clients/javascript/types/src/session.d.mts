@@ -7,6 +7,13 @@
  * @param {() => Promise<T>} fallback
  */
 export function orIfDenied<T>(preferred: () => Promise<T>, fallback: () => Promise<T>): Promise<T>;
+/**
+ * Return the functions that receive a connection's status events. They share one iterator, because
+ * an iterator of `status()` only ends with its connection.
+ *
+ * @param {NatsConnection} connection
+ */
+export function statusListeners(connection: NatsConnection): Set<(status: object) => void>;
 /** @import { ConsumerInfo, StreamInfo } from "@nats-io/jetstream" */
 /** @import { Message, Reply } from "./delivery.mjs" */
 /** How long the server holds a pull open, unless the stream's `max_age` requires less. */
@@ -40,6 +47,7 @@ export class Api {
     constructor(connection: NatsConnection, stream: string, { signal, apiPrefix }: RequestOptions);
     /** Whether a missing stream is worth waiting for, because it has existed. */
     isStreamKnown: boolean;
+    outage: Outage;
     connection: NatsConnection;
     stream: string;
     signal: AbortSignal | undefined;
@@ -51,7 +59,12 @@ export class Api {
      * @param {() => Promise<T>} attempt
      */
     retry<T>(attempt: () => Promise<T>): Promise<T>;
-    endOutage(): void;
+    /**
+     * Pause before the next attempt, or throw `error` if waiting can't fix it.
+     *
+     * @param {any} error
+     */
+    recover(error: any): Promise<void>;
     /**
      * Send a request, and pass each reply to `receive` until that returns true. Fails on a denial, a
      * reconnect, an abort, or the server's silence.
@@ -64,13 +77,22 @@ export class Api {
      */
     exchange(verb: string, body: object | undefined, receive: (reply: Reply) => boolean, minTimeoutMs?: number): Promise<void>;
     /**
-     * Work like `exchange`, for any subject.
+     * Pull from a durable consumer, and return the status if the server has ended the pull early.
      *
-     * @param {string} subject
-     * @param {object | string | undefined} body A string is sent as it is.
-     * @param {(reply: Reply) => boolean} receive
+     * @param {string} consumer
+     * @param {{batch: number}} request
+     * @param {(reply: Reply) => void} deliver Takes each message, even one that trails the status.
+     * @returns {Promise<Reply["headers"]>}
      */
-    send(subject: string, body: object | string | undefined, receive: (reply: Reply) => boolean, minTimeoutMs?: number): Promise<void>;
+    pull(consumer: string, request: {
+        batch: number;
+    }, deliver: (reply: Reply) => void): Promise<Reply["headers"]>;
+    /**
+     * Send acknowledgements, and wait until all are confirmed.
+     *
+     * @param {[subject: string, answer: string][]} answers
+     */
+    answer(answers: [subject: string, answer: string][]): Promise<void>;
     /**
      * Return the answer to a request. Throws ApiError if that is an error.
      *
@@ -162,6 +184,7 @@ export type RequestOptions = {
      */
     apiPrefix?: string | undefined;
 };
+import { Outage } from "./outage.mjs";
 import type { Reply } from "./delivery.mjs";
 import { StreamState } from "./delivery.mjs";
 import type { Message } from "./delivery.mjs";

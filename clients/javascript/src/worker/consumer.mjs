@@ -1,0 +1,144 @@
+// Reads and changes one of a worker's durable consumers.
+
+import { isDeepStrictEqual } from "node:util";
+import { NS_PER_MS } from "../delivery.mjs";
+import { NO_CONSUMER, PermissionDeniedError, UnavailableError, hasCode } from "../errors.mjs";
+
+/** @import { ConsumerInfo } from "@nats-io/jetstream" */
+/** @import { Api } from "../session.mjs" */
+
+const WINDOW_TOO_LARGE = 10121;
+const CONSUMER_EXISTS = 10148;
+const NOTHING_TO_UPDATE = 10149;
+
+export const PRIORITY_GROUP = "mnc";
+export const PINNING = {
+  priority_policy: "pinned_client",
+  priority_groups: [PRIORITY_GROUP],
+  priority_timeout: 3000 * NS_PER_MS,
+};
+
+/** @typedef {Record<string, any>} Config */
+
+/** What a worker needs from the answer to CONSUMER.INFO. */
+export class ConsumerState {
+  /** @param {ConsumerInfo} info */
+  constructor(info) {
+    /** @type {Config} */
+    this.config = info.config;
+    this.metadata = info.config.metadata ?? {};
+    this.isPinned = isDeepStrictEqual(this.config.priority_groups, [PRIORITY_GROUP]);
+    this.consumerSeq = info.delivered.consumer_seq;
+    this.deliveredSeq = info.delivered.stream_seq;
+    /** No message up to this one is unacknowledged. */
+    this.acknowledgedSeq = (info.num_ack_pending ? info.ack_floor : info.delivered).stream_seq;
+    this.unacknowledged = info.num_ack_pending;
+    this.undelivered = info.num_pending;
+    this.waitingPulls = info.num_waiting;
+  }
+}
+
+/** The consumer of one partition. */
+export class Consumer {
+  #lastUpdate = Promise.resolve();
+  #takesNotes = true;
+
+  /** @param {string} name */
+  constructor(name) {
+    this.name = name;
+  }
+
+  /** @param {Api} api */
+  async read(api) {
+    return new ConsumerState(await api.request(`CONSUMER.INFO.${api.stream}.${this.name}`));
+  }
+
+  /** @param {Api} api */
+  async find(api) {
+    try {
+      return await this.read(api);
+    } catch (error) {
+      if (hasCode(error, NO_CONSUMER)) return null;
+      throw error;
+    }
+  }
+
+  /**
+   * @param {Api} api
+   * @param {Config} config
+   */
+  create(api, config) {
+    return this.#write(api, { ...config, durable_name: this.name }, "create");
+  }
+
+  /**
+   * Store the configuration that `edit` returns, after this replica's earlier updates.
+   *
+   * @param {Api} api
+   * @param {(state: ConsumerState) => Config} edit
+   */
+  update(api, edit) {
+    const apply = async () => {
+      const state = await this.read(api);
+      const config = edit(state);
+      if (!isDeepStrictEqual(config, state.config)) await this.#write(api, config, "update");
+    };
+    return (this.#lastUpdate = this.#lastUpdate.then(apply, apply));
+  }
+
+  /**
+   * Leave a note for later replicas in the metadata. Returns false without the permission.
+   *
+   * @param {Api} api
+   * @param {string} name
+   * @param {string} text
+   */
+  async note(api, name, text) {
+    if (!this.#takesNotes) return false;
+    try {
+      await this.update(api, (it) => ({
+        ...it.config,
+        metadata: { ...it.metadata, [name]: text },
+      }));
+    } catch (error) {
+      if (!(error instanceof PermissionDeniedError)) throw error;
+      this.#takesNotes = false; // with partitions, users may revoke it after the first start
+    }
+    return this.#takesNotes;
+  }
+
+  /**
+   * @param {Api} api
+   * @param {Config} config
+   * @param {"create" | "update"} action
+   */
+  async #write(api, config, action) {
+    const filter = config.filter_subject ? `.${config.filter_subject}` : "";
+    const verb = `CONSUMER.CREATE.${api.stream}.${this.name}${filter}`;
+    try {
+      return new ConsumerState(
+        await api.request(verb, { stream_name: api.stream, config, action }),
+      );
+    } catch (/** @type {any} */ error) {
+      if (hasCode(error, CONSUMER_EXISTS) || hasCode(error, NOTHING_TO_UPDATE)) {
+        throw new UnavailableError("the consumer has just been created or deleted");
+      }
+      if (!hasCode(error, WINDOW_TOO_LARGE)) throw error;
+      throw new RangeError(`${error.message}: set \`window\` to that limit`);
+    }
+  }
+}
+
+/**
+ * Return the next step towards this window. Only a pinned consumer may have more than one.
+ *
+ * @param {number} window
+ * @param {ConsumerState} state
+ * @returns {Config}
+ */
+export function resized(window, { config, isPinned, unacknowledged }) {
+  const needsPin = Math.max(window, config.max_ack_pending, unacknowledged) > 1;
+  if (needsPin === isPinned) return { ...config, max_ack_pending: window };
+  if (needsPin) return { ...config, ...PINNING };
+  return Object.fromEntries(Object.entries(config).filter(([name]) => !(name in PINNING)));
+}

@@ -1,0 +1,381 @@
+// Sets up the durable consumers that a worker's replicas share, and keeps them suitable.
+//
+// The first consumer has the worker's name, and its configuration fixes the start and the partitions
+// for all replicas.
+
+import { setTimeout as sleep } from "node:timers/promises";
+import { isDeepStrictEqual } from "node:util";
+import { NS_PER_MS } from "../delivery.mjs";
+import { isNotFound, warn, workLost } from "../errors.mjs";
+import { QUIET_MS } from "../follower.mjs";
+import { toName } from "../names.mjs";
+import { Partitions, findPublication, warnOfUnpublished } from "../publication.mjs";
+import { Api, PULL_WAIT_MS } from "../session.mjs";
+import { Consumer, PINNING, resized } from "./consumer.mjs";
+
+/** @import { StreamState } from "../delivery.mjs" */
+/** @import { Publication } from "../publication.mjs" */
+/** @import { NatsConnection } from "../session.mjs" */
+/** @import { ConsumerState } from "./consumer.mjs" */
+/** @import { Options } from "./options.mjs" */
+
+/** Outlasts the pulls that were sent before a consumer got its pin, which ignore the pin. */
+const RESIZE_STEP_MS = 2000;
+
+/** A worker's consumers, and what was last read about its stream and its collections. */
+export class Group {
+  /** Known after `findStream`, and always read before `publications`. */
+  streamState = /** @type {StreamState} */ ({});
+  /** An unpartitioned worker has one partition, whose pattern lists its filters with spaces. */
+  partitions = new Partitions("", 1);
+  /** The stream's end when the worker was created. What was removed before is not a loss. */
+  floorSeq = 0;
+  /** @type {Map<string, Publication>} Of the named collections, as far as they have markers. */
+  publications = new Map();
+  /** @type {Map<string, Promise<Publication | null>>} */
+  #lookedUp = new Map();
+  #hasWarnedOfPartitions = false;
+  /** 0 for a start from now, until the stream has answered. */
+  #startSeq;
+  #options;
+  #stopping;
+
+  /**
+   * @param {NatsConnection} connection
+   * @param {string} stream
+   * @param {Options} options
+   * @param {AbortSignal} stopping Ends the group's requests and pauses.
+   */
+  constructor(connection, stream, options, stopping) {
+    this.connection = connection;
+    this.stream = stream;
+    this.name = options.name;
+    this.ackWaitMs = options.ackWaitMs;
+    this.consumers = [new Consumer(this.name)];
+    this.#startSeq = options.fromNow ? 0 : options.startSequence || 1;
+    this.#options = options;
+    this.#stopping = stopping;
+  }
+
+  /**
+   * Each task needs an Api of its own, because a failure releases all of an Api's consumers.
+   *
+   * @param {AbortSignal} [signal]
+   */
+  newApi(signal, { isStreamKnown = true } = {}) {
+    const api = new Api(this.connection, this.stream, {
+      signal,
+      apiPrefix: this.#options.apiPrefix,
+    });
+    api.isStreamKnown = isStreamKnown;
+    return api;
+  }
+
+  /**
+   * Run an action, and repeat it for as long as NATS is unavailable.
+   *
+   * @template T
+   * @param {(api: Api) => Promise<T>} action
+   */
+  retry(action, signal = this.#stopping) {
+    const api = this.newApi(signal);
+    return api.retry(() => action(api));
+  }
+
+  /** How often to look at the stream and the consumers while nothing happens. */
+  get intervalMs() {
+    return Math.min(QUIET_MS, this.streamState.maxAgeMs / 5);
+  }
+
+  /** @param {string} collection */
+  async publicationOf(collection) {
+    if (this.#options.selection.isSingle || !this.streamState.keepsReadMessages) {
+      return this.publications.get(collection);
+    }
+    if (!this.#lookedUp.has(collection)) {
+      const found = this.retry((api) => findPublication(api, toName(collection)));
+      this.#lookedUp.set(collection, found);
+    }
+    return this.#lookedUp.get(collection);
+  }
+
+  // --- joining -----------------------------------------------------------------------------------
+
+  /** Throw if the stream is missing, unless the worker is to wait for it. */
+  async findStream() {
+    const api = this.newApi(this.#stopping, { isStreamKnown: false });
+    try {
+      await api.retry(() => this.#describe(api));
+    } catch (/** @type {any} */ error) {
+      if (!isNotFound(error)) throw error;
+      if (!this.#options.waitForStream) {
+        error.message += `: start mnc to create ${this.stream}, or set \`waitForStream\``;
+        Error.captureStackTrace(error); // the stack has a copy of the message
+        throw error;
+      }
+      this.#startSeq ||= 1; // all that a later stream has is new
+      await this.retry((api) => this.#describe(api));
+    }
+  }
+
+  /** Wait for the collection, create the consumers that don't exist, and return them all. */
+  async join() {
+    const { selection } = this.#options;
+    let states = await this.retry((api) => this.#tryJoin(api));
+    if (!states) warnOfUnpublished(this.stream, selection.text);
+    while (!states) {
+      await sleep(1000, null, { signal: this.#stopping }); // nothing announces the collection
+      await this.retry((api) => this.#describe(api));
+      states = await this.retry((api) => this.#tryJoin(api));
+    }
+    if (states[0].config.inactive_threshold) {
+      warn(
+        `NATS deletes the progress of the worker ${this.name} while no replica runs: remove ` +
+          "inactive_threshold from its consumers and from the stream's consumer_limits",
+      );
+    }
+    if (!selection.isSingle && this.streamState.hasMarkers) {
+      for (const name of selection.names) {
+        if (!this.publications.has(name)) warnOfUnpublished(this.stream, name);
+      }
+    }
+    return states;
+  }
+
+  /** @param {Api} api */
+  async #describe(api) {
+    const state = await api.streamState();
+    api.isStreamKnown = true;
+    this.#startSeq ||= state.lastSeq + 1;
+    const publications = new Map();
+    // In a work queue, reading a marker would remove it.
+    for (const name of state.keepsReadMessages ? this.#options.selection.names : []) {
+      const found = await findPublication(api, toName(name));
+      if (found) publications.set(name, found);
+    }
+    this.streamState = state;
+    this.publications = publications;
+    this.#lookedUp.clear();
+  }
+
+  /** @param {Api} api */
+  async #tryJoin(api) {
+    if (this.#options.maxAckPending > 1 && !this.streamState.hasPinning) {
+      throw new Error(
+        "`concurrency`, `batchSize` and `window` need nats-server 2.11 or newer: upgrade the " +
+          "server, or remove these options",
+      );
+    }
+    const first = (await this.consumers[0].find(api)) ?? (await this.#createFirst(api));
+    if (!first) return null;
+    const {
+      "mnc.filter": pattern = "",
+      "mnc.count": count = 1,
+      "mnc.floor": floor,
+    } = first.metadata;
+    this.partitions = new Partitions(pattern, Number(count));
+    this.floorSeq = Number(floor ?? (first.consumerSeq ? 0 : this.streamState.lastSeq));
+    this.#startSeq = first.config.opt_start_seq ?? 1;
+    this.ackWaitMs = (first.config.ack_wait ?? 0) / NS_PER_MS;
+    const states = [];
+    for (let number = 0; number < this.partitions.count; number++) {
+      states.push(await this.#joinPartition(api, number, first));
+    }
+    await this.#checkSubjects(api);
+    return states;
+  }
+
+  /**
+   * Return null if the collection's subjects are still unknown.
+   *
+   * @param {Api} api
+   */
+  async #createFirst(api) {
+    const second = await new Consumer(`${this.name}-1`).find(api);
+    if (second?.metadata["mnc.worker"] === this.name) {
+      const first = await this.consumers[0].find(api);
+      if (first) return first; // another replica was faster
+      throw new Error(
+        `the consumer ${this.name} was deleted, but not ${this.name}-1 and those of the other ` +
+          "partitions, so only a part of the changes would be handled again: delete all of the " +
+          "worker's consumers",
+      );
+    }
+    this.floorSeq = this.streamState.lastSeq;
+    if (this.#startSeq > this.floorSeq + 1) {
+      throw new RangeError(`the start is beyond the stream's last sequence ${this.floorSeq}`);
+    }
+    const partitions = await this.#choosePartitions(api);
+    if (!partitions) return null;
+    this.partitions = partitions;
+    return this.consumers[0].create(api, this.#config(0));
+  }
+
+  /**
+   * @param {Api} api
+   * @param {number} number
+   * @param {ConsumerState} first
+   */
+  async #joinPartition(api, number, first) {
+    const consumer = (this.consumers[number] ??= new Consumer(`${this.name}-${number}`));
+    const found = await consumer.find(api);
+    const state = found ?? (await consumer.create(api, this.#config(number)));
+    if (!found && first.consumerSeq) {
+      warn(`the consumer ${consumer.name} was deleted: its partition starts over`);
+    }
+    const isOrdered = state.isPinned || state.config.max_ack_pending === 1;
+    const isOurs = Object.entries(this.#identity()).every(
+      ([key, it]) => state.metadata[key] === it,
+    );
+    if (!isOurs || !isOrdered || state.config.max_deliver > 0) {
+      throw new Error(
+        `the consumer ${consumer.name} exists for another collection or with other settings: ` +
+          "give the worker another name, or delete that consumer",
+      );
+    }
+    return state;
+  }
+
+  /** @param {Api} api */
+  async #choosePartitions(api) {
+    const { selection } = this.#options;
+    const defaults = selection.names.map((it) => `${this.stream}.${toName(it)}.>`);
+    if (!this.streamState.keepsReadMessages) {
+      if (!selection.hasGlobs) return new Partitions(defaults.join(" "), 1);
+      throw new Error("in a work queue, a glob would take others' changes: list the names");
+    }
+    if (!selection.isSingle) {
+      const isKnown = !selection.hasGlobs && this.publications.size === defaults.length;
+      const subjects = new Set(Array.from(this.publications.values(), (it) => it.subject));
+      return new Partitions(isKnown ? [...subjects].sort().join(" ") : `${this.stream}.>`, 1);
+    }
+    const known = this.publications.get(selection.text);
+    if (!known) {
+      return (await sample(api, defaults[0], 1)).length ? new Partitions(defaults[0], 1) : null;
+    }
+    const { subject, partitions } = known;
+    if (partitions) {
+      const events = await sample(api, subject, this.#startSeq);
+      if (events.every((event) => partitions.fit(event))) return partitions;
+    }
+    return new Partitions(subject, 1);
+  }
+
+  #identity() {
+    return {
+      "mnc.worker": this.name,
+      "mnc.collection": this.#options.selection.text,
+      "mnc.filter": this.partitions.pattern,
+      "mnc.count": String(this.partitions.count),
+    };
+  }
+
+  /** @param {number} number */
+  #config(number) {
+    const [own, window] = [this.partitions, this.#options.maxAckPending];
+    const filters = own.count > 1 ? [own.filter(number), own.drops] : own.pattern.split(" ");
+    return {
+      ack_policy: "explicit",
+      ack_wait: Math.round(this.ackWaitMs * NS_PER_MS),
+      max_ack_pending: window,
+      metadata: { ...this.#identity(), "mnc.floor": String(this.floorSeq) },
+      ...(window > 1 ? PINNING : {}),
+      ...(this.#startSeq === 1 ? {} : startingAt(this.#startSeq)),
+      ...(filters.length > 1 ? { filter_subjects: filters } : { filter_subject: filters[0] }),
+    };
+  }
+
+  // --- watching ----------------------------------------------------------------------------------
+
+  /** Apply this replica's window. Throws ChangesLostError once the subjects have changed. */
+  async watch() {
+    const resize = () => this.retry((api) => this.#resize(api));
+    for (;;) {
+      if (await resize()) await resize(); // the pin and the size
+      await sleep(this.intervalMs, null, { signal: this.#stopping });
+      await this.retry((api) => this.#describe(api));
+      await this.retry((api) => this.#checkSubjects(api));
+    }
+  }
+
+  /**
+   * Take one step towards the window. Returns false if there was none to take.
+   *
+   * @param {Api} api
+   */
+  async #resize(api) {
+    const step = (/** @type {ConsumerState} */ it) => resized(this.#options.maxAckPending, it);
+    const states = [];
+    for (const consumer of this.consumers) states.push(await consumer.read(api));
+    if (states.every((it) => isDeepStrictEqual(step(it), it.config))) return false;
+    // Another replica may just have taken the last step.
+    await sleep(RESIZE_STEP_MS, null, { signal: this.#stopping });
+    for (const [number, { isPinned }] of states.entries()) {
+      const consumer = this.consumers[number];
+      await consumer.update(api, (it) => (it.isPinned === isPinned ? step(it) : it.config));
+    }
+    return true;
+  }
+
+  /** @param {Api} api */
+  async #checkSubjects(api) {
+    const own = this.partitions;
+    for (const { subject, partitions, link } of this.publications.values()) {
+      let isSame;
+      if (own.count === 1) {
+        isSame = own.pattern === `${this.stream}.>` || own.pattern.split(" ").includes(subject);
+        if (partitions && partitions.count > 1) this.#warnOfUnusedPartitions();
+      } else if (partitions) {
+        isSame = isDeepStrictEqual(partitions, own);
+      } else {
+        // The partitions were removed, or mnc was rolled back and doesn't name them.
+        const events = await sample(api, subject, Math.max(link.previous, this.#startSeq));
+        isSame = events.every((event) => own.fit(event));
+      }
+      if (!isSame) throw this.subjectsChanged();
+    }
+  }
+
+  #warnOfUnusedPartitions() {
+    if (this.#options.changesAtOnce > 1 || this.#hasWarnedOfPartitions) return;
+    this.#hasWarnedOfPartitions = true;
+    warn(
+      `the worker ${this.name} handles one change at a time, because it started before the ` +
+        "present partitions or has several collections: set `concurrency`",
+    );
+  }
+
+  subjectsChanged() {
+    return workLost(`NATS_SUBJECT has changed, so the worker ${this.name} misses changes`);
+  }
+}
+
+/** @param {number} seq */
+const startingAt = (seq) => ({ deliver_policy: "by_start_sequence", opt_start_seq: seq });
+
+/**
+ * Return the headers of the first events from `seq` on.
+ *
+ * @param {Api} api
+ * @param {string} subject
+ * @param {number} seq
+ */
+async function sample(api, subject, seq) {
+  const start = { ...startingAt(seq), headers_only: true };
+  const consumer = await api.createConsumer(subject, (await api.streamState()).leader, start);
+  const events = consumer.pending ? await consumer.pull(PULL_WAIT_MS) : [];
+  api.release(consumer);
+  return events;
+}
+
+/**
+ * Return the headers of the first event after `seq`, or null.
+ *
+ * @param {Api} api
+ * @param {string} subject
+ * @param {number} seq
+ */
+export async function firstAfter(api, subject, seq) {
+  const { leader } = await api.streamState();
+  return api.find(subject, leader, { ...startingAt(seq + 1), headers_only: true });
+}

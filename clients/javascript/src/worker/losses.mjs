@@ -1,0 +1,158 @@
+// Checks doubts against the stream, and reports the changes that a worker has missed.
+
+import { isDeepStrictEqual } from "node:util";
+import { linkOf } from "../audit.mjs";
+import { NO_LINK, toMs } from "../delivery.mjs";
+import { warn, workLost } from "../errors.mjs";
+import { toName } from "../names.mjs";
+import { findPublication } from "../publication.mjs";
+import { firstAfter } from "./group.mjs";
+import { Alarm, now } from "./waiting.mjs";
+
+/** @import { Link } from "../delivery.mjs" */
+/** @import { Api } from "../session.mjs" */
+/** @import { Doubt, Progress } from "./progress.mjs" */
+/** @import { Replica } from "./replica.mjs" */
+
+/** A worker that retention has overtaken finds a new gap with every change. */
+const LOG_EVERY_MS = 10_000;
+
+/** Resolves the doubts of all partitions. Each starts no handler while it has a doubt. */
+export class LossWatch {
+  /** Set it when there is a new doubt, and at a shutdown. */
+  alarm = new Alarm();
+  /** @type {Map<string, number>} Each collection's last missed event: doubts can share a loss. */
+  #reported = new Map();
+  #tailReportedAtMs = 0;
+  #loggedAtMs = -Infinity;
+  #replica;
+
+  /** @param {Replica} replica */
+  constructor(replica) {
+    this.#replica = replica;
+  }
+
+  /**
+   * Throws what `onLost` throws. The doubt then remains, for the next start.
+   *
+   * @param {Progress[]} partitions
+   */
+  async run(partitions) {
+    const { group, stopping } = this.#replica;
+    let lookedAtMs = now();
+    while (!stopping.aborted) {
+      const doubt = partitions.find((it) => it.doubts.length)?.doubts[0];
+      if (doubt) {
+        await this.#resolve(doubt);
+        for (const each of partitions) {
+          each.doubts = each.doubts.filter((it) => !isDeepStrictEqual(it, doubt));
+        }
+        this.#replica.resume();
+      } else if (now() >= lookedAtMs + group.intervalMs) {
+        lookedAtMs = now();
+        await this.#checkSlowest(partitions);
+      } else {
+        await this.alarm.nap(group.intervalMs);
+      }
+    }
+  }
+
+  /**
+   * Look for a limit that removes events as fast as they arrive: no backlog shrinks then.
+   *
+   * @param {Progress[]} partitions
+   */
+  async #checkSlowest(partitions) {
+    const [slowest] = partitions.filter((it) => it.backlog).sort((a, b) => a.seq - b.seq);
+    if (!slowest) return;
+    const [{ group }, { seq }] = [this.#replica, slowest];
+    const consumer = group.consumers[partitions.indexOf(slowest)];
+    const { undelivered, deliveredSeq } = await group.retry((api) => consumer.read(api));
+    if (undelivered) await this.#resolve({ kind: "gap", seq: Math.max(seq, deliveredSeq) });
+  }
+
+  /** @param {Doubt} doubt */
+  async #resolve(doubt) {
+    const { group, options, state } = this.#replica;
+    if (group.streamState.removesSingleMessages) return; // then gaps are normal
+    const problem = await group.retry(async (api) => {
+      if (doubt.kind === "link") return this.#describeGap(doubt.link, doubt.seq);
+      return doubt.kind === "tail" ? this.#checkTail(api, doubt) : this.#checkGap(api, doubt);
+    });
+    if (!problem) return;
+    const loss = workLost(`the worker ${group.name} may have missed changes: ${problem}`);
+    state.losses++;
+    if (now() >= this.#loggedAtMs + LOG_EVERY_MS) {
+      this.#loggedAtMs = now();
+      warn(String(loss));
+    }
+    await options.onLost?.(loss);
+  }
+
+  /**
+   * @param {Link} link
+   * @param {number} seq
+   */
+  #describeGap({ events, previous }, seq) {
+    if (previous <= (this.#reported.get(events) ?? 0)) return "";
+    this.#reported.set(events, previous);
+    return `events on ${events} were removed between sequence ${seq + 1} and ${previous}`;
+  }
+
+  /**
+   * @param {Api} api
+   * @param {Doubt} doubt
+   */
+  async #checkGap(api, { kind, seq }) {
+    const { group, options } = this.#replica;
+    const excusedSeq = kind === "shrunk" ? seq : Math.max(seq, group.floorSeq);
+    const links = [];
+    for (const name of options.selection.names) links.push(await linkAfter(api, name, seq));
+    const state = await api.streamState();
+    const hasLinks = !options.selection.hasGlobs && links.every((it) => it.events);
+    if (!hasLinks && (kind === "shrunk" || !state.hasMarkers)) {
+      links.push({ events: `${group.stream}.>`, previous: state.firstSeq - 1 });
+    }
+    const gaps = links.filter((it) => it.previous > excusedSeq);
+    return gaps
+      .map((it) => this.#describeGap(it, seq))
+      .filter(Boolean)
+      .join("; ");
+  }
+
+  /**
+   * Look for newer messages under sequence numbers that the consumer has passed.
+   *
+   * @param {Api} api
+   * @param {{seq: number, storedNs: bigint}} doubt
+   */
+  async #checkTail(api, { seq, storedNs }) {
+    if (toMs(storedNs) < this.#tailReportedAtMs) return "";
+    const state = await api.streamState();
+    const start = { deliver_policy: "by_start_time", opt_start_time: new Date(toMs(storedNs) + 1) };
+    let isReused = state.lastSeq < seq;
+    for (const subject of this.#replica.group.partitions.filter("*").split(" ")) {
+      const newer = await api.find(subject, state.leader, { ...start, headers_only: true });
+      isReused ||= !!newer && newer.seq <= seq && newer.timestampNanos > storedNs;
+    }
+    if (!isReused) return "";
+    this.#tailReportedAtMs = state.nowMs;
+    return (
+      "the stream lost acknowledged messages, and the consumer skips the new ones up to " +
+      `sequence ${seq}`
+    );
+  }
+}
+
+/**
+ * Return the link of the collection's first event after `seq`, or else of its marker.
+ *
+ * @param {Api} api
+ * @param {string} collection
+ * @param {number} seq
+ */
+async function linkAfter(api, collection, seq) {
+  const marker = (await findPublication(api, toName(collection)))?.link ?? NO_LINK;
+  const event = marker.previous > seq && (await firstAfter(api, marker.events, seq));
+  return event ? linkOf(event, api.stream) : marker;
+}

@@ -1,0 +1,27 @@
+/**
+ * Return the copy of `bson` that the driver `mongodb` uses, or else the application's. The driver
+ * rejects the values of other major versions, and always loads the CommonJS build.
+ */
+export function bson(): any;
+/**
+ * Parse Extended JSON, with `$numberLong` for the integers that JSON.parse could round.
+ *
+ * @param {string} text
+ */
+export function parseExactly(text: string): any;
+/**
+ * Convert Extended JSON to the driver's types. As in the driver, an integer beyond 2^53 is a Long;
+ * EJSON would either round that, or wrap every number.
+ *
+ * @param {any} value
+ * @returns {any}
+ */
+export function toBson(value: any): any;
+/**
+ * Return the `_id` in a token for `toBson`. The token has the types even if the payload is plain JSON.
+ *
+ * Throws RangeError for a hash, a regular expression and code.
+ *
+ * @param {string} token
+ */
+export function parseToken(token: string): unknown;

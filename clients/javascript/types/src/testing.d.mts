@@ -1,0 +1,36 @@
+/** @import { DeliveredChange } from "./change.mjs" */
+/**
+ * @typedef {object} MakeChangeOptions
+ * @property {unknown} [id] By default, the document's `_id`.
+ * @property {string} [collection] By default, `test`. It may begin with a database.
+ * @property {object} [previousDocument]
+ * @property {Record<string, unknown>} [updatedFields]
+ * @property {string[]} [removedFields]
+ */
+/**
+ * Return a change as a worker would deliver it: `makeChange("insert", { _id: 1 })`.
+ *
+ * Values are Extended JSON or have the driver's types. Throws TypeError for an unknown operation or
+ * a missing id.
+ *
+ * @template [Document=Record<string, unknown>]
+ * @param {string} operation
+ * @param {Record<string, any> | null} [document]
+ * @param {MakeChangeOptions} [options]
+ * @returns {DeliveredChange<Document>}
+ */
+export function makeChange<Document = Record<string, unknown>>(operation: string, document?: Record<string, any> | null, options?: MakeChangeOptions): DeliveredChange<Document>;
+export type MakeChangeOptions = {
+    /**
+     * By default, the document's `_id`.
+     */
+    id?: unknown;
+    /**
+     * By default, `test`. It may begin with a database.
+     */
+    collection?: string | undefined;
+    previousDocument?: object | undefined;
+    updatedFields?: Record<string, unknown> | undefined;
+    removedFields?: string[] | undefined;
+};
+import type { DeliveredChange } from "./change.mjs";

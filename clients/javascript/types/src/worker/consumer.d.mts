@@ -1,0 +1,65 @@
+/**
+ * Return the next step towards this window. Only a pinned consumer may have more than one.
+ *
+ * @param {number} window
+ * @param {ConsumerState} state
+ * @returns {Config}
+ */
+export function resized(window: number, { config, isPinned, unacknowledged }: ConsumerState): Config;
+export const PRIORITY_GROUP: "mnc";
+export namespace PINNING {
+    let priority_policy: string;
+    let priority_groups: string[];
+    let priority_timeout: number;
+}
+/** @typedef {Record<string, any>} Config */
+/** What a worker needs from the answer to CONSUMER.INFO. */
+export class ConsumerState {
+    /** @param {ConsumerInfo} info */
+    constructor(info: ConsumerInfo);
+    /** @type {Config} */
+    config: Config;
+    metadata: Record<string, string>;
+    isPinned: boolean;
+    consumerSeq: number;
+    deliveredSeq: number;
+    /** No message up to this one is unacknowledged. */
+    acknowledgedSeq: number;
+    unacknowledged: number;
+    undelivered: number;
+    waitingPulls: number;
+}
+/** The consumer of one partition. */
+export class Consumer {
+    /** @param {string} name */
+    constructor(name: string);
+    name: string;
+    /** @param {Api} api */
+    read(api: Api): Promise<ConsumerState>;
+    /** @param {Api} api */
+    find(api: Api): Promise<ConsumerState | null>;
+    /**
+     * @param {Api} api
+     * @param {Config} config
+     */
+    create(api: Api, config: Config): Promise<ConsumerState>;
+    /**
+     * Store the configuration that `edit` returns, after this replica's earlier updates.
+     *
+     * @param {Api} api
+     * @param {(state: ConsumerState) => Config} edit
+     */
+    update(api: Api, edit: (state: ConsumerState) => Config): Promise<void>;
+    /**
+     * Leave a note for later replicas in the metadata. Returns false without the permission.
+     *
+     * @param {Api} api
+     * @param {string} name
+     * @param {string} text
+     */
+    note(api: Api, name: string, text: string): Promise<boolean>;
+    #private;
+}
+export type Config = Record<string, any>;
+import type { ConsumerInfo } from "@nats-io/jetstream";
+import type { Api } from "../session.mjs";

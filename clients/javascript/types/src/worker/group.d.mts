@@ -1,0 +1,66 @@
+/**
+ * Return the headers of the first event after `seq`, or null.
+ *
+ * @param {Api} api
+ * @param {string} subject
+ * @param {number} seq
+ */
+export function firstAfter(api: Api, subject: string, seq: number): Promise<import("../delivery.mjs").Message | null>;
+/** A worker's consumers, and what was last read about its stream and its collections. */
+export class Group {
+    /**
+     * @param {NatsConnection} connection
+     * @param {string} stream
+     * @param {Options} options
+     * @param {AbortSignal} stopping Ends the group's requests and pauses.
+     */
+    constructor(connection: NatsConnection, stream: string, options: Options, stopping: AbortSignal);
+    /** Known after `findStream`, and always read before `publications`. */
+    streamState: StreamState;
+    /** An unpartitioned worker has one partition, whose pattern lists its filters with spaces. */
+    partitions: Partitions;
+    /** The stream's end when the worker was created. What was removed before is not a loss. */
+    floorSeq: number;
+    /** @type {Map<string, Publication>} Of the named collections, as far as they have markers. */
+    publications: Map<string, Publication>;
+    connection: NatsConnection;
+    stream: string;
+    name: string;
+    ackWaitMs: number;
+    consumers: Consumer[];
+    /**
+     * Each task needs an Api of its own, because a failure releases all of an Api's consumers.
+     *
+     * @param {AbortSignal} [signal]
+     */
+    newApi(signal?: AbortSignal, { isStreamKnown }?: {
+        isStreamKnown?: boolean | undefined;
+    }): Api;
+    /**
+     * Run an action, and repeat it for as long as NATS is unavailable.
+     *
+     * @template T
+     * @param {(api: Api) => Promise<T>} action
+     */
+    retry<T>(action: (api: Api) => Promise<T>, signal?: AbortSignal): Promise<T>;
+    /** How often to look at the stream and the consumers while nothing happens. */
+    get intervalMs(): number;
+    /** @param {string} collection */
+    publicationOf(collection: string): Promise<Publication | null | undefined>;
+    /** Throw if the stream is missing, unless the worker is to wait for it. */
+    findStream(): Promise<void>;
+    /** Wait for the collection, create the consumers that don't exist, and return them all. */
+    join(): Promise<ConsumerState[]>;
+    /** Apply this replica's window. Throws ChangesLostError once the subjects have changed. */
+    watch(): Promise<void>;
+    subjectsChanged(): import("../errors.mjs").ChangesLostError;
+    #private;
+}
+import { Api } from "../session.mjs";
+import type { StreamState } from "../delivery.mjs";
+import { Partitions } from "../publication.mjs";
+import type { Publication } from "../publication.mjs";
+import type { NatsConnection } from "../session.mjs";
+import { Consumer } from "./consumer.mjs";
+import type { ConsumerState } from "./consumer.mjs";
+import type { Options } from "./options.mjs";

@@ -1,0 +1,17 @@
+/** Resolves the doubts of all partitions. Each starts no handler while it has a doubt. */
+export class LossWatch {
+    /** @param {Replica} replica */
+    constructor(replica: Replica);
+    /** Set it when there is a new doubt, and at a shutdown. */
+    alarm: Alarm;
+    /**
+     * Throws what `onLost` throws. The doubt then remains, for the next start.
+     *
+     * @param {Progress[]} partitions
+     */
+    run(partitions: Progress[]): Promise<void>;
+    #private;
+}
+import { Alarm } from "./waiting.mjs";
+import type { Progress } from "./progress.mjs";
+import type { Replica } from "./replica.mjs";

@@ -1,0 +1,60 @@
+/** @import { Link, Message } from "../delivery.mjs" */
+/** @import { ConsumerState } from "./consumer.mjs" */
+export const PROGRESS_NOTE: "mnc.progress";
+/** Apart from the `doubts`, the consumer has delivered all its messages up to `seq`. */
+export class Progress {
+    /**
+     * @param {ConsumerState} state
+     * @param {ConsumerState[]} partitions
+     * @param {number} floorSeq
+     */
+    constructor(state: ConsumerState, partitions: ConsumerState[], floorSeq: number);
+    seq: number;
+    /** @type {Doubt[]} */
+    doubts: Doubt[];
+    backlog: number;
+    /** Return the note for the next replica, which finds unresolved doubts again. */
+    toNote(): string;
+    /**
+     * Note a delivery. Pass its link only if the consumer gets the whole collection.
+     *
+     * @param {Message} message
+     * @param {Link} link
+     */
+    deliver({ seq, info, redelivered, timestampNanos: storedNs }: Message, link: Link): void;
+    /**
+     * Note a delivery that is not an event of the worker's collections.
+     *
+     * @param {Message} message
+     */
+    skip(message: Message): void;
+    /**
+     * @param {ConsumerState} state
+     * @param {number} endSeq The stream's end before the state was read.
+     * @param {number} eventSeq An event for this consumer that the stream had then.
+     */
+    observe(state: ConsumerState, endSeq: number, eventSeq?: number, wasInterrupted?: boolean): void;
+    #private;
+}
+/**
+ * A reason to suspect that events after `seq` were never delivered.
+ *
+ * - `gap`: nobody was watching.
+ * - `shrunk`: the backlog has shrunk by more than was delivered.
+ * - `link`: `link` refers to a missing event.
+ * - `tail`: a server may have lost the stream's end, including the message stored at `storedNs`.
+ */
+export type Doubt = {
+    seq: number;
+} & ({
+    kind: "gap" | "shrunk";
+} | {
+    kind: "link";
+    link: Link;
+} | {
+    kind: "tail";
+    storedNs: bigint;
+});
+import type { Message } from "../delivery.mjs";
+import type { Link } from "../delivery.mjs";
+import type { ConsumerState } from "./consumer.mjs";
