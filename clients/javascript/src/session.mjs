@@ -24,6 +24,8 @@ import { Outage, isWorthRetrying } from "./outage.mjs";
 
 /** How long the server holds a pull open, unless the stream's `max_age` requires less. */
 export const PULL_WAIT_MS = 1_000;
+/** A worker's pull lasts a second, but gets no final status if it uses up `max_bytes` exactly. */
+const LAST_STATUS_MS = 1_250;
 /** The timeout for a message that is larger than a pull should be. */
 export const LARGE_MESSAGE_MS = 60_000;
 /** The server deletes a consumer after this time without a pull, in case the client has crashed. */
@@ -182,6 +184,8 @@ export class Api {
           fail(new UnavailableError("JetStream doesn't answer"));
         };
         const timer = setTimeout(onSilence, Math.max(timeoutMs, minTimeoutMs));
+        /** @type {NodeJS.Timeout | undefined} */
+        let lastStatus;
         const onAbort = () => fail(signal?.reason);
         /** @param {any} status */
         const onStatus = ({ type, error }) => {
@@ -196,6 +200,7 @@ export class Api {
         signal?.addEventListener("abort", onAbort);
         cleanups.push(() => {
           clearTimeout(timer);
+          clearTimeout(lastStatus);
           listeners.delete(onStatus);
           signal?.removeEventListener("abort", onAbort);
         });
@@ -208,6 +213,8 @@ export class Api {
               if (isUnheard) throw new NoRespondersError("no server offers JetStream");
               if (reply.headers?.has(STALLED)) needed.add(reply.headers.get(STALLED));
               if (receive(reply)) finish(undefined);
+              else if (isPull)
+                lastStatus = lastStatus?.refresh() ?? setTimeout(finish, LAST_STATUS_MS);
             } catch (error) {
               fail(error);
             }

@@ -154,7 +154,7 @@ export class Attempts {
   async #try(batch, changes) {
     const { name, acceptUnreadable, batchSize } = this.#options;
     const [first] = batch;
-    if (!this.#window.holds(first) || !this.#window.isLeased(now())) return null;
+    if (!this.#owns(first)) return null;
     const unreadable = !acceptUnreadable && changes.find((it) => it.action === "unreadable");
     const argument = batchSize ? changes : changes[0];
     const thrown = unreadable || (await callHandler(this.#options, argument));
@@ -178,6 +178,15 @@ export class Attempts {
         `failed${hint} (${describe(first)}): ${problem}`,
     );
     return thrown;
+  }
+
+  /**
+   * Check again, because a barrier, a large payload or a note may have taken long.
+   *
+   * @param {Entry} entry
+   */
+  #owns(entry) {
+    return this.#window.holds(entry) && this.#window.isLeased(now());
   }
 
   // --- failures ----------------------------------------------------------------------------------
@@ -293,6 +302,7 @@ export class Attempts {
    * @param {Thrown} fatal
    */
   async #giveUp(entry, change, fatal) {
+    if (!this.#owns(entry)) return;
     const { onGiveUp } = this.#options;
     const thrown = onGiveUp ? await thrownBy(() => onGiveUp(change, fatal.error)) : fatal;
     if (thrown) {

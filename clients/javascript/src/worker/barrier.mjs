@@ -30,7 +30,7 @@ export async function passBarrier(api, group, number, seq, isHeld) {
         // The consumer doesn't say which messages are unacknowledged, only where they begin.
         if (state.acknowledgedSeq !== busyAtSeq) {
           busyAtSeq = state.acknowledgedSeq;
-          const oldest = await firstAfter(api, group.partitions.filter(other), busyAtSeq);
+          const oldest = await firstAfter(api, group.filters(other)[0], busyAtSeq);
           if (!oldest || oldest.seq > seq) break;
         }
       }

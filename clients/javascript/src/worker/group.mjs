@@ -87,6 +87,24 @@ export class Group {
     return Math.min(QUIET_MS, this.streamState.maxAgeMs / 5);
   }
 
+  /**
+   * Return the filters for reading events, spelled as the user's permissions have them.
+   *
+   * @param {number | string} partition
+   */
+  filters(partition = "*") {
+    const pattern = this.partitions.filter(partition);
+    const subject = this.publications.get(this.#options.selection.text)?.subject;
+    if (!subject || subject.endsWith(">") || !pattern.endsWith(">")) return pattern.split(" ");
+    const tokens = pattern.split(".").slice(0, -1);
+    return [
+      subject
+        .split(".")
+        .map((_, index) => tokens[index] ?? "*")
+        .join("."),
+    ];
+  }
+
   /** @param {string} collection */
   async publicationOf(collection) {
     if (this.#options.selection.isSingle || !this.streamState.keepsReadMessages) {

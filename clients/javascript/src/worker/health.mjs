@@ -8,6 +8,8 @@
 /** Longer than a pin lasts, so that another replica gets it. */
 export const MIN_REST_MS = 4000;
 const MAX_REST_MS = 64_000;
+/** An earlier success is no proof for ever, because the replica may have broken since. */
+const TRUSTED_FAILURES = 5;
 /** How often a replica passes one change on. Without a limit, none might ever give up. */
 const MAX_PASSES = 2;
 
@@ -57,7 +59,8 @@ export class Health {
    * @param {Failures} failures
    */
   blamesChange(failures) {
-    return this.#successes > failures.successesBefore || (this.#successes > 0 && this.#streak <= 1);
+    if (this.#successes > failures.successesBefore) return true;
+    return this.#successes > 0 && this.#streak <= 1 && failures.count <= TRUSTED_FAILURES;
   }
 
   /**
@@ -80,7 +83,9 @@ export class Health {
    * @param {number} nowMs
    */
   mayGiveUp(failures, message, nowMs) {
-    const wasTriedElsewhere = message.info.deliveryCount > failures.deliveries.size;
+    // With a pin, a handover also redelivers untried changes.
+    const isEvidence = !message.headers?.has("Nats-Pin-Id") || failures.passes > 0;
+    const wasTriedElsewhere = isEvidence && message.info.deliveryCount > failures.deliveries.size;
     const isAlone = nowMs > this.peerSeenAtMs + MAX_REST_MS + MIN_REST_MS;
     return this.blamesChange(failures) || wasTriedElsewhere || isAlone;
   }

@@ -131,7 +131,7 @@ export class LossWatch {
     const state = await api.streamState();
     const start = { deliver_policy: "by_start_time", opt_start_time: new Date(toMs(storedNs) + 1) };
     let isReused = state.lastSeq < seq;
-    for (const subject of this.#replica.group.partitions.filter("*").split(" ")) {
+    for (const subject of this.#replica.group.filters()) {
       const newer = await api.find(subject, state.leader, { ...start, headers_only: true });
       isReused ||= !!newer && newer.seq <= seq && newer.timestampNanos > storedNs;
     }

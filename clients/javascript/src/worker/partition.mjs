@@ -13,7 +13,7 @@ import { Attempts } from "./attempts.mjs";
 import { PRIORITY_GROUP } from "./consumer.mjs";
 import { MIN_REST_MS } from "./health.mjs";
 import { PROGRESS_NOTE } from "./progress.mjs";
-import { Alarm, now, unless } from "./waiting.mjs";
+import { Alarm, now } from "./waiting.mjs";
 import { Entry, Window } from "./window.mjs";
 
 /** @import { Api } from "../session.mjs" */
@@ -39,6 +39,8 @@ export class Partition {
   #syncedAtMs = 0;
   #wasInterrupted = true;
   #absences = 0;
+  /** The oldest of the messages that were last returned to JetStream. */
+  #returnedSeq = 0;
   /**
    * Started changes whose lease has ended, so that a direct redelivery isn't repeated.
    *
@@ -83,13 +85,23 @@ export class Partition {
   async run() {
     const ending = new AbortController();
     const ackApi = this.#group.newApi(ending.signal);
-    const acknowledging = this.#repeat(ackApi, () => this.#acknowledge(ackApi));
-    this.#replica.spawn(unless(ending.signal, acknowledging));
+    // This task outlasts the last pull, which may still bring a message.
+    this.#replica.spawn(
+      this.#repeat(
+        ackApi,
+        () => this.#acknowledge(ackApi),
+        () => ending.signal.aborted,
+      ),
+    );
     // A reconnect between two requests fails neither of them.
     const onStatus = (/** @type {any} */ { type }) => type === "disconnect" && this.#interrupt();
     const listeners = statusListeners(this.#group.connection).add(onStatus);
     try {
-      await this.#repeat(this.api, () => this.#step());
+      await this.#repeat(
+        this.api,
+        () => this.#step(),
+        () => this.#isFinished(),
+      );
     } finally {
       this.window.mode = "draining";
       listeners.delete(onStatus);
@@ -103,17 +115,17 @@ export class Partition {
   /**
    * @param {Api} api
    * @param {() => Promise<void>} step
+   * @param {() => boolean} isOver
    */
-  async #repeat(api, step) {
-    // The task with a signal outlasts the other, whose last pull may yet bring a message.
-    while (!(api.signal?.aborted ?? this.#isFinished())) {
+  async #repeat(api, step, isOver) {
+    while (!isOver()) {
       try {
         await step();
         api.outage.end();
       } catch (error) {
         this.#interrupt();
         this.#replica.updatePhase();
-        await api.recover(error);
+        if (!isOver()) await api.recover(error);
       }
     }
   }
@@ -351,6 +363,7 @@ export class Partition {
       this.#ackAlarm.set();
       return this.#pullAlarm.nap(this.#pullMs);
     }
+    this.#returnedSeq = [...window.entries.keys()].reduce((a, b) => Math.min(a, b));
     const rejection = (/** @type {Entry} */ entry) => {
       // A delay would keep the next replica's window from getting complete.
       const delayMs = window.isPinned ? 0 : entry.retryAtMs - nowMs;
@@ -363,7 +376,11 @@ export class Partition {
   async #leaveNote() {
     const api = this.#group.newApi(AbortSignal.timeout(FAREWELL_MS));
     const { lastSeq } = await api.streamState();
-    this.progress.observe(await this.#consumer.read(api), lastSeq);
-    await this.#consumer.note(api, PROGRESS_NOTE, this.progress.toNote());
+    const state = await this.#consumer.read(api);
+    this.progress.observe(state, lastSeq);
+    // The ack floor of a quiet partition can be far older than its unacknowledged messages.
+    const oldestSeq = Math.max(state.acknowledgedSeq + 1, this.#returnedSeq);
+    const note = this.progress.toNote(state.unacknowledged ? oldestSeq : 0);
+    await this.#consumer.note(api, PROGRESS_NOTE, note);
   }
 }

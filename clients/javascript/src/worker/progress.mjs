@@ -61,16 +61,22 @@ export class Progress {
     this.#floorSeq = floorSeq;
     this.#last = note?.last ?? NO_MESSAGE;
     this.backlog = note?.backlog ?? state.undelivered;
-    this.#jump(state.consumerSeq, note?.seq ?? state.deliveredSeq);
+    this.#jump(state.consumerSeq, note ? Math.max(note.seq, note.last.seq) : state.deliveredSeq);
+    // The last replica may have returned messages, or ended with a doubt.
+    if (note && note.seq < note.last.seq) this.doubts.push({ kind: "shrunk", seq: note.seq });
     // A quiet partition's own numbers may be far older than the worker's last run.
     const others = partitions.filter((it) => !noteIn(it)).map((it) => it.deliveredSeq);
     this.doubts.push({ kind: "gap", seq: Math.max(this.seq, ...others) });
   }
 
-  /** Return the note for the next replica, which finds unresolved doubts again. */
-  toNote() {
+  /**
+   * Return the note for the next replica, which finds unresolved doubts again.
+   *
+   * @param {number} unhandledSeq The oldest message that was delivered but not handled, or 0.
+   */
+  toNote(unhandledSeq) {
     const doubted = this.doubts.filter((it) => it.kind !== "tail").map((it) => it.seq);
-    const seq = Math.min(this.seq, ...doubted);
+    const seq = Math.min(unhandledSeq ? unhandledSeq - 1 : this.seq, ...doubted);
     return [this.#consumerSeq, seq, this.backlog, this.#last.seq, this.#last.storedNs].join(" ");
   }
 

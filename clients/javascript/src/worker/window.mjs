@@ -133,8 +133,11 @@ export class Window {
     const isLatest = consumerSeq === this.consumerSeq && !this.#hasGap;
     const isKept = this.isPinned && nowMs < this.#leasedUntilMs;
     if (!(isLatest || isKept) || consumerSeq < this.consumerSeq) return this.clear();
+    // No progress report takes a message out of the queue for redelivery.
+    const isOverdue =
+      this.isPinned && this.size > 0 && nowMs >= this.#leasedUntilMs + this.#leaseMs / 2;
     this.#leasedUntilMs = askedAtMs + this.#leaseMs;
-    if (!isLatest || (this.mode === "complete" ? missing > 0 : missing < 0)) {
+    if (!isLatest || isOverdue || (this.mode === "complete" ? missing > 0 : missing < 0)) {
       this.mode = "draining";
     } else if (this.mode === "collecting" && !missing) {
       this.mode = "complete";

@@ -45,6 +45,12 @@ export class Group {
     retry<T>(action: (api: Api) => Promise<T>, signal?: AbortSignal): Promise<T>;
     /** How often to look at the stream and the consumers while nothing happens. */
     get intervalMs(): number;
+    /**
+     * Return the filters for reading events, spelled as the user's permissions have them.
+     *
+     * @param {number | string} partition
+     */
+    filters(partition?: number | string): string[];
     /** @param {string} collection */
     publicationOf(collection: string): Promise<Publication | null | undefined>;
     /** Throw if the stream is missing, unless the worker is to wait for it. */

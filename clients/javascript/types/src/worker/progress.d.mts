@@ -13,8 +13,12 @@ export class Progress {
     /** @type {Doubt[]} */
     doubts: Doubt[];
     backlog: number;
-    /** Return the note for the next replica, which finds unresolved doubts again. */
-    toNote(): string;
+    /**
+     * Return the note for the next replica, which finds unresolved doubts again.
+     *
+     * @param {number} unhandledSeq The oldest message that was delivered but not handled, or 0.
+     */
+    toNote(unhandledSeq: number): string;
     /**
      * Note a delivery. Pass its link only if the consumer gets the whole collection.
      *

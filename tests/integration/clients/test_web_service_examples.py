@@ -1,4 +1,4 @@
-"""The example for FastAPI starts before the stream exists, and reports its worker's state."""
+"""The examples for FastAPI and Express start before the stream exists, and report their state."""
 
 import os
 import re
@@ -8,7 +8,9 @@ from functools import partial
 from pathlib import Path
 
 import httpx
+import pytest
 from tests.conformance.services import TIMEOUT_S, unlinked
+from tests.support.consumers import install_example
 from tests.support.waiting import wait_until
 
 __all__ = ["unlinked"]
@@ -16,12 +18,22 @@ __all__ = ["unlinked"]
 _ROOT = Path(__file__).parents[3]
 
 
-def test_the_service_becomes_ready_and_handles_a_change(unlinked, tmp_path):
+def _fastapi(_):
+    command = [sys.executable, "-m", "hypercorn", "-w0", "-b127.0.0.1:0", "fastapi_service:app"]
+    return command, {"PYTHONPATH": f"{_ROOT}/clients/python:{_ROOT}/examples/fastapi"}
+
+
+def _express(folder):
+    node, example = install_example("javascript", folder)
+    return [node, example.with_name("express_service.mjs")], {"HOST": "127.0.0.1", "PORT": "0"}
+
+
+@pytest.mark.parametrize("install", [_fastapi, _express], ids=["FastAPI", "Express"])
+def test_the_service_becomes_ready_and_handles_a_change(install, unlinked, tmp_path):
     unlinked.ask("STREAM.DELETE.cs")
     output, wait = tmp_path / "output", partial(wait_until, timeout_s=TIMEOUT_S)
-    command = [sys.executable, "-m", "hypercorn", "-w0", "-b127.0.0.1:0", "fastapi_service:app"]
-    path = f"{_ROOT}/clients/python:{_ROOT}/examples/fastapi"
-    environ = os.environ | {"NATS_URL": unlinked.nats.url, "PYTHONPATH": path}
+    command, settings = install(tmp_path)
+    environ = os.environ | settings | {"NATS_URL": unlinked.nats.url}
     with (
         output.open("wb") as file,
         subprocess.Popen(command, env=environ, stdout=file, stderr=file) as service,

@@ -1,0 +1,52 @@
+"""What only the JavaScript client has: TypeScript types, the driver's types, and signals."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+from tests.conformance.harness import client_packages
+from tests.conformance.services import unlinked
+from tests.support.consumers import require_current_node, run_tool
+from tests.support.released import released_checkout
+
+__all__ = ["client_packages", "unlinked"]
+
+_ROOT = Path(__file__).parents[3]
+_WITHOUT_DETAILS = "1aaff7ff"
+
+
+@pytest.fixture(scope="module")
+def project(client_packages, tmp_path_factory):
+    """Install the programs in `javascript/`, with another version of `bson` than the driver's."""
+    require_current_node()
+    folder = tmp_path_factory.mktemp("project")
+    shutil.copytree(Path(__file__).parent / "javascript", folder, dirs_exist_ok=True)
+    manifest = json.loads((_ROOT / "clients" / "javascript" / "package.json").read_text())
+    (folder / "package.json").write_text(json.dumps({"dependencies": manifest["devDependencies"]}))
+    packages = (client_packages["javascript"], "@nats-io/transport-node", "mongodb@6", "bson@7")
+    run_tool("npm", "install", "--no-audit", "--prefer-offline", *packages, cwd=folder)
+    return folder
+
+
+def test_the_manual_and_earlier_programs_compile_in_strict_typescript(project):
+    """The earlier program is also compiled with the types that it was written for."""
+    for page in ("workers", "clients"):
+        manual = (_ROOT / "docs" / f"{page}.md").read_text()
+        (project / f"{page}.mts").write_text(manual.split("```js\n")[1].partition("```")[0])
+    types = released_checkout(_WITHOUT_DETAILS) / "clients" / "javascript" / "mnc-client.d.mts"
+    shutil.copy(types, project / "released.d.mts")
+    earlier = (project / "earlier.mts").read_text()
+    (project / "control.mts").write_text(earlier.replace('"mnc-client"', '"./released.mjs"'))
+    options = ("--strict", "--noEmit", "--skipLibCheck", "--module", "nodenext")
+    run_tool("npx", "--no", "--", "tsc", *project.glob("*.mts"), *options, cwd=project)
+
+
+def test_a_change_has_the_drivers_types_in_both_module_systems(project):
+    for loader in ("import", "require"):
+        run_tool("node", "changes.cjs", loader, cwd=project)
+
+
+def test_any_rejection_and_a_timeout_are_failed_attempts(project, unlinked):
+    unlinked.insert([1])
+    run_tool("node", "handlers.mjs", unlinked.nats.url, cwd=project)
