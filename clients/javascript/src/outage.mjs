@@ -70,7 +70,9 @@ async function replaceIfDead(connection, timeoutMs) {
     const isSilent = await Promise.race([silence, connection.flush().then(() => false)]);
     if (isSilent && connection.stats().inBytes === inBytes) {
       warn(`NATS hasn't answered a ping for ${timeoutMs / 1000} s: reconnecting`);
+      const socket = connection.protocol?.transport?.socket;
       await connection.reconnect();
+      socket?.destroy?.(); // the transport would wait until it has sent its buffer
     }
   } catch {
     // The connection is closed, or is already reconnecting.

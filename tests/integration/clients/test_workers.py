@@ -350,7 +350,8 @@ def test_the_workers_of_the_manual_and_the_readmes_run(unlinked, drivers, tmp_pa
     """A new user copies one of them first."""
     manual = (_ROOT / "docs" / "workers.md").read_text()
     unlinked.insert(["old"])
-    for language, tag in [("python", "python"), ("javascript", "js"), ("go", "go")]:
+    for language in drivers:
+        tag = language.replace("javascript", "js")
         source = manual.partition(f"```{tag}\n")[2].partition("```")[0]
         assert source in (_ROOT / "clients" / language / "README.md").read_text()
         assert language != "python" or source in (_ROOT / "README.md").read_text()
