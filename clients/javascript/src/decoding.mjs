@@ -138,8 +138,7 @@ export function asOutboxMessage(change) {
   const content = contentOf(message, change.payload);
   const isField = message.headers?.has("ce-type") && content.format !== "event";
   if (!isField || !key || !(error instanceof NoDocumentError)) return change;
-  const hasFields = Object.keys(content.body ?? {}).length > 0;
-  const meaning = hasFields ? { action: "upsert", document: content.body } : { action: "none" };
+  const meaning = content.body ? { action: "upsert", document: content.body } : { action: "none" };
   return newChange(message, content, { operation, key, id, ...meaning });
 }
 

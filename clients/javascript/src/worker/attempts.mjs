@@ -241,6 +241,7 @@ export class Attempts {
     ];
     for (const entry of stuck.filter((it) => it.seq <= acknowledgedSeq)) {
       this.#window.remove(entry);
+      this.#replica.spawn(this.#replica.losses.checkReturned(entry.message));
       warn(
         `message ${entry.seq} of the worker ${this.#options.name} was skipped by an operator or ` +
           `removed from the stream (${describe(entry)})`,

@@ -7,13 +7,14 @@ import { warn, workLost } from "../errors.mjs";
 import { toName } from "../names.mjs";
 import { findPublication } from "../publication.mjs";
 import { firstAfter } from "./group.mjs";
-import { Alarm, now } from "./waiting.mjs";
+import { Alarm, now, unless } from "./waiting.mjs";
 
-/** @import { Link } from "../delivery.mjs" */
+/** @import { Link, Message } from "../delivery.mjs" */
 /** @import { Api } from "../session.mjs" */
 /** @import { Doubt, Progress } from "./progress.mjs" */
 /** @import { Replica } from "./replica.mjs" */
 
+const CHECK_MS = 10_000;
 /** A worker that retention has overtaken finds a new gap with every change. */
 const LOG_EVERY_MS = 10_000;
 
@@ -73,13 +74,33 @@ export class LossWatch {
 
   /** @param {Doubt} doubt */
   async #resolve(doubt) {
-    const { group, options, state } = this.#replica;
+    const { group } = this.#replica;
     if (group.streamState.removesSingleMessages) return; // then gaps are normal
     const problem = await group.retry(async (api) => {
       if (doubt.kind === "link") return this.#describeGap(doubt.link, doubt.seq);
       return doubt.kind === "tail" ? this.#checkTail(api, doubt) : this.#checkGap(api, doubt);
     });
-    if (!problem) return;
+    if (problem) await this.#report(problem);
+  }
+
+  /**
+   * Report if a replica has given back messages that the stream has removed meanwhile.
+   *
+   * @param {Message} oldest
+   */
+  async checkReturned({ subject, seq }) {
+    const { group } = this.#replica;
+    if (group.streamState.removesSingleMessages) return;
+    const deadline = AbortSignal.timeout(CHECK_MS); // an outage must not hold up a shutdown
+    const finding = group.retry((api) => firstAfter(api, subject, seq - 1), deadline);
+    const found = await unless(deadline, finding);
+    if (found === undefined || found?.seq === seq) return;
+    await this.#report(`events from sequence ${seq} on were removed unhandled`);
+  }
+
+  /** @param {string} problem */
+  async #report(problem) {
+    const { group, options, state } = this.#replica;
     const loss = workLost(`the worker ${group.name} may have missed changes: ${problem}`);
     state.losses++;
     if (now() >= this.#loggedAtMs + LOG_EVERY_MS) {

@@ -363,13 +363,16 @@ export class Partition {
       this.#ackAlarm.set();
       return this.#pullAlarm.nap(this.#pullMs);
     }
-    this.#returnedSeq = [...window.entries.keys()].reduce((a, b) => Math.min(a, b));
+    const entries = window.clear().sort((a, b) => a.seq - b.seq);
+    this.#returnedSeq = entries[0].seq;
+    const unhandled = window.isPinned && entries.find((it) => it.state !== "done");
+    if (unhandled) this.#replica.spawn(this.#replica.losses.checkReturned(unhandled.message));
     const rejection = (/** @type {Entry} */ entry) => {
       // A delay would keep the next replica's window from getting complete.
       const delayMs = window.isPinned ? 0 : entry.retryAtMs - nowMs;
       return delayMs > 0 ? `${NAK} {"delay":${Math.round(delayMs * NS_PER_MS)}}` : NAK;
     };
-    await this.api.answer(window.clear().map((it) => [it.message.reply, rejection(it)]));
+    await this.api.answer(entries.map((it) => [it.message.reply, rejection(it)]));
   }
 
   /** Store the progress, because a purge or an expiry also changes the consumer's state. */

@@ -19,7 +19,7 @@ export class Replica {
   #stopper = new AbortController();
   stopping = this.#stopper.signal;
   /** @type {LossWatch} */
-  #losses = new LossWatch(this);
+  losses = new LossWatch(this);
   /** @type {Set<Promise<unknown>>} */
   #tasks = new Set();
   /** @type {Thrown | undefined} */
@@ -64,7 +64,7 @@ export class Replica {
     this.partitions = states.map((it, number) => new Partition(this, number, it, progress[number]));
     for (const partition of this.partitions) this.spawn(partition.run());
     this.spawn(group.watch());
-    this.spawn(this.#losses.run(progress));
+    this.spawn(this.losses.run(progress));
   }
 
   /**
@@ -86,7 +86,7 @@ export class Replica {
 
   #stop() {
     this.#stopper.abort();
-    this.#losses.alarm.set();
+    this.losses.alarm.set();
     this.resume();
   }
 
@@ -114,7 +114,7 @@ export class Replica {
     const { partitions, options } = this;
     this.#isScheduled = false;
     const nowMs = now();
-    if (partitions.some((it) => it.progress.doubts.length)) this.#losses.alarm.set();
+    if (partitions.some((it) => it.progress.doubts.length)) this.losses.alarm.set();
     const calls = partitions
       .flatMap((it) => [...it.attempts.running])
       .filter((it) => !it.isAtBarrier);

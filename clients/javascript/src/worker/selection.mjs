@@ -61,12 +61,15 @@ export class Selection {
     const tokens = change.message.subject.split(".");
     const collection = change.collection || unescape(tokens[1]);
     const fullName = `${change.database}.${collection}`;
-    // Subjects have the database in the collection's token unless it is the default one.
+    // A subject names the database unless it is the default one, but always for a dotted name.
     const isDefault = !tokens.includes(toName(fullName));
-    /** @param {ReturnType<typeof compile>} pattern */
-    const matches = ({ database, name }) =>
-      name.test(collection) && (database?.test(change.database) ?? isDefault);
-    return this.#included.some(matches) && !this.#excluded.some(matches) ? fullName : "";
+    for (const assumed of [isDefault, isDefault || collection.includes(".")]) {
+      /** @param {ReturnType<typeof compile>} pattern */
+      const matches = ({ database, name }) =>
+        name.test(collection) && (database?.test(change.database) ?? assumed);
+      if (this.#included.some(matches) && !this.#excluded.some(matches)) return fullName;
+    }
+    return "";
   }
 }
 

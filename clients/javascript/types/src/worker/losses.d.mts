@@ -10,8 +10,15 @@ export class LossWatch {
      * @param {Progress[]} partitions
      */
     run(partitions: Progress[]): Promise<void>;
+    /**
+     * Report if a replica has given back messages that the stream has removed meanwhile.
+     *
+     * @param {Message} oldest
+     */
+    checkReturned({ subject, seq }: Message): Promise<void>;
     #private;
 }
 import { Alarm } from "./waiting.mjs";
 import type { Progress } from "./progress.mjs";
+import type { Message } from "../delivery.mjs";
 import type { Replica } from "./replica.mjs";

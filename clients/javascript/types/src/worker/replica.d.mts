@@ -14,6 +14,8 @@ export class Replica {
     /** @type {Partition[]} */
     partitions: Partition[];
     stopping: AbortSignal;
+    /** @type {LossWatch} */
+    losses: LossWatch;
     options: Options;
     state: WorkerState;
     group: Group;
@@ -36,6 +38,7 @@ export class Replica {
     #private;
 }
 import { Partition } from "./partition.mjs";
+import { LossWatch } from "./losses.mjs";
 import type { Options } from "./options.mjs";
 import type { WorkerState } from "./state.mjs";
 import { Group } from "./group.mjs";
