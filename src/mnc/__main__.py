@@ -2,6 +2,7 @@
 
 import sys
 
+from mnc import name_lookup
 from mnc.cli import run
 from mnc.runtime_tuning import (
     collect_less_often,
@@ -14,6 +15,7 @@ def main() -> None:
     """Run the command line and exit with its code."""
     collect_less_often()  # before the imports of the command, which create many objects
     import_structlog_without_rich()
+    name_lookup.use_in_this_process()
     code = run()
     skip_final_collection()
     sys.exit(code)

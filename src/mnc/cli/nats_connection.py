@@ -17,6 +17,7 @@ async def connected_stream(
 ) -> AsyncIterator[StreamApi]:
     """Connect to `stream` or NATS_STREAM_NAME. Raises SinkUnavailableError after `timeout_s`."""
     session = NatsSession(settings.nats_servers, name=command, security=settings)
+    await session.wait_for_dns()
     async with trio.open_nursery() as nursery:
         await nursery.start(session.run)
         with trio.move_on_after(timeout_s) as scope:

@@ -3,6 +3,8 @@
 | Module | Contents |
 | --- | --- |
 | `client` | one pymongo client, used from threads |
+| `liveness` | whether a silent connection is slow or dead |
+| `cursor_hosts` | closing a cursor on the server that has it |
 | `uri` | the options of MONGO_URI |
 | `login` | the failures of passwordless logins |
 | `read_member` | which member of a replica set is read, and how far its majority lags |

@@ -14,26 +14,29 @@ from threading import Lock
 from typing import Any, cast
 
 import bson
-import pymongo
 from bson.codec_options import CodecOptions, DatetimeConversion
 from bson.raw_bson import RawBSONDocument
 from bson.timestamp import Timestamp
 from pymongo.client_session import ClientSession
-from pymongo.errors import ConfigurationError, ExecutionTimeout, PyMongoError
+from pymongo.errors import (
+    ConfigurationError,
+    ConnectionFailure,
+    ExecutionTimeout,
+    PyMongoError,
+    ServerSelectionTimeoutError,
+)
 from pymongo.read_preferences import ReadPreference
 
 from mnc.model import ALL_DATABASES, Namespace
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.connection.read_member import ReadMember
+from mnc.mongo.connection.failures import ExplainedError
+from mnc.mongo.connection.read_member import Address, ReadMember
 from mnc.mongo.decode.decoding import Document, Events, Reply, decode, decode_reply
 from mnc.mongo.read.cursor_connection import CursorConnection, is_repeatable
 from mnc.mongo.read.event_names import EventNames
 
 _AWAIT_MS = 500
 """How long the server waits for an event by default, before it sends an empty reply."""
-
-_CLOSE_S = 1.0
-"""The deadline for closing a cursor. It is short, because a server that is down has no cursors."""
 
 
 class RawDocument(RawBSONDocument):
@@ -89,8 +92,8 @@ class ChangeCursor:
         """
         self._connection = connection
         self._member = member or ReadMember(ReadPreference.PRIMARY)
-        self._host = self._member
-        """The member that has the open cursor. `_member` may have moved on to another one."""
+        self._host: Address | None = None
+        """The server that has the open cursor. `_member` may have moved on to another one."""
         self._client = connection.client
         """The connection's client when the session began."""
         self._has_all_databases = database == ALL_DATABASES
@@ -100,6 +103,9 @@ class ChangeCursor:
         self._ending = Lock()
         """Acquired, and never released, by the thread that ends the session. If two threads end a
         session at once, pymongo fails, or later hands the same session to two cursors."""
+        self._is_opening = self._is_closed = False
+        self._is_id_lost = False
+        """Whether the server may have opened a cursor, but its reply never arrived."""
         self._id = 0
         self._collection = ""
         self._kept: CursorConnection | None = None
@@ -112,7 +118,7 @@ class ChangeCursor:
         """The network's round-trip time to the server of an open cursor. Never blocks."""
         # A command's duration includes the server's work, so it is only an upper bound. But it is
         # the only measurement behind a load balancer, where pymongo sends no heartbeats.
-        return min(self._quickest_s, self._host.round_trip_s(self._client.topology_description))
+        return min(self._quickest_s, self._member.round_trip_s(self._client.topology_description))
 
     def open(self, pipeline: Sequence[Stage]) -> tuple[Document, Timestamp | None]:
         """Open the cursor; return its first resume token, and the current cluster time."""
@@ -167,31 +173,35 @@ class ChangeCursor:
             kept.wait()
 
     def leave(self) -> None:
-        """Close the cursor if the server can be reached, and keep the session."""
+        """Close the cursor as soon as its server can be reached, and keep the session."""
         kept, self._kept = self._kept, None
         if kept is not None:
             kept.close()
-        if not self._id or self._session is None:
-            return
-        # The server never times out a cursor while its session lives, and pymongo reuses sessions.
-        with suppress(PyMongoError), pymongo.timeout(_CLOSE_S):
+        cursor_id, self._id = self._id, 0
+        if cursor_id and self._session is not None:
             # Sent outside the cursor's session, which another thread may be using.
-            self._session.client[self._database].command(
-                {"killCursors": self._collection, "cursors": [bson.Int64(self._id)]},
-                read_preference=self._host,
-            )
-        self._id = 0
+            command = {"killCursors": self._collection, "cursors": [bson.Int64(cursor_id)]}
+            database = self._session.client[self._database]
+            self._connection.cursor_hosts.kill(database, command, self._host)
 
     def close(self) -> None:
-        """Close the cursor if the server can be reached, and end the session. Never raises.
+        """Close the cursor as soon as its server can be reached, and end the session. Never raises.
 
         Another thread may still be waiting in `get_more`. That call fails at the next oplog entry
-        or when its wait ends, and the thread must then call `close` as well.
+        or when its wait ends. A thread that is opening the cursor closes it afterwards.
         """
-        if self._session is not None:
-            self.leave()
-            if self._ending.acquire(blocking=False):
-                self._connection.end_session(self._session)
+        self._is_closed = True
+        if self._is_opening or (session := self._session) is None:
+            return
+        self.leave()
+        if not self._ending.acquire(blocking=False):
+            return
+        if self._is_id_lost and session.client is self._connection.client:
+            # The session isn't ended, or pymongo could hand it to another cursor before the kill.
+            command = {"killSessions": [session.session_id]}
+            self._connection.cursor_hosts.kill(session.client.admin, command, self._host)
+        else:
+            self._connection.end_session(session)
 
     def _aggregate(
         self, pipeline: Sequence[Stage], *, batch_size: int, **options: object
@@ -211,13 +221,27 @@ class ChangeCursor:
             "cursor": {"batchSize": batch_size},
             "readConcern": {"level": "majority"},
         }
-        reply = decode(self._command(command | options))
-        self._host = self._member.pinned()
-        self._id = reply["cursor"]["id"]
-        self._collection = reply["cursor"]["ns"].partition(".")[2]
-        if self._session is not None:
-            self._kept = CursorConnection(self._session, self._database, self._member, self._named)
+        with self._opening():
+            reply = decode(self._command(command | options))
+            self._id = reply["cursor"]["id"]
+            self._collection = reply["cursor"]["ns"].partition(".")[2]
+            if (session := self._session) is not None:
+                self._kept = CursorConnection(session, self._database, self._member, self._named)
         return reply
+
+    @contextmanager
+    def _opening(self) -> Iterator[None]:
+        """Note what `close` needs to know about an `aggregate`, and postpone `close` meanwhile."""
+        self._is_opening = True
+        try:
+            yield
+        except ConnectionFailure as error:
+            self._is_id_lost |= not isinstance(error, ServerSelectionTimeoutError | ExplainedError)
+            raise
+        finally:
+            self._host, self._is_opening = self._connection.cursor_hosts.last, False
+            if self._is_closed:
+                self.close()
 
     @property
     def _named(self) -> Document:

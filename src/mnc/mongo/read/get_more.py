@@ -97,7 +97,8 @@ class GetMore:
         if answered_id != self._request_id or not len(message) <= length <= max_bytes:
             raise ProtocolError("the answer to getMore has a wrong id or length")
         if len(message) < length:
-            message += receive_data(connection, length - len(message), deadline)
+            # No deadline, because the link may be slow. The connection notices if the data stops.
+            message += receive_data(connection, length - len(message), None)
         body = memoryview(message)[_HEADER.size :]
         if operation == _OP_COMPRESSED:
             operation, _, compressor = _COMPRESSION.unpack_from(body)

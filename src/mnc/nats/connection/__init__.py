@@ -7,6 +7,7 @@
 | `failures` | the errors of nats-py and JetStream, translated into `mnc.errors` |
 | `security` | authentication and TLS |
 | `subscriptions` | subscriptions, and requests that wait for an answer |
+| `names` | name lookups that can be cancelled |
 | `liveness` | whether a connection is slow or dead |
 | `hub_limit` | the message size that the hub behind a leaf node allows |
 | `wire_format` | NATS's wire protocol, and the subjects of JetStream's API |

@@ -1,0 +1,156 @@
+"""A dead connection to MongoDB is replaced, a slow one isn't, and no cursor stays behind."""
+
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
+
+import pymongo
+import pytest
+import trio
+from pymongo import MongoClient
+from pymongo.errors import NetworkTimeout
+from tests.injection.faults import Heal, Refuse, Throttle
+from tests.injection.gateway import Gateway, MongoKinds
+from tests.injection.proxy import mongo_uri, threaded
+from tests.support.mongo_cluster import mongo_cluster
+from tests.support.servers import failing
+from tests.support.waiting import wait_until
+
+from mnc.config.change_streams import CaptureOptions
+from mnc.mongo.connection import liveness
+from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.read.change_stream import MongoChangeSource
+from mnc.mongo.read.cursor import ChangeCursor
+
+_ALL = [{"$changeStream": {}}]
+_NO_HEARTBEATS = "&heartbeatFrequencyMS=600000"
+
+
+@pytest.fixture(autouse=True)
+def _short_silence(monkeypatch):
+    monkeypatch.setattr(liveness, "_SILENCE_S", 0.6)
+
+
+@pytest.fixture
+def connect(database):
+    with ExitStack() as stack:
+
+        def to(port, options=_NO_HEARTBEATS):
+            uri = mongo_uri(port, database) + options
+            connection = MongoConnection(uri, app_name=database)
+            stack.enter_context(connection.client)
+            stack.callback(connection.cursor_hosts.stop)
+            return connection
+
+        yield to
+
+
+@pytest.fixture
+def gateway(mongod, mongo_client, database):
+    mongo_client[database].create_collection("users")
+    with Gateway(mongod.port, MongoKinds()) as gateway:
+        yield gateway
+
+
+def _cursors(client, database):
+    own = {"type": "idleCursor", "ns": {"$regex": f"^{database}"}}
+    pipeline = [{"$currentOp": {"idleCursors": True, "localOps": True}}, {"$match": own}]
+    return list(client.admin.aggregate(pipeline))
+
+
+@contextmanager
+def _open_cursor(connection):
+    with closing(ChangeCursor(connection, database=None)) as cursor:
+        cursor.open(_ALL)
+        yield cursor
+
+
+def test_a_command_that_the_server_is_running_has_no_deadline(connect, gateway):
+    with _open_cursor(connect(gateway.port)) as cursor:
+        assert not cursor.get_more(1, await_ms=4000).events
+
+
+def test_the_deadline_grows_if_the_server_cannot_be_asked(connect, gateway):
+    connection = connect(gateway.port)
+
+    def attempts_until_reply(client):
+        for attempt in range(1, 6):
+            with _open_cursor(connection) as cursor:
+                app = connection.database.name
+                with failing(client, "aggregate", code=8000, app=app), suppress(NetworkTimeout):
+                    cursor.get_more(1, await_ms=4500)
+                    return attempt
+        return None
+
+    with MongoClient(mongo_uri(gateway.port)) as client:
+        assert attempts_until_reply(client)
+        with _open_cursor(connect(gateway.port)) as cursor:
+            gateway.forget_next(lambda kind: kind.startswith("getMore"))
+            refusing = failing(client, "aggregate", code=8000, app=connection.database.name)
+            with refusing, pytest.raises(NetworkTimeout):
+                cursor.get_more(1)
+
+
+def test_large_messages_pass_a_slow_link(connect, mongod):
+    document = {"_id": 1, "text": "x" * 300_000}
+    with threaded(mongod.port) as link:
+        users = connect(link.port).database.users
+        link.inject(Throttle(bytes_per_s=100_000))
+        users.insert_one(document)
+        assert users.find_one() == document
+
+
+def test_a_silent_handshake_has_a_deadline(connect, gateway, monkeypatch):
+    connection = connect(gateway.port)
+    connection.database.command("ping")
+    connection.renew_connections()
+    monkeypatch.setattr(liveness, "_LOGIN_S", 0)
+    gateway.forget_next(lambda kind: kind == "handshake")
+    with suppress(NetworkTimeout):  # pymongo may retry by itself
+        connection.database.command("ping")
+    wait_until(lambda: not gateway.forgotten["handshake"].is_open, what="the socket to be closed")
+
+
+def test_one_timeout_replaces_all_idle_connections(connect, gateway):
+    """Otherwise each of them would fail another call."""
+    connection = connect(gateway.port)
+    with _open_cursor(connection) as first, _open_cursor(connection) as second:
+        first.get_more(1, await_ms=1)
+        second.get_more(1, await_ms=1)
+    for flow in gateway.open_flows:
+        flow.is_forgotten = True
+    with pytest.raises(NetworkTimeout), pymongo.timeout(0.9), connection.explaining():
+        connection.database.command("ping")
+    connection.database.command("ping")
+
+
+async def test_a_cancelled_probe_returns_and_its_unknown_cursor_is_closed(
+    connect, gateway, mongo_client, database, monkeypatch
+):
+    monkeypatch.setattr(liveness, "_SILENCE_S", 3600)
+    source = MongoChangeSource(connect(gateway.port, options=""), options=CaptureOptions())
+    now = (await source.current_token()).cluster_time
+    for call in source.current_token, partial(source.check_history, now):
+        gateway.forget_next(lambda kind: kind.startswith("aggregate"))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(call)
+            opened = partial(wait_until, lambda: _cursors(mongo_client, database), what="a cursor")
+            await trio.to_thread.run_sync(opened)
+            nursery.cancel_scope.cancel()
+        gateway.forgotten.popitem()[1].close()
+        wait_until(lambda: not _cursors(mongo_client, database), what="the cursor to be closed")
+
+
+@pytest.mark.own_topology
+def test_a_cursor_is_closed_on_its_own_member_once_that_is_back(tmp_path):
+    with (
+        mongo_cluster(tmp_path / "set") as cluster,
+        cluster.connected(name := cluster.primary()) as member,
+    ):
+        connection = MongoConnection(cluster.outside_uri("shop"), app_name="mnc")
+        with connection.client as client:
+            with _open_cursor(connection):
+                cluster.links[name].inject(Refuse(cut=True))
+                wait_until(lambda: client.primary is None, what="the member to be unknown")
+            assert _cursors(member, "shop")
+            cluster.links[name].inject(Heal())
+            wait_until(lambda: not _cursors(member, "shop"), what="the cursor to be closed")
