@@ -21,9 +21,9 @@ _DEFAULT_NATS_URL: Final = "nats://127.0.0.1:4222"
 
 _EPILOG: Final = """\
 To log in to NATS, put the user into the URL, or set NATS_USER and NATS_PASSWORD, NATS_TOKEN,
-NATS_CREDS_FILE or NATS_NKEY_SEED. NATS_INBOX_PREFIX, NATS_JS_DOMAIN, NATS_JS_API_PREFIX and the
-NATS_TLS_ variables also work as they do for mnc. For a secret in a file, add _FILE to the name of
-its variable, as in POSTGRES_URL_FILE.
+NATS_CREDS_FILE or NATS_NKEY_SEED. NATS_CONTEXT, NATS_INBOX_PREFIX, NATS_JS_DOMAIN,
+NATS_JS_API_PREFIX and the NATS_TLS_ variables also work as they do for mnc. For a secret in a file,
+add _FILE to the name of its variable, as in POSTGRES_URL_FILE.
 
 The exit code is 0 after SIGTERM or Ctrl-C, 1 if an operator has to act or --verify finds a
 difference, 2 for an invalid command line, and 3 if --verify can't compare enough rows."""
@@ -48,10 +48,10 @@ class Options:
     stores_columns: bool | None
     """None if the user hasn't chosen."""
 
-    def nats_url(self) -> str:
+    def nats_url(self, default: str = _DEFAULT_NATS_URL) -> str:
         """Return the URL of NATS, which may be in a file. Raises LoginError."""
         url = self.given_nats_url or read_secret(self.environment, "NATS_SERVER_URL")
-        return url or _DEFAULT_NATS_URL
+        return url or default
 
     def postgres_url(self) -> str:
         """Return the URL of Postgres, which may be in a file. Raises LoginError."""

@@ -25,19 +25,20 @@ class WebSocketTransport(TcpTransport):
         self._received = b""
 
     async def open(
-        self, uri: ParseResult, tls: ssl.SSLContext | None, hostname: str | None
+        self, uri: ParseResult, address: str, tls: ssl.SSLContext | None, hostname: str | None
     ) -> None:
-        """Connect, and wait until the server has accepted the WebSocket."""
+        """Connect to `address`, and wait until the server has accepted the WebSocket."""
         self._io_reader, self._io_writer = (
             self._reader,
             self._writer,
         ) = await asyncio.open_connection(
-            uri.hostname,
+            address,
             uri.port or (443 if uri.scheme == "wss" else 80),
             ssl=tls,
-            server_hostname=hostname if tls else None,
+            server_hostname=(hostname or uri.hostname) if tls else None,
         )
-        self._send(Request(host=uri.netloc, target=uri.path or "/"))
+        target = (uri.path or "/") + (f"?{uri.query}" if uri.query else "")
+        self._send(Request(host=uri.netloc, target=target))
         while self._frames.state is ConnectionState.CONNECTING:
             await self._receive()
 

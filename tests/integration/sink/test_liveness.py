@@ -1,0 +1,100 @@
+"""The sink gives up a dead connection, but not a slow one."""
+
+import asyncio
+from contextlib import suppress
+from uuid import uuid4
+
+import nats
+import psycopg
+import pytest
+from mnc_postgres import liveness, nats_connection
+from mnc_postgres.pool import connect, fetch
+from tests.injection.faults import Throttle
+from tests.injection.gateway import Gateway
+from tests.injection.proxy import nats_url, threaded
+from tests.support.waiting import wait_until
+
+_WRITER = {"lock_timeout": "0"}
+
+
+@pytest.fixture(autouse=True)
+def _short_silence(monkeypatch):
+    monkeypatch.setattr(liveness, "_SILENCE_S", 0.4)
+
+
+def _through(link, postgres):
+    return postgres.tenant_url().replace(f":{postgres.port}", f":{link.port}")
+
+
+async def _fetch(url, statement, *values, settings=None):
+    async with await connect(url, settings) as connection:
+        return await fetch(connection, statement, *values)
+
+
+def test_a_statement_may_wait_for_a_lock(postgres):
+    async def wait_for_lock():
+        async with await connect(postgres.tenant_url()) as holder:
+            await holder.execute("select pg_advisory_lock(91)")
+            await asyncio.gather(
+                _fetch(postgres.tenant_url(), "select pg_advisory_lock(91)", settings=_WRITER),
+                holder.execute("select pg_sleep(3), pg_advisory_unlock(91)"),
+            )
+
+    asyncio.run(wait_for_lock())
+
+
+def test_a_slow_statement_finishes_behind_a_pooler_in_transaction_mode(postgres):
+    with postgres.pooler("pool_mode = transaction") as url:
+        assert asyncio.run(_fetch(url, "select 1 from pg_sleep(2)")) == [(1,)]
+
+
+def test_a_command_finishes_although_it_cannot_ask_on_another_connection(postgres):
+    role = f"lone_{uuid4().hex}"
+    postgres.query(f"create role {role} login password 'secret' connection limit 1")
+    url = postgres.url(f"{role}:secret")
+    assert asyncio.run(_fetch(url, "select 1 from pg_sleep(2)")) == [(1,)]
+
+
+def test_a_large_statement_and_its_result_pass_a_slow_proxy(postgres):
+    text = "x" * 200_000
+
+    async def attempts(url):
+        for _ in range(6):
+            with suppress(psycopg.OperationalError):
+                return await _fetch(url, "select %s::text", text, settings=_WRITER)
+        return None
+
+    with threaded(postgres.port) as link:
+        link.inject(Throttle(bytes_per_s=100_000))
+        assert asyncio.run(attempts(_through(link, postgres))) == [(text,)]
+
+
+def test_a_dead_connection_is_named_and_its_locks_are_freed(postgres):
+    async def lock_and_wait(gateway):
+        async with await connect(_through(gateway, postgres)) as connection:
+            gateway.forget_next(lambda _: True)
+            await connection.execute("select pg_advisory_lock(92)")
+
+    with Gateway(postgres.port) as gateway:
+        with pytest.raises(psycopg.OperationalError, match=f":{gateway.port} doesn't answer"):
+            asyncio.run(lock_and_wait(gateway))
+        is_free = "select pg_try_advisory_lock(92)"
+        wait_until(lambda: postgres.query(is_free) == [(True,)], what="the lock")
+
+
+def test_a_large_message_from_nats_may_delay_the_pongs(nats_server, monkeypatch):
+    monkeypatch.setattr(nats_connection, "_PING_S", 1)
+
+    async def receive(link):
+        async with (
+            nats_connection.open_jetstream(nats_url(link.port), {}) as jetstream,
+            await nats.connect(nats_server.url) as other,
+        ):
+            subscription = await jetstream._nc.subscribe(subject := uuid4().hex)
+            await jetstream._nc.flush()
+            await other.publish(subject, bytes(200_000))
+            return await subscription.next_msg(timeout=60)
+
+    with threaded(nats_server.port) as link:
+        link.inject(Throttle(bytes_per_s=50_000))
+        assert len(asyncio.run(receive(link)).data) == 200_000
