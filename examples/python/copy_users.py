@@ -30,7 +30,7 @@ async def copy(jetstream, path):
 
 
 async def main(url, path):
-    jetstream = (await nats.connect(url, max_reconnect_attempts=-1)).jetstream()
+    jetstream = (await nats.connect(url, max_reconnect_attempts=-1, ping_interval=8)).jetstream()
     while True:
         with suppress(ChangesLostError):  # the bucket was recreated: start over
             await copy(jetstream, path)

@@ -68,7 +68,7 @@ async def work(jetstream, partitions, partition):
 
 
 async def main(url, worker, workers):
-    jetstream = (await nats.connect(url)).jetstream()
+    jetstream = (await nats.connect(url, max_reconnect_attempts=-1, ping_interval=8)).jetstream()
     partitions = await find_partitions(jetstream)
     mine = range(int(worker), partitions.count, int(workers))
     await asyncio.gather(*(work(jetstream, partitions, partition) for partition in mine))

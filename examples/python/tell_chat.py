@@ -17,7 +17,7 @@ def post(webhook, text):
 
 
 async def main(url, webhook):
-    jetstream = (await nats.connect(url)).jetstream()
+    jetstream = (await nats.connect(url, max_reconnect_attempts=-1, ping_interval=8)).jetstream()
     notices = await jetstream.pull_subscribe("", durable="chat", stream="cs_notices")
     while True:
         try:
