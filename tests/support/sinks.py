@@ -46,6 +46,10 @@ class SinkProcess:
             )
 
     @property
+    def pid(self):
+        return self._process.pid
+
+    @property
     def said(self):
         return self._log_path.read_text()
 

@@ -38,6 +38,10 @@ TIMERS = {
         "nats.markers.rollup_guard._REST_S": 4,
         "nats.markers.marker_placement._MIN_BUDGET": 19,
     },
+    "silences": {
+        "mongo.connection.liveness._SILENCE_S": 0.5,
+        "mongo.connection.liveness._LOGIN_S": 2,
+    },
     "stalls": {"capture.progress.STALL_S": 12},
     "watches": {
         "service.health.dead_letter_watch._INTERVAL_S": 1,
