@@ -6,6 +6,8 @@ import sys
 import pytest
 from tests.injection.proxy import mongo_uri
 
+from mnc.embedded.servers import free_port
+
 _WITH_RESOLVER = """
 import importlib, os, runpy, socket, sys, time
 real, program = socket.getaddrinfo, sys.argv.pop(1)
@@ -45,9 +47,12 @@ def start(world, mongod, start_process):
 
 def test_lookups_may_take_five_seconds(world, start):
     world.users.insert_one({})
-    start("mnc serve", LOOKUP_S="5")
+    port = free_port()
+    connector = start("mnc serve", LOOKUP_S="5", HTTP_PORT=str(port))
     start("mnc_postgres users", LOOKUP_S="5")
     commands = [start(it, LOOKUP_S="5") for it in ("mnc preview", "mnc dead-letters")]
+    connector.wait_for("service.started")
+    start(f"mnc status --json --url http://server.test:{port}", LOOKUP_S="5").wait_for('"ready"')
     world.wait_until_equal()
     assert [it.exit_code() for it in commands] == [0, 0]
 

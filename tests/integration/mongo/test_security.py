@@ -1,6 +1,7 @@
 """Every way to log in to MongoDB, and every use of TLS, on a real server that demands it."""
 
 import json
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,8 +20,10 @@ from mnc.config.change_streams import CaptureOptions
 from mnc.errors import ConfigError, SourceError, SourceUnavailableError
 from mnc.model import Epoch, Namespace, StreamSeq
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
+from mnc.mongo.connection import liveness
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.read.change_stream import MongoChangeSource
+from mnc.mongo.read.cursor import ChangeCursor
 from mnc.position.model import LaneProgress, Position
 
 pytestmark = pytest.mark.own_topology
@@ -383,3 +386,12 @@ async def test_renewed_tls_files_are_read_again(secured, tmp_path, stale):
             await connection.check()
         await connection.check()
         await connection.close()
+
+
+def test_a_slow_command_is_recognised_without_a_privilege(secured, monkeypatch):
+    """If the user couldn't see its own command in `$currentOp`, a long scan would start again."""
+    monkeypatch.setattr(liveness, "_SILENCE_S", 0.6)
+    connection = MongoConnection(secured.uri_of("minimal"), app_name="mnc")
+    with connection.client, closing(ChangeCursor(connection, database=None)) as cursor:
+        cursor.open([{"$changeStream": {}}])
+        assert not cursor.get_more(1, await_ms=4000).events

@@ -59,9 +59,9 @@ class CursorHosts:
         """
         if self._choice.required is not None:
             return [it for it in servers if it.address == self._choice.required]
-        chosen = min(servers, key=lambda it: it.address)
-        self._choice.last = chosen.address
-        return [chosen]
+        chosen = sorted(servers, key=lambda it: it.address)[:1]
+        self._choice.last = chosen[0].address if chosen else None
+        return chosen
 
     @property
     def last(self) -> Address | None:
