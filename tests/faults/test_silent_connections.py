@@ -52,10 +52,11 @@ class _System:
     def work(self):
         """Write to a known and to a new collection, and wait until everybody has the changes."""
         key = f"n{len(self.subjects):04}"
-        for name in "users", key:
-            self.deployment.db[name].insert_one({"_id": key})
-            self.subjects.append(f"{self.deployment.stream}.{name}.insert.{key}")
-        _wait(lambda: self.stored().keys() >= {*self.subjects}, "the events")
+        # A new collection reopens the change stream, which would hide a silent `getMore`.
+        for name, id_ in ("users", f"first{len(self.subjects)}"), ("users", key), (key, key):
+            self.deployment.db[name].insert_one({"_id": id_})
+            self.subjects.append(f"{self.deployment.stream}.{name}.insert.{id_}")
+            _wait(lambda: self.subjects[-1] in self.stored(), "the event")
         self.world.wait_until_equal()
         _wait(lambda: all(key in it.said for it in self.consumers), "the consumers")
 
@@ -130,6 +131,7 @@ def test_work_resumes_after_each_connection_has_gone_silent(
         system, deployment = _System(world, stack), world.deployment
         to_mongo = system.gateway("mnc to MongoDB", mongod, MongoKinds())
         to_mongo.forget_next(lambda kind: kind == _OPLOG_PROBE)  # the next one comes much later
+        started_at_s = time.monotonic()
         connector = deployment.start_ready(
             MONGO_URI=mongo_uri(to_mongo.port, deployment.database),
             NATS_SERVER_URL=nats_url(system.gateway("mnc to NATS", nats_server).port),
@@ -145,7 +147,7 @@ def test_work_resumes_after_each_connection_has_gone_silent(
             program = _from_manual(page, system.gateway(page, nats_server).port, deployment.stream)
             system.consumers.append(start_process(program, CLIENT_PATH))
         _wait(lambda: to_mongo.forgotten, "the probe of the oplog")
-        times_s = [system.recover("mnc to MongoDB", _OPLOG_PROBE, time.monotonic())]
+        times_s = [system.recover("mnc to MongoDB", _OPLOG_PROBE, started_at_s)]
         threads, sink_files = _count(connector, "task"), _count(sink, "fd")
 
         times_s += system.forget_each_kind(
