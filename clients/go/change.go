@@ -4,6 +4,7 @@ package mnc
 
 import (
 	"encoding/json"
+	"time"
 
 	"github.com/nats-io/nats.go/jetstream"
 )
@@ -38,9 +39,9 @@ type Change struct {
 	Message  jetstream.Msg
 	// Err says why the change is Unreadable.
 	Err error
-	// EventID is an idempotency key: unique in the stream, and the same for every delivery.
+	// EventID is the message's id: unique in the stream, and the same for every delivery.
 	EventID string
-	// Attempt says how often JetStream has delivered the change, including this time.
+	// Attempt is 1 the first time, and one more for each retry and each redelivery.
 	Attempt int
 	// PreviousDocument is the document before the change, if the message has the pre-image.
 	PreviousDocument json.RawMessage
@@ -48,4 +49,15 @@ type Change struct {
 	// that it has removed. Both are nil unless the message describes an update.
 	UpdatedFields map[string]json.RawMessage
 	RemovedFields []string
+	// ChangeID is an idempotency key: the same for every delivery, and after `mnc rewind`.
+	ChangeID string
+	// Database and Collection say where the change happened. Database is empty if the message lacks it.
+	Database, Collection string
+	// Time says when MongoDB committed the change, or when a snapshot read the document. It is zero
+	// if the message lacks it.
+	Time time.Time
+	// Unmatched says that a Delete only means that the document no longer matches MONGO_QUERY.
+	Unmatched bool
+	// Payload is the message's data, or the large payload that it refers to.
+	Payload []byte `json:"-"`
 }

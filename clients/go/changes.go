@@ -72,7 +72,7 @@ func (f *ChangeFollower) Next(ctx context.Context) ([]Change, error) {
 			}
 		}
 		if f.ReturnUnreadable && isUnreadable(err) {
-			change, err = unreadable(message, parseObject(payload), err), nil
+			change, err = unreadable(message, payload, err), nil
 		}
 		if err != nil && len(changes) > 0 {
 			break // the next call reports the error

@@ -13,6 +13,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
@@ -38,26 +39,38 @@ func Decode(ctx context.Context, js jetstream.JetStream, msg jetstream.Msg) (Cha
 	return change, err
 }
 
-func decodeMessage(ctx context.Context, js jetstream.JetStream, m *message) (change Change, err error) {
-	payload := m.Data()
+func decodeMessage(ctx context.Context, js jetstream.JetStream, m *message) (Change, error) {
 	switch {
 	case m.header("Nats-Marker-Reason") != "" || (m.header("Mnc-Id") == "" && markerSubject.MatchString(m.Subject())):
-		return newChange(None, m, nil), nil
+		return newChange(None, m, m.Data(), nil), nil
 	case m.header("Mnc-Dead-Letter") != "":
-		return unreadable(m, nil, fmt.Errorf("%w: it is a dead letter: run `mnc dead-letters`", ErrNoDocument)), nil
-	case m.header("Mnc-Payload") != "":
-		if payload, err = Read(ctx, js, payload); err != nil {
-			payload = m.Data()
-		}
+		change := newChange(Unreadable, m, m.Data(), nil)
+		change.Err = fmt.Errorf("%w: it is a dead letter: run `mnc dead-letters`", ErrNoDocument)
+		return change, nil
+	case m.header("Mnc-Payload") == "":
+		return decodeEvent(m, m.Data()), nil
 	}
-	if err == nil {
-		change, err = toChange(m, payload)
+	payload, err := Read(ctx, js, m.Data())
+	if isUnreadable(err) {
+		return identified(m, m.Data(), err), nil
+	} else if err != nil {
+		return Change{}, err
 	}
-	if !isUnreadable(err) {
-		return change, err
+	return decodeEvent(m, payload), nil
+}
+
+// decodeEvent decodes an event whose large payload is resolved. The change may be Unreadable.
+func decodeEvent(m *message, payload []byte) Change {
+	change, err := toChange(m, payload)
+	if err != nil {
+		return identified(m, payload, err)
 	}
-	body := parseObject(payload)
-	change = unreadable(m, body, err)
+	return change
+}
+
+// identified returns an Unreadable change with the operation and the key, as far as the message has them.
+func identified(m *message, payload []byte, err error) Change {
+	change, body := unreadable(m, payload, err), parseObject(payload)
 	if change.Operation = operationOf(m, body); slices.Contains(documentOperations, change.Operation) {
 		var typedID json.RawMessage
 		if isEvent(m, body) {
@@ -65,15 +78,28 @@ func decodeMessage(ctx context.Context, js jetstream.JetStream, m *message) (cha
 		}
 		_ = change.identify(m, typedID) // then the key stays empty
 	}
-	return change, nil
+	return change
+}
+
+// asOutboxMessage makes a change readable if its only fault is NATS_PAYLOAD=field:….
+func asOutboxMessage(m *message, change Change) Change {
+	body := parseObject(change.Payload)
+	if !errors.Is(change.Err, ErrNoDocument) || isEvent(m, body) || change.Key == "" {
+		return change
+	}
+	change.Action, change.Err = None, nil
+	if body != nil {
+		change.Action, change.Document = Upsert, change.Payload
+	}
+	return change
 }
 
 func isUnreadable(err error) bool {
 	return errors.Is(err, ErrDamagedPayload) || errors.Is(err, ErrNoDocument)
 }
 
-func unreadable(m *message, body object, err error) Change {
-	change := newChange(Unreadable, m, body)
+func unreadable(m *message, payload []byte, err error) Change {
+	change := newChange(Unreadable, m, payload, parseObject(payload))
 	change.Err = err
 	return change
 }
@@ -102,8 +128,16 @@ func parseObject(data []byte) (fields object) {
 }
 
 // text returns the value of a field, or "" if that is not a string.
-func (o object) text(name string) (text string) {
-	_ = json.Unmarshal(o[name], &text)
+func (o object) text(name string) string {
+	value := o[name]
+	if len(value) < 2 || value[0] != '"' {
+		return ""
+	}
+	if !slices.Contains(value, '\\') && utf8.Valid(value) { // saves a second pass of the parser
+		return string(value[1 : len(value)-1])
+	}
+	var text string
+	_ = json.Unmarshal(value, &text)
 	return text
 }
 
@@ -139,11 +173,13 @@ func isEnvelope(body object) bool {
 }
 
 // newChange sets the fields that don't depend on the action.
-func newChange(action Action, message *message, body object) Change {
+func newChange(action Action, message *message, payload []byte, body object) Change {
 	change := Change{
 		Action: action, Sequence: uint64(message.seq), Message: message,
 		EventID: message.header("Nats-Msg-Id"), Attempt: int(message.metadata.NumDelivered),
+		Unmatched: message.header("Mnc-Unmatched") != "", Payload: payload,
 	}
+	change.setOrigin(message, body)
 	switch {
 	case isEnvelope(body):
 		change.PreviousDocument = body.document("before")
@@ -164,7 +200,7 @@ func newChange(action Action, message *message, body object) Change {
 
 func toChange(message *message, payload []byte) (Change, error) {
 	body := parseObject(payload)
-	change, operation := newChange(Upsert, message, body), operationOf(message, body)
+	change, operation := newChange(Upsert, message, payload, body), operationOf(message, body)
 	change.Operation = operation
 	if operation != "" && !slices.Contains(documentOperations, operation) {
 		change.Action = cmp.Or(collectionActions[operation], None)

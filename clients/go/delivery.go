@@ -56,6 +56,9 @@ func (m *message) isTransient() bool {
 
 func (m *message) stored() time.Time                { return m.metadata.Timestamp }
 func (m *message) pending() int64                   { return int64(m.metadata.NumPending) }
+func (m *message) consumerSeq() int64               { return int64(m.metadata.Sequence.Consumer) }
+func (m *message) deliveries() int                  { return int(m.metadata.NumDelivered) }
+func (m *message) pin() string                      { return m.header("Nats-Pin-Id") }
 func (m *message) header(name string) string        { return m.reply.Header.Get(name) }
 func (m *message) Data() []byte                     { return m.reply.Data }
 func (m *message) Headers() nats.Header             { return m.reply.Header }
@@ -109,6 +112,11 @@ func (s *streamState) evicts() bool {
 
 // isCompacted says whether a message replaces earlier ones with its subject, as in a key-value bucket.
 func (s *streamState) isCompacted() bool { return s.Config.MaxMsgsPerSubject > 0 }
+
+func (s *streamState) hasMarkers() bool { return s.Config.AllowAtomicPublish }
+
+// hasPinning says whether the server is 2.11 or newer, which also introduced its version metadata.
+func (s *streamState) hasPinning() bool { return s.Config.Metadata["_nats.level"] != "" }
 
 func (s *streamState) keepsReadMessages() bool { return s.Config.Retention == jetstream.LimitsPolicy }
 

@@ -5,6 +5,7 @@ package mnc
 import (
 	"errors"
 	"fmt"
+	"log/slog"
 
 	"github.com/nats-io/nats.go/jetstream"
 )
@@ -32,6 +33,11 @@ var (
 	errAgain = errors.New("there is no result yet")
 )
 
+// workLost omits the text of ErrChangesLost, whose remedy is for followers.
+func workLost(problem string) error {
+	return fmt.Errorf("%s: see docs/workers.md#lost-changes%.0w", problem, ErrChangesLost)
+}
+
 // unavailable is a failure that another attempt, with a new consumer, can fix.
 type unavailable string
 
@@ -40,6 +46,7 @@ func (u unavailable) Error() string { return string(u) }
 const (
 	errNoResponders = unavailable("no server offers JetStream")
 	errDisconnected = unavailable("the connection to NATS was lost")
+	errSilence      = unavailable("JetStream doesn't answer")
 )
 
 // These are the server's error codes.
@@ -47,6 +54,7 @@ const (
 	tooManyConsumers jetstream.ErrorCode = 10026
 	streamNotFound   jetstream.ErrorCode = 10059
 	noTier           jetstream.ErrorCode = 10120
+	windowTooLarge   jetstream.ErrorCode = 10121
 	tooManyReplicas  jetstream.ErrorCode = 10126
 	inactiveTooLong  jetstream.ErrorCode = 10153
 )
@@ -60,3 +68,7 @@ func hasCode(err error, code jetstream.ErrorCode) bool {
 	answer, isAnswer := err.(*jetstream.APIError)
 	return isAnswer && answer.ErrorCode == code
 }
+
+func warnf(format string, values ...any) { slog.Warn("mnc: " + fmt.Sprintf(format, values...)) }
+
+func logErrorf(format string, values ...any) { slog.Error("mnc: " + fmt.Sprintf(format, values...)) }

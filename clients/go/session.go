@@ -30,6 +30,7 @@ const (
 	// After so many attempts at a second consumer, a follower gives up its first one to make room.
 	attemptsWithoutSlot = 6
 	slotPoll            = 250 * time.Millisecond
+	connectionPoll      = 20 * time.Millisecond
 	pullMessages        = 1000
 	minPullBytes        = 128 << 10
 	maxPullBytes        = 8 << 20
@@ -93,9 +94,9 @@ func (a *api) send(ctx context.Context, subject string, body any, minTimeout tim
 	} else if err != nil {
 		return err
 	}
-	timeout := max(minTimeout, timeouts[min(a.silences, len(timeouts)-1)])
+	timeout := max(minTimeout, a.timeout())
 	// The connection's callbacks belong to the application, so its state is polled.
-	poll := time.NewTicker(20 * time.Millisecond)
+	poll := time.NewTicker(connectionPoll)
 	defer poll.Stop()
 	for repliedAt := time.Now(); ; {
 		select {
@@ -118,8 +119,7 @@ func (a *api) send(ctx context.Context, subject string, body any, minTimeout tim
 			case conn.Stats().Reconnects != reconnects:
 				return errDisconnected
 			case time.Since(repliedAt) > timeout:
-				a.silences++
-				return unavailable("JetStream doesn't answer")
+				return errSilence
 			}
 		}
 	}

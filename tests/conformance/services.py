@@ -28,7 +28,7 @@ from pathlib import Path
 import pytest
 from tests.conformance.harness import manual_permissions
 from tests.conformance.streams import LinkedStream, UnlinkedStream
-from tests.support.consumers import run_tool
+from tests.support.consumers import CLIENT_VERSION, run_tool
 from tests.support.jetstream import ask_jetstream
 from tests.support.waiting import wait_until
 
@@ -78,6 +78,10 @@ def install_program(drivers, language, name, source):
     program.write_text(source)
     if language != "go":
         return [*runtime, program]
+    if (module := "example.com/mnc/mncbson") in source:
+        edits = (f"-require={module}@v{CLIENT_VERSION}", f"-replace={module}=./mnc-client/mncbson")
+        run_tool("go", "mod", "edit", *edits, cwd=driver.parent)
+        run_tool("go", "mod", "tidy", cwd=driver.parent)
     run_tool("go", "build", cwd=folder)
     return [folder / name]
 

@@ -1,0 +1,19 @@
+module example.com/mnc/mncbson
+
+go 1.26.0
+
+require (
+	example.com/mnc v0.0.0
+	go.mongodb.org/mongo-driver/v2 v2.11.0
+)
+
+require (
+	github.com/klauspost/compress v1.20.3 // indirect
+	github.com/nats-io/nats.go v1.56.0 // indirect
+	github.com/nats-io/nkeys v0.4.16 // indirect
+	github.com/nats-io/nuid v1.0.1 // indirect
+	golang.org/x/crypto v0.57.0 // indirect
+	golang.org/x/sys v0.48.0 // indirect
+)
+
+replace example.com/mnc => ../

@@ -1,0 +1,431 @@
+// Sets up the durable consumers that a worker's replicas share, and keeps them suitable.
+//
+// The first consumer has the worker's name, and its configuration fixes the start and the partitions
+// for all replicas.
+
+package mnc
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/nats-io/nats.go/jetstream"
+)
+
+// resizePause outlasts the pulls that were sent before a consumer got its pin, which ignore the pin.
+const resizePause = 2 * time.Second
+
+var errUnpublished = errors.New("the collection has neither a marker nor an event")
+
+// description is what was last read about a worker's stream and its collections.
+type description struct {
+	stream       *streamState            // read before the publications
+	publications map[string]*publication // of the collections that the worker names, if they have markers
+	lookedUp     sync.Map                // the *publication of other collections, which may be nil
+}
+
+// group stands for a worker's consumers. After join, only the description changes, so the group
+// needs no lock.
+type group struct {
+	options  *workerOptions
+	startSeq uint64 // 0 for a start from now, until the stream has answered
+	floorSeq int64  // the stream's end when the worker was created; what was removed before is not a loss
+	ackWait  time.Duration
+	// An unpartitioned worker has one partition, whose pattern lists its filters with spaces.
+	partitions        partitions
+	consumers         []*durable
+	description       atomic.Pointer[description]
+	partitionsWarning sync.Once
+}
+
+func newGroup(options *workerOptions) *group {
+	g := &group{options: options, ackWait: options.AckWait}
+	if !options.FromNow {
+		g.startSeq = max(options.StartSequence, 1)
+	}
+	return g
+}
+
+func (g *group) newAPI() *api {
+	return &api{js: g.options.JetStream, stream: g.options.Stream, isStreamKnown: true}
+}
+
+// retry runs an action, and repeats it for as long as NATS is unavailable.
+func (g *group) retry(ctx context.Context, action func(context.Context, *api) error) error {
+	a := g.newAPI()
+	return persist(ctx, a, func(ctx context.Context) error { return action(ctx, a) })
+}
+
+func (g *group) stream() *streamState { return g.description.Load().stream }
+
+func (g *group) allEvents() string { return g.options.Stream + ".>" }
+
+// interval says how often to look at the stream and the consumers while nothing happens.
+func (g *group) interval() time.Duration { return min(quietInterval, g.stream().maxAge()/5) }
+
+// publicationOf returns nil for a collection without a marker.
+func (g *group) publicationOf(ctx context.Context, collection string) (found *publication, err error) {
+	known := g.description.Load()
+	if g.options.selection.isSingle || !known.stream.keepsReadMessages() {
+		return known.publications[collection], nil
+	}
+	if earlier, isKnown := known.lookedUp.Load(collection); isKnown {
+		return earlier.(*publication), nil
+	}
+	err = g.retry(ctx, func(ctx context.Context, a *api) (err error) {
+		found, err = a.findPublication(ctx, toName(collection))
+		return err
+	})
+	if err == nil {
+		known.lookedUp.Store(collection, found)
+	}
+	return found, err
+}
+
+// asPermitted spells out the > in a partition's filter if the manual's permission has a * for each token.
+func (g *group) asPermitted(filter string) string {
+	known := g.description.Load().publications[g.options.selection.text]
+	head, isShortened := strings.CutSuffix(filter, ".>")
+	if g.partitions.count == 1 || known == nil || !isShortened || strings.HasSuffix(known.subject, ">") {
+		return filter
+	}
+	return head + strings.Repeat(".*", max(strings.Count(known.subject, ".")-strings.Count(head, "."), 1))
+}
+
+// findStream fails if the stream is missing, unless the worker is to wait for it.
+func (g *group) findStream(ctx context.Context) error {
+	a := g.newAPI()
+	a.isStreamKnown = false
+	err := persist(ctx, a, func(ctx context.Context) error { return g.describe(ctx, a) })
+	if err != jetstream.ErrStreamNotFound || !g.options.WaitForStream {
+		return err
+	}
+	g.startSeq = max(g.startSeq, 1) // all that a later stream has is new
+	return g.retry(ctx, g.describe)
+}
+
+func (g *group) describe(ctx context.Context, a *api) error {
+	state, err := a.streamState(ctx, "")
+	if err != nil {
+		return err
+	}
+	a.isStreamKnown = true
+	if g.startSeq == 0 {
+		g.startSeq = uint64(state.State.LastSeq) + 1
+	}
+	publications := map[string]*publication{}
+	if state.keepsReadMessages() { // in a work queue, reading a marker would remove it
+		for _, name := range g.options.selection.names {
+			if found, err := a.findPublication(ctx, toName(name)); err != nil {
+				return err
+			} else if found != nil {
+				publications[name] = found
+			}
+		}
+	}
+	g.description.Store(&description{stream: state, publications: publications})
+	return nil
+}
+
+// join waits for the collection, creates the consumers that don't exist, and returns them all.
+func (g *group) join(ctx context.Context) (states []*consumerState, err error) {
+	try := func(ctx context.Context, a *api) (err error) {
+		states, err = g.tryJoin(ctx, a)
+		return err
+	}
+	selection := g.options.selection
+	if err = g.retry(ctx, try); err == errUnpublished {
+		warnOfUnpublished(g.options.Stream, selection.text)
+	}
+	for err == errUnpublished { // nothing announces the collection
+		if err = g.describeAfter(ctx, time.Second); err == nil {
+			err = g.retry(ctx, try)
+		}
+	}
+	if err != nil {
+		return nil, err
+	}
+	if states[0].config.InactiveThreshold > 0 {
+		warnf("NATS deletes the progress of the worker %s while no replica runs: remove "+
+			"inactive_threshold from its consumers and from the stream's consumer_limits", g.options.Name)
+	}
+	for _, name := range selection.names {
+		if !selection.isSingle && g.stream().hasMarkers() && g.description.Load().publications[name] == nil {
+			warnOfUnpublished(g.options.Stream, name)
+		}
+	}
+	return states, nil
+}
+
+func (g *group) describeAfter(ctx context.Context, pause time.Duration) error {
+	if err := sleep(ctx, pause); err != nil {
+		return err
+	}
+	return g.retry(ctx, g.describe)
+}
+
+func (g *group) newDurable(number int) *durable {
+	if number == 0 {
+		return &durable{name: g.options.Name}
+	}
+	return &durable{name: g.options.Name + "-" + strconv.Itoa(number)}
+}
+
+func (g *group) tryJoin(ctx context.Context, a *api) ([]*consumerState, error) {
+	if g.options.Window > 1 && !g.stream().hasPinning() {
+		return nil, errors.New("Concurrency, BatchSize and Window need nats-server 2.11 or newer: " +
+			"upgrade the server, or remove these options")
+	}
+	first, err := g.newDurable(0).find(ctx, a)
+	if first == nil && err == nil {
+		first, err = g.createFirst(ctx, a)
+	}
+	if err != nil {
+		return nil, err
+	}
+	noted := first.config.Metadata
+	count, _ := strconv.Atoi(noted["mnc.count"]) // joinPartition rejects a foreign consumer
+	g.partitions = partitions{noted["mnc.filter"], max(count, 1)}
+	if g.floorSeq, err = strconv.ParseInt(noted["mnc.floor"], 10, 64); err != nil && first.consumerSeq == 0 {
+		g.floorSeq = g.stream().State.LastSeq
+	}
+	g.startSeq, g.ackWait = max(first.config.OptStartSeq, 1), first.config.AckWait
+	g.consumers = make([]*durable, g.partitions.count)
+	states := make([]*consumerState, g.partitions.count)
+	for number := range states {
+		g.consumers[number] = g.newDurable(number)
+		if states[number], err = g.joinPartition(ctx, a, number, first); err != nil {
+			return nil, err
+		}
+	}
+	return states, g.checkSubjects(ctx, a)
+}
+
+// createFirst returns errUnpublished if the collection's subjects are still unknown.
+func (g *group) createFirst(ctx context.Context, a *api) (*consumerState, error) {
+	second, err := g.newDurable(1).find(ctx, a)
+	if err != nil {
+		return nil, err
+	}
+	if second != nil && second.config.Metadata["mnc.worker"] == g.options.Name {
+		if first, err := g.newDurable(0).find(ctx, a); first != nil || err != nil {
+			return first, err // another replica was faster
+		}
+		return nil, fmt.Errorf("the consumer %s was deleted, but not %[1]s-1 and those of the other partitions, so only "+
+			"a part of the changes would be handled again: delete all of the worker's consumers", g.options.Name)
+	}
+	if g.floorSeq = g.stream().State.LastSeq; g.startSeq > uint64(g.floorSeq)+1 {
+		return nil, fmt.Errorf("the start is beyond the stream's last sequence %d", g.floorSeq)
+	}
+	if g.partitions, err = g.choosePartitions(ctx, a); err != nil {
+		return nil, err
+	}
+	return g.create(ctx, a, 0)
+}
+
+// joinPartition creates a consumer, or checks the existing one.
+func (g *group) joinPartition(ctx context.Context, a *api, number int, first *consumerState) (*consumerState, error) {
+	consumer := g.consumers[number]
+	state, err := consumer.find(ctx, a)
+	if state == nil && err == nil {
+		if state, err = g.create(ctx, a, number); err == nil && first.consumerSeq > 0 {
+			warnf("the consumer %s was deleted: its partition starts over", consumer.name)
+		}
+	}
+	if err != nil {
+		return nil, err
+	}
+	isOurs := (state.isPinned() || state.config.MaxAckPending == 1) && state.config.MaxDeliver <= 0
+	for key, value := range g.identity() {
+		isOurs = isOurs && state.config.Metadata[key] == value
+	}
+	if !isOurs {
+		return nil, fmt.Errorf("the consumer %s exists for another collection or with other settings: "+
+			"give the worker another name, or delete that consumer", consumer.name)
+	}
+	return state, nil
+}
+
+// choosePartitions returns the partitions for new consumers, or errUnpublished.
+func (g *group) choosePartitions(ctx context.Context, a *api) (partitions, error) {
+	selection, publications := g.options.selection, g.description.Load().publications
+	var defaults, subjects []string
+	for _, name := range selection.names {
+		defaults = append(defaults, a.stream+"."+toName(name)+".>")
+		if known := publications[name]; known != nil {
+			subjects = append(subjects, known.subject)
+		}
+	}
+	switch isQueue, known := !g.stream().keepsReadMessages(), publications[selection.text]; {
+	case isQueue && selection.hasGlobs:
+		return partitions{}, errors.New("in a work queue, a glob would take others' changes: list the names")
+	case isQueue:
+		return partitions{strings.Join(defaults, " "), 1}, nil
+	case !selection.isSingle:
+		if selection.hasGlobs || len(subjects) < len(defaults) {
+			return partitions{g.allEvents(), 1}, nil
+		}
+	case known == nil:
+		if events, err := a.sample(ctx, defaults[0], 1); len(events) == 0 {
+			return partitions{}, cmp.Or(err, errUnpublished)
+		}
+		return partitions{defaults[0], 1}, nil
+	case known.partitions.count > 0:
+		if events, err := a.sample(ctx, known.subject, g.startSeq); err != nil || known.partitions.fit(events...) {
+			return known.partitions, err
+		}
+	}
+	slices.Sort(subjects)
+	return partitions{strings.Join(slices.Compact(subjects), " "), 1}, nil
+}
+
+func (g *group) identity() map[string]string {
+	return map[string]string{
+		"mnc.worker": g.options.Name, "mnc.collection": g.options.selection.text,
+		"mnc.filter": g.partitions.pattern, "mnc.count": strconv.Itoa(g.partitions.count),
+	}
+}
+
+func (g *group) create(ctx context.Context, a *api, number int) (*consumerState, error) {
+	consumer, metadata := g.newDurable(number), g.identity()
+	metadata["mnc.floor"] = strconv.FormatInt(g.floorSeq, 10)
+	config := configFields{
+		"durable_name": consumer.name, "ack_policy": "explicit", "ack_wait": g.ackWait,
+		"max_ack_pending": g.options.Window, "metadata": metadata,
+	}
+	if g.options.Window > 1 {
+		maps.Copy(config, withPin)
+	}
+	if g.startSeq != 1 {
+		config["deliver_policy"], config["opt_start_seq"] = "by_start_sequence", g.startSeq
+	}
+	switch filters := strings.Fields(g.partitions.pattern); {
+	case g.partitions.count > 1:
+		config["filter_subjects"] = []string{g.partitions.filter(number), g.partitions.drops()}
+	case len(filters) > 1:
+		config["filter_subjects"] = filters
+	default:
+		config["filter_subject"] = g.partitions.pattern
+	}
+	return consumer.write(ctx, a, config, "create")
+}
+
+// watch applies this replica's window. It returns ErrChangesLost once the subjects have changed.
+func (g *group) watch(ctx context.Context) error {
+	for {
+		if err := g.retry(ctx, g.resize); err != nil {
+			return err
+		}
+		if err := g.describeAfter(ctx, g.interval()); err != nil {
+			return err
+		}
+		if err := g.retry(ctx, g.checkSubjects); err != nil {
+			return err
+		}
+	}
+}
+
+func (g *group) resize(ctx context.Context, a *api) error {
+	for range 2 { // the pin and the size
+		wasPinned, isSettled := map[*durable]bool{}, true
+		for _, consumer := range g.consumers {
+			state, err := consumer.read(ctx, a)
+			if err != nil {
+				return err
+			}
+			wasPinned[consumer] = state.isPinned()
+			isSettled = isSettled && state.stepTowards(g.options.Window) == nil
+		}
+		if isSettled {
+			return nil
+		}
+		if err := sleep(ctx, resizePause); err != nil { // another replica may just have taken the last step
+			return err
+		}
+		for _, consumer := range g.consumers {
+			err := consumer.update(ctx, a, func(now *consumerState) configFields {
+				if now.isPinned() != wasPinned[consumer] {
+					return nil
+				}
+				return now.stepTowards(g.options.Window)
+			})
+			if err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (g *group) checkSubjects(ctx context.Context, a *api) error {
+	for _, known := range g.description.Load().publications {
+		var isSame bool
+		switch own := g.partitions; {
+		case own.count == 1:
+			isSame = own.pattern == g.allEvents() || slices.Contains(strings.Fields(own.pattern), known.subject)
+			if known.partitions.count > 1 && g.options.changesAtOnce() == 1 {
+				g.partitionsWarning.Do(g.warnOfUnusedPartitions)
+			}
+		case known.partitions.count > 0:
+			isSame = known.partitions == own
+		default: // the partitions were removed, or mnc was rolled back and doesn't name them
+			events, err := a.sample(ctx, known.subject, max(uint64(known.link.previous), g.startSeq))
+			if err != nil {
+				return err
+			}
+			isSame = own.fit(events...)
+		}
+		if !isSame {
+			return g.subjectsChanged()
+		}
+	}
+	return nil
+}
+
+func (g *group) warnOfUnusedPartitions() {
+	warnf("the worker %s handles one change at a time, because it started before the present "+
+		"partitions or has several collections: set Concurrency", g.options.Name)
+}
+
+func (g *group) subjectsChanged() error {
+	return workLost("NATS_SUBJECT has changed, so the worker " + g.options.Name + " misses changes")
+}
+
+func headersFrom(seq uint64) jetstream.ConsumerConfig {
+	return jetstream.ConsumerConfig{DeliverPolicy: jetstream.DeliverByStartSequencePolicy, OptStartSeq: seq, HeadersOnly: true}
+}
+
+// sample returns the headers of the first events from seq on.
+func (a *api) sample(ctx context.Context, subject string, seq uint64) ([]*message, error) {
+	state, err := a.streamState(ctx, "")
+	if err != nil {
+		return nil, err
+	}
+	consumer, err := a.createConsumer(ctx, subject, state.Cluster.Leader, headersFrom(seq))
+	if err != nil {
+		return nil, err
+	}
+	defer a.release(consumer)
+	if consumer.pending == 0 {
+		return nil, nil
+	}
+	return consumer.pull(ctx, pullWait, pullMessages)
+}
+
+// firstAfter returns the headers of the first event after seq, or nil.
+func (a *api) firstAfter(ctx context.Context, subject string, seq int64) (*message, error) {
+	state, err := a.streamState(ctx, "")
+	if err != nil {
+		return nil, err
+	}
+	return a.find(ctx, subject, state, headersFrom(uint64(seq)+1))
+}

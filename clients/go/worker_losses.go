@@ -1,0 +1,208 @@
+// Checks doubts against the stream, and reports the changes that a worker has missed.
+
+package mnc
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/nats-io/nats.go/jetstream"
+)
+
+// A worker that retention has overtaken finds a new gap with every change.
+const lossLogInterval = 10 * time.Second
+
+// lossWatch resolves the doubts of all partitions, which start no handler while they have a doubt.
+// It has its own goroutine, and takes the replica's mutex only to look at the partitions.
+type lossWatch struct {
+	*replica
+	// The last missed event of each collection, because several doubts can reveal one loss.
+	reported       map[string]int64
+	tailReportedAt time.Time // by the server's clock
+	loggedAt       time.Time
+}
+
+// watchLosses returns the error of OnLost. The doubt then remains, for the next start.
+func (r *replica) watchLosses(ctx context.Context) error {
+	w := &lossWatch{replica: r, reported: map[string]int64{}}
+	for lookedAt := time.Now(); ; {
+		for _, d := range w.doubts() {
+			if err := w.resolve(ctx, d); err != nil {
+				return err
+			}
+			w.dismiss(d)
+		}
+		r.wakeAll()
+		if r.doubtAlarm.wait(ctx, r.group.interval()); ctx.Err() != nil {
+			return nil
+		}
+		if time.Since(lookedAt) >= r.group.interval() {
+			lookedAt = time.Now()
+			if err := w.checkSlowest(ctx); err != nil {
+				return err
+			}
+		}
+	}
+}
+
+func (w *lossWatch) doubts() (doubts []doubt) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, p := range w.partitions {
+		for _, d := range p.progress.doubts {
+			if !slices.Contains(doubts, d) {
+				doubts = append(doubts, d)
+			}
+		}
+	}
+	return doubts
+}
+
+func (w *lossWatch) dismiss(resolved doubt) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, p := range w.partitions {
+		p.progress.doubts = slices.DeleteFunc(p.progress.doubts, func(d doubt) bool { return d == resolved })
+	}
+}
+
+// slowest returns nil if no partition has a backlog.
+func (w *lossWatch) slowest() (consumer *durable, seq int64) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, p := range w.partitions {
+		if p.progress.backlog > 0 && (consumer == nil || p.progress.seq < seq) {
+			consumer, seq = p.consumer, p.progress.seq
+		}
+	}
+	return consumer, seq
+}
+
+// checkSlowest looks for a limit that removes events as fast as they arrive: no backlog shrinks then.
+func (w *lossWatch) checkSlowest(ctx context.Context) error {
+	consumer, seq := w.slowest()
+	if consumer == nil {
+		return nil
+	}
+	var state *consumerState
+	err := w.group.retry(ctx, func(ctx context.Context, a *api) (err error) {
+		state, err = consumer.read(ctx, a)
+		return err
+	})
+	if err != nil || state.undelivered == 0 {
+		return err
+	}
+	return w.resolve(ctx, doubt{kind: doubtGap, seq: max(seq, state.deliveredSeq)})
+}
+
+func (w *lossWatch) resolve(ctx context.Context, d doubt) error {
+	if w.group.stream().removesSingleMessages() { // then gaps are normal
+		return nil
+	}
+	var problem string
+	err := w.group.retry(ctx, func(ctx context.Context, a *api) (err error) {
+		switch d.kind {
+		case doubtLink:
+			problem = w.describeGaps(d.seq, d.link)
+		case doubtTail:
+			problem, err = w.checkTail(ctx, a, d)
+		default:
+			problem, err = w.checkGap(ctx, a, d)
+		}
+		return err
+	})
+	if problem == "" {
+		return err
+	}
+	loss := workLost("the worker " + w.options.Name + " may have missed changes: " + problem)
+	w.options.State.losses.Add(1)
+	if time.Since(w.loggedAt) >= lossLogInterval {
+		w.loggedAt = time.Now()
+		logErrorf("ErrChangesLost: %v", loss)
+	}
+	if w.options.OnLost == nil {
+		return nil
+	}
+	return <-callSafely(func() error { return w.options.OnLost(w.lasting, loss) })
+}
+
+// describeGaps omits the gaps that were already reported.
+func (w *lossWatch) describeGaps(seq int64, links ...link) string {
+	var gaps []string
+	for _, l := range links {
+		if l.previous > w.reported[l.events] {
+			w.reported[l.events] = l.previous
+			gaps = append(gaps, fmt.Sprintf("events on %s were removed between sequence %d and %d", l.events, seq+1, l.previous))
+		}
+	}
+	return strings.Join(gaps, "; ")
+}
+
+func (w *lossWatch) checkGap(ctx context.Context, a *api, d doubt) (string, error) {
+	var links []link
+	for _, name := range w.options.selection.names {
+		l, err := a.linkAfter(ctx, name, d.seq)
+		if err != nil {
+			return "", err
+		}
+		links = append(links, l)
+	}
+	state, err := a.streamState(ctx, "")
+	if err != nil {
+		return "", err
+	}
+	lacksLinks := w.options.selection.hasGlobs || slices.Contains(links, link{})
+	if lacksLinks && (d.kind == doubtShrunk || !state.hasMarkers()) {
+		links = append(links, link{w.group.allEvents(), state.State.FirstSeq - 1})
+	}
+	isExcused := func(l link) bool {
+		return l.previous <= d.seq || (d.kind != doubtShrunk && l.previous <= w.group.floorSeq)
+	}
+	return w.describeGaps(d.seq, slices.DeleteFunc(links, isExcused)...), nil
+}
+
+// linkAfter returns the link of the collection's first event after seq, or else of its marker.
+func (a *api) linkAfter(ctx context.Context, collection string, seq int64) (link, error) {
+	marker, err := a.findPublication(ctx, toName(collection))
+	if marker == nil {
+		return link{}, err
+	}
+	if marker.link.previous <= seq {
+		return marker.link, nil
+	}
+	event, err := a.firstAfter(ctx, marker.link.events, seq)
+	if event == nil {
+		return marker.link, err
+	}
+	return linkOf(event, a.stream), nil
+}
+
+// checkTail looks for newer messages under sequence numbers that the consumer has passed.
+func (w *lossWatch) checkTail(ctx context.Context, a *api, d doubt) (string, error) {
+	stored := time.Unix(0, d.storedNs)
+	if stored.Before(w.tailReportedAt) {
+		return "", nil
+	}
+	state, err := a.streamState(ctx, "")
+	if err != nil {
+		return "", err
+	}
+	after := stored.Truncate(time.Millisecond).Add(time.Millisecond).UTC()
+	start := jetstream.ConsumerConfig{DeliverPolicy: jetstream.DeliverByStartTimePolicy, OptStartTime: &after, HeadersOnly: true}
+	isReused := state.State.LastSeq < d.seq
+	for subject := range strings.FieldsSeq(strings.Replace(w.group.partitions.pattern, "{partition}", "*", 1)) {
+		newer, err := a.find(ctx, w.group.asPermitted(subject), state, start)
+		if err != nil {
+			return "", err
+		}
+		isReused = isReused || (newer != nil && newer.seq <= d.seq && newer.stored().After(stored))
+	}
+	if !isReused {
+		return "", nil
+	}
+	w.tailReportedAt = state.Now
+	return fmt.Sprintf("the stream lost acknowledged messages, and the consumer skips the new ones up to sequence %d", d.seq), nil
+}
