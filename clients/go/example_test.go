@@ -23,7 +23,7 @@ func ExampleWorker() {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, os.Interrupt)
 	defer stop()
 
-	worker := mnc.Worker{JetStream: js, Stream: "cs", Collection: "users", Name: "mailer", FromNow: true}
+	worker := mnc.Worker{JetStream: js, Stream: "cs", Collection: "users", Name: "mailer", Concurrency: 16, FromNow: true}
 	err = worker.Run(ctx, func(ctx context.Context, change mnc.Change) error {
 		fmt.Println(change.Operation, change.ID, string(change.Document))
 		return nil // after an error, the change is retried
@@ -89,4 +89,20 @@ func ExampleID() {
 	id, _ := mnc.ID("user=3A42")
 	fmt.Println(id)
 	// Output: user:42
+}
+
+func ExampleMakeChange() {
+	for _, change := range []mnc.Change{
+		mnc.MakeChange("insert", `{"_id": 1, "name": "Ann"}`),
+		mnc.MakeChange("update", `"42"`), // the document has been deleted since
+		mnc.MakeChange("delete", `{"$oid": "65f0c0ffee65f0c0ffee65f0"}`),
+		mnc.MakeChange("drop", ""),
+	} {
+		fmt.Printf("%s %q [%s]\n", change.Action, change.Key, string(change.Document))
+	}
+	// Output:
+	// upsert "1" [{"_id":1,"name":"Ann"}]
+	// none "s:42" []
+	// delete "65f0c0ffee65f0c0ffee65f0" []
+	// clear "" []
 }

@@ -335,7 +335,7 @@ func (a *attempts) trySuspect(c *call, changes []Change) error {
 		handlerErr = a.try(c, changes)
 	}
 	_, err := a.noteSuspect("")
-	e.isSuspect = false
+	e.isSuspect = e.state == entryRunning && handlerErr == nil // then it hasn't run yet
 	if handlerErr != nil {
 		a.recordFailure(c, handlerErr)
 	}

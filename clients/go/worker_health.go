@@ -14,6 +14,8 @@ const (
 	// Longer than a pin lasts, so that another replica gets it.
 	minRest = 4 * time.Second
 	maxRest = 64 * time.Second
+	// An earlier success is no proof for ever, because the replica may have broken since.
+	trustedFailures = 5
 	// How often a replica passes one change on. Without a limit, none might ever give up.
 	maxPasses = 2
 )
@@ -60,7 +62,7 @@ func (h *health) forget(acknowledgedSeq int64) {
 
 // blamesChange says whether another change has succeeded right before these failures, or since.
 func (h *health) blamesChange(history *failureHistory) bool {
-	return h.successes > history.successesBefore || (h.successes > 0 && h.streak <= 1)
+	return h.successes > history.successesBefore || (h.successes > 0 && h.streak <= 1 && history.count <= trustedFailures)
 }
 
 // passOn decides whether to leave a change to one of the replicas that are waiting for work.

@@ -72,9 +72,10 @@ func (p *partition) run() {
 	ctx, cancel := context.WithCancel(p.lasting)
 	var acknowledging sync.WaitGroup
 	acknowledging.Go(func() {
-		p.locked(func() { p.guard(p.repeat(ctx, p.acknowledge)) })
+		// It outlasts the last pull, which may still bring a message.
+		p.locked(func() { p.guard(p.repeat(ctx, p.acknowledge, func() bool { return ctx.Err() != nil })) })
 	})
-	err := p.repeat(ctx, p.step)
+	err := p.repeat(ctx, p.step, p.isFinished)
 	p.window.mode = windowDraining
 	p.guard(err)
 	cancel()
@@ -84,18 +85,20 @@ func (p *partition) run() {
 	}
 }
 
-// repeat takes steps, through outages, until the partition is finished or ctx is done.
-func (p *partition) repeat(ctx context.Context, step func(context.Context, *inbox) error) error {
-	for a := p.group.newAPI(); !p.isFinished(); {
-		err := p.repeatUntilError(ctx, a, step)
-		if err == nil || ctx.Err() != nil {
+type stepFunc func(context.Context, *inbox) error
+
+// repeat takes steps, through outages, until isDone.
+func (p *partition) repeat(ctx context.Context, step stepFunc, isDone func() bool) error {
+	for a := p.group.newAPI(); !isDone(); {
+		err := p.repeatUntilError(ctx, a, step, isDone)
+		if err == nil || isDone() {
 			return nil
 		}
 		p.window.isInterrupted, p.isCutOff = true, p.isCutOff || a.isCutOff()
 		p.pullAlarm.ring()
 		p.updatePhase()
 		pause := ctx
-		if p.window.isEmpty() && len(p.attempts.active) == 0 {
+		if !p.isStopping() {
 			pause = p.running
 		}
 		if p.unlocked(func() { err = a.backOff(pause, err) }); err != nil && err != pause.Err() {
@@ -105,13 +108,13 @@ func (p *partition) repeat(ctx context.Context, step func(context.Context, *inbo
 	return nil
 }
 
-func (p *partition) repeatUntilError(ctx context.Context, a *api, step func(context.Context, *inbox) error) (err error) {
+func (p *partition) repeatUntilError(ctx context.Context, a *api, step stepFunc, isDone func() bool) (err error) {
 	var in *inbox
 	if p.unlocked(func() { in, err = openInbox(a, p.receiveAll) }); err != nil {
 		return err
 	}
 	defer p.unlocked(in.close)
-	for !p.isFinished() && ctx.Err() == nil {
+	for !isDone() {
 		if err := step(ctx, in); err != nil {
 			return err
 		}

@@ -35,5 +35,6 @@ if __name__ == "__main__":
     install_packages(PACKAGES, FOLDER, title="programs for tests (390 MB)")
     put_on_path()
     # Otherwise, tests compile the standard library of Go at the same time, and may time out.
-    subprocess.run(["go", "vet"], cwd=Path(__file__).parents[2] / "clients" / "go", check=True)
+    for module in ("clients/go", "clients/go/mncbson"):
+        subprocess.run(["go", "vet"], cwd=Path(__file__).parents[2] / module, check=True)
     install_meilisearch()

@@ -93,6 +93,7 @@ def test_vectors_in_go(tmp_path):
     """Its ids, its classes of errors and its verdicts about losses equal those in Python."""
     folder = copy_clients(tmp_path) / "clients" / "go"
     run_tool("go", "test", cwd=folder)
+    run_tool("go", "test", cwd=folder / "mncbson")
 
 
 def _make(url, stream, subject, **config):
