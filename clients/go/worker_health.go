@@ -76,7 +76,8 @@ func (h *health) passOn(history *failureHistory, standbys int) bool {
 
 // mayGiveUp is false if a resting replica may still succeed at a change that isn't passed on.
 func (h *health) mayGiveUp(history *failureHistory, m *message, now time.Time) bool {
-	wasTriedElsewhere := m.deliveries() > history.deliveries
+	// With a pin, a handover also redelivers untried changes.
+	wasTriedElsewhere := m.deliveries() > history.deliveries && (m.pin() == "" || history.passes > 0)
 	isAlone := now.Sub(h.peerSeenAt) > maxRest+minRest
 	return h.blamesChange(history) || wasTriedElsewhere || isAlone
 }

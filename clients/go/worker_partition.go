@@ -45,6 +45,7 @@ type partition struct {
 	pulledAt, renewedAt, syncedAt time.Time
 	isCutOff                      bool
 	absences                      int
+	returnedSeq                   int64 // the oldest of the messages that were last returned to JetStream
 	// Started changes whose lease has ended, so that a direct redelivery isn't repeated.
 	disowned map[int64]*entry
 }
@@ -411,6 +412,7 @@ func (p *partition) drain(ctx context.Context, in *inbox) error {
 		p.nap(ctx, in)
 		return nil
 	}
+	p.returnedSeq = w.entries[0].seq
 	return p.answer(ctx, in, w.clear(), func(e *entry) string {
 		// With a pin, a delay would keep the next replica's window from getting complete.
 		if e.retryAt.After(now) && !w.isPinned {
@@ -449,7 +451,11 @@ func (p *partition) leaveNote() {
 	var text string
 	p.locked(func() {
 		p.progress.observe(state, stream.State.LastSeq, 0, false)
-		text = p.progress.note()
+		var unhandledSeq int64
+		if state.unacknowledged > 0 { // the ack floor of a quiet partition can be far older than these messages
+			unhandledSeq = max(state.acknowledgedSeq+1, p.returnedSeq)
+		}
+		text = p.progress.note(unhandledSeq)
 	})
 	_, _ = p.consumer.note(ctx, a, progressNote, text)
 }

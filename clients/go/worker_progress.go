@@ -60,20 +60,27 @@ func newProgress(state *consumerState, all []*consumerState, floorSeq int64) *pr
 		p = &progress{seq: state.deliveredSeq, backlog: state.undelivered}
 	}
 	p.floorSeq, p.lastEvents = floorSeq, map[string]int64{}
-	p.jump(state.consumerSeq, p.seq)
+	if p.seq < p.lastSeq { // the replica returned messages, or ended with a doubt
+		p.doubts = []doubt{{kind: doubtShrunk, seq: p.seq}}
+	}
+	p.jump(state.consumerSeq, max(p.seq, p.lastSeq))
 	seq := p.seq
 	for _, other := range all { // a quiet partition's own numbers may be far older than the worker's last run
 		if notedProgress(other) == nil {
 			seq = max(seq, other.deliveredSeq)
 		}
 	}
-	p.doubts = []doubt{{kind: doubtGap, seq: seq}}
+	p.doubts = append(p.doubts, doubt{kind: doubtGap, seq: seq})
 	return p
 }
 
 // note returns the text for the next replica, which finds unresolved doubts again.
-func (p *progress) note() string {
+// unhandledSeq is the oldest message that was delivered but not handled, or 0.
+func (p *progress) note(unhandledSeq int64) string {
 	seq := p.seq
+	if unhandledSeq > 0 {
+		seq = unhandledSeq - 1
+	}
 	for _, d := range p.doubts {
 		if d.kind != doubtTail {
 			seq = min(seq, d.seq)

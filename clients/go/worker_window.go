@@ -111,9 +111,11 @@ func (w *window) confirm(consumerSeq int64, missing int, askedAt, now time.Time)
 	if !(isLatest || isKept) || consumerSeq < w.consumerSeq {
 		return w.clear()
 	}
+	// No progress report takes a message out of the queue for redelivery.
+	isOverdue := w.isPinned && !w.isEmpty() && now.Sub(w.leasedUntil) >= w.lease/2
 	w.leasedUntil = askedAt.Add(w.lease)
 	switch {
-	case !isLatest, w.mode == windowComplete && missing > 0, w.mode == windowCollecting && missing < 0:
+	case !isLatest, isOverdue, w.mode == windowComplete && missing > 0, w.mode == windowCollecting && missing < 0:
 		w.mode = windowDraining
 	case w.mode == windowCollecting && missing == 0:
 		w.mode = windowComplete
