@@ -104,7 +104,7 @@ func (in *inbox) publish(messages []outgoing, replySubject string) error {
 		return err
 	}
 	for _, m := range messages {
-		if err := in.conn.PublishRequest(m.subject, replySubject, []byte(m.body)); err != nil {
+		if err := in.conn.PublishMsg(&nats.Msg{Subject: m.subject, Reply: replySubject, Data: []byte(m.body)}); err != nil {
 			if errors.Is(err, nats.ErrReconnectBufExceeded) || errors.As(err, new(net.Error)) {
 				return errDisconnected
 			}
