@@ -228,7 +228,10 @@ func (a *attempts) observe(state *consumerState) {
 				e.seq, a.options.Name, e.describe())
 		}
 	}
-	a.window.remove(gone...)
+	if len(gone) > 0 { // each check needs a consumer, and a purge can remove a whole window
+		a.window.remove(gone...)
+		a.losses.checkReturned(gone[0].message)
+	}
 }
 
 func (a *attempts) isStuck(e *entry) bool {

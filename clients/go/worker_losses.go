@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/nats-io/nats.go/jetstream"
@@ -15,6 +16,9 @@ import (
 // A worker that retention has overtaken finds a new gap with every change.
 const lossLogInterval = 10 * time.Second
 
+// An outage must not hold up a shutdown for longer.
+const returnCheckTimeout = 10 * time.Second
+
 // lossWatch resolves the doubts of all partitions, which start no handler while they have a doubt.
 // It has its own goroutine, and takes the replica's mutex only to look at the partitions.
 type lossWatch struct {
@@ -22,12 +26,13 @@ type lossWatch struct {
 	// The last missed event of each collection, because several doubts can reveal one loss.
 	reported       map[string]int64
 	tailReportedAt time.Time // by the server's clock
-	loggedAt       time.Time
+
+	reporting sync.Mutex // guards loggedAt, and keeps calls of OnLost from overlapping
+	loggedAt  time.Time
 }
 
-// watchLosses returns the error of OnLost. The doubt then remains, for the next start.
-func (r *replica) watchLosses(ctx context.Context) error {
-	w := &lossWatch{replica: r, reported: map[string]int64{}}
+// run returns the error of OnLost. The doubt then remains, for the next start.
+func (w *lossWatch) run(ctx context.Context) error {
 	for lookedAt := time.Now(); ; {
 		for _, d := range w.doubts() {
 			if err := w.resolve(ctx, d); err != nil {
@@ -35,11 +40,11 @@ func (r *replica) watchLosses(ctx context.Context) error {
 			}
 			w.dismiss(d)
 		}
-		r.wakeAll()
-		if r.doubtAlarm.wait(ctx, r.group.interval()); ctx.Err() != nil {
+		w.wakeAll()
+		if w.doubtAlarm.wait(ctx, w.group.interval()); ctx.Err() != nil {
 			return nil
 		}
-		if time.Since(lookedAt) >= r.group.interval() {
+		if time.Since(lookedAt) >= w.group.interval() {
 			lookedAt = time.Now()
 			if err := w.checkSlowest(ctx); err != nil {
 				return err
@@ -117,6 +122,35 @@ func (w *lossWatch) resolve(ctx context.Context, d doubt) error {
 	if problem == "" {
 		return err
 	}
+	return w.report(problem)
+}
+
+// checkReturned reports, in the background, if the replica has given back messages that the stream
+// has removed meanwhile.
+func (w *lossWatch) checkReturned(oldest *message) {
+	if w.group.stream().removesSingleMessages() {
+		return
+	}
+	w.calls.Go(func() {
+		ctx, cancel := context.WithTimeout(w.lasting, returnCheckTimeout)
+		defer cancel()
+		var found *message
+		err := w.group.retry(ctx, func(ctx context.Context, a *api) (err error) {
+			found, err = a.firstAfter(ctx, oldest.Subject(), oldest.seq-1)
+			return err
+		})
+		if err == nil && (found == nil || found.seq != oldest.seq) {
+			w.guard(w.report(fmt.Sprintf("events from sequence %d on were removed unhandled", oldest.seq)))
+		} else if ctx.Err() == nil {
+			w.guard(err)
+		}
+	})
+}
+
+// report returns the error of OnLost.
+func (w *lossWatch) report(problem string) error {
+	w.reporting.Lock()
+	defer w.reporting.Unlock()
 	loss := workLost("the worker " + w.options.Name + " may have missed changes: " + problem)
 	w.options.State.losses.Add(1)
 	if time.Since(w.loggedAt) >= lossLogInterval {

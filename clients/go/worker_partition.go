@@ -413,6 +413,9 @@ func (p *partition) drain(ctx context.Context, in *inbox) error {
 		return nil
 	}
 	p.returnedSeq = w.entries[0].seq
+	if index := slices.IndexFunc(w.entries, func(e *entry) bool { return e.state != entryDone }); index >= 0 && w.isPinned {
+		p.losses.checkReturned(w.entries[index].message)
+	}
 	return p.answer(ctx, in, w.clear(), func(e *entry) string {
 		// With a pin, a delay would keep the next replica's window from getting complete.
 		if e.retryAt.After(now) && !w.isPinned {

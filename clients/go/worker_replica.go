@@ -17,6 +17,7 @@ import (
 type replica struct {
 	options *workerOptions
 	group   *group
+	losses  *lossWatch
 	running context.Context // done once the shutdown has begun
 	lasting context.Context // never done, because handlers and acknowledgements outlast that moment
 	stop    context.CancelFunc
@@ -36,6 +37,7 @@ func runReplica(ctx context.Context, options *workerOptions) error {
 		options: options, group: newGroup(options), lasting: context.WithoutCancel(ctx),
 		scheduleAlarm: newAlarm(), doubtAlarm: newAlarm(),
 	}
+	r.losses = &lossWatch{replica: r, reported: map[string]int64{}}
 	r.running, r.stop = context.WithCancel(ctx)
 	defer r.stop()
 	if r.guard(r.join()); !r.isStopping() {
@@ -65,7 +67,7 @@ func (r *replica) serve() {
 		jobs.Go(func() { r.locked(p.run) })
 	}
 	jobs.Go(func() { r.guard(r.group.watch(r.running)) })
-	jobs.Go(func() { r.guard(r.watchLosses(r.running)) })
+	jobs.Go(func() { r.guard(r.losses.run(r.running)) })
 	context.AfterFunc(r.running, r.wakeAll)
 	finished := make(chan struct{})
 	go func() {

@@ -71,18 +71,22 @@ func (s *selection) collectionOf(change *Change) string {
 	subject := change.Message.Subject()
 	collection := cmp.Or(change.Collection, unescape(secondToken(subject)))
 	fullName := change.Database + "." + collection
-	// Subjects have the database in the collection's token unless it is the default one.
+	// A subject names the database unless it is the default one, but always for a dotted name.
 	isDefault := !slices.Contains(strings.Split(subject, "."), toName(fullName))
-	matches := func(g glob) bool {
-		if g.database == nil {
-			return isDefault && g.collection.MatchString(collection)
-		}
-		return g.database.MatchString(change.Database) && g.collection.MatchString(collection)
-	}
-	if slices.ContainsFunc(s.included, matches) && !slices.ContainsFunc(s.excluded, matches) {
+	if s.has(change.Database, collection, isDefault) || (strings.Contains(collection, ".") && s.has(change.Database, collection, true)) {
 		return fullName
 	}
 	return ""
+}
+
+func (s *selection) has(database, collection string, isDefaultDatabase bool) bool {
+	matches := func(g glob) bool {
+		if g.database == nil {
+			return isDefaultDatabase && g.collection.MatchString(collection)
+		}
+		return g.database.MatchString(database) && g.collection.MatchString(collection)
+	}
+	return slices.ContainsFunc(s.included, matches) && !slices.ContainsFunc(s.excluded, matches)
 }
 
 // glob has no database if it applies to the default one.
