@@ -1,4 +1,4 @@
-// Decodes the ids in subjects, whose format is in docs/messages.md#document-ids.
+// Decodes the ids in subjects, whose format is in docs/messages.md.
 
 package mncbson
 
