@@ -6,12 +6,13 @@ The part of the service that notices a problem describes it as a `Problem`, for 
 uses the same kinds, and the manual's table is generated from them.
 
 So to report something new, add a `Kind`, and return it from the `problems` of the part that knows.
+If no part knows, write a `Watch`, and add it in `mnc.service.build`.
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Final, Literal, Self
+from typing import Final, Literal
 
 from mnc.errors import MncError, Reason
 from mnc.model import Namespace
@@ -415,7 +416,8 @@ def kind_of(error: MncError) -> Kind:
     return _KIND_OF_ERRORS.get(error.kind, Kind.COLLECTION_FAILING)
 
 
-class Problem(Reason):
+@dataclass(frozen=True, init=False)
+class Problem:
     """A problem that exists now. Its text never contains a secret or a document.
 
     Problems with the same text are shown as one, with the names of their collections. So whatever
@@ -423,35 +425,48 @@ class Problem(Reason):
     """
 
     kind: Kind
+    reason: Reason
     collection: Namespace | None
     state: str
     """The effect on the collection, such as "is stopped"; may be empty."""
     subject: str
     """The name of the affected collection, consumer or instance; may be empty."""
 
-    def __new__(
-        cls,
+    def __init__(
+        self,
         kind: Kind,
         why: Reason | MncError | str = "",
         *,
         collection: Namespace | None = None,
         state: str = "",
         subject: str = "",
-    ) -> Self:
+    ) -> None:
         """`why` replaces the kind's cause, and also its remedy unless it is a plain string."""
         if not isinstance(why, Reason | MncError):
             why = Reason(why or kind.cause, kind.remedy)
-        problem = super().__new__(cls, why.message, why.remedy)
-        problem.remedy = why.remedy or kind.remedy
-        problem.kind, problem.collection, problem.state = kind, collection, state
-        problem.subject = subject if collection is None else str(collection)
-        return problem
+        vars(self).update(  # a frozen instance rejects assignments
+            kind=kind,
+            reason=Reason(why.message, why.remedy),
+            collection=collection,
+            state=state,
+            subject=subject if collection is None else str(collection),
+        )
+
+    @property
+    def message(self) -> str:
+        """What is wrong."""
+        return self.reason.message
+
+    @property
+    def remedy(self) -> str:
+        """What to do; never empty."""
+        return self.reason.remedy or self.kind.remedy
 
     @property
     def sentence(self) -> str:
         """The whole problem in one line, beginning with its collection if it has one."""
         if self.collection is None:
-            return str(self)
+            return str(self.reason)
         if self.kind in TRANSITIONS:
-            return f"{self.collection} {self}"
-        return f"{f'{self.collection} {self.state}'.rstrip()}: {self}"
+            return f"{self.collection} {self.reason}"
+        return f"{f'{self.collection} {self.state}'.rstrip()}: {self.reason}"

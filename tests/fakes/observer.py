@@ -55,9 +55,6 @@ class RecordingObserver(Listener):
     def incomplete(self, field, reason, events):
         self.defects[field, reason] += events
 
-    def untold(self, operation, times):
-        pass
-
     def waited(self, seconds):
         self.waited_s += seconds
 
@@ -86,8 +83,8 @@ class RecordingObserver(Listener):
     def retrying(self, error, *, is_new):
         self.retries.append(error)
 
-    def checkpointed(self):
+    def checkpointed(self, *, has_recovered):
         self.checkpoints += 1
 
-    def checkpoint_failed(self, error):
+    def checkpoint_failed(self, error, *, is_new):
         self.checkpoint_failures.append(error)

@@ -43,7 +43,7 @@ class _Lane:
         self.telemetry.recovered([dead_letter(_EVENT, PayloadTooLargeError("large"), subject="")])
 
     def fail_checkpoint(self):
-        self.telemetry.checkpoint_failed(CheckpointError("away"))
+        self.lifecycle.checkpoint_failed(CheckpointError("away"))
 
     def fail(self):
         self.lifecycle.enter(Restarting(error=SinkUnavailableError("away"), retry_at=0))

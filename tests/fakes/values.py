@@ -81,3 +81,9 @@ def saved(progress, **history):
         generation=progress.generation,
         **history,
     )
+
+
+def why_unready(part):
+    """Return the sentence of a part's `problem`, or None if it has none."""
+    problem = part.problem()
+    return problem and problem.sentence

@@ -224,7 +224,7 @@ class Process(SingleInstance):
     @property
     def is_ready(self):
         """Whether every lane advances."""
-        return not any(lane.not_ready_because() for lane in self.lanes.values())
+        return not any(lane.problem() for lane in self.lanes.values())
 
     async def run(self):
         await self.supervisor.run()

@@ -13,7 +13,7 @@ import structlog
 import trio
 from trio_util import AsyncValue
 
-from mnc.config import Selections, Settings
+from mnc.config import Settings
 from mnc.errors import ConfigError, Reason
 from mnc.problems import Kind, Problem
 
@@ -32,6 +32,7 @@ class SettingsFile:
         self._settings = settings
         self.watched = settings.mongo_watch_collections
         """The entries of MONGO_WATCH_COLLECTIONS that currently apply."""
+        self.selections = AsyncValue(settings.selections)
         self._load = load
         self._problem: Reason | None = None
         self._log = structlog.get_logger()
@@ -40,7 +41,7 @@ class SettingsFile:
         """Return why the file's current contents are not in effect, if they aren't."""
         return [Problem(Kind.SETTINGS_PENDING, self._problem)] if self._problem else ()
 
-    async def follow(self, selections: AsyncValue[Selections]) -> None:
+    async def run(self) -> None:
         """Reload the file on each change or request, and update `selections`, until cancelled."""
         seen = _identity(self._path), self.asked.value
         while True:
@@ -49,9 +50,9 @@ class SettingsFile:
             found = _identity(self._path), self.asked.value
             if found != seen:
                 seen = found
-                self._read(selections)
+                self._read()
 
-    def _read(self, selections: AsyncValue[Selections]) -> None:
+    def _read(self) -> None:
         try:
             new = self._load()
         except ConfigError as error:
@@ -63,7 +64,7 @@ class SettingsFile:
             return
         if new.mongo_watch_collections != self.watched:
             self.watched = new.mongo_watch_collections
-            selections.value = new.selections
+            self.selections.value = new.selections
             self._log.info("settings.changed", watched=",".join(self.watched))
         live = {_LIVE, *self._settings.reloaded_secrets}
         waiting = ",".join(

@@ -17,7 +17,7 @@ RELEASED: Final = "released"
 
 
 class Trouble(TypedDict):
-    """A problem and its remedy, for display."""
+    """The JSON form of a `Problem`."""
 
     level: str
     """`error`, `warning` or `starting`."""

@@ -7,6 +7,7 @@ from collections import Counter, defaultdict
 import pytest
 import trio
 from structlog.testing import capture_logs
+from tests.fakes.values import why_unready
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.cluster.virtual_cluster import COLLECTIONS, TIMING, VirtualCluster, working_cluster
 from tests.support.soak import seeds
@@ -324,7 +325,7 @@ async def test_no_group_is_created_while_the_stored_epochs_are_unknown():
         cluster.start(0, 1, 2)
         await trio.sleep(10)
         assert cluster.register.records == []
-        reasons = {process.node.not_ready_because() for process in cluster.processes.values()}
+        reasons = {why_unready(process.node) for process in cluster.processes.values()}
         assert "the cluster can't be formed yet: JetStream doesn't answer" in reasons
         cluster.newest_epoch = SINGLE_INSTANCE
         await cluster.wait_working()
@@ -342,18 +343,18 @@ async def test_one_of_three_says_how_to_work_alone():
         reason = "the cluster isn't formed yet: 1 of 3 instances; start the other instances, "
         reason += "or set RAFT_CLUSTER_SIZE=1 to run a single one; if they are running, give all "
         reason += "the same cluster size, default database and stream"
-        assert cluster.processes[0].node.not_ready_because() == reason
+        assert why_unready(cluster.processes[0].node) == reason
         assert [line for line in logs if line["event"] == "cluster.waiting"] == [
             {"event": "cluster.waiting", "reason": reason, "log_level": "warning"}
         ]
         cluster.start(1)
         await trio.sleep(5)
-        assert cluster.processes[0].node.not_ready_because() == (
+        assert why_unready(cluster.processes[0].node) == (
             "the cluster isn't formed yet: 2 of 3 instances"
         )
         cluster.crash(1)
         await trio.sleep(5)
-        assert cluster.processes[0].node.not_ready_because() == reason
+        assert why_unready(cluster.processes[0].node) == reason
         nursery.cancel_scope.cancel()
 
 

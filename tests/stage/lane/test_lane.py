@@ -252,7 +252,7 @@ def _keeper(*faults, latency_s=0.001, observer=None):
         namespace=NAMESPACE,
         interval_s=INTERVAL_S,
         budget=WriteBudget(interval_s=INTERVAL_S),
-        observer=observer or RecordingObserver(),
+        lifecycle=(observer or RecordingObserver()).lifecycle,
         rng=random.Random(1),
     )
     return keeper, store

@@ -3,7 +3,7 @@
 import pytest
 import trio
 from tests.fakes.faults import Script
-from tests.fakes.values import NAMESPACE, token
+from tests.fakes.values import NAMESPACE, token, why_unready
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.lane.lane_world import make_world
 from tests.stage.process import OWN_STREAM, Process, World
@@ -130,7 +130,7 @@ async def test_a_snapshot_that_only_a_person_can_help_delays_no_change():
         written = world.source.write("users", document_id=5)
         await trio.sleep(0.1)
         assert world.stream.events[-1].token == written
-        assert "an _id is too large" in process.lanes["users"].not_ready_because()
+        assert "an _id is too large" in why_unready(process.lanes["users"])
         await trio.sleep(120)
         assert process.is_ready
         assert process.lanes["users"].state == Capturing()

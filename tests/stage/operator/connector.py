@@ -192,7 +192,7 @@ class Connector(SingleInstance):
     def states(self):
         """Return the state of each lane that doesn't capture, and why discovery isn't ready."""
         states = {name: it.state for name, it in self.lanes.items() if it.state != Capturing()}
-        (reason,) = self.service.ownership.problems()
+        reason = next((it.sentence for it in self.service.ownership.problems()), None)
         return states if reason is None else states | {"discovery": reason}
 
     @property

@@ -12,7 +12,7 @@ from tests.fakes.discovery import discover
 from tests.fakes.faults import Script
 from tests.fakes.lane_settings import settings_for
 from tests.fakes.source import FakeChangeStream, FakeSource
-from tests.fakes.values import DATABASE
+from tests.fakes.values import DATABASE, why_unready
 from tests.fakes.virtual_time import run_in_virtual_time, virtual_time
 from tests.support.soak import seeds
 from trio_util import AsyncValue, run_and_cancelling
@@ -267,7 +267,7 @@ async def test_a_lost_position_is_told_and_not_passed_over():
     assert len(world.oplog.streams) == opened
     assert world.position == lost
     assert "orders_2" not in world.positions  # it would get a position that is lost
-    reason = world.discovery.not_ready_because()
+    reason = why_unready(world.discovery)
     assert reason.startswith("new collections can't be found: the position is no longer")
     assert world.heard == {"users", "orders_1"}
     assert not world.observer.renewals
@@ -296,7 +296,7 @@ async def test_a_lost_position_is_given_up_where_that_is_allowed(lost_history, s
     kept = world.positions["orders_1"]
     await world.run_for(4, lambda: world.write("orders_3"))
     assert world.heard == {"users", "orders_1", "orders_2", "orders_3"}
-    assert world.discovery.not_ready_because() is None
+    assert why_unready(world.discovery) is None
     assert world.positions["orders_2"] >= now
     assert world.is_snapshot("orders_2") == (snapshot_first or lost_history == "snapshot")
     assert world.positions["orders_1"] == kept  # its lane has it to say what is lost
@@ -323,7 +323,7 @@ async def test_a_position_of_another_cluster_is_never_given_up():
     opened = len(world.oplog.streams)
     await world.run_for(600)
     assert world.position == begun
-    reason = world.discovery.not_ready_because()
+    reason = why_unready(world.discovery)
     assert "MONGO_URI" in reason
     assert len(world.oplog.streams) == opened
     assert not world.observer.renewals
@@ -337,7 +337,7 @@ async def test_a_marker_from_the_future_gives_no_collection_a_position():
     future = Position(token=ResumeToken.before(world.oplog.now.seconds + 3600))
     world.marked = [Marker(position=future, database=DATABASE, checkpoints_id="another")]
     await world.run_for(2)
-    assert "in the future" in world.discovery.not_ready_because()
+    assert "in the future" in why_unready(world.discovery)
     assert not world.positions
 
 
@@ -346,13 +346,13 @@ async def test_a_marker_from_the_future_gives_no_collection_a_position():
 async def test_it_is_not_ready_before_it_has_looked(error):
     """Until the stream has answered, collections may be missing, and readiness says so."""
     world = _World()
-    assert world.discovery.not_ready_because() == "collection discovery is in progress"
+    assert why_unready(world.discovery) == "collection discovery is in progress"
     world.oplog.open_faults = Script(error)
     await world.run_for(0.01)
-    reason = world.discovery.not_ready_because()
+    reason = why_unready(world.discovery)
     assert reason.startswith("new collections can't be found: ")
     await world.run_for(20)
-    assert world.discovery.not_ready_because() is None
+    assert why_unready(world.discovery) is None
 
 
 @virtual_time
@@ -361,7 +361,7 @@ async def test_refusals_are_asked_again_rarely():
     world = _World()
     world.oplog.open_faults = Script(*[SourceRefusedError("no")] * 10)
     await world.run_for(100)
-    assert world.discovery.not_ready_because() is not None
+    assert why_unready(world.discovery) is not None
     await world.run_for(600, lambda: world.write("orders_1"))
     assert world.heard == {"users", "orders_1"}
 
@@ -396,7 +396,7 @@ async def _play(seed, lost_history):
             world.restart()
     await world.run_for(120)
     assert world.heard == {"users", *first}, seed
-    assert world.discovery.not_ready_because() is None
+    assert why_unready(world.discovery) is None
     gaps = world.observer.renewals
     for name, token in first.items():
         is_late = world.positions[name] > token
@@ -438,11 +438,11 @@ async def test_each_database_is_looked_through():
     selections = _select("users", "orders_*", "crm.lead_*", "crm.boss")
     discoveries = _discoveries(checkpoints.store(), oplogs, selections)
     heard = []
-    reason = discoveries.not_ready_because()
+    reason = why_unready(discoveries)
     assert reason == "database shop: collection discovery is in progress"
     async with run_and_cancelling(discoveries.run, lambda: heard.append(_known(discoveries))):
         await trio.sleep(2)
-        assert discoveries.not_ready_because() is None
+        assert why_unready(discoveries) is None
         assert heard[-1] == {"users", "crm.boss"}
         oplogs["crm"].write("lead_1")
         oplogs["crm"].write("orders_1")
@@ -474,11 +474,11 @@ async def test_the_selection_can_change():
         await trio.sleep(2)
         assert heard[-1] == {"users", "orders_1"}
         heard.clear()
-        assert discoveries.not_ready_because() is None
+        assert why_unready(discoveries) is None
         discoveries.current.value = _select("movies", "orders_*", "bills_*")
-        assert discoveries.not_ready_because() == "the changed settings are being applied"
+        assert why_unready(discoveries) == "the changed settings are being applied"
         await trio.sleep(2)
-        assert discoveries.not_ready_because() is None
+        assert why_unready(discoveries) is None
         assert all(known >= {"movies", "orders_1"} for known in heard)
         assert heard[-1] == {"movies", "orders_1", "bills_1"}
         discoveries.current.value = _select("movies")
@@ -498,7 +498,7 @@ async def test_discovery_resumes_where_its_change_stream_failed():
         assert world.position.cluster_time < world.oplog.oldest
         world.oplog.reply_faults = Script(_AWAY)
         await trio.sleep(8)
-        assert world.discovery.not_ready_because() is None
+        assert why_unready(world.discovery) is None
 
 
 @virtual_time
@@ -526,12 +526,12 @@ async def test_a_stalled_discovery_is_not_ready(monkeypatch):
         run_and_cancelling(ProgressWatch(mongo, readings).run),
     ):
         await trio.sleep(100)
-        assert world.discovery.not_ready_because() is None
+        assert why_unready(world.discovery) is None
         monkeypatch.setattr(FakeChangeStream, "next_reply", never_reply)
         await trio.sleep(10)
         world.oplog.tick(seconds=1)
         await trio.sleep(40)
-        assert world.discovery.not_ready_because() == "new collections can't be found: stalled"
+        assert why_unready(world.discovery) == "new collections can't be found: stalled"
 
 
 @virtual_time

@@ -7,6 +7,7 @@ import trio
 from structlog.testing import capture_logs
 from tests.fakes.faults import Script
 from tests.fakes.stream import FakeStream
+from tests.fakes.values import why_unready
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import Process, World
 from tests.support.soak import seeds
@@ -167,7 +168,7 @@ async def test_a_collection_without_any_stream_is_tried_again_and_again():
         world.source.reply_faults = Script(SourceUnavailableError("away"))
         await trio.sleep(600)
         assert 20 <= world.source.refused / len(_NAMES) <= 40
-        reasons = [lane.not_ready_because() or "" for lane in process.lanes.values()]
+        reasons = [why_unready(lane) or "" for lane in process.lanes.values()]
         assert all("too many change streams" in reason for reason in reasons)
         world.source.stream_limit = 1
         world.write(*_NAMES)

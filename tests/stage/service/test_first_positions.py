@@ -9,7 +9,7 @@ import pytest
 import trio
 from tests.fakes.discovery import discover
 from tests.fakes.faults import Script
-from tests.fakes.values import DATABASE, ns
+from tests.fakes.values import DATABASE, ns, why_unready
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import Process, World
 from trio_util import AsyncValue, run_and_cancelling
@@ -47,7 +47,7 @@ class _Instance:
     async def get_ready(self):
         """Let it do what it has to, and check that it has no reason left."""
         await trio.sleep(5)
-        assert self.positions.not_ready_because() is None
+        assert why_unready(self.positions) is None
 
     def begun(self):
         return {each.collection for each in self.world.checkpoints.saved()}
@@ -61,7 +61,7 @@ class _Instance:
 async def test_what_is_written_before_there_is_an_owner_arrives():
     """A leader with older settings may assign a collection much later."""
     instance = _Instance(watched=AsyncValue(_select("users")))
-    assert instance.positions.not_ready_because() is not None
+    assert why_unready(instance.positions) is not None
     async with instance.running():
         await instance.get_ready()
     world = instance.world
@@ -79,7 +79,7 @@ async def test_added_collections_are_waited_for():
     async with instance.running():
         await instance.get_ready()
         instance.watched.value = _select("users", "movies", "order_*")
-        assert instance.positions.not_ready_because() is not None
+        assert why_unready(instance.positions) is not None
         await instance.get_ready()
         assert instance.begun() == {"users", "movies", ""}  # one for all that a glob matches
 
@@ -106,7 +106,7 @@ async def test_an_error_is_a_reason_until_it_is_over():
     instance.world.checkpoints.write_faults = Script(CheckpointUnavailableError("MongoDB is away"))
     async with instance.running():
         await trio.sleep(1)
-        assert "MongoDB is away" in str(instance.positions.not_ready_because())
+        assert "MongoDB is away" in str(why_unready(instance.positions))
         await instance.get_ready()
     assert instance.begun() == {"users"}
 
@@ -132,8 +132,8 @@ async def test_warnings_end_when_the_file_is_right_again(file, autojump_clock):
     environ = {"MONGO_URI": "mongodb://host/shop?replicaSet=rs0", "MNC_CONFIG": str(path)}
     load = partial(load_settings, environ)
     followed = SettingsFile(str(path), load(), load)
-    selections = AsyncValue(load().selections)
-    async with run_and_cancelling(followed.follow, selections):
+    selections = followed.selections
+    async with run_and_cancelling(followed.run):
         for text, warning in [
             ("mongo_watch_collections = ]", "is not valid TOML"),
             (good + 'nats_stream_name = "other"\n', "NATS_STREAM_NAME"),
@@ -143,5 +143,7 @@ async def test_warnings_end_when_the_file_is_right_again(file, autojump_clock):
             await trio.sleep(5)
             file(text)
             await trio.sleep(5)
-            assert [warning in it for it in followed.problems()] == ([True] if warning else [])
+            assert [warning in it.sentence for it in followed.problems()] == (
+                [True] if warning else []
+            )
         assert selections.value.names == (ns("shop.orders"),)

@@ -4,6 +4,7 @@ import pytest
 import trio
 from tests.fakes.values import NAMESPACE
 from tests.fakes.virtual_time import virtual_time
+from trio_util import run_and_cancelling
 
 from mnc.errors import (
     RewindLostError,
@@ -14,6 +15,7 @@ from mnc.errors import (
 from mnc.lifecycle import Capturing, Lifecycle, Lifecycles, Restarting, Starting
 from mnc.model import ResumeToken, Rewind, Snapshot
 from mnc.problems import Kind, Problem
+from mnc.service.health.problem_tracker import ProblemTracker
 from mnc.service.notice_stream import Notice
 from mnc.service.notices import Notices
 
@@ -71,12 +73,13 @@ class _Instance:
         self.lane = lanes.open(NAMESPACE)
         self.lane.enter(Capturing())
         self._scope = trio.CancelScope()
-        notices = Notices(lanes, stream=stream, endangered=endangered)
+        notices = Notices(lanes, ProblemTracker((), lanes), stream=stream, endangered=endangered)
         nursery.start_soon(self._run, notices)
 
     async def _run(self, notices):
         with self._scope:
-            await notices.run()
+            async with run_and_cancelling(notices.tracker.run):
+                await notices.run()
 
     def end(self):
         self._scope.cancel()

@@ -7,6 +7,7 @@ import trio
 from tests.fakes.faults import Script
 from tests.fakes.source import FakeChangeStream, FakeSource
 from tests.fakes.tokens import high_water_mark
+from tests.fakes.values import why_unready
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import Process, World
 from trio_util import run_and_cancelling
@@ -89,7 +90,7 @@ async def test_a_reader_that_stops_following_the_cluster_time_is_reported(holdin
         await _stays_ready(process, STALL_S - 3, lambda: world.write("users"))
         await trio.sleep(_NOTICED_S - STALL_S)
         for lane in process.lanes.values():
-            assert "the change stream has stalled; look at the shards" in lane.not_ready_because()
+            assert "the change stream has stalled; look at the shards" in why_unready(lane)
             assert lane.listener.status()["troubles"][0]["remedy"] == "look at the shards"
         holding.is_on = False
         await trio.sleep(3)
@@ -201,7 +202,7 @@ async def test_backpressure_is_a_stall_only_if_nothing_is_stored(monkeypatch):
         await _stays_ready(process, 2 * BACKPRESSURE_STALL_S, world.source.tick)
         is_stuck = True
         await trio.sleep(BACKPRESSURE_STALL_S + 10)
-        assert "NATS doesn't acknowledge" in process.lanes["users"].not_ready_because()
+        assert "NATS doesn't acknowledge" in why_unready(process.lanes["users"])
         is_stuck = False
 
 

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 import trio
-from tests.fakes.values import ns
+from tests.fakes.values import ns, why_unready
 from tests.fakes.virtual_time import virtual_time
 
 from mnc.errors import SinkUnavailableError, SourceRefusedError
@@ -14,10 +14,6 @@ from mnc.model import Snapshot
 from mnc.service.health.problem_list import ProblemList
 
 _AWAY, _REFUSED = SinkUnavailableError("away"), SourceRefusedError("denied")
-
-
-def _problems(lanes):
-    return ProblemList(lanes=lanes, of_instance=(), of_data=())
 
 
 @pytest.mark.parametrize("failing", [0, 1, 1000])
@@ -32,7 +28,7 @@ async def test_a_probe_asks_only_the_failing_collections_and_lists_all_of_them(
         if number < failing:
             lane.capture_stalled(_AWAY)
     monkeypatch.setattr(Lifecycle, "problem", lambda it: calls.append(it) or problem(it))
-    reasons = _problems(lanes).unready_because()
+    reasons = ProblemList(lanes).unready_because()
     assert (len(calls), len(reasons)) == (failing, failing)
 
 
@@ -55,11 +51,11 @@ async def test_a_probe_finds_the_problem_after_any_sequence_of_reports():
         Lifecycle.caught_up,
     ]
     lanes = Lifecycles()
-    lane, problems = lanes.open(ns("users")), _problems(lanes)
+    lane, problems = lanes.open(ns("users")), ProblemList(lanes)
     for report in random.Random(0).choices(reports, k=1000):
         report(lane)
         await trio.sleep(6)
-        reason = lane.not_ready_because()
+        reason = why_unready(lane)
         assert [it.sentence for it in problems.unready_because()] == ([reason] if reason else [])
         assert list(lanes.unwell()) == ([lane] if reason else [])
     lanes.close(ns("users"))

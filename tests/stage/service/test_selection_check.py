@@ -56,10 +56,10 @@ async def test_many_collections_are_listed_less_often(count, noticed_s):
         assert mongo.listings <= 60 / (noticed_s - 1)
         mongo.views.add("c1")
         await trio.sleep(noticed_s)
-        assert "c1 is a view" in check.not_ready_because().message
+        assert "c1 is a view" in check.problems()[0].message
         mongo.views.clear()
         await trio.sleep(6)
-        assert check.not_ready_because() is None
+        assert not check.problems()
 
 
 @virtual_time

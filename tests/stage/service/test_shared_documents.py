@@ -71,10 +71,10 @@ async def test_connectors_that_affect_each_other_say_so(created, first, second, 
         async with _connector(documents, "9:00", first) as one:
             async with _connector(documents, created, second) as other:
                 await _wait(source, 20 if created != "9:00" else 45)
-                assert [bool(it.not_ready_because()) for it in (one, other)] == [is_shared] * 2
+                assert [bool(it.problems()) for it in (one, other)] == [is_shared] * 2
                 assert bool(conflicts(documents, now=documents.now())) == is_shared
             await _wait(source, 100)
-            assert one.not_ready_because() is None
+            assert not one.problems()
             assert not conflicts(documents, now=documents.now())
     assert [it["event"] for it in logs] == ["positions.shared"] * 2 * is_shared
 
@@ -89,7 +89,7 @@ async def test_a_restored_stream_is_not_another_connector():
     async with _connector(documents, "9:05") as watch:
         for _ in range(60):
             await _wait(source, 1)
-            assert watch.not_ready_because() is None
+            assert not watch.problems()
 
 
 @virtual_time
@@ -129,12 +129,12 @@ async def test_a_pause_from_another_connector_is_reported_until_an_operator_deci
         requests = await _inherit(documents, is_paused=True)
         async with _connector(documents, "9:05", streams=["reports"]) as second:
             await _wait(source, 45)
-            assert "mnc resume test.users" in second.not_ready_because()
-            assert conflicts(documents, now=documents.now()) == [second.not_ready_because()]
-            assert first.not_ready_because() is None
+            assert "mnc resume test.users" in second.problems()[0].reason
+            assert conflicts(documents, now=documents.now()) == [second.problems()[0].reason]
+            assert not first.problems()
             await decide(requests, NAMESPACE)
             await _wait(source, 5)
-            assert second.not_ready_because() is None
+            assert not second.problems()
             assert not conflicts(documents, now=documents.now())
 
 

@@ -6,7 +6,7 @@ from itertools import pairwise
 import pytest
 import trio
 from structlog.testing import capture_logs
-from tests.fakes.values import ns
+from tests.fakes.values import ns, why_unready
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import Process, World
 
@@ -99,7 +99,7 @@ async def test_an_unexpected_error_ends_only_its_own_collection(broken):
                 world.write("users", *_QUIET)
                 await trio.sleep(0.5)
                 assert {process.lanes[name].state for name in _QUIET} == {Capturing()}
-                assert "unexpected _UnforeseenError" in process.lanes["users"].not_ready_because()
+                assert "unexpected _UnforeseenError" in why_unready(process.lanes["users"])
             assert world.is_exact(*_QUIET)
             assert {it["collection"] for it in _failures(lines)[earlier:]} == {"test.users"}
             assert 4 <= len(_failures(lines)) - earlier <= 12
@@ -132,7 +132,7 @@ async def test_changes_go_on_while_a_snapshot_meets_a_bug():
                 token = world.source.write("users", document_id=1)
             await trio.sleep(1)
             assert world.stored("users")[-1] == token
-            assert "_UnforeseenError" in process.lanes["users"].not_ready_because()
+            assert "_UnforeseenError" in why_unready(process.lanes["users"])
             assert process.lanes["movies"].state == Capturing()
         await trio.sleep(31)
         assert process.is_ready

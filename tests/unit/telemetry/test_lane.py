@@ -8,7 +8,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 from tests.fakes.tokens import high_water_mark
-from tests.fakes.values import NAMESPACE, event, ns, token
+from tests.fakes.values import NAMESPACE, event, ns, token, why_unready
 from tests.fakes.virtual_time import virtual_time
 from tests.support.exposed import exposed, exposed_value
 
@@ -34,7 +34,7 @@ from mnc.lifecycle import (
 from mnc.model import ClusterTime, Namespace, ResumeToken, Rewind, Snapshot, StreamSeq
 from mnc.position.model import LaneProgress, Position
 from mnc.telemetry.event_rate import RecentEvents
-from mnc.telemetry.lane import DiscoveryTelemetry, LaneTelemetries, LaneTelemetry
+from mnc.telemetry.lane import DiscoveryTelemetry, LaneTelemetries, LaneTelemetry, released_statuses
 from mnc.telemetry.metrics import Metrics
 
 
@@ -87,7 +87,7 @@ async def test_a_lane_says_why_it_does_not_advance(lane, lifecycle, state, shown
         state = replace(state, retry_at=began_at + state.retry_at)
     lifecycle.enter(state)
     await trio.sleep(5)
-    assert lifecycle.not_ready_because() == reason
+    assert why_unready(lifecycle) == reason
     assert lane.status()["state"] == shown
 
 
@@ -97,13 +97,10 @@ async def test_a_lane_is_not_ready_if_publishing_keeps_failing(lane, lifecycle):
     lifecycle.enter(Capturing())
     lifecycle.retrying(SinkUnavailableError("no connection"))
     await trio.sleep(STALLED_AFTER_S - 0.1)
-    assert lifecycle.not_ready_because() is None
+    assert why_unready(lifecycle) is None
     lifecycle.retrying(OutcomeUnknownError("no answer"))
     await trio.sleep(2)
-    assert (
-        lifecycle.not_ready_because()
-        == "test.users has not been able to publish for 7 s: no answer"
-    )
+    assert why_unready(lifecycle) == "test.users has not been able to publish for 7 s: no answer"
 
 
 @virtual_time
@@ -190,7 +187,7 @@ async def test_a_snapshot_shows_its_progress(lane, lifecycle):
         for second in range(25):
             await trio.sleep(1)
             lifecycle.backfill_progressed(snapshot._replace(documents=10 * second))
-        assert lifecycle.not_ready_because() is None
+        assert why_unready(lifecycle) is None
         assert lane.status()["snapshot"] == {"documents": 240, "estimated": 250}
         lifecycle.backfill_completed(snapshot._replace(documents=251))
     assert "snapshot" not in lane.status()
@@ -272,7 +269,7 @@ def test_a_late_report_does_not_recreate_a_removed_series():
     lane = lanes.open(lifecycle := Lifecycle(NAMESPACE))
     lanes.close(NAMESPACE, is_released=True)
     lifecycle.enter(Starting())
-    lane.checkpointed()
+    lane.lifecycle.checkpointed()
     assert "collection=" not in exposed(metrics)
 
 
@@ -287,7 +284,7 @@ def test_a_quiet_collection_takes_less_than_4_kb():
                 lifecycle.enter(Starting())
                 lane.watch_inflight(float)
                 lifecycle.opened()
-                lane.checkpointed()
+                lane.lifecycle.checkpointed()
                 lines.clear()
             used_bytes, _ = tracemalloc.get_traced_memory()
         finally:
@@ -309,24 +306,30 @@ def test_old_counters_are_removed_without_scrapes():
     assert exposed(metrics).count("mnc_events_captured_total{") <= 61
 
 
-def _drop_untold(lanes, name):
-    lifecycle = Lifecycle(Namespace(database="test", collection=name))
+@pytest.fixture
+def lifecycles():
+    return Lifecycles()
+
+
+def _drop_untold(lifecycles, lanes, name):
+    lifecycle = lifecycles.open(ns(name))
     lane = lanes.open(lifecycle)
     lane.captured(1)
-    lane.untold("drop", 1)
+    lane.lifecycle.untold("drop", 1)
+    lifecycles.close(lifecycle.namespace, is_released=True)
     lanes.close(lifecycle.namespace, is_released=True)
 
 
 @virtual_time
-async def test_the_alarms_of_a_released_collection_stay_for_an_hour():
+async def test_the_alarms_of_a_released_collection_stay_for_an_hour(lifecycles):
     """A release follows within seconds, before Prometheus or an operator has seen them."""
     metrics = Metrics(clock=trio.current_time)
     lanes = LaneTelemetries(metrics)
-    lane = lanes.open(Lifecycle(NAMESPACE))
+    lane = lanes.open(lifecycles.open(NAMESPACE))
     lane.position_renewed(lost=Position(token=_LOST), found=Position(token=_FOUND))
     lane.recovered([dead_letter(event(1), PayloadTooLargeError("large"), subject="")])
     lane.incomplete("fullDocument", "missing", 1)
-    _drop_untold(lanes, "users")
+    _drop_untold(lifecycles, lanes, "users")
     await trio.sleep(3599)
     lines = (it for it in exposed(metrics).splitlines() if 'collection="users"' in it)
     assert {it.partition("{")[0] for it in lines if "_created" not in it} == {
@@ -335,34 +338,34 @@ async def test_the_alarms_of_a_released_collection_stay_for_an_hour():
         "mnc_events_untold_total",
         "mnc_positions_renewed_total",
     }
-    assert [(it["collection"], it["untold"]["drop"]) for it in lanes.released()] == [
+    assert [(it["collection"], it["untold"]["drop"]) for it in released_statuses(lifecycles)] == [
         ("test.users", 1)
     ]
     await trio.sleep(2)
     assert 'collection="users"' not in exposed(metrics)
-    assert lanes.released() == []
+    assert released_statuses(lifecycles) == []
 
 
 @virtual_time
-async def test_a_recreated_collection_keeps_the_warning_about_its_drop():
+async def test_a_recreated_collection_keeps_the_warning_about_its_drop(lifecycles):
     """Consumers still have the documents of the dropped one."""
     lanes = LaneTelemetries(Metrics())
-    _drop_untold(lanes, "users")
-    assert lanes.open(Lifecycle(NAMESPACE)).status()["untold"]["drop"] == 1
-    assert lanes.released() == []
+    _drop_untold(lifecycles, lanes, "users")
+    assert lanes.open(lifecycles.open(NAMESPACE)).status()["untold"]["drop"] == 1
+    assert released_statuses(lifecycles) == []
 
 
 @virtual_time
-async def test_only_the_latest_alarms_of_released_collections_are_kept(monkeypatch):
+async def test_only_the_latest_alarms_of_released_collections_are_kept(lifecycles, monkeypatch):
     """Memory must stay bounded, however many tenants come and go within the hour."""
     monkeypatch.setattr("mnc.telemetry.metrics._MAX_KEPT", 120)
     lanes = LaneTelemetries(metrics := Metrics())
     with capture_logs():
         for number in range(150):
-            _drop_untold(lanes, f"tenant_{number}")
+            _drop_untold(lifecycles, lanes, f"tenant_{number}")
     assert exposed(metrics).count("mnc_events_untold_total{") == 120
     assert '"tenant_149"' in exposed(metrics)
-    assert [it["collection"] for it in lanes.released()] == [
+    assert [it["collection"] for it in released_statuses(lifecycles)] == [
         f"test.tenant_{number}" for number in range(50, 150)
     ]
 
@@ -442,6 +445,14 @@ async def test_lag_grows_while_a_collection_is_not_read(lane, lifecycle, state):
 
 @virtual_time
 async def test_a_failing_checkpoint_shows_its_latest_error(lane):
-    lane.checkpoint_failed(SinkUnavailableError("timed out"))
-    lane.checkpoint_failed(SourceRefusedError("denied"))
+    lane.lifecycle.checkpoint_failed(SinkUnavailableError("timed out"))
+    lane.lifecycle.checkpoint_failed(SourceRefusedError("denied"))
     assert lane.status()["checkpoint_error"] == "denied"
+
+
+@virtual_time
+async def test_lag_is_measured_by_the_clock_of_mongodb(lane, lifecycle):
+    """Otherwise, a skewed local clock would contradict the problem `lag_high`."""
+    lifecycle.stays_at(ResumeToken.before(1000))
+    lifecycle.enter(Paused())
+    assert lane.status(mongo_now_s=1090)["lag_s"] == pytest.approx(90, abs=1)

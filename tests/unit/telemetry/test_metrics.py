@@ -99,13 +99,13 @@ def _exercised():
     lifecycle.enter(Capturing())
     lane.captured(3)
     lane.waited(0.5)
-    lane.untold("drop", 1)
+    lane.lifecycle.untold("drop", 1)
     lane.incomplete("fullDocument", "missing", 2)
     lane.detached()
     lane.watch_inflight(lambda: 7.0)
     lane.published(_batch().events, ack_s=0.01)
-    lane.checkpointed()
-    lane.checkpoint_failed(SinkUnavailableError("away"))
+    lane.lifecycle.checkpointed()
+    lane.lifecycle.checkpoint_failed(SinkUnavailableError("away"))
     return metrics
 
 

@@ -1,8 +1,8 @@
 """The one list of an instance's problems, from which every signal is derived."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from itertools import chain
+from typing import Protocol, TypeVar
 
 from mnc.errors import Reason
 from mnc.lifecycle import Lifecycles
@@ -10,25 +10,56 @@ from mnc.mongo.connection.client import MongoConnection
 from mnc.nats.connection.session import NatsSession
 from mnc.problems import Kind, Problem, Readiness
 
-Source = Callable[[], Iterable[Problem | None]]
-"""Returns a part's present problems without I/O. Other tasks may run while they are iterated."""
+Source = Callable[[], Iterable[Problem]]
 
 
-@dataclass(frozen=True, kw_only=True)
+class Watch(Protocol):
+    """A part of the service that looks for problems in the background."""
+
+    def problems(self) -> Iterable[Problem]:
+        """Return the present problems without I/O. Other tasks may run while they are iterated."""
+
+    async def run(self) -> None:
+        """Run until cancelled. The service restarts a watch that fails."""
+
+
+_Added = TypeVar("_Added", bound=Watch)
+
+
 class ProblemList:
     """Collects the problems. The cost doesn't depend on the number of healthy collections."""
 
-    lanes: Lifecycles
-    of_instance: Sequence[Source]
-    of_data: Sequence[Source]
-    """The sources that may have a problem for each collection. They never affect readiness."""
+    def __init__(self, lanes: Lifecycles) -> None:
+        self.lanes = lanes
+        self.watches: list[Watch] = []
+        """The watches that the service has to run."""
+        self._of_instance: list[Source] = []
+        self._of_data: list[Source] = []
+
+    def add(self, watch: _Added) -> _Added:
+        """Register a watch, and return it."""
+        self.watches.append(watch)
+        self._of_instance.append(watch.problems)
+        return watch
+
+    def add_per_collection(self, watch: _Added) -> _Added:
+        """Register a watch that may have thousands of problems, and never affects readiness."""
+        self.watches.append(watch)
+        self._of_data.append(watch.problems)
+        return watch
+
+    def include(self, source: Source) -> None:
+        """Register the problems of a part that isn't a background task, such as a connection."""
+        self._of_instance.append(source)
 
     def __iter__(self) -> Iterator[Problem]:
-        return chain(_ask(self.of_instance), self._of_lanes(), _ask(self.of_data))
+        return chain(
+            _ask(self._of_instance), self._of_lanes(), _ask(self._of_data), self.lanes.warnings()
+        )
 
     def unready_because(self) -> Sequence[Problem]:
         """Return the problems that make the instance unready, after those that explain them."""
-        found = [*_ask(self.of_instance), *self._of_lanes()]
+        found = [*_ask(self._of_instance), *self._of_lanes()]
         blocking = [it for it in found if it.kind.readiness is Readiness.UNREADY]
         causes = [it for it in found if it.kind.readiness is Readiness.EXPLAINS]
         return [*causes, *blocking] if blocking else []
@@ -38,7 +69,7 @@ class ProblemList:
 
 
 def _ask(sources: Iterable[Source]) -> Iterator[Problem]:
-    return (problem for source in sources for problem in source() if problem is not None)
+    return (problem for source in sources for problem in source())
 
 
 def connection_problems(mongo: MongoConnection, session: NatsSession) -> Iterator[Problem]:

@@ -12,6 +12,7 @@ from tests.support.exposed import exposed
 from trio_util import run_and_cancelling
 
 from mnc.errors import SourceUnavailableError
+from mnc.lifecycle import Lifecycles
 from mnc.problems import Kind, Problem
 from mnc.service.health.problem_tracker import ProblemTracker
 from mnc.service.problem_notices import ProblemNotices
@@ -26,7 +27,7 @@ def _lost(*names):
 async def test_retries_neither_clear_the_metric_nor_fill_the_log(retries, levels):
     problems = []
     with capture_logs() as logs:
-        async with run_and_cancelling((tracker := ProblemTracker(problems)).run):
+        async with run_and_cancelling((tracker := ProblemTracker(problems, Lifecycles())).run):
             for _ in range(retries):
                 problems += _lost(*map(str, range(10)))
                 await trio.sleep(20)
@@ -55,7 +56,7 @@ class _Notices:
 @virtual_time
 async def test_a_problem_is_announced_as_it_spreads_and_resolved_by_whoever_is_left():
     problems, elsewhere, stream = [], _lost("orders"), _Notices()
-    tracker = ProblemTracker(problems)
+    tracker = ProblemTracker(problems, Lifecycles())
     notices = ProblemNotices(stream, tracker, lambda: elsewhere)
     async with run_and_cancelling(tracker.run):
         for names in (["users"], ["users"], ["users", "movies"], ["movies"], []):
@@ -63,7 +64,7 @@ async def test_a_problem_is_announced_as_it_spreads_and_resolved_by_whoever_is_l
             await trio.sleep(60)
             await notices.announce()
     assert stream.sent == [("stream_lost", "problem")] * 2
-    successor = ProblemNotices(stream, ProblemTracker([]), list)
+    successor = ProblemNotices(stream, ProblemTracker([], Lifecycles()), list)
     await successor.announce()
     assert len(stream.sent) == 2
     await trio.sleep(120)

@@ -90,7 +90,7 @@ async def test_a_common_trouble_is_shown_once():
 async def test_the_worst_comes_first():
     """Errors come before warnings, and both before what goes well."""
     warned = lane(Capturing(), "b")
-    warned.checkpoint_failed(CheckpointUnavailableError("no primary"))
+    warned.lifecycle.checkpoint_failed(CheckpointUnavailableError("no primary"))
     lettered = {**lane(Capturing(), "c").status(), "dead_letters": 1}
     lettered["troubles"] = [as_trouble(Problem(Kind.DEAD_LETTERS))]
     seen = look(lane(Capturing(), "a"), lettered, warned, lane(Stopped(error=LOST), "d"))
