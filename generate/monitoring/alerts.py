@@ -39,23 +39,33 @@ class Alert:
     description: str
 
 
+def _problems(severity: str) -> str:
+    """Return PromQL with a series for each subject, or one for a code that has no subjects."""
+    selected = f'{{severity="{severity}"}}'
+    return (
+        f"max by (namespace, code, subject) (mnc_problem_subjects{selected}) "
+        f"or on (namespace, code) max by (namespace, code) (mnc_problems{selected}) > 0"
+    )
+
+
+_PROBLEM = "{{ $labels.code }}{{ if $labels.subject }} of {{ $labels.subject }}{{ end }}"
 _SEE_STATUS = "`mnc status` and the web UI show what is affected, the cause and the remedy."
 
 ALERTS: Sequence[Alert] = (
     Alert(
         name="MncCriticalProblem",
         severity="critical",
-        expr='max by (namespace, code) (mnc_problems{severity="critical"}) > 0',
+        expr=_problems("critical"),
         lasting="2m",
-        summary="mnc reports the critical problem {{ $labels.code }}",
+        summary=f"mnc reports the critical problem {_PROBLEM}",
         description=f"Changes don't arrive, are lost, or soon will be. {_SEE_STATUS}",
     ),
     Alert(
         name="MncProblem",
         severity="warning",
-        expr='max by (namespace, code) (mnc_problems{severity="warning"}) > 0',
+        expr=_problems("warning"),
         lasting="15m",  # longer than a rolling restart
-        summary="mnc reports the problem {{ $labels.code }}",
+        summary=f"mnc reports the problem {_PROBLEM}",
         description=_SEE_STATUS,
     ),
     Alert(

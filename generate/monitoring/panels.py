@@ -22,6 +22,11 @@ ROWS: Mapping[str, Sequence[Panel]] = {
     "Overview": (
         Panel("Problems", "short", [Level(metric="mnc_problems", by=("code",), hides_zero=True)]),
         Panel(
+            "Who has a problem",
+            "short",
+            [Level(metric="mnc_problem_subjects", by=("code", "subject"))],
+        ),
+        Panel(
             "Time left in the oplog",
             "s",
             [Level(metric="mnc_oplog_time_left_seconds", by=LANE, over="min")],

@@ -90,3 +90,15 @@ async def test_a_snapshot_whose_queries_time_out_stays_a_problem(query, monkeypa
         monkeypatch.undo()
         await trio.sleep(70)
         assert codes(instance) == []
+
+
+@virtual_time
+async def test_a_new_loss_gets_its_own_series_beside_any_number_of_old_ones():
+    problems = _lost(*map(str, range(500)))
+    async with run_and_cancelling((tracker := ProblemTracker(problems, Lifecycles())).run):
+        await trio.sleep(60)
+        before = {*tracker.subjects()}
+        problems[250:250] = _lost("orders")
+        await trio.sleep(60)
+    assert len(before) == 20
+    assert {*tracker.subjects()} - before == {(Kind.STREAM_LOST, "test.orders")}

@@ -79,3 +79,21 @@ def test_expiry_delays_a_stream_that_has_got_busier():
     """It gains 10 GB in the day until events expire, and 9 GB a day from then on."""
     usage = _after(1, gigabytes_a_day=10, start=5.6, oldest_days=6, limit=34, age_days=7)
     assert _days(usage) == 3
+
+
+def _warnings(gigabytes_at, *, hours, age_s):
+    history = UsageHistory()
+    for now_s in range(0, hours * _HOUR_S, 120):
+        events = _info(gigabytes_at(now_s), limit=100, age_days=7)
+        if filling_up(history.add(Reading(events=events, oldest_event_age_s=age_s + now_s), now_s)):
+            yield now_s
+
+
+@pytest.mark.parametrize("age_s", [0, 5 * _DAY_S])
+@pytest.mark.parametrize(("percent", "takes_s"), [(2, 1), (8, 600)])
+def test_an_import_is_not_taken_for_the_rate(percent, takes_s, age_s):
+    assert not [*_warnings(lambda at_s: percent * min(at_s / takes_s, 1), hours=2, age_s=age_s)]
+
+
+def test_hourly_imports_that_fill_the_stream_in_two_days_are_reported_on_the_first():
+    assert any(_warnings(lambda at_s: 2 * (at_s // _HOUR_S), hours=15, age_s=0))
