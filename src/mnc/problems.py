@@ -104,7 +104,7 @@ class Kind(Enum):
     POSITION_LOST = _Definition(
         "critical",
         "MongoDB can't resume from a collection's position",
-        "choose how to continue with MONGO_ON_HISTORY_LOST, or run `mnc forget`",
+        "run `mnc forget` and then `mnc snapshot`, or set MONGO_ON_HISTORY_LOST and restart mnc",
         _OPLOG_LOST,
         Readiness.UNREADY,
     )
@@ -209,14 +209,15 @@ class Kind(Enum):
     )
     CHANGES_SKIPPED = _Definition(
         "critical",
-        "changes were skipped, because they had left the oplog",
+        "changes were skipped, because they had left the oplog or with `mnc forget`",
         _REPAIR,
         _LOSSES,
     )
     STREAM_LOST = _Definition(
         "critical",
         "the stream was lost or recreated, with any events that consumers had not read",
-        _REPAIR,
+        "first start the workers and create the other consumers again, because they were lost with "
+        f"the stream; then {_REPAIR}",
         _LOSSES,
     )
     CHANGES_UNCERTAIN = _Definition(
@@ -352,6 +353,7 @@ class Kind(Enum):
         "info",
         "the collection doesn't exist",
         "if it should exist, check MONGO_WATCH_COLLECTIONS and the database in MONGO_URI; "
+        "if it was renamed, watch the new name and run `mnc snapshot` for it; "
         "otherwise mnc watches it from its first document on",
         "troubleshooting.md#the-instance-is-ready-but-no-events-arrive",
     )

@@ -1,7 +1,7 @@
 """Check the collections that a user names on the command line.
 
-Commands take names, not globs. But MongoDB allows `*` and `?` in a name, so only the server can
-tell whether `faq?` is a collection or a glob that was passed by mistake.
+Most commands take names, not globs. But MongoDB allows `*` and `?` in a name, so only the server
+can tell whether `faq?` is a collection or a glob.
 """
 
 from collections.abc import Iterable, Sequence
@@ -11,10 +11,11 @@ import trio
 
 from mnc.cli.command_settings import GLOB_REMEDY, watched
 from mnc.cli.nats_connection import connected_stream
-from mnc.config import Settings
-from mnc.config.selection import is_glob
+from mnc.config import Selections, Settings
+from mnc.config.selection import check_entry, is_glob
 from mnc.errors import SinkError
-from mnc.model import Namespace
+from mnc.model import ALL_DATABASES, Namespace
+from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.checkpoints.requests import MongoRequests
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.read.documents import collection_kinds
@@ -39,6 +40,38 @@ def named_collections(settings: Settings, names: Sequence[str]) -> Sequence[Name
     if ambiguous and (globs := trio.run(_unknown, settings, ambiguous)):
         raise _glob_error(settings.key_of(globs[0]))
     return namespaces
+
+
+def expand_globs(settings: Settings, arguments: Sequence[str]) -> Sequence[str]:
+    """Replace each glob with the keys of the matching watched collections that have a checkpoint.
+
+    A collection with exactly that name takes precedence. Raises UsageError for a glob without a
+    match, and SourceError or CheckpointError.
+    """
+    return trio.run(_expand, settings, arguments) if any(map(is_glob, arguments)) else arguments
+
+
+async def _expand(settings: Settings, arguments: Sequence[str]) -> Sequence[str]:
+    mongo, names = MongoConnection.of(settings, app_name="mnc"), list[str]()
+    store = MongoCheckpointStore(
+        mongo, collection=settings.mongo_resume_tokens_collection, stream_of=settings.stream_of
+    )
+    known, home = await store.watched_since(ALL_DATABASES), settings.mongo_database
+    await mongo.close()
+    for argument in arguments:
+        literal = settings.namespace_of(argument)
+        is_name = not is_glob(argument) or literal in known
+        if is_name or not (is_glob(literal.database) or await _unknown(settings, [literal])):
+            names.append(argument)
+            continue
+        try:
+            glob = Selections.of([check_entry(argument, home=home)], home=home)
+        except ValueError as error:
+            raise click.UsageError(str(error)) from None
+        if not (found := [it for it in known if glob.wants(it) and settings.selections.wants(it)]):
+            raise click.UsageError(f"{argument!r} is a glob that matches no watched collection")
+        names += map(settings.key_of, sorted(found))
+    return names
 
 
 async def _unknown(settings: Settings, named: Iterable[Namespace]) -> Sequence[Namespace]:

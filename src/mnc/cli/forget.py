@@ -4,7 +4,6 @@ The command only stores a request. The collection's owner carries it out as a fe
 other request, so no instance has to stop and no event has to be removed from the stream.
 """
 
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final
@@ -12,8 +11,10 @@ from typing import Final
 import click
 import trio
 
+from mnc.cli.collection_arguments import expand_globs
 from mnc.cli.command_settings import SETTINGS_HELP, command_settings
-from mnc.cli.output import print_line, tell
+from mnc.cli.confirmation import confirm, yes_option
+from mnc.cli.output import tell
 from mnc.cli.requests import (
     REQUESTED,
     Request,
@@ -35,7 +36,7 @@ _WAIT_S: Final = 15.0
 
 @click.command(epilog=SETTINGS_HELP)
 @collections_argument
-@click.option("--yes", "-y", "is_confirmed", is_flag=True, help="Don't ask for confirmation.")
+@yes_option
 @no_wait_option
 @json_option
 def forget(
@@ -45,33 +46,28 @@ def forget(
 
     Changes that are not published yet are skipped, and a pause, a snapshot or a rewind ends. The
     published events stay in the stream. The command lists what will be lost, and asks for
-    confirmation.
+    confirmation. The gap is reported as a loss until `mnc snapshot` or `mnc dismiss`.
+
+    A glob in quotes, such as 'tenant_*.orders', selects the matching watched collections.
 
     A running connector carries this out within seconds. A collection that isn't watched at the
     moment starts over when a connector next watches it.
     """
     settings = command_settings()
-    namespaces = list(dict.fromkeys(map(settings.namespace_of, collections)))
+    namespaces = list(
+        dict.fromkeys(map(settings.namespace_of, expand_globs(settings, collections)))
+    )
     for namespace, state in trio.run(_states, settings, namespaces).items():
         for loss in _losses(settings, namespace, state):
             tell(f"{settings.key_of(namespace)}: {loss}")
     if not is_confirmed:
-        _confirm()
+        confirm("Forget?", otherwise="nothing was forgotten")
     outcomes = trio.run(_request, settings, namespaces, 0.0 if no_wait else _WAIT_S)
     for namespace in namespaces:
         print_outcome(settings, namespace, outcomes[namespace], None, as_json=as_json)
         if outcomes[namespace] == REQUESTED and not no_wait:
             name = settings.key_of(namespace)
             tell(f"{name} starts over as soon as `mnc serve` watches it; the request is stored")
-
-
-def _confirm() -> None:
-    """Ask for confirmation on standard error. Raises ClickException unless the answer is yes."""
-    print_line("Forget? [y/N]", err=True)
-    answer = sys.stdin.readline() if sys.stdin else ""
-    if answer.strip().lower() not in {"y", "yes"}:
-        hint = "" if answer else "; in a script, confirm with --yes"
-        raise click.ClickException(f"nothing was forgotten{hint}")
 
 
 def _losses(settings: Settings, namespace: Namespace, state: RequestState) -> Iterator[str]:
@@ -89,6 +85,11 @@ def _losses(settings: Settings, namespace: Namespace, state: RequestState) -> It
         yield "a snapshot will publish all of its documents again"
     else:
         yield "consumers that replicate it may be out of date until you run `mnc snapshot`"
+    if "snapshotEnd" not in own.operations:
+        yield (
+            "consumers keep the documents that MongoDB has lost or deleted meanwhile, even after a "
+            "snapshot, unless you add snapshotBegin,snapshotEnd to MONGO_WATCH_OPERATIONS"
+        )
     yield f"its published events stay in stream {own.nats_stream_name}"
 
 

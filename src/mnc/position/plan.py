@@ -179,6 +179,14 @@ class ReportGap:
 
 
 @dataclass(frozen=True)
+class ReportForgotten:
+    """Record the changes that `mnc forget` skips as a loss."""
+
+    since: ResumeToken
+    until: ResumeToken
+
+
+@dataclass(frozen=True)
 class ReportLostRewind:
     """A rewind ends early. The error is stored for the operator who requested the rewind."""
 
@@ -228,6 +236,7 @@ class ReportUnknownRelease:
 Report = (
     ReportRenewal
     | ReportGap
+    | ReportForgotten
     | ReportLostRewind
     | ReportLostSnapshot
     | ReportAdoption

@@ -348,6 +348,7 @@ def forgotten_pause(scene):
     yield
     assert "left the oplog" in scene.run("resume", "users").stderr
     scene.run("forget", "users", "--yes")
+    scene.run("snapshot", "users", "--wait")
 
 
 @incident("oplog_ending", "replSetResizeOplog")

@@ -3,6 +3,7 @@
 import json
 import time
 
+import pytest
 from tests.support.jetstream import publish_message, read_messages
 from tests.support.waiting import wait_until
 
@@ -68,3 +69,17 @@ def test_a_removed_collection_starts_over_when_it_is_watched_again(deploy):
     deployment.start_ready(MONGO_WATCH_COLLECTIONS="users")
     deployment.db.users.insert_one({"_id": "new"})
     _wait_for_inserts(deployment, "new")
+
+
+@pytest.mark.short_timers("requests")
+def test_globs_select_the_watched_collections_but_no_outbox(deploy, tmp_path):
+    """A gap affects all tenants at once, and its repair must not send old messages again."""
+    path = tmp_path / "mnc.toml"
+    path.write_text('[[collections]]\nmatch = ["outbox"]\nmongo_watch_operations = ["insert"]')
+    deployment = deploy(collections=("t_1", "t_2", "outbox"), MNC_CONFIG=str(path))
+    deployment.start_ready()
+    assert deployment.run("forget", "t_*", "-y").stdout == "t_1: forgotten\nt_2: forgotten\n"
+    assert deployment.run("forget", "x*", "-y").returncode == 2
+    assert deployment.run("snapshot", "*.*").stdout == "t_1: requested\nt_2: requested\n"
+    named = deployment.run("snapshot", "outbox")
+    assert (named.stdout, "like an outbox" in named.stderr) == ("outbox: requested\n", True)

@@ -50,6 +50,7 @@ from mnc.position.plan import (
     FinishRequests,
     ReadAgain,
     RememberSnapshots,
+    ReportForgotten,
     ReportLostRewind,
     ReportLostSnapshot,
     ReportRenewal,
@@ -698,10 +699,11 @@ _EARLIER_RELEASES = {
 }
 
 
-def _forgets(position, *, fence=FENCE, **fields):
+def _forgets(position, *, since=None, fence=FENCE, **fields):
     marker = marker_at(position, **fields)
     write = WriteMarker(marker, fence, is_first=not fence, supersedes_events=True)
-    return [ConfirmNoInterruption(), write, StartOver(marker, 100)], ReadAgain()
+    loss = ReportForgotten((since or at(5)).token, NOW)
+    return [loss, ConfirmNoInterruption(), write, StartOver(marker, 100)], ReadAgain()
 
 
 _FORGET = Requests(forget=100)
@@ -712,13 +714,15 @@ _FORGETTING = {
         Stored(
             stream_at(_FUTURE, checkpoints_id="other", is_paused=True), saved_at(at(5)), _FORGET
         ),
-        _forgets(Position(token=NOW)),
+        _forgets(Position(token=NOW), since=_FUTURE),
         {CurrentToken(): NOW},
     ),
     "a forgotten collection gets a snapshot and a new bucket": Row(
         Stored(stream_at(_REWINDING, generation=GENERATION), saved_at(_REWINDING), _FORGET),
         _forgets(
-            with_snapshot(Position(token=NOW)), generation=BucketGeneration("digest", 77, "new")
+            with_snapshot(Position(token=NOW)),
+            since=_REWINDING,
+            generation=BucketGeneration("digest", 77, "new"),
         ),
         {CurrentToken(): NOW, **_NEW_GENERATION},
         {"takes_snapshots": True, **_BUCKET},
