@@ -24,6 +24,7 @@ RUN python -m venv tools \
         --requirement "locks/${LOCK}.txt" --requirement locks/sink.txt
 COPY pyproject.toml hatch_build.py README.md LICENSE ./
 COPY src src
+COPY docs docs
 COPY clients/python clients/python
 RUN tools/bin/pip wheel --no-deps --no-build-isolation --wheel-dir dist . ./clients/python \
     && tools/bin/pip --python /app/bin/python install --no-deps dist/*.whl \

@@ -1,4 +1,4 @@
-"""Compile the optional extension module, if this machine has a compiler.
+"""Add the manual, and compile the optional extension module if this machine has a compiler.
 
 Without one, the package works as well, but more slowly. HATCH_BUILD_NO_HOOKS=1 leaves the module
 out on purpose.
@@ -39,6 +39,8 @@ class CompilingHook(BuildHookInterface):
         if version == "editable":
             self._compile(root / "src" / _MODULE)
             return
+        for page in root.glob("docs/*.md"):  # for the web UI's links to runbooks
+            build_data["force_include"][str(page)] = f"mnc/docs/{page.name}"
         self._scratch = tempfile.TemporaryDirectory()
         module = Path(self._scratch.name) / "module.so"
         if self._compile(module):

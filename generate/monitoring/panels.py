@@ -88,6 +88,21 @@ ROWS: Mapping[str, Sequence[Panel]] = {
             [Level(metric="mnc_consumer_time_left_seconds", by=("stream", "consumer"), over="min")],
         ),
     ),
+    "Workers": (
+        Panel(
+            "Workers' states", "short", [Level(metric="mnc_worker_state", by=("worker", "state"))]
+        ),
+        Panel(
+            "Workers' backlog",
+            "short",
+            [Level(metric="mnc_worker_backlog_messages", by=("stream", "worker"))],
+        ),
+        Panel(
+            "Oldest unhandled change",
+            "s",
+            [Level(metric="mnc_worker_oldest_change_age_seconds", by=("stream", "worker"))],
+        ),
+    ),
     "Snapshots": (
         Panel(
             "Documents read", "short", [Level(metric="mnc_snapshot_documents", by=LANE, over="sum")]

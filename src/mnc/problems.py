@@ -166,6 +166,19 @@ class Kind(Enum):
         "consumer if it is abandoned",
         _CONSUMERS,
     )
+    CONSUMER_STUCK = _Definition(
+        "warning",
+        "a worker or another durable consumer hasn't got past a change for a minute",
+        "see the change with `mnc workers show NAME`; fix the handler, or run "
+        "`mnc workers skip NAME`",
+        "commands.md#skip-a-change",
+    )
+    CONSUMER_STOPPED = _Definition(
+        "warning",
+        "changes wait for a worker or another durable consumer that is not running",
+        "start or restart its service, or run `mnc workers remove NAME` if it is abandoned",
+        "commands.md#manage-workers",
+    )
     CONSUMER_AT_RISK = _Definition(
         "warning",
         "a durable consumer can lose events, because it receives the position markers of a work "
@@ -243,8 +256,9 @@ class Kind(Enum):
     CONSUMER_LOST_EVENTS = _Definition(
         "critical",
         "events were removed before a durable consumer acknowledged them",
-        "start or fix the consumer's service, and then run `mnc snapshot` or `mnc rewind` for its"
-        " collections; delete the consumer if it is abandoned",
+        "start or fix the consumer's service, and then run `mnc snapshot` or `mnc rewind` for its "
+        "collections, or `mnc dismiss` to accept the loss; `mnc workers remove` deletes an "
+        "abandoned consumer",
         _CONSUMERS,
     )
     DEAD_LETTERS = _Definition(

@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 import pytest
 import trio
 
+from mnc.config import load_settings
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.read import durable_consumers
 from mnc.nats.read.durable_consumers import ConsumerLister
@@ -22,7 +23,9 @@ _HOUR_NS = 3600 * 10**9
 class _Stream:
     def __init__(self, api):
         self.api, self.lookup = api, MessageLookup(api)
-        self.watch = ConsumerWatch(self.lookup, ConsumerLister(self.api))
+        source = {"MONGO_URI": "mongodb://127.0.0.1/shop", "MONGO_WATCH_COLLECTIONS": "*"}
+        subjects = load_settings(source | {"NATS_STREAM_NAME": api.stream}).subjects_of(api.stream)
+        self.watch = ConsumerWatch(self.lookup, ConsumerLister(self.api), subjects)
 
     async def add(self, name, collection):
         subject = f"{self.api.stream}.{collection}.>"
@@ -82,6 +85,7 @@ async def test_a_consumer_that_works_at_the_edge_of_the_retention_is_losing_even
         found += (await stream.look(at_s=at_s + 10_799)).values()
         await stream.take("slow")
     assert found == ["consumer_behind", "consumer_behind", "consumer_lost_events"]
+    stream.watch.losses.clear()  # as after recording them
     assert await stream.look() == {}
 
 
@@ -131,3 +135,39 @@ async def test_the_consumer_of_a_lookup_causes_no_listing(stream, monkeypatch):
     monkeypatch.delattr(ConsumerLister, "page")
     assert await MessageLookup(stream.api, prefers_consumers=True).first(f"{stream.api.stream}.>")
     assert await stream.look(times=1) == {}
+
+
+async def test_a_consumer_is_stuck_although_it_acknowledges_later_events(stream, jetstream):
+    await jetstream.amend({"max_age": 0})
+    await stream.add("stuck", "users")
+    await stream.add("nightly", "users")
+    at_s, *_ = [await stream.write("users") for _ in range(3)]
+    await stream.take("nightly")
+    await stream.take("stuck", acknowledges=False)
+    assert await stream.look(at_s=at_s + 1) == {}
+    await stream.take("stuck")
+    assert await stream.look(at_s=at_s + 86_400) == {"stuck": "consumer_stuck"}
+    rows = [(it["state"], it["collections"]) for it in stream.watch.worker_statuses()]
+    assert rows == [("stuck", ["users"]), ("not running", ["users"])]
+    assert (await stream.look(at_s=at_s + 5 * 86_400))["nightly"] == "consumer_stopped"
+
+
+async def test_a_consumer_that_will_catch_up_in_time_is_not_behind(stream):
+    at_s, *_ = [await stream.write("users") for _ in range(5)]
+    await stream.add("new", "users")
+    await stream.look(at_s=at_s + 10_000)
+    await stream.take("new")
+    assert await stream.look(at_s=at_s + 10_010) == {}
+    assert await stream.look(at_s=at_s + 10_100) == {"new": "consumer_behind"}
+
+
+@pytest.mark.parametrize(("taken", "found"), [(1, {"busy": "consumer_lost_events"}), (3, {})])
+async def test_a_purge_is_a_loss_for_a_busy_consumer_unless_it_was_done(stream, taken, found):
+    await stream.add("busy", "users")
+    for _ in range(3):
+        await stream.write("users")
+    await stream.look()
+    for _ in range(taken):
+        await stream.take("busy")
+    await stream.api.ask("STREAM.PURGE")
+    assert await stream.look() == found

@@ -87,3 +87,10 @@ def why_unready(part):
     """Return the sentence of a part's `problem`, or None if it has none."""
     problem = part.problem()
     return problem and problem.sentence
+
+
+def worker_status(name, collection, state="caught up", backlog=0, age_s=None, *, partitions=1):
+    """Return a worker's row in `/status`."""
+    facts = {"name": name, "kind": "worker", "collections": [collection], "partitions": partitions}
+    times = {"oldest_change_age_s": age_s, "time_left_s": age_s and 7 * 86400 - age_s}
+    return {**facts, "state": state, "backlog": backlog, **times}

@@ -43,6 +43,7 @@ TIMERS = {
         "mongo.connection.liveness._LOGIN_S": 2,
     },
     "stalls": {"capture.progress.STALL_S": 12},
+    "workers": {"workers.progress._PATIENCE_S": 3, "workers.progress._ABSENT_S": 3},
     "watches": {
         "service.health.dead_letter_watch._INTERVAL_S": 1,
         "service.health.loss_watch._INTERVAL_S": 0.5,

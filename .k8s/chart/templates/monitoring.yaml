@@ -45,21 +45,21 @@ spec:
   - name: {{ .Release.Name }}
     rules:
     - alert: MncCriticalProblem
-      expr: max by (namespace, code) (mnc_problems{severity="critical"}) > 0
+      expr: max by (namespace, code, subject) (mnc_problem_subjects{severity="critical"}) or on (namespace, code) max by (namespace, code) (mnc_problems{severity="critical"}) > 0
       for: 2m
       labels:
         severity: critical
       annotations:
-        summary: mnc reports the critical problem {{ "{{" }} $labels.code }}
+        summary: mnc reports the critical problem {{ "{{" }} $labels.code }}{{ "{{" }} if $labels.subject }} of {{ "{{" }} $labels.subject }}{{ "{{" }} end }}
         description: Changes don't arrive, are lost, or soon will be. `mnc status` and the web UI show what is affected, the cause and the remedy.
         runbook_url: {{ $runbooks }}#mnccriticalproblem
     - alert: MncProblem
-      expr: max by (namespace, code) (mnc_problems{severity="warning"}) > 0
+      expr: max by (namespace, code, subject) (mnc_problem_subjects{severity="warning"}) or on (namespace, code) max by (namespace, code) (mnc_problems{severity="warning"}) > 0
       for: 15m
       labels:
         severity: warning
       annotations:
-        summary: mnc reports the problem {{ "{{" }} $labels.code }}
+        summary: mnc reports the problem {{ "{{" }} $labels.code }}{{ "{{" }} if $labels.subject }} of {{ "{{" }} $labels.subject }}{{ "{{" }} end }}
         description: '`mnc status` and the web UI show what is affected, the cause and the remedy.'
         runbook_url: {{ $runbooks }}#mncproblem
     - alert: MncAllInstancesDown

@@ -5,7 +5,7 @@ import re
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any, TypeVar
 
 import click
@@ -67,3 +67,15 @@ def as_duration(_: click.Context, __: click.Parameter, value: str | None) -> tim
         if (duration := sum(each, timedelta())) < timedelta(seconds=time.time()):
             return duration
     raise click.BadParameter("the duration reaches back to before 1970")
+
+
+def as_time(_: click.Context, __: click.Parameter, value: str | None) -> datetime | None:
+    """Parse a time, which is local unless it has an offset. This is the callback of an option."""
+    if value is None:
+        return None
+    try:
+        return datetime.fromisoformat(value).astimezone(UTC)
+    except (ValueError, OverflowError):
+        raise click.BadParameter(
+            "expected a local time such as 2026-03-02T09:14; append Z for UTC"
+        ) from None

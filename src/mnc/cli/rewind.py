@@ -7,7 +7,7 @@ from typing import Final
 import click
 
 from mnc.cli.command_settings import SETTINGS_HELP
-from mnc.cli.options import as_duration
+from mnc.cli.options import as_duration, as_time
 from mnc.cli.requests import (
     Request,
     collections_argument,
@@ -22,24 +22,12 @@ from mnc.mongo.checkpoints.requests import MongoRequests, RequestState
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
-def _time(_: click.Context, __: click.Parameter, value: str | None) -> datetime | None:
-    """Read a time; without an offset, it is in the local time zone."""
-    if value is None:
-        return None
-    try:
-        return datetime.fromisoformat(value).astimezone(UTC)
-    except (ValueError, OverflowError):
-        raise click.BadParameter(
-            "expected a local time such as 2026-03-02T09:14; append Z for UTC"
-        ) from None
-
-
 @click.command(epilog=SETTINGS_HELP)
 @collections_argument
 @click.option(
     "--to",
     metavar="TIME",
-    callback=_time,
+    callback=as_time,
     help="Rewind to this time, such as 2026-03-02T09:14 (local) or 2026-03-02T09:14Z.",
 )
 @click.option(

@@ -11,12 +11,21 @@ from typing import NamedTuple
 from mnc.cli.event_format import format_lag
 from mnc.formatting import format_bytes, format_duration, format_names
 from mnc.quoting import printable
-from mnc.telemetry.status import ClusterStatus, CollectionStatus, Member, Status, StreamStatus
+from mnc.telemetry.status import (
+    ClusterStatus,
+    CollectionStatus,
+    Member,
+    Status,
+    StreamStatus,
+    WorkerStatus,
+)
 from mnc.telemetry.troubles import grouped, severity_of
 
 _TROUBLES_SHOWN = 10
 
 COLLECTION_HEADER = ("collection", "state", "captured", "published", "checkpointed", "dead", "lag")
+
+WORKER_HEADER = ("stream", "worker", "collections", "state", "backlog", "oldest", "time left")
 
 
 class Section(NamedTuple):
@@ -68,6 +77,7 @@ def sections(status: Status, reasons: Sequence[str]) -> Iterator[Section]:
         if "code" in it
     ]
     yield Section("problems", ("severity", "code", "collections", "problem", "remedy"), problems)
+    yield worker_section(status)
 
 
 def all_collections(status: Status) -> Sequence[CollectionStatus]:
@@ -96,6 +106,28 @@ def consumer_section(status: Status) -> Section:
         for it in usage.get("consumers", ())
     ]
     return Section("consumers", ("stream", "consumer", "backlog", "time left"), rows)
+
+
+def worker_section(status: Status) -> Section:
+    """Return a row for each worker or plain consumer."""
+    streams = status.get("streams", ())
+    rows = [
+        worker_cells(usage["stream"], it) for usage in streams for it in usage.get("workers", ())
+    ]
+    return Section("workers", WORKER_HEADER, rows)
+
+
+def worker_cells(stream: str, worker: WorkerStatus) -> Sequence[str]:
+    """Return the cells below WORKER_HEADER."""
+    return (
+        stream,
+        worker["name"],
+        format_names(worker["collections"]) or "-",
+        worker["state"],
+        f"{worker['backlog']:,}",
+        time_left_cell(worker["oldest_change_age_s"]),
+        time_left_cell(worker["time_left_s"]),
+    )
 
 
 def stream_section(status: Status) -> Section:

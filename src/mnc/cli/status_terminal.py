@@ -21,6 +21,7 @@ from mnc.cli.status_lines import (
     subjects_cell,
     time_left_cell,
     warnings,
+    worker_section,
 )
 from mnc.problems import Kind
 from mnc.quoting import printable
@@ -45,6 +46,8 @@ _STYLES = {
     "stalled": "bold red",
     "waiting for NATS": "bold red",
     "critical": "bold red",
+    "stuck": "bold red",
+    "not running": "yellow",
     "not found": "yellow",
 }
 
@@ -58,11 +61,12 @@ def terminal_status(
     `shows_raft`, Raft's state, the members and the assignment of collections follow.
     """
     collections = sorted(all_collections(status), key=_worst_first)
+    workers = worker_section(status)
     sections = [
         Section("problems", ("", ""), list(_problems(status, collections, shows_all=shows_all))),
         Section("summary", ("", ""), list(_summary(status, collections))),
         _cut(_collections(status, collections), shows_all=shows_all),
-        _cut(consumer_section(status), shows_all=shows_all),
+        _cut(workers if workers.rows else consumer_section(status), shows_all=shows_all),
         _streams(status),
         Section("instance", ("", ""), list(_instance(status, shows_raft=shows_raft))),
     ]

@@ -11,6 +11,7 @@ Where several messages would have the same token, a suffix makes their ids diffe
 | a change that a rewind publishes again               | `<id>:<the rewind's token>`          |
 """
 
+import re
 from functools import lru_cache
 from hashlib import sha256
 from typing import Final
@@ -48,6 +49,12 @@ def collection_suffix(stored_id: str, *, is_rewound: bool) -> str:
     """Return the `<collection>` in the id of a change, or "" if the id has none."""
     original = stored_id.rpartition(":")[0] if is_rewound else stored_id
     return original.removeprefix("sha256:").partition(":")[2]
+
+
+def cluster_time_s(stored_id: str) -> int | None:
+    """Return the Unix time of the token in an id, or None if the id has no readable token."""
+    found = re.match("82([0-9A-F]{8})", stored_id)
+    return int(found[1], 16) if found else None
 
 
 def names_collection(ns: object, collection: str) -> bool:

@@ -169,6 +169,27 @@ class ConsumerStatus(TypedDict):
     """The time until retention removes the oldest of these events; None if none is waiting."""
 
 
+WORKER_STATES: Final = ("stuck", "not running", "working", "caught up")
+"""The worst comes first."""
+
+
+class WorkerStatus(TypedDict):
+    """A worker with all its partitions, or another durable consumer."""
+
+    name: str
+    kind: str
+    """`worker` or `consumer`."""
+    collections: list[str]
+    """Names, globs and exclusions."""
+    partitions: int
+    state: str
+    """One of WORKER_STATES."""
+    backlog: int
+    oldest_change_age_s: int | None
+    """How long the oldest unhandled change has been in the stream; None if none is known."""
+    time_left_s: int | None
+
+
 class StreamStatus(TypedDict):
     """How much a stream holds, and its retention. Limits are None if the stream has none."""
 
@@ -189,6 +210,8 @@ class StreamStatus(TypedDict):
     """How many there are; None if they can't be listed."""
     consumers: NotRequired[list[ConsumerStatus]]
     """Up to a hundred of them, the most endangered first."""
+    workers: NotRequired[list[WorkerStatus]]
+    """The same consumers by worker: up to a hundred, those with problems first."""
 
 
 class Status(TypedDict):

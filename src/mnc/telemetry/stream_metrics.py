@@ -7,7 +7,7 @@ from typing import Final
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from mnc.telemetry.status import ConsumerStatus, StreamStatus
+from mnc.telemetry.status import ConsumerStatus, StreamStatus, WorkerStatus
 
 _GAUGES: Final[Sequence[tuple[str, str, Callable[[StreamStatus], float]]]] = (
     (
@@ -50,6 +50,19 @@ _CONSUMER_GAUGES: Final[Sequence[tuple[str, str, Callable[[ConsumerStatus], floa
     ),
 )
 
+_WORKER_GAUGES: Final[Sequence[tuple[str, str, Callable[[WorkerStatus], float]]]] = (
+    (
+        "mnc_worker_backlog_messages",
+        "The unhandled messages of a worker with all its partitions, or of a plain consumer.",
+        lambda worker: worker["backlog"],
+    ),
+    (
+        "mnc_worker_oldest_change_age_seconds",
+        "How long a worker's oldest unhandled change has waited; 0 if it has none.",
+        lambda worker: worker["oldest_change_age_s"] or 0,
+    ),
+)
+
 
 class StreamMetrics(Collector):
     """Reports the streams whose usage is known. An unknown size has no series, instead of 0."""
@@ -72,3 +85,17 @@ class StreamMetrics(Collector):
                 for consumer in usage.get("consumers", ()):
                     gauge.add_metric([usage["stream"], consumer["name"]], read(consumer))
             yield gauge
+        workers = [(usage["stream"], it) for usage in streams for it in usage.get("workers", ())]
+        for name, help_text, measure in _WORKER_GAUGES:
+            gauge = GaugeMetricFamily(name, help_text, labels=["stream", "worker"])
+            for stream, worker in workers:
+                gauge.add_metric([stream, worker["name"]], measure(worker))
+            yield gauge
+        gauge = GaugeMetricFamily(
+            "mnc_worker_state",
+            "1 for a worker's present state: caught up, working, stuck or not running.",
+            labels=["stream", "worker", "collections", "state"],
+        )
+        for stream, it in workers:
+            gauge.add_metric([stream, it["name"], ",".join(it["collections"]), it["state"]], 1)
+        yield gauge

@@ -1,6 +1,7 @@
 """The incidents of the drill. Each function causes one, yields, and then repairs it."""
 
 import json
+import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
@@ -13,6 +14,7 @@ from tests.support.nats_cluster import NatsCluster
 from tests.support.nats_reader import request
 from tests.support.servers import reload
 from tests.support.waiting import wait_until
+from tests.support.worker import RunningWorker
 
 
 class Incident(NamedTuple):
@@ -228,6 +230,85 @@ def consumer_without_a_filter_in_a_compacted_stream(scene):
     scene.add_consumer("invoicing", f"{scene.deployment.stream}.>")
 
 
+# --- workers -------------------------------------------------------------------------------------
+
+_PARTITIONED = {"NATS_SUBJECT": "{stream}.{collection}.{operation}.{partition:4}"}
+
+
+def _start_worker(scene):
+    return scene.cleanup.enter_context(RunningWorker(scene.deployment, from_now=True))
+
+
+def _write_for_a_stopped_worker(scene, **settings):
+    scene.deploy(**settings).start()
+    with RunningWorker(scene.deployment, from_now=True):
+        pass
+    scene.db.users.insert_many({"_id": it} for it in range(20))
+
+    def has_waited():
+        row = scene.workers().get("mailer", {})
+        return row.get("backlog") == 20 and (row["oldest_change_age_s"] or 0) > 2
+
+    wait_until(has_waited, timeout_s=60, what="the backlog")
+
+
+@incident("consumer_stuck", "mnc workers skip mailer")
+def worker_stuck_on_a_poison_change(scene):
+    scene.deploy(**_PARTITIONED).start()
+    worker = _start_worker(scene)
+    scene.db.users.insert_many([{"poison": 1}, *({"_id": it} for it in range(20))])
+    yield
+    scene.run("workers", "skip", "mailer", "--yes")
+    worker.wait_for(range(20))
+
+
+@incident("consumer_stopped", "worker mailer is not running")
+def worker_that_nobody_runs(scene):
+    _write_for_a_stopped_worker(scene)
+    yield
+    _start_worker(scene).wait_for(range(20))
+
+
+@incident("consumer_lost_events", ".users, from 20", is_in_ci=True)
+def stream_purged_before_the_worker_and_mnc_restart(scene):
+    _write_for_a_stopped_worker(scene, **_PARTITIONED, collections=("users", "movies"))
+    scene.ask_stream("STREAM.PURGE", {"filter": f"{scene.deployment.stream}.>"})
+    scene.instance.wait_for_log("loss.recorded")
+    worker = _start_worker(scene)
+    scene.restart()
+    scene.run("rewind", "users", "--ago", "0s")  # too short for a repair
+    yield
+    assert [it["partitions"] for it in scene.workers().values()] == [4]
+    since = re.search(r"from (\S+Z)", scene.status()[1]["consumer_lost_events"])[1]
+    scene.run("rewind", "users", "--to", since)
+    worker.wait_for(range(20))
+
+
+@incident("consumer_lost_events", "mailer")
+def stream_purged_while_a_worker_is_stuck(scene):
+    scene.deploy().start()
+    _start_worker(scene)
+    scene.db.users.insert_many([{"poison": 1}, {}])
+    wait_until(lambda: "consumer_stuck" in scene.web_ui(), timeout_s=60, what="the stuck worker")
+    scene.ask_stream("STREAM.PURGE")
+    scene.db.users.insert_one({})
+    yield
+    assert not scene.run("dismiss", "--worker", "another").stdout
+    scene.run("dismiss", "--worker", "mailer")
+
+
+@incident("consumer_lost_events", "mailer")
+def worker_misses_the_automatic_snapshot_after_a_lost_stream(scene):
+    _write_for_a_stopped_worker(scene, MONGO_SNAPSHOT="when_needed")
+    scene.ask_stream("STREAM.DELETE")
+    snapshots = lambda: len(scene.instance.log("snapshot.completed"))  # noqa: E731
+    wait_until(lambda: snapshots() > 1, timeout_s=60, what="the automatic snapshot")
+    worker = _start_worker(scene)
+    yield
+    scene.run("snapshot", "*", "--wait")
+    worker.wait_for(range(20))
+
+
 # --- MongoDB -------------------------------------------------------------------------------------
 
 
@@ -337,6 +418,14 @@ def gap_skipped_before_a_restart(scene):
     scene.restart()
     yield
     assert scene.run("dismiss", "users").stdout == "users: dismissed changes_skipped\n"
+
+
+@incident("changes_skipped", "mnc forget")
+def lost_position_forgotten(scene):
+    _outlast_the_oplog(scene)
+    scene.run("forget", "users", "--yes")
+    yield
+    scene.run("snapshot", "users", "--wait")
 
 
 @incident("oplog_overrun", "oplog", check_fails=True, is_in_ci=True)

@@ -134,6 +134,10 @@ class Scene:
         print(findings)
         return done.returncode, {it["code"] for it in findings} - {""}
 
+    def workers(self):
+        streams = self.instance.get("/status").json()["streams"]
+        return {it["name"]: it for usage in streams for it in usage["workers"]}
+
     def web_ui(self):
         return {it["code"] for it in self.instance.get("/page.json").json()["troubles"]}
 

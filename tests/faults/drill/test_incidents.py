@@ -30,7 +30,7 @@ def _alerts_about(code, scene):
 
 
 @pytest.mark.short_timers(
-    "problems", "notices", "retries", "requests", "buckets", "watches", "rollups"
+    "problems", "notices", "retries", "requests", "buckets", "watches", "rollups", "workers"
 )
 @pytest.mark.parametrize(
     "incident",

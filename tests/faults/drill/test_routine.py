@@ -9,6 +9,7 @@ from tests.support.alerts import fired, scrape
 from tests.support.mongo_cluster import mongo_cluster
 from tests.support.nats_cluster import NODES, NatsCluster
 from tests.support.waiting import wait_until
+from tests.support.worker import RunningWorker
 
 from mnc.problems import KINDS, Readiness
 
@@ -116,6 +117,33 @@ def test_events_and_markers_that_expire_even_while_mnc_is_stopped(scene):
         scene.ask_stream("STREAM.PURGE")
         scene.db.users.insert_one({})
         scene.start()
+
+
+def test_an_import_that_waits_for_a_nightly_consumer(scene):
+    scene.deploy(NATS_STREAM_MAX_BYTES="100MiB").start()
+    with _without_alerts(scene):
+        scene.add_consumer("nightly", f"{scene.deployment.stream}.users.>")
+        scene.db.users.insert_many({"text": "x" * 10_000} for _ in range(200))
+        wait_until(lambda: scene.workers().get("nightly", {}).get("backlog") == 201, what="events")
+
+
+@pytest.mark.soak
+def test_a_new_worker_that_starts_near_the_end_of_the_retention(scene):
+    scene.deploy(NATS_STREAM_MAX_AGE="40s").start()
+    scene.repeat(lambda: scene.db.users.insert_one({}), every_s=0.2)
+    scene.instance.run_for(36)
+    with RunningWorker(scene.deployment, handler_s=0.05) as worker, _without_alerts(scene):
+        scene.db.users.insert_one({"_id": "last"})
+        worker.wait_for(["last"])
+
+
+@pytest.mark.soak
+def test_an_instance_that_is_added_and_removed(scene):
+    scene.deploy().start_cluster()
+    with _without_alerts(scene, briefly=_INTERRUPTIONS):
+        scene.cluster.start(3).wait_ready()
+        scene.cluster.stop(3)
+        wait_until(lambda: "instance_silent" in scene.web_ui(), what="the missing instance")
 
 
 def test_tenants_that_come_and_go(scene):

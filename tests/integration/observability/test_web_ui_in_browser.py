@@ -7,8 +7,10 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 
+import httpx
 import pytest
 import trio
+from tests.fakes.values import worker_status
 from tests.stage.service.http.serving import FakeProbes, collection, start_server, stuck
 from tests.support.waiting import wait_until
 
@@ -117,16 +119,29 @@ def test_a_healthy_connector_fills_every_panel(open_tab):
     lags_s = {"carts": 0.007, "customers": 0.009, "orders": 0.012, "stock": 0.008}
     lanes = [collection(f"shop.{name}", lag_s=lag_s) for name, lag_s in lags_s.items()]
     usage = {"bytes": 2**31, "payload_bytes": 0, "replicas": 3, "subjects": 184_302}
+    usage["workers"] = [
+        worker_status("indexer", "stock", "working", 38, 2),
+        worker_status("mailer", "orders"),
+    ]
     stream = {"stream": "cs", "oldest_event_age_s": 7 * 86400, "full_in_s": None, **usage}
     with serving(FakeProbes(lanes=lanes, state={"streams": [stream]}), events=FakeEvents()) as url:
-        tab = open_tab(url, viewport={"width": 1000, "height": 548})
+        tab = open_tab(url, viewport={"width": 1000, "height": 712})
         tab.sees("4 collections, no problems", within="#health")
         tab.sees("cs 2 GiB", within="#usage")
         tab.sees("shop.orders", within="#stored")
-        assert tab.texts("tbody .state") == ["capturing"] * 4
+        assert tab.texts("tbody .state") == [*["capturing"] * 4, "working", "caught up"]
         assert tab.overflowing("html") == []
         if "MNC_SCREENSHOTS" in os.environ:
             tab.screenshot(_PICTURES / "web-ui.png")
+
+
+def test_every_problem_links_to_a_runbook_that_the_instance_serves(open_tab):
+    state = {"troubles": [as_trouble(Problem(Kind.CONSUMER_STUCK))]}
+    with serving(FakeProbes(state=state)) as url, httpx.Client(base_url=url) as client:
+        open_tab(url).sees("Runbook", within=f'a[href="{Kind.CONSUMER_STUCK.runbook}"]')
+        for page, heading in {tuple(it.runbook.split("#")) for it in Kind}:
+            assert f'id="{heading}"' in client.get(page).text
+        assert client.get("docs/..%2FREADME.md").status_code == 404
 
 
 def test_documents_are_shown_if_asked_for(open_tab):

@@ -5,7 +5,7 @@ import re
 import prometheus_client as client
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
-from tests.fakes.values import NAMESPACE, event, events, ns
+from tests.fakes.values import NAMESPACE, event, events, ns, worker_status
 from tests.support.exposed import exposed, exposed_value
 
 from mnc.cluster.status import ClusterTelemetry
@@ -15,6 +15,7 @@ from mnc.lifecycle import Capturing, Lifecycle, Lifecycles, Starting
 from mnc.model import StreamSeq
 from mnc.nats.writers import Batch
 from mnc.position.model import Marker, Position
+from mnc.problems import Kind
 from mnc.telemetry.exposition import Family, ProcessHistogram, collection_labels
 from mnc.telemetry.lane import LaneTelemetries, LaneTelemetry
 from mnc.telemetry.metrics import Metrics
@@ -57,6 +58,10 @@ _INTERFACE = {
     "mnc_consumer_backlog_messages": ("gauge", {"stream", "consumer"}),
     "mnc_consumer_time_left_seconds": ("gauge", {"stream", "consumer"}),
     "mnc_oplog_time_left_seconds": ("gauge", {"database", "collection"}),
+    "mnc_problem_subjects": ("gauge", {"code", "severity", "subject"}),
+    "mnc_worker_backlog_messages": ("gauge", {"stream", "worker"}),
+    "mnc_worker_oldest_change_age_seconds": ("gauge", {"stream", "worker"}),
+    "mnc_worker_state": ("gauge", {"stream", "worker", "collections", "state"}),
     "mnc_problems": ("gauge", {"code", "severity"}),
     "mnc_stream_oldest_event_age_seconds": ("gauge", {"stream"}),
     "mnc_stream_full_in_seconds": ("gauge", {"stream"}),
@@ -91,6 +96,8 @@ def _exercised():
     metrics.publish_mode.labels("cs", "chained").set_function(lambda: True)
     usage = {"bytes": 9, "payload_bytes": 0, "oldest_event_age_s": None, "full_in_s": None}
     usage["consumers"] = [{"name": "mailer", "backlog": 1, "time_left_s": None}]
+    usage["workers"] = [worker_status("mailer", "users")]
+    metrics.problems.read_subjects = lambda: [(Kind.CONSUMER_STUCK, "mailer")]
     metrics.read_times_left = lambda: [(NAMESPACE, 60.0)]
     metrics.streams.read = lambda: [{"stream": "cs", **usage}]
     ClusterTelemetry(metrics.registry)

@@ -6,7 +6,8 @@
 | `problem_tracker` | follows that list over time, for the log, the metric and the notices |
 | `collection_statuses` | adds the problems to the collections in `/status` |
 | `oplog_watch` | how long each position has until it leaves the oplog |
-| `consumer_watch` | durable consumers whose events retention is about to remove |
+| `consumer_watch` | workers that are stuck or stopped, or whose events retention removes |
+| `consumer_losses` | keeps their losses in the record |
 | `loss_watch` | the recorded losses, and their automatic repair |
 | `dead_letter_watch` | the dead letters in the streams |
 | `filter_watch` | pipelines, exclusions and paths that can't have their intended effect |

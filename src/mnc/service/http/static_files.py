@@ -18,7 +18,7 @@ ASSETS: Final = {
 
 _MEDIA_TYPES: Final = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
 
-_HEADERS: Final = {
+HEADERS: Final = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; "
     "frame-ancestors 'none'; require-trusted-types-for 'script'",
@@ -30,4 +30,4 @@ _HEADERS: Final = {
 def static_file(name: str) -> Response:
     """Return web_ui.html or one of the ASSETS. `name` must never come from a request."""
     path = _FILES / name
-    return Response(path.read_bytes(), headers=_HEADERS, media_type=_MEDIA_TYPES[path.suffix])
+    return Response(path.read_bytes(), headers=HEADERS, media_type=_MEDIA_TYPES[path.suffix])

@@ -103,3 +103,17 @@ async def test_a_loss_of_another_connectors_collection_is_not_reported():
     await world.store.losses.record(Kind.STREAM_LOST, ns("movies"), since_s=1, until_s=2)
     async with running(world) as instance:
         assert codes(instance) == []
+
+
+@pytest.mark.parametrize(("snapshots", "left"), [("never", ["changes_skipped"]), ("initial", [])])
+@virtual_time
+async def test_a_forgotten_gap_is_a_loss_unless_a_snapshot_follows(snapshots, left):
+    world = World()
+    async with running(world):
+        pass
+    world.source.insert("users", 5)
+    await world.checkpoints.requests().forget(_USERS)
+    for _ in range(2):
+        async with running(world, mongo_snapshot=snapshots) as instance:
+            await trio.sleep(60)
+            assert codes(instance) == left

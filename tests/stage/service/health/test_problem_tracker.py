@@ -102,3 +102,15 @@ async def test_a_new_loss_gets_its_own_series_beside_any_number_of_old_ones():
         await trio.sleep(60)
     assert len(before) == 20
     assert {*tracker.subjects()} - before == {(Kind.STREAM_LOST, "test.orders")}
+
+
+@virtual_time
+async def test_a_second_loss_is_announced_although_another_one_was_never_repaired():
+    problems, stream = [], _Notices()
+    notices = ProblemNotices(stream, tracker := ProblemTracker(problems, Lifecycles()), list)
+    async with run_and_cancelling(tracker.run):
+        for names in (["old", "users"], ["old"], ["old", "users"], ["old", "users"]):
+            problems[:] = _lost(*names)
+            await trio.sleep(60)
+            await notices.announce()
+    assert len(stream.sent) == 2

@@ -7,7 +7,7 @@ const INTERVAL_MS = 2000;
 const TIMEOUT_MS = 5000;
 const ROWS = 50;
 const EVENTS = 20;
-const CONSUMERS = 20;
+const WORKER_LEVELS = { stuck: "error", "not running": "warning" };
 
 const numbers = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
 const rates = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
@@ -64,16 +64,21 @@ function showHealth([level, text, summary], troubles, title = text) {
   setTexts(document, { "#verdict": text, "#summary": summary });
   document.title = `${title} – mnc`;
   const shown = troubles.filter((trouble) => trouble.level !== "starting");
+  const focused = [...document.querySelectorAll(".runbook")].indexOf(document.activeElement);
   byId("troubles").replaceChildren(...shown.map(troubleItem));
+  document.querySelectorAll(".runbook")[focused]?.focus({ preventScroll: true });
 }
 
-function troubleItem({ level, severity, code, problem, remedy, state, collections, others }) {
+function troubleItem({ level, severity, code, runbook, problem, remedy, state, collections, others }) {
   const names = collections.join(", ") + (others ? ` and ${numbers.format(others)} more` : "");
   // `state` completes a sentence about one collection, such as "is stopped".
   const who = collections.length === 1 ? `${names} ${state}` : names;
   const item = copyOf("trouble", { ".who": who, ".problem": problem, ".code": code ?? "" });
   item.dataset.level = severity === "critical" ? "error" : level;
   item.querySelector(".remedy").append(...remedy.split("`").map(codeIfOdd));
+  const link = item.querySelector(".runbook");
+  if (runbook?.startsWith("docs/")) link.href = runbook;
+  else link.remove();
   return item;
 }
 
@@ -107,24 +112,37 @@ function memberItem(member) {
 function showStreams({ streams = [] }) {
   byId("streams").hidden = !streams.length;
   byId("usage").replaceChildren(...streams.map(streamItem));
-  const consumers = streams.flatMap(consumerItems);
-  byId("consumers").hidden = !consumers.length;
-  byId("backlogs").replaceChildren(...consumers);
 }
 
-function consumerItems({ stream, durable_consumers = 0, consumers = [] }) {
-  if (durable_consumers === null)
-    return [copyOf("member", { strong: stream, span: "its consumers can't be listed" })];
-  const items = consumers.slice(0, CONSUMERS).map(({ name, backlog, time_left_s }) => {
-    const facts = [
-      `stream ${stream}`,
-      `backlog ${numbers.format(backlog)}`,
-      time_left_s !== null && `time left: ${timeLeft(time_left_s)}`,
-    ];
-    return copyOf("member", { strong: name, span: facts.filter(Boolean).join(" · ") });
+function showWorkers({ streams = [] }) {
+  const items = streams.flatMap(({ stream, workers = [] }) =>
+    workers.map((worker) => workerRow(worker, streams.length > 1 && stream)),
+  );
+  const omitted = streams.map(omittedWorkers).filter(Boolean).join(" ");
+  byId("workers").hidden = !items.length && !omitted;
+  byId("backlogs").replaceChildren(...items);
+  setTexts(document, { "#more-workers": omitted });
+}
+
+function workerRow({ name, kind, collections, partitions, state, backlog, oldest_change_age_s, time_left_s }, stream) {
+  const facts = [collections.join(", "), partitions > 1 && count(partitions, "partition"), stream && `stream ${stream}`];
+  const row = copyOf("worker", {
+    ".name": name,
+    ".owner": facts.filter(Boolean).join(" · "),
+    ".state": state,
+    ".backlog": numbers.format(backlog),
+    ".oldest": duration(oldest_change_age_s),
+    ".expiry": timeLeft(time_left_s),
   });
-  const rest = durable_consumers - items.length;
-  return rest ? [...items, copyOf("member", { span: `and ${numbers.format(rest)} more of ${stream}` })] : items;
+  const mayRest = kind === "consumer" && state === "not running"; // such as a nightly job
+  row.dataset.level = mayRest ? "busy" : (WORKER_LEVELS[state] ?? "well");
+  return row;
+}
+
+function omittedWorkers({ stream, durable_consumers = 0, workers = [] }) {
+  if (durable_consumers === null) return `The consumers of ${stream} can't be listed.`;
+  const rest = workers.reduce((left, { partitions }) => left - partitions, durable_consumers);
+  return rest > 0 && `And ${count(rest, "more consumer")} of ${stream}; mnc workers lists them all.`;
 }
 
 function timeLeft(seconds) {
@@ -305,6 +323,7 @@ function show(state) {
   showTotals(state);
   showEvents(state.events);
   showStreams(state);
+  showWorkers(state);
   showActions(state.is_signed_in, state.collections);
 }
 

@@ -1,0 +1,12 @@
+"""Judge and repair workers from outside, through their durable consumers.
+
+A worker has a consumer for each partition; docs/worker-design.md describes them. Any other durable
+consumer is treated as a worker with one partition.
+
+| Module | Job |
+| --- | --- |
+| `layout` | reads and writes what a worker's consumers note about it |
+| `progress` | derives a worker's state and its losses from successive listings |
+| `restart` | finds out what a new start would skip or repeat |
+| `requests` | skips a change, and deletes or replaces consumers |
+"""

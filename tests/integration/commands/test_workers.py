@@ -1,0 +1,103 @@
+"""`mnc workers` repairs real workers, and says beforehand what they will skip or repeat."""
+
+import json
+from datetime import UTC, datetime
+
+import pytest
+from tests.support.jetstream import ask_jetstream
+from tests.support.waiting import wait_until
+from tests.support.worker import RunningWorker
+
+pytestmark = pytest.mark.short_timers("workers")
+
+
+def _partitions(count):
+    return {"NATS_SUBJECT": f"{{stream}}.{{collection}}.{{operation}}.{{partition:{count}}}"}
+
+
+def _run(deployment, *command, exit_code=0):
+    done = deployment.run("workers", *command)
+    assert done.returncode == exit_code, done.stderr
+    return done.stderr + done.stdout
+
+
+def _publish(deployment, connector, ids):
+    before = connector.counted("events_published")
+    deployment.db.users.insert_many({"_id": it} for it in ids)
+    wait_until(lambda: connector.counted("events_published") == before + len(ids), what="events")
+
+
+@pytest.mark.parametrize(
+    ("subjects", "options"),
+    [({}, {"concurrency": 4}), pytest.param(_partitions(3), {}, marks=pytest.mark.soak)],
+    ids=["window", "partitions"],
+)
+def test_only_the_poison_change_is_skipped(deploy, subjects, options):
+    deployment = deploy(collections=("users",), **subjects)
+    connector = deployment.start_ready()
+    _publish(deployment, connector, ["before the worker"])
+    with RunningWorker(deployment, from_now=True, **options) as worker:
+        deployment.db.users.insert_many(
+            [{"_id": "bad", "poison": 1}, *({"_id": it} for it in range(9))]
+        )
+        deployment.db.users.replace_one({"_id": "bad"}, {})
+
+        def stuck_on():
+            shown = json.loads(deployment.run("workers", "show", "mailer", "--json").stdout)
+            return shown["state"] == "stuck" and shown["change"]
+
+        change = wait_until(stuck_on, timeout_s=60, what="the stuck worker")
+        assert (change["operation"], change["id"]) == ("insert", "bad")
+        assert "nothing was changed" in _run(deployment, "skip", "mailer", exit_code=1)
+        assert "bad" not in worker.handled
+        assert "skip 1 change: the insert of the document bad" in _run(
+            deployment, "skip", "mailer", "-y"
+        )
+        worker.wait_for(["bad", *range(9)])
+
+
+def test_a_worker_is_restarted_repartitioned_and_removed(deploy):
+    deployment = deploy(collections=("users",), **_partitions(2))
+    connector = deployment.start_ready()
+    _publish(deployment, connector, range(10))
+    between = datetime.now(UTC).isoformat()
+    _publish(deployment, connector, range(10, 20))
+    with RunningWorker(deployment) as worker:
+        worker.wait_for(range(20))
+        assert "is running" in _run(deployment, "remove", "mailer", "-y", exit_code=1)
+    said = _run(deployment, "restart", "mailer", "--from", between, "-y")
+    assert "repeat 10 changes and skip 0" in said
+    assert "10 changes in 2 partitions" in said
+
+    connector.terminate()
+    connector = deployment.start_ready(**_partitions(3))
+    _publish(deployment, connector, range(20, 30))
+    assert "20 changes in 1 partition" in _run(deployment, "repartition", "mailer", "-y")
+    with RunningWorker(deployment) as worker:
+        worker.wait_for(range(10, 30))
+    assert {*worker.handled} == {*range(10, 30)}
+
+    _publish(deployment, connector, range(30, 40))
+    assert "10 changes in 3 partitions" in _run(deployment, "repartition", "mailer", "-y")
+    with RunningWorker(deployment) as worker:
+        worker.wait_for(range(30, 40))
+    assert {*worker.handled} == {*range(30, 40)}
+    assert "removed 3 consumers" in _run(deployment, "remove", "mailer", "-y")
+    left = ask_jetstream(deployment.nats_url, f"CONSUMER.NAMES.{deployment.stream}", None)
+    assert "mailer" not in str(left)
+
+
+def test_a_user_who_may_only_delete_consumers_loses_none(deploy, start_own_nats):
+    denied = 'permissions: {publish: {deny: "$JS.API.CONSUMER.CREATE.*.*"}}'
+    users = f'{{user: mnc, password: "a-password", {denied}}}, {{user: test, password: test}}'
+    server = start_own_nats(extra_config=f"authorization: {{users: [{users}]}}\nno_auth_user: test")
+    login = {"NATS_USER": "mnc", "NATS_PASSWORD": "a-password"}
+    deployment = deploy(collections=("users",), nats_server=server, **login)
+    connector = deployment.start_ready()
+    with RunningWorker(deployment):
+        pass
+    _publish(deployment, connector, range(3))
+    said = _run(deployment, "restart", "mailer", "--from", "now", "-y", exit_code=1)
+    assert "repeat 0 changes and skip 3" in said
+    assert "CONSUMER.CREATE" in said
+    assert "\tmailer\tusers\tnot running\t3\t" in _run(deployment)
