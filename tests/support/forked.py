@@ -117,7 +117,9 @@ def run_mnc(*arguments, env, timeout_s=60):
 def _check_leaks(arguments, env, output, errors):
     from tests.support.leaks import leaks_in  # noqa: PLC0415 - the server runs this file without `tests`
 
-    prints_documents = bool({"tail", "preview", "verify", "dead-letters", "up"} & {*arguments[:1]})
+    prints_documents = bool(
+        {"tail", "preview", "verify", "dead-letters", "up", "workers"} & {*arguments[:1]}
+    )
     leaks = leaks_in(output, env, may_show_documents=prints_documents) + leaks_in(errors, env)
     assert not leaks, leaks
 

@@ -34,7 +34,9 @@ class RunningWorker:
         self._thread.join()
 
     def wait_for(self, ids):
-        wait_until(lambda: {*ids} <= {*self.handled}, timeout_s=60, what="the worker's changes")
+        wait_until(
+            lambda: all(it in self.handled for it in ids), timeout_s=60, what="the worker's changes"
+        )
 
     def _is_reading(self):
         info = ask_jetstream(self._url, f"CONSUMER.INFO.{self._stream}.{self._name}", None)

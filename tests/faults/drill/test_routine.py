@@ -130,11 +130,12 @@ def test_an_import_that_waits_for_a_nightly_consumer(scene):
 @pytest.mark.soak
 def test_a_new_worker_that_starts_near_the_end_of_the_retention(scene):
     scene.deploy(NATS_STREAM_MAX_AGE="40s").start()
-    scene.repeat(lambda: scene.db.users.insert_one({}), every_s=0.2)
+    stop = scene.repeat(lambda: scene.db.users.insert_one({}), every_s=0.2)
     scene.instance.run_for(36)
     with RunningWorker(scene.deployment, handler_s=0.05) as worker, _without_alerts(scene):
         scene.db.users.insert_one({"_id": "last"})
         worker.wait_for(["last"])
+        stop()
 
 
 @pytest.mark.soak

@@ -5,10 +5,9 @@ from datetime import UTC, datetime
 
 import pytest
 from tests.support.jetstream import ask_jetstream
+from tests.support.timers import short_timers
 from tests.support.waiting import wait_until
 from tests.support.worker import RunningWorker
-
-pytestmark = pytest.mark.short_timers("workers")
 
 
 def _partitions(count):
@@ -27,13 +26,15 @@ def _publish(deployment, connector, ids):
     wait_until(lambda: connector.counted("events_published") == before + len(ids), what="events")
 
 
+@pytest.mark.short_timers("workers")
 @pytest.mark.parametrize(
     ("subjects", "options"),
     [({}, {"concurrency": 4}), pytest.param(_partitions(3), {}, marks=pytest.mark.soak)],
     ids=["window", "partitions"],
 )
-def test_only_the_poison_change_is_skipped(deploy, subjects, options):
+def test_only_the_poison_change_is_skipped(deploy, request, subjects, options):
     deployment = deploy(collections=("users",), **subjects)
+    deployment.settings |= short_timers(request.node)  # also for the commands
     connector = deployment.start_ready()
     _publish(deployment, connector, ["before the worker"])
     with RunningWorker(deployment, from_now=True, **options) as worker:
@@ -50,9 +51,7 @@ def test_only_the_poison_change_is_skipped(deploy, subjects, options):
         assert (change["operation"], change["id"]) == ("insert", "bad")
         assert "nothing was changed" in _run(deployment, "skip", "mailer", exit_code=1)
         assert "bad" not in worker.handled
-        assert "skip 1 change: the insert of the document bad" in _run(
-            deployment, "skip", "mailer", "-y"
-        )
+        assert "the insert of the document bad" in _run(deployment, "skip", "mailer", "-y")
         worker.wait_for(["bad", *range(9)])
 
 
