@@ -69,7 +69,7 @@ async def test_undelivered_and_unacknowledged_events_are_in_danger(stream):
         await stream.add(name, "users")
     await stream.take("stuck", acknowledges=False)
     await stream.take("done")
-    assert await stream.look(at_s=at_s + 7000) == {}
+    assert await stream.look(at_s=at_s + 7000) == {"stuck": "consumer_stuck"}
     behind = dict.fromkeys(["stopped", "stuck"], "consumer_behind")
     assert await stream.look(at_s=at_s + 7300) == behind
     assert [it["backlog"] for it in stream.watch.statuses()] == [1, 1, 0]

@@ -5,7 +5,6 @@ from datetime import UTC, datetime
 
 import pytest
 from tests.support.jetstream import ask_jetstream
-from tests.support.timers import short_timers
 from tests.support.waiting import wait_until
 from tests.support.worker import RunningWorker
 
@@ -32,9 +31,8 @@ def _publish(deployment, connector, ids):
     [({}, {"concurrency": 4}), pytest.param(_partitions(3), {}, marks=pytest.mark.soak)],
     ids=["window", "partitions"],
 )
-def test_only_the_poison_change_is_skipped(deploy, request, subjects, options):
+def test_only_the_poison_change_is_skipped(deploy, subjects, options):
     deployment = deploy(collections=("users",), **subjects)
-    deployment.settings |= short_timers(request.node)  # also for the commands
     connector = deployment.start_ready()
     _publish(deployment, connector, ["before the worker"])
     with RunningWorker(deployment, from_now=True, **options) as worker:

@@ -125,7 +125,7 @@ def test_a_healthy_connector_fills_every_panel(open_tab):
     ]
     stream = {"stream": "cs", "oldest_event_age_s": 7 * 86400, "full_in_s": None, **usage}
     with serving(FakeProbes(lanes=lanes, state={"streams": [stream]}), events=FakeEvents()) as url:
-        tab = open_tab(url, viewport={"width": 1000, "height": 712})
+        tab = open_tab(url, viewport={"width": 1100, "height": 740})
         tab.sees("4 collections, no problems", within="#health")
         tab.sees("cs 2 GiB", within="#usage")
         tab.sees("shop.orders", within="#stored")
