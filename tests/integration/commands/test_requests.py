@@ -138,7 +138,7 @@ def test_a_snapshot_can_be_watched_and_made_faster(deploy):
 
 @pytest.mark.short_timers("requests")
 def test_commands_accept_names_that_contain_wildcards(deploy, tmp_path):
-    """MongoDB allows ? and * in a name. A glob that names no collection is still rejected."""
+    """MongoDB allows ? and * in a name. Most commands reject a glob that is no such name."""
     deployment = deploy(MONGO_WATCH_COLLECTIONS="faq?,a*", NATS_OVERSIZE="deadletter")
     faq = deployment.db.create_collection("faq?")
     deployment.db["a*b"].insert_one({"_id": 1})
@@ -158,7 +158,8 @@ def test_commands_accept_names_that_contain_wildcards(deploy, tmp_path):
     ):
         done = deployment.run(*command, "faq?")
         assert (done.returncode, done.stdout) == (0, printed), done.stderr
-    for command in (("pause",), ("snapshot", "--status"), ("preview",), verify):
+    assert deployment.run("snapshot", "--status", "a*").stdout == "a*b: no snapshot\n"
+    for command in (("pause",), ("preview",), verify):
         done = deployment.run(*command, "a*")
         assert (done.returncode, done.stdout) == (2, "")
         assert "'a*' is a glob" in done.stderr
