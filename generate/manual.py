@@ -1,4 +1,4 @@
-"""Generates the manual's lists of settings, commands, metrics and problems from the code.
+"""Generates the manual's lists of settings, commands, metrics, problems and permissions.
 
 In a page, a generated part lies between `<!-- NAME: ... -->` and `<!-- end -->`.
 """
@@ -11,6 +11,7 @@ from itertools import groupby
 from pathlib import Path
 
 from generate.commands import reference
+from generate.permissions import default_permissions, other_permissions
 from mnc.cluster.status import ClusterTelemetry
 from mnc.config import SettingDescription, setting_descriptions
 from mnc.problems import SEVERITIES, Kind, Readiness
@@ -72,6 +73,8 @@ _PARTS: Mapping[str, Callable[[], Iterator[str]]] = {
     "sections": _sections,
     "metrics": _metrics,
     "problems": _problems,
+    "permissions": default_permissions,
+    "other_permissions": other_permissions,
     "commands": reference,
 }
 

@@ -13,6 +13,10 @@ from tests.support.forked import CONSTANTS
 
 TIMERS = {
     "buckets": {"nats.buckets.kv_bucket._STALLED_S": 20, "service.kv_buckets._CHECK_S": 3},
+    "denials": {
+        "nats.connection.denials._RETRY.max_s": 1,
+        "nats.connection.denials._DENIED_WITHIN_S": 0.5,
+    },
     "freshness": {"service.freshness._INTERVAL_S": 0.3, "service.freshness._NO_RESPONDERS_S": 0.2},
     "notices": {
         "service.notices._INTERVAL_S": 0.5,

@@ -13,9 +13,10 @@ import trio
 
 from mnc.check import nats_findings as findings
 from mnc.check.finding import Check, Finding
+from mnc.check.permissions import Rules, denied_subjects, permission_findings
 from mnc.concurrency.fan_out import for_each
 from mnc.config import OversizePolicy, Retention, Settings
-from mnc.encode.subject import marker_subject
+from mnc.encode.subject import dead_letter_subject, marker_subject
 from mnc.errors import SinkError, SinkRefusedError, SinkUnavailableError, StreamMissingError
 from mnc.json_text import from_json, to_json
 from mnc.model import Namespace
@@ -24,10 +25,18 @@ from mnc.nats.config.account import DEFAULT_REPLICAS, NewStream, Quota, choose_r
 from mnc.nats.config.bucket_config import BucketMetadata, WantedBucket, plan_bucket
 from mnc.nats.config.companions import companions_of
 from mnc.nats.config.payload_bucket import Bucket
+from mnc.nats.config.permissions import (
+    ACCOUNT_INFO,
+    STREAM_LIST,
+    STREAM_NAMES,
+    USER_INFO,
+    StreamUse,
+    consumer_list,
+)
 from mnc.nats.config.stream_config import BATCH_FLAGS
 from mnc.nats.config.stream_info import StreamConfig, StreamInfo
 from mnc.nats.config.stream_usage import Reading, UsageHistory
-from mnc.nats.config.subject_patterns import common, covers, overlap
+from mnc.nats.config.subject_patterns import overlap
 from mnc.nats.config.subject_transform import SubjectTransform
 from mnc.nats.connection.client import PatchedClient
 from mnc.nats.connection.failures import (
@@ -60,8 +69,6 @@ Markers = Mapping[Namespace, StreamPosition | SinkError]
 Collections without a position are omitted.
 """
 
-_USER_INFO = "$SYS.REQ.USER.INFO"
-_STREAMS = "$JS.API.STREAM.LIST"
 _ANSWER_MIN_S = 0.5
 """The minimum timeout of a request, even if connecting has used up the deadline."""
 
@@ -174,11 +181,11 @@ class _StreamChecks:
         stored = self._subjects.stored
         user, account, streams, answer, *names = await self._ask_all(
             [
-                (_USER_INFO, b""),
-                ("$JS.API.INFO", b""),
-                (_STREAMS, b""),
+                (USER_INFO, b""),
+                (ACCOUNT_INFO, b""),
+                (STREAM_LIST, b""),
                 (f"$JS.API.STREAM.INFO.{self._stream}", b""),
-                *(("$JS.API.STREAM.NAMES", to_json({"subject": subject})) for subject in stored),
+                *((STREAM_NAMES, to_json({"subject": subject})) for subject in stored),
             ]
         )
         self._user = {} if isinstance(user, SinkError) else user
@@ -197,9 +204,12 @@ class _StreamChecks:
         elif not isinstance(found, StreamMissingError):
             refused = found
         config = self.config = None if info is None else info.config
-        needed = self._needed_subjects(config, has_markers=not plan.waits_for_upgrade)
-        for_payloads = self._needed_for_payloads(others) if self.keeps_payloads else ()
-        self.findings.append(findings.permissions(self._denied(needed), self._denied(for_payloads)))
+        use = self._use(
+            info,
+            missing=self._missing(config, others, is_listed=not isinstance(streams, SinkError)),
+            has_markers=not plan.waits_for_upgrade,
+        )
+        self.findings += permission_findings(use, self._granted, self._session.api.sent)
         if refused is not None:
             self.findings.append(
                 findings.problem(
@@ -346,7 +356,7 @@ class _StreamChecks:
 
     async def _exposed_consumers(self, info: StreamInfo) -> Sequence[Finding]:
         """Name the consumers that receive markers, if this user is known to be allowed to list."""
-        denied = self._denied([f"$JS.API.CONSUMER.LIST.{self._stream}"])
+        denied = self._denied([consumer_list(self._stream)])
         listed: Sequence[ListedConsumer] = ()
         if info.state.consumer_count and denied is not None and not denied:
             with suppress(SinkError), trio.move_on_after(self._left_s()):
@@ -431,7 +441,7 @@ class _StreamChecks:
             found += map(StreamInfo.of, streams)
             if len(found) >= page["total"]:
                 break
-            (page,) = await self._ask_all([(_STREAMS, to_json({"offset": len(found)}))])
+            (page,) = await self._ask_all([(STREAM_LIST, to_json({"offset": len(found)}))])
         return found
 
     def _buckets(self, events: StreamInfo, others: Sequence[StreamInfo]) -> Sequence[Finding]:
@@ -528,38 +538,53 @@ class _StreamChecks:
             others.update(answer.get("streams") or ())
         return others - {self._stream}
 
-    def _needed_subjects(self, config: StreamConfig | None, *, has_markers: bool) -> Sequence[str]:
-        """Return the subjects that the user must be allowed to publish to."""
-        verbs = ["INFO", "MSG.GET"]
-        if config is None:
-            verbs.append("CREATE")
-        elif not stream_config.takes(config, self._subjects.wildcards):
-            verbs.append("UPDATE")
-        keys = [self._settings.key_of(it) for it in self.watched]
-        markers = [marker_subject(self._stream, key) for key in keys]
-        return [
-            *(f"$JS.API.STREAM.{verb}.{self._stream}" for verb in verbs),
-            *(self._subjects.of(key)[0] for key in keys),
-            *(markers if has_markers else ()),
-        ]
+    def _missing(
+        self, config: StreamConfig | None, others: Sequence[StreamInfo], *, is_listed: bool
+    ) -> Collection[str]:
+        """Return the names of the streams that `mnc serve` has to create.
 
-    def _needed_for_payloads(self, others: Sequence[StreamInfo]) -> Sequence[str]:
-        """Return the subjects that the user must be allowed to publish to for large payloads."""
-        bucket = Bucket.of_stream(self._stream)
-        is_there = any(other.config.name == bucket.stream for other in others)
-        verbs = ["INFO", *(() if is_there else ["CREATE"]), "PURGE", "MSG.GET"]
-        return [
-            *(f"$JS.API.STREAM.{verb}.{bucket.stream}" for verb in verbs),
-            bucket.all_chunks,
-            bucket.all_metas,
-        ]
+        If streams can't be listed, the companions of an existing stream are assumed to exist,
+        except for the payload bucket, which `_streams` has asked for.
+        """
+        companions = {self._payload_stream}
+        if is_listed or config is None:
+            companions = {it.stream for it in self._companions.all()}
+        missing = companions - {it.config.name for it in others}
+        return {*missing, self._stream} if config is None else missing
+
+    def _use(
+        self, info: StreamInfo | None, *, missing: Collection[str], has_markers: bool
+    ) -> StreamUse:
+        settings, stream, wildcards = self._settings, self._stream, self._subjects.wildcards
+        keys = [settings.key_of(it) for it in self.watched]
+        keys_or_any: Sequence[str | None] = keys or (None,)
+        has_peers = settings.raft_cluster_size > 1 and stream == settings.nats_stream_name
+        return StreamUse(
+            stream=stream,
+            events=[self._subjects.of(it)[0] for it in keys] or wildcards,
+            markers=[marker_subject(stream, it) for it in keys_or_any] if has_markers else (),
+            dead_letters=[dead_letter_subject(stream, it) for it in keys_or_any],
+            has_collections=bool(keys),
+            cluster=settings.raft_cluster_name if has_peers else None,
+            kv_buckets=sorted({it.name for it in self._kv_buckets()}),
+            has_payloads=self.keeps_payloads,
+            has_notices=self._companions.notices is not None,
+            has_sinks=stream in settings.streams_for_sinks,
+            has_consumers=info is not None and info.state.consumer_count > 0,
+            is_behind_leaf_node=self._session.is_remote,
+            lacks_subjects=info is not None and not stream_config.takes(info.config, wildcards),
+            missing_streams=missing,
+        )
+
+    @property
+    def _granted(self) -> Mapping[str, Rules] | None:
+        """The user's permissions by action; None if the server didn't report them."""
+        return (self._user["data"].get("permissions") or {}) if "data" in self._user else None
 
     def _denied(self, needed: Iterable[str]) -> Collection[str] | None:
-        if "data" not in self._user:
+        if (granted := self._granted) is None:
             return None
-        permissions = self._user["data"].get("permissions") or {}
-        sent = map(self._session.api.sent, needed)
-        return denied_subjects(permissions.get("publish") or {}, sent)
+        return denied_subjects(granted.get("publish") or {}, map(self._session.api.sent, needed))
 
     def _may_not_add(self, config: StreamConfig | None) -> SinkRefusedError | None:
         """Return an error if atomic batches need a stream update that the user may not make."""
@@ -588,10 +613,10 @@ class _StreamChecks:
                     subject,
                     payload,
                     timeout_s=self._left_s(),
-                    accepts=self._is_of_our_server if subject == _USER_INFO else None,
+                    accepts=self._is_of_our_server if subject == USER_INFO else None,
                 )
                 answers[number] = reply = parse_reply(answer.data)
-                if subject != _USER_INFO:  # even an error reply to it describes the server
+                if subject != USER_INFO:  # even an error reply to it describes the server
                     raise_error(reply, stream=self._stream)
             except SinkError as error:
                 answers[number] = error
@@ -631,22 +656,6 @@ def copies_of(stream: str, configs: Iterable[StreamConfig]) -> Mapping[str, bool
             collects &= not config.allow_rollup_hdrs
             copies[config.name] = copies.get(config.name, False) or collects
     return copies
-
-
-def denied_subjects(publish: Mapping[str, Iterable[str]], needed: Iterable[str]) -> Collection[str]:
-    """Return the subjects among the `needed` ones that a user may not publish to. Pure.
-
-    `publish` has the user's `allow` and `deny` lists. If `allow` covers only a part of a wildcard
-    subject, the whole subject is returned. If `deny` excludes a part, only that part is returned.
-    """
-    allow, deny = tuple(publish.get("allow") or ">"), tuple(publish.get("deny") or ())
-    denied: list[str] = []
-    for subject in needed:
-        if any(covers(pattern, subject) for pattern in allow):
-            denied += [part for pattern in deny if (part := common(pattern, subject)) is not None]
-        else:
-            denied.append(subject)
-    return list(dict.fromkeys(denied))
 
 
 def _all_limits(info: _Answer) -> Sequence[_Answer]:

@@ -54,31 +54,6 @@ def version(number: tuple[int, ...]) -> Finding:
     return Check("NATS", "version").ok(found)
 
 
-def permissions(
-    denied: Collection[str] | None, denied_for_payloads: Collection[str] | None = ()
-) -> Finding:
-    """Check the user's publish permissions.
-
-    `denied` are subjects that `mnc` always needs, so they are a problem. `denied_for_payloads` are
-    only needed for large payloads, so they are a warning.
-    """
-    check = Check("NATS", "permissions")
-    remedy = "add them to this user's publish permissions in nats-server's configuration"
-    if denied is None:
-        return check.unknown("the server doesn't report this user's permissions")
-    if denied:
-        return check.problem(
-            f"this user may not publish to {format_names(tuple(denied))}", remedy, Kind.NATS_REJECTS
-        )
-    if denied_for_payloads:
-        return check.warning(
-            "large payloads can't be stored in the object store, because this user may not "
-            f"publish to {format_names(tuple(denied_for_payloads))}",
-            f"{remedy}, or set NATS_OVERSIZE to another policy",
-        )
-    return check.ok("this user may publish to all subjects that mnc needs")
-
-
 def jetstream(quota: Quota | None) -> Finding:
     """Report how much of its storage limit the account uses, if that is known."""
     check = Check("NATS", "JetStream")

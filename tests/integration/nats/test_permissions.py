@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from tests.support.cluster import SIZE, Cluster
 from tests.support.jetstream import ask_jetstream, bucket_keys
+from tests.support.nats_reader import request
 from tests.support.servers import reload
 from tests.support.waiting import wait_until
 
@@ -233,3 +234,20 @@ def test_the_dead_letters_of_a_collection_are_discarded_without_a_consumer(serve
     assert (done.returncode, done.stdout) == (0, "removed 2 dead letters\n"), done.stderr
     assert deployment.run("dead-letters", "discard", "--all").stdout == "removed 1 dead letter\n"
     _assert_nothing_was_denied(server, but=["CONSUMER.CREATE"])
+
+
+@pytest.mark.short_timers("denials", "watches")
+def test_optional_permissions_are_tried_again_without_a_restart(server, deployment):
+    advisory = f"$JS.EVENT.ADVISORY.CONSUMER.CREATED.{deployment.stream}.*"
+    publish = f'"$JS.API.STREAM.>", "$SYS.>", "{deployment.stream}_position.*"'
+    reload(server, _CONFIG.format(publish=publish, subscribe=f'"{_INBOX_PREFIX}.>"'))
+    connector = deployment.start_ready()
+    wait_until(
+        lambda: all(server.log_text().count(it) > 4 for it in (advisory, "$JS.API.INFO")),
+        timeout_s=60,
+        what="further attempts",
+    )
+    assert len(connector.log("nats.permission_denied")) <= 2  # the stream's creation and monitor
+    _permit(server, deployment, "mnc serve")
+    connections = "$SYS.REQ.ACCOUNT.PING.CONNZ", b'{"subscriptions": true}'
+    wait_until(lambda: advisory in str(request(server.url, *connections)), what="the subscription")

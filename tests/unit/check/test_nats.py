@@ -3,7 +3,8 @@
 import pytest
 from tests.fakes.stream_info import config_with
 
-from mnc.check.nats import copies_of, denied_subjects
+from mnc.check.nats import copies_of
+from mnc.check.permissions import denied_subjects
 from mnc.encode.subject import StreamSubjects
 from mnc.nats.config.stream_config import lacking
 

@@ -41,10 +41,6 @@ def _payload_limits(events, payloads):
     [
         (findings.version((2, 15, 1)), "ok", "2.15.1;"),
         (findings.version((2, 12, 1)), "ok", "2.15.1 or newer is recommended"),
-        (findings.permissions([]), "ok", "all subjects"),
-        (findings.permissions(None), "unknown", ""),
-        (findings.permissions(["cs.>"], ["x"]), "problem", "cs.>"),
-        (findings.permissions([], ["$O.x"]), "warning", "NATS_OVERSIZE"),
         (findings.jetstream(None), "ok", "is available"),
         (findings.jetstream(_account(-1)), "ok", "2 KiB for"),
         (findings.jetstream(_account(4096)), "ok", "2 KiB of 4 KiB"),

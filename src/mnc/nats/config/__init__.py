@@ -10,6 +10,7 @@
 | `companions` | the buckets and the notice stream that belong to a stream, and their retention |
 | `bucket_config` | the stream behind a key-value bucket |
 | `payload_bucket` | the names and formats of the bucket for large payloads |
+| `permissions` | the subjects that the NATS user needs, and what fails without each |
 | `account` | what a NATS account has room for |
 | `stream_usage` | how much a stream holds, and when it will be full |
 """

@@ -1,0 +1,105 @@
+"""`mnc check` names each permission in the manual that the NATS user lacks."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+from tests.integration.checking import create_stream, run_check
+from tests.support.jetstream import ask_jetstream
+from tests.support.servers import login, reload
+
+_MANUAL = (Path(__file__).parents[3] / "docs/settings.md").read_text()
+_ADVISORY = "$JS.EVENT.ADVISORY.CONSUMER.CREATED.cs.*"
+
+_FEATURES = {
+    "NATS_NOTICES": "true",
+    "NATS_KV_BUCKET": "{collection}",
+    "NATS_PAYLOAD": "document",
+    "MONGO_SNAPSHOT": "when_needed",
+}
+_FOR_SINKS = {"MONGO_WATCH_OPERATIONS": "insert,update,replace,delete,snapshotEnd"}
+
+
+def _documented(action):
+    lists = re.findall(rf"^  {action}: \[\n(.+?)^  \]", _MANUAL, re.DOTALL | re.MULTILINE)
+    return set(re.findall('"(.+)"', "".join(lists).replace("<bucket>", "users")))
+
+
+def _users(permissions):
+    own = json.dumps({"user": "mnc", "password": "mnc", "permissions": permissions})
+    users = f"[{own}, {{user: operator, password: operator}}]"
+    return f"accounts: {{A: {{jetstream: enabled, users: {users}}}}}\nno_auth_user: operator"
+
+
+@pytest.fixture
+def server(start_own_nats):
+    return start_own_nats(extra_config=_users({}))
+
+
+@pytest.fixture
+def check(settings, server):
+    """Check a user with the manual's permissions; return the exit code and the texts by level."""
+
+    def run(*, without, **more):
+        granted = {it: sorted(_documented(it) - {*without}) for it in ("publish", "subscribe")}
+        reload(server, _users(granted))
+        own = {"NATS_SERVER_URL": login(server.url, "mnc"), "NATS_STREAM_NAME": "cs"}
+        checked = run_check(settings | own | more, "--json")
+        assert checked.stdout, checked.stderr
+        said = {}
+        for it in json.loads(checked.stdout)["findings"]:
+            if it["check"] in {"permissions", "also denied"}:
+                said[it["level"]] = f"{said.get(it['level'], '')} {it['found']} {it['remedy']}"
+        return checked.code, said
+
+    return run
+
+
+def test_the_permissions_of_the_last_release_cause_no_warning(check):
+    code, said = check(without=[_ADVISORY], **_FEATURES)
+    assert (code, [*said]) == (0, ["ok"])
+    assert f"may not subscribe to {_ADVISORY}" in said["ok"]
+
+
+def test_a_denial_is_a_warning_if_its_feature_is_in_use(check, server):
+    denied = ["cs_notices.*.*", "$KV.users.>", "$JS.API.STREAM.CREATE.cs_notices"]
+    for_consumers = ["cs_freshness", "$JS.API.CONSUMER.LIST.cs"]
+    assert [*check(without=denied + for_consumers)[1]] == ["ok"]
+    code, said = check(without=[*denied, "cs_deadletter.*"], **_FEATURES)
+    assert code == 0
+    assert all(it in said["warning"] for it in [*denied, "cs_deadletter.users"])
+
+    create_stream(server.url, "cs", subjects=["cs.>"])
+    consumer = {"stream_name": "cs", "config": {"durable_name": "invoicing"}}
+    ask_jetstream(server.url, "CONSUMER.CREATE.cs.invoicing", consumer)
+    code, said = check(without=for_consumers, **_FOR_SINKS)
+    assert code == 0
+    assert all(it in said["warning"] for it in for_consumers)
+
+
+def test_a_problem_does_not_hide_other_denials(check):
+    code, said = check(without=["cs_position.*", "cs_deadletter.*"])
+    assert code == 1
+    assert "cs_position.users" in said["problem"]
+    assert "cs_deadletter.users" in said["warning"]
+
+
+def test_subjects_are_checked_before_a_glob_has_found_a_collection(check):
+    code, said = check(without=["cs.*.*.*"], MONGO_WATCH_COLLECTIONS="tenant_*")
+    assert code == 0
+    assert "cs.*.*.*" in said["warning"]
+
+
+@pytest.mark.soak
+def test_each_subject_is_named_if_it_alone_is_denied(check):
+    """Only a previous stream and a leaf node are left out, which this deployment lacks."""
+    for subject in sorted(_documented("publish")):
+        if subject.endswith((".old", "NEXT.OBJ_cs_payloads.*")):
+            continue
+        features = {
+            "cs_freshness": _FOR_SINKS,
+            "mnc.cluster.connector.>": {"RAFT_CLUSTER_SIZE": "3"},
+        }
+        _, said = check(without=[subject], **features.get(subject, _FEATURES))
+        assert re.search(re.escape(subject).replace(r"\*", r"\S+"), " ".join(said.values()))

@@ -1,0 +1,26 @@
+"""A denied optional request is repeated rarely, because nats-server logs each denial."""
+
+import pytest
+import trio
+from tests.fakes.virtual_time import virtual_time
+
+from mnc.errors import SinkRefusedError
+from mnc.nats.connection.denials import OptionalRequest
+
+
+@pytest.mark.parametrize(
+    ("code", "expected"), [(None, [0, 1, 3, 7, 15, 25, 35]), (10047, [*range(40)])]
+)
+@virtual_time
+async def test_only_a_missing_permission_delays_the_next_attempt(code, expected):
+    request, sent = OptionalRequest(), []
+
+    def send(minute):
+        sent.append(minute)
+        raise SinkRefusedError("rejected", code=code)
+
+    for minute in range(40):
+        with pytest.raises(SinkRefusedError), request.attempt():
+            send(minute)
+        await trio.sleep(60.1)
+    assert sent == expected
