@@ -1,6 +1,7 @@
 """Checks that the oplog still covers the stored position of each collection. Pure."""
 
 import math
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import filterfalse
 from typing import NamedTuple
@@ -12,19 +13,16 @@ from mnc.config import Settings
 from mnc.errors import CheckpointError, MncError, Recovery, SinkError, SinkRefusedError
 from mnc.formatting import format_duration, format_names
 from mnc.lane import ROUND_S
-from mnc.model import ClusterTime, Namespace
+from mnc.model import ClusterTime, LostHistory, Namespace
+from mnc.mongo.read.change_stream import is_in_future
 from mnc.mongo.read.oplog_window import is_ending
-from mnc.position.foreign import check_database
+from mnc.position.foreign import check_database, may_take_over
 from mnc.position.model import SavedCheckpoint, StreamPosition
 from mnc.position.resume import resume_from
 from mnc.problems import Kind
 from mnc.quoting import collection_argument
 
-_FUTURE_SLACK_S = 10
-"""How many seconds a position may be ahead of the cluster time without being an error.
-
-The resume token for the present is always slightly ahead.
-"""
+_CHECK_URI = "check that MONGO_URI names the cluster whose events are in NATS_STREAM_NAME"
 
 _positions = Check("MongoDB", "positions")
 
@@ -87,24 +85,11 @@ def position_findings(
     if errors:
         yield _unreadable({settings.key_of(it): error for it, error in errors.items()})
     yield from (_positions.problem(it.message, it.remedy) for it in foreign.values())
-    ahead = [it for it, time in reached.items() if time.seconds > now.seconds + _FUTURE_SLACK_S]
+    ahead = [it for it, time in reached.items() if is_in_future(time, now=now)]
     lost = [it for it, time in reached.items() if oldest is not None and time < oldest]
     gone, found = {*ahead, *lost}, {*reached, *errors, *foreign}
     known = [it for it in reached if it not in gone]
-    if ahead:
-        yield _positions.problem(
-            f"the positions of {names(ahead)} are in the future, according to this "
-            "MongoDB's cluster time",
-            "check that MONGO_URI names the cluster whose events are in NATS_STREAM_NAME",
-            Kind.POSITION_LOST,
-        )
-    if lost:
-        yield _positions.problem(
-            f"the oplog no longer reaches back to the positions of {names(lost)}",
-            "check that MONGO_URI names the cluster whose events are in NATS_STREAM_NAME; "
-            "if it does, events are lost, and MONGO_ON_HISTORY_LOST decides how to continue",
-            Kind.POSITION_LOST,
-        )
+    yield from _unusable(settings, markers, in_mongo, ahead=ahead, lost=lost)
     lags_s = {it: now.seconds - reached[it].seconds for it in known}
     window_s = math.inf if in_mongo.window_s is None else in_mongo.window_s
     # A quiet collection's checkpoint is older than its position in a running instance.
@@ -126,6 +111,59 @@ def position_findings(
         )
     if new := [it for it in watched if it not in found]:
         yield _positions.ok(f"{names(new)}: none yet; mnc serve stores one at its start")
+
+
+def _unusable(
+    settings: Settings,
+    markers: Markers,
+    in_mongo: KnownPositions,
+    *,
+    ahead: Sequence[Namespace],
+    lost: Sequence[Namespace],
+) -> Iterator[Finding]:
+    """Report positions in the future or before the oplog: as a problem if the collection stops."""
+    outcomes = defaultdict[str, list[str]](list)
+    policies = {it: _policy_for(it, settings, markers, in_mongo) for it in lost}
+    for it, outcome in {**dict.fromkeys(ahead, "ahead"), **policies}.items():
+        outcomes["forget" if it in in_mongo.forgotten else outcome].append(settings.key_of(it))
+    for outcome, keys in outcomes.items():
+        positions = f"the positions of {format_names(keys)}"
+        gap = f"the oplog no longer reaches back to {positions}"
+        match outcome:
+            case "ahead":
+                yield _positions.problem(
+                    f"{positions} are in the future, according to this MongoDB's cluster time",
+                    f"{_CHECK_URI}; after a restore of MongoDB, run `mnc forget` for them",
+                    Kind.POSITION_LOST,
+                )
+            case "stop":
+                yield _positions.problem(
+                    gap,
+                    f"{_CHECK_URI}; if it does, events are lost, and MONGO_ON_HISTORY_LOST "
+                    "decides how to continue",
+                    Kind.POSITION_LOST,
+                )
+            case "forget":
+                found = f"{positions} are lost; mnc serve will carry out `mnc forget`"
+                yield _positions.warning(found, kind=Kind.CHANGES_SKIPPED)
+            case "now":
+                found = f"{gap}; mnc serve will skip the lost changes"
+                yield _positions.warning(found, kind=Kind.CHANGES_SKIPPED)
+            case _:
+                found = f"{gap}; mnc serve will skip the lost changes and take a snapshot"
+                yield _positions.warning(found, _CHECK_URI, Kind.CHANGES_SKIPPED)
+
+
+def _policy_for(
+    lost: Namespace, settings: Settings, markers: Markers, in_mongo: KnownPositions
+) -> LostHistory:
+    """Return what `mnc serve` does with a collection whose position has left the oplog."""
+    policy = settings.for_collection(lost).lost_history
+    marker, stored = markers.get(lost), (in_mongo.stored or {}).get(lost)
+    checkpoint = stored if isinstance(stored, SavedCheckpoint) else None
+    if isinstance(marker, StreamPosition) and not may_take_over(marker, checkpoint, policy):
+        return "stop"
+    return policy
 
 
 def _unreadable(errors: Mapping[str, MncError]) -> Finding:

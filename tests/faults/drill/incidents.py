@@ -408,7 +408,9 @@ def _outlast_the_oplog(scene, **settings):
 def oplog_lost(scene):
     _outlast_the_oplog(scene)
     yield
-    scene.restart(MONGO_ON_HISTORY_LOST="snapshot")
+    scene.settings["MONGO_ON_HISTORY_LOST"] = "snapshot"
+    assert scene.check()[0] == 0
+    scene.restart()
 
 
 @incident("changes_skipped", "mnc dismiss", is_in_ci=True)

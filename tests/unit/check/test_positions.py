@@ -21,12 +21,12 @@ def _at(age_s):
     return LaneProgress(position=Position(token=token), stream_seq=StreamSeq(7))
 
 
-def _marker(progress, database):
-    marker = Marker(position=progress.position, database=database)
+def _marker(progress, database, **more):
+    marker = Marker(position=progress.position, database=database, **more)
     return StreamPosition.at(marker, progress.stream_seq)
 
 
-def _judge(stored=(), markers=(), oldest=_WEEK_AGO, **environ):
+def _judge(stored=(), markers=(), oldest=_WEEK_AGO, forgotten=(), **environ):
     settings = load_settings({"MONGO_URI": "mongodb://127.0.0.1/shop", **_WATCHED, **environ})
     stored = {
         settings.namespace_of(name): saved(it) if isinstance(it, LaneProgress) else it
@@ -34,6 +34,7 @@ def _judge(stored=(), markers=(), oldest=_WEEK_AGO, **environ):
     }
     markers = {settings.namespace_of(name): it for name, it in dict(markers).items()}
     in_mongo = KnownPositions(now=_NOW, oldest=oldest, stored=stored)
+    in_mongo.forgotten = [*map(settings.namespace_of, forgotten)]
     return list(position_findings(settings, settings.selections.names, markers, in_mongo))
 
 
@@ -123,3 +124,30 @@ def test_a_stream_with_another_databases_collection_is_a_problem():
     assert "the stream has users of the database north, not of" in foreign.found
     assert "NATS_STREAM_NAME" in foreign.remedy
     assert known.found.startswith("movies: ")
+
+
+@pytest.mark.parametrize(
+    ("environ", "said"),
+    [
+        ({"MONGO_ON_HISTORY_LOST": "now"}, "skip the lost changes"),
+        ({"MONGO_ON_HISTORY_LOST": "snapshot"}, "take a snapshot"),
+        ({"MONGO_SNAPSHOT": "when_needed"}, "take a snapshot"),
+    ],
+)
+def test_a_setting_recovers_a_lost_position_but_not_a_future_one(environ, said):
+    ahead, lost = _judge({"users": _at(_MONTH_S), "movies": _at(-3600)}, **environ)
+    assert (lost.level, ahead.level) == ("warning", "problem")
+    assert lost.found.endswith(said)
+    assert "mnc forget" in ahead.remedy
+
+
+@pytest.mark.parametrize("age_s", [_MONTH_S, -3600])
+def test_a_position_that_will_be_forgotten_is_no_problem(age_s):
+    users, movies = _judge({"users": _at(age_s), "movies": _at(age_s)}, forgotten=["users"])
+    assert (users.level, movies.level) == ("warning", "problem")
+
+
+def test_when_needed_does_not_take_over_the_marker_of_another_mongodb():
+    markers = {"users": _marker(_at(_MONTH_S), "shop", checkpoints_id="other")}
+    assert _judge(markers=markers, MONGO_SNAPSHOT="when_needed")[0].level == "problem"
+    assert _judge(markers=markers, MONGO_ON_HISTORY_LOST="snapshot")[0].level == "warning"
