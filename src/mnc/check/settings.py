@@ -6,6 +6,7 @@ from typing import Final
 
 from mnc.check.finding import Check, Finding
 from mnc.config import Settings, find_setting_warnings, settings_in_force
+from mnc.encode.compiled import missing_encoder
 from mnc.formatting import format_bytes, format_databases, format_names
 
 _SERIES_PER_COLLECTION: Final = 62
@@ -33,6 +34,8 @@ def settings_findings(settings: Settings) -> Iterator[Finding]:
     if from_context := [it for it in settings_in_force(os.environ) if it.source == "NATS context"]:
         names = format_names([it.name for it in from_context])
         yield Check("settings", "context").ok(f"{names} from {from_context[0].path}")
+    if slow := missing_encoder():
+        yield Check("settings", "encoder").warning(slow.message, slow.remedy)
     for warning in find_setting_warnings(os.environ, settings):
         yield Check("settings", warning.kind).warning(warning.problem, warning.remedy)
 

@@ -1,0 +1,21 @@
+"""An installation without the compiled encoder works, and says why it needs more CPU."""
+
+import shutil
+
+import pytest
+
+import mnc
+
+
+@pytest.mark.parametrize("is_missing", [True, False])
+def test_the_check_and_the_log_name_a_missing_encoder(deploy, tmp_path, is_missing):
+    deployment = deploy(RAFT_CLUSTER_SIZE="1")
+    if is_missing:
+        shutil.copytree(
+            *mnc.__path__, tmp_path / "plain/mnc", ignore=shutil.ignore_patterns("*.so")
+        )
+        deployment.settings["PYTHONPATH"] = str(tmp_path / "plain")
+    assert len(deployment.start_ready().log("service.encoder_missing")) == is_missing
+    checked = deployment.run("check")
+    assert checked.returncode == 0
+    assert ("warning\tsettings\tencoder" in checked.stdout) == is_missing
