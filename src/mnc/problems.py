@@ -292,6 +292,12 @@ class Kind(Enum):
         "operations.md#mncnothingstored",
         Readiness.EXPLAINS,
     )
+    REPLICA_OFFLINE = _Definition(
+        "warning",
+        "a stream works, but one of its replicas is offline",
+        "start or replace the missing NATS server before you restart another one",
+        "problems.md#a-replica-of-the-stream-is-offline",
+    )
     MONGO_DELAYED = _Definition(
         "warning",
         "MongoDB's replication holds changes back",

@@ -36,6 +36,7 @@ TIMERS = {
         "service.release_loop._RELEASE_AFTER_S": 2,
         "service.release_loop._RELEASE_INTERVAL_S": 1,
     },
+    "replicas": {"service.stream_monitor._RESTART_S": 2},
     "requests": {"service.request_polling._INTERVAL_S": 0.5},
     "retries": {"backoff.RESTART.max_s": 4, "service.kv_buckets._RETRY_PERMANENT_S": 4},
     "rollups": {

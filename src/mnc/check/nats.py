@@ -33,6 +33,7 @@ from mnc.nats.config.permissions import (
     StreamUse,
     consumer_list,
 )
+from mnc.nats.config.redundancy import lost_redundancy
 from mnc.nats.config.stream_config import BATCH_FLAGS
 from mnc.nats.config.stream_info import StreamConfig, StreamInfo
 from mnc.nats.config.stream_usage import Reading, UsageHistory
@@ -290,13 +291,16 @@ class _StreamChecks:
                 answered = await check_servers(self._session, [holder])
                 if any(server.name == holder for server in answered):
                     servers = len(possible_holders(answered, [holder]))
-        return findings.replicas(
+        found = findings.replicas(
             expected,
             exists=info is not None,
             is_clustered=is_clustered,
             has_them=has_them,
             servers=servers,
         )
+        if found.level == "ok" and info is not None and (lost := lost_redundancy(info)):
+            return Check("NATS", "replicas").warning(lost, kind=Kind.REPLICA_OFFLINE)
+        return found
 
     def _new_config(self, is_clustered: bool | None) -> StreamConfig:
         """Return the configuration that `mnc serve` would create the stream with."""

@@ -129,6 +129,33 @@ def no_nats_quorum(scene):
         servers.come_back(name)
 
 
+def _without_a_nats_server(scene, fault, *, of_leader=False):
+    servers = NatsCluster(scene.start_nats)
+    scene.deploy(nats_server=servers, NATS_STREAM_REPLICAS="3").start()
+    stream = scene.deployment.stream
+    servers.wait_replicated(stream)
+    name = servers.leader(stream) if of_leader else servers.followers(stream)[0]
+    fault(servers, name)
+    yield
+    assert f"offline: {name}" in scene.status()[1]["replica_offline"]
+    servers.come_back(name)
+
+
+@incident("replica_offline", "2 of 3 replicas", is_in_ci=True)
+def one_nats_server_stopped(scene):
+    yield from _without_a_nats_server(scene, NatsCluster.stop)
+
+
+@incident("replica_offline", "2 of 3 replicas")
+def one_nats_server_crashed(scene):
+    yield from _without_a_nats_server(scene, NatsCluster.kill)
+
+
+@incident("replica_offline", "2 of 3 replicas")
+def one_nats_server_crashed_as_the_leader(scene):
+    yield from _without_a_nats_server(scene, NatsCluster.kill, of_leader=True)
+
+
 @incident("lag_high", "link to NATS")
 def hot_collection_on_a_slow_link(scene):
     scene.deploy()

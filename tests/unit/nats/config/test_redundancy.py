@@ -1,0 +1,36 @@
+"""A replica counts as missing whether its server was stopped, has crashed or was removed."""
+
+from dataclasses import replace
+
+import pytest
+from tests.fakes.stream_info import info_with
+
+from mnc.nats.config.redundancy import lost_redundancy
+from mnc.nats.config.stream_info import ClusterInfo
+
+_UP = {"current": True, "active": 10**8}
+_CATCHING_UP = {"current": False, "active": 10**8, "lag": 500}
+_STOPPED = {"offline": True, "active": 10**8}
+
+
+def _lost(*followers, wanted=3, leader="leader"):
+    replicas = [{"name": f"n{number}", **it} for number, it in enumerate(followers)]
+    cluster = ClusterInfo.in_reply({"cluster": {"leader": leader, "replicas": replicas}})
+    return lost_redundancy(
+        replace(info_with({"name": "cs", "num_replicas": wanted}), cluster=cluster)
+    )
+
+
+@pytest.mark.parametrize("down", [_STOPPED, {"active": 20 * 10**9}, {"active": 0}])
+def test_a_server_that_is_down_is_named(down):
+    assert "2 of 3 replicas (offline: n1), so publishing stops" in _lost(_UP, down)
+    assert _lost(_UP, down, _UP, _UP, wanted=5).endswith("4 of 5 replicas (offline: n1)")
+
+
+def test_a_removed_replica_is_missing_until_it_is_replaced():
+    assert "2 of 3" in _lost(_UP)
+    assert _lost(_UP, _CATCHING_UP) is None
+
+
+def test_the_view_of_a_follower_is_ignored():
+    assert _lost(_UP, {"active": 0}, leader="n0") is None
