@@ -26,7 +26,16 @@ def fake_mongo_drivers(settings, connection, source):
         changes=lambda _: source,
         discovery=lambda selection: FakeDiscoverySource(source, selection.wants),
         documents=FakeDocuments(source),
+        oplog_size=_OplogSizeReader(source),
     )
+
+
+class _OplogSizeReader:
+    def __init__(self, source):
+        self._source = source
+
+    async def read(self, **_):
+        return self._source.oplog_size
 
 
 def fake_nats_drivers(streams):

@@ -92,6 +92,8 @@ def position_findings(
     yield from _unusable(settings, markers, in_mongo, ahead=ahead, lost=lost)
     lags_s = {it: now.seconds - reached[it].seconds for it in known}
     window_s = math.inf if in_mongo.window_s is None else in_mongo.window_s
+    if known:
+        window_s = min(window_s, in_mongo.growth.window_s(now.seconds - max(lags_s.values())))
     # A quiet collection's checkpoint is older than its position in a running instance.
     if ending := [it for it in known if is_ending(lag_s=lags_s[it] - ROUND_S, window_s=window_s)]:
         known = [*filterfalse({*ending}.__contains__, known)]

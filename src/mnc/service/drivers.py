@@ -20,6 +20,7 @@ from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.read.change_stream import MongoChangeSource
 from mnc.mongo.read.discovery import MongoDiscoverySource
 from mnc.mongo.read.documents import MongoDocuments
+from mnc.mongo.read.oplog_growth import OplogSizeReader
 from mnc.nats.buckets.kv_bucket import KvBucket
 from mnc.nats.config.bucket_config import WantedBucket
 from mnc.nats.connection.session import NatsSession
@@ -39,6 +40,7 @@ class MongoDrivers:
     changes: Callable[[CaptureOptions], MongoChangeSource]
     discovery: Callable[[Selection], MongoDiscoverySource]
     documents: MongoDocuments
+    oplog_size: OplogSizeReader
     store: MongoCheckpointStore
 
 
@@ -97,6 +99,7 @@ def mongo_drivers(settings: Settings, connection: MongoConnection) -> MongoDrive
         changes=cache(lambda it: MongoChangeSource(connection, options=it, tokens=tokens)),
         discovery=partial(MongoDiscoverySource, connection),
         documents=MongoDocuments(connection),
+        oplog_size=OplogSizeReader(connection),
         store=MongoCheckpointStore(
             connection,
             collection=tokens,

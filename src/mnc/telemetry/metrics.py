@@ -52,7 +52,7 @@ OPLOG_TIME_LEFT = Family(
     "gauge",
     "mnc_oplog_time_left_seconds",
     "Time until the position of a collection or of discovery leaves the oplog, unless it advances; "
-    "+Inf until the oplog is first truncated.",
+    "+Inf until the oplog is first truncated, unless there is a forecast.",
 )
 
 

@@ -480,6 +480,22 @@ def lag_approaches_the_oplog_window(scene):
     link.inject(Heal())
 
 
+@incident("oplog_ending", "resume the collection")
+def young_oplog_fills_during_a_pause(scene):
+    scene.deploy_with_least_privilege()
+    scene.db.command("grantRolesToUser", "mnc", roles=[{"role": "clusterMonitor", "db": "admin"}])
+    scene.start()
+    wait_until(
+        lambda: scene.instance.get("/status").json()["oplog"]["is_untruncated"],
+        what="a look at the oplog",
+    )
+    scene.run("pause", "users")
+    _write_megabytes(scene, 6)
+    yield
+    assert scene.instance.get("/status").json()["oplog"]["is_untruncated"]
+    scene.deployment.client.admin.command("replSetResizeOplog", minRetentionHours=48.0)
+
+
 # --- instances and settings ----------------------------------------------------------------------
 
 

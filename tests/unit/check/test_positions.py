@@ -8,6 +8,7 @@ from mnc.check.positions import position_findings
 from mnc.config import load_settings
 from mnc.errors import CheckpointRefusedError, SinkRefusedError
 from mnc.model import ClusterTime, ResumeToken, StreamSeq
+from mnc.mongo.read.oplog_growth import OplogSize
 from mnc.position.model import LaneProgress, Marker, Position, StreamPosition
 
 _NOW = ClusterTime(1_800_000_000, 1)
@@ -26,7 +27,7 @@ def _marker(progress, database, **more):
     return StreamPosition.at(marker, progress.stream_seq)
 
 
-def _judge(stored=(), markers=(), oldest=_WEEK_AGO, forgotten=(), **environ):
+def _judge(stored=(), markers=(), oldest=_WEEK_AGO, forgotten=(), size=None, **environ):
     settings = load_settings({"MONGO_URI": "mongodb://127.0.0.1/shop", **_WATCHED, **environ})
     stored = {
         settings.namespace_of(name): saved(it) if isinstance(it, LaneProgress) else it
@@ -35,6 +36,7 @@ def _judge(stored=(), markers=(), oldest=_WEEK_AGO, forgotten=(), **environ):
     markers = {settings.namespace_of(name): it for name, it in dict(markers).items()}
     in_mongo = KnownPositions(now=_NOW, oldest=oldest, stored=stored)
     in_mongo.forgotten = [*map(settings.namespace_of, forgotten)]
+    in_mongo.growth.add(size, _NOW.seconds)
     return list(position_findings(settings, settings.selections.names, markers, in_mongo))
 
 
@@ -151,3 +153,9 @@ def test_when_needed_does_not_take_over_the_marker_of_another_mongodb():
     markers = {"users": _marker(_at(_MONTH_S), "shop", checkpoints_id="other")}
     assert _judge(markers=markers, MONGO_SNAPSHOT="when_needed")[0].level == "problem"
     assert _judge(markers=markers, MONGO_ON_HISTORY_LOST="snapshot")[0].level == "warning"
+
+
+def test_an_old_position_in_an_almost_full_young_oplog_is_a_warning():
+    size = OplogSize(900, 1000, began_s=_WEEK_AGO.seconds)
+    users, movies = _judge({"users": _at(6 * 86400), "movies": _at(60)}, size=size)
+    assert (users.level, users.code, movies.level) == ("warning", "oplog_ending", "ok")

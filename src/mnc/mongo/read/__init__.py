@@ -15,6 +15,7 @@
 | `replaced_collections` | the updates of a collection whose name has gone to a view |
 | `unreadable_events` | the events that an ordinary `getMore` fails on |
 | `oplog_window` | where the oplog begins |
+| `oplog_growth` | when an oplog that was never truncated will lose a position |
 | `documents` | a collection's documents in chunks, for a snapshot |
 | `document_lookup` | many documents by `_id` |
 | `paging` | all pages of a query's result |

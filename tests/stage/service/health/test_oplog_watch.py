@@ -14,6 +14,7 @@ from tests.stage.service.health.running import codes, running
 from tests.support.exposed import exposed
 
 from mnc.model import ClusterTime
+from mnc.mongo.read.oplog_growth import OplogSize
 from mnc.mongo.read.oplog_window import find_oplog_start, is_ending
 
 _HOUR = 3600
@@ -115,3 +116,23 @@ async def test_discovery_has_a_time_left_too():
         world.source.tick(seconds=30 * _HOUR)
         await trio.sleep(60)
         assert codes(instance) == ["discovery_failing", "oplog_ending"]
+
+
+@virtual_time
+async def test_a_pause_is_reported_before_the_first_truncation():
+    world = World()
+    world.source.oldest = ClusterTime(0, 0)
+    world.source.oplog_size = OplogSize(100, 1000)
+    async with running(world) as instance:
+        await trio.sleep(60)
+        await world.checkpoints.requests().pause(ns("users"))
+        await trio.sleep(60)
+        for used_bytes, max_bytes, expected in [
+            (400, 1000, []),
+            (900, 1000, ["oplog_ending"]),
+            (900, 5000, []),
+        ]:
+            world.source.tick(seconds=10 * _HOUR)
+            world.source.oplog_size = OplogSize(used_bytes, max_bytes)
+            await trio.sleep(60)
+            assert codes(instance) == expected
