@@ -3,8 +3,9 @@
     python -m bench.forms [--events 30000] [--rounds 5]
 
 In each round, fresh servers get a backlog of orders, and one connector after the other publishes
-it, each in another form and to a stream of its own. Then the same is done with documents that are
-too large for a message, whose payloads go to the object store.
+it, each in another form and to a stream of its own. Then the same is done with a backlog of updates
+and the settings that filter them, and with documents that are too large for a message, whose
+payloads go to the object store. No filter drops an event, which would only save the connector work.
 
 The speed of a core changes by the minute on shared machines, so compare the ratios. They are to the
 change events of the same round, and each round begins with another form.
@@ -38,12 +39,20 @@ _FORMS: Mapping[str, Mapping[str, str]] = {
     "with an allow-list": {"MONGO_INCLUDE_FIELDS": "customer.name,status,createdAt,items"},
     "with a masked field": {"MONGO_MASK_FIELDS": f"{_FIELD}:redact"},
     "with a hashed field": {"MONGO_MASK_FIELDS": f"{_FIELD}:hash", "MONGO_MASK_KEY": 16 * "x"},
+    "with a query": {"MONGO_QUERY": '{"deleted": {"$ne": true}}'},
+    "with ignored updates": {"MONGO_IGNORE_UPDATES_OF": "lastSeen,updatedAt,__v"},
     "with CloudEvents headers": {"NATS_CLOUDEVENTS": "true"},
     "plain document": {"NATS_PAYLOAD": "document"},
     "plain document without a field": {"NATS_PAYLOAD": "document", "MONGO_EXCLUDE_FIELDS": _FIELD},
     "Debezium's envelope": {"NATS_PAYLOAD": "debezium"},
 }
 """The settings of each form. The first is what the others are compared with."""
+
+_UPDATE_FORMS: Mapping[str, Mapping[str, str]] = {
+    **{it: _FORMS[it] for it in ("change event", "with a query", "with ignored updates")},
+    "with watched updates": {"MONGO_WATCH_UPDATES_OF": "status,items.price"},
+    "with a query that removes all": {"MONGO_QUERY": '{"status": {"$ne": "shipped"}}'},
+}
 
 _LARGE = bundle(1000)
 _LARGE_EVENTS = 200
@@ -54,22 +63,27 @@ _HASH = "its SHA-256 alone"
 
 _Form = TypeVar("_Form")
 
+_Cpu = Mapping[str, float]
+"""The CPU in µs for an event, by the name of the process."""
+
 
 @click.command()
 @click.option("--events", default=30_000, show_default=True, help="Events in the backlog.")
 @click.option("--rounds", default=5, show_default=True, help="The number of rounds.")
 def main(*, events: int, rounds: int) -> None:
     """Print what an event costs in each form."""
-    measured, large = [], []
+    measured, updated, large = [], [], []
     for number in range(1, rounds + 1):
         click.echo(f"round {number} of {rounds} ...", err=True)
         measured.append(_measure(_beginning_at(number, _FORMS), events))
+        updated.append(_measure(_beginning_at(number, _UPDATE_FORMS), events, are_updates=True))
         of_large = {
             form: _measure({form: {}}, _LARGE_EVENTS, _LARGE, nats_config=config)[form]
             for form, config in _beginning_at(number, _LARGE_FORMS).items()
         }
-        large.append({**of_large, _HASH: _hash_us()})
+        large.append({**of_large, _HASH: {"connector": _hash_us(), "mongod": 0.0}})
     _print(f"CPU of the connector for each of {events:,} orders", [*_FORMS], measured)
+    _print("The same for an update of each order", [*_UPDATE_FORMS], updated)
     title = f"The same for each of {_LARGE_EVENTS} documents over a megabyte"
     _print(title, [*_LARGE_FORMS, _HASH], large)
 
@@ -81,15 +95,21 @@ def _beginning_at(number: int, forms: Mapping[str, _Form]) -> Mapping[str, _Form
     return dict(ordered)
 
 
-def _print(title: str, forms: Sequence[str], rounds: Sequence[Mapping[str, float]]) -> None:
+def _print(title: str, forms: Sequence[str], rounds: Sequence[Mapping[str, _Cpu]]) -> None:
     """Print the medians of the rounds, and the ratio to the first form in each round."""
     rows = []
     for form in forms:
-        ratios = [each[form] / each[forms[0]] for each in rounds]
-        cells = (median(each[form] for each in rounds), median(ratios), *ratios)
-        rows.append((form, f"{cells[0]:.0f}", *(f"{ratio:.2f}" for ratio in cells[1:])))
+        ratios = [each[form]["connector"] / each[forms[0]]["connector"] for each in rounds]
+        cpu_us = (median(each[form][it] for each in rounds) for it in ("mongod", "connector"))
+        rows.append(
+            (
+                form,
+                *(f"{it:.0f}" for it in cpu_us),
+                *(f"{it:.2f}" for it in (median(ratios), *ratios)),
+            )
+        )
     numbers = [f"round {number}" for number in range(1, len(rounds) + 1)]
-    print_table(title, ("form", "µs", "ratio", *numbers), rows)
+    print_table(title, ("form", "mongod µs", "µs", "ratio", *numbers), rows)
 
 
 def _measure(
@@ -98,20 +118,26 @@ def _measure(
     make: Make = order,
     *,
     nats_config: str = "",
-) -> Mapping[str, float]:
-    """Return the connector's CPU in µs for an event of each form."""
+    are_updates: bool = False,
+) -> Mapping[str, _Cpu]:
+    """Return the CPU for an event of each form."""
     streams = {form: f"form{number}" for number, form in enumerate(forms)}
     with fresh_servers(nats_config=nats_config) as servers:
+        if are_updates:
+            insert(servers.database, [_COLLECTION], events, make=make)
         for form, stream in streams.items():
             store_positions(servers, [_COLLECTION], stream=stream, **forms[form])
-        insert(servers.database, [_COLLECTION], events, make=make)
+        if are_updates:
+            servers.database[_COLLECTION].update_many({}, {"$set": {"status": "shipped"}})
+        else:
+            insert(servers.database, [_COLLECTION], events, make=make)
 
         def publish(form: str) -> Drain:
             stream = streams[form]
             start = partial(servers.start, [_COLLECTION], NATS_STREAM_NAME=stream, **forms[form])
             return drain(servers, start, events=events, stream=stream)
 
-        return {form: publish(form).cpu_us["connector"] for form in forms}
+        return {form: publish(form).cpu_us for form in forms}
 
 
 def _hash_us() -> float:

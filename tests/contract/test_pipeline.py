@@ -1,7 +1,6 @@
 """The user's pipeline filters and changes the events of a real MongoDB, and loses none."""
 
 import json
-from pathlib import Path
 
 import pytest
 import trio
@@ -330,10 +329,24 @@ async def test_a_computed_field_does_not_fail_on_an_absent_document(piped):
     assert update["fullDocument"] is None
 
 
-async def test_the_manuals_recipe_ignores_only_updates_of_last_seen(piped):
-    manual = (Path(__file__).parents[2] / "docs/events.md").read_text()
-    section = manual.partition("### Ignore updates of a field")[2]
-    mongo = piped(*json.loads(section.split("```")[1].removeprefix("json")))
+_UNLESS_LAST_SEEN = """
+[{"$match": {"$or": [
+  {"operationType": {"$ne": "update"}},
+  {"updateDescription.removedFields.0": {"$exists": true}},
+  {"updateDescription.truncatedArrays.0": {"$exists": true}},
+  {"$expr": {"$not": {"$setIsSubset": [
+    {"$map": {
+      "input": {"$objectToArray": {"$ifNull": ["$updateDescription.updatedFields", {}]}},
+      "in": "$$this.k"
+    }},
+    ["lastSeen"]
+  ]}}}
+]}}]
+"""
+
+
+async def test_the_recipe_of_version_0_1_ignores_only_updates_of_last_seen(piped):
+    mongo = piped(*json.loads(_UNLESS_LAST_SEEN))
     start = await mongo.source.current_token()
 
     def write(users):

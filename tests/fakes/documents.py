@@ -6,7 +6,7 @@ from collections import defaultdict
 import trio
 from tests.fakes.faults import Script
 
-from mnc.config import NO_PIPELINE
+from mnc.config import NO_PIPELINE, NO_QUERY
 from mnc.encode.defects import with_defects
 from mnc.encode.snapshot import Document, as_change_event
 from mnc.mongo.read.documents import Chunk, Found
@@ -30,14 +30,16 @@ class FakeDocuments:
         self.search_s = 0.01
         """What a search takes."""
         self.left_out = set()
-        """What any pipeline leaves out."""
+        """What any pipeline or query leaves out."""
         self.twins = set()
         """The ids of which there is a second document, on another shard."""
         self.defects = set()
         """What each document has that can't be published as it is."""
         self._source = source
 
-    async def read(self, namespace, *, after, since, limit, pipeline, keys=None, until=""):
+    async def read(
+        self, namespace, *, after, since, limit, pipeline, query=NO_QUERY, keys=None, until=""
+    ):
         """Return the documents that follow `after`, through `left_out` if there is a pipeline."""
         assert since <= self._source.now
         self.limits.append(limit)
@@ -52,7 +54,7 @@ class FakeDocuments:
         if keys is not None:
             documents = self._source.documents[namespace.collection]
             following = [(int(key), documents.get(int(key))) for key in keys]
-        leaves_out = self.left_out if pipeline != NO_PIPELINE else set()
+        leaves_out = self.left_out if (pipeline, query) != (NO_PIPELINE, NO_QUERY) else set()
         return Chunk(
             documents=[
                 Document(

@@ -182,11 +182,11 @@ class World:
         )
 
 
-def wait_until_equal(collection, query, table):
+def wait_until_equal(collection, query, table, *, where=None):
     def is_equal():
         documents = {
             encode_document_id(each["_id"]): json.loads(to_plain_json(each))
-            for each in collection.find()
+            for each in collection.find(where)
         }
         rows = query(f"select id, coalesce(original::json, document::json) from {table}")  # noqa: S608
         return rows is not None and dict(rows) == documents

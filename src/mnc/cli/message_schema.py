@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from mnc.config import NO_PIPELINE, CollectionSettings
+from mnc.config import NO_PIPELINE, NO_QUERY, CollectionSettings
 from mnc.model import DOCUMENT_OPERATIONS
 
 Schema = Mapping[str, Any]
@@ -104,9 +104,10 @@ def _changes(own: CollectionSettings, namespace: Schema) -> Sequence[Schema]:
         is_required = own.mongo_full_document == "required"
         updated[f"fullDocument{suffix}"] = _DOCUMENT if is_required else _or_null(_DOCUMENT)
     updated[f"updateDescription{suffix}"] = description
+    removal = {} if own.mongo_query == NO_QUERY else {"unmatched_": {"const": True}}
     written = {"enum": ["insert", "replace", "read"]}
     return [
         _object("Written", operationType=written, **common, **{f"fullDocument{suffix}": _DOCUMENT}),
         _object("Updated", operationType={"const": "update"}, **common, **updated),
-        _object("Deleted", operationType={"const": "delete"}, **common),
+        _object("Deleted", operationType={"const": "delete"}, **common, **removal),
     ]

@@ -12,9 +12,9 @@ from mnc.cli.collection_arguments import named_collections
 from mnc.cli.command_settings import SETTINGS_HELP, command_settings
 from mnc.cli.options import as_duration
 from mnc.cli.output import print_json, print_line, tell
-from mnc.config import NO_PIPELINE, Settings
+from mnc.config import Settings
 from mnc.config.change_streams import CaptureOptions
-from mnc.config.filter_mistakes import setting_mistakes
+from mnc.config.filter_mistakes import updated_paths
 from mnc.encode.snapshot import with_token
 from mnc.errors import PositionLostError
 from mnc.json_text import to_json
@@ -25,7 +25,7 @@ from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.read.change_stream import MongoChangeSource, Reply, Start, StartAfter, StartAt
 from mnc.mongo.read.discovery import watched_collections
 from mnc.mongo.read.documents import MongoDocuments
-from mnc.mongo.read.filter_probes import find_absent_paths
+from mnc.mongo.read.filter_probes import find_absent_paths, find_setting_mistakes
 from mnc.nats.connection.wire_format import event_headers
 from mnc.tail.parsing import parsed
 
@@ -34,7 +34,7 @@ _BEFORE_ALL: Final = ResumeToken.before(0)
 
 _MAX_SEARCHED: Final = 10_000
 _SEARCHED_TOGETHER: Final = 500
-"""How many documents to read in search of some that pass the pipeline."""
+"""How many documents to read in search of some that pass the query and the pipeline."""
 
 
 @click.command(epilog=SETTINGS_HELP)
@@ -84,33 +84,41 @@ class _Preview:
         namespaces = namespaces or await watched_collections(self._mongo, self._settings.selections)
         for namespace in namespaces:
             name = self._settings.key_of(namespace)
+            own = self._settings.for_collection(namespace)
             if ago is None:
                 events, searched = await self._of_documents(namespace)
                 what = f"documents among its first {searched:,}" if searched else "documents"
-                is_filtered = searched > 0
+                filters = [*own.document_filters] if searched else []
             else:
                 events, what = await self._of_changes(namespace, ago), "changes since then"
-                is_filtered = self._settings.for_collection(namespace).mongo_pipeline != NO_PIPELINE
+                filters = [*own.document_filters, *dict(updated_paths(own))]
             for event in events[: self._count]:
                 if as_json:
                     print_json(_json_line(name, event))
                 else:
                     _print_message(event)
             if not events:
-                tell(f"{name} has no {what}{' that pass MONGO_PIPELINE' * is_filtered}")
+                passing = f" that pass {' and '.join(filters)}" if filters else ""
+                tell(f"{name} has no {what}{passing}")
         paths = await find_absent_paths(self._mongo, self._settings, namespaces)
-        for reason in (*setting_mistakes(self._settings), *paths.mistakes, *paths.others):
+        mistakes = await find_setting_mistakes(self._mongo, self._settings, namespaces)
+        for reason in (*mistakes, *paths.mistakes, *paths.others):
             tell(f"{reason.message}; {reason.remedy}")
         await self._mongo.close()
 
     async def _of_documents(self, namespace: Namespace) -> tuple[Sequence[EncodedEvent], int]:
         """Return the first events of a snapshot, and the number of documents that were read."""
-        pipeline = self._settings.for_collection(namespace).mongo_pipeline
+        own = self._settings.for_collection(namespace)
         changes, searched, after = list[ChangeEvent](), 0, ""
         while len(changes) < self._count and searched - len(changes) < _MAX_SEARCHED:
             limit = _SEARCHED_TOGETHER if searched else self._count
             chunk = await MongoDocuments(self._mongo).read(
-                namespace, after=after, since=ClusterTime(1, 1), limit=limit, pipeline=pipeline
+                namespace,
+                after=after,
+                since=ClusterTime(1, 1),
+                limit=limit,
+                pipeline=own.mongo_pipeline,
+                query=own.mongo_query,
             )
             if not chunk.documents:
                 break

@@ -11,6 +11,7 @@ from mnc.config.credentials import mask_credentials
 from mnc.config.describe import SettingDescription, setting_descriptions, toml_schema
 from mnc.config.load import config_path, find_setting_warnings, load_settings, settings_in_force
 from mnc.config.nats import NatsSecurity
+from mnc.config.query import NO_QUERY
 from mnc.config.retention import Retention
 from mnc.config.selection import Selection, Selections, SuspiciousEntry, suspicious_entries
 from mnc.config.settings import AssignmentPolicy, LogFormat, LogLevel, Settings

@@ -5,7 +5,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Self
 
-from mnc.config import NO_PIPELINE, CollectionSettings, Selections, Settings
+from mnc.config import NO_PIPELINE, NO_QUERY, CollectionSettings, Selections, Settings
+from mnc.config.update_filter import UpdateFilter
 from mnc.model import EXPANDED_OPERATIONS, BeforeChange, FullDocument, Namespace
 
 MAX_READERS: Final = 4
@@ -35,6 +36,10 @@ class CaptureOptions:
     """The user's pipeline as text, because options must be hashable."""
     passes_endings: bool = False
     """Whether drops and renames bypass the pipeline, because a key-value bucket needs them."""
+    query: str = NO_QUERY
+    """The query that selects documents, as text."""
+    updates: UpdateFilter = UpdateFilter()  # noqa: RUF009 - frozen
+    """Which updates MongoDB sends."""
 
     @classmethod
     def of(cls, namespace: Namespace, settings: CollectionSettings, selections: Selections) -> Self:
@@ -47,6 +52,8 @@ class CaptureOptions:
             expanded_events=not EXPANDED_OPERATIONS.isdisjoint(settings.operations),
             pipeline=settings.mongo_pipeline,
             passes_endings=bool(settings.nats_kv_bucket) and settings.mongo_pipeline != NO_PIPELINE,
+            query=settings.mongo_query,
+            updates=settings.update_filter,
         )
 
 

@@ -9,6 +9,13 @@ from mnc.config.settings import Settings
 
 _RETENTION: Final = {"nats_stream_max_age", "nats_stream_max_bytes", "nats_stream_replicas"}
 
+_NEWER_FILTERS: Final = (
+    "mongo_include_fields",
+    "mongo_query",
+    "mongo_watch_updates_of",
+    "mongo_ignore_updates_of",
+)
+
 
 def setting_digests(settings: Settings, *, watched: Sequence[str]) -> Mapping[str, str]:
     """Return a digest by each setting's name. `watched` is the present MONGO_WATCH_COLLECTIONS.
@@ -43,8 +50,9 @@ def _value(settings: CollectionSettings, name: str) -> object:
 def differing(own: Mapping[str, str], other: Mapping[str, str]) -> Sequence[str]:
     """Return the names of the settings that both instances have, with different values.
 
-    A version without MONGO_INCLUDE_FIELDS publishes all fields, as if that setting were empty.
+    A version that lacks a newer filter publishes everything, as if that filter were unset.
     """
-    unset = {"MONGO_INCLUDE_FIELDS": _digest("mongo_include_fields", ([], []))}
+    defaults = CollectionSettings()
+    unset = {it.upper(): _digest(it, (_value(defaults, it), [])) for it in _NEWER_FILTERS}
     own, other = ({**unset, **it} if it else it for it in (own, other))
     return sorted(name for name in own.keys() & other.keys() if own[name] != other[name])

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final
 
-from mnc.config import Settings
+from mnc.config import NO_QUERY, Settings
 from mnc.dead_letters.letter import Letter
 from mnc.dead_letters.search import batches, history_of, own_letters
 from mnc.encode.bson_json import to_extended_json
@@ -147,7 +147,10 @@ async def _publish(
     for name, of_collection in ids.items():
         namespace = settings.namespace_of(name)
         queries[namespace] = to_extended_json({"_id": {"$in": [*of_collection.values()]}}).decode()
-        found = await MongoDocuments(mongo).ids(namespace, where=queries[namespace])
+        where = (
+            f'{{"$and":[{queries[namespace]},{settings.for_collection(namespace).mongo_query}]}}'
+        )
+        found = await MongoDocuments(mongo).ids(namespace, where=where)
         existing |= {(name, encode_document_id(document_id)) for document_id in found}
     await mongo.close()
     if existing:
@@ -175,11 +178,13 @@ async def _outdated(
 
 def _why_kept(collection: str, settings: Settings) -> str:
     """Return why the dead letter of a deleted document is kept, and what to do."""
-    has_brackets = settings.for_collection(settings.namespace_of(collection)).operations >= BRACKETS
+    own = settings.for_collection(settings.namespace_of(collection))
+    has_brackets = own.operations >= BRACKETS
+    state = "exists" if own.mongo_query == NO_QUERY else "matches MONGO_QUERY"
     snapshot = f"`mnc snapshot {collection_argument(collection)}`"
     remedy = (
         f"run {snapshot}, which makes them remove it"
         if has_brackets
         else "remove it from their data"
     )
-    return f"the document no longer exists, but consumers may still have it; {remedy}"
+    return f"the document no longer {state}, but consumers may still have it; {remedy}"

@@ -53,6 +53,9 @@ class Policy:
     transactional outbox."""
     bucket_digest: str | None = None
     """A digest of the settings that shape events; None without a key-value bucket."""
+    filter_digest: str | None = None
+    """A digest of the query and the update filter, which begins with FILTER_DIGEST. None without
+    these settings, or unless a snapshot has to follow when they change."""
     searched_in: str | None = None
     """The database whose discovery may release the collection; None if the settings list the
     collection by name."""
@@ -60,6 +63,11 @@ class Policy:
     """The error that ended the collection's previous lane in this process."""
     follows_data_loss: bool = False
     """Whether an earlier plan of this start contained `SuspectDataLoss`."""
+
+    @property
+    def digest(self) -> str | None:
+        """The digest of the collection's generation. A bucket's digest covers the filters, too."""
+        return self.bucket_digest or self.filter_digest
 
 
 def is_released(stored: Stored, policy: Policy) -> bool:

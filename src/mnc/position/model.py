@@ -87,10 +87,17 @@ class Position:
         return replace(self.advance(self.backfill.end), backfill=None)
 
 
+FILTER_DIGEST = "filter:"
+"""The prefix of a generation's digest if the collection has no bucket."""
+
+
 class BucketGeneration(NamedTuple):
     """Identifies the events from which a collection's key-value bucket is built.
 
     The bucket stores the `id`, and is rebuilt when the collection's generation has a different id.
+
+    A collection without a bucket has a generation only to remember its filters, so that a snapshot
+    can rebuild the consumers' replicas when those change. Version 0.1.0 removes such a generation.
     """
 
     digest: str
@@ -99,6 +106,11 @@ class BucketGeneration(NamedTuple):
     """The stream's last sequence number before the first of these events."""
     id: str
     """A random id that changes with the digest, and when the stream loses acknowledged messages."""
+
+    @property
+    def has_bucket(self) -> bool:
+        """False if the generation only remembers the collection's filters."""
+        return not self.digest.startswith(FILTER_DIGEST)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,7 +121,7 @@ class LaneProgress:
     stream_seq: StreamSeq
     """The fence: the sequence number of the collection's marker, or 0 if it has none."""
     generation: BucketGeneration | None = None
-    """None if the collection has no key-value bucket."""
+    """None if the collection has neither a key-value bucket nor filters to remember."""
     last_event_seq: int | None = None
     """The sequence number of the collection's last event; 0 if it has had none, None if unknown."""
     is_empty: bool = False

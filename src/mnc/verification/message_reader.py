@@ -26,6 +26,7 @@ from mnc.encode.raw_events import RawEvent
 from mnc.encode.subject import SubjectTemplate
 from mnc.json_text import Object, Raw, field, from_json, reader_of
 from mnc.model import DOCUMENT_OPERATIONS, ChangeEvent
+from mnc.verification.stale_fields import StaleFields
 
 Content = bytes | str
 """A document's digest or GONE (bytes), or the reason why its content is unknown (str)."""
@@ -84,6 +85,7 @@ class MessageReader:
         """`template` is NATS_SUBJECT. `are_mixed` means that older messages used another one."""
         self._template = template
         self._are_mixed = are_mixed
+        self._stale = StaleFields(settings) if settings.update_filter else None
         self._payload_format = settings.nats_payload
         self._has_events = settings.has_change_events
         looks_up = settings.mongo_full_document == "updateLookup"
@@ -132,7 +134,7 @@ class MessageReader:
         document = change.payload(_DOCUMENT)
         if document is None:
             return None
-        return change.encoded_id, _digest(document)
+        return change.encoded_id, self._digest(document)
 
     def _content_of_event(self, event: _Event, *, is_compact: bool) -> Content:
         if not self._has_events:
@@ -145,17 +147,24 @@ class MessageReader:
         if document == b"null":
             return self._content_if_null
         if _CANONICAL_NUMBER.search(document):
-            return _digest(to_extended_json({"": from_extended_json(from_json(document))})[4:-1])
-        return _digest(document if is_compact else to_extended_json(from_json(document)))
+            return self._digest(
+                to_extended_json({"": from_extended_json(from_json(document))})[4:-1]
+            )
+        return self._digest(document if is_compact else to_extended_json(from_json(document)))
 
     def _content_of_payload(self, operation: str, payload: bytes) -> Content:
         """Return the content of a message in the `document` or `debezium` payload format."""
         if operation not in DOCUMENT_OPERATIONS or not payload:
             return GONE
         if self._payload_format == "document":
-            return _digest(payload)
+            return self._digest(payload)
         document = from_json(payload)["after"]
-        return self._content_if_null if document is None else _digest(document.encode())
+        return self._content_if_null if document is None else self._digest(document.encode())
+
+    def _digest(self, document: bytes) -> bytes:
+        if self._stale is not None:
+            document = self._stale.remove(document)
+        return blake2b(document, digest_size=16).digest()
 
 
 def _key_of(event: _Event) -> str | None:
@@ -186,7 +195,3 @@ def _is_unresolved_reference(headers: Mapping[str, str], payload: bytes) -> bool
         return read_reference(headers, payload) is not None
     except ValueError:
         return False
-
-
-def _digest(document: bytes) -> bytes:
-    return blake2b(document, digest_size=16).digest()

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
-from mnc.config import NO_PIPELINE, CollectionSettings
+from mnc.config import NO_PIPELINE, NO_QUERY, CollectionSettings
 from mnc.config.filter_mistakes import rejects_all
 from mnc.encode.subject import SubjectTemplate
 from mnc.nats.config.stream_info import StreamConfig
@@ -64,9 +64,11 @@ def outcome_of(
     hints = list(_hints(collection, counts, dead_letters, own))
     if unknown[EXPIRED]:
         hints.append(_expiry_hint(collection, own, config))
-    if own.mongo_pipeline != NO_PIPELINE and (skipped := state.progress.skipped):
-        total = state.progress.documents
-        tell(f"{collection}: MONGO_PIPELINE leaves out {skipped:,} of {total:,} documents")
+    if own.update_filter:
+        tell(f"{collection}: fields whose updates aren't published may be stale, and were skipped")
+    if own.document_filters and (skipped := state.progress.skipped):
+        total, filters = state.progress.documents, " or ".join(own.document_filters)
+        tell(f"{collection}: {filters} leaves out {skipped:,} of {total:,} documents")
         if rejects_all(own, "read"):  # otherwise, there may just be no match yet
             unknown[FILTERED] = skipped
             hints.append('no document passes MONGO_PIPELINE with the operationType "read"')
@@ -96,6 +98,11 @@ def _hints(
         yield "documents that predate the first start are only published by a snapshot"
     if counts["extra"] and "drop" not in own.operations:
         yield "a drop of the collection is not published, because MONGO_WATCH_OPERATIONS omits drop"
+    if counts["extra"] and own.mongo_query != NO_QUERY:
+        yield (
+            "after a change of MONGO_QUERY, a snapshot removes the documents that no longer match, "
+            "if MONGO_WATCH_OPERATIONS has snapshotBegin and snapshotEnd"
+        )
     if counts and own.mongo_pipeline != NO_PIPELINE:
         yield "MONGO_PIPELINE may have left out changes"
     if counts["missing"] or counts["changed"]:

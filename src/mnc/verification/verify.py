@@ -37,7 +37,7 @@ from trio_util import run_and_cancelling
 from mnc.backoff import Backoff
 from mnc.capture.demultiplex import FIRST_BATCH_SIZE, next_batch_size
 from mnc.concurrency.offload import run_encoding
-from mnc.config import NO_PIPELINE, CollectionSettings
+from mnc.config import NO_PIPELINE, NO_QUERY, CollectionSettings
 from mnc.encode.bson_json import to_extended_json
 from mnc.encode.dead_letter import SUBJECT_HEADER
 from mnc.encode.document_id import Digest, decode_document_id, encode_document_id
@@ -243,7 +243,13 @@ class Verification:
         if self.state.progress.is_read:
             return
         until = self.state.progress.until
-        read = partial(self.documents.read, self.namespace, since=since, until=until)
+        read = partial(
+            self.documents.read,
+            self.namespace,
+            since=since,
+            until=until,
+            query=self.settings.mongo_query,
+        )
         after, limit = self.state.progress.after, FIRST_BATCH_SIZE
         pipeline = self.settings.mongo_pipeline
         while True:
@@ -346,6 +352,10 @@ class Verification:
         ten seconds.
         """
         await self._catch_up()
+        if self.settings.mongo_query != NO_QUERY:
+            # An update is dropped if a later write ends the match before the update's lookup. That
+            # write has happened by now, so wait for its removal.
+            await self._catch_up()
         for suspects in self._suspects():
             stored = self.state.find(suspect.key for suspect in suspects)
             equal, differences = [], []
@@ -370,12 +380,17 @@ class Verification:
         """Read the current contents of suspects from the collection.
 
         Documents that MONGO_PIPELINE doesn't return are read again without it, to tell a filtered
-        document from a deleted one.
+        document from a deleted one. A document that doesn't match MONGO_QUERY counts as deleted.
         """
         contents: dict[str, Content] = {}
         not_found = {it.key: it.document_id or _id_in_subject(it.key) for it in suspects}
         read = partial(
-            self.documents.read, self.namespace, after="", since=since, limit=_SUSPECTS_PER_QUERY
+            self.documents.read,
+            self.namespace,
+            after="",
+            since=since,
+            limit=_SUSPECTS_PER_QUERY,
+            query=self.settings.mongo_query,
         )
         pipelines = [self.settings.mongo_pipeline]
         if self.settings.mongo_pipeline != NO_PIPELINE:
@@ -500,7 +515,7 @@ class Verification:
                     # Several events can share a cluster time, so reaching `time` is only conclusive
                     # if the reply was empty.
                     reached = reply.token.cluster_time
-                    is_past = reached > time or (reached == time and not reply.events)
+                    is_past = reached > time or (reached == time and not reply.events_read)
                     if is_past or reply.invalidated:
                         return True
                     if reply.token != token:

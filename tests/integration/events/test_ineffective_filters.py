@@ -1,6 +1,7 @@
 """The commands and the service notice filters that don't do what they appear to do."""
 
 import json
+from datetime import UTC, datetime
 
 from tests.support.waiting import wait_until
 
@@ -50,3 +51,33 @@ def test_exclusions_and_paths_are_reported_unless_the_names_are_real(deploy):
     assert named_in(checked.stdout) == ["!fs.chunks in", "a.*.token", "emial"]
     assert named_in(str(connector.log("settings.misread"))) == named_in(checked.stdout)
     assert named_in(connector.get("/status").text) == ["!fs.chunks in", "a.*.token"]
+
+
+def test_mistakes_that_only_the_data_reveal_are_reported_everywhere(deploy, tmp_path):
+    names = {
+        "$map": {"input": {"$objectToArray": "$updateDescription.updatedFields"}, "in": "$$this.k"}
+    }
+    tests = [
+        {"updateDescription.updatedFields.pay": {"$exists": True}},
+        {"updateDescription.updatedFields.age": {"$exists": True}},
+        {"$expr": {"$not": {"$setIsSubset": [{"$ifNull": [names, []]}, ["lastSeen"]]}}},
+    ]
+    config = tmp_path / "mnc.toml"
+    config.write_text(
+        'collections = [{match = "u*"}, {match = "*s", mongo_exclude_fields = "ssn"}]'
+    )
+    deployment = deploy(
+        MNC_CONFIG=str(config),
+        MONGO_WATCH_COLLECTIONS="*",
+        MONGO_PIPELINE=json.dumps([{"$match": {"$or": tests}}]),
+    )
+    deployment.db.users.insert_one({"pay": {}, "age": 1, "ssn": 1, "updatedAt": datetime.now(UTC)})
+    connector = deployment.start_ready()
+    expected = ["hides: ssn", "within pay", "timestamp updatedAt"]
+
+    def named_in(text):
+        return [it for it in (*expected, "within age") if it in text]
+
+    assert named_in(deployment.run("check").stdout) == expected
+    assert named_in(deployment.run("preview").stderr) == expected
+    wait_until(lambda: named_in(connector.get("/status").text) == expected, what="the problems")

@@ -9,6 +9,7 @@ import pytest
 import trio
 from cryptography.x509 import load_pem_x509_certificate
 from pymongo import MongoClient
+from tests.contract.sources import read_after
 from tests.integration.checking import run_check
 from tests.support import lookups
 from tests.support.credentials import Authority, Certificates
@@ -142,6 +143,20 @@ async def test_the_least_privileges_suffice_for_bulk_lookups(secured):
         clustered = await lookups.compare(uri, db, ["clustered"], start, count=2)
     assert {it.get("find") for it in indexed.queries} == {"plain", "collated"}
     assert not clustered.queries
+
+
+async def test_the_least_privileges_suffice_for_a_query(secured):
+    """The user may not list collections, yet the query gets the collection's collation."""
+    environ = {"MONGO_URI": secured.uri_of("minimal"), "MONGO_WATCH_COLLECTIONS": "queried"}
+    connection = MongoConnection.of(load_settings(environ), app_name="mnc")
+    source = MongoChangeSource(connection, options=CaptureOptions(query='{"_id": "b"}'))
+    start = await source.current_token()
+    with MongoClient(secured.root_uri) as client:
+        client[DATABASE].create_collection("queried", collation={"locale": "en", "strength": 2})
+        client[DATABASE].queried.insert_many([{"_id": "A"}, {"_id": "B"}])
+    (found,) = await read_after(source, ["queried"], start, count=1)
+    await connection.close()
+    assert found["documentKey"] == {"_id": "B"}
 
 
 _UNTRUSTED = "certificate can't be verified; add the certificate of its authority"

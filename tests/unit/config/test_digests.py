@@ -40,3 +40,18 @@ def test_a_version_without_allow_lists_differs_if_one_is_set(paths, expected):
     own = setting_digests(watching("u*", mongo_include_fields=paths), watched=["u*"])
     old = {name: it for name, it in own.items() if name != "MONGO_INCLUDE_FIELDS"}
     assert differing(own, old) == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("MONGO_QUERY", {"a": 1}), ("MONGO_WATCH_UPDATES_OF", "a"), ("MONGO_IGNORE_UPDATES_OF", "a")],
+)
+def test_a_version_without_a_filter_differs_only_if_it_is_set(name, value):
+    unset = setting_digests(watching("u*"), watched=["u*"])
+    own = setting_digests(watching("u*", **{name.lower(): value}), watched=["u*"])
+    old = {key: it for key, it in unset.items() if key != name}
+    assert (differing(own, unset), differing(own, old), differing(unset, old)) == (
+        [name],
+        [name],
+        [],
+    )

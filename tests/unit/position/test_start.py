@@ -773,6 +773,17 @@ def test_each_situation_has_its_plan(row):
     assert planned(plan_start, row, usual) == (row.plan, list(row.answers))
 
 
+@pytest.mark.parametrize("position", [at(5), _COPYING, _REWINDING])
+def test_changed_filters_are_stored_with_a_snapshot_from_the_first_document(position):
+    """A snapshot in progress has chosen its first documents by the old query."""
+    policy = {"filter_digest": "filter:new", "lost_history": "when_needed"}
+    row = Row(Stored(stream_at(position), saved_at(position)), (), _NEW_GENERATION, policy)
+    (_, run), _ = planned(plan_start, row, {})
+    assert run.marker.generation.digest == "filter:new"
+    assert run.marker.position.backfill.documents == 0
+    assert run.marker.position.token > position.token
+
+
 def test_the_example_works_as_written():
     """Its output is what the theory of operation shows."""
     assert doctest.testmod(mnc.position).failed == 0

@@ -3,13 +3,21 @@
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
+from itertools import islice, product
 from typing import Final, NamedTuple
 
 import trio
 from pymongo.errors import OperationFailure
 
-from mnc.config import Selections, Settings
-from mnc.config.filter_mistakes import doubtful_paths, exclusion_mistakes, listed_paths
+from mnc.config import Selections, Settings, parse_query
+from mnc.config.filter_mistakes import (
+    doubtful_paths,
+    doubtful_update_tests,
+    exclusion_mistakes,
+    listed_paths,
+    setting_mistakes,
+    updated_paths,
+)
 from mnc.errors import Reason
 from mnc.model import WRITES, Namespace
 from mnc.mongo.connection.client import MongoConnection
@@ -22,6 +30,21 @@ MAX_COLLECTIONS: Final = 20
 
 _SAMPLE: Final = {"$sample": {"size": 1000}}
 """Reading all documents could take hours."""
+
+
+async def find_setting_mistakes(
+    connection: MongoConnection, settings: Settings, watched: Sequence[Namespace]
+) -> Sequence[Reason]:
+    """Return `setting_mistakes`, and those that sampled documents confirm. Raises SourceError."""
+    found = [*await trio.to_thread.run_sync(setting_mistakes, settings, watched)]
+    for own in settings.for_sections:
+        if doubts := doubtful_update_tests(own):
+            alike = (it for it in watched if settings.for_collection(it) == own)
+            for namespace, (path, kind) in product(islice(alike, MAX_COLLECTIONS), doubts):
+                has, reason = partial(_has, connection, namespace, path, kind), doubts[path, kind]
+                if reason not in found and await connection.ask_source(has) is True:
+                    found.append(reason)
+    return found
 
 
 async def find_exclusion_mistakes(
@@ -55,19 +78,22 @@ class AbsentPaths(NamedTuple):
 async def find_absent_paths(
     connection: MongoConnection, settings: Settings, watched: Sequence[Namespace]
 ) -> AbsentPaths:
-    """Search for the included, excluded and masked fields. Raises SourceError."""
+    """Search for the fields that the settings list. Raises SourceError."""
     paths = {own: [path for _, path in listed_paths(own)] for own in settings.for_sections}
     fields = await trio.to_thread.run_sync(
         lambda: {it: paths[settings.for_collection(it)] for it in watched}
     )
     found, doubtful = await find_fields(connection, fields), doubtful_paths(settings, watched)
     hidden = {path for own in paths for path in own.hidden_fields}
+    of_updates = {path: setting for own in paths for setting, path in updated_paths(own)}
     others = []
     for path, is_present in found.items():
         if not is_present and path not in doubtful:
             verb, names = "including", "MONGO_INCLUDE_FIELDS"
             if path in hidden:
                 verb, names = "hiding", "MONGO_EXCLUDE_FIELDS or MONGO_MASK_FIELDS"
+            elif path in of_updates:
+                verb, names = "listing", of_updates[path]
             problem = f"no sampled document has the field {path}, so {verb} it has no effect"
             if is_present is None:
                 problem = (
@@ -99,11 +125,16 @@ _INVALID_PATH = frozenset({2, 15, 16410})
 """BadValue, Overflow, and the code for a name that begins with `$`."""
 
 
-def _has(connection: MongoConnection, namespace: Namespace, path: str) -> bool | None:
-    """Return whether a sampled document has the field; None if no query can name its path."""
+def _has(
+    connection: MongoConnection, namespace: Namespace, path: str, kind: str = ""
+) -> bool | None:
+    """Return whether a sampled document has the field, optionally of the BSON type `kind`.
+
+    Returns None if no query can name its path.
+    """
     stages: Sequence[Mapping[str, object]] = [
         _SAMPLE,
-        {"$match": {path: {"$exists": True}}},
+        {"$match": {path: {"$type": kind} if kind else {"$exists": True}}},
         {"$limit": 1},
         {"$project": {"_id": 1}},
     ]
@@ -114,6 +145,16 @@ def _has(connection: MongoConnection, namespace: Namespace, path: str) -> bool |
         if error.code not in _INVALID_PATH:
             raise
         return None
+
+
+def misses_sample(connection: MongoConnection, namespace: Namespace, query: str) -> bool:
+    """Return whether a collection has documents, and none in a sample matches a query.
+
+    Blocking. Raises PyMongoError.
+    """
+    stages = [_SAMPLE, {"$match": parse_query(query)}, {"$limit": 1}, {"$project": {"_id": 1}}]
+    reply = connection.read(namespace, "aggregate", pipeline=stages, cursor={})
+    return not reply["cursor"]["firstBatch"] and bool(_has(connection, namespace, "_id"))
 
 
 def rejects_sample(

@@ -8,11 +8,21 @@ import structlog
 import trio
 
 from mnc.config import Selections, Settings
-from mnc.config.filter_mistakes import doubtful_paths, listed_paths, setting_mistakes
+from mnc.config.filter_mistakes import (
+    doubtful_paths,
+    doubtful_update_tests,
+    listed_paths,
+    setting_mistakes,
+)
 from mnc.errors import Reason, SourceError
+from mnc.model import Namespace
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.read.discovery import watched_collections
-from mnc.mongo.read.filter_probes import find_absent_paths, find_exclusion_mistakes
+from mnc.mongo.read.filter_probes import (
+    find_absent_paths,
+    find_exclusion_mistakes,
+    find_setting_mistakes,
+)
 from mnc.problems import Kind, Problem
 
 _POLL_S: Final = 5.0
@@ -61,9 +71,7 @@ class FilterWatch:
         self._log(*self._of_exclusions)
         has_paths = any(any(listed_paths(own)) for own in settings.for_sections)
         if has_paths and (self._of_paths or entries != self._sampled):
-            reserved = (settings.mongo_resume_tokens_collection,)
-            selections = Selections.of(entries, home=settings.mongo_database, reserved=reserved)
-            watched = await watched_collections(mongo, selections)
+            watched = await self._watched(entries)
             try:
                 self._of_paths, others = await find_absent_paths(mongo, settings, watched)
             except SourceError:
@@ -73,6 +81,16 @@ class FilterWatch:
                 self._of_paths, others = [*doubtful_paths(settings, watched).values()], ()
             self._sampled = entries
             self._log(*self._of_paths, *others)
+        if settings.collections or doubtful_update_tests(settings):
+            watched = await self._watched(entries)
+            self._of_settings = await find_setting_mistakes(mongo, settings, watched)
+            self._log(*self._of_settings)
+
+    async def _watched(self, entries: Sequence[str]) -> Sequence[Namespace]:
+        home = self._settings.mongo_database
+        reserved = (self._settings.mongo_resume_tokens_collection,)
+        selections = Selections.of(entries, home=home, reserved=reserved)
+        return await watched_collections(self._mongo, selections)
 
     def _log(self, *reasons: Reason) -> None:
         log = structlog.get_logger()

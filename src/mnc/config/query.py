@@ -1,0 +1,129 @@
+"""Validate MONGO_QUERY, and find the fields on which its result depends. Pure.
+
+MongoDB evaluates the query (`mnc.mongo.read.query_filter`), but only when a document is written. So
+the result must depend on nothing but fields that the query names. That rules out an index, as for
+`$text`, the time, and JavaScript.
+"""
+
+import json
+from collections.abc import Iterator, Mapping
+from itertools import takewhile
+from typing import Final
+
+from mnc.config.aggregation_pipeline import parse_query
+
+NO_QUERY: Final = "{}"
+
+_UNSUPPORTED: Final = {
+    **dict.fromkeys(("$text", "$meta"), "it needs an index; try $regex"),
+    **dict.fromkeys(("$near", "$nearSphere", "$geoNear"), "it needs an index; use $geoWithin"),
+    **dict.fromkeys(("$where", "$function"), "JavaScript may depend on more than the document"),
+    **dict.fromkeys(
+        ("$rand", "$sampleRate", "$currentDate", "$$NOW", "$$CLUSTER_TIME", "$$USER_ROLES"),
+        "a document could start or stop matching without being written",
+    ),
+    **dict.fromkeys(("$$ROOT", "$$CURRENT"), "name the fields instead of the whole document"),
+}
+
+_FIELD_OPERATORS: Final = frozenset(
+    {
+        *("$eq", "$ne", "$gt", "$gte", "$lt", "$lte", "$in", "$nin", "$not", "$exists", "$type"),
+        *("$regex", "$options", "$mod", "$all", "$elemMatch", "$size"),
+        *("$bitsAllClear", "$bitsAllSet", "$bitsAnyClear", "$bitsAnySet"),
+        *("$geoWithin", "$geoIntersects"),
+    }
+)
+
+
+def check_query(text: str) -> str:
+    """Check a query, and return its normalized text. Raises ValueError."""
+    queried_paths(text)
+    return json.dumps(json.loads(text), separators=(",", ":"), ensure_ascii=False)
+
+
+def queried_paths(text: str) -> tuple[str, ...]:
+    """Return the fields that a query reads. Raises ValueError for an unsupported operator.
+
+    A path ends before an array index, because other elements can affect that position.
+    """
+    paths = set()
+    for path in _in_query(parse_query(text)):
+        first, *others = path.split(".")
+        paths.add(".".join([first, *takewhile(lambda it: not it.isdecimal(), others)]))
+    return tuple(sorted(paths))
+
+
+def _in_query(query: Mapping[str, object]) -> Iterator[str]:
+    for name, value in query.items():
+        match name, value:
+            case "$and" | "$or" | "$nor", list(parts) if all(isinstance(it, dict) for it in parts):
+                yield from (path for part in parts for path in _in_query(part))
+            case "$and" | "$or" | "$nor", _:
+                raise ValueError(f"{name} needs an array of queries")
+            case "$expr", _:
+                yield from _in_expression(value)
+            case "$jsonSchema", _:
+                yield from _in_schema(value)
+            case "$comment", _:
+                pass
+            case _ if name.startswith("$"):
+                raise _unsupported(name)
+            case _:
+                _check_condition(value)
+                yield name
+
+
+def _check_condition(condition: object) -> None:
+    """Check the operators for one field. MongoDB checks their operands."""
+    for name in condition if isinstance(condition, dict) else ():
+        if name.startswith("$") and name not in _FIELD_OPERATORS:
+            raise _unsupported(name)
+
+
+def _in_expression(expression: object) -> Iterator[str]:
+    match expression:
+        case str(text) if text.startswith("$$"):
+            variable, _, path = text.partition(".")
+            if path and variable in {"$$ROOT", "$$CURRENT"}:
+                yield path
+            elif variable in _UNSUPPORTED:
+                raise _unsupported(variable)
+        case str(text) if text.startswith("$"):
+            yield text[1:]
+        case list(items):
+            yield from (path for item in items for path in _in_expression(item))
+        case {"$literal": _}:
+            pass
+        case {"$getField": {"input": _} as arguments}:
+            yield from _in_expression(arguments)
+        case {"$getField": str(name)} if not name.startswith("$"):
+            yield name
+        case {"$getField": _}:
+            raise ValueError("$getField is only supported with an input or with a plain name")
+        case dict(fields):
+            for name, value in fields.items():
+                if name in _UNSUPPORTED:
+                    raise _unsupported(name)
+                yield from _in_expression(value)
+
+
+def _in_schema(schema: object) -> Iterator[str]:
+    if not isinstance(schema, dict):
+        raise ValueError("$jsonSchema needs an object")  # noqa: TRY004
+    for keyword, value in schema.items():
+        match keyword, value:
+            case "required" | "properties", list(names) | dict(names):
+                yield from map(str, names)
+            case "allOf" | "anyOf" | "oneOf", list(parts):
+                yield from (path for part in parts for path in _in_schema(part))
+            case "not", _:
+                yield from _in_schema(value)
+            case "bsonType" | "type" | "title" | "description", _:
+                pass
+            case _:
+                raise ValueError(f"$jsonSchema with {keyword} at its top level is not supported")
+
+
+def _unsupported(operator: str) -> ValueError:
+    reason = _UNSUPPORTED.get(operator, "a query has no such operator in this place")
+    return ValueError(f"{operator} is not supported: {reason}")
