@@ -19,6 +19,8 @@ import pytest
 from generate.programs import put_on_path
 from hypothesis import HealthCheck, settings
 from pymongo import MongoClient
+from tests.conformance.harness import client_packages, drivers
+from tests.conformance.services import worker_programs
 from tests.support.browser import browser, open_tab
 from tests.support.logs import unchanged_logging
 from tests.support.selection import add_markers, longest_first, marked_servers
@@ -39,11 +41,14 @@ from mnc.embedded.servers import start_mongod, start_nats_server
 
 __all__ = [
     "browser",
+    "client_packages",
     "declared_settings",
+    "drivers",
     "marked_servers",
     "open_tab",
     "pytest_generate_tests",
     "soak_cpu",
+    "worker_programs",
 ]
 
 # Generating is slow while the machine is busy with servers, and deadlines would measure that.

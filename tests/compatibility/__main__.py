@@ -40,11 +40,16 @@ _TEST_FOLDERS = "tests/integration tests/faults tests/deploy tests/unit/cli"
 """The tests in the other folders call modules directly, or check the source code."""
 
 _ADAPTATIONS = (
-    # Private names have moved. Test files that import this generator would not even be collected.
+    # Private names have moved. Test files that import them would not even be collected.
     (
         "generate/audit_model.py",
         r"from mnc_client import (Position, _.*)",
         lambda it: "from mnc_client.audit import " + re.sub(r"_(\w+)", r"\1 as _\1", it[1]),
+    ),
+    (
+        "tests/integration/clients/test_clients.py",
+        r"(from mnc_client import \([^)]*)_classify,",
+        r"from mnc_client.outage import _classify\n\1",
     ),
     # This subscription is optional. Any other denial still fails these tests.
     (

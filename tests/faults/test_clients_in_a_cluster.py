@@ -12,9 +12,7 @@ from contextlib import closing, suppress
 import pytest
 from tests.conformance.harness import (
     PAYLOAD_BUCKET,
-    client_packages,
     consume,
-    drivers,
     nats_config,
     store_payload,
 )
@@ -24,7 +22,9 @@ from tests.support.nats_reader import Connection, request
 from tests.support.soak import seeds
 from tests.support.waiting import wait_until
 
-__all__ = ["client_packages", "consume", "drivers"]
+__all__ = [
+    "consume",
+]
 
 _TIMEOUT_S = 60
 _SLOW_CATCH_UP = "jetstream { max_outstanding_catchup: 1KB }\n"

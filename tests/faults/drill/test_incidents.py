@@ -30,7 +30,15 @@ def _alerts_about(code, scene):
 
 
 @pytest.mark.short_timers(
-    "problems", "notices", "retries", "requests", "buckets", "watches", "rollups", "workers", "replicas"
+    "problems",
+    "notices",
+    "retries",
+    "requests",
+    "buckets",
+    "watches",
+    "rollups",
+    "workers",
+    "replicas",
 )
 @pytest.mark.parametrize(
     "incident",

@@ -12,7 +12,6 @@ import pytest
 from generate.client_vectors import FILE, files
 from mnc_client import (
     ChangesLostError,
-    _classify,
     _to_change,
     changes,
     follow,
@@ -21,6 +20,7 @@ from mnc_client import (
     to_key,
     to_token,
 )
+from mnc_client.outage import _classify
 from nats.aio.client import Client
 from nats.aio.msg import Msg
 from nats.js import JetStreamContext

@@ -21,9 +21,7 @@ from bson import Binary, Int64, ObjectId
 from tests.conformance.harness import (
     OLD_PAYLOAD_PERMISSIONS,
     PAYLOAD_BUCKET,
-    client_packages,
     consume,
-    drivers,
     manual_permissions,
     nats_config,
     store_payload,
@@ -47,7 +45,9 @@ from tests.support.waiting import wait_until
 
 from mnc.encode.document_id import encode_document_id
 
-__all__ = ["client_packages", "consume", "drivers"]
+__all__ = [
+    "consume",
+]
 
 
 _ROOT = Path(__file__).parents[3]

@@ -2,12 +2,16 @@
 
 from types import SimpleNamespace
 
-from tests.conformance.harness import client_packages, consume, drivers
-from tests.conformance.services import serve, unlinked, worker_programs
+from tests.conformance.harness import consume
+from tests.conformance.services import serve, unlinked
 from tests.injection.faults import Strand
 from tests.injection.proxy import nats_url, threaded
 
-__all__ = ["client_packages", "consume", "drivers", "serve", "unlinked", "worker_programs"]
+__all__ = [
+    "consume",
+    "serve",
+    "unlinked",
+]
 
 
 def test_workers_and_followers_continue_on_a_new_connection(unlinked, serve, consume):

@@ -5,12 +5,11 @@ import shutil
 from pathlib import Path
 
 import pytest
-from tests.conformance.harness import client_packages
 from tests.conformance.services import unlinked
 from tests.support.consumers import require_current_node, run_tool
 from tests.support.released import released_checkout
 
-__all__ = ["client_packages", "unlinked"]
+__all__ = ["unlinked"]
 
 _ROOT = Path(__file__).parents[3]
 _WITHOUT_DETAILS = "1aaff7ff"

@@ -7,18 +7,20 @@ from uuid import UUID
 
 import pytest
 from bson import Binary, Decimal128, ObjectId, json_util
-from tests.conformance.harness import client_packages, drivers
 from tests.conformance.services import (
     serve,
     start_stream,
     unlinked,
     worker_permissions,
-    worker_programs,
 )
 from tests.conformance.streams import LinkedStream
 from tests.support.jetstream import publish_message
 
-__all__ = ["client_packages", "drivers", "serve", "start_stream", "unlinked", "worker_programs"]
+__all__ = [
+    "serve",
+    "start_stream",
+    "unlinked",
+]
 
 _IN_UTC = json_util.DEFAULT_JSON_OPTIONS.with_options(tz_aware=True)
 

@@ -7,15 +7,18 @@ from types import SimpleNamespace
 
 import pytest
 from pymongo import ReplaceOne
-from tests.conformance.harness import client_packages, drivers
-from tests.conformance.services import TIMEOUT_S, serve, start_stream, unlinked, worker_programs
+from tests.conformance.services import TIMEOUT_S, serve, start_stream, unlinked
 from tests.support.jetstream import ask_jetstream, request
 from tests.support.nats_cluster import NatsCluster
 from tests.support.released import released_checkout
 from tests.support.servers import OLD_SERVERS
 from tests.support.waiting import wait_until
 
-__all__ = ["client_packages", "drivers", "serve", "start_stream", "unlinked", "worker_programs"]
+__all__ = [
+    "serve",
+    "start_stream",
+    "unlinked",
+]
 
 _PARALLEL, _BATCHES = {"concurrency": 8}, {"concurrency": 4, "batchSize": 10}
 _WINDOWS = [pytest.param(_PARALLEL, id="concurrency"), pytest.param(_BATCHES, id="batches")]

@@ -4,11 +4,13 @@ import shutil
 from functools import partial
 
 import pytest
-from tests.conformance.harness import client_packages, drivers
-from tests.conformance.services import serve, start_stream, worker_programs
+from tests.conformance.services import serve, start_stream
 from tests.support.servers import OLD_SERVERS
 
-__all__ = ["client_packages", "drivers", "serve", "start_stream", "worker_programs"]
+__all__ = [
+    "serve",
+    "start_stream",
+]
 
 _MISSED = "ChangesLost.*may have missed changes"
 _PARTITIONS = {"NATS_SUBJECT": "{stream}.{collection}.{operation}.{partition:4}"}

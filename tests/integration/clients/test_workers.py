@@ -12,14 +12,12 @@ import nats
 import pytest
 from mnc_client import work
 from pymongo import ReplaceOne
-from tests.conformance.harness import client_packages, drivers
 from tests.conformance.services import (
     TIMEOUT_S,
     install_program,
     serve,
     start_stream,
     unlinked,
-    worker_programs,
 )
 from tests.conformance.streams import UnlinkedStream
 from tests.support.jetstream import ask_jetstream, publish_message
@@ -28,7 +26,11 @@ from tests.support.servers import OLD_SERVERS
 from tests.support.soak import SOAK
 from tests.support.waiting import wait_until
 
-__all__ = ["client_packages", "drivers", "serve", "start_stream", "unlinked", "worker_programs"]
+__all__ = [
+    "serve",
+    "start_stream",
+    "unlinked",
+]
 
 _ROOT = Path(__file__).parents[3]
 _PARTITIONED = "{stream}.{collection}.{operation}.{partition:4}"
