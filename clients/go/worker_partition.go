@@ -27,7 +27,7 @@ const (
 	maxAbsences = 8
 	// Time for a late delivery, or for another replica that is between two pulls.
 	secondLook      = 100 * time.Millisecond
-	farewellTimeout = 3 * time.Second
+	farewellTimeout = 8 * time.Second
 )
 
 // partition is one replica's side of one consumer.

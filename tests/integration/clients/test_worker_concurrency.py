@@ -99,7 +99,7 @@ def test_order_survives_a_handover_a_kill_and_a_freeze(options, start_stream, se
             holder.send_signal(fault)
         if fault == signal.SIGSTOP:
             _write(stream.users, 60, "frozen")
-            services.reach("began", key=fault.name, attempt=2)
+            services.wait(lambda it: len(it.steps("began", key="SIGSTOP")) > 1, "the successor")
         else:
             services.add_replicas()
         gate.touch()
@@ -244,7 +244,8 @@ def test_a_rolling_deploy_adds_and_removes_a_window(
 
         _write(stream.users, 60, total)
         stopping, running = running, services.add_replicas(command, **own)
-        services.wait(has_window, "the window")
+        if is_wide:  # the earlier release still holds a change
+            services.wait(has_window, "the window")
         (tmp_path / "gate").touch()
         for process in stopping:
             process.terminate()

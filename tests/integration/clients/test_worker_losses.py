@@ -80,11 +80,11 @@ def test_a_running_worker_reports_a_single_removed_event(start_stream, serve, tm
 
 def test_stuck_replicas_report_the_purge_of_their_backlog(start_stream, serve):
     stream = start_stream(**_PARTITIONS)
-    stream.insert(range(20), failures=99)
+    stream.insert(range(200), failures=99)
     services = serve(stream.nats, replicas=2, retryDelayMs=500).reach("began", attempt=2)
     _purge(stream)
-    stream.insert(range(20, 30))
-    services.reach_log(_MISSED).expect(range(20, 30))
+    stream.insert(range(200, 210))
+    services.reach_log(_MISSED).expect(range(200, 210))
 
 
 def test_a_worker_reports_that_the_stream_has_lost_its_end(start_stream, serve, tmp_path):

@@ -239,9 +239,10 @@ export class Attempts {
       ...[...this.#window.entries.values()].filter((it) => it.retries && it.state === "waiting"),
       ...[...this.running].filter((it) => it.isAtBarrier).map((it) => it.batch[0]),
     ];
-    for (const entry of stuck.filter((it) => it.seq <= acknowledgedSeq)) {
+    const gone = stuck.filter((it) => it.seq <= acknowledgedSeq);
+    if (gone.length) this.#replica.spawn(this.#replica.losses.checkReturned(gone[0].message));
+    for (const entry of gone) {
       this.#window.remove(entry);
-      this.#replica.spawn(this.#replica.losses.checkReturned(entry.message));
       warn(
         `message ${entry.seq} of the worker ${this.#options.name} was skipped by an operator or ` +
           `removed from the stream (${describe(entry)})`,

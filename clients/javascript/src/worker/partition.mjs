@@ -27,7 +27,7 @@ const MAX_WINDOW_BYTES = 64 * 2 ** 20;
 const MAX_ABSENCES = 8;
 /** Time for a late delivery, or for another replica that is between two pulls. */
 const SECOND_LOOK_MS = 100;
-const FAREWELL_MS = 3000;
+const FAREWELL_MS = 8000;
 
 /** One replica's side of one consumer. */
 export class Partition {

@@ -1,0 +1,31 @@
+"""The connection is the application's, so a client replaces it only if it is dead."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+from mnc_client.outage import Outage, SilenceError
+from nats.errors import FlushTimeoutError
+
+
+class _Connection:
+    is_connected = True
+
+    def __init__(self, link):
+        self._link, self.stats = link, {"reconnects": 0, "in_msgs": 0}
+
+    async def flush(self, _):
+        self.stats["in_msgs"] += self._link == "congested"
+        if self._link != "healthy":
+            raise FlushTimeoutError
+
+    async def force_reconnect(self):
+        self.stats["reconnects"] += 1
+
+
+@pytest.mark.parametrize(("link", "reconnects"), [("healthy", 0), ("congested", 0), ("dead", 1)])
+def test_a_silent_jetstream_alone_causes_no_reconnect(link, reconnects):
+    connection = _Connection(link)
+    outage = Outage(SimpleNamespace(_nc=connection), "cs", is_stream_known=True)
+    asyncio.run(outage.wait(SilenceError()))
+    assert connection.stats["reconnects"] == reconnects
