@@ -48,8 +48,11 @@ _ADAPTATIONS = (
     ),
     (
         "tests/integration/clients/test_clients.py",
-        r"(from mnc_client import \([^)]*)_classify,",
-        r"from mnc_client.outage import _classify\n\1",
+        r"(from mnc_client import \([^)]*)_classify,\s*_to_change,",
+        (
+            r"from mnc_client.outage import _classify\n"
+            r"from mnc_client.decoding import to_change as _to_change\n\1"
+        ),
     ),
     # This subscription is optional. Any other denial still fails these tests.
     (

@@ -12,7 +12,6 @@ import pytest
 from generate.client_vectors import FILE, files
 from mnc_client import (
     ChangesLostError,
-    _to_change,
     changes,
     follow,
     read,
@@ -20,6 +19,7 @@ from mnc_client import (
     to_key,
     to_token,
 )
+from mnc_client.decoding import to_change
 from mnc_client.outage import _classify
 from nats.aio.client import Client
 from nats.aio.msg import Msg
@@ -70,7 +70,7 @@ def test_documents_may_have_a_payload_of_their_own(payload):
 def test_changes_in_python():
     """Only an upsert has a document, whatever a pipeline has added to the other events."""
     for it in _VECTORS["changes"]:
-        change = _to_change(Msg(None, it["subject"], headers=it["headers"]), it["data"].encode())
+        change = to_change(Msg(None, it["subject"], headers=it["headers"]), it["data"].encode())
         names = "operation", "action", "key", "document"
         assert it | {name: getattr(change, name) for name in names} == it
         assert json.loads(change.document_json or "null") == it["document"]
