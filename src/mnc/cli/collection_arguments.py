@@ -45,8 +45,8 @@ def named_collections(settings: Settings, names: Sequence[str]) -> Sequence[Name
 def expand_globs(settings: Settings, arguments: Sequence[str]) -> Sequence[str]:
     """Replace each glob with the keys of the matching watched collections that have a checkpoint.
 
-    A collection with exactly that name takes precedence. Raises UsageError for a glob without a
-    match, and SourceError or CheckpointError.
+    A collection with exactly that name takes precedence, and exclusions apply to every glob.
+    Raises UsageError for a glob without a match, and SourceError or CheckpointError.
     """
     return trio.run(_expand, settings, arguments) if any(map(is_glob, arguments)) else arguments
 
@@ -58,14 +58,17 @@ async def _expand(settings: Settings, arguments: Sequence[str]) -> Sequence[str]
     )
     known, home = await store.watched_since(ALL_DATABASES), settings.mongo_database
     await mongo.close()
-    for argument in arguments:
+    exclusions = [it for it in arguments if it.startswith("!")]
+    for argument in [it for it in arguments if it not in exclusions] or arguments:
         literal = settings.namespace_of(argument)
         is_name = not is_glob(argument) or literal in known
         if is_name or not (is_glob(literal.database) or await _unknown(settings, [literal])):
             names.append(argument)
             continue
         try:
-            glob = Selections.of([check_entry(argument, home=home)], home=home)
+            glob = Selections.of(
+                [check_entry(it, home=home) for it in (argument, *exclusions)], home=home
+            )
         except ValueError as error:
             raise click.UsageError(str(error)) from None
         if not (found := [it for it in known if glob.wants(it) and settings.selections.wants(it)]):

@@ -80,6 +80,7 @@ def test_globs_select_the_watched_collections_but_no_outbox(deploy, tmp_path):
     deployment.start_ready()
     assert deployment.run("forget", "t_*", "-y").stdout == "t_1: forgotten\nt_2: forgotten\n"
     assert deployment.run("forget", "x*", "-y").returncode == 2
+    assert deployment.run("forget", "t_*", "!t_2", "-y").stdout == "t_1: forgotten\n"
     assert deployment.run("snapshot", "*.*").stdout == "t_1: requested\nt_2: requested\n"
     named = deployment.run("snapshot", "outbox")
     assert (named.stdout, "like an outbox" in named.stderr) == ("outbox: requested\n", True)

@@ -95,6 +95,8 @@ async def find_absent_paths(
             elif path in of_updates:
                 verb, names = "listing", of_updates[path]
             problem = f"no sampled document has the field {path}, so {verb} it has no effect"
+            if names == "MONGO_WATCH_UPDATES_OF":
+                problem = f"no sampled document has the field {path}, so it lets no update pass"
             if is_present is None:
                 problem = (
                     f"MongoDB can't search for the field {path}, so {verb} it may have no effect"
