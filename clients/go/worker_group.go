@@ -397,7 +397,7 @@ func (g *group) warnOfUnusedPartitions() {
 }
 
 func (g *group) subjectsChanged() error {
-	return workLost("NATS_SUBJECT has changed, so the worker " + g.options.Name + " misses changes")
+	return workLost("NATS_SUBJECT has changed, so the worker " + g.options.Name + " misses changes until you run `mnc workers repartition`")
 }
 
 func headersFrom(seq uint64) jetstream.ConsumerConfig {

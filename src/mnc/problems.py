@@ -256,9 +256,9 @@ class Kind(Enum):
     CONSUMER_LOST_EVENTS = _Definition(
         "critical",
         "events were removed before a durable consumer acknowledged them",
-        "start or fix the consumer's service, and then run `mnc snapshot` or `mnc rewind` for its "
-        "collections, or `mnc dismiss` to accept the loss; `mnc workers remove` deletes an "
-        "abandoned consumer",
+        "start or fix the consumer's service, and then run `mnc rewind` for its collections, with "
+        "the start of the loss as --to; or `mnc snapshot`, which repeats no deletes; or "
+        "`mnc dismiss` to accept the loss; `mnc workers remove` deletes an abandoned consumer",
         _CONSUMERS,
     )
     DEAD_LETTERS = _Definition(

@@ -364,7 +364,7 @@ export class Group {
   }
 
   subjectsChanged() {
-    return workLost(`NATS_SUBJECT has changed, so the worker ${this.name} misses changes`);
+    return workLost(`NATS_SUBJECT has changed, so the worker ${this.name} misses changes until you run \`mnc workers repartition\``);
   }
 }
 
