@@ -56,6 +56,7 @@ def test_the_archives_are_complete(dist, wheel):
     assert project["dynamic"] == ["version"]
     info = {name for name in names if name.startswith(f"mnc-{__version__}.dist-info/")}
     package = {name.removeprefix("src/") for name in tracked if name.startswith("src/")}
+    package |= {f"mnc/docs/{page.name}" for page in ROOT.glob("docs/*.md")}  # the runbooks
     assert names - info - {_MODULE} == package
     assert "mnc/py.typed" in package
     assert f"mnc-{__version__}.dist-info/licenses/LICENSE" in info
