@@ -91,7 +91,8 @@ def test_a_large_message_from_nats_may_delay_the_pongs(nats_server, monkeypatch)
             await nats.connect(nats_server.url) as other,
         ):
             subscription = await jetstream._nc.subscribe(subject := uuid4().hex)
-            await jetstream._nc.flush()
+            await jetstream._nc.publish(subject)  # the ping of `flush` may overtake the SUB
+            await subscription.next_msg(timeout=60)
             await other.publish(subject, bytes(200_000))
             return await subscription.next_msg(timeout=60)
 
