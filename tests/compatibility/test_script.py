@@ -17,7 +17,9 @@ _SABOTAGE = "a deliberate fault"
 _EXIT = f"import sys\ndef main(): sys.exit({_SABOTAGE!r})\nif __name__ == '__main__': main()"
 _BROKEN_FILES = {
     "src/mnc/__main__.py": _EXIT,
-    "clients/python/mnc_client.py": f"def __getattr__(name): return lambda *_: {_SABOTAGE!r}",
+    "clients/python/mnc_client/names.py": (
+        f"covers = from_key = to_id = to_key = to_name = to_token = lambda *_: {_SABOTAGE!r}"
+    ),
     "clients/python/mnc_postgres/__init__.py": _EXIT + "\nmain()",
     "examples/python/copy_users.py": _EXIT,
     ".k8s/chart/templates/configmap.yaml": f'{{{{ fail "{_SABOTAGE}" }}}}',

@@ -172,23 +172,15 @@ def test_a_new_replica_gets_its_share_of_the_partitions(start_stream, serve):
 
 
 @pytest.mark.parametrize("options", _ALL)
-def test_a_broken_replica_leaves_the_changes_to_the_others(options, unlinked, serve):
+def test_a_broken_replica_leaves_the_changes_to_the_others(options, unlinked, serve, tmp_path):
     """It gives up on none of them, although each of its failures is a last attempt."""
-    unlinked.insert(["old"])
-    services = serve(unlinked.nats, fromNow=True, maxAttempts=1, skips=True, **options, **_PATIENT)
-    healthy = [process for each in services.pull(unlinked) for process in each.replicas.values()]
-    services.add_replicas(broken=True)
-    services.pull(unlinked, 2)
-    total = 0
-    while not all("leaves the changes to the others" in it.log for it in services):
-        unlinked.insert(range(total, total := total + 20))
-        services.expect(range(total))
-        for index, each in enumerate(services):  # a restart gives the broken one another chance
-            if "leaves the changes" not in each.log:
-                healthy[index].terminate()
-                healthy[index].wait(TIMEOUT_S)
-                healthy[index] = each.add_replica()
-                each.wait(lambda it: it.info(unlinked)["num_waiting"] == 2, "the restart")
+    unlinked.publish({"_id": 0, "gate": str(tmp_path / "gate")})
+    services = serve(unlinked.nats, broken=True, maxAttempts=1, skips=True, **options, **_PATIENT)
+    services.reach("began").add_replicas(broken=False)
+    services.pull(unlinked, 2 if options else 1)  # with a window, the busy replica pulls too
+    unlinked.insert(range(1, 40))
+    (tmp_path / "gate").touch()
+    services.expect(range(40)).reach_log("leaves the changes to the others")
     assert not any(it.steps("skipped") for it in services)
 
 
