@@ -54,6 +54,8 @@ _ADAPTATIONS = (
             r"from mnc_client.decoding import to_change as _to_change\n\1"
         ),
     ),
+    # The READMEs show newer programs than the release's manual, whose programs must still run.
+    ("tests/integration/clients/test_workers.py", r' +assert .*source in .*"README.md".*\n', ""),
     # This subscription is optional. Any other denial still fails these tests.
     (
         "tests/integration/nats/test_permissions.py",
