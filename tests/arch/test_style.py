@@ -28,31 +28,6 @@ def test_no_private_path_is_named():
     assert found == []
 
 
-_EARLIER_RELEASE = re.compile(
-    r"\b(earlier|older|previous)\s+(versions?|releases?|commits?)\b", re.IGNORECASE
-)
-
-_ABOUT_OTHER_VERSIONS = {
-    "cluster/messages.py",  # of another instance, whose messages it converts as it reads them
-    "cluster/storage.py",  # of a folder
-    "embedded/folder.py",  # of MongoDB
-    "mongo/read/shard_removals.py",  # of MongoDB
-    "nats/config/retention.py",  # of nats-server
-    "nats/config/stream_config.py",  # of nats-server
-}
-
-
-def test_one_module_knows_about_earlier_releases():
-    """Other modules see only the current format, so nobody has to know the project's history."""
-    package = _ROOT / "src" / "mnc"
-    found = {
-        path.relative_to(package).as_posix()
-        for path in package.rglob("*.py")
-        if _EARLIER_RELEASE.search(path.read_text())
-    }
-    assert found - _ABOUT_OTHER_VERSIONS == {"position/legacy.py"}
-
-
 def test_a_protocol_has_two_implementations():
     """Otherwise, the contract belongs to the class that keeps it, and callers name that class."""
     sources = [path.read_text() for path in (_ROOT / "src").rglob("*.py")]

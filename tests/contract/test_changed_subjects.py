@@ -7,7 +7,7 @@ import pytest
 from tests.contract.batches import batch_of, mark_of, marker_of, reached_at
 from tests.fakes.values import token
 
-from mnc.errors import SinkRefusedError
+from mnc.errors import NatsRefusedError
 from mnc.json_text import from_json, to_json
 from mnc.nats.markers.position_markers import last_positions
 
@@ -176,7 +176,7 @@ async def test_another_collections_event_of_a_dropped_database_is_no_position(je
 async def test_without_markers_other_forms_are_refused(unready, connect):
     """The last event is the position then, and has to be found after each change."""
     port = await connect(unready.port_url, unready.name, template=_BY_TENANT)
-    with pytest.raises(SinkRefusedError, match=r"without atomic batches, NATS_SUBJECT must"):
+    with pytest.raises(NatsRefusedError, match=r"without atomic batches, NATS_SUBJECT must"):
         await port.ensure()
 
 

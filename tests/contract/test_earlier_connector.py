@@ -9,7 +9,7 @@ from bson import ObjectId
 from tests.fakes.values import token
 from tests.support.jetstream import publish_message
 
-from mnc.errors import SinkRefusedError, StreamMissingError
+from mnc.errors import NatsRefusedError, StreamMissingError
 from mnc.migration.takeover import last_published
 from mnc.mongo.checkpoints.other_connector_tokens import EarlierTokens, earlier_tokens
 
@@ -70,5 +70,5 @@ async def test_last_event_of_a_stream_is_the_collections_own(jetstream, nats_ses
         await publish(operation, {"_id": {"_data": token(number).data}, "ns": namespace})
     assert await last("users") == token(3)
     await publish("insert", {"ns": {"db": "test", "coll": "users"}})
-    with pytest.raises(SinkRefusedError, match="not a change event"):
+    with pytest.raises(NatsRefusedError, match="not a change event"):
         await last("users")

@@ -13,7 +13,7 @@ from tests.support.publishers import publisher_of
 from tests.support.soak import SOAK
 from trio_util import run_and_cancelling
 
-from mnc.errors import FenceLostError, PartialWriteError, SinkError, StreamFullError
+from mnc.errors import FenceLostError, NatsError, PartialWriteError, StreamFullError
 
 pytestmark = on_fake_server_too
 
@@ -129,7 +129,7 @@ async def test_racing_publishers_leave_each_event_once(jetstream, connect, seed,
         while True:
             reached = await ports[2].read_position("movies")
             number, fence = (0, 0) if reached is None else numbered(reached)
-            with suppress(SinkError):
+            with suppress(NatsError):
                 for following in range(number + 1, number + 100):
                     batch = batch_of(jetstream, following, collection="movies", fence=fence)
                     fence = await ports[2].publish(batch)
@@ -149,7 +149,7 @@ async def _publish_all(port, events, rng, at_once):
         try:
             while rest := [it for it in events if it.token > publisher.reached.position.token]:
                 await publisher.publish(rest[: rng.randint(1, at_once)])
-        except SinkError:
+        except NatsError:
             await trio.sleep(rng.uniform(0, 0.05))
         else:
             return

@@ -12,7 +12,7 @@ from tests.support.servers import login
 
 from mnc.encode.dead_letter import dead_letter
 from mnc.encode.subject import StreamSubjects, dead_letter_subject
-from mnc.errors import BatchRefusedError, FenceLostError, PartialWriteError, SinkRefusedError
+from mnc.errors import BatchRefusedError, FenceLostError, NatsRefusedError, PartialWriteError
 
 pytestmark = pytest.mark.usefixtures("deadline")
 
@@ -96,7 +96,7 @@ async def test_single_messages_link_past_a_dead_letter(limited):
     """Consumers of events don't receive the dead letter, and would report it as a lost event."""
     harness = await limited()
     batch, subject = batch_of(harness, 1, 2, 3), dead_letter_subject("cs", "users")
-    batch.events[1] = dead_letter(batch.events[1], SinkRefusedError("poison"), subject=subject)
+    batch.events[1] = dead_letter(batch.events[1], NatsRefusedError("poison"), subject=subject)
     await harness.port.publish(batch)
     assert [it.get("Mnc-Previous") for it in await _headers(harness)] == [None, None, "1", None]
 

@@ -9,8 +9,8 @@ from tests.contract.streams import JetStreamHarness
 
 from mnc.errors import (
     CheckpointUnavailableError,
+    NatsRefusedError,
     PayloadTooLargeError,
-    SinkRefusedError,
     SourceUnavailableError,
     StreamChangedError,
     StreamMissingError,
@@ -81,7 +81,7 @@ async def test_subjects_of_another_stream_are_refused(jetstream):
     config = {"name": rival.name, "subjects": [f"{jetstream.name}_position.*"]}
     assert "error" not in await rival.ask("STREAM.CREATE", config)
     try:
-        with pytest.raises(SinkRefusedError) as caught:
+        with pytest.raises(NatsRefusedError) as caught:
             await jetstream.port.ensure()
     finally:
         await rival.delete()
@@ -93,7 +93,7 @@ async def test_a_stream_that_would_lose_events_is_refused(jetstream, setting):
     """Its settings aren't changed."""
     await _create(jetstream, **setting)
     before = await _config(jetstream)
-    with pytest.raises(SinkRefusedError):
+    with pytest.raises(NatsRefusedError):
         await jetstream.port.ensure()
     assert await _config(jetstream) == before
 
@@ -115,7 +115,7 @@ async def test_a_foreign_marker_is_refused(jetstream, nats_session, payload):
     subject = f"{jetstream.name}_position.users"
 
     await nats_session.call(lambda client: client.jetstream().publish(subject, payload))
-    with pytest.raises(SinkRefusedError) as caught:
+    with pytest.raises(NatsRefusedError) as caught:
         await jetstream.port.read_position("users")
     assert subject in str(caught.value)
 

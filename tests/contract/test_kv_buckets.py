@@ -10,7 +10,7 @@ from tests.fakes.values import token
 from tests.support.jetstream import ask_jetstream, change_stream, read_messages
 from tests.support.nats_reader import request
 
-from mnc.errors import SinkRefusedError, SinkUnavailableError, StreamFullError
+from mnc.errors import NatsRefusedError, NatsUnavailableError, StreamFullError
 from mnc.nats.buckets.kv_bucket import KvBucket
 from mnc.nats.config.bucket_config import WantedBucket
 from mnc.nats.connection.session import NatsSession
@@ -207,7 +207,7 @@ async def test_a_source_that_a_backup_brings_back_is_no_other_connector(start_ow
     it = await _begin(server := start_own_nats(), nursery)
     await it.bucket.ensure(_FORM)
     change_stream(server.url, "KV_users", sources=[{"name": "earlier"}])
-    with pytest.raises(SinkRefusedError, match="another connector"):
+    with pytest.raises(NatsRefusedError, match="another connector"):
         await it.bucket.ensure(_FORM)
     server.stop()
     start_own_nats(server.data_dir, port=server.port)
@@ -256,7 +256,7 @@ async def test_a_former_owner_does_not_refill_the_bucket(start_own_nats, nursery
     await it.mark(current := BucketGeneration("other settings", 1, "second"))
     successor = KvBucket(it.session, _WANTED)
     await successor.ensure(current, has_markers=True)
-    with pytest.raises(SinkUnavailableError, match="later owner"):
+    with pytest.raises(NatsUnavailableError, match="later owner"):
         await it.bucket.ensure(_FORM, has_markers=True)
     assert (await _ask(server, "STREAM.INFO.KV_users"))["config"]["metadata"][
         "mnc.form"
@@ -273,7 +273,7 @@ async def test_a_former_owner_does_not_take_the_bucket_back_to_its_stream(start_
     start_own_nats(server.data_dir, port=server.port)
     while it.bucket.is_checked:  # noqa: ASYNC110 - until it has connected again
         await trio.sleep(0.05)
-    with pytest.raises(SinkRefusedError, match="another connector"):
+    with pytest.raises(NatsRefusedError, match="another connector"):
         await it.bucket.ensure(_FORM)
 
 
@@ -289,6 +289,6 @@ async def test_the_boundary_of_a_deleted_bucket_removes_no_key(start_own_nats, n
     await KvBucket(it.session, _WANTED).ensure(BucketGeneration("settings", 3, "second"))
     await it.publish("insert", 3, 4)
     await it.wait_copied(5)
-    with pytest.raises(SinkUnavailableError):
+    with pytest.raises(NatsUnavailableError):
         await it.bucket.remove_before(boundary)
     await it.wait_for({"3": "", "4": ""})

@@ -11,7 +11,7 @@ from tests.support.jetstream import publish_message, read_messages
 
 from mnc.encode.dead_letter import dead_letter
 from mnc.encode.subject import StreamSubjects
-from mnc.errors import FenceLostError, PayloadTooLargeError, SinkError, SinkRefusedError
+from mnc.errors import FenceLostError, NatsError, NatsRefusedError, PayloadTooLargeError
 from mnc.nats.setup.publishing_mode import PublishingMode
 
 _TAKEOVERS = 8
@@ -73,7 +73,7 @@ async def test_taking_over_from_a_chain_misses_nothing(unchangeable, connect):
             position = await unchangeable.port.read_position("users")
             reached, fence = (0, 0) if position is None else numbered(position)
             batch = batch_of(unchangeable, reached + 1, reached + 2, fence=fence)
-            with suppress(SinkError):
+            with suppress(NatsError):
                 await unchangeable.port.publish(batch)
             await trio.sleep(0.005)  # about as long as a take-over: some have to succeed
 
@@ -112,7 +112,7 @@ async def test_a_lane_restarts_if_the_mode_changes(unchangeable):
     assert await port.read_position("users") is None
     await _allow_batches(unchangeable)
     await port.ensure()
-    with pytest.raises(SinkError, match="has changed"):
+    with pytest.raises(NatsError, match="has changed"):
         await port.publish(batch_of(unchangeable, 1))
     assert await unchangeable.stored() == []
     assert await port.read_position("users") is None
@@ -129,7 +129,7 @@ async def test_a_lane_notices_that_batches_are_possible_now(unchangeable, monkey
     fence = await port.publish(batch_of(unchangeable, 2, fence=fence))
     assert port.mode is PublishingMode.CHAINED
     monkeypatch.setattr("mnc.nats.stream._CHOOSE_AGAIN_S", 0)
-    with pytest.raises(SinkError, match="has changed"):
+    with pytest.raises(NatsError, match="has changed"):
         await port.publish(batch_of(unchangeable, 3, fence=fence))
     assert port.mode is PublishingMode.ATOMIC
 
@@ -143,9 +143,9 @@ async def test_batches_need_no_place_for_dead_letters(unchangeable):
     assert unchangeable.port.mode is PublishingMode.ATOMIC
     poison = batch_of(unchangeable, 1)
     poisoned = dead_letter(
-        poison.events[0], SinkRefusedError("too strange"), subject=subjects.stored[-1]
+        poison.events[0], NatsRefusedError("too strange"), subject=subjects.stored[-1]
     )
-    with pytest.raises(SinkRefusedError, match="too strange") as caught:
+    with pytest.raises(NatsRefusedError, match="too strange") as caught:
         await unchangeable.port.publish(replace(poison, events=(poisoned,)))
     assert subjects.stored[-1] in caught.value.remedy
     assert await unchangeable.stored() == []
@@ -210,7 +210,7 @@ async def test_position_markers_that_a_transform_moves_are_refused(jetstream):
     """`mnc` couldn't find them. The error names the setting."""
     transform = {"src": ">", "dest": "moved.>"}
     await jetstream.ask("STREAM.CREATE", {"name": jetstream.name, "subject_transform": transform})
-    with pytest.raises(SinkRefusedError, match="position markers") as caught:
+    with pytest.raises(NatsRefusedError, match="position markers") as caught:
         await jetstream.port.ensure()
     assert "subject_transform" in caught.value.remedy
 
@@ -221,7 +221,7 @@ async def test_moved_events_need_batches(old_nats, connect, stream_name):
     harness = JetStreamHarness(await connect(url, stream_name), url=url, name=stream_name)
     transform = {"src": f"{stream_name}.>", "dest": "moved.>"}
     await harness.ask("STREAM.CREATE", {"name": stream_name, "subject_transform": transform})
-    with pytest.raises(SinkRefusedError, match="subject_transform"):
+    with pytest.raises(NatsRefusedError, match="subject_transform"):
         await harness.port.ensure()
     await harness.delete()
 

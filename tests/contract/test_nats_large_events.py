@@ -18,7 +18,7 @@ from trio.to_thread import run_sync
 
 from mnc.config import NatsSecurity
 from mnc.encode.subject import StreamSubjects, SubjectTemplate
-from mnc.errors import PayloadTooLargeError, SinkError
+from mnc.errors import NatsError, PayloadTooLargeError
 from mnc.json_text import to_json
 from mnc.model import EncodedEvent, StreamSeq
 from mnc.nats.connection.session import NatsSession
@@ -64,7 +64,7 @@ async def start_stream(start_session):
             while True:  # a leaf node needs a moment to learn the hub's subscriptions
                 try:
                     await stream.ensure()
-                except SinkError:
+                except NatsError:
                     await trio.sleep(0.1)
                 else:
                     return stream
@@ -134,7 +134,7 @@ async def test_a_marker_that_is_behind_its_events_covers_none_of_them(
     first = _batch("users", 1)
     fence = await stream.publish(first)
     link.inject(Trap(pattern=b"HPUB cs_position.users"))
-    with pytest.raises(SinkError):
+    with pytest.raises(NatsError):
         await stream.publish(_batch("users", 2, fence=fence))
     link.inject(Cut())
     other = await start_stream(server.url)
@@ -190,7 +190,7 @@ async def hub_cluster(start_own_nats, start_session):
             try:
                 await api.info()
                 break
-            except SinkError:
+            except NatsError:
                 await trio.sleep(0.1)
     return cluster, leaf, api
 
@@ -227,7 +227,7 @@ async def test_a_lookup_reads_only_headers_in_an_account_with_only_the_tier_r3(
                 )
                 await api.store("cs.users.insert.1", bytes(_LARGE_BYTES))
                 break
-            except SinkError:  # the cluster is still electing its leaders
+            except NatsError:  # the cluster is still electing its leaders
                 await trio.sleep(0.2)
     await api.store("cs.movies.insert.1", b"")
     (last,) = await MessageLookup(api, prefers_consumers=True).last(["cs.users.*.*"])
@@ -267,7 +267,7 @@ async def test_the_limit_of_a_hub_is_found_and_named(start_own_nats, start_strea
     """Smaller events still pass, and larger ones don't disconnect the leaf node again."""
     leaf = LeafNode(start_own_nats, hub_max_payload=300_000)
     stream = await start_stream(leaf.url, "hub", ack_timeout_s=2)
-    with pytest.raises(SinkError):
+    with pytest.raises(NatsError):
         await stream.publish(_batch("users", 1, size_bytes=400_000))
     for size_bytes in (400_000, 310_000, _LARGE_BYTES):
         with pytest.raises(PayloadTooLargeError, match="max_payload of the leaf node's hub"):
@@ -295,14 +295,14 @@ async def test_a_bad_link_to_the_hub_is_not_taken_for_a_limit(linked_leaf, start
     stream = await start_stream(leaf.url, "hub", ack_timeout_s=2)
     await run_sync(link.inject, Cut(after_bytes=100_000))
     batch = _batch("users", 1, size_bytes=400_000)
-    with pytest.raises(SinkError):
+    with pytest.raises(NatsError):
         await stream.publish(batch)
     fence = await stream.publish(batch)
 
     # On a slow link, probes would take several times as long as the event.
     await run_sync(link.inject, Throttle(bytes_per_s=200_000))
     sent_bytes = (await run_sync(link.statistics)).bytes_to_server
-    with pytest.raises(SinkError):
+    with pytest.raises(NatsError):
         await stream.publish(_batch("users", 2, fence=fence))
     assert (await run_sync(link.statistics)).bytes_to_server - sent_bytes < 2 * _LARGE_BYTES
     assert (await stream.read_position("users")).position.token == token(2)

@@ -17,7 +17,7 @@ from tests.support.servers import login, reload
 
 from mnc.encode import links
 from mnc.encode.subject import StreamSubjects
-from mnc.errors import FenceLostError, SinkError, SinkRefusedError, StreamFullError
+from mnc.errors import FenceLostError, NatsError, NatsRefusedError, StreamFullError
 from mnc.json_text import from_json
 from mnc.nats.connection.session import NatsSession
 
@@ -55,7 +55,7 @@ class _Lanes:
             events = batch_of(self.harness, *numbers, collection=name).events
             try:
                 await self.publishers[name].publish(list(map(change, events)))
-            except SinkError as error:
+            except NatsError as error:
                 errors[name] = type(error)
 
         async with trio.open_nursery() as nursery:
@@ -189,7 +189,7 @@ async def test_a_denied_collection_stops_only_itself(start_own_nats, connect_pat
     lanes = await _Lanes(harness).start()
     await trio.to_thread.run_sync(reload, server, _users(denied))
     for number in (2, 3):
-        assert await lanes.publish(number) == {"c7": SinkRefusedError}
+        assert await lanes.publish(number) == {"c7": NatsRefusedError}
     assert len(max(await lanes.shared(3), key=len)) >= len(_NAMES) // 2
     await lanes.assert_stored(3, without=["c7"])
 

@@ -13,7 +13,7 @@ from tests.fakes.values import event
 from tests.support.jetstream import ask_jetstream, publish_message
 
 from mnc.encode.payload_reference import with_reference
-from mnc.errors import OutcomeUnknownError, SinkUnavailableError, StreamFullError
+from mnc.errors import NatsUnavailableError, OutcomeUnknownError, StreamFullError
 from mnc.model import StreamSeq
 from mnc.nats.buckets.large_payloads import JetStreamPayloadStore
 from mnc.nats.config.payload_bucket import Bucket
@@ -182,7 +182,7 @@ async def test_an_object_whose_acknowledgement_was_lost_stays_whole(payloads, mo
 
     with monkeypatch.context() as patch:
         patch.setattr(StreamApi, "store", unanswered)
-        with pytest.raises(SinkUnavailableError):
+        with pytest.raises(NatsUnavailableError):
             await payloads.store.put("82AB", _PAYLOAD)
     reference = await payloads.store.put("82AB", _PAYLOAD)
     assert await payloads.chunks() == 1
@@ -198,7 +198,7 @@ async def test_a_delayed_attempt_does_not_replace_the_retry(payloads, monkeypatc
         stored.append(await payloads.store.put("82AB", b"of the retry"))
 
     _before_request(monkeypatch, payloads.session, 3, retry)
-    with pytest.raises(SinkUnavailableError):
+    with pytest.raises(NatsUnavailableError):
         await payloads.store.put("82AB", b"delayed")
     assert await payloads.read(stored[0]) == b"of the retry"
 
@@ -443,7 +443,7 @@ async def test_a_former_owner_leaves_the_object_of_an_entry_alone(
         stored.append(await payloads.other_store().put("82AB", b"successor", key="$KV.users.a"))
 
     _before_request(monkeypatch, payloads.session, frozen_before, take_over)
-    with pytest.raises(SinkUnavailableError):
+    with pytest.raises(NatsUnavailableError):
         await payloads.store.put("82AB", b"stale", key="$KV.users.a")
     assert await payloads.read(stored[0]) == b"successor"
     assert await payloads.chunks() == 2

@@ -8,7 +8,7 @@ from tests.contract.batches import batch_of, marker_of
 from tests.fakes.values import token
 
 from mnc.encode.subject import StreamSubjects
-from mnc.errors import SinkRefusedError
+from mnc.errors import NatsRefusedError
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.markers import exposed_consumers, marker_placement, rollup_guard
 from mnc.nats.markers.released_markers import ReleasedMarkers
@@ -90,7 +90,7 @@ async def test_only_an_exposed_consumer_makes_rollups_rest(stream, consumer, is_
 
 async def test_consumers_that_cannot_be_listed_get_their_rest(stream, monkeypatch):
     async def deny(*_):
-        raise SinkRefusedError("denied")
+        raise NatsRefusedError("denied")
 
     monkeypatch.setattr(durable_consumers.ConsumerLister, "page", deny)
     await stream.add_consumer("explicit", "cs.>")

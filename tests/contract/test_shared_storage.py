@@ -10,7 +10,7 @@ from tests.support.servers import OLD_SERVERS
 
 from mnc.config import Retention
 from mnc.encode.subject import StreamSubjects
-from mnc.errors import SinkUnavailableError, StreamFullError
+from mnc.errors import NatsUnavailableError, StreamFullError
 from mnc.nats.buckets.large_payloads import JetStreamPayloadStore
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import StreamApi
@@ -59,7 +59,7 @@ class _World:
         wanted = self.stored + count
         with trio.fail_after(60):
             while self.stored < wanted:
-                with suppress(SinkUnavailableError):  # new replicas elect a leader
+                with suppress(NatsUnavailableError):  # new replicas elect a leader
                     await self.store.put(f"82{self.stored}", _PAYLOAD)
                     self.stored += 1
 

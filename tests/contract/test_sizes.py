@@ -6,7 +6,7 @@ from tests.support.jetstream import ask_jetstream
 
 from mnc.config import Retention
 from mnc.encode.subject import StreamSubjects
-from mnc.errors import SinkRefusedError
+from mnc.errors import NatsRefusedError
 from mnc.nats.buckets.large_payloads import JetStreamPayloadStore
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.stream import JetStream
@@ -58,7 +58,7 @@ async def world(start_own_nats, nursery):
 
 async def test_the_advice_gives_the_stream_and_its_bucket_a_size(world):
     """The setting in the error's remedy works for both."""
-    with pytest.raises(SinkRefusedError, match="set NATS_STREAM_MAX_BYTES"):
+    with pytest.raises(NatsRefusedError, match="set NATS_STREAM_MAX_BYTES"):
         await world.stream().ensure()
     await world.stream(max_bytes=_SIZE).ensure()
     await world.payloads(max_bytes=_SIZE).put("object", b"payload")

@@ -11,8 +11,8 @@ from tests.fakes.values import token
 from mnc.errors import (
     DuplicateInBatchError,
     FenceLostError,
+    NatsUnavailableError,
     PayloadTooLargeError,
-    SinkUnavailableError,
     StreamFullError,
     StreamMissingError,
 )
@@ -44,7 +44,7 @@ async def test_a_deleted_stream_is_created_again(harness):
     await harness.delete()
     with pytest.raises(StreamMissingError):
         await harness.port.read_position("users")
-    with pytest.raises(SinkUnavailableError):
+    with pytest.raises(NatsUnavailableError):
         await harness.port.publish(batch_of(harness, 2))
     await harness.port.ensure()
     assert await harness.port.publish(batch_of(harness, 1)) == 2

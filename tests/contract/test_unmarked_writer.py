@@ -14,8 +14,8 @@ from mnc.encode.subject import StreamSubjects, dead_letter_subject
 from mnc.errors import (
     DuplicateInBatchError,
     FenceLostError,
-    SinkError,
-    SinkRefusedError,
+    NatsError,
+    NatsRefusedError,
     StreamFullError,
 )
 from mnc.nats.config.stream_config import BATCH_FLAGS
@@ -55,7 +55,7 @@ async def test_a_dead_letter_is_a_position_too(old):
     await old.port.publish(batch_of(old, 1))
     poison = batch_of(old, 2, fence=1)
     poisoned = dead_letter(
-        poison.events[0], SinkRefusedError("poison"), subject=dead_letter_subject(old.name, "users")
+        poison.events[0], NatsRefusedError("poison"), subject=dead_letter_subject(old.name, "users")
     )
     assert await old.port.publish(replace(poison, events=(poisoned,))) == 2
     assert (await old.port.read_position("users")).progress == reached_at(2, 2)
@@ -65,7 +65,7 @@ async def test_a_dead_letter_is_a_position_too(old):
 async def test_a_stream_that_takes_no_events_is_refused(unchangeable):
     """The error has the command that adds the subject."""
     await unchangeable.amend({"subjects": ["other.>"]})
-    with pytest.raises(SinkRefusedError) as caught:
+    with pytest.raises(NatsRefusedError) as caught:
         await unchangeable.port.ensure()
     assert f"nats stream edit {unchangeable.name} --subjects 'other.>," in caught.value.remedy
 
@@ -73,7 +73,7 @@ async def test_a_stream_that_takes_no_events_is_refused(unchangeable):
 async def test_fencing_can_be_required(unready, connect):
     """With NATS_REQUIRE_FENCING, the error says how to enable atomic batches."""
     port = await connect(unready.port_url, unready.name, require_fencing=True)
-    with pytest.raises(SinkRefusedError) as caught:
+    with pytest.raises(NatsRefusedError) as caught:
         await port.ensure()
     assert "nats-server 2.15.1" in caught.value.remedy or "--allow-batch" in caught.value.remedy
     assert port.mode is None
@@ -142,7 +142,7 @@ async def test_racing_writers_store_events_in_order(unbatched, connect):
             if reached == last:
                 return
             numbers = range(reached + 1, min(reached + size, last) + 1)
-            with suppress(SinkError):
+            with suppress(NatsError):
                 await port.publish(batch_of(unbatched, *numbers, fence=fence))
 
     async with trio.open_nursery() as nursery:
@@ -252,7 +252,7 @@ async def test_a_damaged_event_is_reported_by_its_number(old):
     (event,) = (batch := batch_of(old, 1)).events
     damaged = event._replace(payload=b"{}", message_id=event.token.data)
     await old.port.publish(replace(batch, events=[damaged]))
-    with pytest.raises(SinkRefusedError, match=f"message 1 of stream {old.name} "):
+    with pytest.raises(NatsRefusedError, match=f"message 1 of stream {old.name} "):
         await old.port.read_position("users")
 
 

@@ -6,7 +6,7 @@ import trio
 from tests.fakes.values import event
 
 from mnc.encode.dead_letter import dead_letter
-from mnc.errors import CheckpointError, PayloadTooLargeError, SinkUnavailableError
+from mnc.errors import CheckpointError, NatsUnavailableError, PayloadTooLargeError
 from mnc.lifecycle import Capturing, Lifecycles, Paused, Restarting
 from mnc.model import Namespace
 from mnc.telemetry.lane import LaneTelemetries
@@ -46,7 +46,7 @@ class _Lane:
         self.lifecycle.checkpoint_failed(CheckpointError("away"))
 
     def fail(self):
-        self.lifecycle.enter(Restarting(error=SinkUnavailableError("away"), retry_at=0))
+        self.lifecycle.enter(Restarting(error=NatsUnavailableError("away"), retry_at=0))
 
     def pause(self):
         self.lifecycle.enter(Paused())

@@ -83,7 +83,7 @@ class _Flight:
     batch: Batch = field(compare=False)
     marker: tuple[str, bytes] = field(compare=False)
     breaks_after: int | None = field(compare=False, default=None)
-    outcome: StreamSeq | errors.SinkError | None = field(default=None, compare=False)
+    outcome: StreamSeq | errors.NatsError | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,7 +256,7 @@ class FakeStream:
         if batch.events:
             self.batches.append(batch)
         fault = self.publish_faults() if batch.events else self.mark_faults()
-        if isinstance(fault, errors.SinkError):
+        if isinstance(fault, errors.NatsError):
             await self._answer()
             raise fault
         latency_s = self._latency()
@@ -267,7 +267,7 @@ class FakeStream:
         self._land()
         if fault is not None or flight.outcome is None:
             raise errors.OutcomeUnknownError("no answer in time")
-        if isinstance(flight.outcome, errors.SinkError):
+        if isinstance(flight.outcome, errors.NatsError):
             self._batch_limit.note_failure(flight.outcome, messages=batch.messages)
             raise flight.outcome
         return flight.outcome
@@ -400,13 +400,13 @@ class FakeStream:
 
     def _require_connection(self):
         if not self._connected.value:
-            raise errors.SinkUnavailableError("there is no connection")
+            raise errors.NatsUnavailableError("there is no connection")
 
     async def _answer(self):
         """Wait as long as a request takes."""
         with trio.move_on_after(self._latency()):
             await self._connected.wait_value(False)
-            raise errors.SinkUnavailableError("the connection broke before the answer came")
+            raise errors.NatsUnavailableError("the connection broke before the answer came")
         self._land()
 
     def _send(self, batch, marker, way):
@@ -427,12 +427,12 @@ class FakeStream:
                     at=flight.lands_at,
                     breaks_after=flight.breaks_after,
                 )
-            except errors.SinkError as error:
+            except errors.NatsError as error:
                 flight.outcome = error
 
     def _store(self, batch, written, *, at, breaks_after):
         if not self._exists:
-            raise errors.SinkUnavailableError("JetStream does not answer: no such stream")
+            raise errors.NatsUnavailableError("JetStream does not answer: no such stream")
         if any(map(self.refused, batch.events)):
             raise self.refusal
         if self.allowed_batch_events is not None and len(batch.events) > self.allowed_batch_events:

@@ -10,7 +10,7 @@ from tests.support.nats_reader import Connection
 from tests.support.servers import OLD_SERVERS, login
 
 from mnc.config import NatsSecurity
-from mnc.errors import SinkUnavailableError
+from mnc.errors import NatsUnavailableError
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.read import consumer, lookup
@@ -61,7 +61,7 @@ def _place_first_consumers(monkeypatch, server):
         while api not in placed:
             try:
                 created = await create_consumer(api, info, **options)
-            except SinkUnavailableError:  # JetStream's meta leader may have been on that server
+            except NatsUnavailableError:  # JetStream's meta leader may have been on that server
                 created = {"cluster": {}}
             if created["cluster"].get("leader") == server:
                 assert created["delivered"]["stream_seq"] < _MISSED or not created["num_pending"]

@@ -7,8 +7,8 @@ from mnc.backoff import count_failures, restart_delay_s
 from mnc.errors import (
     FenceLostError,
     ForeignPositionError,
+    NatsUnavailableError,
     PositionLostError,
-    SinkUnavailableError,
     SourceUnavailableError,
     StreamFullError,
     UnexpectedError,
@@ -21,7 +21,7 @@ from mnc.errors import (
         (FenceLostError("rival"), 0.1, 30),
         (UnexpectedError(KeyError()), 0.1, 30),
         # A server that is away is asked every few seconds, however long the outage lasts.
-        (SinkUnavailableError("away"), 0.1, 2),
+        (NatsUnavailableError("away"), 0.1, 2),
         # An overloaded one says for how long to leave it alone at first.
         (SourceUnavailableError("overloaded", backoff_s=3), 3, 10),
         # What a person heals is retried slowly, and what would lose events stays down.

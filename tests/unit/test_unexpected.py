@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from tests.fakes.values import Highest
 
 from mnc.backoff import Backoff
-from mnc.errors import Recovery, SinkUnavailableError, UnexpectedError, isolated, traceback_of
+from mnc.errors import NatsUnavailableError, Recovery, UnexpectedError, isolated, traceback_of
 
-_AWAY = SinkUnavailableError("away")
+_AWAY = NatsUnavailableError("away")
 
 
 def _raised(error, *, cause=None):
@@ -100,7 +100,7 @@ def test_a_traceback_has_all_causes_without_their_texts():
     group = _raised(ExceptionGroup("secret", [second, _AWAY]))
     shown = traceback_of(_raised(ValueError("secret"), cause=group))
     assert "secret" not in shown
-    names = ["KeyError", "UnicodeDecodeError", "SinkUnavailableError: away", "ExceptionGroup"]
+    names = ["KeyError", "UnicodeDecodeError", "NatsUnavailableError: away", "ExceptionGroup"]
     assert [name for name in names if name in shown] == names
     assert shown.endswith("ValueError")
     assert shown.index("KeyError") < shown.index("UnicodeDecodeError") < shown.index("ValueError")

@@ -17,7 +17,7 @@ from mnc.check.permissions import Rules, denied_subjects, permission_findings
 from mnc.concurrency.fan_out import for_each
 from mnc.config import OversizePolicy, Retention, Settings
 from mnc.encode.subject import dead_letter_subject, marker_subject
-from mnc.errors import SinkError, SinkRefusedError, SinkUnavailableError, StreamMissingError
+from mnc.errors import NatsError, NatsRefusedError, NatsUnavailableError, StreamMissingError
 from mnc.json_text import from_json, to_json
 from mnc.model import Namespace
 from mnc.nats.config import retention, stream_config
@@ -64,7 +64,7 @@ from mnc.problems import Kind
 
 _Answer = dict[str, Any]
 
-Markers = Mapping[Namespace, StreamPosition | SinkError]
+Markers = Mapping[Namespace, StreamPosition | NatsError]
 """By collection, the position in the stream or the error from reading it.
 
 Collections without a position are omitted.
@@ -94,7 +94,7 @@ async def check_nats(
             if "NATS_" in reason or "certificate" in reason
             else "start the server, or correct NATS_SERVER_URL"
         )
-        error = SinkUnavailableError(f"NATS can't be reached: {reason}", remedy=remedy)
+        error = NatsUnavailableError(f"NATS can't be reached: {reason}", remedy=remedy)
         return [findings.problem("reachable", error, Kind.NATS_UNREACHABLE)], None
     by_stream = {name: list[Namespace]() for name in settings.streams}
     for namespace in watched:
@@ -130,7 +130,7 @@ async def check_nats(
     found += findings.server_storage(needed, known)
     if len(answered) < len(streams):
         return found, None
-    markers: dict[Namespace, StreamPosition | SinkError] = {}
+    markers: dict[Namespace, StreamPosition | NatsError] = {}
     for checks in answered.values():
         markers.update(checks.markers or {})
     return found, markers
@@ -189,25 +189,25 @@ class _StreamChecks:
                 *((STREAM_NAMES, to_json({"subject": subject})) for subject in stored),
             ]
         )
-        self._user = {} if isinstance(user, SinkError) else user
-        self.account = None if isinstance(account, SinkError) else account
-        found = answer if isinstance(answer, SinkError) else StreamInfo.of(answer)
+        self._user = {} if isinstance(user, NatsError) else user
+        self.account = None if isinstance(account, NatsError) else account
+        found = answer if isinstance(answer, NatsError) else StreamInfo.of(answer)
         others = await self._streams(streams)
         plan = await self._plan_batches(found)
         info, refused = None, None
-        if not isinstance(found, SinkError):
+        if not isinstance(found, NatsError):
             try:
                 check_leader(found)
                 await check_remote_stream(self._session, self._stream, stored)
                 info = found
-            except SinkError as error:
+            except NatsError as error:
                 refused = error
         elif not isinstance(found, StreamMissingError):
             refused = found
         config = self.config = None if info is None else info.config
         use = self._use(
             info,
-            missing=self._missing(config, others, is_listed=not isinstance(streams, SinkError)),
+            missing=self._missing(config, others, is_listed=not isinstance(streams, NatsError)),
             has_markers=not plan.waits_for_upgrade,
         )
         self.findings += permission_findings(use, self._granted, self._session.api.sent)
@@ -232,7 +232,7 @@ class _StreamChecks:
             else retention.applied(info, self._wanted)
         )
         quota = None if self.account is None else Quota.of(self.account, expected.num_replicas)
-        self._note_missing_streams(expected, None if isinstance(streams, SinkError) else configs)
+        self._note_missing_streams(expected, None if isinstance(streams, NatsError) else configs)
         self.findings += [
             findings.jetstream(quota),
             findings.publishing(
@@ -287,7 +287,7 @@ class _StreamChecks:
         if is_clustered and not has_them and (self._wanted.replicas or 1) > 1:
             here = self._session.server_name if self._session.api.is_local else ""
             holder = here if info is None else info.cluster.leader or ""
-            with suppress(SinkError):
+            with suppress(NatsError):
                 answered = await check_servers(self._session, [holder])
                 if any(server.name == holder for server in answered):
                     servers = len(possible_holders(answered, [holder]))
@@ -363,7 +363,7 @@ class _StreamChecks:
         denied = self._denied([consumer_list(self._stream)])
         listed: Sequence[ListedConsumer] = ()
         if info.state.consumer_count and denied is not None and not denied:
-            with suppress(SinkError), trio.move_on_after(self._left_s()):
+            with suppress(NatsError), trio.move_on_after(self._left_s()):
                 listed, _ = await ConsumerLister(
                     StreamApi(self._session, stream=self._stream)
                 ).all()
@@ -399,7 +399,7 @@ class _StreamChecks:
         }
         found += findings.retention_differences(differences, denied)
         api = StreamApi(self._session, stream=self._stream, timeout_s=self._left_s())
-        with suppress(SinkError):  # the findings on positions and permissions report the cause
+        with suppress(NatsError):  # the findings on positions and permissions report the cause
             oldest_at_s = await oldest_event_at_s(MessageLookup(api, is_optional=True), info)
             age_s = None if oldest_at_s is None else max(info.broker_time_s - oldest_at_s, 0)
             reading = Reading(events=info, payloads=payloads, oldest_event_age_s=age_s, quota=quota)
@@ -432,16 +432,16 @@ class _StreamChecks:
         """
         return stream_config.amended_config(config, self._subjects.stored[:-1]) is not None
 
-    async def _streams(self, page: _Answer | SinkError) -> Sequence[StreamInfo]:
+    async def _streams(self, page: _Answer | NatsError) -> Sequence[StreamInfo]:
         """Return the info of all streams. `page` is the first page of the STREAM.LIST response.
 
         If this user may not list streams, only the payload bucket is found.
         """
-        if isinstance(page, SinkError) and self.keeps_payloads:
+        if isinstance(page, NatsError) and self.keeps_payloads:
             (bucket,) = await self._ask_all([(f"$JS.API.STREAM.INFO.{self._payload_stream}", b"")])
-            return [] if isinstance(bucket, SinkError) else [StreamInfo.of(bucket)]
+            return [] if isinstance(bucket, NatsError) else [StreamInfo.of(bucket)]
         found: list[StreamInfo] = []
-        while not isinstance(page, SinkError) and (streams := page.get("streams")):
+        while not isinstance(page, NatsError) and (streams := page.get("streams")):
             found += map(StreamInfo.of, streams)
             if len(found) >= page["total"]:
                 break
@@ -461,7 +461,7 @@ class _StreamChecks:
             change = f"$JS.API.STREAM.{'UPDATE' if bucket else 'CREATE'}.{wanted.bucket_stream}"
             refusal = plan.refusal
             if refusal is None and plan.config and plan.is_needed and self._denied([change]):
-                refusal = SinkRefusedError(
+                refusal = NatsRefusedError(
                     f"the bucket {wanted.name} must be created or updated, but this user lacks "
                     "the permission",
                     remedy=f"permit this user to publish to {self._session.api.sent(change)}",
@@ -473,12 +473,12 @@ class _StreamChecks:
             for refusal in refusals.values()
         ]
 
-    async def _plan_batches(self, found: StreamInfo | SinkError) -> BatchPlan:
+    async def _plan_batches(self, found: StreamInfo | NatsError) -> BatchPlan:
         """Return whether the servers allow atomic batches; assume so if there is no answer."""
         if isinstance(found, StreamMissingError):
             new = stream_config.new_config(self._stream, self._subjects.stored)
             return await plan_for(self._session, new, subjects=self._subjects.stored)
-        if isinstance(found, SinkError):
+        if isinstance(found, NatsError):
             return BatchPlan()
         return await plan_for(self._session, found, subjects=self._subjects.stored)
 
@@ -488,8 +488,8 @@ class _StreamChecks:
         After the first request that times out, the remaining collections get an error without being
         read.
         """
-        not_read = SinkUnavailableError("JetStream didn't answer in time")
-        found: dict[Namespace, StreamPosition | SinkError | None] = dict.fromkeys(
+        not_read = NatsUnavailableError("JetStream didn't answer in time")
+        found: dict[Namespace, StreamPosition | NatsError | None] = dict.fromkeys(
             self.watched, not_read
         )
         timeout_s = self._left_s()
@@ -505,7 +505,7 @@ class _StreamChecks:
                 try:
                     last = await last_positions(api, self._subjects, key, lookup=lookup)
                     found[namespace] = last.fenced_by_last_message
-                except SinkError as error:
+                except NatsError as error:
                     found[namespace] = error
                     if trio.current_time() - asked_at >= timeout_s:
                         nursery.cancel_scope.cancel()
@@ -515,7 +515,7 @@ class _StreamChecks:
                 nursery.start_soon(read, namespace)
         return {it: position for it, position in found.items() if position is not None}
 
-    async def _probe_storage(self) -> SinkError | None:
+    async def _probe_storage(self) -> NatsError | None:
         """Return why the server rejects an atomic batch. It checks its limits and its disk first.
 
         The test batch is never stored, because its `REFUSED` headers state an expectation that no
@@ -530,14 +530,14 @@ class _StreamChecks:
                 subject, b"", timeout_s=self._left_s(), headers=batch | REFUSED
             )
             raise_error(parse_reply(answer.data), stream=self._stream)
-        except SinkError as error:
+        except NatsError as error:
             return error
         return None
 
-    def _overlapping(self, names: Sequence[_Answer | SinkError]) -> Collection[str] | None:
+    def _overlapping(self, names: Sequence[_Answer | NatsError]) -> Collection[str] | None:
         others = set[str]()
         for answer in names:
-            if isinstance(answer, SinkError):
+            if isinstance(answer, NatsError):
                 return None
             others.update(answer.get("streams") or ())
         return others - {self._stream}
@@ -590,7 +590,7 @@ class _StreamChecks:
             return None
         return denied_subjects(granted.get("publish") or {}, map(self._session.api.sent, needed))
 
-    def _may_not_add(self, config: StreamConfig | None) -> SinkRefusedError | None:
+    def _may_not_add(self, config: StreamConfig | None) -> NatsRefusedError | None:
         """Return an error if atomic batches need a stream update that the user may not make."""
         if config is None or not self._lacks_for_batches(config):
             return None
@@ -599,16 +599,16 @@ class _StreamChecks:
             return None
         lacking = stream_config.lacking(config, self._subjects.stored)
         command = stream_config.update_command(config, self._subjects.stored)
-        return SinkRefusedError(
+        return NatsRefusedError(
             f"this user may not add to stream {self._stream}: {', '.join(lacking)}",
             remedy=f"permit this user to publish to {update}, or run: {command}",
         )
 
     async def _ask_all(
         self, questions: Sequence[tuple[str, bytes]]
-    ) -> Sequence[_Answer | SinkError]:
+    ) -> Sequence[_Answer | NatsError]:
         """Send requests at the same time; return the answers or errors in order."""
-        answers: dict[int, _Answer | SinkError] = {}
+        answers: dict[int, _Answer | NatsError] = {}
 
         async def ask(number: int) -> None:
             subject, payload = questions[number]
@@ -622,7 +622,7 @@ class _StreamChecks:
                 answers[number] = reply = parse_reply(answer.data)
                 if subject != USER_INFO:  # even an error reply to it describes the server
                     raise_error(reply, stream=self._stream)
-            except SinkError as error:
+            except NatsError as error:
                 answers[number] = error
 
         await for_each(range(len(questions)), ask)
@@ -636,7 +636,7 @@ class _StreamChecks:
         """
         try:
             return bool(from_json(answer.data)["server"]["id"] == self._session.server_id)
-        except (KeyError, SinkError, TypeError, ValueError):
+        except (KeyError, NatsError, TypeError, ValueError):
             return True  # an error answer, which names no server
 
     def _left_s(self) -> float:

@@ -8,7 +8,7 @@ from typing import assert_never
 
 from mnc.check.finding import Check, Finding, Level
 from mnc.config import OversizePolicy
-from mnc.errors import SinkError
+from mnc.errors import NatsError
 from mnc.formatting import format_bytes, format_duration, format_names, format_version
 from mnc.nats.config import stream_config, stream_usage
 from mnc.nats.config.account import Account, NewStream, Quota, shortages
@@ -42,7 +42,7 @@ _REMOVALS = {
 """How the retention policies other than `limits` remove messages."""
 
 
-def problem(check: str, error: SinkError, kind: Kind | None = None) -> Finding:
+def problem(check: str, error: NatsError, kind: Kind | None = None) -> Finding:
     """Return an error as a finding."""
     return Check("NATS", check).failed(error, kind)
 
@@ -72,7 +72,7 @@ def jetstream(quota: Quota | None) -> Finding:
 
 
 def publishing(
-    without_batches: SinkError | None, *, require_fencing: bool = False, moved_to: str = ""
+    without_batches: NatsError | None, *, require_fencing: bool = False, moved_to: str = ""
 ) -> Finding:
     """Report whether events are published in atomic batches, and if not, why.
 

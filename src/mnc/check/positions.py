@@ -10,7 +10,7 @@ from mnc.check.finding import Check, Finding, Level
 from mnc.check.mongo import KnownPositions
 from mnc.check.nats import Markers
 from mnc.config import Settings
-from mnc.errors import CheckpointError, MncError, Recovery, SinkError, SinkRefusedError
+from mnc.errors import CheckpointError, MncError, NatsError, NatsRefusedError, Recovery
 from mnc.formatting import format_duration, format_names
 from mnc.lane import ROUND_S
 from mnc.model import ClusterTime, LostHistory, Namespace
@@ -30,7 +30,7 @@ _positions = Check("MongoDB", "positions")
 class _Resolved(NamedTuple):
     reached: Mapping[Namespace, ClusterTime]
     errors: Mapping[Namespace, MncError]
-    foreign: Mapping[Namespace, SinkRefusedError]
+    foreign: Mapping[Namespace, NatsRefusedError]
 
 
 def _resolve(
@@ -41,16 +41,16 @@ def _resolve(
     """Return where each collection would continue, or why it can't."""
     reached: dict[Namespace, ClusterTime] = {}
     errors: dict[Namespace, MncError] = {}
-    foreign: dict[Namespace, SinkRefusedError] = {}
+    foreign: dict[Namespace, NatsRefusedError] = {}
     for namespace in watched:
         marker, document = markers.get(namespace), stored.get(namespace)
         if isinstance(marker, StreamPosition):
             try:
                 check_database(marker, namespace)
-            except SinkRefusedError as error:
+            except NatsRefusedError as error:
                 foreign[namespace] = error
                 continue
-        if isinstance(marker, SinkError):
+        if isinstance(marker, NatsError):
             errors[namespace] = marker
         elif isinstance(document, CheckpointError):
             errors[namespace] = document

@@ -13,7 +13,7 @@ from mnc.cli.command_settings import GLOB_REMEDY, watched
 from mnc.cli.nats_connection import connected_stream
 from mnc.config import Selections, Settings
 from mnc.config.selection import check_entry, is_glob
-from mnc.errors import SinkError
+from mnc.errors import NatsError
 from mnc.model import ALL_DATABASES, Namespace
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.checkpoints.requests import MongoRequests
@@ -107,7 +107,7 @@ async def has_existed(settings: Settings, requests: MongoRequests, namespace: Na
     try:
         async with connected_stream(settings, "mnc", _NATS_TIMEOUT_S, stream=stream) as api:
             has_events = any(await MessageLookup(api).last(history.filters))
-    except* SinkError:
+    except* NatsError:
         pass  # these commands only require access to MongoDB
     return has_events
 

@@ -22,7 +22,7 @@ from mnc.dead_letters.letter import id_of, shown_key
 from mnc.dead_letters.retry import QUERY_CHARS, Retried, find_letters, retry_all
 from mnc.dead_letters.search import batches, history_of, own_letters
 from mnc.encode.dead_letter import ERROR_HEADER
-from mnc.errors import SinkRefusedError
+from mnc.errors import NatsRefusedError
 from mnc.json_text import to_json
 from mnc.model import Namespace
 from mnc.nats.connection.stream_api import StreamMessage
@@ -117,7 +117,7 @@ def retry(
     named = set(sequences)
     wanted = [it for it in found if is_all or it.stream_seq in named]
     if missing := named - {it.stream_seq for it in wanted}:
-        raise SinkRefusedError(
+        raise NatsRefusedError(
             f"message {min(missing)} is not a dead letter", remedy="`mnc dead-letters` lists them"
         )
     if not wanted:

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import trio
 
 from mnc.config import Settings
-from mnc.errors import SinkUnavailableError
+from mnc.errors import NatsUnavailableError
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import StreamApi
 
@@ -15,7 +15,7 @@ from mnc.nats.connection.stream_api import StreamApi
 async def connected_stream(
     settings: Settings, command: str, timeout_s: float, *, stream: str = ""
 ) -> AsyncIterator[StreamApi]:
-    """Connect to `stream` or NATS_STREAM_NAME. Raises SinkUnavailableError after `timeout_s`."""
+    """Connect to `stream` or NATS_STREAM_NAME. Raises NatsUnavailableError after `timeout_s`."""
     session = NatsSession(settings.nats_servers, name=command, security=settings)
     await session.wait_for_dns()
     async with trio.open_nursery() as nursery:
@@ -23,7 +23,7 @@ async def connected_stream(
         with trio.move_on_after(timeout_s) as scope:
             await session.wait_connected()
         if scope.cancelled_caught:
-            raise SinkUnavailableError(
+            raise NatsUnavailableError(
                 f"NATS can't be reached: {session.last_error or 'no answer in time'}",
                 remedy="run `mnc check`",
             )

@@ -21,7 +21,7 @@ from mnc.config import Settings
 from mnc.encode.dead_letter import CAUSE_HEADER
 from mnc.encode.document_id import ids_written_as
 from mnc.encode.subject import StreamSubjects, all_events
-from mnc.errors import SinkError, SinkUnavailableError, StreamMissingError
+from mnc.errors import NatsError, NatsUnavailableError, StreamMissingError
 from mnc.model import StreamSeq
 from mnc.nats.buckets.complete_messages import CompleteMessages
 from mnc.nats.config.subject_patterns import disjoint
@@ -194,8 +194,8 @@ async def _find(
                     found = [await find_history(api, subjects, collection)]
         except* StreamMissingError:
             found = ()  # `next_events` waits until the stream exists
-        except* SinkError as errors:
-            if not (waits and errors.subgroup(SinkUnavailableError)):
+        except* NatsError as errors:
+            if not (waits and errors.subgroup(NatsUnavailableError)):
                 tell(
                     "the markers can't be read, so events under an earlier NATS_SUBJECT are omitted"
                 )
@@ -234,7 +234,7 @@ async def _why_quiet(session: NatsSession, subjects: StreamSubjects, collection:
     if reason := why_unwatched(collection):
         return reason
     api = StreamApi(session, stream=subjects.stream, timeout_s=_ANSWER_S)
-    with suppress(SinkError):  # `next_events` reports the error
+    with suppress(NatsError):  # `next_events` reports the error
         history = await find_history(api, subjects, collection)
         filters = [*history.filters, *history.dead_letter_filters]
         if not any(await MessageLookup(api).last(filters)):

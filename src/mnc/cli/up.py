@@ -25,7 +25,7 @@ from mnc.embedded.demo import SAMPLES, write_demo
 from mnc.embedded.folder import open_data_folder, start_upgraded
 from mnc.embedded.servers import ServerProcess, is_port_taken, start_nats_server
 from mnc.encode.subject import all_events
-from mnc.errors import ConfigError, SinkError
+from mnc.errors import ConfigError, NatsError
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.read.tail import StreamFollower
 from mnc.service import RunningService, run_service
@@ -180,7 +180,7 @@ async def _up(
         nursery.start_soon(_watch_servers, servers)
         await nursery.start(session.run)
         await session.wait_connected()
-        with suppress(SinkError):
+        with suppress(NatsError):
             await follower.open()  # BEFORE the connector starts, so that no event is missed
         running: RunningService = await nursery.start(serve)
         if samples:

@@ -10,7 +10,7 @@ import trio
 
 from mnc.cli.nats_connection import connected_stream
 from mnc.config import Settings
-from mnc.errors import SinkUnavailableError
+from mnc.errors import NatsUnavailableError
 from mnc.formatting import format_names
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage
 from mnc.nats.read.durable_consumers import ConsumerLister, ListedConsumer
@@ -26,7 +26,7 @@ _OBSERVED_S: Final = 1.5
 
 @dataclass(frozen=True)
 class WorkerLookup:
-    """The streams in which a command looks. The methods block, and raise SinkError."""
+    """The streams in which a command looks. The methods block, and raise NatsError."""
 
     settings: Settings
     streams: Sequence[str]
@@ -70,7 +70,7 @@ class WorkerLookup:
                 # The watch would tolerate both a denial and an incomplete list.
                 listed, silent = await lister.all()
                 if silent:
-                    raise SinkUnavailableError(
+                    raise NatsUnavailableError(
                         f"these consumers don't answer: {format_names(silent)}",
                         remedy="start the missing NATS servers",
                     )

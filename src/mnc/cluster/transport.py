@@ -21,7 +21,7 @@ import trio
 
 from mnc.cluster import messages
 from mnc.cluster.messages import Arrival, ClusterMessage, Hello, Stamp, Unreachable
-from mnc.errors import SinkError
+from mnc.errors import NatsError
 from mnc.model import GroupId
 from mnc.nats.connection.session import NO_RESPONDERS, NatsSession
 from mnc.nats.connection.subscriptions import Msg
@@ -142,7 +142,7 @@ class NatsTransport:
         Cancellation: some messages may have been sent.
         """
         await trio.lowlevel.checkpoint_if_cancelled()
-        with suppress(SinkError):
+        with suppress(NatsError):
             max_payload = self._session.max_payload_bytes
             self._session.send_now([self._encode(each, group, max_payload) for each in outgoing])
 

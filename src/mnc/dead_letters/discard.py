@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from mnc.config import Settings
 from mnc.dead_letters.search import history_of, visit
 from mnc.encode.subject import dead_letter_subject
-from mnc.errors import SinkRefusedError
+from mnc.errors import NatsRefusedError
 from mnc.model import StreamSeq
 from mnc.nats import removal
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage
@@ -36,7 +36,7 @@ async def _discard_named(
     for stream_seq in stream_seqs:
         message = await lookup.at(stream_seq)
         if message is None or not message.subject.startswith(beginning):
-            raise SinkRefusedError(
+            raise NatsRefusedError(
                 f"nothing was removed: message {stream_seq} is not a dead letter",
                 remedy="`mnc dead-letters` lists them",
             )
@@ -44,7 +44,7 @@ async def _discard_named(
             message.subject in history.dead_letter_filters
             and history.has_dead_letter(await lookup.whole(message) or message)
         ):
-            raise SinkRefusedError(
+            raise NatsRefusedError(
                 f"nothing was removed: message {stream_seq} is a dead letter of another collection",
                 remedy="check the number with `mnc dead-letters`, or omit --collection",
             )
@@ -58,7 +58,7 @@ async def _discard_all(api: StreamApi) -> int:
     present = dict[StreamSeq, str]()
     try:
         await visit(api, None, lambda it: present.update({it.stream_seq: it.subject}))
-    except SinkRefusedError:  # the user may purge, but not read
+    except NatsRefusedError:  # the user may purge, but not read
         subjects = await api.subjects(dead_letter_subject(api.stream))
         return await removal.purge(api, dict.fromkeys(subjects, await api.last_seq()))
     await removal.remove(api, present.keys(), present)
@@ -77,7 +77,7 @@ async def _discard_collection(api: StreamApi, history: History) -> int:
     await visit(api, history, note)
     names = sorted(f"{it}.{history.collection}" for it in set(databases.values()) if it)
     if not history.namespace.database and len(names) > 1:
-        raise SinkRefusedError(
+        raise NatsRefusedError(
             f"nothing was removed: there are dead letters of {printable(', '.join(names))}",
             remedy="set MONGO_URI, or write --collection DATABASE.NAME",
         )

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 
 from mnc.config import Settings
 from mnc.encode.subject import dead_letter_subject
-from mnc.errors import SinkRefusedError
+from mnc.errors import NatsRefusedError
 from mnc.model import StreamSeq
 from mnc.nats.connection.stream_api import StreamApi, StreamMessage, is_delete_marker
 from mnc.nats.markers.history import (
@@ -53,7 +53,7 @@ async def visit(
         async for messages in batches(api, history):
             for message in messages:
                 note(message)
-    except SinkRefusedError:  # the user may lack the permission to create a consumer
+    except NatsRefusedError:  # the user may lack the permission to create a consumer
         lookup, last = MessageLookup(api), await api.last_seq()
         for subject in _filters(api, history):
             start = 1

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from mnc.config import OversizePolicy, PoisonPolicy
 from mnc.encode.dead_letter import dead_letter
 from mnc.encode.payload_reference import with_reference
-from mnc.errors import PayloadTooLargeError, SinkError
+from mnc.errors import NatsError, PayloadTooLargeError
 from mnc.model import EncodedEvent
 from mnc.nats.buckets.large_payloads import JetStreamPayloadStore
 
@@ -36,11 +36,11 @@ class Remedies:
     """Maps an event's subject to the subject of its entry in the key-value bucket; "" without a
     bucket. The bucket may need a large payload after the event has expired from the stream."""
 
-    async def substitute(self, event: EncodedEvent, error: SinkError) -> EncodedEvent:
+    async def substitute(self, event: EncodedEvent, error: NatsError) -> EncodedEvent:
         """Return the substitute for `event`, which was sent alone and rejected with `error`.
 
-        Raises an error of the same type as `error` if there is no substitute; SinkUnavailableError
-        if the object store is unreachable; other SinkErrors if an operator has to fix the cause.
+        Raises an error of the same type as `error` if there is no substitute; NatsUnavailableError
+        if the object store is unreachable; other NatsErrors if an operator has to fix the cause.
 
         Cancellation: the call can be repeated.
         """

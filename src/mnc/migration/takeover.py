@@ -121,7 +121,7 @@ async def take_over(
 ) -> None:
     """Store the token from which the next `mnc serve` continues. Safe to repeat.
 
-    Raises StreamMovedError if the stream has later events, and CheckpointError or SinkError if a
+    Raises StreamMovedError if the stream has later events, and CheckpointError or NatsError if a
     server fails.
 
     Cancellation: the checkpoint may have been written.
@@ -158,7 +158,7 @@ async def last_published(
 
     Each collection has a stream with subjects `<stream>.<operation>`. A `*` in `streams` stands for
     the collection's name in upper case. If several collections share a stream, events of one may
-    hide those of another. Raises SinkError.
+    hide those of another. Raises NatsError.
     """
     stream = streams.replace("*", collection.upper())
     lookup = MessageLookup(StreamApi(session, stream=stream, timeout_s=timeout_s))

@@ -20,7 +20,7 @@ from functools import partial
 
 from mnc.concurrency.fan_out import for_each
 from mnc.encode.subject import dead_letter_subject
-from mnc.errors import OutcomeUnknownError, SinkRefusedError, SinkUnavailableError
+from mnc.errors import NatsRefusedError, NatsUnavailableError, OutcomeUnknownError
 from mnc.formatting import format_version
 from mnc.model import StreamSeq
 from mnc.nats.config.stream_config import SAFE_PURGES, has_safe_purges
@@ -34,7 +34,7 @@ from mnc.nats.setup.publishing_mode import all_have
 async def remove(
     api: StreamApi, stream_seqs: AbstractSet[StreamSeq], present: Mapping[StreamSeq, str]
 ) -> None:
-    """Remove the dead letters `stream_seqs`, by a purge if deleting is denied. Raises SinkError.
+    """Remove the dead letters `stream_seqs`, by a purge if deleting is denied. Raises NatsError.
 
     `present` maps the sequence numbers of all dead letters on their subjects to those subjects.
     """
@@ -42,7 +42,7 @@ async def remove(
     await _check_acknowledgements(api, removed)
     try:
         await _delete(api, list(removed))
-    except SinkRefusedError:
+    except NatsRefusedError:
         # A purge removes all of a subject's messages up to a sequence number.
         lasts = {subject: seq for seq, subject in removed.items()}
         if any(seq < lasts.get(it, 0) for seq, it in present.items() if seq not in removed):
@@ -51,7 +51,7 @@ async def remove(
 
 
 async def delete(api: StreamApi, messages: Mapping[StreamSeq, str]) -> None:
-    """Delete dead letters, given their subjects by sequence number. Raises SinkError."""
+    """Delete dead letters, given their subjects by sequence number. Raises NatsError."""
     await _check_acknowledgements(api, messages)
     await _delete(api, list(messages))
 
@@ -59,16 +59,16 @@ async def delete(api: StreamApi, messages: Mapping[StreamSeq, str]) -> None:
 async def purge(api: StreamApi, lasts: Mapping[str, int]) -> int:
     """Purge each subject up to a sequence number, and return the number of removed messages.
 
-    Raises SinkRefusedError if that endangers a consumer, and other SinkErrors.
+    Raises NatsRefusedError if that endangers a consumer, and other NatsErrors.
     """
     info, consumers = await api.leader_info(), await _consumers(api)
     is_fixed = await all_have(api.session, info, has_safe_purges)
     upgrade = f"upgrade to nats-server {format_version(SAFE_PURGES)}"
 
-    def refusal(endangered: str, remedy: str) -> SinkRefusedError:
+    def refusal(endangered: str, remedy: str) -> NatsRefusedError:
         if not info.config.deny_delete:
             remedy = f"grant the permissions that the manual lists for this command, or {remedy}"
-        return SinkRefusedError(
+        return NatsRefusedError(
             f"the dead letters can only be purged, which could make {endangered} skip events",
             remedy=remedy,
         )
@@ -91,7 +91,7 @@ async def _delete(api: StreamApi, stream_seqs: Sequence[StreamSeq]) -> None:
     async def delete_one(stream_seq: StreamSeq) -> None:
         try:
             await api.delete(stream_seq)
-        except SinkRefusedError as error:
+        except NatsRefusedError as error:
             # JetStream has one code for `deny_delete` and for a message that has just expired.
             if error.code is None or await lookup.at(stream_seq) is not None:
                 raise
@@ -102,7 +102,7 @@ async def _delete(api: StreamApi, stream_seqs: Sequence[StreamSeq]) -> None:
 
 
 async def _check_acknowledgements(api: StreamApi, messages: Mapping[StreamSeq, str]) -> None:
-    """Raise SinkRefusedError if a removal is known to acknowledge a consumer's events."""
+    """Raise NatsRefusedError if a removal is known to acknowledge a consumer's events."""
     if not messages:
         return
     for consumer in await _consumers(api) or ():
@@ -112,7 +112,7 @@ async def _check_acknowledgements(api: StreamApi, messages: Mapping[StreamSeq, s
             if consumer.done_seq < stream_seq <= consumer.delivered_seq and _reads(
                 consumer, subject
             ):
-                raise SinkRefusedError(
+                raise NatsRefusedError(
                     f"removing dead letter {stream_seq} would acknowledge earlier events for "
                     f"consumer {consumer.name}, which has the ack policy `all`",
                     remedy="try again when that consumer has acknowledged the dead letter",
@@ -125,7 +125,7 @@ async def _consumers(api: StreamApi) -> Sequence[ListedConsumer] | None:
         return ()  # without a request that NATS may log as a violation
     try:
         found, silent = await ConsumerLister(api).all()
-    except (SinkRefusedError, SinkUnavailableError, OutcomeUnknownError):  # an optional request
+    except (NatsRefusedError, NatsUnavailableError, OutcomeUnknownError):  # an optional request
         return None
     is_dead_letter = partial(covers, dead_letter_subject(api.stream))
     return None if silent else [it for it in found if not all(map(is_dead_letter, it.filters))]

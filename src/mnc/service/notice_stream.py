@@ -12,8 +12,8 @@ from typing import Final, Literal
 from mnc.encode.subject import encode_name
 from mnc.errors import (
     FenceLostError,
+    NatsUnavailableError,
     OutcomeUnknownError,
-    SinkUnavailableError,
     StreamMissingError,
 )
 from mnc.json_text import to_json
@@ -56,7 +56,7 @@ _ID: Final = "Mnc-Notice"
 
 
 class NoticeStream:
-    """Publishes notices to the stream `<stream>_notices`. The methods raise SinkError."""
+    """Publishes notices to the stream `<stream>_notices`. The methods raise NatsError."""
 
     def __init__(
         self, session: NatsSession, *, stream: str, key_of: Callable[[Namespace], str]
@@ -144,7 +144,7 @@ class NoticeStream:
         except FenceLostError:
             return  # another instance has published it
         except OutcomeUnknownError as error:
-            raise SinkUnavailableError(error.message) from error  # the next attempt checks again
+            raise NatsUnavailableError(error.message) from error  # the next attempt checks again
 
     async def _create(self) -> None:
         events = (await self._events.existing_info()).config

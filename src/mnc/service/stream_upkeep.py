@@ -11,7 +11,7 @@ from typing import Final
 import structlog
 import trio
 
-from mnc.errors import SinkError, SinkUnavailableError, StreamMissingError
+from mnc.errors import NatsError, NatsUnavailableError, StreamMissingError
 from mnc.nats.buckets.large_payloads import MAX_REMOVED, JetStreamPayloadStore
 from mnc.nats.markers.released_markers import ReleasedMarkers
 from mnc.nats.stream import JetStream
@@ -36,7 +36,7 @@ async def watch_for_data_loss(stream: JetStream) -> None:
         await trio.sleep(_CHECK_EVERY_S)
         try:
             has_lost = await stream.has_lost_markers()
-        except SinkError as error:
+        except NatsError as error:
             has_lost = isinstance(error, StreamMissingError)
         if has_lost:
             stream.suspect_data_loss()
@@ -50,7 +50,7 @@ async def keep_renewing_markers(stream: JetStream) -> None:
             await trio.sleep(1)
             try:
                 await stream.renew_markers()
-            except SinkError as error:  # the lanes report the cause when they have events
+            except NatsError as error:  # the lanes report the cause when they have events
                 log.debug("stream.renewal_failed", kind=error.kind, error=str(error))
                 await trio.sleep(1 if error.is_transient else _RENEW_AGAIN_S)
 
@@ -61,7 +61,7 @@ async def keep_renewing_release_markers(
     """Renew the release markers of the discoveries for `databases`."""
     while True:
         await trio.sleep(_RENEW_RELEASE_MARKERS_EVERY_S)
-        with suppress(SinkError):  # the next release reports the cause
+        with suppress(NatsError):  # the next release reports the cause
             await markers.renew_release_markers(databases())
 
 
@@ -73,9 +73,9 @@ async def keep_sweeping_payloads(store: JetStreamPayloadStore) -> None:
         removed = 0
         try:
             removed = await store.sweep()
-        except SinkUnavailableError as error:
+        except NatsUnavailableError as error:
             log.debug("payloads.sweep_failed", kind=error.kind, error=str(error))
-        except SinkError as error:
+        except NatsError as error:
             log.warning("payloads.sweep_failed", kind=error.kind, error=str(error))
         else:
             if removed:

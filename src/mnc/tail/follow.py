@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
-from mnc.errors import SinkError, StreamMissingError
+from mnc.errors import NatsError, StreamMissingError
 from mnc.nats.read.tail import MessageSource
 from mnc.tail.parsing import (
     ReadSubject,
@@ -37,7 +37,7 @@ async def next_events(
     while True:
         try:
             return [read_event(message, read_subject) for message in await source.next_batch()]
-        except SinkError as error:
+        except NatsError as error:
             reason = f"waiting: {error}"
             if isinstance(error, StreamMissingError):
                 reason = f"waiting until the stream exists ({error})"

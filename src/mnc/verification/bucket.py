@@ -55,6 +55,6 @@ class BucketMessages:
         return messages
 
     async def last_event(self) -> StreamSeq:
-        """Return the sequence of the last event that the bucket sources. Raises SinkError."""
+        """Return the sequence of the last event that the bucket sources. Raises NatsError."""
         found = await self._events.last(self._filters)
         return max((it.stream_seq for it in found if it is not None), default=NO_MESSAGE)

@@ -11,7 +11,7 @@ from secrets import token_hex
 from mnc.config import CollectionSettings, Settings
 from mnc.encode.payloads import VALUE
 from mnc.encode.subject import SubjectTemplate
-from mnc.errors import SinkRefusedError
+from mnc.errors import NatsRefusedError
 from mnc.lane.settings import LaneSettings
 from mnc.model import WRITES, Namespace, StreamSeq
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
@@ -158,7 +158,7 @@ class Comparison:
         wanted = WantedBucket.of(self.settings, namespace)
         if wanted is None or not await horizon():
             return None
-        with suppress(SinkRefusedError):  # the user may lack the permission to read the bucket
+        with suppress(NatsRefusedError):  # the user may lack the permission to read the bucket
             if await StreamApi(self.session, stream=wanted.bucket_stream).info() is not None:
                 self.tell(f"{wanted.collection}: events have expired, so its bucket is compared")
                 return wanted

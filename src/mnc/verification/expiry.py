@@ -53,7 +53,7 @@ def horizon(info: StreamInfo, *, has_id: bool, first_seq: int, link: int | None)
 async def find_horizon(
     api: StreamApi, filters: Sequence[str], *, has_id: bool, last_link: int | None, is_mixed: bool
 ) -> float:
-    """Return the current `horizon` of the events that `filters` select. Raises SinkError.
+    """Return the current `horizon` of the events that `filters` select. Raises NatsError.
 
     `last_link` is the link in the collection's marker. `is_mixed` means that NATS_SUBJECT has
     changed, so the filters may also select events of other collections.

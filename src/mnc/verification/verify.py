@@ -47,9 +47,9 @@ from mnc.encode.snapshot import with_token
 from mnc.encode.subject import SubjectTemplate
 from mnc.errors import (
     MncError,
+    NatsRefusedError,
+    NatsUnavailableError,
     Recovery,
-    SinkRefusedError,
-    SinkUnavailableError,
     SourceUnavailableError,
     StreamMissingError,
 )
@@ -459,7 +459,7 @@ class Verification:
     async def _wait_until_current(self, poll: Callable[[], Awaitable[_Behind | None]]) -> None:
         """Poll the stream or the bucket until it has caught up, for as long as it makes progress.
 
-        Raises SinkUnavailableError if it makes no progress for `timeout_s`. Returning to an earlier
+        Raises NatsUnavailableError if it makes no progress for `timeout_s`. Returning to an earlier
         state, as a lane that keeps restarting may, isn't progress.
         """
         seen, advanced_at = set[_Behind](), trio.current_time()
@@ -470,7 +470,7 @@ class Verification:
                 seen.add(behind)
                 advanced_at = trio.current_time()
             elif trio.current_time() - advanced_at > self.timeout_s:
-                raise SinkUnavailableError(
+                raise NatsUnavailableError(
                     f"{self.collection}: {behind.awaited} is behind, and didn't advance for "
                     f"{self.timeout_s:g} s",
                     remedy="find the cause with `mnc status`, then run this command again",
@@ -490,7 +490,7 @@ class Verification:
             raise NotVerifiableError("it is paused", remedy=remedy)
         reached = resume_from(in_stream, stored)
         if reached is None:
-            raise SinkRefusedError(
+            raise NatsRefusedError(
                 f"{self.collection} isn't watched for stream {self.settings.nats_stream_name} yet",
                 remedy="start `mnc serve` first",
             )

@@ -1,6 +1,6 @@
 """Change a worker's consumers. Only commands do that, so the service needs no permission for it.
 
-All functions raise SinkError.
+All functions raise NatsError.
 """
 
 from collections.abc import Mapping, Sequence
@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import trio
 
-from mnc.errors import SinkError, SinkRefusedError
+from mnc.errors import NatsError, NatsRefusedError
 from mnc.json_text import to_json
 from mnc.nats.connection.failures import error_code, parse_reply, raise_error
 from mnc.nats.connection.stream_api import ANSWER_TIMEOUT_S, StreamApi
@@ -30,7 +30,7 @@ async def skip(api: StreamApi, consumer: ListedConsumer, stream_seq: int) -> Non
         }
 
     if not await is_still_held():
-        raise SinkRefusedError(f"{consumer.name} has moved on meanwhile, so nothing was skipped")
+        raise NatsRefusedError(f"{consumer.name} has moved on meanwhile, so nothing was skipped")
     subject = f"$JS.ACK.{api.stream}.{consumer.name}.1.{stream_seq}.{consumer.acknowledged + 1}.0.0"
     await api.session.request(subject, b"+TERM", timeout_s=ANSWER_TIMEOUT_S, ends_if_denied=True)
     # NATS also confirms the request for a message that wasn't pending.
@@ -38,7 +38,7 @@ async def skip(api: StreamApi, consumer: ListedConsumer, stream_seq: int) -> Non
         if not await is_still_held():
             return
         await trio.sleep(1)
-    raise SinkRefusedError(
+    raise NatsRefusedError(
         f"{consumer.name} has not moved past message {stream_seq}",
         remedy="look at it again with `mnc workers show`",
     )
@@ -63,7 +63,7 @@ async def replace(
         if it.name in seen and (it.has_receiver or it.deliveries != seen[it.name]):
             raise running_error(name)
         if it.name in new_names and it.name not in seen:
-            raise SinkRefusedError(
+            raise NatsRefusedError(
                 f"a partition of {name} needs the name of the consumer {it.name}"
             )
     # This changes nothing, but fails before the first deletion if a permission is missing.
@@ -73,9 +73,9 @@ async def replace(
             await _ask(api, "DELETE", config["name"])
             try:
                 await _ask(api, "CREATE", config["name"], config)
-            except SinkError as error:
+            except NatsError as error:
                 how = "a worker's `start_sequence`" if is_worker(old[0]) else "its start"
-                raise SinkRefusedError(
+                raise NatsRefusedError(
                     f"the consumer {config['name']} could not be created again: {error.message}",
                     remedy=f"repeat the command; if {name} no longer exists, create it with "
                     f"{config['opt_start_seq']} as {how}",
@@ -83,9 +83,9 @@ async def replace(
         await remove(api, [it for it in old if it.name not in new_names])
 
 
-def running_error(name: str) -> SinkRefusedError:
+def running_error(name: str) -> NatsRefusedError:
     """Return the error for a worker whose replicas would interfere with a command."""
-    return SinkRefusedError(f"{name} is running", remedy="stop its replicas, and try again")
+    return NatsRefusedError(f"{name} is running", remedy="stop its replicas, and try again")
 
 
 async def _ask(
@@ -100,7 +100,7 @@ async def _ask(
             )
             if error_code(reply := parse_reply(answer.data)) != _NO_CONSUMER:
                 raise_error(reply, stream=api.stream)
-        except SinkError as error:
+        except NatsError as error:
             if not (attempts_left and error.is_transient):
                 raise
             await trio.sleep(1)

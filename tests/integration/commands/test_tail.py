@@ -12,7 +12,7 @@ from tests.support.forked import PipedProcess, run_mnc
 from tests.support.jetstream import ask_jetstream, change_stream, create_stream, publish_message
 from tests.support.servers import OLD_SERVERS
 
-from mnc.errors import SinkError
+from mnc.errors import NatsError
 from mnc.model import StreamSeq
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.read.tail import StreamFollower
@@ -50,7 +50,7 @@ class Followed:
             await self.session.wait_connected()
             try:
                 messages = await self.follower.next_batch()
-            except SinkError:
+            except NatsError:
                 await trio.sleep(0.1)
                 continue
             self.sequences += [message.stream_seq for message in messages]

@@ -20,7 +20,7 @@ from trio_util import run_and_cancelling
 
 from mnc.config import load_settings
 from mnc.encode.subject import StreamSubjects
-from mnc.errors import SinkRefusedError
+from mnc.errors import NatsRefusedError
 from mnc.model import StreamSeq
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.stream import JetStream
@@ -398,7 +398,7 @@ async def test_a_missing_permission_is_named_and_noticed_when_granted(start_own_
         ('subscribe: { deny: "_INBOX.>" }', "subscribing to _INBOX.>"),
     ):
         reload(server, config.format(denied))
-        with pytest.raises(SinkRefusedError) as caught:
+        with pytest.raises(NatsRefusedError) as caught:
             await connector.store(2)
         assert named in str(caught.value)
     reload(server, config.format(""))

@@ -17,8 +17,8 @@ from tests.support.waiting import wait_until
 from mnc.concurrency.cached_answer import CachedAnswer
 from mnc.errors import (
     CheckpointRefusedError,
+    NatsUnavailableError,
     PositionLostError,
-    SinkUnavailableError,
     SourceUnavailableError,
 )
 from mnc.model import Namespace
@@ -33,7 +33,7 @@ _PICTURES = Path(__file__).parents[3] / "docs"
 
 KEY = "a-token-for-tests"
 
-NATS_DOWN = SinkUnavailableError("there is no connection to NATS")
+NATS_DOWN = NatsUnavailableError("there is no connection to NATS")
 MONGO_DOWN = SourceUnavailableError(
     "MongoDB can't be reached: no answer in time", remedy="check its address in MONGO_URI"
 )

@@ -14,7 +14,7 @@ from tests.support.soak import seeds
 
 from mnc.cluster.leader_duties import GIVEN_UP_AFTER_S
 from mnc.cluster.messages import Probe
-from mnc.errors import SinkUnavailableError
+from mnc.errors import NatsUnavailableError
 from mnc.model import SINGLE_INSTANCE, Epoch
 from mnc.raft import Appended, Ballot, HardState, Vote
 
@@ -321,7 +321,7 @@ async def test_no_group_is_created_while_the_stored_epochs_are_unknown():
     """The instances say what they wait for, and continue once JetStream answers."""
     async with trio.open_nursery() as nursery:
         cluster = VirtualCluster(nursery)
-        cluster.newest_epoch = SinkUnavailableError("JetStream doesn't answer")
+        cluster.newest_epoch = NatsUnavailableError("JetStream doesn't answer")
         cluster.start(0, 1, 2)
         await trio.sleep(10)
         assert cluster.register.records == []

@@ -14,7 +14,7 @@ from tests.fakes.raft_storage import FakeDisk, FakeStorage
 from mnc.cluster.leader_duties import Timing
 from mnc.cluster.node import Node
 from mnc.cluster.replica import Instance
-from mnc.errors import SinkError
+from mnc.errors import NatsError
 from mnc.model import SINGLE_INSTANCE, Epoch
 from mnc.raft import NodeId
 
@@ -160,7 +160,7 @@ class VirtualCluster:
 
     async def _newest_epoch(self):
         await trio.lowlevel.checkpoint()
-        if isinstance(self.newest_epoch, SinkError):
+        if isinstance(self.newest_epoch, NatsError):
             raise self.newest_epoch
         return self.newest_epoch
 

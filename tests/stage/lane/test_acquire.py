@@ -14,8 +14,8 @@ from mnc.errors import (
     EventTooLargeError,
     FenceLostError,
     ForeignPositionError,
+    NatsUnavailableError,
     OutcomeUnknownError,
-    SinkUnavailableError,
     SourceUnavailableError,
     StreamMissingError,
 )
@@ -187,7 +187,7 @@ async def test_a_new_owner_gets_between_the_batches_of_an_earlier_one():
 @pytest.mark.parametrize(
     "failure",
     [
-        SinkUnavailableError("no leader"),
+        NatsUnavailableError("no leader"),
         StreamMissingError("deleted"),
         _AWAY,
         SourceUnavailableError("away"),
@@ -203,7 +203,7 @@ async def test_a_lane_that_cannot_know_its_position_does_not_begin(failure):
             world.checkpoints.read_faults = Script(failure)
         case SourceUnavailableError():
             world.source.open_faults = Script(failure)
-        case SinkUnavailableError() | StreamMissingError():
+        case NatsUnavailableError() | StreamMissingError():
             world.stream.read_faults = Script(failure)
         case _:
             raise AssertionError

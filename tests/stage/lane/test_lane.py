@@ -20,7 +20,7 @@ from mnc.errors import (
     CheckpointError,
     CheckpointUnavailableError,
     FenceLostError,
-    SinkRefusedError,
+    NatsRefusedError,
     SourceUnavailableError,
     StreamFullError,
 )
@@ -197,7 +197,7 @@ async def test_a_quiet_lane_looks_for_its_position_after_an_interruption(has_for
         world.stream.connect()
         await trio.sleep(_IDLE_PROGRESS_S + 1)
         assert bool(errors) == has_forgotten
-        world.stream.read_faults = Script(*[SinkRefusedError("asked again")] * 9)
+        world.stream.read_faults = Script(*[NatsRefusedError("asked again")] * 9)
         await trio.sleep(3 * _IDLE_PROGRESS_S)
         assert lane.route.is_open != has_forgotten
 

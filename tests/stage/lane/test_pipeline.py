@@ -20,7 +20,7 @@ from tests.support.soak import seeds
 
 from mnc.errors import (
     CheckpointUnavailableError,
-    SinkUnavailableError,
+    NatsUnavailableError,
     SourceRefusedError,
     SourceUnavailableError,
     StreamFullError,
@@ -36,7 +36,7 @@ _LATEST_S = 20.0
 """How long after it was sent a batch may still be stored."""
 
 
-_BUSY = SinkUnavailableError("busy")
+_BUSY = NatsUnavailableError("busy")
 _NO_PRIMARY = CheckpointUnavailableError("no primary")
 _SOURCE_FAULTS = (
     SourceUnavailableError("no primary"),

@@ -15,10 +15,10 @@ from tests.support.soak import seeds
 from mnc.errors import (
     DuplicateInBatchError,
     FenceLostError,
+    NatsError,
+    NatsUnavailableError,
     OutcomeUnknownError,
     PayloadTooLargeError,
-    SinkError,
-    SinkUnavailableError,
     StreamMissingError,
 )
 from mnc.model import StreamSeq
@@ -195,7 +195,7 @@ async def test_a_disconnect_is_waited_for():
     async with trio.open_nursery() as nursery:
         nursery.start_soon(publisher.publish, events(1, 3))
         await trio.sleep(3600)
-        assert [type(error) for error in observer.retries] == [SinkUnavailableError]
+        assert [type(error) for error in observer.retries] == [NatsUnavailableError]
         stream.connect()
     assert stream.events == events(1, 3)
 
@@ -204,7 +204,7 @@ async def test_a_disconnect_is_waited_for():
 async def test_the_marker_is_read_however_long_it_takes():
     """While JetStream has no leader the marker can't be read, and nothing is given up."""
     stream, observer = await stream_with(LOST_ACK), RecordingObserver()
-    stream.read_faults = Script(*[SinkUnavailableError("no leader")] * 50)
+    stream.read_faults = Script(*[NatsUnavailableError("no leader")] * 50)
     await publisher_of(stream, observer=observer).publish(events(1, 3))
     assert stream.events == events(1, 3)
     assert len(observer.retries) == 51
@@ -257,16 +257,16 @@ async def test_any_row_of_faults_leaves_an_exact_stream(seed):
         stored_after(rng.uniform(0.5, 5)),
         broken_after(1),
         broken_after(rng.randint(0, 5), seconds=rng.uniform(0, 5)),
-        SinkUnavailableError("busy"),
+        NatsUnavailableError("busy"),
     ]
     stream.publish_faults = lambda: rng.choice(kinds)
     stream.mark_faults = lambda: rng.choice([*[None] * 4, LOST_ACK, NEVER_STORED, stored_after(2)])
-    stream.read_faults = lambda: rng.choice([None, SinkUnavailableError("no leader")])
+    stream.read_faults = lambda: rng.choice([None, NatsUnavailableError("no leader")])
     committed = events(1, 60)
     while len(stream.events) < len(committed):
         try:
             marker = await stream.read_position("users")
-        except SinkUnavailableError:
+        except NatsUnavailableError:
             continue
         publisher = publisher_of(stream, reached=marker.progress if marker else _ZERO)
         with trio.move_on_after(rng.uniform(0, 30)):
@@ -275,6 +275,6 @@ async def test_any_row_of_faults_leaves_an_exact_stream(seed):
                     it for it in committed if it.token > publisher.reached.position.token
                 ]:
                     await publisher.publish(rest[: rng.randint(1, 9)])
-            except SinkError:
+            except NatsError:
                 continue
     assert stream.events == committed

@@ -15,7 +15,7 @@ from tests.support.publishers import publisher_of
 from mnc.encode.dead_letter import CAUSE_HEADER, ERROR_HEADER, SUBJECT_HEADER
 from mnc.encode.headers import decode_headers
 from mnc.encode.payload_reference import PAYLOAD_HEADER, read_reference
-from mnc.errors import PayloadTooLargeError, SinkRefusedError, SinkUnavailableError
+from mnc.errors import NatsRefusedError, NatsUnavailableError, PayloadTooLargeError
 from mnc.lane.rejected_events import Remedies
 
 _DEAD_LETTERS = "cs_deadletter.users"
@@ -83,7 +83,7 @@ async def test_a_stream_that_refuses_everything_gets_no_dead_letter():
     """A refusal that isn't the event's fault is raised, and nothing is stored."""
     bench = _Bench()
     bench.stream.refused = lambda _: True
-    with pytest.raises(SinkRefusedError) as raised:
+    with pytest.raises(NatsRefusedError) as raised:
         await bench.publish(*events(1, 100))
     assert raised.value.code
     assert bench.stream.events == []
@@ -94,8 +94,8 @@ async def test_a_refusal_that_may_have_another_cause_is_no_poison():
     """Only an event whose own fault it is becomes a dead letter; what precedes it is stored."""
     bench = _Bench()
     _refuse(bench, 3)
-    bench.stream.refusal = SinkRefusedError("for whatever reason", code=10999)
-    with pytest.raises(SinkRefusedError, match="for whatever reason"):
+    bench.stream.refusal = NatsRefusedError("for whatever reason", code=10999)
+    with pytest.raises(NatsRefusedError, match="for whatever reason"):
         await bench.publish(*events(1, 9))
     assert bench.stream.events == events(1, 2)
 
@@ -104,9 +104,9 @@ async def test_a_refusal_that_may_have_another_cause_is_no_poison():
 async def test_a_missing_permission_is_no_poison():
     """What isn't JetStream's own answer to a batch is raised at once."""
     bench = _Bench()
-    denial = SinkRefusedError("NATS denies publishing to cs.users.insert.>")
+    denial = NatsRefusedError("NATS denies publishing to cs.users.insert.>")
     bench.stream.publish_faults = Script(denial)
-    with pytest.raises(SinkRefusedError):
+    with pytest.raises(NatsRefusedError):
         await bench.publish(*events(1, 4))
     assert len(bench.stream.batches) == 1
     assert bench.stream.events == []
@@ -117,7 +117,7 @@ async def test_poison_that_stops_says_which_setting_lets_it_go_on():
     """What stands before the event is stored; the error names the setting."""
     bench = _Bench(poison="stop")
     _refuse(bench, 3)
-    with pytest.raises(SinkRefusedError, match="PUBLISH_ON_POISON") as raised:
+    with pytest.raises(NatsRefusedError, match="PUBLISH_ON_POISON") as raised:
         await bench.publish(*events(1, 9))
     assert raised.value.code
     assert bench.stream.events == events(1, 2)
@@ -152,7 +152,7 @@ async def test_a_large_payload_is_kept_elsewhere_and_referred_to():
     assert reference.bytes == len(_LARGE)
 
 
-@pytest.mark.parametrize("fault", [NEVER_STORED, LOST_ACK, SinkUnavailableError("no leader")])
+@pytest.mark.parametrize("fault", [NEVER_STORED, LOST_ACK, NatsUnavailableError("no leader")])
 @virtual_time
 async def test_a_reference_is_stored_once_whatever_happens_to_it(fault):
     """Like every event, a reference is sent again until the stream has it."""
@@ -167,18 +167,18 @@ async def test_a_reference_is_stored_once_whatever_happens_to_it(fault):
 async def test_an_object_store_that_is_away_is_tried_again():
     """Nothing is stored without its payload; the outage is heard of."""
     bench = _Bench()
-    bench.store.faults = Script(*[SinkUnavailableError("no leader")] * 3)
+    bench.store.faults = Script(*[NatsUnavailableError("no leader")] * 3)
     await bench.publish(event(1, payload=_LARGE))
     assert len(bench.stream.events) == len(bench.store.payloads) == 1
-    assert [type(error) for error in bench.observer.retries] == [SinkUnavailableError] * 3
+    assert [type(error) for error in bench.observer.retries] == [NatsUnavailableError] * 3
 
 
 @virtual_time
 async def test_an_object_store_that_refuses_is_an_operators_matter():
     """The refusal is raised: no dead letter for want of a permission."""
     bench = _Bench()
-    bench.store.faults = Script(SinkRefusedError("NATS denies publishing"))
-    with pytest.raises(SinkRefusedError):
+    bench.store.faults = Script(NatsRefusedError("NATS denies publishing"))
+    with pytest.raises(NatsRefusedError):
         await bench.publish(event(1, payload=_LARGE))
     assert bench.stream.events == []
 

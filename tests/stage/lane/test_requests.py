@@ -9,7 +9,7 @@ from tests.stage.lane.lane_world import make_world
 from tests.stage.process import OWN_STREAM, Process, World
 from trio_util import run_and_cancelling
 
-from mnc.errors import SinkRefusedError, SourceRefusedError
+from mnc.errors import NatsRefusedError, SourceRefusedError
 from mnc.lifecycle import Capturing, Copying, Paused, Starting
 from mnc.model import StreamSeq
 from mnc.nats.writers import Batch
@@ -178,7 +178,7 @@ async def test_a_collection_of_another_database_is_left_alone():
         )
     )
     before = world.stream.messages
-    with pytest.raises(SinkRefusedError, match=f"north, not of {NAMESPACE.database}; .*STREAM_NAM"):
+    with pytest.raises(NatsRefusedError, match=f"north, not of {NAMESPACE.database}; .*STREAM_NAM"):
         await world.acquire()
     assert world.stream.messages == before
     assert NAMESPACE in world.checkpoints.saved()  # from which it continues once that is corrected

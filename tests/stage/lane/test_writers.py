@@ -8,7 +8,7 @@ from tests.fakes.values import ns
 from tests.fakes.virtual_time import virtual_time
 from tests.stage.process import Process, World
 
-from mnc.errors import SinkRefusedError
+from mnc.errors import NatsRefusedError
 
 
 @pytest.fixture
@@ -26,7 +26,7 @@ async def test_lanes_share_one_writer_until_the_collection_is_withdrawn(calls):
     world = World()
     async with Process(world, "users") as process:
         await trio.sleep(1)
-        world.stream.publish_faults = Script(SinkRefusedError("denied"))
+        world.stream.publish_faults = Script(NatsRefusedError("denied"))
         world.write("users")
         await trio.sleep(120)
         assert world.is_exact("users")

@@ -4,7 +4,7 @@ import pytest
 import trio
 from tests.fakes.virtual_time import virtual_time
 
-from mnc.errors import SinkRefusedError
+from mnc.errors import NatsRefusedError
 from mnc.nats.connection.denials import OptionalRequest
 
 
@@ -17,10 +17,10 @@ async def test_only_a_missing_permission_delays_the_next_attempt(code, expected)
 
     def send(minute):
         sent.append(minute)
-        raise SinkRefusedError("rejected", code=code)
+        raise NatsRefusedError("rejected", code=code)
 
     for minute in range(40):
-        with pytest.raises(SinkRefusedError), request.attempt():
+        with pytest.raises(NatsRefusedError), request.attempt():
             send(minute)
         await trio.sleep(60.1)
     assert sent == expected

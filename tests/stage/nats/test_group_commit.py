@@ -17,11 +17,11 @@ from mnc.errors import (
     BatchRefusedError,
     DuplicateInBatchError,
     FenceLostError,
+    NatsError,
+    NatsRefusedError,
+    NatsUnavailableError,
     OutcomeUnknownError,
     PartialWriteError,
-    SinkError,
-    SinkRefusedError,
-    SinkUnavailableError,
     StreamFullError,
 )
 from mnc.model import StreamSeq
@@ -104,7 +104,7 @@ class _Stream:
             with (scopes or {}).get(number, trio.CancelScope()):
                 try:
                     outcomes[number] = await self.publish(number, **options)
-                except SinkError as error:
+                except NatsError as error:
                     outcomes[number] = type(error)
 
         self.sent.clear()
@@ -180,7 +180,7 @@ async def test_batches_that_cannot_be_shared_still_share_the_slot():
 
 
 @pytest.mark.parametrize(
-    "error", [FenceLostError, DuplicateInBatchError, SinkRefusedError, StreamFullError]
+    "error", [FenceLostError, DuplicateInBatchError, NatsRefusedError, StreamFullError]
 )
 @virtual_time
 async def test_a_rejected_collection_costs_the_others_one_attempt_only_once(error):
@@ -214,7 +214,7 @@ async def test_a_collection_that_is_rejected_now_and_then_stays_alone_until_that
     assert list(map(sorted, stream.shared)) == [list(lanes)]
 
 
-@pytest.mark.parametrize("error", [OutcomeUnknownError, SinkUnavailableError])
+@pytest.mark.parametrize("error", [OutcomeUnknownError, NatsUnavailableError])
 @virtual_time
 async def test_after_an_outage_each_lane_tries_alone_once(error):
     """Nothing is sent again before the lane has renewed its fence."""
@@ -287,7 +287,7 @@ async def test_no_slot_is_lost_or_gained_whatever_is_cancelled_or_fails(seed):
             if rng.random() < 0.05:
                 stream.errors[number] = rng.choice(kinds)("failed")
             timeout_s = rng.choice((0, 0.01, _ROUND_TRIP_S, 2 * _ROUND_TRIP_S, 60))
-            with trio.move_on_after(timeout_s) as scope, suppress(SinkError):
+            with trio.move_on_after(timeout_s) as scope, suppress(NatsError):
                 assert await stream.publish(number, size=rng.choice((0, 1, 1, 200))) == number
             assert timeout_s < 60 or not scope.cancelled_caught
 

@@ -10,7 +10,7 @@ from tests.fakes.values import token
 from tests.fakes.virtual_time import virtual_time
 
 from mnc.encode.subject import StreamSubjects
-from mnc.errors import SinkError, StreamFullError
+from mnc.errors import NatsError, StreamFullError
 from mnc.nats.connection.stream_api import StreamMessage
 from mnc.nats.markers.marker_format import MarkerContent, StoredMarker
 from mnc.nats.markers.marker_placement import ROLLED_UP, needs_copy
@@ -134,7 +134,7 @@ async def test_a_rejected_renewal_is_repeated_soon(monkeypatch):
     stream = _Stream(monkeypatch, max_age_s=400 * _HOUR_S)
     await stream.own("users", age_s=399 * _HOUR_S)
     stream.is_full = True
-    with pytest.raises(SinkError):
+    with pytest.raises(NatsError):
         await stream.run(10)
     stream.is_full = False
     await stream.run(10)

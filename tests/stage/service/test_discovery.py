@@ -27,7 +27,7 @@ from mnc.errors import (
 from mnc.model import DISCOVERY_NAME, ClusterTime, Namespace, ResumeToken
 from mnc.position.model import LaneProgress, Marker, Position
 from mnc.service.discovery import Discovery
-from mnc.service.progress_watch import ProgressWatch
+from mnc.service.reader_stalls import ReaderStallWatch
 
 _AWAY = SourceUnavailableError("away")
 _NOT_WRITABLE = CheckpointUnavailableError("away")
@@ -523,7 +523,7 @@ async def test_a_stalled_discovery_is_not_ready(monkeypatch):
     )
     async with (
         run_and_cancelling(world.discovery.run, lambda: None),
-        run_and_cancelling(ProgressWatch(mongo, readings).run),
+        run_and_cancelling(ReaderStallWatch(mongo, readings).run),
     ):
         await trio.sleep(100)
         assert why_unready(world.discovery) is None

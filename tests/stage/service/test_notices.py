@@ -7,8 +7,8 @@ from tests.fakes.virtual_time import virtual_time
 from trio_util import run_and_cancelling
 
 from mnc.errors import (
+    NatsUnavailableError,
     RewindLostError,
-    SinkUnavailableError,
     SourceUnavailableError,
     StreamFullError,
 )
@@ -139,7 +139,7 @@ async def test_an_outage_of_nats_is_not_told_afterwards(stream):
     async with trio.open_nursery() as nursery:
         instance = _Instance(nursery, stream)
         stream.connected_at = float("inf")
-        instance.lane.enter(Restarting(error=SinkUnavailableError("down"), retry_at=0))
+        instance.lane.enter(Restarting(error=NatsUnavailableError("down"), retry_at=0))
         await trio.sleep(1000)
         stream.connected_at = trio.current_time()
         await trio.sleep(3)
@@ -155,7 +155,7 @@ async def test_the_end_of_a_backfill_is_told(stream):
     """Of each one, even if NATS refuses the notice at first; a rewind says if it ended early."""
     async with trio.open_nursery() as nursery:
         lane = _Instance(nursery, stream).lane
-        stream.fault = SinkUnavailableError("no leader")
+        stream.fault = NatsUnavailableError("no leader")
         for _ in range(2):
             lane.backfill_completed(Snapshot(ResumeToken("82"), documents=1234))
             await trio.sleep(10)

@@ -8,12 +8,12 @@ import trio
 from tests.fakes.values import ns, why_unready
 from tests.fakes.virtual_time import virtual_time
 
-from mnc.errors import SinkUnavailableError, SourceRefusedError
+from mnc.errors import NatsUnavailableError, SourceRefusedError
 from mnc.lifecycle import Draining, Lifecycle, Lifecycles, Paused, Restarting, Starting, Stopped
 from mnc.model import Snapshot
 from mnc.service.health.problem_list import ProblemList
 
-_AWAY, _REFUSED = SinkUnavailableError("away"), SourceRefusedError("denied")
+_AWAY, _REFUSED = NatsUnavailableError("away"), SourceRefusedError("denied")
 
 
 @pytest.mark.parametrize("failing", [0, 1, 1000])

@@ -17,10 +17,10 @@ from mnc.errors import (
     CheckpointUnavailableError,
     DuplicateInBatchError,
     EventTooLargeError,
+    NatsRefusedError,
+    NatsUnavailableError,
     NotOwnerError,
     PositionLostError,
-    SinkRefusedError,
-    SinkUnavailableError,
     SourceRefusedError,
     SourceUnavailableError,
 )
@@ -253,7 +253,7 @@ async def test_lanes_move_when_the_settings_want_another_stream():
 
 @pytest.mark.parametrize(
     ("error", "most"),
-    [(SinkUnavailableError("no leader"), 90), (SinkRefusedError("too old"), 12)],
+    [(NatsUnavailableError("no leader"), 90), (NatsRefusedError("too old"), 12)],
     ids=lambda it: getattr(it, "kind", ""),
 )
 @virtual_time
@@ -278,7 +278,7 @@ async def test_a_stream_that_cannot_be_made_delays_all(error, most):
         assert process.is_ready
 
 
-@pytest.mark.parametrize("error", [SinkUnavailableError("no leader"), KeyError()])
+@pytest.mark.parametrize("error", [NatsUnavailableError("no leader"), KeyError()])
 @pytest.mark.parametrize("when", ["at once", "later"])
 @virtual_time
 async def test_a_broken_stream_delays_its_own_collections(when, error):

@@ -15,7 +15,7 @@ from tests.fakes.virtual_time import virtual_time
 from mnc.config import load_settings
 from mnc.encode.event import Encoder
 from mnc.encode.subject import SubjectTemplate
-from mnc.errors import SinkRefusedError, SinkUnavailableError, SourceUnavailableError
+from mnc.errors import NatsRefusedError, NatsUnavailableError, SourceUnavailableError
 from mnc.model import ResumeToken, Rewind, Snapshot, StreamSeq
 from mnc.mongo.read.change_stream import Reply
 from mnc.nats.connection.stream_api import StreamMessage
@@ -242,7 +242,7 @@ async def test_a_failed_read_is_not_taken_for_the_end(tmp_path, side):
     """The verification would report that all is equal, after comparing only a part."""
 
     def fail(*_):
-        raise SinkRefusedError("not allowed")
+        raise NatsRefusedError("not allowed")
 
     for attempt in range(20):  # trio runs the reading task and the comparing one in random order
         cluster = _QuietCluster()
@@ -252,7 +252,7 @@ async def test_a_failed_read_is_not_taken_for_the_end(tmp_path, side):
             cluster.messages.next_batch = fail
         with (
             VerificationState.open(tmp_path / f"{attempt}.db", identity="test") as state,
-            pytest.RaisesGroup(SinkRefusedError, flatten_subgroups=True),
+            pytest.RaisesGroup(NatsRefusedError, flatten_subgroups=True),
         ):
             await _verify(cluster, state, before_read=fail if side == "collection" else list)
 
@@ -275,7 +275,7 @@ async def test_a_stuck_backfill_ends_the_wait_although_the_position_advances(sta
 
     with (
         trio.fail_after(70),
-        pytest.raises(SinkUnavailableError, match=f"the {name} in progress .* for 60 s"),
+        pytest.raises(NatsUnavailableError, match=f"the {name} in progress .* for 60 s"),
     ):
         await _verify(_lacking_a_document(positions), state)
 
@@ -300,7 +300,7 @@ async def test_a_lane_that_keeps_starting_over_ends_the_wait(state):
     def positions(first):
         return (Position(token=first).begin(Snapshot(first, documents=n % 3)) for n in count())
 
-    with trio.fail_after(70), pytest.raises(SinkUnavailableError, match="didn't advance"):
+    with trio.fail_after(70), pytest.raises(NatsUnavailableError, match="didn't advance"):
         await _verify(_lacking_a_document(positions), state)
 
 

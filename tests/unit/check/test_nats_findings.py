@@ -4,14 +4,14 @@ import pytest
 from tests.fakes.stream_info import config_with, info_with
 
 from mnc.check import nats_findings as findings
-from mnc.errors import SinkRefusedError
+from mnc.errors import NatsRefusedError
 from mnc.nats.config.account import NewStream, Quota
 from mnc.nats.config.stream_config import new_config
 
 _MIB = 1024 * 1024
 _NS = 1_000_000_000
 _OWN = {"description": new_config("cs", []).description}
-_OLD = SinkRefusedError("too old", remedy="run a newer one")
+_OLD = NatsRefusedError("too old", remedy="run a newer one")
 
 
 def _config(**changes):

@@ -6,7 +6,7 @@ from tests.fakes.values import checkpoint, saved
 from mnc.check.mongo import KnownPositions
 from mnc.check.positions import position_findings
 from mnc.config import load_settings
-from mnc.errors import CheckpointRefusedError, SinkRefusedError
+from mnc.errors import CheckpointRefusedError, NatsRefusedError
 from mnc.model import ClusterTime, ResumeToken, StreamSeq
 from mnc.mongo.read.oplog_growth import OplogSize
 from mnc.position.model import LaneProgress, Marker, Position, StreamPosition
@@ -105,7 +105,7 @@ def test_other_positions_are_judged_if_one_is_unreadable():
     assert unreadable.found == "the position of users can't be read: spoilt"
     assert unreadable.remedy == "restore it"
     assert known.found.startswith("movies: ")
-    foreign = SinkRefusedError("no marker")
+    foreign = NatsRefusedError("no marker")
     (unreadable,) = _judge(markers={"users": foreign, "movies": foreign})
     assert unreadable.found == "the position of users can't be read, nor those of 1 more: no marker"
 

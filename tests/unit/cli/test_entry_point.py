@@ -13,7 +13,7 @@ from mnc import __version__
 from mnc.cli import main, run
 from mnc.cli.serve import SettingsCommand
 from mnc.config import setting_descriptions
-from mnc.errors import ConfigError, SinkUnavailableError, SourceUnavailableError
+from mnc.errors import ConfigError, NatsUnavailableError, SourceUnavailableError
 
 _COMMANDS = main.list_commands(click.Context(main))
 
@@ -89,14 +89,14 @@ def test_wrong_usage_is_2(args, capsys):
             ExceptionGroup(
                 "nursery",
                 [
-                    SinkUnavailableError("no NATS"),
-                    ExceptionGroup("", [ConfigError("A", "x"), SinkUnavailableError("no NATS")]),
+                    NatsUnavailableError("no NATS"),
+                    ExceptionGroup("", [ConfigError("A", "x"), NatsUnavailableError("no NATS")]),
                 ],
             ),
             2,
             ["mnc: no NATS", "mnc: A: x"],
         ),
-        (ExceptionGroup("", [SinkUnavailableError("no NATS")]), 1, ["mnc: no NATS"]),
+        (ExceptionGroup("", [NatsUnavailableError("no NATS")]), 1, ["mnc: no NATS"]),
         (click.ClickException("no"), 1, ["Error: no"]),
         (click.exceptions.Exit(3), 3, []),
     ],
@@ -115,7 +115,7 @@ def test_an_expected_error_is_one_line(serve, capsys, error, code, lines):
     [
         KeyboardInterrupt(),
         BaseExceptionGroup("", [KeyboardInterrupt()]),
-        BaseExceptionGroup("", [KeyboardInterrupt(), SinkUnavailableError("no NATS")]),
+        BaseExceptionGroup("", [KeyboardInterrupt(), NatsUnavailableError("no NATS")]),
     ],
 )
 def test_an_interrupt_is_130(serve, capsys, error):

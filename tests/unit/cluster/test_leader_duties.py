@@ -11,7 +11,7 @@ from mnc.cluster.leader_duties import (
     GIVEN_UP_AFTER_S,
     FailureDetector,
     Follower,
-    StallDetector,
+    FollowerStallWatch,
     Timing,
     next_change,
     rebalance,
@@ -295,7 +295,7 @@ def test_the_parts_of_a_split_command_have_the_same_effect(state, wanted, live, 
 
 def test_a_follower_is_stalled_while_it_is_behind_and_stores_nothing():
     """A follower that is merely slow isn't stalled, even if it never catches up."""
-    stalls = StallDetector()
+    stalls = FollowerStallWatch()
     for turn in range(10):
         stalls.note({_A: 20, _B: 3, _C: turn}, commit_index=20, turn=turn)
     assert [stalls.stalled_turns(node, 9) for node in (_A, _B, _C)] == [0, 9, 0]

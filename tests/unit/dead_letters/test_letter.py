@@ -11,7 +11,7 @@ from mnc.encode.event import Encoder
 from mnc.encode.headers import decode_headers
 from mnc.encode.payloads import payload_writer
 from mnc.encode.subject import StreamSubjects, SubjectTemplate
-from mnc.errors import SinkRefusedError
+from mnc.errors import NatsRefusedError
 from mnc.model import StreamSeq
 from mnc.nats.connection.stream_api import StreamMessage
 
@@ -46,7 +46,7 @@ def _message(event):
 
 def _refused(event):
     """Return the message of the dead letter in place of an event."""
-    return _message(dead_letter(event, SinkRefusedError(""), subject="cs_deadletter.users"))
+    return _message(dead_letter(event, NatsRefusedError(""), subject="cs_deadletter.users"))
 
 
 @pytest.mark.parametrize("operation", ["insert", "update", "replace", "delete", "read"])

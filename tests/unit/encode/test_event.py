@@ -27,7 +27,7 @@ from mnc.encode.payload_reference import (
 )
 from mnc.encode.payloads import SHORTENED_FROM_BYTES, PayloadWriter, payload_writer
 from mnc.encode.subject import SubjectTemplate
-from mnc.errors import Recovery, SinkError, SinkRefusedError
+from mnc.errors import NatsError, NatsRefusedError, Recovery
 from mnc.model import DOCUMENT_OPERATIONS, TOKEN_LIMIT, Operation, ResumeToken
 
 DATA = "8265F0C0FF000000012B022C0100296E5A1004"
@@ -176,7 +176,7 @@ def test_what_cannot_be_encoded_waits_for_a_person(change):
     with pytest.raises(EventUnencodableError) as caught:
         encode(change)
     error = caught.value
-    assert isinstance(error, SinkError)
+    assert isinstance(error, NatsError)
     assert (error.kind, error.recovery) == ("event_unencodable", Recovery.WAIT)
     assert error.operation == change.get("operationType")
     assert repr(error.operation) in str(error)
@@ -475,7 +475,7 @@ def test_a_message_that_only_claims_to_refer_is_an_error(payload):
 
 def test_a_dead_letter_says_why_in_its_headers():
     """They have the error's kind, its message and the usual subject, each as a line of ASCII."""
-    error = SinkRefusedError("refused:\r\n é" + "x" * 1000)
+    error = NatsRefusedError("refused:\r\n é" + "x" * 1000)
     letter = dead_letter(event(1, payload=b'{"a":1}'), error, subject="cs_deadletter.users")
     headers = decode_headers(letter.headers)
     assert letter.subject == "cs_deadletter.users"

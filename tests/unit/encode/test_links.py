@@ -4,12 +4,12 @@ import pytest
 from tests.fakes.values import event
 
 from mnc.encode import links
-from mnc.errors import SinkRefusedError
+from mnc.errors import NatsRefusedError
 
 
 def _events(kinds):
     """Return an event for each `e`, and a dead letter for each `d`."""
-    errors = {"e": None, "d": SinkRefusedError("refused")}
+    errors = {"e": None, "d": NatsRefusedError("refused")}
     return [event(n)._replace(dead_letter=errors[kind]) for n, kind in enumerate(kinds, 1)]
 
 

@@ -10,7 +10,7 @@ from nats.aio.msg import Msg
 from tests.fakes.stream_info import reply_with
 
 from mnc.encode.subject import StreamSubjects
-from mnc.errors import OutcomeUnknownError, SinkError, SinkUnavailableError, StreamFullError
+from mnc.errors import NatsError, NatsUnavailableError, OutcomeUnknownError, StreamFullError
 from mnc.json_text import to_json
 from mnc.model import StreamSeq
 from mnc.nats.connection.client import PatchedClient
@@ -37,7 +37,7 @@ def _stream(answer):
 
 async def test_a_stream_without_a_leader_is_down():
     """Its server still answers, but the stream stores nothing."""
-    with pytest.raises(SinkUnavailableError, match="no leader"):
+    with pytest.raises(NatsUnavailableError, match="no leader"):
         await _stream(reply_with(cluster={"replicas": []})).check()
 
 
@@ -78,7 +78,7 @@ async def test_only_a_server_that_stores_nothing_has_a_bad_disk(autojump_clock):
     async def error():
         try:
             await api.store("cs_position.users", b"{}")
-        except SinkError as error:
+        except NatsError as error:
             return type(error)
         raise AssertionError
 
@@ -104,7 +104,7 @@ async def test_messages_that_were_sent_together_prove_nothing(autojump_clock):
     async def store(name):
         try:
             await api.store(f"cs_position.{name}", b"{}")
-        except SinkError as error:
+        except NatsError as error:
             errors.append(type(error))
 
     async with trio.open_nursery() as nursery:
@@ -174,8 +174,8 @@ async def test_a_follower_that_never_reaches_the_end_keeps_saying_so(autojump_cl
     )
     begin = trio.current_time()
     while trio.current_time() < begin + 10:
-        with suppress(SinkUnavailableError):
+        with suppress(NatsUnavailableError):
             await follower.next_batch()
     while trio.current_time() < begin + 120:
-        with pytest.raises(SinkUnavailableError, match="consumers end before they deliver"):
+        with pytest.raises(NatsUnavailableError, match="consumers end before they deliver"):
             await follower.next_batch()

@@ -28,9 +28,9 @@ from mnc.errors import (
     CheckpointUnavailableError,
     EventTooLargeError,
     ForeignPositionError,
+    NatsRefusedError,
     NotOwnerError,
     RewindLostError,
-    SinkRefusedError,
 )
 from mnc.model import UNKNOWN_QUERY, ResumeToken, Rewind, Snapshot
 from mnc.position.inputs import Stored
@@ -194,22 +194,22 @@ _OWNERS = {
         Stored(stream_at(at(5, epoch=4)), saved_at(at(5))), _marks(at(5))
     ),
     "another database's marker is left alone": Row(
-        Stored(stream_at(at(5), database="north"), saved_at(at(5))), ([], SinkRefusedError)
+        Stored(stream_at(at(5), database="north"), saved_at(at(5))), ([], NatsRefusedError)
     ),
     "another MongoDB's marker is left alone": Row(
         Stored(stream_at(at(5), checkpoints_id="another"), saved_at(at(2))),
-        ([], SinkRefusedError),
+        ([], NatsRefusedError),
         history(5, event_loss=LOST),
         {"lost_history": "when_needed"},
     ),
     "the same fence alone doesn't make a marker this MongoDB's": Row(
         Stored(stream_at(at(5), checkpoints_id="another"), saved_at(at(2), stream_seq=FENCE)),
-        ([], SinkRefusedError),
+        ([], NatsRefusedError),
         history(5, event_loss=LOST),
     ),
     "a checkpoint that was only copied from a marker doesn't make it this MongoDB's": Row(
         Stored(stream_at(at(5), checkpoints_id="another"), saved_at(at(5), stream_seq=0)),
-        ([], SinkRefusedError),
+        ([], NatsRefusedError),
         history(5, event_loss=LOST),
     ),
     "MONGO_ON_HISTORY_LOST takes over another MongoDB's marker": Row(

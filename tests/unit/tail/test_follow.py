@@ -3,11 +3,11 @@
 import trio
 from tests.unit.tail.messages import READ_SUBJECT, message
 
-from mnc.errors import SinkError, SinkUnavailableError, StreamMissingError
+from mnc.errors import NatsError, NatsUnavailableError, StreamMissingError
 from mnc.tail.follow import next_events
 
 _EVENT = message("cs.users.insert.1")
-_DOWN = [SinkUnavailableError("down")]
+_DOWN = [NatsUnavailableError("down")]
 
 
 class _Source:
@@ -19,7 +19,7 @@ class _Source:
     async def next_batch(self):
         await trio.lowlevel.checkpoint()
         answer = next(self._answers)
-        if isinstance(answer, SinkError):
+        if isinstance(answer, NatsError):
             raise answer
         return [answer]
 

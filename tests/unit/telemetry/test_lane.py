@@ -14,10 +14,10 @@ from tests.support.exposed import exposed, exposed_value
 
 from mnc.encode.dead_letter import dead_letter
 from mnc.errors import (
+    NatsUnavailableError,
     OutcomeUnknownError,
     PayloadTooLargeError,
     PositionLostError,
-    SinkUnavailableError,
     SourceRefusedError,
     StreamFullError,
 )
@@ -95,7 +95,7 @@ async def test_a_lane_says_why_it_does_not_advance(lane, lifecycle, state, shown
 async def test_a_lane_is_not_ready_if_publishing_keeps_failing(lane, lifecycle):
     """Short failures don't matter. The time counts from the first of several retries."""
     lifecycle.enter(Capturing())
-    lifecycle.retrying(SinkUnavailableError("no connection"))
+    lifecycle.retrying(NatsUnavailableError("no connection"))
     await trio.sleep(STALLED_AFTER_S - 0.1)
     assert why_unready(lifecycle) is None
     lifecycle.retrying(OutcomeUnknownError("no answer"))
@@ -156,7 +156,7 @@ async def test_what_is_published_again_is_not_late(lane, lifecycle):
 @virtual_time
 async def test_each_error_is_logged_once(lane, lifecycle):
     """A server that is down for a day doesn't fill the log."""
-    away, full = SinkUnavailableError("away"), StreamFullError("full")
+    away, full = NatsUnavailableError("away"), StreamFullError("full")
     retry_at = trio.current_time()
     with capture_logs() as lines:
         for error in (away, away, away, full, full, away):
@@ -445,7 +445,7 @@ async def test_lag_grows_while_a_collection_is_not_read(lane, lifecycle, state):
 
 @virtual_time
 async def test_a_failing_checkpoint_shows_its_latest_error(lane):
-    lane.lifecycle.checkpoint_failed(SinkUnavailableError("timed out"))
+    lane.lifecycle.checkpoint_failed(NatsUnavailableError("timed out"))
     lane.lifecycle.checkpoint_failed(SourceRefusedError("denied"))
     assert lane.status()["checkpoint_error"] == "denied"
 

@@ -10,7 +10,7 @@ from tests.support.exposed import exposed, exposed_value
 
 from mnc.cluster.status import ClusterTelemetry
 from mnc.encode.dead_letter import dead_letter
-from mnc.errors import PayloadTooLargeError, SinkUnavailableError
+from mnc.errors import NatsUnavailableError, PayloadTooLargeError
 from mnc.lifecycle import Capturing, Lifecycle, Lifecycles, Starting
 from mnc.model import StreamSeq
 from mnc.nats.writers import Batch
@@ -112,7 +112,7 @@ def _exercised():
     lane.watch_inflight(lambda: 7.0)
     lane.published(_batch().events, ack_s=0.01)
     lane.lifecycle.checkpointed()
-    lane.lifecycle.checkpoint_failed(SinkUnavailableError("away"))
+    lane.lifecycle.checkpoint_failed(NatsUnavailableError("away"))
     return metrics
 
 

@@ -11,7 +11,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 from structlog.testing import capture_logs
 from tests.fakes.values import NAMESPACE, events
 
-from mnc.errors import SinkRefusedError
+from mnc.errors import NatsRefusedError
 from mnc.telemetry.otel import OpenTelemetryTracing, ReportingExporter
 from mnc.telemetry.tracing import Tracing
 from mnc.telemetry.tracing_setup import open_tracing
@@ -141,8 +141,8 @@ def test_publish_belongs_to_its_batch(lane, spans):
 
 def test_an_error_has_its_kind_but_no_text_of_a_library(lane, spans):
     """A library's message may quote a document."""
-    with pytest.raises(SinkRefusedError), lane.publish(events(1, 1)):
-        raise SinkRefusedError("the stream refuses") from ValueError(_SECRET)
+    with pytest.raises(NatsRefusedError), lane.publish(events(1, 1)):
+        raise NatsRefusedError("the stream refuses") from ValueError(_SECRET)
     with pytest.raises(ValueError, match=_SECRET), lane.checkpoint():
         raise ValueError(_SECRET)
     publish = by_name(spans)["mnc.publish"]

@@ -44,10 +44,10 @@ from nats.nuid import NUID
 from mnc.encode.payload_reference import PayloadReference
 from mnc.errors import (
     FenceLostError,
+    NatsError,
+    NatsRefusedError,
+    NatsUnavailableError,
     OutcomeUnknownError,
-    SinkError,
-    SinkRefusedError,
-    SinkUnavailableError,
     StreamFullError,
     StreamMissingError,
 )
@@ -135,7 +135,7 @@ class JetStreamPayloadStore:
         This may replace a payload that this store has put for the same `message_id`.
         The payload is readable when this returns. `key` becomes `StoredObject.key`.
 
-        Raises SinkUnavailableError, StreamFullError or SinkRefusedError.
+        Raises NatsUnavailableError, StreamFullError or NatsRefusedError.
 
         Cancellation: the payload may be stored completely or in part; a sweep removes it later.
         """
@@ -156,9 +156,9 @@ class JetStreamPayloadStore:
                 await self._put_with_room(name, payload, described, replaces=True)
         except (FenceLostError, OutcomeUnknownError, StreamMissingError) as error:
             # It is safe to store it again.
-            raise SinkUnavailableError(error.message, remedy=error.remedy) from error
-        except SinkRefusedError as error:
-            raise SinkRefusedError(
+            raise NatsUnavailableError(error.message, remedy=error.remedy) from error
+        except NatsRefusedError as error:
+            raise NatsRefusedError(
                 f"a large payload can't be kept in the object store: {error.message}",
                 remedy=f"{error.remedy or 'fix the cause'}, or set NATS_OVERSIZE to another policy",
                 code=error.code,
@@ -211,11 +211,11 @@ class JetStreamPayloadStore:
         try:
             meta["chunks"] = await self._store_chunks(chunks_subject, payload)
             await self._of_bucket.store(subject, to_json(meta), headers)
-        except SinkError as error:
+        except NatsError as error:
             # Otherwise each attempt would leave chunks until a sweep. But unless JetStream has
             # rejected the meta, the object may exist, and the next attempt would reuse it.
             if "chunks" not in meta or isinstance(error, FenceLostError | StreamFullError):
-                with suppress(SinkError):
+                with suppress(NatsError):
                     await self._of_bucket.purge(chunks_subject)
             raise
         if found is not None:
@@ -265,7 +265,7 @@ class JetStreamPayloadStore:
 
         try:
             await create(self.max_bytes)
-        except SinkError as error:
+        except NatsError as error:
             # Even a bucket without a limit is rejected if the stream has reserved all storage.
             if self.max_bytes or not (error.code == SIZE_DEMANDED or lacks_storage(error)):
                 raise
@@ -278,7 +278,7 @@ class JetStreamPayloadStore:
 
         An object is an orphan if it is at least `min_age_s` older than the stream's oldest event,
         and no key-value entry refers to it. The margin covers the time between storing a payload
-        and publishing its event. Raises SinkError.
+        and publishing its event. Raises NatsError.
         """
         try:
             info = StreamInfo.of(await self._of_bucket.query("STREAM.INFO"))
@@ -314,8 +314,8 @@ class JetStreamPayloadStore:
         """Remove the bucket's `max_age`, so that only sweeps remove objects."""
         try:
             await self._of_bucket.query("STREAM.UPDATE", config.with_fields(max_age=0).fields)
-        except SinkRefusedError as error:
-            raise SinkRefusedError(
+        except NatsRefusedError as error:
+            raise NatsRefusedError(
                 f"large documents of key-value buckets expire after the max_age of the bucket "
                 f"{self._bucket.name}: {error.message}",
                 remedy=f"run: nats stream edit {shell_word(self._bucket.stream)} --max-age=0s",
@@ -395,7 +395,7 @@ class JetStreamPayloadStore:
         """
         try:
             stored_at_s = await first_stored_at_s(self._in_stream, ">")
-        except SinkRefusedError:  # an earlier time only makes the sweep remove less
+        except NatsRefusedError:  # an earlier time only makes the sweep remove less
             state = StreamInfo.of(await self._of_stream.query("STREAM.INFO")).state
             stored_at_s = state.first_stored_at_s
         return default if stored_at_s is None else min(default, stored_at_s)

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, Self
 
 from mnc.config import Retention, Settings
 from mnc.encode.subject import SubjectTemplate
-from mnc.errors import SinkRefusedError
+from mnc.errors import NatsRefusedError
 from mnc.model import NO_MESSAGE, Namespace, StreamSeq
 from mnc.nats.config.stream_config import moves
 from mnc.nats.config.stream_info import StreamConfig, StreamInfo, SubjectMapping
@@ -187,7 +187,7 @@ class BucketPlan(NamedTuple):
     """The configuration to store; None if the bucket already has it."""
     is_needed: bool = True
     """Whether the bucket would be wrong without `config`, rather than merely outdated."""
-    refusal: SinkRefusedError | None = None
+    refusal: NatsRefusedError | None = None
     """Why the bucket can't be kept equal to its collection, if it can't."""
 
 
@@ -318,7 +318,7 @@ def _is_filled_from(found: StreamInfo, events: StreamInfo, wanted: WantedBucket)
     return BucketMetadata.of(found).stream_created in {None, events.created}
 
 
-def _taken(found: StreamInfo, wanted: WantedBucket, *, was_right: bool) -> SinkRefusedError | None:
+def _taken(found: StreamInfo, wanted: WantedBucket, *, was_right: bool) -> NatsRefusedError | None:
     """Return an error if the bucket belongs to something else; None if it may be used."""
     noted = BucketMetadata.of(found).collection
     sources = found.config.sources
@@ -341,31 +341,31 @@ def _taken(found: StreamInfo, wanted: WantedBucket, *, was_right: bool) -> SinkR
         reason = f"is filled from stream {sources[0].name}"
     else:
         return None
-    return SinkRefusedError(
+    return NatsRefusedError(
         f"the bucket {wanted.name} {reason}",
         remedy="set NATS_KV_BUCKET to other names, or delete the bucket if nobody needs it: mnc "
         "then creates it again",
     )
 
 
-def _unusable(events: StreamConfig, template: SubjectTemplate) -> SinkRefusedError | None:
+def _unusable(events: StreamConfig, template: SubjectTemplate) -> NatsRefusedError | None:
     """Return why a bucket can't source correctly from this event stream, or None."""
     name = events.name
     if events.retention != "limits":
-        return SinkRefusedError(
+        return NatsRefusedError(
             f"stream {name} removes messages that were consumed, which mnc needs to keep a bucket "
             "right",
             remedy="publish to a stream with the retention limits, or remove NATS_KV_BUCKET",
         )
     if events.subject_delete_marker_ttl_ns and events.max_age_ns:
-        return SinkRefusedError(
+        return NatsRefusedError(
             f"stream {name} leaves delete markers when events expire, and in a bucket they would "
             "delete the documents, too",
             remedy=f"run: nats stream edit {shell_word(name)} --subject-del-markers-ttl=0s; "
             "or publish to another stream, or remove NATS_KV_BUCKET",
         )
     if moves(events, [template.wildcards(name)]):
-        return SinkRefusedError(
+        return NatsRefusedError(
             f"stream {name} has a subject_transform, so no bucket finds the events",
             remedy="publish to another stream, or remove NATS_KV_BUCKET",
         )

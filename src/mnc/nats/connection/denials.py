@@ -12,7 +12,7 @@ from typing import Final
 import trio
 
 from mnc.backoff import Backoff
-from mnc.errors import SinkRefusedError
+from mnc.errors import NatsRefusedError
 from mnc.nats.connection.session import NatsSession
 
 _RETRY: Final = Backoff(first_s=60.0, max_s=600.0)
@@ -25,7 +25,7 @@ class OptionalRequest:
     """Paces the attempts of one kind of request."""
 
     def __init__(self) -> None:
-        self.denial: SinkRefusedError | None = None
+        self.denial: NatsRefusedError | None = None
         """The last denial, until an attempt succeeds."""
         self._denials = 0
         self._retry_at = -math.inf
@@ -37,7 +37,7 @@ class OptionalRequest:
             raise self.denial.with_traceback(None)
         try:
             yield
-        except SinkRefusedError as error:
+        except NatsRefusedError as error:
             if error.code is None:  # JetStream never saw the request
                 self.denial, self._denials = error, self._denials + 1
                 self._retry_at = trio.current_time() + _RETRY.longest_s(self._denials)

@@ -21,7 +21,7 @@ import trio
 from nats.aio.msg import Msg
 from nats.nuid import NUID
 
-from mnc.errors import OutcomeUnknownError, SinkUnavailableError
+from mnc.errors import NatsUnavailableError, OutcomeUnknownError
 from mnc.nats.connection.session import NO_RESPONDERS, NatsSession
 from mnc.quoting import shell_word
 
@@ -76,7 +76,7 @@ class HubLimit:
     ) -> AsyncIterator[None]:
         """Run a block that sends a message of `size_bytes`; measure the limit if it gets no answer.
 
-        The block's error is raised in any case. Raises SinkUnavailableError instead of running the
+        The block's error is raised in any case. Raises NatsUnavailableError instead of running the
         block if the limit is found meanwhile, so that the caller tries again with `max_bytes`.
         """
         if not session.is_remote:
@@ -86,14 +86,14 @@ class HubLimit:
             async with self._measuring:
                 pass
         if self.max_bytes is not None and size_bytes > self.max_bytes:
-            raise SinkUnavailableError("a message is over the max_payload of the leaf node's hub")
+            raise NatsUnavailableError("a message is over the max_payload of the leaf node's hub")
         late_acks = session.late_acks
         try:
             yield
-        except (OutcomeUnknownError, SinkUnavailableError) as error:
+        except (OutcomeUnknownError, NatsUnavailableError) as error:
             if error.code is None:  # JetStream hasn't answered
                 async with self._measuring:
-                    with suppress(OutcomeUnknownError, SinkUnavailableError):  # just an outage
+                    with suppress(OutcomeUnknownError, NatsUnavailableError):  # just an outage
                         await self._measure(session, stream, size_bytes, late_acks=late_acks)
             raise
         self._passed_bytes = max(self._passed_bytes, size_bytes - _ESTIMATE_ERROR_BYTES)
@@ -136,7 +136,7 @@ def hub_limit_of(session: NatsSession) -> HubLimit:
 
 
 async def _passes(session: NatsSession, subject: str, size_bytes: int) -> bool:
-    """Return whether a request of this size is answered. Raises SinkError if that stays unclear."""
+    """Return whether a request of this size is answered. Raises NatsError if that stays unclear."""
     answers: list[Msg] = []
     answered = trio.Event()
 
@@ -153,17 +153,17 @@ async def _passes(session: NatsSession, subject: str, size_bytes: int) -> bool:
             await answered.wait()
     is_unreachable = any((it.headers or {}).get("Status") == NO_RESPONDERS for it in answers)
     if is_unreachable or session.connected_at_s != connected_at_s:
-        raise SinkUnavailableError("the connection to JetStream was interrupted")
+        raise NatsUnavailableError("the connection to JetStream was interrupted")
     return bool(answers)
 
 
 async def _wait_for_answer(session: NatsSession, subject: str) -> None:
-    """Repeat a small request until it is answered. Raises SinkError after `_RECONNECT_S`."""
+    """Repeat a small request until it is answered. Raises NatsError after `_RECONNECT_S`."""
     deadline = trio.current_time() + _RECONNECT_S
     while True:
         try:
             await session.request(subject, b"", timeout_s=_ANSWER_S)
-        except (OutcomeUnknownError, SinkUnavailableError):
+        except (OutcomeUnknownError, NatsUnavailableError):
             if trio.current_time() > deadline or not session.connected_for_s:
                 raise
             await trio.sleep(0.25)

@@ -17,7 +17,7 @@ from nats.aio.msg import Msg
 from nats.aio.subscription import Subscription
 from nats.nuid import NUID
 
-from mnc.errors import SinkError
+from mnc.errors import NatsError
 from mnc.nats.connection.liveness import SAMPLE_INTERVAL_S
 
 __all__ = ["Msg"]  # others import it from here
@@ -157,7 +157,7 @@ class PendingRequests:
         *,
         timeout_s: float,
         accepts: Callable[[Msg], bool] | None = None,
-        explain: Callable[[], Awaitable[SinkError | None]] | None = None,
+        explain: Callable[[], Awaitable[NatsError | None]] | None = None,
         is_delayed: IsDelayed | None = None,
         deniable: str | None = None,
     ) -> Msg | None:

@@ -29,7 +29,7 @@ from mnc.encode.subject import (
     encode_name,
     marker_subject,
 )
-from mnc.errors import SinkRefusedError
+from mnc.errors import NatsRefusedError
 from mnc.json_text import from_json
 from mnc.model import Namespace, Operation, StreamSeq
 from mnc.nats.config.subject_patterns import disjoint
@@ -101,7 +101,7 @@ class History:
 
 def database_of(message: StreamMessage) -> str | None:
     """Return the database that a message's headers or payload name, or None."""
-    with suppress(SinkRefusedError):
+    with suppress(NatsRefusedError):
         return read_event(message).database
     return None
 
@@ -132,7 +132,7 @@ def filters_of_documents(
 async def find_history(
     api: StreamApi, subjects: StreamSubjects, collection: str, *, is_one_of_many: bool = False
 ) -> History:
-    """Return where the stream has the events of a collection. Raises SinkError.
+    """Return where the stream has the events of a collection. Raises NatsError.
 
     `is_one_of_many` saves the requests that spare the server a search after events have expired.
     """
@@ -158,11 +158,11 @@ async def find_history(
 
 
 async def find_mixed_histories(api: StreamApi, subjects: StreamSubjects) -> Sequence[History]:
-    """Return the mixed histories among all collections with a marker. Raises SinkError."""
+    """Return the mixed histories among all collections with a marker. Raises NatsError."""
     found = list[History]()
 
     async def find(subject: str) -> None:
-        with suppress(ValueError, SinkRefusedError):  # not a marker, or a damaged one
+        with suppress(ValueError, NatsRefusedError):  # not a marker, or a damaged one
             name = decode_name(subject.rpartition(".")[2])
             if isinstance(name, str) and not name.startswith("$"):
                 found.append(await find_history(api, subjects, name, is_one_of_many=True))
@@ -223,7 +223,7 @@ async def last_event_seqs(
 ) -> Mapping[str, StreamSeq]:
     """Return the sequence number of each document's last event, omitting those up to `after`.
 
-    `ids` is as for `Documents`. Raises SinkError.
+    `ids` is as for `Documents`. Raises NatsError.
     """
     template, found = history.template, dict[str, StreamSeq]()
     if template.has_id and not history.is_mixed:

@@ -19,7 +19,7 @@ from typing import Final
 
 from mnc.concurrency.batched_calls import BatchedCalls
 from mnc.encode.subject import StreamSubjects, marker_subject
-from mnc.errors import FenceLostError, SinkRefusedError
+from mnc.errors import FenceLostError, NatsRefusedError
 from mnc.model import ALL_DATABASES, NO_MESSAGE, ResumeToken, StreamSeq
 from mnc.nats.config.stream_config import BATCH_FLAGS
 from mnc.nats.connection.stream_api import StreamApi
@@ -76,7 +76,7 @@ class ReleaseMarkerReader:
         self._read = BatchedCalls(self._read_all)
 
     async def read(self, database: str) -> Sequence[Marker]:
-        """Return the markers on the `release_subjects` of `database`. Raises SinkError."""
+        """Return the markers on the `release_subjects` of `database`. Raises NatsError."""
         subjects = release_subjects(self._api.stream, database)
         if not all(it in self._found for it in subjects):
             await self._read(subjects)
@@ -87,13 +87,13 @@ class ReleaseMarkerReader:
         messages = await self._api.last_messages(unread) if unread else ()
         for subject, message in zip(unread, messages, strict=True):
             self._found[subject] = None
-            with suppress(SinkRefusedError):
+            with suppress(NatsRefusedError):
                 self._found[subject] = message and StoredMarker.decode(message).marker
         return [None] * len(calls)
 
 
 class ReleasedMarkers:
-    """Expires the markers of released collections in one stream. The methods raise SinkError.
+    """Expires the markers of released collections in one stream. The methods raise NatsError.
 
     Cancellation: a marker may have been replaced. Every method can safely be repeated.
     """

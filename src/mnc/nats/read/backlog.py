@@ -49,7 +49,7 @@ class Backlog:
         return self.next_seq >= self._stop
 
     async def read(self, limit: int | None = None) -> tuple[list[StreamMessage], End]:
-        """Return the next messages, perhaps none, like `Consumer.read`. Raises SinkError."""
+        """Return the next messages, perhaps none, like `Consumer.read`. Raises NatsError."""
         end: End = "full"
         if self._readers:
             reader = min(self._readers, key=attrgetter("next_seq"))

@@ -74,7 +74,7 @@ class Consumer:
         headers_only: bool = False,
         waits: bool = False,
     ) -> Self:
-        """Create a consumer. Raises SinkError.
+        """Create a consumer. Raises NatsError.
 
         With `waits`, `read` waits up to a second for a message, rather than return none at once.
         """
@@ -90,7 +90,7 @@ class Consumer:
         return cls(api, created, start=start, waits=waits)
 
     async def read(self, limit: int | None = None) -> tuple[list[StreamMessage], End]:
-        """Return the next messages, at most `limit`, including delete markers. Raises SinkError."""
+        """Return the next messages, at most `limit`, including delete markers. Raises NatsError."""
         batch = min(limit or self._max_messages, self._max_messages)
         # If a request asks for more messages than there are, the server searches the rest of the
         # stream. It doesn't if there are none at all, unless the request waits.

@@ -28,9 +28,9 @@ import trio
 from mnc.concurrency.batched_calls import BatchedCalls
 from mnc.concurrency.fan_out import for_each
 from mnc.errors import (
-    SinkError,
-    SinkRefusedError,
-    SinkUnavailableError,
+    NatsError,
+    NatsRefusedError,
+    NatsUnavailableError,
     StreamMissingError,
 )
 from mnc.model import NO_MESSAGE, StreamSeq
@@ -101,7 +101,7 @@ class MessageLookup:
     """Finds messages in one stream. Their payloads may be left out; see `whole`.
 
     Reuse one object for repeated lookups, because it learns how large the messages are. All methods
-    raise SinkError, and can be cancelled at any time.
+    raise NatsError, and can be cancelled at any time.
     """
 
     def __init__(
@@ -118,7 +118,7 @@ class MessageLookup:
         Such a caller needs fewer consumers, because no new message can surprise it.
 
         `is_optional` is for a caller that can do without an answer. Such a caller gets
-        SinkRefusedError instead of a lookup that might disconnect a leaf node.
+        NatsRefusedError instead of a lookup that might disconnect a leaf node.
 
         `prefers_consumers` is for a NATS user without the permission for `STREAM.MSG.GET`.
         """
@@ -317,10 +317,10 @@ class MessageLookup:
         """Ask the stream's leader for whole messages."""
         is_remote = self.api.session.is_remote
         if is_remote and self._is_optional:
-            raise SinkRefusedError(f"mnc can't create a consumer of stream {self.api.stream}")
+            raise NatsRefusedError(f"mnc can't create a consumer of stream {self.api.stream}")
         try:
             answers = await self.api.messages([query.request for query in queries])
-        except SinkUnavailableError as error:
+        except NatsUnavailableError as error:
             # The answers may have been too large together, so the next attempt asks for fewer.
             self._at_once, self._max_at_once = 1, max(len(queries) // 2, 1)
             if not is_remote:
@@ -329,7 +329,7 @@ class MessageLookup:
             if trio.current_time() >= self._without_consumers_until:
                 raise
             self._without_consumers_until = -math.inf  # they may be permitted by now
-            raise SinkUnavailableError(
+            raise NatsUnavailableError(
                 f"{error.message}; a large message of stream {self.api.stream} may exceed the "
                 "max_payload of a leaf node, and mnc can't create the consumer that would avoid it",
                 remedy=f"permit mnc to create and read consumers of stream {self.api.stream}, or "
@@ -354,8 +354,8 @@ class MessageLookup:
                 return found
         except StreamMissingError:
             raise
-        except SinkError as error:
-            if self.api.session.is_remote and not isinstance(error, SinkRefusedError):
+        except NatsError as error:
+            if self.api.session.is_remote and not isinstance(error, NatsRefusedError):
                 raise
         self._without_consumers_until = trio.current_time() + _REMEMBERED_S
         return found
@@ -384,7 +384,7 @@ class MessageLookup:
             is_on_leader = ClusterInfo.in_reply(consumer).leader == info.cluster.leader
             if is_on_leader or (found is not None and found.stream_seq >= info.state.last_seq):
                 return found
-        raise SinkUnavailableError(
+        raise NatsUnavailableError(
             f"NATS places no consumer on the leader of stream {self.api.stream}",
             remedy="check that all of its servers are running",
         )
@@ -411,7 +411,7 @@ class MessageLookup:
                     headers_only=headers_only,
                     inactive_s=_CONSUMER_LIFE_S,
                 )
-            except SinkRefusedError as error:
+            except NatsRefusedError as error:
                 is_needed = self.api.session.is_remote or self._prefers_consumers
                 if error.code != CONSUMERS_FULL or not is_needed:
                     raise
@@ -427,6 +427,6 @@ class MessageLookup:
         request = {"batch": 1, "no_wait": True}
         (answer,) = await pull(self.api.session, self.api.stream, consumer, request)
         if not answer.reply:  # a status: the message or the consumer was removed meanwhile
-            raise SinkUnavailableError(f"stream {self.api.stream} changed while it was read")
+            raise NatsUnavailableError(f"stream {self.api.stream} changed while it was read")
         message, _ = delivered_message(answer)
         return message

@@ -11,7 +11,7 @@ from typing import Final
 
 import trio
 
-from mnc.errors import SinkRefusedError
+from mnc.errors import NatsRefusedError
 from mnc.model import NO_MESSAGE, StreamSeq
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.read.consumer import End
@@ -36,7 +36,7 @@ class StreamEnd:
         """Return what it means that a consumer has no message from `next_seq` on.
 
         The result is "no more" at the end of the stream, "full" if the caller should ask the
-        consumer again, and "broken" if it should try another one. Raises SinkError.
+        consumer again, and "broken" if it should try another one. Raises NatsError.
         """
         if self._awaited < next_seq:
             self._awaited = await self._last_match(filters)
@@ -51,7 +51,7 @@ class StreamEnd:
     async def _last_match(self, filters: Sequence[str]) -> StreamSeq:
         try:
             found = await self._lookup.last_seqs(filters)
-        except SinkRefusedError:  # following needs no permission for STREAM.MSG.GET
+        except NatsRefusedError:  # following needs no permission for STREAM.MSG.GET
             self._lookup = MessageLookup(self._lookup.api, prefers_consumers=True)
             found = await self._lookup.last_seqs(filters)
         return max(found.values())

@@ -100,7 +100,7 @@ class StreamGauge:
         self._lock = trio.Lock()
 
     async def read(self, *, max_age_s: float = _READ_EVERY_S) -> None:
-        """Read the stream's state, unless the last reading is recent enough. Raises SinkError."""
+        """Read the stream's state, unless the last reading is recent enough. Raises NatsError."""
         oldest = trio.current_time() - max_age_s
         async with self._lock:
             if self.read_at > oldest:

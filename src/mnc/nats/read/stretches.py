@@ -106,7 +106,7 @@ async def find_stretches(
 
     `state` is the stream's. `of_documents` are filters for single documents, which have few
     subjects. This function fetches whole messages, so don't call it behind a leaf node. Raises
-    SinkError.
+    NatsError.
     """
     start = StreamSeq(max(start, state.first_seq))
     narrow = [*of_documents, dead_letter_subject(api.stream)]
@@ -188,7 +188,7 @@ async def oldest_after_expiry(api: StreamApi, subject: str) -> StreamMessage | N
 
     Call this before asking the server for the first match of the collection's filter `subject`.
     When a subject's first message expires, the index still points there, so the server would search
-    from the beginning of the stream. Raises SinkError.
+    from the beginning of the stream. Raises NatsError.
     """
     info = await api.existing_info()
     config, state = info.config, info.state

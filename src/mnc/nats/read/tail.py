@@ -19,7 +19,7 @@ import trio
 
 from mnc.backoff import Backoff
 from mnc.encode.dead_letter import SUBJECT_HEADER
-from mnc.errors import SinkError, SinkRefusedError, SinkUnavailableError, StreamMissingError
+from mnc.errors import NatsError, NatsRefusedError, NatsUnavailableError, StreamMissingError
 from mnc.model import StreamSeq
 from mnc.nats.config.stream_info import StreamInfo
 from mnc.nats.config.subject_transform import SubjectTransform
@@ -60,7 +60,7 @@ class MessageSource(Protocol):
     async def next_batch(self) -> Sequence[StreamMessage]:
         """Return the next messages in order, or none after about a second.
 
-        Raises StreamMissingError if the stream doesn't exist, and SinkError if it can't be read
+        Raises StreamMissingError if the stream doesn't exist, and NatsError if it can't be read
         now. The next call continues after the last batch, also after an error or a cancellation.
         """
         ...
@@ -109,7 +109,7 @@ class StreamFollower:
         self.is_at_end = False
         self._useless = 0
         """How many consumers in a row have neither delivered a message nor reached the end."""
-        self._failure: SinkError | None = None
+        self._failure: NatsError | None = None
         """The last error of those consumers."""
         self._next_consumer_at = -math.inf
 
@@ -139,13 +139,13 @@ class StreamFollower:
         """See `MessageSource.next_batch`."""
         try:
             messages = await self._read()
-        except SinkError as error:
+        except NatsError as error:
             self._failure = error
             raise
         # An empty batch would look like progress, so a caller that reads to the end would never
         # time out.
         if self._useless > _MAX_USELESS and not self._is_live:
-            raise self._failure or SinkUnavailableError(
+            raise self._failure or NatsUnavailableError(
                 f"stream {self.stream} can't be read: its consumers end before they deliver",
                 remedy="check that all of its replicas are current",
             )
@@ -247,16 +247,16 @@ class StreamFollower:
                 start=start,
                 of_documents=self.document_filters,
             )
-        except SinkRefusedError:
+        except NatsRefusedError:
             self._may_search = False
             return None
 
     def _stored_at(self) -> Sequence[str]:
-        """Return the consumer's filters, after any transform. Raises SinkRefusedError."""
+        """Return the consumer's filters, after any transform. Raises NatsRefusedError."""
         if self._transform is None:
             return self.subject_filters
         if not self._transform.is_reversible:
-            raise SinkRefusedError(
+            raise NatsRefusedError(
                 f"stream {self.stream} moves events to {self._transform.destination}, which "
                 "doesn't preserve the original subjects",
                 remedy="let its subject_transform keep each wildcard, as from cs.> to events.>",

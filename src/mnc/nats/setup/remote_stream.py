@@ -8,7 +8,7 @@ to the remote one.
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from mnc.errors import SinkError, SinkRefusedError, SinkUnavailableError
+from mnc.errors import NatsError, NatsRefusedError, NatsUnavailableError
 from mnc.json_text import to_json
 from mnc.nats.connection.failures import parse_reply
 from mnc.nats.connection.session import NatsSession
@@ -18,7 +18,7 @@ _TIMEOUT_S: Final = 2.0
 
 
 async def check_remote_stream(session: NatsSession, stream: str, subjects: Sequence[str]) -> None:
-    """Raise SinkError unless what is published to `subjects` reaches this stream and no other.
+    """Raise NatsError unless what is published to `subjects` reaches this stream and no other.
 
     The stream must exist. Without NATS_JS_DOMAIN or NATS_JS_API_PREFIX, there is nothing to check.
     """
@@ -29,8 +29,8 @@ async def check_remote_stream(session: NatsSession, stream: str, subjects: Seque
         example = subject.replace("*", "mnc")
         try:
             await session.request(example, b"", timeout_s=_TIMEOUT_S, headers=REFUSED)
-        except SinkUnavailableError as error:
-            raise SinkUnavailableError(
+        except NatsUnavailableError as error:
+            raise NatsUnavailableError(
                 f"the API of JetStream answers, but nobody receives messages to {subject}",
                 remedy="let the account with the stream export this subject as a service, and the "
                 "account of mnc import it under the same name",
@@ -38,7 +38,7 @@ async def check_remote_stream(session: NatsSession, stream: str, subjects: Seque
 
 
 async def _check_only_stream(session: NatsSession, stream: str) -> None:
-    """Raise SinkRefusedError if the connection's own JetStream would store the events, too."""
+    """Raise NatsRefusedError if the connection's own JetStream would store the events, too."""
 
     async def ask(verb: str, body: object = None, *, is_local: bool) -> Mapping[str, Any]:
         payload = b"" if body is None else to_json(body)
@@ -53,11 +53,11 @@ async def _check_only_stream(session: NatsSession, stream: str) -> None:
         if stream in names:  # it is the same stream if the connected server is in the domain
             here, there = [await ask(f"INFO.{stream}", is_local=it) for it in (True, False)]
             names = () if here.get("created") == there.get("created") else names
-    except SinkError:
+    except NatsError:
         return  # there is no other JetStream, or this user may not ask it
     if names:
         setting = session.api.setting
-        raise SinkRefusedError(
+        raise NatsRefusedError(
             f"events would also be stored in stream {names[0]}, in the JetStream that the "
             f"connection uses without {setting}",
             remedy=f"delete that stream, or its subjects that begin with {stream}, or unset "

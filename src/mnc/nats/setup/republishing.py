@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from mnc.errors import SinkError
+from mnc.errors import NatsError
 from mnc.formatting import format_names
 from mnc.json_text import to_json
 from mnc.nats.config.stream_config import moves
@@ -65,7 +65,7 @@ async def check_republishing(
         answer = await session.request("$JS.API.STREAM.NAMES", body, timeout_s=timeout_s)
         reply = parse_reply(answer.data)
         streams = None if "error" in reply else reply.get("streams") or ()
-    except SinkError:  # only `mnc check` needs this permission
+    except NatsError:  # only `mnc check` needs this permission
         streams = None
     return _judge(config.name, destination, streams)
 

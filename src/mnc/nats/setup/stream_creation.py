@@ -12,7 +12,7 @@ from typing import Final
 import structlog
 
 from mnc.config import Retention
-from mnc.errors import SinkError
+from mnc.errors import NatsError
 from mnc.nats.config.account import DEFAULT_REPLICAS, NewStream, choose_replicas
 from mnc.nats.config.payload_bucket import Bucket
 from mnc.nats.config.retention import as_config
@@ -27,7 +27,7 @@ _ACCOUNT_TIMEOUT_S: Final = 2.0
 async def create_stream(
     api: StreamApi, config: StreamConfig, wanted: Retention, *, has_payloads: bool
 ) -> StreamInfo:
-    """Create a stream from `config` and `wanted`, and return its STREAM.INFO. Raises SinkError.
+    """Create a stream from `config` and `wanted`, and return its STREAM.INFO. Raises NatsError.
 
     Cancellation: the stream may have been created.
     """
@@ -45,13 +45,13 @@ async def create_stream(
         return await create(1)
     try:
         return await create(DEFAULT_REPLICAS)
-    except SinkError as error:
+    except NatsError as error:
         if error.code not in NO_ROOM_FOR_REPLICAS:
             raise
         with_replicas = error
     try:
         return await create(1)
-    except SinkError as error:
+    except NatsError as error:
         if error.code == NO_TIER:  # so the first rejection is the one to solve
             raise with_replicas from error
         raise
@@ -67,7 +67,7 @@ async def _only_fits_once(api: StreamApi, max_bytes: int) -> bool:
         NewStream(api.stream, DEFAULT_REPLICAS, max_bytes),
         NewStream(Bucket.of_stream(api.stream).stream, DEFAULT_REPLICAS, max_bytes, shares=True),
     ]
-    with suppress(SinkError):  # the user may lack the permission for $JS.API.INFO
+    with suppress(NatsError):  # the user may lack the permission for $JS.API.INFO
         account = await read_account(api.session, timeout_s=_ACCOUNT_TIMEOUT_S)
         return choose_replicas(account, new) == 1
     return False

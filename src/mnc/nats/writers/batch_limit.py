@@ -10,7 +10,7 @@ from typing import Final
 
 import trio
 
-from mnc.errors import SinkError
+from mnc.errors import NatsError
 from mnc.nats.connection.failures import BATCH_TOO_LONG
 from mnc.nats.writers.batch import MAX_BATCH_MESSAGES
 
@@ -37,7 +37,7 @@ class BatchLimit:
         doublings = math.floor((trio.current_time() - lowered_at) / _DOUBLES_EVERY_S)
         return min(messages << min(doublings, 10), MAX_BATCH_MESSAGES)
 
-    def note_failure(self, error: SinkError, *, messages: int) -> None:
+    def note_failure(self, error: NatsError, *, messages: int) -> None:
         """Lower the limit to half of a batch with this many messages, if the batch was too long.
 
         Other rejections, such as an incomplete batch after a leader election, say nothing about the

@@ -83,7 +83,7 @@ class MarkerCleanup:
         self._blockers = {it: self._blockers[it] for it in self.unfinished}
 
     async def take_turn(self) -> None:
-        """Clean up some of the `due` markers, after the guard's `look`. Raises SinkError."""
+        """Clean up some of the `due` markers, after the guard's `look`. Raises NatsError."""
         turn: list[TrackedMarker] = []
         while self.due and len(turn) < self._per_turn:
             marker = self.due.popleft()

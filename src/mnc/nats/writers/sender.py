@@ -71,5 +71,5 @@ class Sender(ABC, Generic[_State]):
         raise NotImplementedError
 
     async def has_lost_markers(self) -> bool:
-        """Return whether the stream is found to have lost a recent marker. Raises SinkError."""
+        """Return whether the stream is found to have lost a recent marker. Raises NatsError."""
         return False

@@ -12,7 +12,7 @@ from mnc.concurrency.cached_answer import CachedAnswer
 from mnc.concurrency.fan_out import in_turns
 from mnc.config import Selections, Settings
 from mnc.encode.subject import decode_name, encode_name
-from mnc.errors import SinkError
+from mnc.errors import NatsError
 from mnc.model import Namespace
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import StreamApi, count_dead_letters
@@ -67,7 +67,7 @@ class DeadLetterWatch:
                 # saturate a slow link.
                 with trio.fail_after(1):
                     counts.update(await count_dead_letters(StreamApi(self._session, stream=name)))
-        except (SinkError, trio.TooSlowError):
+        except (NatsError, trio.TooSlowError):
             return False
         named = set[Namespace]()
         async for token in in_turns(counts):

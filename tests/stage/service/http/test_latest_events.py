@@ -8,7 +8,7 @@ from tests.fakes.virtual_time import virtual_time
 from trio_util import run_and_cancelling
 
 from mnc.encode.subject import StreamSubjects
-from mnc.errors import SinkUnavailableError
+from mnc.errors import NatsUnavailableError
 from mnc.model import Namespace, StreamSeq
 from mnc.nats.connection.stream_api import StreamMessage
 from mnc.service.http.latest_events import FollowedEvents
@@ -31,7 +31,7 @@ class Stream:
         await trio.sleep(0.1)
         self.batches += 1
         if self.is_down:
-            raise SinkUnavailableError("no connection")
+            raise NatsUnavailableError("no connection")
         return [
             StreamMessage(
                 subject=f"cs.users.insert.{number}",

@@ -7,11 +7,11 @@ from mnc.encode.subject import StreamSubjects, SubjectTemplate
 from mnc.errors import (
     ConfigError,
     EventRefusedError,
+    NatsError,
+    NatsRefusedError,
+    NatsUnavailableError,
     OutcomeUnknownError,
     PayloadTooLargeError,
-    SinkError,
-    SinkRefusedError,
-    SinkUnavailableError,
     StreamFullError,
 )
 from mnc.nats.connection.failures import (
@@ -29,7 +29,7 @@ def _reply(code, status=400, words="as the server says"):
 
 
 def _error(code, status=400):
-    with pytest.raises(SinkError) as caught:
+    with pytest.raises(NatsError) as caught:
         raise_error(_reply(code, status), stream="cs")
     assert caught.value.code == code
     return caught.value
@@ -46,14 +46,14 @@ def test_only_what_no_server_would_store_can_become_a_dead_letter():
     ("codes", "kind", "remedy"),
     [
         # The stream changes its leader, and is back after seconds, whatever the status says.
-        ([10007, 10009, 10041, 10118], SinkUnavailableError, ""),
+        ([10007, 10009, 10041, 10118], NatsUnavailableError, ""),
         # The account or the server is full, so a larger stream wouldn't help.
         ([10002, 10023], StreamFullError, "raise the limits of the account or the server"),
         # The server still removes the files of a deleted stream. A full disk has the same code.
-        ([10049], SinkUnavailableError, "the log of nats-server"),
+        ([10049], NatsUnavailableError, "the log of nats-server"),
         # The stream may have no further consumer, or is offline after a step back of nats-server.
-        ([10026], SinkRefusedError, "nats stream edit cs --max-consumers=-1"),
-        ([10194], SinkRefusedError, "stream edit cs --no-allow-batch"),
+        ([10026], NatsRefusedError, "nats stream edit cs --max-consumers=-1"),
+        ([10194], NatsRefusedError, "stream edit cs --no-allow-batch"),
     ],
 )
 def test_a_code_says_what_heals_it(codes, kind, remedy):
@@ -67,10 +67,10 @@ def test_a_code_says_what_heals_it(codes, kind, remedy):
 @pytest.mark.parametrize(
     ("status", "kind"),
     [
-        (400, SinkRefusedError),
-        (429, SinkUnavailableError),
-        (500, SinkRefusedError),
-        (503, SinkUnavailableError),
+        (400, NatsRefusedError),
+        (429, NatsUnavailableError),
+        (500, NatsRefusedError),
+        (503, NatsUnavailableError),
     ],
 )
 def test_a_code_of_a_newer_server_means_what_its_status_says(status, kind):
@@ -86,7 +86,7 @@ def test_a_code_of_a_newer_server_means_what_its_status_says(status, kind):
         # More room for the stream wouldn't help.
         ("maximum messages per subject exceeded", StreamFullError, "--no-discard-per-subject"),
         ("message too large", PayloadTooLargeError, ""),
-        ("store is closed", SinkUnavailableError, ""),
+        ("store is closed", NatsUnavailableError, ""),
     ],
 )
 def test_a_store_that_fails_says_why(words, kind, remedy):
@@ -139,11 +139,11 @@ def test_a_silent_server_may_want_the_handshake_first(error):
 @pytest.mark.parametrize(
     ("error", "kind"),
     [
-        (nats.errors.NoRespondersError(), SinkUnavailableError),
+        (nats.errors.NoRespondersError(), NatsUnavailableError),
         (nats.errors.MaxPayloadError(), PayloadTooLargeError),
         (nats.errors.TimeoutError(), OutcomeUnknownError),
-        (nats.errors.ConnectionClosedError(), SinkUnavailableError),
-        (nats.errors.OutboundBufferLimitError(), SinkUnavailableError),
+        (nats.errors.ConnectionClosedError(), NatsUnavailableError),
+        (nats.errors.OutboundBufferLimitError(), NatsUnavailableError),
         (nats.errors.Error("nats: anything"), OutcomeUnknownError),
         (OSError(5, "Input/output error"), OutcomeUnknownError),
     ],

@@ -22,9 +22,9 @@ from trio_util import run_and_cancelling
 from mnc.encode.headers import encode_headers
 from mnc.encode.subject import StreamSubjects
 from mnc.errors import (
+    NatsUnavailableError,
     OutcomeUnknownError,
     PayloadTooLargeError,
-    SinkUnavailableError,
     StreamFullError,
 )
 from mnc.model import StreamSeq
@@ -89,7 +89,7 @@ async def _while_a_request_waits(session, act):
         nursery.start_soon(act_later)
         try:
             return await session.request("a", b"", timeout_s=60)
-        except (OutcomeUnknownError, SinkUnavailableError) as error:
+        except (OutcomeUnknownError, NatsUnavailableError) as error:
             failure = error
     raise failure
 
@@ -138,7 +138,7 @@ async def test_a_late_answer_is_explained(autojump_clock, nursery, comes_meanwhi
 async def test_a_request_to_nobody_may_be_sent_again():
     """If there are no responders, it had no effect."""
     session = _Session()
-    with pytest.raises(SinkUnavailableError):
+    with pytest.raises(NatsUnavailableError):
         await _while_a_request_waits(session, lambda: session.answer(status="503"))
 
 
@@ -292,7 +292,7 @@ def test_nothing_is_sent_without_a_connection(status):
     client, connection = PatchedClient(), _Connection()
     client._status = status
     client._transport = connection
-    with pytest.raises(SinkUnavailableError):
+    with pytest.raises(NatsUnavailableError):
         client.send([b"HPUB"])
     assert connection.taken == b""
 

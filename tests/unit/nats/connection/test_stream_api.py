@@ -7,7 +7,7 @@ from nats.aio.client import Client
 from nats.aio.msg import Msg
 from tests.fakes.stream_info import reply_with
 
-from mnc.errors import OutcomeUnknownError, SinkUnavailableError
+from mnc.errors import NatsUnavailableError, OutcomeUnknownError
 from mnc.nats.connection.stream_api import StreamApi
 
 
@@ -35,5 +35,5 @@ async def test_the_answers_of_replicas_are_passed_over():
 
 
 async def test_a_stream_without_a_leader_has_no_known_end():
-    with pytest.raises(SinkUnavailableError, match="has no leader"):
+    with pytest.raises(NatsUnavailableError, match="has no leader"):
         await StreamApi(_Answering(_info(1, "abc")), stream="cs").last_seq()

@@ -3,7 +3,7 @@
 import pytest
 from tests.fakes.values import token
 
-from mnc.errors import SinkRefusedError
+from mnc.errors import NatsRefusedError
 from mnc.json_text import to_json
 from mnc.nats.connection.stream_api import StreamMessage
 from mnc.nats.markers.marker_format import MarkerContent, StoredMarker
@@ -58,5 +58,5 @@ def test_a_damaged_number_is_unknown():
 
 @pytest.mark.parametrize("damage", [{"earlier": 5}, {"earlier": [5]}, {"events": {}}])
 def test_a_marker_with_a_damaged_filter_is_reported_by_its_subject(damage):
-    with pytest.raises(SinkRefusedError, match=r"cs_position\.users"):
+    with pytest.raises(NatsRefusedError, match=r"cs_position\.users"):
         _stored(to_json({**_POSITION, **damage}))

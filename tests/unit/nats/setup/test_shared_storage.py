@@ -5,7 +5,7 @@ import trio
 from tests.fakes.stream_info import info_with
 from tests.fakes.virtual_time import virtual_time
 
-from mnc.errors import SinkUnavailableError
+from mnc.errors import NatsUnavailableError
 from mnc.nats.setup.shared_storage import SharedStorage
 
 _LIMIT_BYTES = 2**20
@@ -47,7 +47,7 @@ async def test_the_bucket_waits_for_its_own_replicas_and_the_streams(stream_at, 
 @virtual_time
 async def test_a_replica_that_stays_pending_is_an_error():
     stream = _Stream("cs", assigned_at=3600)
-    with pytest.raises(SinkUnavailableError, match="waiting for its new replicas"):
+    with pytest.raises(NatsUnavailableError, match="waiting for its new replicas"):
         await _raise_limit(SharedStorage(stream=stream, bucket=_Stream("OBJ")).fit_stream, stream)
     assert stream.updated_at is None
 

@@ -22,7 +22,7 @@ from tests.unit.position.rows import (
 )
 
 import mnc.position.relocation
-from mnc.errors import CheckpointRefusedError, CheckpointUnavailableError, SinkRefusedError
+from mnc.errors import CheckpointRefusedError, CheckpointUnavailableError, NatsRefusedError
 from mnc.model import UNKNOWN_QUERY
 from mnc.position.inputs import Stored
 from mnc.position.model import Position, StreamPosition
@@ -359,13 +359,13 @@ _OTHER_STREAMS = {
     ),
     "nothing is adopted if another MongoDB publishes to this stream": Row(
         _NEW._replace(in_stream=stream_at(at(9), checkpoints_id="another")),
-        ([], SinkRefusedError),
+        ([], NatsRefusedError),
         history(9, event_loss=LOST),
         _SAME_NAME,
     ),
     "nothing is adopted if another database has the marker's subject": Row(
         _NEW._replace(in_stream=stream_at(at(9), checkpoints_id="another", database="north")),
-        ([], SinkRefusedError),
+        ([], NatsRefusedError),
     ),
     "a pause and its changes survive a move whose checkpoints are dropped": Row(
         _NEW,

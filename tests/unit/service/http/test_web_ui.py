@@ -7,9 +7,9 @@ from tests.stage.service.http.serving import SINGLE, collection
 
 from mnc.errors import (
     CheckpointUnavailableError,
+    NatsUnavailableError,
     PositionLostError,
     Reason,
-    SinkUnavailableError,
 )
 from mnc.lifecycle import (
     Capturing,
@@ -75,7 +75,7 @@ async def test_the_reason_and_the_remedy_are_apart():
 @virtual_time
 async def test_a_common_trouble_is_shown_once():
     """An outage of a server is one trouble, not a thousand."""
-    down = SinkUnavailableError("NATS is away")
+    down = NatsUnavailableError("NATS is away")
     failing = [
         lane(Restarting(error=down, retry_at=trio.current_time() + i), f"c{i:03}")
         for i in range(100)

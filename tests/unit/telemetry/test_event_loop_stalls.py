@@ -6,7 +6,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 from trio_util import run_and_cancelling
 
-from mnc.telemetry.stalls import NO_STEP, StallWatch
+from mnc.telemetry.event_loop_stalls import NO_STEP, EventLoopStallWatch
 
 _STALL_S = 0.3
 
@@ -32,7 +32,7 @@ async def _step_long():
 
 
 async def _watched(lateness):
-    watch = StallWatch(lateness.append)
+    watch = EventLoopStallWatch(lateness.append)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watch.run)
         await wait_all_tasks_blocked()
@@ -57,7 +57,7 @@ async def test_a_long_step_is_attributed_to_its_task():
 def test_a_late_loop_is_no_tasks_fault():
     """A thread that held the interpreter's lock may have delayed it."""
     clock, lateness = _Clock(), []
-    watch = StallWatch(lateness.append, clock=clock)
+    watch = EventLoopStallWatch(lateness.append, clock=clock)
     clock.now_s = 9
     watch.after_io_wait(10)
     assert watch.longest.seconds == 0
@@ -71,7 +71,7 @@ def test_a_late_loop_is_no_tasks_fault():
 def test_only_the_longest_stall_of_a_window_is_observed():
     """However often the loop turns."""
     clock, lateness = _Clock(), []
-    watch = StallWatch(lateness.append, clock=clock)
+    watch = EventLoopStallWatch(lateness.append, clock=clock)
     for turn in range(100):
         clock.now_s += 0.002 if turn == 30 else 0.001
         watch.after_io_wait(0)
@@ -81,7 +81,7 @@ def test_only_the_longest_stall_of_a_window_is_observed():
 
 async def test_measuring_never_wakes_an_idle_process():
     """It has no deadlines of its own."""
-    watch = StallWatch(lambda _: None)
+    watch = EventLoopStallWatch(lambda _: None)
     with trio.fail_after(10):
         async with run_and_cancelling(watch.run):
             await wait_all_tasks_blocked()

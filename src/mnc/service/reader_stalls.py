@@ -12,7 +12,7 @@ import trio
 
 from mnc.capture.progress import Progress, Reading, Report, Standstill
 from mnc.concurrency.fan_out import in_turns
-from mnc.errors import MncError, SinkUnavailableError, SourceError, SourceUnavailableError
+from mnc.errors import MncError, NatsUnavailableError, SourceError, SourceUnavailableError
 from mnc.model import ClusterTime
 from mnc.mongo.connection.client import MongoConnection
 
@@ -25,14 +25,14 @@ The value is the interval plus the timeout for reading the cluster time. If more
 the whole process was suspended, which says nothing about MongoDB.
 """
 
-_BACKPRESSURE: Final = SinkUnavailableError(
+_BACKPRESSURE: Final = NatsUnavailableError(
     "its reader waits for a collection whose events NATS doesn't acknowledge",
     remedy="mnc_lane_inflight_bytes shows which collection; check the connection to NATS",
 )
 
 
 @dataclass(eq=False)
-class ProgressWatch:
+class ReaderStallWatch:
     """Compares the progress of the readers with MongoDB's cluster time."""
 
     mongo: MongoConnection

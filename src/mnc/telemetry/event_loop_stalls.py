@@ -32,7 +32,7 @@ class Stall(NamedTuple):
     """The task that took most of the time, or NO_STEP."""
 
 
-class StallWatch(trio.abc.Instrument):
+class EventLoopStallWatch(trio.abc.Instrument):
     """Measures stalls while it runs."""
 
     def __init__(

@@ -15,7 +15,7 @@ from trio_util import run_and_cancelling
 from mnc.capture.progress import BACKPRESSURE_STALL_S, STALL_S
 from mnc.errors import Reason, SourceUnavailableError
 from mnc.mongo.read.change_stream import Reply
-from mnc.service.progress_watch import ProgressWatch
+from mnc.service.reader_stalls import ReaderStallWatch
 
 _NOTICED_S = STALL_S + 15
 """An idle reader's last reply may come eight seconds after the stall has begun."""
@@ -67,7 +67,10 @@ def holding(monkeypatch):
 async def _watched(world, *collections, **parts):
     mongo = _Mongo(world.source)
     process = Process(world, *collections, **parts)
-    async with process, run_and_cancelling(ProgressWatch(mongo, process.supervisor.readings).run):
+    async with (
+        process,
+        run_and_cancelling(ReaderStallWatch(mongo, process.supervisor.readings).run),
+    ):
         await trio.sleep(5)
         assert process.is_ready
         yield process, mongo
