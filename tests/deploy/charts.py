@@ -1,4 +1,4 @@
-"""What Helm makes of the chart."""
+"""Helpers that render the Helm chart."""
 
 import json
 import shutil

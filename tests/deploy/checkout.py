@@ -1,4 +1,4 @@
-"""The files under test, and programs that are no Python."""
+"""Helpers that read the repository's files and run external programs."""
 
 import shutil
 import subprocess
@@ -9,7 +9,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def dockerfile():
-    """Return the Dockerfile, with continued lines as one."""
+    """Return the Dockerfile, with continuation lines joined."""
     return (ROOT / "Dockerfile").read_text().replace("\\\n", "")
 
 

@@ -1,4 +1,4 @@
-"""What builds and runs the image in tests: Docker, or podman where no Docker answers."""
+"""The container engine that builds and runs the image: Docker, or podman as a fallback."""
 
 import fcntl
 import os
@@ -28,15 +28,15 @@ _AUTHORITIES = "/etc/ssl/certs/ca-certificates.crt"
 
 
 class Engine:
-    """A program that has the commands of `docker`, and has built the image."""
+    """A Docker-compatible CLI. Creating an instance builds the image."""
 
     def __init__(self, folder):
-        """Choose one, or skip the test; podman's settings go to a folder."""
-        # Named, because a connector's process inherits nothing else.
+        """Choose an engine, or skip the test. podman's settings are written to `folder`."""
+        # Passed explicitly, because a connector's process doesn't inherit the environment.
         variables = [f"{name}={os.environ.get(name, '')}" for name in ("HOME", "DOCKER_HOST")]
         self._command = ["env", *variables, "docker"]
         self._run = ["run", "--rm", "--network=host", "--read-only"]
-        # One at a time, so that of two workers of pytest the second takes all from the cache.
+        # Serialise the builds, so that a second pytest worker gets every layer from the cache.
         with (Path(tempfile.gettempdir()) / "mnc-test-image.lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if not self.succeeds("info"):
@@ -75,7 +75,7 @@ class Engine:
         output_of(
             *("mmdebstrap", "--variant=minbase", f"--include={_BASE_PACKAGES}"),
             "--dpkgopt=force-unsafe-io",
-            # In case that this machine's way to the packages has an authority of its own.
+            # This machine's package mirror may use a private CA.
             f"--customize-hook=upload {_AUTHORITIES} {_AUTHORITIES}",
             *(base_image().rpartition("-")[2], archive),
         )

@@ -1,4 +1,4 @@
-"""A Kubernetes API server with the controllers that make pods. None of the pods runs."""
+"""A Kubernetes API server with the controllers that create pods. The pods never run."""
 
 import os
 import shutil
@@ -39,7 +39,7 @@ _OPTIONS = {
 
 @contextmanager
 def serve_kubernetes(folder):
-    """Serve Kubernetes to `kubectl` and `helm`, with its data in a folder; skip without it."""
+    """Run Kubernetes for `kubectl` and `helm`; skip the test if it isn't installed."""
     require_program("kube-apiserver")
     port, token = free_port(), os.urandom(16).hex()
     places = {"folder": folder, "port": port, "store": f"http://127.0.0.1:{free_port()}"}

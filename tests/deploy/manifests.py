@@ -1,4 +1,4 @@
-"""What kustomize makes of the manifests."""
+"""Helpers that render the manifests with kustomize."""
 
 import re
 from functools import cache
@@ -9,7 +9,7 @@ from tests.deploy.checkout import ROOT
 from tests.support.missing import skip_or_fail
 
 INSTANCE_LABELS = {"app.kubernetes.io/name": "mnc"}
-"""What the pods of the connector are selected by."""
+"""The labels that select the connector's pods."""
 
 
 @cache
@@ -22,7 +22,7 @@ def rendered(folder):
 
 
 def the(folder, kind, name="mnc"):
-    """Return the one manifest of a kind and a name, which may have a hash behind it."""
+    """Return the only manifest with this kind and name, ignoring a hash suffix."""
     (found,) = [
         manifest
         for manifest in rendered(folder)
@@ -32,5 +32,5 @@ def the(folder, kind, name="mnc"):
 
 
 def _is_named(found, name):
-    """Say whether it is the name, or the name with kustomize's hash behind it."""
+    """Return whether `found` is `name`, with or without kustomize's hash suffix."""
     return re.fullmatch(rf"{re.escape(name)}(-[0-9a-z]{{10}})?", found) is not None

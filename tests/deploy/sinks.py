@@ -12,7 +12,7 @@ from mnc.embedded.servers import free_port
 
 ODD_NAMES = ["*", "!audit", "order items", "007", "no", "a: b", "#x", "--verify", "{{ x }}"]
 ODD_NAMES += ["$(POSTGRES_URL_FILE)", "$$", "%n", "it's", '"a"', "a\\nb", " é😀 "]
-"""Collections that YAML, Helm, Kubernetes, systemd or a shell would read as something else."""
+"""Collection names that YAML, Helm, Kubernetes, systemd or a shell could misinterpret."""
 
 _TIMEOUT_S = 60
 
@@ -42,7 +42,7 @@ class SinkServers:
 
     @contextmanager
     def replicating(self, command, *, env=None, table="users"):
-        """Run a sink, wait until it is ready and has filled the table, and end it with SIGTERM."""
+        """Run a sink, and wait until it is ready and has filled the table. Send SIGTERM on exit."""
 
         def has_replicated():
             assert sink.poll() is None, "the sink has exited"

@@ -1,4 +1,4 @@
-"""The wheel and the source archive: complete, alike, and able to run away from the checkout."""
+"""The wheel and the source archive are complete, reproducible, and work outside the checkout."""
 
 import email
 import os
@@ -39,8 +39,8 @@ def wheel(dist):
     return path
 
 
-def test_the_archives_are_complete(dist, wheel):
-    """The source archive has the repository; the wheel its modules, types and license, no tests."""
+def test_the_sdist_and_the_wheel_contain_exactly_the_expected_files(dist, wheel):
+    """The sdist has the whole repository; the wheel has the package, docs and license."""
     assert {path.name for path in dist.iterdir()} == {wheel.name, _SOURCES}
     assert wheel.name.startswith(f"mnc-{__version__}-")
     tracked = set(_tracked())
@@ -65,8 +65,8 @@ def test_the_archives_are_complete(dist, wheel):
         assert _MODULE in names
 
 
-def test_a_compiler_is_optional(tmp_path, monkeypatch):
-    """Without one, the wheel has Python alone, and fits every machine."""
+def test_the_wheel_builds_without_a_c_compiler(tmp_path, monkeypatch):
+    """The result is a pure Python wheel, which installs on every platform."""
     monkeypatch.setenv("PATH", str(tmp_path))
     _build(ROOT, tmp_path, "--target", "wheel")
     with zipfile.ZipFile(tmp_path / _PURE_WHEEL) as files:
@@ -74,15 +74,17 @@ def test_a_compiler_is_optional(tmp_path, monkeypatch):
 
 
 @pytest.mark.soak  # it compiles once more
-def test_the_source_archive_gives_the_same_wheel(dist, wheel, tmp_path):
-    """A wheel that somebody builds later is, byte for byte, the one that was released."""
+def test_a_wheel_built_from_the_sdist_is_identical_to_one_built_from_the_checkout(
+    dist, wheel, tmp_path
+):
+    """Anybody can reproduce the released wheel byte for byte."""
     _run("tar", "--extract", "--file", dist / _SOURCES, "--directory", tmp_path)
     _build(tmp_path / f"mnc-{__version__}", tmp_path, "--target", "wheel")
     assert (tmp_path / wheel.name).read_bytes() == wheel.read_bytes()
 
 
-def test_the_wheel_runs_away_from_the_checkout(wheel, tmp_path):
-    """With nothing but its dependencies beside it, `mnc` starts, answers, and ends as it should."""
+def test_the_wheel_runs_outside_the_checkout(wheel, tmp_path):
+    """`mnc serve` starts from the unpacked wheel and serves /livez and /status."""
     shutil.unpack_archive(wheel, tmp_path / "site", "zip")
     [scripts] = (tmp_path / "site").glob("*.dist-info/entry_points.txt")
     assert "mnc = mnc.__main__:main" in scripts.read_text().splitlines()
@@ -104,13 +106,13 @@ def test_the_wheel_runs_away_from_the_checkout(wheel, tmp_path):
     assert where.startswith(settings["PYTHONPATH"])
 
 
-def test_the_version_is_semantic():
-    """Users can tell from it what may have changed."""
+def test_the_version_follows_semantic_versioning():
+    """Users rely on the version number to judge whether an upgrade is compatible."""
     assert re.fullmatch(r"(0|[1-9]\d*)\.(0|[1-9]\d*)\.(0|[1-9]\d*)(rc[1-9]\d*)?", __version__)
 
 
-def test_the_changelog_goes_with_the_version():
-    """What isn't released stands at the top; below, the newest release is this version or older."""
+def test_the_newest_release_in_the_changelog_is_the_package_version():
+    """The changelog starts with an Unreleased section, and every other section has a date."""
     changelog = (ROOT / "CHANGELOG.md").read_text()
     assert re.findall(r"^## \[(.+?)\]", changelog, re.MULTILINE)[0] == "Unreleased"
     released = re.findall(r"^## \[(\d.*?)\] - \d{4}-\d\d-\d\d$", changelog, re.MULTILINE)
@@ -130,12 +132,12 @@ def _run(*command, cwd=None, env=None):
         **os.environ,
         "HATCH_BUILD_NO_HOOKS": "",
         **(env or {}),
-    }  # however this environment was made
+    }  # run the build hooks even if the environment disables them
     done = subprocess.run(
         command, cwd=cwd, env=environ, capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "warning:" not in done.stdout + done.stderr  # of the compiler
+    assert "warning:" not in done.stdout + done.stderr  # compiler warnings
     return done.stdout
 
 

@@ -1,4 +1,4 @@
-"""The Helm chart deploys what the manifests do, and refuses settings that mnc doesn't have."""
+"""The Helm chart deploys the same resources as kustomize, and rejects unknown settings."""
 
 import json
 import re
@@ -28,7 +28,7 @@ def _by_kind(manifests):
 
 
 def test_the_chart_is_up_to_date():
-    """It has what the manifests and the settings are now; if not, run `python -m generate`."""
+    """The chart is generated from the manifests and settings by `python -m generate`."""
     try:
         made = files()
     except NoKustomizeError as error:
@@ -36,8 +36,8 @@ def test_the_chart_is_up_to_date():
     assert made == {path: path.read_text() for path in made}
 
 
-def test_the_chart_deploys_what_kustomize_does(tmp_path):
-    """Whoever changes from one to the other keeps the same instances."""
+def test_the_chart_deploys_the_same_resources_as_kustomize(tmp_path):
+    """Users who switch between Helm and kustomize keep the same instances."""
     image = {"repository": "mnc", "tag": "x"}
     chart = _deployed(
         {"image": image, "spreadOverNodes": "ScheduleAnyway"}, tmp_path, "--is-upgrade"
@@ -48,8 +48,8 @@ def test_the_chart_deploys_what_kustomize_does(tmp_path):
     assert chart == _by_kind(json.loads(base.replace('"image": "mnc"', '"image": "mnc:x"')))
 
 
-def test_settings_reach_the_instances_as_they_are_written(tmp_path):
-    """Large numbers, too, which Helm would write as powers of ten."""
+def test_setting_values_reach_the_config_map_unchanged(tmp_path):
+    """By default, Helm would render a large number in scientific notation."""
     settings = {"NATS_STREAM_MAX_BYTES": 10737418240, "NATS_CLOUDEVENTS": True}
     found = _deployed({"settings": settings}, tmp_path)["ConfigMap"]["data"]
     written = {"NATS_STREAM_MAX_BYTES": "10737418240", "NATS_CLOUDEVENTS": "true"}
@@ -66,21 +66,25 @@ def test_settings_reach_the_instances_as_they_are_written(tmp_path):
         ({"settings": {"NATS_STREAM_MAX_AGE": "1d"}}, {"NATS_STREAM_MAX_AGE": "1d"}),
     ],
 )
-def test_only_an_explicit_setting_limits_an_existing_stream(tmp_path, values, expected):
-    """Argo CD renders an upgrade like an installation, and a default would delete events."""
+def test_the_charts_default_max_age_applies_only_to_new_streams(tmp_path, values, expected):
+    """A default NATS_STREAM_MAX_AGE would delete old events from an existing stream.
+
+    The chart can't limit the default to installations, because Argo CD renders upgrades the same
+    way.
+    """
     data = _deployed(values, tmp_path)["ConfigMap"]["data"]
     assert {name: it for name, it in data.items() if name.endswith("MAX_AGE")} == expected
 
 
-def test_a_misspelt_setting_is_refused():
+def test_the_values_schema_rejects_a_misspelt_setting():
     jsonschema.validate(_VALUES, _SCHEMA)
     settings = {**_VALUES["settings"], "MONGO_WATCH_COLLECTION": "users"}
     with pytest.raises(jsonschema.ValidationError, match="MONGO_WATCH_COLLECTION"):
         jsonschema.validate({**_VALUES, "settings": settings}, _SCHEMA)
 
 
-def test_runbook_links_are_made_absolute_as_the_manual_says(tmp_path):
-    """A pager can open them, and nothing else in the rules changes, with or without Helm."""
+def test_the_documented_steps_make_the_runbook_links_of_alerts_absolute(tmp_path):
+    """A pager needs absolute URLs. Neither the Helm nor the shell recipe changes anything else."""
     page = (ROOT / "docs" / "operations.md").read_text()
     values, command = re.findall(r"```\w+\n(.*?)```", page, re.DOTALL)
     (tmp_path / ".k8s").symlink_to(ROOT / ".k8s")
@@ -93,8 +97,8 @@ def test_runbook_links_are_made_absolute_as_the_manual_says(tmp_path):
     assert _deployed(yaml.safe_load(values), tmp_path)["PrometheusRule"]["spec"] == expected
 
 
-def test_the_alerts_follow_the_name_of_the_release(tmp_path):
-    """Otherwise they would watch pods that don't exist, and never fire."""
+def test_alerts_select_pods_by_the_name_of_the_helm_release(tmp_path):
+    """With a hard-coded name, the alerts would watch pods that don't exist and never fire."""
     found = _by_kind(templated({"monitoring": {"enabled": True}}, tmp_path, release="shop"))
     monitor = found["ServiceMonitor"]["spec"]
     assert monitor["selector"]["matchLabels"] == found["Service"]["metadata"]["labels"]
@@ -103,6 +107,6 @@ def test_the_alerts_follow_the_name_of_the_release(tmp_path):
     assert set(re.findall(r'(?:pod|deployment)=~?"(\w+)', rules)) == {"shop"}
 
 
-def test_values_from_a_chart_without_monitoring_deploy_the_same(tmp_path):
-    """`helm upgrade --reuse-values` passes no defaults for new values."""
+def test_missing_monitoring_values_render_the_same_manifests_as_the_defaults(tmp_path):
+    """`helm upgrade --reuse-values` supplies no defaults for values that the old chart lacked."""
     assert templated({"monitoring": None}, tmp_path) == templated({}, tmp_path)

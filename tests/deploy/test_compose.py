@@ -1,4 +1,4 @@
-"""compose.yaml: valid, and three connectors that can be told apart."""
+"""compose.yaml is valid and defines three separate mnc instances."""
 
 import json
 import re
@@ -17,14 +17,17 @@ def _composed():
     return yaml.safe_load((ROOT / "compose.yaml").read_text())
 
 
-def test_compose_knows_every_key():
-    """The file follows the Compose specification, which has no key that is misspelt."""
+def test_the_compose_file_conforms_to_the_compose_specification():
+    """Validating the file against the specification catches misspelt keys."""
     spec = compose_spec.PyCompose.from_json(json.dumps(_composed())).to_spec()
     assert set(_CONNECTORS) < set(spec.services)
 
 
-def test_each_connector_has_its_own_disk_and_port():
-    """Two on one disk would be one member; a disk that is no volume is lost with its container."""
+def test_each_instance_has_its_own_volume_and_port():
+    """Instances that shared a volume would have the same Raft identity.
+
+    Without a volume, the Raft state would be lost with the container.
+    """
     composed = _composed()
     connectors = [composed["services"][name] for name in _CONNECTORS]
     (state,) = re.findall(r"^VOLUME (\S+)$", dockerfile(), re.MULTILINE)
@@ -36,8 +39,8 @@ def test_each_connector_has_its_own_disk_and_port():
 
 
 @pytest.mark.parametrize("name", _CONNECTORS)
-def test_a_connector_runs_as_in_production(name):
-    """With good settings, a read-only root and no capability, and not killed while it drains."""
+def test_each_instance_has_valid_settings_and_a_hardened_container(name):
+    """Each container is read-only, has no capabilities, and gets enough time to shut down."""
     connector = _composed()["services"][name]
     settings = load_settings(connector["environment"])
     assert settings.raft_cluster_size == len(_CONNECTORS)
@@ -49,8 +52,8 @@ def test_a_connector_runs_as_in_production(name):
     assert grace_s > settings.shutdown_timeout_s
 
 
-def test_services_are_of_this_machine():
-    """They have no passwords, so only this machine reaches them, and their files are here."""
+def test_ports_bind_to_localhost_and_mounted_files_exist():
+    """The services have no passwords, so other machines must not be able to reach them."""
     services = _composed()["services"].values()
     ports = [port for service in services for port in service.get("ports", [])]
     assert all(port.startswith("127.0.0.1:") for port in ports)

@@ -1,6 +1,7 @@
-"""Streams that are declared in Git, for NACK and for Terraform's provider.
+"""Streams that are declared in Git, with NACK or with Terraform's JetStream provider.
 
-Neither tool runs here. The tables say what each makes of a declaration, and of what it leaves out.
+Neither tool runs here. The helpers translate a declaration into the stream configuration that the
+tool would create, including its defaults.
 """
 
 import json
@@ -50,12 +51,12 @@ def _terraform():
 
 
 @pytest.mark.parametrize("declared", [_nack, _terraform])
-def test_a_declared_stream_stays_as_it_is(deploy, declared):
-    """If mnc changed it, the tool would change it back, and lanes would start again each time."""
+def test_mnc_does_not_modify_a_stream_declared_with_nack_or_terraform(deploy, declared):
+    """The tool would revert any change by mnc, and capture would restart each time."""
     deployment = deploy(make_stream=False)
     stream = deployment.stream
     config = declared()
-    assert config.pop("num_replicas") == 3  # here is a single server
+    assert config.pop("num_replicas") == 3  # the test has only one server
     config = json.loads(re.sub(r'"cs(?=[._"])', f'"{stream}', json.dumps(config)))
     made = ask_jetstream(deployment.nats_url, f"STREAM.CREATE.{stream}", config)
     assert made["config"].items() >= config.items()

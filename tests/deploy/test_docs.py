@@ -1,4 +1,4 @@
-"""What the manual says about containers and Kubernetes fits the manifests."""
+"""The manual's Docker and Kubernetes commands match the manifests."""
 
 import json
 import re
@@ -11,16 +11,16 @@ _PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted(ROOT.glob("docs/
 _TEXT = "\n".join(page.read_text() for page in _PAGES)
 
 
-def test_containers_that_the_manual_names_are_composed():
-    """A service of `docker compose` is one of compose.yaml."""
+def test_compose_services_named_in_the_manual_exist():
+    """Each service in a documented `docker compose` command must be defined in compose.yaml."""
     services = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]
     named = re.findall(r"docker compose (?:exec|kill|logs) ([\w-]+)", _TEXT)
     assert named
     assert set(named) <= services.keys()
 
 
-def test_pods_that_the_manual_names_are_deployed():
-    """A pod is one of a StatefulSet of the local overlay, and so is what is rolled out."""
+def test_pods_and_stateful_sets_named_in_the_manual_exist():
+    """The names in documented `kubectl` commands must match the local kustomize overlay."""
     kubectl = "\n".join(re.findall(r"kubectl .*", _TEXT))
     named = re.findall(r"(?:exec|logs|pod) (?:--stdin )?([a-z]+)-\d", kubectl)
     named += re.findall(r"statefulset ([\w-]+)", kubectl)
@@ -28,8 +28,8 @@ def test_pods_that_the_manual_names_are_deployed():
     assert set(named) <= {item["metadata"]["name"] for item in sets}
 
 
-def test_the_manual_makes_the_secret_that_pods_mount():
-    """An operator who copies the command has the keys that the manifests ask for."""
+def test_the_documented_secrets_have_the_keys_that_pods_mount():
+    """An operator who copies the manual's commands gets Secrets that fit the manifests."""
     made = set(re.findall(r"--from-literal=([\w-]+)=", _TEXT))
     (secret,) = [item for item in rendered("overlays/local") if item["kind"] == "Secret"]
     sink = json.dumps(rendered("postgres-sink"))

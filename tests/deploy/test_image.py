@@ -1,4 +1,4 @@
-"""The image: what the Dockerfile says, and what is built from it."""
+"""The Dockerfile, and the container image that is built from it."""
 
 import json
 import re
@@ -44,20 +44,20 @@ def start(engine):
         engine.succeeds("volume", "rm", name)
 
 
-def test_the_dockerfile_has_no_lint():
-    """hadolint, which knows the mistakes that others made, finds nothing."""
+def test_the_dockerfile_passes_hadolint():
+    """The hadolint linter catches common mistakes in Dockerfiles."""
     output_of(linter("hadolint"), "Dockerfile")
 
 
-def test_packages_come_from_locks_with_hashes():
-    """Whatever pip installs was pinned by its hash, or is our own, without its dependencies."""
+def test_the_image_installs_only_dependencies_pinned_by_hash():
+    """Each `pip install` uses `--require-hashes`, or `--no-deps` for our own packages."""
     installs = re.findall(r"pip [^&]*?\binstall ([^&\n]+)", dockerfile())
     assert len(installs) == 3
     assert all("--require-hashes" in line or "--no-deps" in line for line in installs)
 
 
-def test_the_builder_gets_what_the_dockerfile_copies():
-    """No secret and no build of another machine gets into a layer, and nothing is missing."""
+def test_dockerignore_allows_exactly_the_files_that_the_dockerfile_copies():
+    """The allowlist keeps secrets and local build output out of the image."""
     copied = re.findall(r"^COPY (?!--from)(.+) \S+$", dockerfile(), re.MULTILINE)
     sources = {source for line in copied for source in line.split()}
     ignored = (ROOT / ".dockerignore").read_text().splitlines()
@@ -65,10 +65,10 @@ def test_the_builder_gets_what_the_dockerfile_copies():
     assert {line.removeprefix("!") for line in ignored if line.startswith("!")} == sources
 
 
-def test_the_image_says_how_it_runs(engine):
-    """A platform reads off it the user, the port, the health check and the labels."""
+def test_the_image_declares_its_user_port_health_check_and_labels(engine):
+    """Container platforms read these values from the image's metadata."""
     (described,) = json.loads(engine.ask("image", "inspect", IMAGE))
-    config = {**described, **described["Config"]}  # podman has the health check outside of it
+    config = {**described, **described["Config"]}  # podman has Healthcheck outside of Config
     assert config["User"] == "10001:10001"
     assert list(config["ExposedPorts"]) == ["3000/tcp"]
     assert config["Healthcheck"]["Test"] == ["CMD", *_health_check()]
@@ -76,23 +76,25 @@ def test_the_image_says_how_it_runs(engine):
     assert {f"org.opencontainers.image.{label}" for label in labels} <= config["Labels"].keys()
 
 
-def test_only_the_volume_can_be_written_to(engine):
-    """The user of the image has the privileges for its state, and for nothing else."""
+def test_only_the_state_volume_is_writable_in_the_container(engine):
+    """With a read-only root filesystem, the non-root user can still write to /var/lib/mnc."""
     folders = ["/app", "/app/lib", "/etc", "/tmp", "/var/lib/mnc"]  # noqa: S108 - in the container
     write = 'for folder; do touch "$folder/x" 2>/dev/null && echo "$folder"; done; id -u'
     assert engine.run("sh", "-c", write, "sh", *folders).split() == ["/var/lib/mnc", "10001"]
 
 
-def test_the_image_has_nothing_that_only_building_needs(engine):
-    """Neither pip nor the build backend, but the compiled module, which saves most of the CPU."""
+def test_the_image_has_the_runtime_packages_but_no_build_tools(engine):
+    """The image omits pip, hatchling and pytest, but includes the compiled transcoder."""
     packages = engine.run("sh", "-c", "ls /app/bin /app/lib/python*/site-packages").split()
     assert {"mnc", "trio", "pymongo_auth_aws"} <= set(packages)  # an extra can't be added later
     assert not [name for name in packages if name.startswith(("pip", "hatchling", "pytest"))]
     engine.run("python", "-c", "import mnc.encode._transcoder")
 
 
-def test_a_container_replaces_another(engine, start, deploy):
-    """SIGTERM ends it with everything stored, and the next one on its volume is the same member."""
+def test_a_new_container_on_the_same_volume_rejoins_as_the_same_cluster_member(
+    engine, start, deploy
+):
+    """One of three containers is stopped with SIGTERM during writes, and no event is lost."""
     deployment = deploy(RAFT_CLUSTER_SIZE="3")
     names = [f"{deployment.stream}-{number}" for number in range(3)]
     options = {"RAFT_CLUSTER_NAME": deployment.stream, "http_proxy": "http://127.0.0.1:1"}
@@ -109,8 +111,8 @@ def test_a_container_replaces_another(engine, start, deploy):
     deployment.finish(writer.events)
 
 
-def test_the_sink_of_the_image_fills_a_table(engine, sink_servers, tmp_path):
-    """It runs with the chart's command, variables and limit, and passes the health check."""
+def test_the_postgres_sink_runs_from_the_image_and_fills_a_table(engine, sink_servers, tmp_path):
+    """The container uses the Helm chart's command, environment and memory limit."""
     name, port = f"{sink_servers.stream}-sink", sink_servers.http_port
     values = {
         "collections": ["*", "!audit"],
@@ -137,14 +139,16 @@ def test_the_sink_of_the_image_fills_a_table(engine, sink_servers, tmp_path):
         engine.succeeds("rm", "--force", name)
 
 
-def test_the_health_check_fails_without_a_connector(engine):
-    """A platform then replaces the container."""
+def test_the_health_check_fails_if_mnc_is_not_running(engine):
+    """A failing health check is what makes the platform replace the container."""
     with pytest.raises(AssertionError, match="refused"):
         engine.run(*_health_check())
 
 
-def test_a_container_stays_below_its_memory_limit(start, deploy, start_own_mongod, nats_server):
-    """With as much memory as the manual says, it isn't killed while NATS is away."""
+def test_a_container_stays_below_the_documented_memory_limit_during_a_nats_outage(
+    start, deploy, start_own_mongod, nats_server
+):
+    """The backlog of events is about as large as the limit, yet the container isn't killed."""
     limit = 120_000_000 + Settings.model_fields["publish_max_inflight_bytes"].default
     text = "x" * 900_000
     documents = limit // len(text)

@@ -1,4 +1,4 @@
-"""The Kubernetes manifests: valid, without privileges, and in step with the connector."""
+"""The Kubernetes manifests are valid, unprivileged, and consistent with the connector."""
 
 import copy
 import json
@@ -23,7 +23,7 @@ _INSTANCES = 3
 _PODS_TIMEOUT_S = 60.0
 
 _CLOSING_S = 5
-"""What a shutdown takes beside draining: the clients, and answers of the HTTP server."""
+"""The shutdown time on top of draining: closing the clients and finishing HTTP responses."""
 
 
 @pytest.fixture(scope="session")
@@ -37,11 +37,11 @@ def _kubernetes(tmp_path_factory):
 @pytest.mark.parametrize(
     ("source", "others"), [("overlays/local", 2), ("overlays/production", 0), ("chart", 0)]
 )
-def test_kubernetes_makes_the_pods(source, others):
-    """It knows every field, and each pod fulfils the restricted Pod Security Standard.
+def test_kubernetes_accepts_the_manifests_and_creates_all_pods(source, others):
+    """Each pod meets the restricted Pod Security Standard and has no service account token.
 
-    All instances start together, because a cluster can only form, and be ready, when enough of them
-    have met. They get no token of Kubernetes.
+    The pods must be created in parallel, because no instance is ready until enough of them have
+    formed a cluster.
     """
     namespace = source.rpartition("/")[2]
     made = [the("infra", "Namespace"), *(rendered(source) if source != "chart" else ())]
@@ -72,7 +72,7 @@ def test_kubernetes_makes_the_pods(source, others):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("_kubernetes")
-def test_an_upgrade_with_reused_values_can_add_the_sink(tmp_path):
+def test_a_helm_upgrade_with_reused_values_can_enable_the_postgres_sink(tmp_path):
     """`--reuse-values` ignores the new chart's defaults, so the sink's values are all missing."""
     namespace = "--namespace=upgraded"
     restricted = copy.deepcopy(the("infra", "Namespace"))
@@ -98,8 +98,11 @@ def test_an_upgrade_with_reused_values_can_add_the_sink(tmp_path):
 
 
 @pytest.mark.parametrize("folder", _OVERLAYS)
-def test_an_instance_runs_as_the_image_wants_it(folder):
-    """It keeps its name and disk, and is restarted if it stalls, but not for a server."""
+def test_the_pod_spec_matches_the_container_image(folder):
+    """The user, volume and port match the Dockerfile, and the probes use /livez and /readyz.
+
+    The pod keeps its Raft name and volume across restarts, and its grace period covers a shutdown.
+    """
     pod, container = _instance(folder)
     user, group = re.findall(r"^USER (\d+):(\d+)$", dockerfile(), re.MULTILINE)[0]
     assert pod["securityContext"]["runAsUser"] == int(user)
@@ -120,8 +123,8 @@ def test_an_instance_runs_as_the_image_wants_it(folder):
 
 
 @pytest.mark.parametrize("folder", _OVERLAYS)
-def test_the_settings_are_good_ones(folder, tmp_path):
-    """`mnc serve` accepts what a pod is given, and each name is that of a setting."""
+def test_the_pod_environment_contains_only_valid_settings(folder, tmp_path):
+    """Every variable is a known setting, and its value passes mnc's validation."""
     environ = _environ(folder, secrets=tmp_path)
     names = {row.name for row in setting_descriptions()}
     assert {name.removesuffix("_FILE") for name in environ} <= names
@@ -135,8 +138,8 @@ def test_the_settings_are_good_ones(folder, tmp_path):
 
 
 @pytest.mark.parametrize("folder", _OVERLAYS)
-def test_selectors_find_the_instances_and_nobody_else(folder):
-    """The service, the budget, the policies and the spread are about the connector's pods."""
+def test_all_pod_selectors_use_the_labels_of_the_mnc_instances(folder):
+    """The Service, disruption budget, network policies and topology spread select only mnc."""
     own = [item for item in rendered(folder) if item["metadata"].get("labels") == INSTANCE_LABELS]
     selectors = re.findall(
         r'(?<!"namespaceSelector": {)"(?:matchLabels|selector)": ({[^{}]*})', json.dumps(own)
@@ -145,13 +148,13 @@ def test_selectors_find_the_instances_and_nobody_else(folder):
     assert set(selectors) == {json.dumps(INSTANCE_LABELS)}
 
 
-def test_secrets_of_production_are_not_in_the_manifests():
-    """Whoever operates it makes the Secret; the repository holds none, not even a sample."""
+def test_the_production_overlay_contains_no_secret():
+    """The operator creates the Secret, so the overlay doesn't even include a sample."""
     assert [item for item in rendered("overlays/production") if item["kind"] == "Secret"] == []
 
 
-def test_production_spreads_over_nodes():
-    """The loss of a node is the loss of one instance, and a node that drains takes one with it."""
+def test_the_production_overlay_spreads_instances_across_nodes():
+    """A node that fails or is drained takes down only one instance."""
     pod, _ = _instance("overlays/production")
     (hosts,) = [
         spread["whenUnsatisfiable"]
@@ -163,8 +166,8 @@ def test_production_spreads_over_nodes():
     assert budget["maxUnavailable"] == 1
 
 
-def test_production_runs_this_version():
-    """A checkout's manifests go with its code."""
+def test_the_production_image_tag_is_the_package_version():
+    """The manifests in a checkout must deploy the code of that checkout."""
     _, container = _instance("overlays/production")
     assert container["image"].rpartition(":")[2] == __version__
 
@@ -184,7 +187,7 @@ def _instance(folder):
 
 
 def _environ(folder, *, secrets):
-    """Return what a pod's variables are, with the mounted secrets in the folder `secrets`."""
+    """Return a pod's environment, with the paths of mounted secrets redirected to `secrets`."""
     _, container = _instance(folder)
     config_map = the(folder, "ConfigMap")
     assert container["envFrom"] == [{"configMapRef": {"name": config_map["metadata"]["name"]}}]
@@ -197,7 +200,7 @@ def _environ(folder, *, secrets):
 
 
 def _secrets(folder):
-    """Return the Secret that a pod mounts; for production, one such as an operator makes."""
+    """Return the Secret that a pod mounts, or a sample for the production overlay."""
     pod, _ = _instance(folder)
     (volume,) = [volume for volume in pod["volumes"] if volume["name"] == "secrets"]
     if folder == "overlays/production":

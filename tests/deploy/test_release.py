@@ -1,4 +1,4 @@
-"""A release: what .scripts/release makes of a checkout, with the package index in reach."""
+"""The artifacts that `.scripts/release` builds. Building them needs the package index."""
 
 import hashlib
 import json
@@ -20,8 +20,8 @@ _SCRIPT = ROOT / ".scripts" / "release"
 
 @pytest.mark.soak  # it installs three dozen packages twice
 @pytest.mark.timeout(900)
-def test_a_release_is_complete(tmp_path):
-    """The wheel runs with the locked packages, which the bill lists; the chart has the image."""
+def test_the_release_script_builds_all_artifacts_with_checksums(tmp_path):
+    """The SBOM lists the locked dependencies, and the Helm chart points at the given image."""
     out = tmp_path / "dist"
     environ = {**os.environ, "MNC_IMAGE": "registry.test/mnc"}
     done = subprocess.run([_SCRIPT, out], env=environ, capture_output=True, text=True, check=False)
@@ -53,15 +53,15 @@ def test_a_release_is_complete(tmp_path):
     assert listed["metadata"]["component"]["version"] == __version__
     found = {canonicalize_name(item["name"]): item["version"] for item in listed["components"]}
     lock = (ROOT / "locks" / "serve.txt").read_text()
-    # Those of other systems and other Pythons have a marker.
+    # Packages for only some platforms or Python versions have an environment marker.
     everywhere = dict(re.findall(r"^([\w.-]+)==(\S+) \\$", lock, re.MULTILINE))
     known = dict(re.findall(r"^([\w.-]+)==(\S+)", lock, re.MULTILINE))
     assert everywhere.items() <= found.items() <= known.items()
     assert all(item["licenses"] for item in listed["components"])
 
 
-def test_a_release_replaces_nothing(tmp_path):
-    """A folder that is there already, with an earlier release perhaps, is left alone."""
+def test_the_release_script_rejects_an_existing_output_folder(tmp_path):
+    """The folder may hold an earlier release, which must not be overwritten."""
     done = subprocess.run([_SCRIPT, tmp_path], capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert "is there already" in done.stderr

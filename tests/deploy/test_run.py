@@ -7,8 +7,8 @@ from pathlib import Path
 _RUN = Path(__file__).parents[2] / ".scripts" / "run"
 
 
-def test_the_data_stays_in_the_checkout(tmp_path):
-    """Wherever it is started, `mnc up` is given the checkout's own folder."""
+def test_the_run_script_keeps_its_data_in_the_checkout(tmp_path):
+    """`.scripts/run` passes the checkout's `.mnc` folder to `mnc up` from any directory."""
     checkout = tmp_path / "a checkout"
     scripts, programs = checkout / ".scripts", checkout / "bin"
     for folder, name, line in (

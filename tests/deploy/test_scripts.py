@@ -1,4 +1,4 @@
-"""The scripts: no lint, and what those for a local cluster do with the programs that they call."""
+"""The shell scripts pass shellcheck, and the setup scripts run the expected commands."""
 
 import os
 import re
@@ -8,8 +8,8 @@ import subprocess
 import pytest
 from tests.deploy.checkout import ROOT, linter
 
-# A stand-in for a program: it writes down what it was called with, and fails or answers as told by
-# a file of that name.
+# A fake program. It appends its arguments to the file $CALLS, and takes its exit code and output
+# from the file $ANSWERS.
 _STAND_IN = """#!/bin/sh
 echo "${0##*/} $*" >>"$CALLS"
 name="${0##*/} $*"
@@ -23,9 +23,10 @@ done <"$ANSWERS"
 
 
 def _run(script, *arguments, folder, programs, answers=(), environ=None):
-    """Run a script where only `programs` are installed; return its end and its calls of them.
+    """Run a script with fake `programs`; return the finished process and the recorded calls.
 
-    `answers` are for the calls that begin so: an exit code, and a line of output. Others succeed.
+    Each of `answers` is a command prefix, an exit code and a line of output. All other calls
+    succeed.
     """
     stand_ins = folder / "programs"
     stand_ins.mkdir()
@@ -60,8 +61,8 @@ _NEW = [("docker start", 1, ""), ("kind get nodes", 0, "mnc-control-plane")]
     [path for folder in (".scripts", ".ci") for path in sorted((ROOT / folder).iterdir())],
     ids=lambda path: path.name,
 )
-def test_scripts_have_no_lint(path):
-    """A script can be run as it is, and shellcheck finds nothing in it."""
+def test_scripts_are_executable_and_pass_shellcheck(path):
+    """The check covers every file in `.scripts` and `.ci`."""
     linted = subprocess.run(
         [linter("shellcheck"), path], capture_output=True, text=True, check=False
     )
@@ -72,7 +73,7 @@ def test_scripts_have_no_lint(path):
 @pytest.mark.parametrize(
     ("failing", "code"), [("nothing", 0), (".ci/tools", 1), (".scripts/sanitize", 1)]
 )
-def test_ci_runs_every_step_and_fails_with_any(tmp_path, failing, code):
+def test_ci_runs_every_step_and_fails_if_any_step_fails(tmp_path, failing, code):
     steps = re.findall(r"^step (.*)", (ROOT / ".ci" / "run").read_text(), re.MULTILINE)
     for name in {it.split()[0] for it in steps}:
         (tmp_path / name).parent.mkdir(exist_ok=True)
@@ -87,8 +88,8 @@ def test_ci_runs_every_step_and_fails_with_any(tmp_path, failing, code):
     assert done.returncode == code
 
 
-def test_a_cluster_is_made_with_its_registry(tmp_path):
-    """The nodes know the registry under the name that images are pushed to on this machine."""
+def test_cluster_create_sets_up_a_kind_cluster_with_a_local_registry(tmp_path):
+    """The nodes resolve the registry as localhost:5001, the name that the host pushes to."""
     done, calls = _run("cluster_create.sh", folder=tmp_path, programs=_CLUSTER, answers=_NEW)
     assert done.returncode == 0, done.stderr
     started = [call for call in calls if call.startswith("docker run")]
@@ -101,7 +102,7 @@ def test_a_cluster_is_made_with_its_registry(tmp_path):
     assert calls[-1].startswith("kubectl --context kind-mnc apply")
 
 
-def test_a_cluster_that_is_there_is_left_alone(tmp_path):
+def test_cluster_create_reuses_an_existing_kind_cluster_and_registry(tmp_path):
     done, calls = _run(
         "cluster_create.sh",
         folder=tmp_path,
@@ -113,7 +114,7 @@ def test_a_cluster_that_is_there_is_left_alone(tmp_path):
         assert not [call for call in calls if call.startswith(made)]
 
 
-def test_deleting_takes_the_registry_along(tmp_path):
+def test_cluster_delete_removes_the_kind_cluster_and_its_registry(tmp_path):
     done, calls = _run("cluster_delete.sh", folder=tmp_path, programs=["docker", "kind"])
     assert done.returncode == 0, done.stderr
     assert calls == [
@@ -131,16 +132,19 @@ def test_deleting_takes_the_registry_along(tmp_path):
         ("init_nats.sh", "nats"),
     ],
 )
-def test_a_missing_program_is_named(script, missing, tmp_path):
-    """A script says what to install before it has changed anything."""
+def test_a_script_reports_a_missing_program_by_name(script, missing, tmp_path):
+    """The script exits before it changes anything."""
     done, calls = _run(script, folder=tmp_path, programs=["docker", "kubectl"])
     assert done.returncode == 1
     assert f"mnc: {missing} is not on PATH" in done.stderr
     assert calls == []
 
 
-def test_the_stream_is_made_as_the_connector_needs_it(tmp_path):
-    """It takes atomic batches, drops nothing to make room, and has the operator's own limits."""
+def test_init_nats_creates_the_stream_with_the_options_that_mnc_needs(tmp_path):
+    """The stream allows atomic batches and never discards old events to make room.
+
+    Extra arguments such as `--replicas` are passed on to the `nats` CLI.
+    """
     done, calls = _run(
         "init_nats.sh",
         "--replicas=3",
@@ -162,15 +166,15 @@ def test_the_stream_is_made_as_the_connector_needs_it(tmp_path):
 
 
 @pytest.mark.parametrize(("code", "line"), [(0, "cs"), (1, "")])
-def test_the_stream_is_made_only_if_it_is_missing(tmp_path, code, line):
-    """An operator's settings stay, and a server that is away is no missing stream."""
+def test_init_nats_creates_no_stream_if_one_exists_or_nats_is_unreachable(tmp_path, code, line):
+    """An existing stream keeps its settings, and a failed listing makes the script fail."""
     listed = [("nats --server nats://127.0.0.1:4222 stream list", code, line)]
     done, calls = _run("init_nats.sh", folder=tmp_path, programs=["nats"], answers=listed)
     assert (done.returncode, len(calls)) == (code, 1), done.stderr
 
 
-def test_collections_are_made_on_the_server_that_is_named(tmp_path):
-    """The address is where the shell connects to, past a replica set that there isn't yet."""
+def test_init_mongo_connects_directly_to_the_given_server(tmp_path):
+    """The script needs `directConnection`, because the replica set may not be initiated yet."""
     done, calls = _run("init_mongo.sh", "db:27017", folder=tmp_path, programs=["mongosh"])
     assert done.returncode == 0, done.stderr
     assert calls[0].startswith("mongosh --quiet mongodb://db:27017/test?directConnection=true")

@@ -56,8 +56,8 @@ def test_the_sink_is_off_by_default(tmp_path):
     assert templated({}, tmp_path) == templated({}, tmp_path, chart=chart_without_sink(tmp_path))
 
 
-def test_the_chart_adds_the_sink_that_kustomize_has(tmp_path):
-    """It changes none of mnc's manifests, so enabling the sink restarts no instance."""
+def test_the_chart_deploys_the_same_postgres_sink_as_kustomize(tmp_path):
+    """Enabling the sink changes none of mnc's manifests, so no mnc instance restarts."""
     values = {"image": {"repository": "mnc", "tag": "x"}}
     before = templated(values, tmp_path)
     after = templated({**values, "postgresSink": _ENABLED}, tmp_path)
@@ -70,13 +70,13 @@ def test_the_chart_adds_the_sink_that_kustomize_has(tmp_path):
 
 
 @pytest.mark.parametrize("release", ["mnc", "mnc-postgres"])
-def test_no_selector_of_the_chart_mixes_mnc_and_the_sink(tmp_path, release):
+def test_no_selector_in_the_chart_matches_both_mnc_and_sink_pods(tmp_path, release):
     """A sink isn't counted in mnc's disruption budget, or bound by its network policy."""
     _assert_separate(templated({"postgresSink": _ENABLED}, tmp_path, release=release))
 
 
-def test_no_selector_of_an_overlay_mixes_mnc_and_the_sink(tmp_path):
-    """Also with the monitoring component, which relabels every resource of its overlay."""
+def test_no_selector_in_a_kustomize_overlay_matches_both_mnc_and_sink_pods(tmp_path):
+    """The overlay includes the monitoring component, which relabels all of its resources."""
     rendered("base")  # skips the test without kustomize
     k8s = os.path.relpath(ROOT / ".k8s", tmp_path)
     overlay = {
@@ -90,7 +90,7 @@ def test_no_selector_of_an_overlay_mixes_mnc_and_the_sink(tmp_path):
     assert [item["metadata"]["name"] for item in manifests if item["kind"] == "Service"] == ["mnc"]
 
 
-def test_names_reach_the_sink_as_they_are_written(tmp_path):
+def test_the_chart_passes_special_characters_in_arguments_and_settings_unchanged(tmp_path):
     values = {
         "collections": ODD_NAMES,
         "options": ["--schema", "$(x): y"],
@@ -103,7 +103,7 @@ def test_names_reach_the_sink_as_they_are_written(tmp_path):
 
 
 @pytest.mark.parametrize(("own", "stream"), [({}, "shop"), ({"NATS_STREAM_NAME": "crm"}, "crm")])
-def test_the_sink_inherits_the_stream_but_no_credentials(tmp_path, own, stream):
+def test_the_sink_inherits_the_stream_name_from_mnc_but_no_credentials(tmp_path, own, stream):
     """The NATS user of mnc can publish events, which a sink must not be able to do."""
     values = {
         "secretName": "connector",
@@ -129,14 +129,14 @@ def test_the_sink_inherits_the_stream_but_no_credentials(tmp_path, own, stream):
         ({"settings": {"PGPASSWORD": "secret"}}, "PGPASSWORD"),
     ],
 )
-def test_helm_rejects_wrong_values_of_the_sink(tmp_path, values, named):
-    """A password is rejected too, because everybody who can list pods could read it."""
+def test_helm_rejects_invalid_values_for_the_sink(tmp_path, values, named):
+    """Plain-text passwords are invalid too, because anybody who can list pods could read them."""
     with pytest.raises(AssertionError, match=f"(?s)schema.*{named}"):
         sink_container({**_ENABLED, **values}, tmp_path)
 
 
 def test_one_broken_table_neither_restarts_the_sink_nor_blocks_a_rollout():
-    """/readyz fails for as long as one table is incomplete, while the others keep replicating."""
+    """The probes use /livez, because /readyz fails while any one table is incomplete."""
     (container,) = the("postgres-sink", "Deployment", _NAME)["spec"]["template"]["spec"][
         "containers"
     ]
@@ -146,7 +146,7 @@ def test_one_broken_table_neither_restarts_the_sink_nor_blocks_a_rollout():
     assert f"--http-port={port['containerPort']}" in container["command"]
 
 
-def test_the_sink_is_scraped_as_the_job_of_its_alerts():
+def test_prometheus_scrapes_the_sink_under_the_job_name_that_its_alerts_use():
     monitor = the("postgres-sink/monitoring", "PodMonitor", _NAME)["spec"]
     pod = the("postgres-sink", "Deployment", _NAME)["spec"]["template"]
     job = pod["metadata"]["labels"][monitor["jobLabel"]]

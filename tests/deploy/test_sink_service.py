@@ -53,7 +53,7 @@ def launch(tmp_path, settings):
     return lambda *arguments: json.loads(output_of("env", "-i", launcher, *arguments))
 
 
-def test_the_launcher_has_no_lint():
+def test_the_launcher_script_passes_shellcheck():
     output_of(linter("shellcheck"), _FOLDER / "mnc-postgres")
 
 
@@ -67,8 +67,10 @@ def test_the_launcher_has_no_lint():
         (["--verify", "users"], ["--schema=analytics", "--verify", "users"]),
     ],
 )
-def test_commands_use_the_settings_of_the_service(launch, settings, given, expected):
-    """Except for its HTTP port, which is taken while the service runs."""
+def test_one_off_sink_commands_reuse_the_service_settings_except_the_http_options(
+    launch, settings, given, expected
+):
+    """A command such as `--verify` can't bind the HTTP port while the service is running."""
     path = settings / "arguments"
     path.write_text(path.read_text().replace("#--schema", "--schema"))
     arguments, environment = launch(*given)
@@ -78,8 +80,8 @@ def test_commands_use_the_settings_of_the_service(launch, settings, given, expec
 
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
-def test_settings_reach_the_sink_as_they_are_written(launch, settings, newline):
-    """Also from an editor that ends lines as Windows does, or doesn't end the last one."""
+def test_the_launcher_passes_special_characters_in_settings_unchanged(launch, settings, newline):
+    """The settings files may have Windows line endings, and may lack a final newline."""
     value = "$HOME %n 'a' \"b\" \\n `id` * #"
     (settings / "arguments").write_text(newline.join(["--schema=a b", "", "--", *ODD_NAMES]))
     (settings / "environment").write_text(newline.join(["# a", "", f"PGAPPNAME={value}"]))
@@ -146,7 +148,7 @@ def _assert_alerts_match(metrics):
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_the_installed_service_fills_a_table(tmp_path, sink_servers):
+def test_the_installed_sink_service_replicates_into_a_postgres_table(tmp_path, sink_servers):
     """The installer keeps existing settings, and neither enables nor starts the service.
 
     The running sink exports the metrics that its alerts use.

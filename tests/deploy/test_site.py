@@ -1,4 +1,4 @@
-"""The documentation site: without dead links, and complete without a network."""
+"""The documentation site has no dead links and works offline."""
 
 import re
 import threading
@@ -36,21 +36,21 @@ def url(site):
         server.shutdown()
 
 
-def test_the_site_loads_nothing_from_elsewhere(site):
-    """It loads nothing from other servers, so it works without the internet."""
+def test_the_site_loads_no_external_resources(site):
+    """The documentation must work without internet access."""
     for path in site.rglob("*"):
         if path.suffix in {".html", ".css"}:
             assert not _LOADS.search(path.read_text()), path
 
 
-def test_the_search_finds_a_setting(url, open_tab):
-    """It runs in the browser."""
+def test_the_site_search_finds_the_pages_that_mention_a_setting(url, open_tab):
+    """The search runs in JavaScript, so the test uses a real browser."""
     tab = open_tab(f"{url}/search.html?q=MONGO_PIPELINE")
     for page in ("Settings", "Choose what is published"):
         tab.sees(page, within="#search-results")
 
 
-def test_the_menu_has_every_page(url, open_tab):
+def test_the_sidebar_lists_every_documentation_page(url, open_tab):
     pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")]
     tab = open_tab(f"{url}/")
     assert len(tab.texts(".sidebar-tree a")) == len(pages) - 1

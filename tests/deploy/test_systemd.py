@@ -1,4 +1,4 @@
-"""The service of systemd: a valid unit with few privileges, and settings that mnc accepts."""
+"""The systemd units are valid and sandboxed, and mnc accepts the installed settings."""
 
 import re
 import subprocess
@@ -17,10 +17,10 @@ _each_unit = pytest.mark.parametrize(
 )
 
 _CLOSING_S = 5
-"""What a shutdown takes beside draining."""
+"""The shutdown time on top of draining."""
 
 _MOST_EXPOSURE = 20
-"""In tenths. systemd calls 20 OK, and a service without any protection has 96."""
+"""The highest exposure score, in tenths. systemd rates 20 as OK; an unprotected service has 96."""
 
 
 def _analyze(*arguments):
@@ -35,16 +35,16 @@ def _analyze(*arguments):
 
 
 @_each_unit
-def test_systemd_knows_every_line(tmp_path, path):
-    """No directive is misspelt, misplaced or deprecated, which systemd would only warn of."""
+def test_the_units_pass_systemd_analyze_verify_without_warnings(tmp_path, path):
+    """At runtime, systemd would only warn about a misspelt, misplaced or deprecated directive."""
     unit = tmp_path / path.name
     unit.write_text(re.sub(r"ExecStart=\S+", "ExecStart=/bin/true", path.read_text()))
     assert unit.name not in _analyze("verify", unit)
 
 
 @_each_unit
-def test_the_service_has_few_rights(path):
-    """Somebody who takes over the process reaches little else on the machine."""
+def test_the_units_have_a_low_systemd_security_exposure_score(path):
+    """Sandboxing limits what a compromised process can reach on the machine."""
     _analyze("security", "--offline=yes", f"--threshold={_MOST_EXPOSURE}", path)
 
 
@@ -56,8 +56,8 @@ def test_the_sink_shares_no_credentials_with_mnc():
     assert not of_sink & set(pattern.findall(_UNIT))
 
 
-def test_the_settings_are_good_ones(tmp_path):
-    """`mnc serve` accepts the file that is installed, and the suggestions in its comments."""
+def test_the_installed_config_file_is_valid(tmp_path):
+    """The test also enables the example settings that are commented out in config.toml."""
     config = tmp_path / "config.toml"
     text = (_FOLDER / "config.toml").read_text()
     config.write_text(re.sub(r"^# (\w+ = )", r"\1", text, flags=re.MULTILINE))
@@ -70,15 +70,15 @@ def test_the_settings_are_good_ones(tmp_path):
     assert settings.nats_new_stream_max_age.days == 7
 
 
-def test_the_service_finds_its_secrets():
-    """Each credential that systemd loads is the file of a setting."""
+def test_each_systemd_credential_is_passed_to_a_setting():
+    """Every `LoadCredential` line has a matching variable such as MONGO_URI_FILE."""
     loaded = set(re.findall(r"^LoadCredential=([\w-]+):", _UNIT, re.MULTILINE))
     read = re.findall(r"^Environment=(\w+)_FILE=/run/credentials/%n/([\w-]+)$", _UNIT, re.MULTILINE)
     assert {name for _, name in read} == loaded
     assert {setting.lower() for setting, _ in read} <= Settings.model_fields.keys()
 
 
-def test_systemd_waits_for_a_shutdown():
-    """A service that drains as long as it may is not killed while it does."""
+def test_the_systemd_stop_timeout_exceeds_the_shutdown_timeout_of_mnc():
+    """With a shorter timeout, systemd could kill mnc during a graceful shutdown."""
     (patience_s,) = re.findall(r"^TimeoutStopSec=(\d+)$", _UNIT, re.MULTILINE)
     assert int(patience_s) >= Settings.model_fields["shutdown_timeout_s"].default + _CLOSING_S

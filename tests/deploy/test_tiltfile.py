@@ -1,4 +1,4 @@
-"""The Tiltfile, played by an interpreter of its language with Tilt's functions recorded."""
+"""The Tiltfile, evaluated by a Starlark interpreter that records calls to Tilt's functions."""
 
 from collections import defaultdict
 
@@ -9,12 +9,12 @@ from tests.deploy.manifests import rendered
 
 _TILT = ["docker_build", "k8s_resource", "k8s_yaml", "local_resource"]
 
-# What Starlark calls a struct: Tilt's `config`, of the two recorded functions.
+# Tilt's `config` object, as a Starlark struct of two fake functions.
 _CONFIG = "config = struct(define_bool = config_define_bool, parse = config_parse)\n"
 
 
 def _played(**flags):
-    """Return which functions the Tiltfile calls, and with what, under the flags of `tilt up --`."""
+    """Evaluate the Tiltfile with these `tilt up --` flags, and return the recorded calls."""
     calls = defaultdict(list)
     module = starlark.Module()
 
@@ -27,7 +27,7 @@ def _played(**flags):
     def parse():
         defined = {positional[0] for positional, _ in calls["config_define_bool"]}
         given = {name.replace("_", "-"): value for name, value in flags.items()}
-        assert given.keys() <= defined  # Tilt refuses others
+        assert given.keys() <= defined  # Tilt rejects undefined flags
         return given
 
     for name in [*_TILT, "config_define_bool"]:
@@ -53,8 +53,8 @@ def _deployed(calls):
     ("flags", "folder", "built"),
     [({}, "overlays/local", {"mnc"}), ({"only_infra": True}, "infra", set())],
 )
-def test_every_resource_is_in_the_manifests(flags, folder, built):
-    """Tilt refuses what it doesn't find. With --only-infra, a connector runs outside."""
+def test_tilt_resources_match_the_workloads_in_the_manifests(flags, folder, built):
+    """Tilt rejects unknown resources. With --only-infra, mnc is neither built nor deployed."""
     calls = _played(**flags)
     assert _deployed(calls) == folder
     workloads = [item for item in rendered(folder) if item["kind"] == "StatefulSet"]
@@ -71,8 +71,8 @@ def test_every_resource_is_in_the_manifests(flags, folder, built):
     assert {positional[0] for positional, _ in calls["docker_build"]} == built <= images
 
 
-def test_ports_are_open_to_this_machine_only():
-    """The servers have no passwords."""
+def test_port_forwards_bind_only_to_localhost():
+    """The development servers have no passwords, so other machines must not reach them."""
     forwards = [
         forward
         for _, named in _played()["k8s_resource"]
@@ -82,8 +82,8 @@ def test_ports_are_open_to_this_machine_only():
     assert all(forward.startswith("127.0.0.1:") for forward in forwards)
 
 
-def test_files_that_tilt_runs_exist():
-    """What is watched for changes is there, and is what the command runs."""
+def test_files_that_tilt_watches_exist_and_are_used_by_its_command():
+    """Each path in the `deps` of the `local_resource` must also appear in its `cmd`."""
     ((_, named),) = _played()["local_resource"]
     for path in named["deps"]:
         assert (ROOT / path).is_file()

@@ -12,21 +12,21 @@ _NIGHTLY = _PATH.with_name("nightly.yml")
 _WORKFLOW = yaml.safe_load(_PATH.read_text())
 
 
-def test_actionlint_finds_nothing():
+def test_the_workflows_pass_actionlint():
     """GitHub would find a mistake only when the workflow runs, perhaps on the day of a release."""
     require_program("actionlint")
     output_of("actionlint", "-shellcheck", linter("shellcheck"), _PATH, _NIGHTLY)
 
 
-def test_each_supported_python_is_tested():
-    """A user of any of them can rely on the suite."""
+def test_ci_tests_each_supported_python_version():
+    """The workflow's matrix must match the classifiers in pyproject.toml."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     supported = re.findall(r"Python :: (3\.\d+)", "\n".join(project["classifiers"]))
     assert _WORKFLOW["jobs"]["python"]["strategy"]["matrix"]["python"] == supported
 
 
-def test_whatever_a_change_only_samples_runs_in_full_each_night():
-    """Otherwise some tests would never run on that server."""
+def test_each_suite_that_ci_only_samples_runs_in_full_every_night():
+    """Without the nightly run, some tests would never run against some server versions."""
     steps = re.findall(r"^step (.* --sample.*)", (ROOT / ".ci" / "run").read_text(), re.MULTILINE)
     servers = _WORKFLOW["jobs"]["servers"]["strategy"]["matrix"]["server"]
     sampled = {it.replace(" --sample", "") for it in steps} | {
@@ -36,8 +36,11 @@ def test_whatever_a_change_only_samples_runs_in_full_each_night():
     assert set(nightly) == sampled
 
 
-def test_each_job_that_tests_has_and_requires_all_programs_and_commits():
-    """The variable must be on the command line, because sudo drops the environment."""
+def test_each_test_job_installs_all_tools_and_fetches_the_full_git_history():
+    """Each job also sets MNC_REQUIRE_TOOLS, so a missing tool fails tests instead of skipping.
+
+    The variable must be on the command line, because sudo drops the environment.
+    """
     testing = re.compile(r"\.ci/test_on|\.scripts/(test|soak|compatibility)|matrix\.command")
     for name, job in (_WORKFLOW["jobs"] | yaml.safe_load(_NIGHTLY.read_text())["jobs"]).items():
         commands = [step.get("run", "") for step in job.get("steps", ())]
@@ -47,15 +50,15 @@ def test_each_job_that_tests_has_and_requires_all_programs_and_commits():
             assert job["steps"][0]["with"]["fetch-depth"] == 0, name
 
 
-def test_only_a_release_may_write():
-    """A pull request, or a package that its tests install, can change nothing."""
+def test_only_release_jobs_have_write_permissions():
+    """Neither a pull request nor a package that its tests install can modify the repository."""
     assert _WORKFLOW["permissions"] == {"contents": "read"}
     for name, job in _WORKFLOW["jobs"].items():
         is_released = "refs/tags/v" in job.get("if", "")
         assert is_released or "permissions" not in job, name
 
 
-def test_no_secret_is_needed():
+def test_the_workflow_requires_no_repository_secrets():
     """Anybody's fork can make a release with the token that GitHub gives to each run."""
     optional = "secrets.REGISTRY_PASSWORD || github.token"
     assert "secrets." not in _PATH.read_text().replace(optional, "")

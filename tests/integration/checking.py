@@ -1,4 +1,4 @@
-"""`mnc check` as a user runs it, and what it finds."""
+"""Helpers that run `mnc check` and read its findings."""
 
 import io
 import json
@@ -16,7 +16,7 @@ from mnc.cli import run
 
 @pytest.fixture
 def settings(mongod, nats_server, database):
-    """Name the session's servers, a database of the test's own, and a stream that isn't there."""
+    """Return settings for the shared servers, a fresh database, and a nonexistent stream."""
     return {
         "MONGO_URI": mongod.database_uri(database),
         "NATS_SERVER_URL": nats_server.url,
@@ -45,7 +45,7 @@ class Checked:
 
 
 def run_check(settings, *args):
-    """Run `mnc check`, in this process, which is faster, and assert what holds for every run."""
+    """Run `mnc check` in-process for speed, and assert that it prints no traceback or secret."""
     environ = {
         "RAFT_CLUSTER_SIZE": "1",
         "MONGO_WATCH_COLLECTIONS": "users",
@@ -67,7 +67,7 @@ def run_check(settings, *args):
 
 
 def create_stream(url, stream, **config):
-    """Create a stream as an operator does; return what JetStream says of it."""
+    """Create a stream as an operator would, and return JetStream's response."""
     made = ask_jetstream(url, f"STREAM.CREATE.{stream}", {"name": stream, **config})
     assert "error" not in made, made
     return made

@@ -1,6 +1,6 @@
 """Instances that talk to one another over a real broker, in this process or in another.
 
-Run as a program it is one that listens until it is killed:
+When run as a program, this module starts an instance that listens until it is killed:
 instances.py URL CLUSTER NODE
 """
 
@@ -23,7 +23,7 @@ _SCOPE = scope(database="shop", stream="cs")
 
 @dataclass(eq=False, slots=True, kw_only=True)
 class Instance:
-    """A session and a transport, and what one says with them."""
+    """A NATS session and a cluster transport, with helpers to send and receive messages."""
 
     url: str
     cluster: str
@@ -49,7 +49,7 @@ class Instance:
             task_status.started()
 
     async def settle(self):
-        """Return when there is a connection and the broker has done what it was asked before."""
+        """Wait until the session is connected and NATS has processed everything sent so far."""
         with trio.fail_after(_CONNECT_S):
             await self.session.wait_connected()
             await self.session.call(lambda client: client.flush())
@@ -89,7 +89,7 @@ class Instance:
 
 @contextmanager
 def start_child(url, cluster, node):
-    """Start an instance in a process of its own, which listens; it is killed at the end."""
+    """Run a listening instance in a child process, and kill it on exit."""
     command = [sys.executable, __file__, url, cluster, node]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as child:
         try:
@@ -103,7 +103,7 @@ async def _main():
     url, cluster, node = sys.argv[1:]
     async with trio.open_nursery() as nursery:
         await nursery.start(Instance(url=url, cluster=cluster, node=NodeId(node)).run)
-        print("listening", flush=True)  # noqa: T201 - the one who started this waits for it
+        print("listening", flush=True)  # noqa: T201 - the parent process waits for this line
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A member's disk that is damaged, full, or not to be written to: an error, never a second vote."""
+"""Corrupt, full or read-only Raft storage causes an error, so a node never votes twice."""
 
 import os
 import random
@@ -23,12 +23,12 @@ _SAVES = 30
 _STATES = states(_SEED, _SAVES + 1)
 _NOBODY = 65534
 _FREE_PAGES_OFFSET = 36
-"""Where the header of an SQLite database says how many of its pages are free."""
+"""The offset of the free page count in an SQLite database header."""
 
 
 @pytest.fixture
 def running(tmp_path):
-    """Give a storage that has saved `_SAVES` times and is open, so that all is in its -wal file."""
+    """Yield an open storage after `_SAVES` saves, all of which are still in its -wal file."""
     storage = Storage.open(tmp_path / "running")
     for _ in islice(make_saves(storage, _SEED), _SAVES):
         pass
@@ -38,14 +38,14 @@ def running(tmp_path):
 
 @pytest.fixture
 def folder(tmp_path, running):
-    """Give what a process leaves that is killed after `_SAVES` saves."""
+    """Return the folder that a process leaves when it is killed after `_SAVES` saves."""
     assert running.load() == _STATES[_SAVES - 1]
     return shutil.copytree(tmp_path / "running", tmp_path / "killed")
 
 
 @pytest.fixture
 def closed(folder):
-    """Give what a process leaves that ends after `_SAVES` saves."""
+    """Return the folder that a process leaves when it exits cleanly after `_SAVES` saves."""
     Storage.open(folder).close()
     return folder
 
@@ -56,7 +56,7 @@ def _read(folder):
 
 
 def _assert_damaged(folder, match):
-    """Assert that a folder isn't trusted, today and tomorrow, and that it is said why."""
+    """Assert that reading the folder fails with the given reason, on a second attempt too."""
     for _ in range(2):
         with pytest.raises(ClusterError, match=match) as caught:
             _read(folder)
@@ -77,8 +77,8 @@ def _size(file):
         pytest.param(("raft.db", "raft.db-wal"), 5000, marks=SOAK),
     ],
 )
-def test_a_flipped_byte_is_found_or_harmless(folder, tmp_path, files, flips):
-    """With one byte changed, all is there as it was stored, or an error says that it isn't."""
+def test_a_corrupted_byte_is_detected_or_has_no_effect(folder, tmp_path, files, flips):
+    """After a random byte is changed, the storage loads the correct state or raises an error."""
     if "raft.db-wal" not in files:
         Storage.open(folder).close()
     rng = random.Random(flips)
@@ -98,8 +98,8 @@ def test_a_flipped_byte_is_found_or_harmless(folder, tmp_path, files, flips):
     assert errors > flips / 10
 
 
-def test_a_write_ahead_log_that_lost_its_end_is_found(folder):
-    """Of an acknowledged save no byte may be cut off, at whichever byte it is."""
+def test_a_truncated_write_ahead_log_is_detected(folder):
+    """Losing even the last byte of an acknowledged save must raise an error."""
     wal = folder / "raft.db-wal"
     content = wal.read_bytes()
     assert _read(shutil.copytree(folder, folder.with_name("whole"))) == _STATES[_SAVES - 1]
@@ -110,9 +110,9 @@ def test_a_write_ahead_log_that_lost_its_end_is_found(folder):
             _read(victim)
 
 
-def test_a_torn_save_is_none(running, folder, tmp_path):
-    """A save that never returned is there or not, wherever its writing has ended."""
-    saves = make_saves(running, _SEED)  # once more: they enter the group anew
+def test_a_partially_written_save_is_recovered_completely_or_not_at_all(running, folder, tmp_path):
+    """Wherever a crash interrupts the write, the storage loads the old or the new state."""
+    saves = make_saves(running, _SEED)  # the same saves again, which re-enter the group
     for _ in islice(saves, _SAVES):
         pass
     before = shutil.copytree(tmp_path / "running", folder, dirs_exist_ok=True)
@@ -127,16 +127,16 @@ def test_a_torn_save_is_none(running, folder, tmp_path):
     assert found == {_SAVES - 1, _SAVES}
 
 
-def test_what_is_found_is_safe_before_it_is_trusted(folder):
-    """On opening all is moved to the database and synced, for the last save may not have been."""
+def test_opening_the_storage_flushes_the_write_ahead_log_into_the_database(folder):
+    """The previous process may have been killed before its last save was synced to disk."""
     storage = Storage.open(folder)
     assert _size(folder / "raft.db-wal") == 0
     storage.close()
 
 
 @pytest.mark.parametrize("killed", [False, True])
-def test_a_deleted_file_is_found(folder, killed):
-    """The database, its write-ahead log and the save counter are all missed."""
+def test_a_deleted_storage_file_is_detected(folder, killed):
+    """Loading fails if the database, its write-ahead log or the save counter file is missing."""
     if not killed:
         Storage.open(folder).close()
     for file in sorted(folder.iterdir()):
@@ -146,7 +146,7 @@ def test_a_deleted_file_is_found(folder, killed):
 
 
 def _put_back(folder, name):
-    """Put a file back from a copy, after another vote."""
+    """Restore a file from a backup that predates the latest vote."""
     older = (folder / name).read_bytes()
     with closing(Storage.open(folder)) as storage:
         storage.save(ready(vote=(1000, "a")))
@@ -192,15 +192,15 @@ def _run(statement):
         ),
     ],
 )
-def test_a_disk_that_forgot_or_mixed_up_something_is_found(closed, damage, name, said):
-    """An older copy has forgotten votes, and rows may be missing after a lost write of a page."""
+def test_stale_mismatched_or_corrupt_storage_files_are_rejected(closed, damage, name, said):
+    """For example, a restored backup lacks recent votes, and a lost page write can drop rows."""
     damage(closed, name)
     _assert_damaged(closed, said)
 
 
 @pytest.mark.parametrize("left", ["", "raft.db", "raft.mark"])
-def test_a_creation_that_was_interrupted_is_repeated(tmp_path, left):
-    """A process that is killed while it makes a folder leaves none that can't be opened."""
+def test_storage_opens_as_empty_after_its_creation_was_interrupted(tmp_path, left):
+    """A crash during the first start must not leave a folder that can never be opened."""
     Storage.open(tmp_path).close()
     (tmp_path / "raft.mark").rename(tmp_path / "raft.new")
     if left != "raft.db":
@@ -210,7 +210,7 @@ def test_a_creation_that_was_interrupted_is_repeated(tmp_path, left):
     assert _read(tmp_path) == Persisted()
 
 
-def test_a_path_that_is_no_folder_is_refused(tmp_path):
+def test_a_raft_log_path_that_is_not_a_directory_is_rejected(tmp_path):
     (tmp_path / "file").touch()
     for path in (tmp_path / "file", tmp_path / "file" / "state"):
         with pytest.raises(ConfigError) as caught:
@@ -220,7 +220,7 @@ def test_a_path_that_is_no_folder_is_refused(tmp_path):
 
 @contextmanager
 def _unprivileged():
-    """Be a user whom permissions bind."""
+    """Run as a non-root user, so that file permissions apply."""
     if os.geteuid() != 0:
         yield
         return
@@ -232,10 +232,10 @@ def _unprivileged():
 
 
 @pytest.mark.parametrize("mode", [0o555, 0o000])
-def test_missing_permissions_are_named(tmp_path, monkeypatch, mode):
+def test_an_unwritable_raft_log_path_is_a_configuration_error(tmp_path, monkeypatch, mode):
     Storage.open(tmp_path / "old").close()
     (tmp_path / "old").chmod(mode)
-    monkeypatch.chdir(tmp_path)  # an unprivileged user may not name it by its full path
+    monkeypatch.chdir(tmp_path)  # an unprivileged user can't traverse the absolute path
     tmp_path.chmod(0o555)
     try:
         for name in ("new", "old"):
@@ -249,7 +249,7 @@ def test_missing_permissions_are_named(tmp_path, monkeypatch, mode):
 
 
 def _fill(storage):
-    """Store entries until there is no room; return what is stored after each."""
+    """Save entries until the disk is full, and yield the stored state after each save."""
     storage.enter(GROUP, Persisted())
     for index in range(1, 1000):
         storage.save(ready(entry(index, index, bytes(5000)), vote=(index, "a")))
@@ -257,7 +257,7 @@ def _fill(storage):
 
 
 def _save_until_it_fails(storage, *, remedy):
-    """Return the last thing that was acknowledged before an error with this remedy."""
+    """Return the last state that was acknowledged before an error with this remedy."""
     acknowledged = []
     with pytest.raises(ClusterError) as caught:
         acknowledged.extend(_fill(storage))
@@ -267,8 +267,8 @@ def _save_until_it_fails(storage, *, remedy):
     return acknowledged[-1]
 
 
-def test_a_full_disk_stops_the_votes(tmp_path):
-    """On a full disk nothing half is stored, and with more room the node goes on."""
+def test_saves_fail_on_a_full_disk_without_corrupting_the_storage(tmp_path):
+    """Once there is space again, the storage loads exactly the last acknowledged state."""
     disk = tmp_path / "disk"
     disk.mkdir()
     mount = ["mount", "-t", "tmpfs", "-o", "size=256k", "tmpfs", str(disk)]

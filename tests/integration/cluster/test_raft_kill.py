@@ -1,4 +1,4 @@
-"""A member's disk when its process is killed, or another process comes to it."""
+"""Raft storage when its process is killed, or when a second process opens it."""
 
 import random
 import subprocess
@@ -49,8 +49,8 @@ def _kill(process):
 
 
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 2), pytest.param(2, 200, marks=SOAK)])
-def test_what_was_acknowledged_survives_a_kill(start_saving, tmp_path, seed, rounds):
-    """A successor finds the last save, or the unfinished one, and no lock of the dead process."""
+def test_acknowledged_saves_survive_sigkill(start_saving, tmp_path, seed, rounds):
+    """The next process gets the lock, and loads the last acknowledged save or the one after it."""
     rng = random.Random(seed)
     node = None
     for number in range(1, rounds + 1):
@@ -70,8 +70,8 @@ def test_what_was_acknowledged_survives_a_kill(start_saving, tmp_path, seed, rou
         storage.close()
 
 
-def test_a_lock_that_is_ignored_is_noticed(start_saving, tmp_path):
-    """Where locks don't hold, a process stops storing when another one has stored."""
+def test_a_second_writer_is_detected_even_if_file_locking_fails(start_saving, tmp_path):
+    """Once another process has written to the storage, the first can neither save nor load."""
     storage = Storage.open(tmp_path)
     storage.enter(GROUP, Persisted())
     (tmp_path / "raft.db").open().close()  # POSIX: the process loses all of its locks on the file
@@ -93,7 +93,7 @@ def _syncs(folder, *, saves):
     return disk.syncs
 
 
-def test_each_save_is_synced_once(tmp_path):
-    """A save waits for the disk, which a power cut asks for, and for no more than one sync."""
+def test_each_save_syncs_to_disk_exactly_once(tmp_path):
+    """One sync is needed to survive a power failure, and more would only add latency."""
     few, more = _syncs(tmp_path / "few", saves=1), _syncs(tmp_path / "more", saves=21)
     assert more - few == 20

@@ -1,4 +1,4 @@
-"""The settings for the cluster have their effect; see `tests/support/setting_coverage.py`."""
+"""Each cluster setting takes effect; see `tests/support/setting_coverage.py`."""
 
 import time
 
@@ -14,7 +14,9 @@ from tests.support.waiting import wait_until
     "RAFT_LOG_PATH",
     "RAFT_NODE_NAME",
 )
-def test_instances_form_the_configured_cluster(deploy, start_own_nats, tmp_path):
+def test_two_instances_form_a_cluster_according_to_the_raft_settings(
+    deploy, start_own_nats, tmp_path
+):
     server = start_own_nats(extra_config="trace: true")
     deployment = deploy(
         nats_server=server,

@@ -1,4 +1,4 @@
-"""Instances tell one another how their collections are, over a real NATS server."""
+"""Instances exchange the status of their collections over a real NATS server."""
 
 from uuid import uuid4
 
@@ -16,7 +16,7 @@ COLLECTIONS = [
 
 @pytest.fixture
 async def join(nats_server, nursery, monkeypatch):
-    """Return a function that adds an instance, which counts how often it is asked."""
+    """Yield a function that adds an instance, which records the status requests it receives."""
     # A second is too short on a busy machine.
     monkeypatch.setattr("mnc.cluster.status_exchange._TIMEOUT_S", 3)
     subject = f"mnc.cluster.test-{uuid4().hex[:12]}.status.scope"
@@ -42,8 +42,8 @@ async def join(nats_server, nursery, monkeypatch):
         nursery.cancel_scope.cancel()
 
 
-async def test_all_are_asked_and_tell_everything(join):
-    """Also if an answer is larger than a message may be."""
+async def test_a_status_request_returns_the_collections_of_all_other_instances(join):
+    """A reply arrives complete even if it exceeds the maximum size of a NATS message."""
     _, exchange, asked_a = await join("a")
     _, _, asked_b = await join("b", COLLECTIONS * 5)
     _, _, asked_c = await join("c")
@@ -51,15 +51,15 @@ async def test_all_are_asked_and_tell_everything(join):
     assert (asked_a, asked_b, asked_c) == ([], ["b"], ["c"])
 
 
-async def test_who_does_not_answer_is_left_out(join):
-    """A page and a command show the others instead of waiting for it."""
+async def test_an_instance_that_does_not_reply_is_omitted_from_the_status(join):
+    """The web UI and `mnc status` show the other instances instead of waiting indefinitely."""
     _, exchange, _ = await join("a")
     await join("b", COLLECTIONS)
     assert await exchange.ask({"b", "earlier version"}) == {"b": COLLECTIONS}
 
 
-async def test_nobody_can_have_the_status_written_elsewhere(join):
-    """A question that names a subject outside of the cluster, such as a stream's, has no effect."""
+async def test_a_status_request_with_a_reply_subject_outside_the_cluster_is_ignored(join):
+    """A forged request must not make an instance publish its status into the event stream."""
     _, exchange, _ = await join("a")
     session, _, asked = await join("b", COLLECTIONS)
     session.send_now([pub_cmd(exchange.subject, "cs.users.insert.1", b"")])

@@ -1,4 +1,4 @@
-"""Messages between instances while processes, brokers and connections come and go."""
+"""Messaging between instances while processes, NATS servers and connections fail."""
 
 from uuid import uuid4
 
@@ -47,8 +47,8 @@ async def _wait_foreign(instance, *, hears=None):
         await trio.sleep(0.02)
 
 
-async def test_killed_process_is_reported_by_the_broker_and_a_frozen_one_is_not(nats_server, join):
-    """Only time tells that a process stalls. Of a dead one, its senders hear at once."""
+async def test_a_killed_peer_is_reported_as_unreachable_but_a_frozen_peer_is_not(nats_server, join):
+    """NATS notices a closed connection at once, but only a timeout reveals a frozen process."""
     with start_child(nats_server.url, join.cluster, _B) as child:
         a = await join(_A)
         await trio.sleep(_PAST_SETTLING_S)
@@ -61,7 +61,7 @@ async def test_killed_process_is_reported_by_the_broker_and_a_frozen_one_is_not(
         await a.wait_unreachable(_B)
 
 
-async def test_instances_hear_each_other_after_a_restart_of_the_broker(start_own_nats, join):
+async def test_instances_exchange_messages_again_after_nats_restarts(start_own_nats, join):
     server = start_own_nats(jetstream=False)
     a = await join(_A, server.url)
     b = await join(_B, server.url)
@@ -85,8 +85,8 @@ async def _wait_renewed(instance, *, since_s):
     await instance.settle()
 
 
-async def test_nobody_is_taken_for_gone_right_after_a_reconnect(start_own_nats, join):
-    """The others get a second to come back, before the broker's word counts again."""
+async def test_no_peer_is_reported_as_unreachable_right_after_a_reconnect(start_own_nats, join):
+    """After NATS restarts, the other instances get one second to reconnect too."""
     server = start_own_nats(jetstream=False)
     a = await join(_A, server.url)
     await a.wait_unreachable(_B)
@@ -99,8 +99,8 @@ async def test_nobody_is_taken_for_gone_right_after_a_reconnect(start_own_nats, 
     assert a.session.connected_for_s > 1.0
 
 
-async def test_new_client_hears_what_the_old_one_did(join):
-    """When the server closes a client for good, its successor listens, and once to each subject."""
+async def test_a_replacement_nats_client_restores_each_subscription_once(join):
+    """The server closes the first client after a protocol error, yet messages arrive again."""
     a = await join(_A)
     b = await join(_B)
     await trio.sleep(_PAST_SETTLING_S)
@@ -116,10 +116,10 @@ async def test_new_client_hears_what_the_old_one_did(join):
     await b.settle()
     heard = [each.message for each in b.arrived() if isinstance(each, Heard)]
     assert all(isinstance(message, Hello) for message in heard)
-    assert len(b.session._client._subs) == 4  # with the one to answers
+    assert len(b.session._client._subs) == 4  # including the reply inbox
 
 
-async def test_frozen_broker_holds_up_nobody(start_own_nats, join):
+async def test_sending_does_not_block_while_the_nats_server_is_frozen(start_own_nats, join):
     server = start_own_nats(jetstream=False)
     a = await join(_A, server.url)
     b = await join(_B, server.url)
@@ -135,8 +135,8 @@ async def test_frozen_broker_holds_up_nobody(start_own_nats, join):
             break
 
 
-async def test_message_over_the_limit_is_dropped_alone(join):
-    """What the broker wouldn't take is dropped and logged once; the other messages arrive."""
+async def test_an_oversized_message_is_dropped_without_affecting_other_messages(join):
+    """Two messages exceed NATS' `max_payload`, and the problem is logged only once."""
     with capture_logs() as logs:
         a = await join(_A)
         b = await join(_B)
@@ -147,8 +147,8 @@ async def test_message_over_the_limit_is_dropped_alone(join):
     assert entry["kind"] == "Propose"
 
 
-async def test_instance_of_another_size_is_ignored_and_reported(join):
-    """Who has another RAFT_CLUSTER_SIZE isn't heard; one warning and the status say so."""
+async def test_an_instance_with_a_different_cluster_size_is_ignored_and_reported(join):
+    """A mismatched RAFT_CLUSTER_SIZE is logged once and listed in the status."""
     with capture_logs() as logs:
         a = await join(_A)
         b = await join(_B, size=5)
@@ -163,8 +163,8 @@ async def test_instance_of_another_size_is_ignored_and_reported(join):
     assert (entry["sender"], entry["reason"]) == ("b", "other size: 5")
 
 
-async def test_instance_of_another_name_is_not_heard(join):
-    """Clusters of different names share a broker without noticing."""
+async def test_messages_from_a_cluster_with_a_different_name_are_not_received(join):
+    """Clusters with different names can share a NATS server without affecting each other."""
     a = await join(_A)
     b = await join(_B, name="other")
     await b.say_hello()
@@ -175,7 +175,7 @@ async def test_instance_of_another_name_is_not_heard(join):
     assert a.transport.foreign_instances == {}
 
 
-async def test_missing_permission_is_reported_until_it_is_granted(start_own_nats, join):
+async def test_a_missing_nats_permission_is_reported_until_it_is_granted(start_own_nats, join):
     with capture_logs() as logs:
         server = start_own_nats(
             jetstream=False, extra_config=_DENYING % 'publish: ">", subscribe: "_INBOX.>"'
@@ -192,7 +192,7 @@ async def test_missing_permission_is_reported_until_it_is_granted(start_own_nats
             with trio.move_on_after(_QUIET_S):
                 assert await b.next_command() == b"1"
                 break
-        while a.transport.foreign_instances:  # noqa: ASYNC110 - a denial is forgotten by and by
+        while a.transport.foreign_instances:  # noqa: ASYNC110 - the denial expires after a while
             await trio.sleep(0.02)
     assert {entry["subject"] for entry in logs if entry["event"] == "nats.permission_denied"} == {
         f"mnc.cluster.{join.cluster}.>"

@@ -1,4 +1,4 @@
-"""Collections of several databases of one MongoDB, on real servers."""
+"""Watching collections in several databases of one MongoDB deployment, on real servers."""
 
 import pytest
 from tests.integration.checking import run_check
@@ -12,8 +12,8 @@ def deployment(deploy):
     made.client.drop_database(f"{made.database}_crm")
 
 
-def test_a_database_that_does_not_exist_is_told(deployment):
-    """Who writes a name with a dot and means no database is told how it is written."""
+def test_a_watched_database_that_does_not_exist_causes_a_warning(deployment):
+    """The warning shows how to write a dotted collection name, in case the user meant one."""
     wanted = f"{deployment.database}.{deployment.database}_crm.NAME"
     checked = run_check(deployment.settings, "--json")
     assert checked.level("MongoDB", "other databases") == "warning"
@@ -24,8 +24,11 @@ def test_a_database_that_does_not_exist_is_told(deployment):
     assert wanted in line["remedy"]
 
 
-def test_an_entry_that_means_something_else_is_told(deployment):
-    """An instance that would capture nothing isn't ready, until what was written exists."""
+def test_a_dotted_collection_name_that_is_parsed_as_another_database_is_reported(deployment):
+    """`fs.files` means `files` in the database `fs`, but only a collection `fs.files` exists.
+
+    The instance suggests the qualified name, and isn't ready until the collection in `fs` exists.
+    """
     remedy = f"write {deployment.database}.fs.files"
     deployment.db["fs.files"].insert_one({})
     deployment.settings["MONGO_WATCH_COLLECTIONS"] = "users,fs.files"
@@ -41,8 +44,8 @@ def test_an_entry_that_means_something_else_is_told(deployment):
         deployment.client.drop_database("fs")
 
 
-def test_a_database_in_other_capitals_is_told(deployment):
-    """Both names look right, and MongoDB has room for only one of them."""
+def test_a_database_name_in_the_wrong_letter_case_is_reported(deployment):
+    """MongoDB forbids database names that differ only in case, so the name could never match."""
     written = f"{deployment.database}_CRM"
     deployment.client[f"{deployment.database}_crm"]["users"].insert_one({})
     deployment.settings["MONGO_WATCH_COLLECTIONS"] = f"users,{written}.users"
@@ -55,8 +58,10 @@ def test_a_database_in_other_capitals_is_told(deployment):
     ("options", "kind"),
     [({"viewOn": "others"}, "a view"), ({"timeseries": {"timeField": "at"}}, "a time series")],
 )
-def test_what_replaces_a_collection_is_told(deployment, tmp_path, options, kind):
-    """MongoDB doesn't report that its name belongs to a view or a time series now."""
+def test_a_collection_replaced_by_a_view_or_time_series_is_reported(
+    deployment, tmp_path, options, kind
+):
+    """MongoDB raises no error in this case, so mnc has to detect the replacement itself."""
     connector = deployment.start_ready()
     deployment.db["users"].insert_one({})
     deployment.db["users"].rename("old_users")

@@ -26,7 +26,7 @@ def _write(deployment, names):
 
 @pytest.mark.sample
 def test_no_write_to_a_new_collection_is_lost(deploy):
-    """Collections that are created before the first start, while it runs and while it's down."""
+    """Matching collections are created before mnc starts, while it runs, and while it is down."""
     deployment = deploy(collections=_names(1, 12), MONGO_WATCH_COLLECTIONS=_GLOBS)
     deployment.db.create_collection("orders_1")
     deployment.db.create_collection("seen", viewOn="orders_1", pipeline=[])
@@ -49,11 +49,11 @@ def test_no_write_to_a_new_collection_is_lost(deploy):
     deployment.finish(events)
     assert {line["event"] for line in connector.troubles()} == {"capture.untold"}
     watched = set(deployment.db[TOKENS].distinct("_id.collection"))
-    assert watched == {"", *_names(1, 12)}  # "" is where discovery stands
+    assert watched == {"", *_names(1, 12)}  # "" is discovery's own checkpoint
 
 
-def test_the_creation_of_new_collections_is_published(deploy):
-    """Those that are empty, soon gone or renamed, too, and also while no connector runs."""
+def test_create_events_of_newly_discovered_collections_are_published(deploy):
+    """The collections may be empty, dropped at once, renamed, or created while mnc is down."""
     operations = "create,createIndexes,insert,rename,drop"
     settings = {"MONGO_WATCH_COLLECTIONS": _GLOBS, "MONGO_WATCH_OPERATIONS": operations}
     deployment = deploy(collections=(), **settings)
@@ -94,8 +94,8 @@ def test_the_creation_of_new_collections_is_published(deploy):
     wait_until(lambda: is_complete(1, 11), timeout_s=60, what="the events of all collections")
 
 
-def test_temporary_names_of_mongodb_are_left_alone(deploy):
-    """What the server fills under one is watched once it has its own name."""
+def test_temporary_collections_of_mongodb_are_not_watched(deploy):
+    """Commands such as `$out` fill a temporary collection. Only its final name is watched."""
     deployment = deploy(collections=_names(1, 4), MONGO_WATCH_COLLECTIONS=_GLOBS)
     database = deployment.db
     other = deployment.client[f"{deployment.database}_2"]["orders"]
@@ -123,8 +123,8 @@ def test_temporary_names_of_mongodb_are_left_alone(deploy):
 
 
 @pytest.mark.short_timers("releases")
-def test_a_collection_that_a_view_replaces_is_published_and_released(deploy):
-    """Its changes are still waiting, and its snapshot is in progress."""
+def test_a_collection_replaced_by_a_view_is_unwatched_after_its_backlog_is_published(deploy):
+    """The view appears while mnc is down, with 200 updates pending and a snapshot unfinished."""
     deployment = deploy(collections=(), MONGO_WATCH_COLLECTIONS="orders_*")
     database = deployment.db
     database["orders_1"].insert_many({"_id": number} for number in range(200))

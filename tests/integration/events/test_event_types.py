@@ -29,8 +29,8 @@ def of(found, name):
     return [subject.removeprefix(f"{name}.") for subject, _ in found if subject.startswith(name)]
 
 
-def test_a_collections_life_arrives_in_its_order(deploy):
-    """On request everything that happens to a collection is published, whatever it happens to."""
+def test_collection_lifecycle_events_are_published_in_order(deploy):
+    """With all operations enabled, mnc publishes create, index, rename and drop events."""
     deployment = deploy(MONGO_WATCH_OPERATIONS=_OPERATIONS)
     deployment.start_ready()
     db, users = deployment.db, deployment.db["users"]
@@ -66,8 +66,8 @@ def test_a_collections_life_arrives_in_its_order(deploy):
     ]
 
 
-def test_the_end_of_a_collection_is_told_to_the_operator(deploy):
-    """By default consumers hear nothing of it, which the log, /status and a metric say."""
+def test_a_drop_that_is_not_published_is_reported_to_the_operator(deploy):
+    """Consumers get no drop events by default, so the log, /status and a metric show the drop."""
     deployment = deploy()
     connector = deployment.start_ready()
     deployment.db["users"].insert_one({"_id": 1})

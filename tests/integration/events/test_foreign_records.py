@@ -1,4 +1,4 @@
-"""What other applications write into mnc's stream and checkpoint collection does no harm."""
+"""Other applications may write to mnc's stream and checkpoint collection."""
 
 from tests.support.deployment import TOKENS
 from tests.support.jetstream import publish_message, read_messages
@@ -21,8 +21,8 @@ def _wait_for_inserts(deployment, count):
     assert inserted() == [*map(str, range(count))]
 
 
-def test_foreign_messages_and_fields_are_ignored(deploy):
-    """A foreign id would be taken for a position, and a foreign field for a request."""
+def test_messages_and_checkpoint_fields_from_other_applications_are_ignored(deploy):
+    """`mnc` must not mistake a foreign message id for a resume token, or a field for a command."""
     deployment = deploy(collections=["users"])
     connector = deployment.start_ready()
     deployment.db.users.insert_one({"_id": 0})
@@ -42,16 +42,16 @@ def test_foreign_messages_and_fields_are_ignored(deploy):
         assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_a_foreign_unique_index_is_reported_by_name(deploy):
-    """It rejects every further checkpoint, which looks like a race with another instance."""
+def test_a_foreign_unique_index_on_the_checkpoint_collection_is_reported_by_name(deploy):
+    """The index causes duplicate key errors that would look like a race with another instance."""
     deployment = deploy(collections=["users"])
     deployment.db[TOKENS].create_index("email", unique=True, name="by_email")
     connector = deployment.start()
     connector.wait_not_ready("unique index by_email")
 
 
-def test_connectors_that_share_their_checkpoints_say_so(deploy, start_own_nats):
-    """Two regions with the default names take each other's requests, and nobody would know why."""
+def test_two_connectors_that_share_a_checkpoint_collection_both_report_it(deploy, start_own_nats):
+    """Checkpoints hold requests such as `mnc pause`, which could reach the wrong connector."""
     deployment = deploy(collections=["users"])
     connectors = deployment.start_ready(), deployment.start(NATS_SERVER_URL=start_own_nats().url)
     for connector in connectors:

@@ -1,4 +1,4 @@
-"""Hidden fields through `mnc serve`: nothing that leaves the process has their values."""
+"""The values of excluded and masked fields never leave `mnc serve`."""
 
 import json
 from typing import get_args
@@ -28,7 +28,7 @@ _DOCUMENT = {
 
 
 def _set(field, value, within="$$ROOT"):
-    """Set a field whose name no path can have."""
+    """Return an expression that sets a field whose name contains `.` or `$`."""
     return {"$setField": {"field": {"$literal": field}, "input": within, "value": value}}
 
 
@@ -59,8 +59,11 @@ _INCLUDED = "address.street,address.city,cards,tags,partner.$ref,partner.$id,lar
         {"MONGO_INCLUDE_FIELDS": _INCLUDED},
     ],
 )
-def test_no_message_and_no_page_has_a_hidden_value(deploy, removing):
-    """From the documents that were there to the validator, and whatever changes how."""
+def test_excluded_and_masked_values_appear_in_no_output(deploy, removing):
+    """Messages, HTTP responses, checkpoints and the log are searched for a secret value.
+
+    The secret occurs in a snapshot, a validator, an index definition and many kinds of update.
+    """
     deployment = deploy(
         collections=["users"],
         MONGO_SNAPSHOT="initial",
@@ -103,7 +106,8 @@ def test_no_message_and_no_page_has_a_hidden_value(deploy, removing):
 
 
 @pytest.mark.setting("MONGO_INCLUDE_FIELDS")
-def test_verify_compares_only_the_allowed_fields(deploy):
+def test_verify_compares_only_the_included_fields(deploy):
+    """A field that MONGO_INCLUDE_FIELDS leaves out is not a difference for `mnc verify`."""
     deployment = deploy(collections=["users"], MONGO_INCLUDE_FIELDS="address.city")
     deployment.start_ready()
     deployment.db.users.insert_one({"_id": 0, **_DOCUMENT})

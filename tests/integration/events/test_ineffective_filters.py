@@ -6,7 +6,8 @@ from datetime import UTC, datetime
 from tests.support.waiting import wait_until
 
 
-def test_a_pipeline_that_passes_nothing_is_noticed(deploy):
+def test_commands_report_a_pipeline_that_matches_no_document(deploy):
+    """`mnc check`, `mnc preview` and `mnc verify` notice that "paid" never matches "Paid"."""
     pipeline = json.dumps([{"$match": {"fullDocument.status": "paid"}}])
     deployment = deploy(collections=["users"], MONGO_PIPELINE=pipeline, MONGO_SNAPSHOT="initial")
     deployment.db.users.insert_many({"_id": it, "status": "Paid"} for it in range(20))
@@ -24,7 +25,7 @@ def test_a_pipeline_that_passes_nothing_is_noticed(deploy):
     assert "leaves out 20 of 21" in verified.stderr
 
 
-def test_documents_that_a_pipeline_cannot_pass_are_not_called_equal(deploy):
+def test_verify_reports_unknown_if_the_pipeline_filters_out_all_snapshot_events(deploy):
     pipeline = json.dumps([{"$match": {"operationType": {"$in": ["insert", "update"]}}}])
     deployment = deploy(collections=["users"], MONGO_PIPELINE=pipeline, MONGO_SNAPSHOT="initial")
     deployment.db.users.insert_many({} for _ in range(20))
@@ -34,7 +35,8 @@ def test_documents_that_a_pipeline_cannot_pass_are_not_called_equal(deploy):
     assert "users\tunknown\t20\tMONGO_PIPELINE" in verified.stdout
 
 
-def test_exclusions_and_paths_are_reported_unless_the_names_are_real(deploy):
+def test_collection_and_field_exclusions_that_match_nothing_are_reported(deploy):
+    """A misspelt field such as `emial` is reported, but an unusual name that exists is not."""
     deployment = deploy(
         MONGO_WATCH_COLLECTIONS="*,!fs.chunks", MONGO_EXCLUDE_FIELDS="a.*.token,first name,emial"
     )
@@ -53,7 +55,10 @@ def test_exclusions_and_paths_are_reported_unless_the_names_are_real(deploy):
     assert named_in(connector.get("/status").text) == ["!fs.chunks in", "a.*.token"]
 
 
-def test_mistakes_that_only_the_data_reveal_are_reported_everywhere(deploy, tmp_path):
+def test_filter_mistakes_that_depend_on_the_data_are_reported_by_check_preview_and_status(
+    deploy, tmp_path
+):
+    """For example, a filter for updates of `pay` misses updates of fields nested within `pay`."""
     names = {
         "$map": {"input": {"$objectToArray": "$updateDescription.updatedFields"}, "in": "$$this.k"}
     }

@@ -1,4 +1,4 @@
-"""A collection moves to another stream, and only its previous stream knows where it was."""
+"""A collection moves to another stream, and only the previous stream has its position."""
 
 import re
 import shlex
@@ -9,7 +9,7 @@ from tests.support.waiting import wait_until
 
 
 def _stopped(deploy, start_own_nats, *, is_paused):
-    """Return a stopped deployment with another stream, and one change that is waiting."""
+    """Return a stopped deployment with a new stream name and one unpublished change."""
     deployment = deploy(collections=["users"], nats_server=start_own_nats(), make_stream=False)
     connector = deployment.start_ready()
     if is_paused:
@@ -32,8 +32,8 @@ def _wait_for_the_change(deployment):
     wait_until(lambda: "moved.users.insert.waiting" in subjects(), what="the waiting change")
 
 
-def test_a_pause_and_its_changes_survive_dropped_checkpoints(paused):
-    """Otherwise the collection would run without `mnc resume`, and skip what was waiting."""
+def test_a_paused_collection_stays_paused_after_a_move_to_a_new_stream_without_checkpoints(paused):
+    """The old stream records the pause and the position, so `mnc resume` skips no change."""
     paused.db.drop_collection(paused.settings["MONGO_RESUME_TOKENS_COLLECTION"])
     paused.start().wait_for_log("lane.paused")
     assert paused.run("resume", "users").returncode == 0
@@ -44,7 +44,7 @@ def test_a_pause_and_its_changes_survive_dropped_checkpoints(paused):
 def test_the_stream_and_the_checkpoint_collection_can_change_together(
     deploy, start_own_nats, is_paused
 ):
-    """The collection finds its marker in the previous stream by the connector's name."""
+    """No change is lost, because the connector finds its position in the previous stream."""
     deployment = _stopped(deploy, start_own_nats, is_paused=is_paused)
     deployment.settings["MONGO_RESUME_TOKENS_COLLECTION"] = "other_tokens"
     connector = deployment.start_ready()
@@ -56,8 +56,11 @@ def test_the_stream_and_the_checkpoint_collection_can_change_together(
     _wait_for_the_change(deployment)
 
 
-def test_another_name_is_reported_with_the_command_that_closes_the_gap(paused):
-    """This looks like a second connector, so only an operator can decide."""
+def test_mnc_suggests_a_rewind_if_stream_checkpoint_and_cluster_names_all_change(paused):
+    """The old position could belong to a second connector, so mnc doesn't adopt it.
+
+    The suggested `mnc rewind` command publishes the change that was missed.
+    """
     paused.settings |= {"MONGO_RESUME_TOKENS_COLLECTION": "other_tokens", "RAFT_CLUSTER_NAME": "b"}
     (warning,) = paused.start_ready().log("position.found_elsewhere")
     assert warning["stream"] == paused.stream
@@ -67,10 +70,13 @@ def test_another_name_is_reported_with_the_command_that_closes_the_gap(paused):
     _wait_for_the_change(paused)
 
 
-def test_a_discovery_that_starts_over_reports_the_command_that_closes_the_gap(
+def test_mnc_suggests_a_rewind_for_collections_created_during_a_move_to_a_new_stream(
     deploy, start_own_nats
 ):
-    """A collection that was created during the move has no marker in the previous stream."""
+    """The checkpoint collection changes too, so mnc has no position for such a collection.
+
+    The suggested `mnc rewind` command publishes the missed insert.
+    """
     deployment = deploy(collections=["u*"], nats_server=start_own_nats(), make_stream=False)
     deployment.db.uploads.insert_one({})
     connector = deployment.start_ready()
@@ -84,10 +90,14 @@ def test_a_discovery_that_starts_over_reports_the_command_that_closes_the_gap(
     _wait_for_the_change(deployment)
 
 
-def test_a_release_in_the_previous_stream_is_reported_with_the_command_that_closes_the_gap(
+def test_mnc_suggests_a_rewind_if_a_position_in_the_old_stream_may_have_been_deleted(
     deploy, start_own_nats
 ):
-    """Without a marker, `users` looks the same as a collection that was released."""
+    """`mnc` deletes the position of a dropped collection, and later moves to a new stream.
+
+    `users` has no position in the old stream, so mnc can't rule out that it was the dropped
+    collection. The suggested `mnc rewind` command publishes its missed insert.
+    """
     deployment = deploy(collections=["u*"], nats_server=start_own_nats(), make_stream=False)
     deployment.db.uploads.insert_one({})
     connector = deployment.start_ready()

@@ -1,4 +1,4 @@
-"""Pipelines of the settings on real servers: what they leave out, and what they don't disturb."""
+"""MONGO_PIPELINE on real servers, with a different pipeline for each collection."""
 
 import json
 
@@ -68,8 +68,8 @@ def _copied(connector):
     return {it["collection"].partition(".")[2] for it in connector.log("snapshot.completed")}
 
 
-def test_each_collection_has_its_pipeline(deploy, tmp_path):
-    """Also behind a kill. One that MongoDB refuses makes its own collection wait, and no other."""
+def test_each_collection_uses_its_own_aggregation_pipeline(deploy, tmp_path):
+    """A pipeline that MongoDB rejects stalls only its own collection, before and after a crash."""
     path = tmp_path / "mnc.toml"
     path.write_text(_TOML)
     deployment = deploy(

@@ -8,7 +8,8 @@ from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize("hidden", ["ssn", "tags.0"], ids=["compiled", "python"])
-def test_only_a_removal_has_the_header(deploy, hidden):
+def test_only_a_document_that_stops_matching_the_query_gets_the_unmatched_header(deploy, hidden):
+    """A document that leaves MONGO_QUERY is published as a delete with `Mnc-Unmatched`."""
     deployment = deploy(
         collections=["users"], MONGO_QUERY='{"active": true}', MONGO_EXCLUDE_FIELDS=hidden
     )
@@ -23,7 +24,7 @@ def test_only_a_removal_has_the_header(deploy, hidden):
     ] == [("insert.1", None), ("insert.2", None), ("delete.1", "true"), ("delete.2", None)]
 
 
-def test_the_commands_apply_the_query(deploy):
+def test_the_check_preview_and_verify_commands_apply_the_query_filter(deploy):
     deployment = deploy(collections=["users"], MONGO_QUERY='{"n": 1}')
     deployment.start_ready(MONGO_QUERY="")
     deployment.db.users.insert_one({"_id": 0, "n": 0})
@@ -78,13 +79,13 @@ _SEEDS = [0, *(pytest.param(it, marks=pytest.mark.soak) for it in range(1, 10))]
 
 @pytest.mark.setting("MONGO_WATCH_UPDATES_OF")
 @pytest.mark.parametrize("seed", _SEEDS)
-def test_an_update_is_published_if_a_watched_field_differs(deploy, seed):
+def test_an_update_is_published_if_it_changes_a_watched_field(deploy, seed):
     _compare_with_images(deploy, seed, MONGO_WATCH_UPDATES_OF="status,pay.state,items.price")
 
 
 @pytest.mark.setting("MONGO_IGNORE_UPDATES_OF")
 @pytest.mark.parametrize("seed", _SEEDS)
-def test_an_update_is_dropped_if_only_ignored_fields_differ(deploy, seed):
+def test_an_update_is_dropped_if_it_changes_only_ignored_fields(deploy, seed):
     _compare_with_images(deploy, seed, MONGO_IGNORE_UPDATES_OF="statusText,seen,pay.at,items.note")
 
 
@@ -118,7 +119,8 @@ def _compare_with_images(deploy, seed, **settings):
     assert deployment.run("verify").returncode == 0
 
 
-def test_verify_still_compares_the_fields_that_matter(deploy):
+def test_verify_still_compares_fields_whose_updates_are_not_ignored(deploy):
+    """Ignoring updates of `pay.at` must not hide a stale `pay.state` from `mnc verify`."""
     deployment = deploy(collections=["users"], MONGO_IGNORE_UPDATES_OF="pay.at")
     deployment.start_ready(MONGO_IGNORE_UPDATES_OF="pay")
     deployment.db.users.insert_one({"_id": 1, "pay": {"state": 1}})

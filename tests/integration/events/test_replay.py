@@ -1,4 +1,4 @@
-"""A reader of the stream alone can rebuild the collections: that is what the stream is for."""
+"""A consumer can rebuild the collections from the stream alone."""
 
 import pytest
 from tests.support.snapshots import assert_end_state
@@ -9,7 +9,7 @@ COLLECTIONS = ("users", "movies.2024", "Žluté kočky > 3")
 
 
 def apply_description(document, change):
-    """Apply what an update event says of its own change."""
+    """Apply an update event's `updateDescription` to a document."""
     description = change["updateDescription"]
     for path in description["removedFields"]:
         parent, field = locate(document, path)
@@ -35,8 +35,8 @@ def locate(document, path):
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.soak) for n in (1, 2, 3))])
-def test_stream_rebuilds_the_collections(deploy, seed):
-    """Applying what updates say that they changed, and taking looked-up documents, both do it."""
+def test_replaying_the_stream_rebuilds_the_collections(deploy, seed):
+    """A consumer gets the right result from either `updateDescription` or `fullDocument`."""
     deployment = deploy(collections=COLLECTIONS)
     deployment.start_ready()
     with deployment.writer(seed=seed, pause_s=0) as writer:

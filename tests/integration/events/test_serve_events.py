@@ -1,4 +1,4 @@
-"""`mnc serve` on real servers: what is written to MongoDB is in the stream, as it should be."""
+"""`mnc serve` publishes MongoDB's changes to the stream, on real servers."""
 
 import json
 
@@ -16,8 +16,8 @@ def _stored(deployment):
     ]
 
 
-def test_every_operation_arrives_under_its_subject(deploy):
-    """It has collection, operation and `_id`. On a new broker nobody has to prepare anything."""
+def test_each_crud_operation_is_published_on_its_own_subject(deploy):
+    """The subject contains the collection, operation and `_id`. mnc creates the stream itself."""
     deployment = deploy(make_stream=False)
     connector = deployment.start_ready()
     users = deployment.db["users"]
@@ -44,7 +44,7 @@ def test_every_operation_arrives_under_its_subject(deploy):
     assert messages[1][1]["updateDescription"]["updatedFields"] == {"name": "Grace"}
     assert messages[2][1]["fullDocument"] == {"_id": oid, "title": "admiral"}
     assert "fullDocument" not in messages[3][1]
-    for message in deployment.oracle.messages():  # so that consumers recognise a repeated event
+    for message in deployment.oracle.messages():  # so that consumers recognise a duplicate
         assert message.headers["Nats-Msg-Id"] == json.loads(message.payload)["_id"]["_data"]
 
     name = deployment.stream
@@ -54,8 +54,8 @@ def test_every_operation_arrives_under_its_subject(deploy):
     assert config["allow_atomic"]
 
 
-def test_what_is_written_to_healthy_servers_arrives(deploy):
-    """Also right after the start, by a script that doesn't know of `/readyz`."""
+def test_a_write_made_as_soon_as_the_health_endpoint_succeeds_is_published(deploy):
+    """A startup script may wait for `/health` instead of `/readyz` before it writes."""
     deployment = deploy(make_stream=False)
     connector = deployment.start()
     wait_until(lambda: connector.get("/health").is_success, what="healthy servers")

@@ -1,4 +1,4 @@
-"""A dead connection to MongoDB is replaced, a slow one isn't, and no cursor stays behind."""
+"""A dead connection to MongoDB is replaced, a slow one is kept, and no cursor leaks."""
 
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
@@ -64,12 +64,16 @@ def _open_cursor(connection):
         yield cursor
 
 
-def test_a_command_that_the_server_is_running_has_no_deadline(connect, gateway):
+def test_a_slow_command_does_not_time_out_while_mongodb_is_still_running_it(connect, gateway):
     with _open_cursor(connect(gateway.port)) as cursor:
         assert not cursor.get_more(1, await_ms=4000).events
 
 
-def test_the_deadline_grows_if_the_server_cannot_be_asked(connect, gateway):
+def test_the_timeout_grows_with_each_retry_if_current_op_is_unavailable(connect, gateway):
+    """Without `$currentOp`, mnc can't distinguish a slow command from a dead connection.
+
+    The slow command must eventually succeed, and the dead connection must still time out.
+    """
     connection = connect(gateway.port)
 
     def attempts_until_reply(client):
@@ -90,7 +94,7 @@ def test_the_deadline_grows_if_the_server_cannot_be_asked(connect, gateway):
                 cursor.get_more(1)
 
 
-def test_large_messages_pass_a_slow_link(connect, mongod):
+def test_large_documents_do_not_time_out_on_a_slow_link(connect, mongod):
     document = {"_id": 1, "text": "x" * 300_000}
     with threaded(mongod.port) as link:
         users = connect(link.port).database.users
@@ -99,7 +103,7 @@ def test_large_messages_pass_a_slow_link(connect, mongod):
         assert users.find_one() == document
 
 
-def test_a_silent_handshake_has_a_deadline(connect, gateway, monkeypatch):
+def test_an_unanswered_handshake_times_out_and_its_socket_is_closed(connect, gateway, monkeypatch):
     connection = connect(gateway.port)
     connection.database.command("ping")
     connection.renew_connections()
@@ -111,7 +115,7 @@ def test_a_silent_handshake_has_a_deadline(connect, gateway, monkeypatch):
 
 
 def test_one_timeout_replaces_all_idle_connections(connect, gateway):
-    """Otherwise each of them would fail another call."""
+    """If the pool kept its other dead connections, each would fail one more command."""
     connection = connect(gateway.port)
     with _open_cursor(connection) as first, _open_cursor(connection) as second:
         first.get_more(1, await_ms=1)
@@ -123,9 +127,10 @@ def test_one_timeout_replaces_all_idle_connections(connect, gateway):
     connection.database.command("ping")
 
 
-async def test_a_cancelled_probe_returns_and_its_unknown_cursor_is_closed(
+async def test_cancelling_a_call_whose_reply_is_lost_leaks_no_cursor(
     connect, gateway, mongo_client, database, monkeypatch
 ):
+    """MongoDB has opened a cursor, but mnc never receives the reply with the cursor's id."""
     monkeypatch.setattr(liveness, "_SILENCE_S", 3600)
     source = MongoChangeSource(connect(gateway.port, options=""), options=CaptureOptions())
     now = (await source.current_token()).cluster_time
@@ -141,7 +146,7 @@ async def test_a_cancelled_probe_returns_and_its_unknown_cursor_is_closed(
 
 
 @pytest.mark.own_topology
-def test_a_cursor_is_closed_on_its_own_member_once_that_is_back(tmp_path):
+def test_a_cursor_is_closed_once_its_replica_set_member_is_reachable_again(tmp_path):
     with (
         mongo_cluster(tmp_path / "set") as cluster,
         cluster.connected(name := cluster.primary()) as member,

@@ -1,8 +1,8 @@
-"""Logins to MongoDB without a password: AWS IAM, and OIDC in Azure, Google Cloud and Kubernetes.
+"""Passwordless logins to MongoDB: AWS IAM, and OIDC in Azure, Google Cloud and Kubernetes.
 
-The server's part is `tests.support.login_server`, and AWS is a server on this machine. Azure and
-Google Cloud give their tokens only to their own machines, so there the tests end at pymongo's
-settings.
+`tests.support.login_server` fakes MongoDB's side of the login, and a local HTTP server fakes AWS.
+Azure and Google Cloud issue tokens only to their own machines, so their tests only check that
+pymongo accepts the settings.
 """
 
 import json
@@ -27,9 +27,9 @@ _KEY, _SECRET, _SESSION = "AKIAMNC", "hunter2", "hunter2-session"
 
 @pytest.fixture
 def aws(monkeypatch, tmp_path):
-    """Give an IAM role to this process, as ECS and EKS do, but from a server on this machine.
+    """Give this process an IAM role, as ECS and EKS do, but from a local server.
 
-    Nothing else is asked for credentials: neither files nor the address of AWS's own machines.
+    The other sources of credentials, AWS's files and the EC2 metadata service, are disabled.
     """
     status = [200]
 
@@ -55,15 +55,15 @@ async def _read(uri):
             await connection.close()
 
 
-async def test_a_role_in_aws_is_enough(mongod, database, aws):
-    """Its keys change every few hours, so they can't be in a setting."""
+async def test_an_aws_iam_role_logs_in_without_configured_keys(mongod, database, aws):
+    """A role's keys rotate every few hours, so they can't be stored in a setting."""
     with login_server(mongod.port, aws_login(_KEY)) as server:
         assert await _read(server.uri_of(database, "authMechanism=MONGODB-AWS"))
         assert server.logins > 0
 
 
-async def test_a_role_that_mongodb_does_not_know_is_explained(mongod, database, aws):
-    """A user for the role is easily forgotten."""
+async def test_an_iam_role_without_a_mongodb_user_is_reported_with_the_fix(mongod, database, aws):
+    """Creating a MongoDB user for the role is a step that is easy to miss."""
     with (
         login_server(mongod.port, aws_login("another")) as server,
         pytest.raises(SourceRefusedError, match="rejects the login with AWS IAM; create a user"),
@@ -71,8 +71,8 @@ async def test_a_role_that_mongodb_does_not_know_is_explained(mongod, database, 
         await _read(server.uri_of(database, "authMechanism=MONGODB-AWS"))
 
 
-async def test_a_missing_role_is_explained(mongod, database, aws):
-    """Nobody should look for the fault in MongoDB."""
+async def test_missing_aws_credentials_are_reported_as_an_aws_problem(mongod, database, aws):
+    """A generic login error would send the operator looking for the fault in MongoDB."""
     aws[0] = 404
     with (
         login_server(mongod.port, aws_login(_KEY)) as server,
@@ -84,8 +84,10 @@ async def test_a_missing_role_is_explained(mongod, database, aws):
 _KUBERNETES = "authMechanism=MONGODB-OIDC&authMechanismProperties=ENVIRONMENT:k8s"
 
 
-async def test_the_token_of_a_pod_is_enough(mongod, database, monkeypatch, tmp_path):
-    """Kubernetes writes it to a file, and renews it there."""
+async def test_a_kubernetes_service_account_token_logs_in_with_oidc(
+    mongod, database, monkeypatch, tmp_path
+):
+    """The token is read from a file. A missing file and a wrong token give different errors."""
     token = tmp_path / "token"
     monkeypatch.setenv("AZURE_FEDERATED_TOKEN_FILE", str(token))
     with login_server(mongod.port, token_login("ey.hunter2")) as server:
@@ -100,8 +102,8 @@ async def test_the_token_of_a_pod_is_enough(mongod, database, monkeypatch, tmp_p
         assert server.logins > 0
 
 
-def test_no_token_is_shown():
-    """Pymongo quotes what a cloud has answered, and the log is read by many."""
+def test_an_oidc_login_error_does_not_contain_the_token():
+    """The pymongo error quotes the cloud provider's response, which must not reach the log."""
     said = ValueError("Azure IMDS response must contain expires_in, but was {ey.hunter2}.")
     error = explain_login("MONGODB-OIDC", said)
     assert "must contain expires_in" in str(error)
@@ -109,8 +111,8 @@ def test_no_token_is_shown():
 
 
 @pytest.mark.parametrize("environment", ["azure", "gcp"])
-def test_tokens_of_clouds_can_be_asked_for(environment):
-    """Only their machines get one, so nothing is asked here."""
+def test_oidc_options_for_azure_and_gcp_are_accepted(environment):
+    """The test doesn't log in, because these clouds issue tokens only to their own machines."""
     properties = f"ENVIRONMENT:{environment},TOKEN_RESOURCE:api%3A%2F%2Fmnc"
     MongoConnection(
         f"mongodb://h/shop?authMechanism=MONGODB-OIDC&authMechanismProperties={properties}",
@@ -126,8 +128,10 @@ def test_tokens_of_clouds_can_be_asked_for(environment):
         ("authMechanism=MONGODB-OIDC", "", "authMechanismProperties=ENVIRONMENT:k8s"),
     ],
 )
-def test_what_a_login_lacks_is_said_at_the_start(monkeypatch, options, module, said):
-    """Otherwise, MongoDB would seem to be away."""
+def test_a_package_or_option_missing_for_an_auth_mechanism_is_reported_at_startup(
+    monkeypatch, options, module, said
+):
+    """Without the check at startup, the failure would look like a MongoDB outage."""
     monkeypatch.setitem(sys.modules, module, None)
     user = "ada@" if "GSSAPI" in options else ""
     with pytest.raises(ConfigError) as caught:

@@ -1,4 +1,4 @@
-"""Every way to log in to MongoDB, and every use of TLS, on a real server that demands it."""
+"""MongoDB authentication, privileges and TLS, on a real server that enforces them."""
 
 import json
 from contextlib import closing
@@ -32,10 +32,10 @@ pytestmark = pytest.mark.own_topology
 _TIMEOUT_S = 60
 
 _NOTICED_S = 30.0
-"""Until a server that doesn't answer at all is told; one that refuses tells it at once."""
+"""The time allowed for reporting an unresponsive server. A rejection is reported at once."""
 
 _WAITED_S = 45.0
-"""Until a connector looks again whether a person has repaired what it waits for: 30 s at most."""
+"""The time allowed for noticing an operator's fix. A connector retries at least every 30 s."""
 
 _USERS = Namespace(database=DATABASE, collection="users")
 
@@ -47,7 +47,7 @@ class Secured:
     server: GuardedMongod
     authority: Authority
     client: Certificates
-    """Of a user of the server."""
+    """The client certificate of a MongoDB user."""
     folder: Path
 
     @property
@@ -96,7 +96,7 @@ _OF_APPLICATIONS = (
     "&readPreference=secondary&readConcernLevel=local&w=0&retryWrites=false&timeoutMS=1"
     "&socketTimeoutMS=1&maxStalenessSeconds=90&compressors=snappy,zlib"
 )
-"""Options that an application reads and writes with."""
+"""Options that a connection string may have if it was copied from an application."""
 
 _LOGINS = {
     "SCRAM": lambda it: it.uri_of("writer"),
@@ -109,8 +109,10 @@ _LOGINS = {
 
 
 @pytest.mark.parametrize("login", _LOGINS)
-async def test_who_logs_in_can_read_changes_and_keep_tokens(secured, tmp_path, login):
-    """With what the server demands, changes are read, and a token is kept and found again."""
+async def test_each_kind_of_login_can_open_a_change_stream_and_store_a_checkpoint(
+    secured, tmp_path, login
+):
+    """The server requires TLS, and the connection string is read from MONGO_URI_FILE."""
     (tmp_path / "uri").write_text(_LOGINS[login](secured) + "\n")
     variables = {"MONGO_WATCH_COLLECTIONS": "users", "MONGO_URI_FILE": str(tmp_path / "uri")}
     with trio.fail_after(_TIMEOUT_S):
@@ -127,8 +129,8 @@ async def test_who_logs_in_can_read_changes_and_keep_tokens(secured, tmp_path, l
 
 
 @pytest.mark.sample
-async def test_the_least_privileges_suffice_for_bulk_lookups(secured):
-    """The user may not list collections, yet a clustered one is recognised and never scanned."""
+async def test_minimal_privileges_suffice_to_look_up_updated_documents_in_bulk(secured):
+    """Without `listCollections`, mnc still detects a clustered collection and never scans it."""
     uri = secured.uri_of("minimal")
     with MongoClient(secured.root_uri) as client:
         db, names = client[DATABASE], ["plain", "collated", "clustered"]
@@ -145,8 +147,8 @@ async def test_the_least_privileges_suffice_for_bulk_lookups(secured):
     assert not clustered.queries
 
 
-async def test_the_least_privileges_suffice_for_a_query(secured):
-    """The user may not list collections, yet the query gets the collection's collation."""
+async def test_minimal_privileges_suffice_for_mongo_query(secured):
+    """Without `listCollections`, the query still uses the collection's default collation."""
     environ = {"MONGO_URI": secured.uri_of("minimal"), "MONGO_WATCH_COLLECTIONS": "queried"}
     connection = MongoConnection.of(load_settings(environ), app_name="mnc")
     source = MongoChangeSource(connection, options=CaptureOptions(query='{"_id": "b"}'))
@@ -198,8 +200,8 @@ _REFUSED = {
 
 
 @pytest.mark.parametrize(("make", "said"), _REFUSED.values(), ids=_REFUSED)
-def test_what_the_server_refuses_is_explained(secured, make, said):
-    """`mnc check` says what is wrong, in the words that `/readyz` has, and shows no secret."""
+def test_check_explains_each_login_and_tls_failure(secured, make, said):
+    """`mnc check` exits with code 1, reports the specific cause, and prints no password."""
     settings = {"MONGO_URI": make(secured), "NATS_SERVER_URL": "nats://127.0.0.1:1"}
     checked = run_check(settings, "--json", "--timeout", "3")
     assert checked.code == 1
@@ -207,8 +209,8 @@ def test_what_the_server_refuses_is_explained(secured, make, said):
     assert any(said in f"{it['found']}; {it['remedy']}" for it in findings)
 
 
-def test_server_without_tls_is_explained(mongod):
-    """TLS that the server doesn't have is told with the option to remove."""
+def test_check_explains_a_tls_connection_to_a_server_without_tls(mongod):
+    """The finding suggests removing `tls=true` from the connection string."""
     uri = f"{mongod.database_uri(DATABASE)}&tls=true"
     settings = {"MONGO_URI": uri, "NATS_SERVER_URL": "nats://127.0.0.1:1"}
     checked = run_check(settings, "--json", "--timeout", "3")
@@ -226,8 +228,8 @@ def test_server_without_tls_is_explained(mongod):
         (f"tls=true&tlsCertificateKeyFile={__file__}", "key"),
     ],
 )
-def test_options_that_cannot_be_kept_to_are_wrong_settings(options, said):
-    """What pymongo would leave out, and files that it can't use, are errors at the start."""
+def test_invalid_tls_options_in_the_uri_are_configuration_errors(options, said):
+    """Misspelt options, which pymongo would ignore, and unusable files fail at startup."""
     uri = f"mongodb://user:{SECRET}@127.0.0.1/{DATABASE}?{options}"
     with pytest.raises(ConfigError) as caught:
         MongoConnection(uri, app_name="test")
@@ -245,10 +247,10 @@ def test_options_that_cannot_be_kept_to_are_wrong_settings(options, said):
         ("observer", "ok", "ok", "ok"),
     ],
 )
-def test_missing_privileges_are_found_without_writing(
+def test_check_reports_missing_mongodb_privileges(
     settings, secured, *, user, stream, tokens, oplog
 ):
-    """What the user may do is known before the connector fails for want of it."""
+    """The operator learns about a missing privilege before the connector fails because of it."""
     checked = run_check({**settings, "MONGO_URI": secured.uri_of(user)}, "--json")
     assert checked.level("MongoDB", "change stream") == stream
     assert checked.level("MongoDB", "resume tokens") == tokens
@@ -258,8 +260,8 @@ def test_missing_privileges_are_found_without_writing(
         assert "lacks insert and update" in checked.text("MongoDB", "resume tokens")
 
 
-def test_the_right_to_read_another_database_is_enough(settings, secured):
-    """Nothing is written to other databases than that of MONGO_URI, and one that exists is seen."""
+def test_watching_another_database_needs_only_the_read_role_on_it(settings, secured):
+    """`mnc` writes only to the database in MONGO_URI, so `mnc check` passes with read access."""
     settings |= {"MONGO_URI": secured.uri_of("two"), "MONGO_WATCH_COLLECTIONS": "users,crm.users"}
     home = {"role": "readWrite", "db": DATABASE}
     with MongoClient(secured.root_uri) as root:
@@ -277,8 +279,8 @@ def test_the_right_to_read_another_database_is_enough(settings, secured):
     assert "crm.users" in granted.text("MongoDB", "collections")
 
 
-def test_a_glob_for_databases_needs_the_right_to_read_all(settings, secured):
-    """Without it, the answer names what is missing, and single databases still work."""
+def test_a_database_glob_needs_read_privileges_on_all_databases(settings, secured):
+    """`mnc check` names the missing privileges, and still passes if no glob is used."""
     settings |= {"MONGO_URI": secured.uri_of("all"), "MONGO_WATCH_COLLECTIONS": "users,t_*.users"}
     home = {"role": "readWrite", "db": DATABASE}
     with MongoClient(secured.root_uri) as root:
@@ -303,8 +305,8 @@ def test_a_glob_for_databases_needs_the_right_to_read_all(settings, secured):
 
 
 @pytest.mark.short_timers("retries")
-def test_a_connector_waits_for_its_user(deploy, secured):
-    """It says what it lacks, and replaces connections that MongoDB has logged out."""
+def test_a_connector_reports_auth_failures_and_recovers_when_its_user_is_recreated(deploy, secured):
+    """Dropping a MongoDB user logs out its connections, so mnc has to replace them."""
     deployment = deploy(MONGO_URI=secured.uri_of("nobody"), MONGO_WATCH_COLLECTIONS="users")
     connector = deployment.start()
     connector.wait_not_ready("may not use the checkpoint collection", timeout_s=_NOTICED_S)
@@ -337,8 +339,10 @@ def _wait_stored(deployment, *ids):
 
 
 @pytest.mark.setting("MONGO_DATABASE")
-def test_a_generated_secret_works_unedited_and_can_be_rotated(deploy, secured, tmp_path):
-    """As MongoDB's Kubernetes operator writes it: the user and the URI's database are admin."""
+def test_a_uri_from_the_mongodb_kubernetes_operator_works_and_can_be_rotated(
+    deploy, secured, tmp_path
+):
+    """The generated URI names the `admin` database, so MONGO_DATABASE selects the real one."""
     secret, config = tmp_path / "uri", tmp_path / "mnc.toml"
     config.write_text('mongo_watch_collections = "users"')
     deployment = deploy(MONGO_URI="", MONGO_WATCH_COLLECTIONS="", MONGO_URI_FILE=str(secret))
@@ -382,7 +386,7 @@ def test_a_generated_secret_works_unedited_and_can_be_rotated(deploy, secured, t
 
 @pytest.mark.parametrize("stale", ["certificate", "authority"])
 async def test_renewed_tls_files_are_read_again(secured, tmp_path, stale):
-    """cert-manager replaces them in place, and the URI stays the same."""
+    """cert-manager replaces certificate files in place, while the URI stays the same."""
     other = Authority(tmp_path / "other")
     good = {"certificate": secured.client.in_one_file(), "authority": secured.authority.path}
     bad = {
@@ -403,8 +407,8 @@ async def test_renewed_tls_files_are_read_again(secured, tmp_path, stale):
         await connection.close()
 
 
-def test_a_slow_command_is_recognised_without_a_privilege(secured, monkeypatch):
-    """If the user couldn't see its own command in `$currentOp`, a long scan would start again."""
+def test_a_slow_command_does_not_time_out_for_a_user_with_minimal_privileges(secured, monkeypatch):
+    """`mnc` must see its own command in `$currentOp`, or it would treat the connection as dead."""
     monkeypatch.setattr(liveness, "_SILENCE_S", 0.6)
     connection = MongoConnection(secured.uri_of("minimal"), app_name="mnc")
     with connection.client, closing(ChangeCursor(connection, database=None)) as cursor:

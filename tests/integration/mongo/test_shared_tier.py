@@ -39,8 +39,8 @@ def _events(deployment, count):
 
 
 @pytest.mark.parametrize("watched", ["users,users2", "users*", "*{}.users*"])
-def test_a_backlog_with_the_tenants_prefix_is_published_under_the_right_name(deployment, watched):
-    """That includes the target of a rename, and collections that only discovery's events show."""
+def test_the_atlas_tenant_prefix_is_removed_from_database_names_in_events(deployment, watched):
+    """Atlas' shared tiers can prefix database names. The test covers renames and globs too."""
     deployment.settings["MONGO_WATCH_COLLECTIONS"] = watched.format(deployment.database)
     deployment.start_ready().kill()
     deployment.db.users.insert_one({"_id": 1})
@@ -54,7 +54,7 @@ def test_a_backlog_with_the_tenants_prefix_is_published_under_the_right_name(dep
     }
 
 
-def test_a_rewind_finds_events_with_the_prefix(deployment):
+def test_rewind_republishes_events_whose_database_name_has_an_atlas_tenant_prefix(deployment):
     deployment.start_ready()
     deployment.db.users.insert_one({"_id": 1})
     (first,) = _events(deployment, 1)
@@ -63,7 +63,7 @@ def test_a_rewind_finds_events_with_the_prefix(deployment):
     assert [it["ns"]["db"] for it in _events(deployment, 2)] == [deployment.database] * 2
 
 
-async def test_a_bulk_lookup_reads_the_right_database(deployment):
+async def test_documents_are_looked_up_in_the_database_without_the_atlas_tenant_prefix(deployment):
     database = deployment.db
     database.users.insert_many({"_id": number} for number in range(50))
     start = lookups.now(database)
@@ -74,7 +74,9 @@ async def test_a_bulk_lookup_reads_the_right_database(deployment):
     assert reading.bulk_replies
 
 
-def test_an_event_with_an_unexplained_name_holds_up_its_collection(deployment, proxy):
+def test_an_event_with_an_unknown_database_prefix_stalls_its_collection_and_is_not_skipped(
+    deployment, proxy
+):
     connector = deployment.start_ready()
     proxy.prefix = "other-"
     deployment.db.users.insert_one({"_id": 1})
@@ -87,8 +89,10 @@ def test_an_event_with_an_unexplained_name_holds_up_its_collection(deployment, p
 
 
 @pytest.mark.parametrize(("watched", "count"), [("*{}.users", 3), ("{}*.users", 0)])
-def test_a_database_that_really_has_such_a_name_keeps_it(deployment, proxy, watched, count):
-    """Tenants' databases are often named after an ObjectId. Their drop concerns no other one."""
+def test_a_real_database_name_that_looks_like_an_atlas_tenant_prefix_is_kept(
+    deployment, proxy, watched, count
+):
+    """Events of a database called `<ObjectId>_shop` must not be attributed to `shop`."""
     proxy.prefix, real = "", TENANT + deployment.database
     deployment.start_ready(MONGO_WATCH_COLLECTIONS=watched.format(deployment.database))
     deployment.db.users.insert_one({"_id": 1})

@@ -1,4 +1,4 @@
-"""`mnc serve` reads as little of an old and large stream as of a new one."""
+"""`mnc serve` causes few disk reads in NATS, even if the stream is old and large."""
 
 from datetime import UTC, datetime
 
@@ -33,8 +33,11 @@ def _use_quiet_collections(aged):
     aged.stop()
 
 
-def test_renewed_markers_keep_events_and_restarts_cheap(mongod, tmp_path):
-    """A paused collection has no lane, but its marker is renewed like the others."""
+def test_position_markers_are_renewed_so_that_nats_reads_little_of_a_large_stream(mongod, tmp_path):
+    """`mnc` rewrites the markers of idle and paused collections as the stream grows.
+
+    A restart or a new event then makes NATS read only a few blocks from disk.
+    """
     with aged_stream(mongod, tmp_path, markers=Markers.KEPT_UP) as aged:
         assert aged.deployment.run("pause", BUSY).returncode == 0
         aged.grow(20_000_000)
@@ -49,7 +52,9 @@ def test_renewed_markers_keep_events_and_restarts_cheap(mongod, tmp_path):
         _use_quiet_collections(aged)
 
 
-def test_the_old_markers_of_the_last_release_are_cheap_too(mongod, tmp_path):
+def test_old_markers_from_the_previous_mnc_version_cause_no_scan_of_a_large_stream(
+    mongod, tmp_path
+):
     with aged_stream(mongod, tmp_path, markers=Markers.OF_RELEASE) as aged:
         wait_until(lambda: _marker_age_s(aged, BUSY) > 30, timeout_s=60, what="old markers")
         for _ in range(2):  # before and after the markers were superseded

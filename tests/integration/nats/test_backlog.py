@@ -1,4 +1,4 @@
-"""A follower that skips other collections' messages returns the same as a filtered consumer."""
+"""`StreamFollower` skips unrelated parts of a stream, yet returns every matching message."""
 
 import json
 import random
@@ -89,8 +89,10 @@ def _selected(stored, filters, start=1):
 @pytest.mark.parametrize(
     ("seed", "version"), [(0, None), (1, None), (2, None), (3, OLD_SERVERS[0]), (4, OLD_SERVERS[1])]
 )
-async def test_no_message_is_skipped(nursery, start_own_nats, seed, version):
-    """Links may be missing or lead to removed events, and the start may be anywhere."""
+async def test_a_stream_follower_returns_every_message_that_matches_its_filters(
+    nursery, start_own_nats, seed, version
+):
+    """The follower skips ahead by `Mnc-Previous` headers, which may be missing or dangling."""
     rng, url = random.Random(seed), start_own_nats(version=version).url
     stored = _fill(url, "cs", rng)
     session = await _connected(nursery, url)
@@ -117,7 +119,9 @@ async def test_no_message_is_skipped(nursery, start_own_nats, seed, version):
             assert await _read(follower) == _selected(stored, filters, start), (filters, start)
 
 
-async def test_new_messages_follow_the_backlog_through_cancellations(nursery, start_own_nats):
+async def test_a_stream_follower_reads_the_backlog_and_new_messages_despite_cancellations(
+    nursery, start_own_nats
+):
     """Each cancellation makes the follower locate the remaining messages again."""
     rng, url, filters = random.Random(0), start_own_nats().url, ["cs.rare.*.*", "cs_deadletter.*"]
     _fill(url, "cs", rng)
@@ -136,7 +140,9 @@ async def test_new_messages_follow_the_backlog_through_cancellations(nursery, st
     assert found == [it[:2] for it in _selected(read_messages(url, "cs"), filters)]
 
 
-async def test_a_user_who_may_only_consume_reads_a_large_stream(nursery, start_own_nats):
+async def test_reading_a_large_stream_works_without_the_permission_to_get_single_messages(
+    nursery, start_own_nats
+):
     """`mnc tail` needs no permission for `STREAM.MSG.GET`."""
     config = """
         no_auth_user: operator
@@ -154,8 +160,11 @@ async def test_a_user_who_may_only_consume_reads_a_large_stream(nursery, start_o
     assert await _read(follower) == _selected(stored, filters)
 
 
-async def test_no_large_message_is_fetched_behind_a_leaf_node(nursery, start_own_nats):
-    """In base64, it would exceed `max_payload`, and disconnect all clients of the leaf node."""
+async def test_reading_a_large_message_does_not_disconnect_a_leaf_node(nursery, start_own_nats):
+    """`STREAM.MSG.GET` would return the message in base64, which exceeds `max_payload`.
+
+    The oversized reply would cut off all clients of the leaf node.
+    """
     leaf, filters = LeafNode(start_own_nats), ["cs.rare.*.*"]
     _fill(leaf.hub.url, "cs", random.Random(0))
     publish_message(leaf.hub.url, "cs.rare.insert.1", bytes(900_000))
@@ -168,7 +177,7 @@ async def test_no_large_message_is_fetched_behind_a_leaf_node(nursery, start_own
 
 
 @pytest.mark.parametrize(("updates", "has_links"), [(5, True), (5, False), (300, True)])
-async def test_a_documents_history_needs_few_other_events(
+async def test_reading_the_history_of_one_document_transfers_few_unrelated_events(
     nursery, start_own_nats, monkeypatch, updates, has_links
 ):
     """A busy collection can have gigabytes between two updates of a document."""

@@ -15,7 +15,7 @@ _MANUAL = (Path(__file__).parents[3] / "docs/settings.md").read_text()
 
 _INBOX_PREFIX = "_INBOX_mnc.of-shop"
 
-# The tests are the operator, who may do anything.
+# The tests connect as the user `operator`, who has all permissions.
 _CONFIG = """
 max_payload: 100000
 accounts: {{
@@ -32,7 +32,7 @@ no_auth_user: operator
 
 
 def _permit(server, deployment, *uses, bucket=""):
-    """Give the user mnc what these uses need, and nothing else."""
+    """Grant the user mnc only the permissions that the manual lists for these uses."""
     permitted = {}
     for verb in ("publish", "subscribe"):
         lists = re.findall(rf"^  {verb}: \[\n(.+?)^  \]", _MANUAL, re.DOTALL | re.MULTILINE)
@@ -66,7 +66,7 @@ def deployment(deploy, server):
 _LISTING = "CONSUMER.LIST"
 """The request for warnings about slow consumers, whose permission is optional.
 
-mnc sends it if the stream happens to have a consumer at a periodic look, such as the oracle's."""
+mnc sends it if a periodic check finds a consumer on the stream, such as the oracle's."""
 
 
 def _assert_nothing_was_denied(server, *, but=()):
@@ -74,8 +74,8 @@ def _assert_nothing_was_denied(server, *, but=()):
     assert [line for line in denials if not any(subject in line for subject in but)] == []
 
 
-def test_the_default_block_is_ready_to_paste(server, deploy, tmp_path):
-    """Unedited, it is enough for a cluster with the default names, and for the commands."""
+def test_the_permissions_block_in_the_manual_works_unedited(server, deploy, tmp_path):
+    """The block is sufficient for the CLI commands and for a cluster with the default names."""
     block = _MANUAL.partition("\n## Permissions in NATS\n")[2].split("```")[1].removeprefix("text")
     unpermitted = _CONFIG.format(publish="", subscribe="")
     reload(server, unpermitted.replace(", permissions: {publish: [], subscribe: []}", block))
@@ -107,8 +107,8 @@ def test_the_default_block_is_ready_to_paste(server, deploy, tmp_path):
     assert "NATS denies publishing to" in deployment.run("dead-letters").stderr
 
 
-def test_events_are_published(server, deployment):
-    """The first entry is enough. Only the latest events on the page need more, and it says so."""
+def test_the_documented_permissions_for_serve_suffice_to_publish_events(server, deployment):
+    """Only the web UI's list of latest events needs more, and it names the missing permission."""
     _permit(server, deployment, "mnc serve")
     connector = deployment.start_ready(NATS_OVERSIZE="stop")
 
@@ -121,8 +121,8 @@ def test_events_are_published(server, deployment):
     _assert_nothing_was_denied(server, but=["CONSUMER.CREATE", _LISTING])
 
 
-def test_large_payloads_are_kept_and_read(server, deployment):
-    """An event over the limit goes to the bucket, from which `mnc tail --json` reads it."""
+def test_the_documented_permissions_suffice_to_store_and_read_large_payloads(server, deployment):
+    """An oversized event goes to the object store, from which `mnc tail --json` reads it."""
     _permit(server, deployment, "mnc serve", "NATS_OVERSIZE=objectstore")
     deployment.start_ready()
     deployment.db["users"].insert_one({"large": "x" * 4_000_000})
@@ -142,8 +142,8 @@ def test_large_payloads_are_kept_and_read(server, deployment):
     _assert_nothing_was_denied(server, but=[_LISTING])
 
 
-def test_a_key_value_bucket_is_kept(server, deployment):
-    """It is created, filled, emptied after a drop, and corrected."""
+def test_the_documented_permissions_suffice_to_maintain_a_key_value_bucket(server, deployment):
+    """`mnc` creates and fills the bucket, empties it after a drop, and fixes its configuration."""
     uses = ("mnc serve", "NATS_OVERSIZE=objectstore", "NATS_KV_BUCKET, for each bucket")
     _permit(server, deployment, *uses, bucket="users")
     settings = {
@@ -169,8 +169,8 @@ def test_a_key_value_bucket_is_kept(server, deployment):
     _assert_nothing_was_denied(server, but=[_LISTING])
 
 
-def test_instances_work_together(server, deploy, tmp_path):
-    """Any of them shows all collections with their owners, and says whom nobody hears from."""
+def test_the_documented_permissions_suffice_to_run_a_cluster(server, deploy, tmp_path):
+    """One instance's /status shows every collection's owner, and reports an unresponsive owner."""
     names = {"users", "movies", "orders", "carts", "stock", "visits"}
     deployment = deploy(nats_server=server, make_stream=False, collections=tuple(names), **_LOGIN)
     uses = ("mnc serve", "NATS_OVERSIZE=objectstore", "several instances", "mnc check")
@@ -183,7 +183,7 @@ def test_instances_work_together(server, deploy, tmp_path):
     deployment.settings |= cluster_settings
 
     def check():
-        """Return how many instances are found."""
+        """Return the finding of `mnc check` about the number of instances."""
         rows = [line.split("\t") for line in deployment.run("check").stdout.splitlines()]
         assert {level for level, area, *_ in rows if area == "NATS"} == {"ok"}
         [found] = [row[3] for row in rows if row[2] == "instances"]
@@ -223,8 +223,10 @@ def test_instances_work_together(server, deploy, tmp_path):
     _assert_nothing_was_denied(server, but=[_LISTING])
 
 
-def test_the_dead_letters_of_a_collection_are_discarded_without_a_consumer(server, deployment):
-    """The command checks the database of each dead letter, even if it may not create a consumer."""
+def test_discarding_the_dead_letters_of_one_collection_needs_no_consumer_permission(
+    server, deployment
+):
+    """The command has to inspect each dead letter, although NATS denies `CONSUMER.CREATE`."""
     _permit(server, deployment, "mnc serve", "mnc dead-letters discard")
     connector = deployment.start_ready(NATS_OVERSIZE="deadletter")
     for name in ("users", "movies", "users"):
@@ -237,7 +239,7 @@ def test_the_dead_letters_of_a_collection_are_discarded_without_a_consumer(serve
 
 
 @pytest.mark.short_timers("denials", "watches")
-def test_optional_permissions_are_tried_again_without_a_restart(server, deployment):
+def test_an_optional_permission_that_is_granted_later_is_used_without_a_restart(server, deployment):
     advisory = f"$JS.EVENT.ADVISORY.CONSUMER.CREATED.{deployment.stream}.*"
     publish = f'"$JS.API.STREAM.>", "$SYS.>", "{deployment.stream}_position.*"'
     reload(server, _CONFIG.format(publish=publish, subscribe=f'"{_INBOX_PREFIX}.>"'))

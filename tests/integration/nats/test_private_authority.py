@@ -1,4 +1,4 @@
-"""An authority without a key usage works with the strict default of Python 3.13 and later."""
+"""A CA certificate without the key usage extension works despite Python 3.13's strict default."""
 
 import asyncio
 import ssl
@@ -40,9 +40,10 @@ def _sink(url, settings):
 
 
 @pytest.mark.parametrize("program", [_connector, _sink])
-def test_only_the_chain_and_the_host_name_decide(
+def test_a_private_ca_without_the_key_usage_extension_is_accepted(
     program, authority, start_own_nats, tmp_path, monkeypatch
 ):
+    """Python 3.13 rejects such a CA by default. The chain and host name are still verified."""
     server = start_own_nats(extra_config=authority.issue("127.0.0.1").server_config(authority.path))
 
     async def connects(**settings):

@@ -82,8 +82,10 @@ def _in_another_account(deploy, start_own_nats, *, without="", answers="stream")
 
 
 @pytest.mark.parametrize("connect", [_at_a_leaf_node, _in_another_account])
-def test_everything_works_from_there(connect, deploy, start_own_nats, tmp_path):
-    """Batches, a bucket, large payloads, dead letters, notices, and the commands."""
+def test_the_main_features_work_through_a_leaf_node_or_from_another_account(
+    connect, deploy, start_own_nats, tmp_path
+):
+    """The test covers batches, KV buckets, large payloads, dead letters, notices and the CLI."""
     deployment = connect(deploy, start_own_nats)
     config = tmp_path / "mnc.toml"
     config.write_text('[[collections]]\nmatch = "movies"\nnats_oversize = "deadletter"')
@@ -155,8 +157,10 @@ def test_events_reach_the_stream_in_another_account(deploy, start_own_nats):
     _assert_publishes(_in_another_account(deploy, start_own_nats))
 
 
-def test_a_missing_import_is_named(deploy, start_own_nats):
-    """Otherwise, mnc would only see that batches are incomplete."""
+def test_a_subject_that_the_nats_account_does_not_import_is_reported_by_name(
+    deploy, start_own_nats
+):
+    """Without this check, the only symptom would be incomplete batches."""
     deployment = _in_another_account(deploy, start_own_nats, without="{stream}.>")
     connector = deployment.start()
     connector.wait_not_ready(f"nobody receives messages to {deployment.stream}.*.*.*")
@@ -166,8 +170,10 @@ def test_a_missing_import_is_named(deploy, start_own_nats):
 
 
 @pytest.mark.short_timers("retries")
-def test_a_second_stream_is_refused(deploy, start_own_nats):
-    """A leaf node may have the stream from a time without the setting, and would answer, too."""
+def test_a_leaf_node_stream_with_overlapping_subjects_blocks_readiness_until_deleted(
+    deploy, start_own_nats
+):
+    """A stream left from before NATS_JS_DOMAIN was set would also store and acknowledge events."""
     deployment = _at_a_leaf_node(deploy, start_own_nats)
     leaf = deployment.settings["NATS_SERVER_URL"]
     create_stream(leaf, "old", subjects=[f"{deployment.stream}.>"])
@@ -178,8 +184,13 @@ def test_a_second_stream_is_refused(deploy, start_own_nats):
     connector.wait_ready(timeout_s=60)
 
 
-def test_single_answers_are_not_enough_to_read(deploy, start_own_nats):
-    """An export has them unless it says otherwise, and events can be published through it."""
+def test_a_singleton_export_of_the_jetstream_api_allows_publishing_but_not_reading(
+    deploy, start_own_nats
+):
+    """An account export allows one reply per request by default, but reading needs several.
+
+    The web UI can't list events, and suggests `response_type: stream`.
+    """
     deployment = _in_another_account(deploy, start_own_nats, answers="singleton")
     connector = deployment.start_ready()
     deployment.db["users"].insert_many([{}, {}, {}])
@@ -191,8 +202,8 @@ def test_single_answers_are_not_enough_to_read(deploy, start_own_nats):
     wait_until(lambda: "response_type: stream" in problem(), timeout_s=60, what="the reason")
 
 
-def test_the_domain_of_the_own_server_is_no_other(deploy, start_own_nats):
-    """People who always name the domain also do so where the stream is."""
+def test_nats_js_domain_may_name_the_domain_of_the_connected_server(deploy, start_own_nats):
+    """Some users always set the domain, even if the stream is on the server they connect to."""
     server = start_own_nats(extra_config="jetstream { domain: hub }")
     deployment = deploy(nats_server=server, NATS_JS_DOMAIN="hub")
     deployment.start_ready()

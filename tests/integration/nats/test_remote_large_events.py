@@ -1,4 +1,4 @@
-"""Behind a leaf node, nothing that mnc does with large events disconnects it from its hub."""
+"""Large events behind a leaf node, whose hub disconnects it if a message is too large."""
 
 import json
 
@@ -7,7 +7,7 @@ from tests.support.leaf_node import LeafNode
 from tests.support.waiting import wait_until
 
 _TEXT = "x" * 850_000
-"""It fits into a message, but not in base64."""
+"""A text that fits into a NATS message, but not once it is encoded in base64."""
 
 
 def _deploy_behind(leaf, deploy, **settings):
@@ -20,7 +20,8 @@ def _deploy_behind(leaf, deploy, **settings):
     )
 
 
-def test_restarts_buckets_and_commands_leave_the_leaf_node_connected(deploy, start_own_nats):
+def test_large_events_never_disconnect_the_leaf_node_from_its_hub(deploy, start_own_nats):
+    """The test covers a restart, a key-value bucket, the web UI and the CLI commands."""
     leaf = LeafNode(start_own_nats)
     deployment = _deploy_behind(
         leaf,
@@ -57,8 +58,8 @@ def test_restarts_buckets_and_commands_leave_the_leaf_node_connected(deploy, sta
     assert leaf.disconnects == 0
 
 
-def test_events_over_the_limit_of_the_hub_go_to_the_object_store(deploy, start_own_nats):
-    """The hub allows less than a chunk of the object store usually has, too."""
+def test_events_over_the_max_payload_of_the_hub_go_to_the_object_store(deploy, start_own_nats):
+    """The hub's limit is below that of the leaf node, and below the usual object chunk size."""
     leaf = LeafNode(start_own_nats, hub_max_payload=100_000)
     deployment = _deploy_behind(leaf, deploy, NATS_ACK_TIMEOUT_S="2")
     connector = deployment.start_ready()

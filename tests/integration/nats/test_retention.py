@@ -40,7 +40,7 @@ def _retention(deployment, stream=None):
 
 
 def _wait_for(deployment, expected):
-    """Wait until the streams have these retentions, by their names."""
+    """Wait until each stream named in `expected` has the given retention."""
 
     def has_them():
         # A cluster drops the request if it has assigned a stream that no server has created yet.
@@ -72,8 +72,11 @@ def _publish(deployment, connector, documents):
 
 
 @pytest.mark.setting("NATS_STREAM_MAX_AGE", "NATS_STREAM_MAX_BYTES")
-def test_limits_apply_to_new_and_to_existing_streams(deploy, start_own_nats):
-    """Buckets follow, an unset setting changes nothing, and 0 removes a limit."""
+def test_age_and_size_limits_apply_to_new_and_existing_streams(deploy, start_own_nats):
+    """An unset setting leaves the stream's limit unchanged, and 0 removes the limit.
+
+    The bucket for large payloads gets the same limits as the stream.
+    """
     deployment = deploy(nats_server=start_own_nats(), collections=["users"], make_stream=False)
     stream, payloads = deployment.stream, _payloads(deployment)
     connector = deployment.start_ready(NATS_STREAM_MAX_AGE="2h", NATS_STREAM_MAX_BYTES="100MiB")
@@ -94,8 +97,10 @@ def test_limits_apply_to_new_and_to_existing_streams(deploy, start_own_nats):
 
 
 @pytest.mark.setting("NATS_NEW_STREAM_MAX_AGE")
-def test_the_age_for_new_streams_never_changes_an_existing_one(deploy, start_own_nats, tmp_path):
-    """The shipped deployments set it, and an upgrade must not delete events or lift a limit."""
+def test_the_max_age_for_new_streams_never_changes_an_existing_stream(
+    deploy, start_own_nats, tmp_path
+):
+    """The shipped manifests set NATS_NEW_STREAM_MAX_AGE, and an upgrade must not delete events."""
     deployment = deploy(nats_server=start_own_nats(), collections=["users"], make_stream=False)
     assert deployment.start_ready().terminate() == 0
     config = tmp_path / "mnc.toml"
@@ -108,8 +113,11 @@ def test_the_age_for_new_streams_never_changes_an_existing_one(deploy, start_own
         assert (_retention(deployment), _retention(deployment, "new")) == ((0, 0, 1), (7200, 0, 1))
 
 
-def test_large_payloads_and_events_take_turns_on_one_volume(deploy, start_own_nats):
-    """The size limit is the whole volume. The stream lends room, and takes it back."""
+def test_the_stream_and_the_payload_bucket_share_the_available_storage(deploy, start_own_nats):
+    """The stream's size limit reserves all storage, so mnc lowers it to fit large payloads.
+
+    mnc raises the limit again after the payloads are purged and the stream fills up.
+    """
     server = start_own_nats(extra_config="jetstream: {max_file_store: 16MB}")
     deployment = deploy(nats_server=server, collections=["users"], make_stream=False)
     connector = deployment.start_ready(NATS_STREAM_MAX_BYTES="16MiB")
@@ -123,8 +131,11 @@ def test_large_payloads_and_events_take_turns_on_one_volume(deploy, start_own_na
 
 
 @pytest.mark.setting("NATS_STREAM_REPLICAS")
-def test_replicas_apply_to_each_stream_of_a_cluster(deploy, start_own_nats, tmp_path):
-    """A section's stream has its own retention, and three replicas if nothing says otherwise."""
+def test_the_replicas_setting_applies_to_every_stream_and_bucket(deploy, start_own_nats, tmp_path):
+    """Without the setting, a new stream on a NATS cluster gets three replicas.
+
+    The stream of a `[[collections]]` section keeps its own maximum age throughout.
+    """
     file = tmp_path / "mnc.toml"
     section = 'match = "movies"\nnats_stream_name = "movies"\nnats_stream_max_age = "1h"'
     file.write_text(f'[[collections]]\n{section}\nnats_kv_bucket = ""\n')
@@ -161,8 +172,8 @@ def test_replicas_apply_to_each_stream_of_a_cluster(deploy, start_own_nats, tmp_
 
 
 @pytest.mark.parametrize("version", [OLD_SERVERS[0], None])
-def test_a_size_limit_waits_for_room(deploy, start_own_nats, version):
-    """An old server would delete events to meet it, and a new one would reject all further ones."""
+def test_a_size_limit_is_not_applied_until_the_stream_is_below_it(deploy, start_own_nats, version):
+    """An old NATS server would delete events to meet the limit; a new one would reject writes."""
     server = start_own_nats(version=version)
     deployment = deploy(nats_server=server, collections=["users"], make_stream=False)
     connector = deployment.start_ready()
@@ -178,8 +189,12 @@ def test_a_size_limit_waits_for_room(deploy, start_own_nats, version):
     _wait_for(deployment, {deployment.stream: (0, 1, 1)})
 
 
-def test_a_declared_stream_is_reported_and_left_alone(deploy, start_own_nats):
-    """Its payload bucket follows the declaration, so that no payload expires before its event."""
+def test_the_retention_of_a_stream_that_mnc_did_not_create_is_never_changed(deploy, start_own_nats):
+    """A mismatch with the settings causes a warning with the command that fixes it.
+
+    The bucket for large payloads gets the stream's actual limits, so no payload expires before its
+    event.
+    """
     deployment = deploy(nats_server=start_own_nats(), collections=["users"])
     change_stream(deployment.nats_url, deployment.stream, max_age=7200 * _NS)
     deployment.settings["NATS_STREAM_MAX_AGE"] = "1m"
@@ -195,8 +210,8 @@ def test_a_declared_stream_is_reported_and_left_alone(deploy, start_own_nats):
     assert _retention(deployment) == _retention(deployment, _payloads(deployment)) == (7200, 0, 1)
 
 
-def test_a_change_by_hand_is_reported_and_stays(deploy, start_own_nats):
-    """An operator who makes room in an emergency doesn't have to fight the connector."""
+def test_a_manual_change_to_the_size_limit_is_reported_but_not_reverted(deploy, start_own_nats):
+    """An operator may raise the limit in an emergency while the connector is running."""
     deployment = deploy(nats_server=start_own_nats(), make_stream=False)
     connector = deployment.start_ready(NATS_STREAM_MAX_BYTES="10MiB")
     wait_until(lambda: connector.get("/status").json()["streams"], what="the first reading")
@@ -205,8 +220,8 @@ def test_a_change_by_hand_is_reported_and_stays(deploy, start_own_nats):
     assert _retention(deployment) == (0, 20, 1)
 
 
-def test_events_flow_if_a_setting_cannot_be_applied(deploy, start_own_nats):
-    """The warning has the server's reason, or names the missing permission."""
+def test_publishing_continues_if_a_retention_setting_cannot_be_applied(deploy, start_own_nats):
+    """A warning explains why the server rejected the setting, or names the missing permission."""
     server = start_own_nats(extra_config=DENYING)
     deployment = deploy(nats_server=server, collections=["users"], make_stream=False)
     assert deployment.start_ready().terminate() == 0
@@ -221,8 +236,11 @@ def test_events_flow_if_a_setting_cannot_be_applied(deploy, start_own_nats):
     deployment.finish(1)
 
 
-def test_everybody_is_told_before_the_stream_is_full(deploy, start_own_nats):
-    """The payload bucket fills up first here. The oldest message is a marker, not an event."""
+def test_operators_are_warned_before_the_stream_is_full(deploy, start_own_nats):
+    """Usage appears in /status, the metrics, the web UI, the CLI and a notice on NATS.
+
+    In this scenario, large payloads take up most of the space.
+    """
     settings = {"NATS_STREAM_MAX_BYTES": "20MiB", "NATS_NOTICES": "true"}
     deployment = deploy(nats_server=start_own_nats(), make_stream=False, **settings)
     connector = deployment.start_ready()
@@ -269,8 +287,8 @@ def test_everybody_is_told_before_the_stream_is_full(deploy, start_own_nats):
     assert (notice["event"], notice["stream"]) == ("stream_filling", deployment.stream)
 
 
-def test_a_stream_without_limits_is_a_warning(settings):
-    """Before it is created, too."""
+def test_check_recommends_a_max_age_for_a_stream_without_limits(settings):
+    """The stream doesn't exist yet, so `mnc check` judges limits and replicas by the settings."""
     assert "set NATS_STREAM_MAX_AGE" in run_check(settings, "--json").text("NATS", "limits")
     limited = run_check(settings | {"NATS_STREAM_MAX_AGE": "7d"}, "--json")
     assert limited.level("NATS", "limits") == "ok"
@@ -278,8 +296,8 @@ def test_a_stream_without_limits_is_a_warning(settings):
     assert replicated.level("NATS", "replicas") == "problem"
 
 
-def test_an_account_with_tiers_works(deploy, start_own_nats, tmp_path):
-    """As hosted accounts are: no tier for three replicas here, and each stream needs a size."""
+def test_mnc_works_in_a_nats_account_with_tiered_limits(deploy, start_own_nats, tmp_path):
+    """Like some hosted accounts, this one allows only one replica and requires a size limit."""
     operator, creds = Operator(), tmp_path / "user.creds"
     creds.write_text(operator.creds())
     tier = {"disk_storage": 2**30, "streams": 10, "consumer": 10, "max_bytes_required": True}
@@ -296,8 +314,8 @@ def test_an_account_with_tiers_works(deploy, start_own_nats, tmp_path):
     assert connector.log("stream.created")[0]["replicas"] == 1
 
 
-def test_the_accounts_stream_limit_is_named(deploy, start_own_nats):
-    """For a key-value bucket, the advice is neither about permissions nor about the version."""
+def test_reaching_the_max_streams_limit_of_the_account_is_reported(deploy, start_own_nats):
+    """When the limit blocks a key-value bucket, the error must not blame permissions."""
     server = start_own_nats(
         extra_config="accounts: {A: {jetstream: {max_streams: 2}, users: [{user: a, password: a}]}}"
         "\nno_auth_user: a"
@@ -311,8 +329,8 @@ def test_the_accounts_stream_limit_is_named(deploy, start_own_nats):
     assert "KV_users" in run_check(deployment.settings, "--json").text("NATS", "stream count")
 
 
-def test_the_manuals_recipe_erases_one_document(deploy, start_own_nats):
-    """Its events, large payloads and dead letters are gone from the disk, and nothing else is."""
+def test_the_documented_erasure_commands_remove_one_document_from_nats(deploy, start_own_nats):
+    """The document's events, large payloads and dead letters leave the disk; other events stay."""
     server = start_own_nats()
     deployment = deploy(nats_server=server, collections=["users"], make_stream=False)
     users, secret = deployment.db.users, "a-secret-of-42"

@@ -1,4 +1,4 @@
-"""Every way to log in and every use of TLS, on real servers that demand it."""
+"""NATS authentication, permissions and TLS, on real servers that enforce them."""
 
 import itertools
 import json
@@ -29,7 +29,7 @@ from mnc.position.model import Marker, Position
 
 _STREAM = "Shop"
 _MARKER = "Shop_position.users"
-"""Permissions need the capitals, which nats-py doesn't keep in its errors."""
+"""Has a capital letter, because permissions are case-sensitive and nats-py lowercases errors."""
 _USER = {"NATS_USER": "mnc", "NATS_PASSWORD": "secret"}
 _USER_CONFIG = "{ user: mnc, password: secret }"
 _ACK_TIMEOUT_S = 1.0
@@ -37,7 +37,7 @@ _TEST_TIMEOUT_S = 30.0
 
 
 class Connector:
-    """A session and its stream, from variables of the environment, as `mnc serve` has them."""
+    """A session and its stream, configured from environment variables as in `mnc serve`."""
 
     def __init__(self, variables):
         required = {"MONGO_URI": "mongodb://h/test", "MONGO_WATCH_COLLECTIONS": "users"}
@@ -63,8 +63,8 @@ class Connector:
         await writer.publish(batch)
 
     async def reason(self, part):
-        """Return why there is no connection, once that has `part` in it."""
-        while part not in (  # noqa: ASYNC110 - nobody is told of a reason
+        """Wait until the session's last error contains `part`, and return that error."""
+        while part not in (  # noqa: ASYNC110 - there is no event to wait for
             reason := self.session.last_error or ""
         ):
             await trio.sleep(0.02)
@@ -73,7 +73,7 @@ class Connector:
 
 @pytest.fixture
 async def connect(nursery):
-    """Give the function that starts sessions, and fail a test that hangs."""
+    """Return a function that starts a session, and fail the test if it hangs."""
 
     async def start(url, **variables):
         connector = Connector({"NATS_SERVER_URL": url, **variables})
@@ -89,12 +89,12 @@ async def connect(nursery):
 
 
 class Login(NamedTuple):
-    """What a server demands, and what answers it."""
+    """A server's authentication configuration, and the client settings that satisfy it."""
 
     server_config: str
     secret: str
     setting: str
-    """What a refusal should point at."""
+    """The setting that the error for a rejected login should name."""
     variables: Mapping[str, str]
     user_info: str = ""
 
@@ -179,10 +179,10 @@ def _name(login):
 
 
 @pytest.mark.parametrize("make", _LOGINS, ids=_name)
-async def test_a_refused_login_is_explained_and_tried_until_it_is_accepted(
+async def test_a_rejected_login_is_explained_and_retried_until_it_succeeds(
     make, tmp_path, start_own_nats, connect
 ):
-    """The reason names the setting and has no secret; events are stored once a server accepts."""
+    """The error names the setting to check, and neither the error nor the log has the secret."""
     accepted, refused = make(tmp_path), make(tmp_path)
     server = start_own_nats(extra_config=accepted.server_config)
     with capture_logs() as logs:
@@ -218,7 +218,7 @@ async def test_a_renewed_secret_is_read_from_its_file(make, tmp_path, start_own_
         (_password, "NATS_CONTEXT"),
     ],
 )
-async def test_a_rotated_login_is_read_from_wherever_it_came(
+async def test_rotated_credentials_are_reread_from_the_url_file_config_file_or_nats_context(
     make, source, tmp_path, start_own_nats, connect
 ):
     """Kubernetes updates a mounted secret in place; the old login is revoked afterwards."""
@@ -242,13 +242,13 @@ async def test_a_rotated_login_is_read_from_wherever_it_came(
     await connector.store(1)
     save(new)
     reload(server, new.server_config)
-    while connector.session.connected_for_s:  # noqa: ASYNC110 - nobody is told of the end
+    while connector.session.connected_for_s:  # noqa: ASYNC110 - there is no event to wait for
         await trio.sleep(0.02)
     await connector.store(2)
 
 
-async def test_a_new_address_is_read_from_its_file(tmp_path, start_own_nats, connect):
-    """A wrong value is reported without its password, and doesn't end the session."""
+async def test_a_changed_server_url_is_reread_from_its_file(tmp_path, start_own_nats, connect):
+    """An invalid URL is reported without its password, and the session keeps retrying."""
     old = start_own_nats(extra_config=f"authorization {_USER_CONFIG}")
     path = tmp_path / "url"
     path.write_text(old.url)
@@ -264,8 +264,8 @@ async def test_a_new_address_is_read_from_its_file(tmp_path, start_own_nats, con
     await connector.store(1)
 
 
-async def test_a_login_that_expires_is_renewed(tmp_path, start_own_nats, connect):
-    """When the server ends a session whose JWT has expired, the next one is read from the file."""
+async def test_an_expired_jwt_is_replaced_from_the_creds_file(tmp_path, start_own_nats, connect):
+    """When the server disconnects a client whose JWT has expired, mnc rereads NATS_CREDS_FILE."""
     operator = Operator()
     server = start_own_nats(extra_config=operator.server_config())
     path = tmp_path / "user.creds"
@@ -277,8 +277,8 @@ async def test_a_login_that_expires_is_renewed(tmp_path, start_own_nats, connect
     await connector.store(2)
 
 
-async def test_a_login_that_is_revoked_and_granted_again_goes_on(start_own_nats, connect):
-    """A server that ends the session for good makes the client useless, not the connector."""
+async def test_publishing_resumes_after_a_revoked_login_is_restored(start_own_nats, connect):
+    """The revocation closes the NATS client permanently, so the session must create a new one."""
     config = f"authorization {_USER_CONFIG}"
     server = start_own_nats(extra_config=config)
     connector = await connect(server.url, **_USER)
@@ -289,8 +289,8 @@ async def test_a_login_that_is_revoked_and_granted_again_goes_on(start_own_nats,
     await connector.store(2)
 
 
-async def test_one_live_server_of_two_is_enough(start_own_nats, connect):
-    """Of several URLs those are used that answer; one that names a login is enough for all."""
+async def test_the_session_connects_if_one_of_two_servers_is_down(start_own_nats, connect):
+    """The credentials appear only in the dead server's URL, but apply to both servers."""
     dead = start_own_nats()
     dead.kill()
     live = start_own_nats(extra_config=f"authorization {_USER_CONFIG}")
@@ -299,8 +299,8 @@ async def test_one_live_server_of_two_is_enough(start_own_nats, connect):
     await connector.store(1)
 
 
-async def test_each_thing_that_tls_lacks_is_explained(tmp_path, start_own_nats, connect):
-    """One setting after the other, until the connection is made; a renewed certificate is read."""
+async def test_each_tls_error_names_the_setting_that_fixes_it(tmp_path, start_own_nats, connect):
+    """The test fixes one setting at a time, and finally replaces the certificate in place."""
     authority, other = _authority(tmp_path), _authority(tmp_path)
     tls = authority.issue("nats.test").server_config(authority.path, "verify: true")
     server = start_own_nats(extra_config=tls)
@@ -327,8 +327,10 @@ async def test_each_thing_that_tls_lacks_is_explained(tmp_path, start_own_nats, 
     await connector.store(1)
 
 
-async def test_tls_may_begin_with_the_handshake(tmp_path, start_own_nats, connect):
-    """A server with handshake_first is reached with the setting; the reason asks for it else."""
+async def test_mnc_can_connect_to_a_server_that_expects_the_tls_handshake_first(
+    tmp_path, start_own_nats, connect
+):
+    """Without NATS_TLS_HANDSHAKE_FIRST, the connection fails and the error suggests setting it."""
     authority = _authority(tmp_path)
     tls = authority.issue("127.0.0.1").server_config(authority.path, "handshake_first: true")
     server = start_own_nats(extra_config=tls)
@@ -339,10 +341,10 @@ async def test_tls_may_begin_with_the_handshake(tmp_path, start_own_nats, connec
     await connector.store(1)
 
 
-async def test_a_handshake_that_the_server_does_not_expect_is_explained(
+async def test_handshake_first_against_a_server_that_does_not_expect_it_is_explained(
     tmp_path, start_own_nats, connect
 ):
-    """The reason asks to unset the setting for a server that greets first, with TLS or without."""
+    """The error suggests unsetting NATS_TLS_HANDSHAKE_FIRST, whether or not the server has TLS."""
     authority = _authority(tmp_path)
     tls = authority.issue("127.0.0.1").server_config(authority.path)
     for server in (start_own_nats(), start_own_nats(extra_config=tls)):
@@ -352,8 +354,10 @@ async def test_a_handshake_that_the_server_does_not_expect_is_explained(
         await connector.reason("unset NATS_TLS_HANDSHAKE_FIRST")
 
 
-async def test_a_websocket_takes_logins_and_certificates(tmp_path, start_own_nats, connect):
-    """With wss://, the connection is encrypted from the beginning."""
+async def test_a_secure_websocket_uses_the_ca_file_and_the_credentials(
+    tmp_path, start_own_nats, connect
+):
+    """Over wss://, an untrusted certificate and a missing login are each reported with a fix."""
     authority = _authority(tmp_path)
     tls = authority.issue("127.0.0.1").server_config(authority.path)
     server = start_own_nats(
@@ -371,10 +375,10 @@ async def test_a_websocket_takes_logins_and_certificates(tmp_path, start_own_nat
 
 
 @pytest.mark.parametrize("setting", ["NATS_SERVER_URL", "NATS_TLS_CA_FILE"])
-async def test_no_credentials_go_to_a_server_without_tls(
+async def test_no_credentials_are_sent_in_plain_text_if_the_settings_require_tls(
     setting, tmp_path, start_own_nats, connect
 ):
-    """Where TLS is asked for, a server without it gets no password and no event."""
+    """A `tls://` URL or a CA file makes mnc reject a server without TLS before logging in."""
     server = start_own_nats(extra_config=f"authorization {_USER_CONFIG}\ntrace: true")
     if setting == "NATS_SERVER_URL":
         connector = await connect(server.url.replace("nats://", "tls://"), **_USER)
@@ -384,11 +388,13 @@ async def test_no_credentials_go_to_a_server_without_tls(
     await connector.reason("the settings require TLS")
     assert "CONNECT" not in server.log_text()
     await (await connect(server.url, **_USER)).store(1)
-    assert "CONNECT" in server.log_text()  # so that the one before was worth something
+    assert "CONNECT" in server.log_text()  # proves that the log would have shown a login
 
 
-async def test_a_missing_permission_is_named_and_noticed_when_granted(start_own_nats, connect):
-    """What the user may not do is an error of its own, not a silence; a grant ends it."""
+async def test_a_denied_subject_is_named_in_the_error_and_works_once_it_is_permitted(
+    start_own_nats, connect
+):
+    """A denied publish or subscription raises a specific error instead of a plain timeout."""
     config = "authorization {{ users: [{{ user: mnc, password: secret, permissions: {{{}}} }}] }}"
     server = start_own_nats(extra_config=config.format(""))
     connector = await connect(server.url, **_USER)
@@ -405,8 +411,8 @@ async def test_a_missing_permission_is_named_and_noticed_when_granted(start_own_
     await connector.store(2)
 
 
-async def test_a_session_ends_whenever_it_is_cancelled(start_own_nats):
-    """Refused, connecting, connected or closing: no session outlives its cancellation."""
+async def test_a_session_can_be_cancelled_in_any_connection_state(start_own_nats):
+    """Sessions are cancelled at random times while their login is revoked and restored."""
     config = f"authorization {_USER_CONFIG}"
     server = start_own_nats(extra_config=config)
     rng = random.Random(4)

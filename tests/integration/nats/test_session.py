@@ -1,4 +1,4 @@
-"""A session with NATS, before there is anything to do with it."""
+"""A NATS session's reconnects and backpressure, against fake servers."""
 
 from functools import partial
 
@@ -12,8 +12,8 @@ _PIECES = 64
 """More than the buffers of two sockets hold."""
 
 
-async def test_a_greeting_that_breaks_off_is_tried_again():
-    """Wherever a connection is cut before the login, there is another one, and a reason."""
+async def test_the_session_reconnects_after_a_truncated_server_greeting():
+    """The server closes the connection at various points of its INFO line."""
     greeting = b'INFO {"server_id":"x","max_payload":1}'
     cuts = [b"", b"I", b"INFO", b"INFO ", greeting[:20], greeting, b"+OK\r\n"]
 
@@ -33,8 +33,8 @@ async def test_a_greeting_that_breaks_off_is_tried_again():
     assert session.last_error is not None
 
 
-async def test_a_connection_that_is_behind_is_waited_for(nursery):
-    """What it doesn't take yet isn't collected for it, however much is to be sent."""
+async def test_sending_blocks_while_the_server_is_not_reading(nursery):
+    """The session applies backpressure instead of buffering an unlimited amount of data."""
     reads = trio.Event()
 
     async def serve(stream):

@@ -1,4 +1,4 @@
-"""The settings for NATS have their effect on `mnc serve`; see `tests/support/setting_coverage.py`.
+"""Each NATS setting takes effect in `mnc serve`; see `tests/support/setting_coverage.py`.
 
 `test_security.py` has the details of logins and TLS, for a session without the service.
 """
@@ -18,7 +18,7 @@ _TOKEN_LOGIN = 'authorization { token: "tøken" }'  # noqa: S105 - for tests
 
 @pytest.fixture
 def assert_publishes(deploy, start_own_nats):
-    """Give the function that asserts that an event is stored on a server with a configuration."""
+    """Return a function that asserts that mnc can publish to a server with a given config."""
 
     def check(server_config, **settings):
         server = start_own_nats(extra_config=server_config)
@@ -41,7 +41,10 @@ def assert_publishes(deploy, start_own_nats):
     "NATS_TLS_HANDSHAKE_FIRST",
 )
 def test_a_restricted_user_publishes_over_mutual_tls(assert_publishes, tmp_path):
-    """The server demands each of these settings. Names and paths needn't be ASCII."""
+    """The server requires a password, an inbox prefix and every NATS_TLS_* setting.
+
+    The user name, the password and the certificate paths contain non-ASCII characters.
+    """
     authority = Authority(tmp_path / "Zertifikate für mnc")
     client = authority.issue("mnc@mnc.test")
     tls = authority.issue("nats.test").server_config(
@@ -63,26 +66,26 @@ def test_a_restricted_user_publishes_over_mutual_tls(assert_publishes, tmp_path)
 
 
 @pytest.mark.setting("NATS_CREDS_FILE")
-def test_a_creds_file_logs_in(assert_publishes, tmp_path):
+def test_mnc_logs_in_with_a_creds_file(assert_publishes, tmp_path):
     operator, path = Operator(), tmp_path / "mnc.creds"
     path.write_text(operator.creds())
     assert_publishes(operator.server_config(), NATS_CREDS_FILE=str(path))
 
 
 @pytest.mark.setting("NATS_NKEY_SEED")
-def test_an_nkey_logs_in(assert_publishes):
+def test_mnc_logs_in_with_an_nkey_seed(assert_publishes):
     key = UserKey()
     config = f"authorization {{ users: [{{nkey: {key.public}}}] }}"
     assert_publishes(config, NATS_NKEY_SEED=key.seed)
 
 
 @pytest.mark.setting("NATS_TOKEN")
-def test_a_token_logs_in(assert_publishes):
+def test_mnc_logs_in_with_a_token(assert_publishes):
     assert_publishes(_TOKEN_LOGIN, NATS_TOKEN="tøken")  # noqa: S106 - for this test
 
 
 @pytest.mark.setting("NATS_CONTEXT")
-def test_a_context_logs_in(assert_publishes, tmp_path):
+def test_mnc_logs_in_with_a_nats_cli_context(assert_publishes, tmp_path):
     folder = tmp_path / "nats" / "context"
     folder.mkdir(parents=True)
     (folder / "büro.json").write_text(json.dumps({"token": "tøken"}))
@@ -90,7 +93,7 @@ def test_a_context_logs_in(assert_publishes, tmp_path):
 
 
 @pytest.mark.setting("NATS_REQUIRE_FENCING")
-def test_a_server_without_atomic_batches_can_be_rejected(deploy, start_own_nats):
+def test_a_server_without_atomic_batches_is_rejected_if_fencing_is_required(deploy, start_own_nats):
     deployment = deploy(nats_server=start_own_nats(version="2.11.11"), NATS_REQUIRE_FENCING="true")
     deployment.start().wait_not_ready("atomic batches", timeout_s=30)
 
@@ -102,8 +105,8 @@ def link(nats_server):
 
 
 @pytest.mark.setting("NATS_ACK_TIMEOUT_S")
-def test_a_late_acknowledgement_counts_as_missing(deploy, link):
-    """The default would wait for it. The event is still stored only once."""
+def test_an_acknowledgement_later_than_the_ack_timeout_causes_a_retry(deploy, link):
+    """The timeout is 0.5 s and replies take 0.8 s. The event is still stored only once."""
     deployment = deploy(NATS_SERVER_URL=nats_url(link.port), NATS_ACK_TIMEOUT_S="0.5")
     connector = deployment.start_ready()
     link.inject(Delay(delay_s=0.8, directions=("to_client",)))
@@ -116,7 +119,7 @@ def test_a_late_acknowledgement_counts_as_missing(deploy, link):
 @pytest.mark.setting(
     "PUBLISH_MAX_INFLIGHT_BATCHES", "PUBLISH_MAX_INFLIGHT_BYTES", "SHUTDOWN_TIMEOUT_S"
 )
-def test_without_acknowledgements_batches_memory_and_shutdown_are_bounded(deploy, link):
+def test_inflight_limits_and_the_shutdown_timeout_hold_while_nats_sends_no_acks(deploy, link):
     deployment = deploy(
         NATS_SERVER_URL=nats_url(link.port),
         NATS_ACK_TIMEOUT_S="60",

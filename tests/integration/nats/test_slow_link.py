@@ -1,4 +1,4 @@
-"""A session keeps a connection on which bytes move, however slowly."""
+"""A session keeps its connection as long as data is flowing, however slowly."""
 
 import trio
 from tests.injection.faults import Throttle
@@ -43,8 +43,10 @@ async def _connect(nursery, link, url, security):
     return session
 
 
-async def test_a_large_message_passes_in_both_directions(nursery, start_own_nats, tmp_path):
-    """It takes eight seconds each way, longer than a ping or the request may take otherwise."""
+async def test_a_large_message_is_published_and_read_over_a_slow_link_without_reconnecting(
+    nursery, start_own_nats, tmp_path
+):
+    """Each transfer takes eight seconds, longer than the usual ping and request timeouts."""
 
     async def store_and_read(server, port, scheme, security):
         link = Proxy(port, buffer_bytes=THIN_BUFFER_BYTES)
@@ -66,7 +68,7 @@ async def test_a_large_message_passes_in_both_directions(nursery, start_own_nats
                 transfers.start_soon(store_and_read, *setup)
 
 
-async def test_a_follower_asks_for_no_more_than_the_link_carries(nursery, start_own_nats):
+async def test_a_stream_follower_requests_small_batches_on_a_slow_link(nursery, start_own_nats):
     """The server disconnects a client that doesn't take its messages within `write_deadline`."""
     server = start_own_nats(extra_config='write_deadline: "2s"')
     create_stream(server.url, "cs")

@@ -1,4 +1,4 @@
-"""Other servers and streams around mnc's stream are taken for what they are."""
+"""mnc in NATS topologies with leaf nodes and republishing streams."""
 
 from tests.integration.checking import run_check
 from tests.support.jetstream import ask_jetstream, change_stream
@@ -6,8 +6,8 @@ from tests.support.leaf_node import leaf_port
 from tests.support.nats_cluster import NODES, NatsCluster
 
 
-def test_an_old_leaf_node_does_not_choose_the_publishing_mode(deploy, start_own_nats):
-    """It has a JetStream of its own, without a domain, so it can never hold the stream."""
+def test_an_old_leaf_node_does_not_disable_atomic_batches(deploy, start_own_nats):
+    """The leaf runs NATS 2.11, but its JetStream is separate and can never hold mnc's stream."""
 
     def start(*, extra_config, version):
         more = 'leafnodes { listen: "127.0.0.1:-1" }'
@@ -27,7 +27,7 @@ def test_an_old_leaf_node_does_not_choose_the_publishing_mode(deploy, start_own_
 
 
 def test_republishing_into_a_second_stream_is_reported(deploy, start_own_nats):
-    """The second stream rejects every event, and nats-server tells nobody."""
+    """The second stream rejects every republished event, and nats-server reports no error."""
     deployment = deploy(nats_server=start_own_nats())
     url, stream = deployment.nats_url, deployment.stream
     change_stream(

@@ -12,7 +12,7 @@ def server(start_own_nats):
 
 
 def test_events_arrive_through_a_websocket(server, deploy, start_own_nats):
-    """Small and large ones, in order, and also after the server was killed."""
+    """Small and large events are published in order, even across a crash of the NATS server."""
     url = websocket_url(server)
     deployment = deploy(nats_server=server, NATS_SERVER_URL=url)
     deployment.start_ready()
@@ -32,8 +32,8 @@ def test_events_arrive_through_a_websocket(server, deploy, start_own_nats):
     deployment.finish(10_002)
 
 
-def test_another_port_is_explained(server, deploy, nats_server):
-    """That of other clients speaks no HTTP, and another web server has no NATS."""
+def test_check_explains_a_websocket_url_that_points_at_the_wrong_port(server, deploy, nats_server):
+    """The URL points first at the plain NATS port, then at an unrelated HTTP server."""
     deployment = deploy(NATS_SERVER_URL=server.url.replace("nats", "ws"))
     assert "no WebSocket at this address: check NATS_SERVER_URL" in deployment.run("check").stdout
     connector = deployment.start(NATS_SERVER_URL=nats_server.url)

@@ -6,8 +6,10 @@ from tests.interface.record import assert_compatible
 
 
 @pytest.mark.short_timers("requests")
-def test_no_output_has_disappeared_or_changed_its_type(deploy, start_own_nats, tmp_path):
-    """Scripts, dashboards and alerts would break at an upgrade."""
+def test_no_field_of_the_recorded_public_interface_is_removed_or_changes_type(
+    deploy, start_own_nats, tmp_path
+):
+    """An incompatible change to mnc's output would break scripts, dashboards and alerts."""
     scenario = observed.Scenario(
         deploy(nats_server=start_own_nats(), **observed.DEPLOYMENT), tmp_path
     )

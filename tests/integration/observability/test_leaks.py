@@ -1,7 +1,8 @@
-"""Errors about events with the canary in their ids and values, and about a hostile name.
+"""Errors leak no document data, and hostile collection names are escaped.
 
-`tests/support/leaks.py` searches all that the connectors and commands say. These tests provoke the
-errors that have an event, a subject or a name at hand, and look into the stream for hidden values.
+`tests/support/leaks.py` searches all output of connectors and commands for a canary value. These
+tests provoke the errors that involve an event, a subject or a name, and search the stream for
+hidden values.
 """
 
 import re
@@ -37,8 +38,10 @@ def _ask_everything(connector):
         ("{stream}.{field:tenant}.{id}.{collection}", "*.*.>"),
     ],
 )
-def test_a_denied_event_is_reported_without_its_values(deploy, start_own_nats, template, denied):
-    """The permission that is named has wildcards where the template has values."""
+def test_a_denied_publish_is_reported_without_document_values(
+    deploy, start_own_nats, template, denied
+):
+    """The reported subject has wildcards in place of the document's id and field values."""
     deny = '["*.users.*", "*.*.*.users"]'
     user = f'{{user: mnc, password: "{_PASSWORD}", permissions: {{publish: {{deny: {deny}}}}}}}'
     deployment = deploy(
@@ -60,8 +63,8 @@ def test_a_denied_event_is_reported_without_its_values(deploy, start_own_nats, t
     connector.kill()
 
 
-def test_the_web_ui_shows_no_values_from_subjects_of_an_earlier_template(deploy):
-    """The id and a field's value are where the operation and the collection are expected."""
+def test_the_web_ui_leaks_no_document_values_after_the_subject_template_changes(deploy):
+    """Old subjects have document values where the new template has collection and operation."""
     deployment = deploy(collections=["users"], make_stream=False, MONGO_WATCH_OPERATIONS="insert")
     for number, template in enumerate(
         ["{stream}.{field:tenant}.{id}.{collection}", "{stream}.{collection}.{id}.{operation}"]
@@ -80,8 +83,8 @@ def test_the_web_ui_shows_no_values_from_subjects_of_an_earlier_template(deploy)
     assert shown() == [("-", "-"), (f"{deployment.database}.users", "insert")]
 
 
-def test_events_that_cannot_be_stored_are_reported_without_their_values(deploy):
-    """One is too large, one becomes a dead letter, and a foreign message has an event's subject."""
+def test_errors_about_unusable_events_contain_no_document_values(deploy):
+    """The cases are an oversized event, a dead letter, and a malformed message in the stream."""
     deployment = deploy(
         collections=["users"],
         make_stream=False,
@@ -108,8 +111,8 @@ def test_events_that_cannot_be_stored_are_reported_without_their_values(deploy):
     connector.kill()
 
 
-def test_a_hostile_name_controls_no_terminal_and_runs_in_no_shell(deploy, tmp_path):
-    """Every command and the console log show it, and the suggested command passes it on whole."""
+def test_a_hostile_collection_name_is_escaped_for_terminals_and_shells(deploy, tmp_path):
+    """The name has escape sequences and shell syntax, yet a suggested command is safe to paste."""
     deployment = deploy(collections=[_NAME], MONGO_WATCH_COLLECTIONS="it*")
     deployment.db[_NAME].insert_one(_DOCUMENT | {"note": _NAME})
     connector = deployment.start_ready(MONGO_SNAPSHOT="initial")
@@ -139,8 +142,8 @@ def test_a_hostile_name_controls_no_terminal_and_runs_in_no_shell(deploy, tmp_pa
     connector.kill()
 
 
-def test_no_token_shows_the_hidden_value_in_a_definition(deploy):
-    """Not in the event, nor in the position of another collection. A restart repeats no event."""
+def test_resume_tokens_leak_no_excluded_value_from_an_index_or_validator_definition(deploy):
+    """No message or checkpoint contains the value, and restarts still cause no duplicates."""
     operations = ["createIndexes", "modify", "dropIndexes", "insert"]
     deployment = deploy(
         MONGO_EXCLUDE_FIELDS="ssn",
@@ -171,8 +174,8 @@ def test_no_token_shows_the_hidden_value_in_a_definition(deploy):
     assert [form for form in encodings(CANARY) if form in repr(stored)] == []
 
 
-def test_a_path_that_cannot_be_checked_silences_no_other(deploy):
-    """MongoDB rejects a query for a name that begins with `$`."""
+def test_an_unqueryable_excluded_field_does_not_suppress_warnings_about_other_fields(deploy):
+    """MongoDB rejects a query for `cards.$number`, but the misspelt `snn` is still reported."""
     deployment = deploy(MONGO_EXCLUDE_FIELDS="cards.$number,cards.$[].number,snn")
     deployment.db.users.insert_one({"_id": 1, "cards": [{"number": CANARY}], "ssn": 1})
     for command in ("check", "preview"):

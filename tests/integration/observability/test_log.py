@@ -1,4 +1,4 @@
-"""The log of `mnc serve`: what a lane says has its collection, and no line has a document."""
+"""The log of `mnc serve` names the collection concerned, and never contains documents."""
 
 from tests.faults.test_checkpoint_writes import failing_checkpoint_writes
 
@@ -7,8 +7,8 @@ _OVER_MAX_PAYLOAD = 1_100_000
 _LANE = {"lane", "capture", "publish", "checkpoint"}
 
 
-def test_no_document_and_no_token_is_logged(deploy):
-    """Neither by a failure nor at the level debug. Each line names its collection."""
+def test_no_document_or_resume_token_is_logged(deploy):
+    """The test provokes failures at debug level. Each line about a collection must name it."""
     deployment = deploy(NATS_OVERSIZE="deadletter", LOG_LEVEL="debug", CHECKPOINT_INTERVAL_S="0.1")
     connector = deployment.start_ready()
     users = deployment.db["users"]

@@ -1,4 +1,4 @@
-"""Notices reach people through NATS, once for a cluster, and from there a chat."""
+"""A cluster publishes each notice to NATS once, and an example forwards notices to a chat."""
 
 import json
 import sys
@@ -15,12 +15,12 @@ from tests.support.waiting import wait_until
 _EXAMPLE = Path(__file__).parents[3] / "examples" / "python" / "tell_chat.py"
 
 _TOLD_AGAIN_S = 7
-"""By then, the next owner would have told it, too."""
+"""Long enough for the next owner to have published a duplicate notice."""
 
 
 @pytest.fixture
 def chat():
-    """Serve the webhook of a chat; return its URL and what it was sent."""
+    """Serve a fake chat webhook; yield its URL and the list of texts that it receives."""
     texts = []
 
     def receive(body):
@@ -32,8 +32,8 @@ def chat():
 
 
 @pytest.mark.short_timers("notices", "retries")
-def test_a_cluster_tells_once(deploy, start_own_nats, tmp_path, chat):
-    """A stopped collection moves to another instance, which doesn't tell it again."""
+def test_a_cluster_publishes_each_operator_notice_only_once(deploy, start_own_nats, tmp_path, chat):
+    """A stalled collection fails over to another instance, which doesn't repeat the notice."""
     server = start_own_nats()
     settings = {"NATS_NOTICES": "true", "NATS_STREAM_NAME": "cs"}
     deployment = deploy(nats_server=server, make_stream=False, **settings)
@@ -55,7 +55,7 @@ def test_a_cluster_tells_once(deploy, start_own_nats, tmp_path, chat):
         return [(it["event"], it["collection"].partition(".")[2]) for it in found]
 
     def failing():
-        """Return which instance can't publish the collection."""
+        """Return the numbers of the instances that report a full stream."""
         return [
             number
             for number, instance in cluster.instances.items()
@@ -71,7 +71,7 @@ def test_a_cluster_tells_once(deploy, start_own_nats, tmp_path, chat):
         info = "CONSUMER.INFO.cs_notices.chat"
         wait_until(lambda: not ask_jetstream(server.url, info)["num_ack_pending"], what="an ack")
     config = ask_jetstream(server.url, "STREAM.INFO.cs")["config"]
-    # The stream is full, while the example is killed.
+    # The stream becomes full while the example isn't running.
     full = {**config, "max_bytes": 1, "discard": "new"}
     assert "error" not in ask_jetstream(server.url, "STREAM.UPDATE.cs", full)
     deployment.db["movies"].insert_one({})

@@ -21,15 +21,15 @@ class _Collector:
         return 200, b""
 
 
-def test_messages_continue_the_spans_that_a_collector_gets(deploy):
-    """Each message names an attempt that the collector knows; the stream is as exact as ever."""
+def test_messages_carry_the_trace_context_of_exported_publish_spans(deploy):
+    """Each `traceparent` header refers to an `mnc.publish` span that the collector received."""
     collector = _Collector()
     with http_server(collector.receive) as url:
         deployment = deploy()
         deployment.start_ready(OTEL_EXPORTER_OTLP_ENDPOINT=url)
         for name in deployment.collections:
             deployment.db[name].insert_many({"n": n} for n in range(5))
-        deployment.finish(10)  # and the spans are sent before the end
+        deployment.finish(10)  # the shutdown flushes the spans
     assert collector.services == {"mnc"}
     assert {span.name for span in collector.spans} == {"mnc.batch", "mnc.publish", "mnc.checkpoint"}
     attempts = {

@@ -1,4 +1,4 @@
-"""What the web UI of a running connector asks for; test_web_ui_in_browser.py has what it shows."""
+"""The HTTP API behind the web UI. `test_web_ui_in_browser.py` tests the rendering."""
 
 import httpx
 from tests.support.waiting import wait_until
@@ -6,8 +6,8 @@ from tests.support.waiting import wait_until
 _KEY = "a token for tests"
 
 
-def test_the_page_shows_a_connector_and_changes_it(deploy):
-    """An event appears without its id, and a collection can be paused and resumed."""
+def test_the_web_ui_api_lists_events_and_can_pause_and_resume_a_collection(deploy):
+    """Events are listed without their document ids, and the actions follow an admin sign-in."""
     deployment = deploy()
     connector = deployment.start_ready(HTTP_ADMIN_TOKEN=_KEY)
     port = connector.wait_for_log("service.started")[0]["http_port"]
@@ -17,7 +17,7 @@ def test_the_page_shows_a_connector_and_changes_it(deploy):
         def events():
             return browser.get("/page.json?after=0").json()["events"]["new"]
 
-        events()  # which begins to read the stream
+        events()  # the first request starts reading the stream
         deployment.db["users"].insert_one({"_id": "lovelace"})
         wait_until(events, what="the event")
         assert "insert" in str(events())

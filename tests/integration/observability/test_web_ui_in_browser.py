@@ -1,4 +1,4 @@
-"""What a person sees in the web UI. With MNC_SCREENSHOTS=1, the manual gets its pictures."""
+"""The web UI in a real browser. MNC_SCREENSHOTS=1 updates the manual's screenshots."""
 
 import os
 import threading
@@ -79,7 +79,7 @@ class FakeEvents:
 
 @contextmanager
 def serving(probes, **parts):
-    """Serve the web UI in another thread, because the browser makes this one wait."""
+    """Serve the web UI in another thread, because browser calls block the test's thread."""
     ready = threading.Event()
     server = {}
 
@@ -101,8 +101,8 @@ def serving(probes, **parts):
         thread.join()
 
 
-def test_a_healthy_instance_is_shown(open_tab):
-    """A healthy instance shows the collections, and events without their documents."""
+def test_a_healthy_instance_shows_its_collections_and_latest_events(open_tab):
+    """By default, events are listed without their documents."""
     probes = FakeProbes(lanes=[collection("shop.orders"), collection("shop.stock", lag_s=0.5)])
     with serving(probes, events=FakeEvents()) as url:
         tab = open_tab(url)
@@ -115,7 +115,7 @@ def test_a_healthy_instance_is_shown(open_tab):
 
 
 def test_a_healthy_connector_fills_every_panel(open_tab):
-    """The README's picture has the verdict, the collections, the stream and the latest events."""
+    """The README's screenshot shows this scenario: health, collections, stream and events."""
     lags_s = {"carts": 0.007, "customers": 0.009, "orders": 0.012, "stock": 0.008}
     lanes = [collection(f"shop.{name}", lag_s=lag_s) for name, lag_s in lags_s.items()]
     usage = {"bytes": 2**31, "payload_bytes": 0, "replicas": 3, "subjects": 184_302}
@@ -144,8 +144,8 @@ def test_every_problem_links_to_a_runbook_that_the_instance_serves(open_tab):
         assert client.get("docs/..%2FREADME.md").status_code == 404
 
 
-def test_documents_are_shown_if_asked_for(open_tab):
-    """With HTTP_SHOW_DOCUMENTS, an event has its id and payload, which stay text."""
+def test_documents_are_shown_if_enabled(open_tab):
+    """With HTTP_SHOW_DOCUMENTS, an event shows its id and payload, with HTML escaped."""
     events = FakeEvents(document_id="<b>7</b>", payload='{"name":"<script>"}')
     with serving(FakeProbes(), events=events) as url:
         tab = open_tab(url)
@@ -161,15 +161,15 @@ def test_documents_are_shown_if_asked_for(open_tab):
         ("failed, next try in 3.1 s", MONGO_DOWN),
     ],
 )
-def test_an_outage_is_said_and_ends(open_tab, state, error):
-    """The reason comes first, with what to do, and goes when the server is back."""
+def test_an_outage_is_shown_until_the_server_is_back(open_tab, state, error):
+    """The web UI lists the affected collections, the error and the suggested fix."""
     names = ["shop.orders", "shop.stock"]
     probes = FakeProbes(lanes=[stuck(it, error, state) for it in names])
     with serving(probes) as url:
         tab = open_tab(url)
         tab.sees("2 of 2 collections can't publish")
         tab.sees("shop.orders, shop.stock", within="#troubles")
-        tab.sees(error.message[1:], within="#troubles .problem")  # it writes T for t
+        tab.sees(error.message[1:], within="#troubles .problem")  # the UI capitalises it
         tab.sees(error.remedy, within="#troubles .remedy")
         probes.lanes = [*map(collection, names)]
         tab.skip(2)
@@ -177,8 +177,8 @@ def test_an_outage_is_said_and_ends(open_tab, state, error):
         assert tab.texts("#troubles li") == []
 
 
-def test_trouble_comes_first(open_tab):
-    """A lost position comes before a snapshot, which shows its progress."""
+def test_collections_with_problems_are_listed_first(open_tab):
+    """A failed collection is listed above one with a running snapshot, which shows its progress."""
     probes = FakeProbes(
         lanes=[
             collection("shop.carts"),
@@ -201,8 +201,8 @@ def test_trouble_comes_first(open_tab):
 
 
 @pytest.mark.parametrize("state", ["is stopped", "failed, next try in 0.4 s"])
-def test_lost_changes_are_not_called_recoverable(open_tab, state):
-    """A lane that has lost its position stops or restarts, depending on MONGO_ON_HISTORY_LOST."""
+def test_changes_lost_from_the_oplog_are_not_described_as_recoverable(open_tab, state):
+    """The summary must not promise recovery, whether the collection is stopped or retrying."""
     with serving(FakeProbes(lanes=[stuck("shop.orders", LOST, state)])) as url:
         tab = open_tab(url)
         tab.sees("the events since then are lost", within="#health")
@@ -213,8 +213,8 @@ def _of(kind):
     return as_trouble(Problem(kind))
 
 
-def test_a_thousand_collections_have_a_total_and_can_be_sorted(open_tab):
-    """A loss comes first by default, and isn't called healthy although everything is ready."""
+def test_a_thousand_collections_show_a_total_rate_and_can_be_sorted(open_tab):
+    """By default, a collection that is about to fall out of the oplog window is listed first."""
     lanes = [collection(f"shop.c{n}", recent=Recent(per_s=1, counts=[])) for n in range(1000)]
     lanes[700] |= {"troubles": [_of(Kind.OPLOG_ENDING)], "oplog_time_left_s": 600}
     lanes[800] |= {"recent": {"per_s": 501, "counts": []}}  # as another instance sends it
@@ -230,7 +230,7 @@ def test_a_thousand_collections_have_a_total_and_can_be_sorted(open_tab):
 
 
 def test_a_cluster_shows_its_instances(open_tab):
-    """Each instance shows all collections, with their owners, and who is missing."""
+    """The web UI shows the leader, an unresponsive instance, and the owners of collections."""
     members = [
         {"node": node, "name": f"mnc-{node}", "joined": True, "votes": True, "silent_since": since}
         for node, since in (("0", None), ("1", None), ("2", "2026-03-02T09:14:07+00:00"))
@@ -253,7 +253,7 @@ def test_a_cluster_shows_its_instances(open_tab):
         tab.sees("500 ms", within="tbody tr:last-child .lag")
 
 
-def test_streams_show_their_size_and_forecast(open_tab):
+def test_streams_show_their_size_and_when_they_will_be_full(open_tab):
     """One stream will soon be full, and the other reaches no limit."""
     empty = {"payload_bytes": 0, "oldest_event_age_s": None, "full_in_s": None, "replicas": 1}
     filling = {"payload_bytes": 2**29, "oldest_event_age_s": 3 * 86400, "full_in_s": 7200}
@@ -270,7 +270,7 @@ def test_streams_show_their_size_and_forecast(open_tab):
 
 
 def test_a_thousand_collections_can_be_searched(open_tab):
-    """The web UI shows a part of them, and finds the others by name."""
+    """The web UI lists the first 50 collections, and a name filter finds the others."""
     probes = FakeProbes(lanes=[collection(f"shop.c{number:03}") for number in range(1000)])
     with serving(probes) as url:
         tab = open_tab(url)
@@ -288,7 +288,7 @@ def _namespace_of(name):
 
 
 class FakeRequests:
-    """Remembers what was asked for. The owner of a collection does it seconds later."""
+    """Records admin requests. `carry_out` applies the last one, as the owner would later."""
 
     def __init__(self, probes):
         self.asked = []
@@ -315,7 +315,7 @@ class FakeRequests:
 
 
 def test_a_collection_can_be_paused_resumed_and_rewound(open_tab):
-    """After a login, each click asks for what the button says, and an error is shown."""
+    """After sign-in, each button sends its request, and a rejected request shows its error."""
     probes = FakeProbes(lanes=[collection("shop.orders")])
     requests = FakeRequests(probes)
     with serving(probes, admin=Admin(requests, Login(KEY), namespace_of=_namespace_of)) as url:
@@ -334,7 +334,7 @@ def test_a_collection_can_be_paused_resumed_and_rewound(open_tab):
         tab.click("Pause")
         tab.sees("Requested", within="#actions")
         tab.misses("Pause", within="#actions")
-        tab.sees("capturing", within="tbody .state")  # the owner hasn't looked yet
+        tab.sees("capturing", within="tbody .state")  # the request isn't applied yet
         requests.carry_out()
         tab.skip(2)
         tab.sees("paused", within="tbody .state")
@@ -372,8 +372,8 @@ def test_a_collection_can_be_paused_resumed_and_rewound(open_tab):
     ]
 
 
-def test_everything_has_room_on_a_phone(open_tab):
-    """Large numbers cover nothing, buttons stay on the screen, and an address can sign in."""
+def test_the_layout_fits_a_phone_screen(open_tab):
+    """Large numbers and admin buttons don't overflow. The test signs in by a token in the URL."""
     busy = Recent(per_s=123_456.7, counts=[5] * 30)
     probes = FakeProbes(
         lanes=[
@@ -392,8 +392,8 @@ def test_everything_has_room_on_a_phone(open_tab):
 
 
 @pytest.mark.parametrize("width", [360, 1000])
-def test_a_long_operation_stays_on_one_line(open_tab, width):
-    """It neither wraps nor runs into the collection's name, and a long id moves no column."""
+def test_a_long_operation_name_stays_on_one_line(open_tab, width):
+    """`snapshotEnd` neither wraps nor overflows its column, even next to a long document id."""
     events = FakeEvents(document_id="7" * 200, payload="{}")
     events.operation = "snapshotEnd"
     with serving(FakeProbes(lanes=[collection("shop.stock")]), events=events) as url:
@@ -404,14 +404,14 @@ def test_a_long_operation_stays_on_one_line(open_tab, width):
 
 
 def test_a_collection_that_cannot_publish_is_shown_as_stalled(open_tab):
-    """Its state in `/status` is "capturing", because its change stream is open."""
+    """`/status` still reports such a collection as "capturing", since its change stream is open."""
     stalled = {**stuck("shop.orders", NATS_DOWN), "state": "capturing"}
     with serving(FakeProbes(lanes=[stalled])) as url:
         open_tab(url).sees("stalled", within="tbody .state")
 
 
-def test_a_name_stays_text(open_tab):
-    """Markup in a collection's name does nothing."""
+def test_html_in_a_collection_name_is_escaped(open_tab):
+    """The name appears as plain text in both the collection table and the list of problems."""
     name = 'shop.<img src="x" onerror="document.title=1">'
     with serving(FakeProbes(lanes=[collection(name, reason=f"{name} is stopped")])) as url:
         tab = open_tab(url)
@@ -419,8 +419,8 @@ def test_a_name_stays_text(open_tab):
         tab.sees(name, within="#troubles")
 
 
-def test_an_instance_that_ends_is_noticed(open_tab):
-    """Old numbers are never shown as if they were new."""
+def test_the_web_ui_reports_when_its_instance_stops_responding(open_tab):
+    """The stale "Healthy" status must disappear once the server is gone."""
     with serving(FakeProbes(lanes=[collection("shop.orders")])) as url:
         tab = open_tab(url)
         tab.sees("Healthy")

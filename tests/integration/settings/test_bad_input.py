@@ -1,4 +1,4 @@
-"""`mnc serve` with wrong settings, which end it, and with missing servers, which it waits for."""
+"""`mnc serve` exits on invalid settings, but waits for unavailable servers."""
 
 import pytest
 from tests.support.forked import run_mnc
@@ -10,30 +10,30 @@ from mnc.embedded.servers import free_port
 
 _QUIET_S = 5.0
 _QUIET_LINES = 6
-"""What a connector that only waits may log in `_QUIET_S` seconds, its start included."""
+"""The most lines that a waiting connector may log in `_QUIET_S` seconds, including startup."""
 
 _NOTICED_S = 30.0
-"""Until a server that doesn't answer at all is told; one that refuses tells it at once."""
+"""The time allowed for reporting an unresponsive server. A rejection is reported at once."""
 
 _WAITED_S = 45.0
-"""Until a connector looks again whether a person has repaired what it waits for: 30 s at most."""
+"""The time allowed for noticing an operator's fix. A connector retries at least every 30 s."""
 
 
 def _health(connector):
-    """Return what `/health` says: its status, NATS, MongoDB."""
+    """Return the HTTP status of `/health`, and the states of NATS and MongoDB."""
     answer = connector.get("/health")
     return answer.status_code, answer.json()["nats"], answer.json()["mongo"]
 
 
 def _assert_quiet(connector):
-    """Assert that a connector that waits logs only a few lines, and counts as alive."""
+    """Assert that a waiting connector logs only a few lines and passes its liveness probe."""
     connector.run_for(_QUIET_S)
     assert len(connector.said().splitlines()) <= _QUIET_LINES, connector.said()
     assert connector.get("/livez").is_success
 
 
 def _refused(**settings):
-    """Return the lines with which `mnc serve` refuses these settings."""
+    """Return the error lines with which `mnc serve` rejects these settings."""
     good = {
         "MONGO_URI": "mongodb://127.0.0.1:1/shop",
         "MONGO_WATCH_COLLECTIONS": "users",
@@ -59,21 +59,23 @@ def _refused(**settings):
         ("MNC_CONFIG", "not-there.toml"),
     ],
 )
-def test_a_wrong_setting_is_one_line_and_code_2(setting, value):
+def test_an_invalid_setting_prints_one_line_and_exits_with_code_2(setting, value):
     """One line on standard error names the setting, without a traceback or a secret."""
     (line,) = _refused(**{setting: value})
     assert line.startswith(f"mnc: {setting}: ")
 
 
-def test_wrong_settings_are_told_all_at_once():
-    """Two wrong settings are two lines, so that one start is enough to correct them."""
+def test_all_invalid_settings_are_reported_at_once():
+    """Each invalid setting gets its own line, so the user can fix them all after one attempt."""
     lines = _refused(HTTP_PORT="x", LOG_LEVEL="loud")
     assert [line.split(": ")[1] for line in lines] == ["HTTP_PORT", "LOG_LEVEL"]
 
 
 @pytest.mark.short_timers("retries")
-def test_servers_are_waited_for(deploy, start_own_mongod, start_own_nats, tmp_path):
-    """It names the missing one, says how to make a replica set, and gets ready by itself."""
+def test_serve_waits_for_nats_and_mongodb_and_then_becomes_ready(
+    deploy, start_own_mongod, start_own_nats, tmp_path
+):
+    """/readyz names the missing server, and suggests `rs.initiate()` for a standalone mongod."""
     mongo_port, nats_port = free_port(), free_port()
     connector = deploy(make_stream=False).start(
         MONGO_URI=f"mongodb://127.0.0.1:{mongo_port}/shop",
@@ -96,8 +98,8 @@ def test_servers_are_waited_for(deploy, start_own_mongod, start_own_nats, tmp_pa
     assert connector.terminate() == 0
 
 
-def test_what_nats_refuses_is_told(deploy, start_own_nats):
-    """A wrong password is a reason not to be ready, told once, and no password is shown."""
+def test_a_wrong_nats_password_is_reported_by_the_readiness_probe(deploy, start_own_nats):
+    """The retries don't flood the log, and no output contains the password."""
     server = start_own_nats(
         extra_config=f"authorization {{ users: [{{user: mnc, password: {SECRET}}}] }}"
     )

@@ -1,4 +1,4 @@
-"""What an operator does first leads to events, in an ordinary company's deployment."""
+"""An operator's first commands work in a typical production setup."""
 
 import json
 
@@ -15,8 +15,10 @@ def cluster(tmp_path):
         yield cluster
 
 
-def test_a_preview_is_followed_by_events(cluster, deploy, start_own_nats, tmp_path):
-    """With a JWT, JetStream in a domain, and MongoDB's secondaries to read from."""
+def test_preview_check_serve_and_tail_work_in_a_production_like_setup(
+    cluster, deploy, start_own_nats, tmp_path
+):
+    """The setup has JWT authentication, a JetStream domain, and reads from MongoDB secondaries."""
     operator = Operator()
     server = start_own_nats(extra_config=f"jetstream {{ domain: hub }}\n{operator.server_config()}")
     creds = tmp_path / "mnc.creds"

@@ -1,4 +1,4 @@
-"""Consumers configure themselves from markers, which must follow the settings without an event."""
+"""Consumers read mnc's settings from markers, so markers must be updated even without events."""
 
 import json
 
@@ -22,7 +22,10 @@ def _markers_after_a_restart(deployment, **changed):
     return markers
 
 
-def test_quiet_and_paused_collections_get_a_marker_only_if_settings_change(deploy, tmp_path):
+def test_a_restart_rewrites_markers_of_idle_and_paused_collections_only_if_settings_changed(
+    deploy, tmp_path
+):
+    """Consumers read the subject layout and payload format from a collection's position marker."""
     deployment = deploy(collections=["quiet", "paused"])
     connector = deployment.start_ready()
     for name in deployment.collections:

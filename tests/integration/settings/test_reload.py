@@ -21,8 +21,8 @@ def _events(deployment):
     )
 
 
-def test_collections_come_and_go(deploy, tmp_path):
-    """Without a restart, and without a gap for those that stay."""
+def test_editing_the_config_file_adds_and_removes_collections_without_a_restart(deploy, tmp_path):
+    """A collection that stays in the list loses no events, and an invalid edit is rejected."""
     file = tmp_path / "mnc.toml"
     file.write_text('mongo_watch_collections = "users,movies"\n')
     deployment = deploy(MONGO_WATCH_COLLECTIONS="", MNC_CONFIG=str(file))

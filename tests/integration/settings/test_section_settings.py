@@ -151,14 +151,14 @@ _ROWS = {
 
 
 @pytest.mark.sample
-def test_every_setting_of_a_section_has_a_row():
-    """Code that reads a new setting from the top level would pass all other tests."""
+def test_every_per_collection_setting_has_a_test_case():
+    """Without a case in `_ROWS`, code that ignores a per-collection value would go unnoticed."""
     assert _ROWS.keys() == Section.model_fields.keys() - {"match"}
     assert all(row.inside != row.outside for row in _ROWS.values())
 
 
 @pytest.mark.parametrize("setting", _ROWS)
-def test_a_setting_takes_effect_in_its_section(
+def test_a_setting_in_a_collections_section_applies_only_to_matching_collections(
     deploy, start_own_mongod, start_own_nats, tmp_path, setting
 ):
     row, config = _ROWS[setting], tmp_path / "mnc.toml"

@@ -1,4 +1,4 @@
-"""Sections with streams of their own, on real servers."""
+"""`[[collections]]` sections that publish to their own streams, on real servers."""
 
 import json
 from typing import NamedTuple
@@ -16,13 +16,13 @@ _LARGE_BYTES = 2_000_000
 
 
 class _Split(NamedTuple):
-    """A deployment that watches `users` for its stream and what begins with `pay_` for another."""
+    """A deployment that publishes `users` to the default stream and `pay_*` to a second stream."""
 
     deployment: Deployment
     stream: str
-    """The other one."""
+    """The name of the second stream."""
     oracle: Oracle
-    """The other one's, for `pay_in`."""
+    """The oracle for `pay_in` in the second stream."""
 
     def ask(self, verb, **body):
         answer = ask_jetstream(self.deployment.nats_url, f"{verb}.{self.stream}", body)
@@ -44,8 +44,8 @@ def split(deploy, tmp_path):
         ask_jetstream(made.nats_url, f"STREAM.DELETE.{name}")
 
 
-def test_streams_are_exact_each_for_its_collections(split):
-    """Under writes and a crash each has its collections' events, and all else that is theirs."""
+def test_two_streams_each_get_their_collections_events_exactly_once_across_a_crash(split):
+    """Checkpoints, metrics and large payloads are also attributed to the right stream."""
     deployment = split.deployment
     connector = deployment.start_ready()
     with (
@@ -82,10 +82,10 @@ def test_streams_are_exact_each_for_its_collections(split):
     assert buckets == [f"{split.stream}_payloads"]
 
 
-def test_a_broken_stream_holds_up_its_own_collections(split):
-    """The others are exact meanwhile; what says why names the stream."""
+def test_a_sealed_stream_stalls_only_its_own_collections(split):
+    """Collections of the other stream keep publishing, and the error names the sealed stream."""
     deployment = split.deployment
-    deployment.db["pay_in"].insert_one({"_id": 0})  # so that it is found
+    deployment.db["pay_in"].insert_one({"_id": 0})  # so that discovery finds the collection
     config = ask_jetstream(deployment.nats_url, f"STREAM.INFO.{split.stream}")["config"]
     split.ask("STREAM.UPDATE", **{**config, "sealed": True})
     connector = deployment.start()
@@ -104,8 +104,8 @@ def test_a_broken_stream_holds_up_its_own_collections(split):
     deployment.finish(writer.events)
 
 
-def test_the_loss_of_a_sections_stream_is_reported(split):
-    """Its consumers lack events, which nobody would repair without an alert."""
+def test_the_deletion_of_a_per_collection_stream_is_reported(split):
+    """The stream's consumers may have missed events, which nobody would repair without an alert."""
     deployment = split.deployment
     connector = deployment.start_ready()
     deployment.db["pay_in"].insert_one({"_id": 1})
@@ -122,8 +122,10 @@ def test_the_loss_of_a_sections_stream_is_reported(split):
 
 
 @pytest.mark.soak
-def test_batches_that_wait_for_a_stream_leave_room_for_others(deploy, start_own_nats, tmp_path):
-    """A stream whose only server is away keeps none of what may be in flight for another."""
+def test_an_unavailable_stream_does_not_use_up_the_inflight_limit_of_another_stream(
+    deploy, start_own_nats, tmp_path
+):
+    """Only one batch may be in flight, and the only NATS server of one stream is frozen."""
     cluster = NatsCluster(start_own_nats)
     path = tmp_path / "mnc.toml"
     path.write_text('[[collections]]\nmatch = "payments"\nnats_stream_name = "own"\n')

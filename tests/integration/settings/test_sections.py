@@ -1,4 +1,4 @@
-"""A TOML file's sections on real servers: what differs for some collections, and what doesn't."""
+"""Per-collection settings from `[[collections]]` sections, on real servers."""
 
 import json
 
@@ -21,8 +21,8 @@ mongo_mask_fields = ["ssn:hash"]
 """
 
 
-def test_each_collection_is_captured_as_its_section_says(deploy, tmp_path):
-    """Operations, documents and hidden fields differ by collection, also by found ones."""
+def test_each_collection_uses_the_settings_of_its_config_section(deploy, tmp_path):
+    """Operations, subjects and hidden fields differ per collection, including glob matches."""
     path = tmp_path / "mnc.toml"
     path.write_text(_TOML)
     deployment = deploy(

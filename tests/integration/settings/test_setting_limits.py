@@ -1,4 +1,4 @@
-"""A value that validation accepts works, also at its limits and beyond ASCII."""
+"""Every value that passes validation works, including extreme and non-ASCII values."""
 
 import json
 from urllib.parse import quote
@@ -69,8 +69,10 @@ _CASES = {
 
 
 @pytest.mark.parametrize("settings", _CASES.values(), ids=_CASES)
-def test_extreme_values_work(deploy, start_own_nats, tmp_path, settings):
-    """Events, large payloads, buckets, notices, the web UI and the commands all work with them."""
+def test_mnc_works_with_extreme_but_valid_setting_values(
+    deploy, start_own_nats, tmp_path, settings
+):
+    """The cases are minimums, maximums, punctuation, and long lists of non-ASCII names."""
     server = start_own_nats()
     deployment = deploy(nats_server=server, collections=["users"], make_stream=False, **settings)
     deployment.stream = settings["NATS_STREAM_NAME"]
@@ -102,8 +104,8 @@ def test_extreme_values_work(deploy, start_own_nats, tmp_path, settings):
     assert connector.terminate() == 0
 
 
-def test_snapshots_work_with_any_name_that_mongodb_allows(deploy, start_own_nats):
-    """Its Python driver rejects some of them, such as `a..b`."""
+def test_snapshots_work_with_unusual_collection_names(deploy, start_own_nats):
+    """MongoDB allows names such as `a..b`, although pymongo rejects them."""
     deployment = deploy(nats_server=start_own_nats(), MONGO_SNAPSHOT="initial")
     database = deployment.client[f"é+%{deployment.database}"]
     names = ["a..b", "a.", " x y", "é" * 100]
@@ -121,10 +123,10 @@ def test_snapshots_work_with_any_name_that_mongodb_allows(deploy, start_own_nats
 
 
 @pytest.mark.parametrize("tokens", ["{operation}.{id}", "{operation}.{id}.x"])
-def test_a_stream_called_mnc_stores_no_messages_of_the_cluster(
+def test_a_stream_named_mnc_does_not_capture_raft_messages(
     deploy, start_own_nats, tmp_path, tokens
 ):
-    """Their subjects begin with mnc, too. The names of the cluster are extreme as well."""
+    """Raft's subjects also start with `mnc.`. The cluster and node names are very long, too."""
     server = start_own_nats()
     deployment = deploy(
         nats_server=server,

@@ -58,7 +58,7 @@ def test_the_selected_changes_arrive_on_the_configured_subjects(deploy):
     "NATS_CLOUDEVENTS",
 )
 @pytest.mark.sample
-def test_an_event_has_the_configured_documents_and_cloudevents_headers(deploy):
+def test_an_event_follows_the_pre_image_masking_and_cloudevents_settings(deploy):
     deployment = deploy(
         MONGO_FULL_DOCUMENT="off",
         MONGO_FULL_DOCUMENT_BEFORE_CHANGE="required",
@@ -105,8 +105,8 @@ def test_a_throttled_snapshot_fills_a_bucket_with_documents(deploy):
 
 @pytest.mark.setting("NATS_OVERSIZE", "PUBLISH_ON_POISON")
 @pytest.mark.sample
-def test_an_event_that_cannot_be_published_follows_its_policy(deploy):
-    """The pipeline makes the event of `movies` a poison event: it leaves no document to publish."""
+def test_oversized_and_poison_events_follow_their_configured_policies(deploy):
+    """An oversized event becomes a dead letter; one without a document stops its collection."""
     is_movie = {"$eq": ["$ns.coll", "movies"]}
     pipeline = [{"$set": {"fullDocument": {"$cond": [is_movie, "$$REMOVE", "$fullDocument"]}}}]
     deployment = deploy(
@@ -126,7 +126,7 @@ def test_an_event_that_cannot_be_published_follows_its_policy(deploy):
 
 
 @pytest.mark.setting("CHECKPOINT_INTERVAL_S", "MONGO_RESUME_TOKENS_COLLECTION")
-def test_checkpoints_go_to_their_collection_at_their_interval(deploy):
+def test_checkpoints_use_the_configured_collection_and_interval(deploy):
     """The last checkpoint is written at shutdown, however long the interval is."""
     deployment = deploy(CHECKPOINT_INTERVAL_S="60", MONGO_RESUME_TOKENS_COLLECTION="positions")
     connector = deployment.start_ready()
@@ -167,7 +167,8 @@ def test_operators_can_sign_in_see_documents_and_get_notices(deploy):
 
 
 @pytest.mark.setting("HTTP_METRICS")
-def test_reduced_metrics_have_totals_instead_of_healthy_collections(deploy):
+def test_reduced_metrics_export_totals_instead_of_a_series_per_healthy_collection(deploy):
+    """With HTTP_METRICS=problems, healthy collections appear only in aggregated series."""
     deployment = deploy(HTTP_METRICS="problems", MONGO_WATCH_COLLECTIONS="users,movies")
     connector = deployment.start_ready()
     for name in ("users", "movies"):
@@ -195,4 +196,4 @@ def test_the_process_listens_and_logs_as_configured(deploy):
     assert connector.terminate() == 0
     assert "settings.unknown_variable" in connector.said()
     assert "service.started" not in connector.said()
-    assert not connector.lines()  # which are the lines in JSON
+    assert not connector.lines()  # no line is JSON

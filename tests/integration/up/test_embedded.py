@@ -1,4 +1,4 @@
-"""The embedded servers are found, and say why when they do not start."""
+"""Finding, installing and starting the embedded servers, and reporting why a start failed."""
 
 import os
 import subprocess
@@ -16,7 +16,7 @@ from mnc.embedded.programs import ServerNotFoundError, find_mongod, find_nats_se
 from mnc.embedded.servers import ServerFailedError, ServerProcess, free_port, start_mongod
 
 
-def test_taken_port_is_reported_with_the_servers_own_words(start_own_nats, tmp_path):
+def test_a_port_in_use_is_reported_with_the_servers_error_and_log_path(start_own_nats, tmp_path):
     taken = start_own_nats().port
     start_own_mongod = partial(start_mongod, tmp_path / "mongod", program=mongodb_program())
     for start in (start_own_mongod, start_own_nats):
@@ -27,25 +27,25 @@ def test_taken_port_is_reported_with_the_servers_own_words(start_own_nats, tmp_p
         assert str(failed.value.log_path) in str(failed.value)
 
 
-def test_a_free_port_is_given_once():
-    """A server that restarts finds its port free, whatever started meanwhile."""
+def test_free_port_never_returns_the_same_port_twice():
+    """A restarting server must not lose its port to another server that started meanwhile."""
     ports = [free_port() for _ in range(300)]
     assert len(set(ports)) == len(ports)
 
 
-def test_wrong_configuration_is_reported(start_own_nats):
+def test_an_invalid_nats_configuration_is_reported_with_the_parse_error(start_own_nats):
     with pytest.raises(ServerFailedError, match="Parse error"):
         start_own_nats(extra_config="port: [")
 
 
-def test_stop_ends_a_frozen_server(start_own_nats):
+def test_stop_kills_a_frozen_server(start_own_nats):
     server = start_own_nats()
     freeze(server)
     server.stop(timeout_s=0.1)
     assert not server.is_alive
 
 
-def test_slow_start_is_ended_with_an_error(tmp_path):
+def test_a_server_that_is_not_ready_in_time_is_stopped_with_an_error(tmp_path):
     server = ServerProcess("sleeper", ["/bin/sleep", "60"], port=0, data_dir=tmp_path)
     with pytest.raises(ServerFailedError, match="ready after"):
         server.wait_until(lambda: False, timeout_s=0.05)
@@ -57,8 +57,10 @@ _FIND = {"mongod": find_mongod, "nats-server": find_nats_server}
 
 @pytest.mark.parametrize("name", _FIND)
 @pytest.mark.parametrize("on_path", [True, False])
-def test_a_program_on_path_or_of_the_environment_is_found(name, on_path, tmp_path, monkeypatch):
-    """Also while the environment isn't activated."""
+def test_a_server_binary_is_found_on_path_or_in_the_virtual_environment(
+    name, on_path, tmp_path, monkeypatch
+):
+    """The virtual environment doesn't have to be activated."""
     program = tmp_path / name
     program.touch(mode=0o755)
     monkeypatch.setenv("PATH", str(tmp_path) if on_path else "")
@@ -68,7 +70,9 @@ def test_a_program_on_path_or_of_the_environment_is_found(name, on_path, tmp_pat
 
 
 @pytest.mark.parametrize("name", _FIND)
-def test_missing_program_names_both_remedies(name, environment, monkeypatch):
+def test_a_missing_server_binary_suggests_the_embedded_extra_or_a_manual_install(
+    name, environment, monkeypatch
+):
     monkeypatch.setenv("PATH", "")
     monkeypatch.setattr(programs.sysconfig, "get_path", lambda _: str(environment))
     monkeypatch.setitem(sys.modules, "rattler", None)
@@ -103,7 +107,7 @@ def environment(tmp_path, monkeypatch):
 
 
 def test_mongodb_is_installed_without_micromamba(tmp_path, environment, monkeypatch):
-    """A machine that has nothing but Python gets servers that run."""
+    """With an empty PATH, Python alone installs a working mongod and mongos."""
     monkeypatch.setenv("PATH", "")
     monkeypatch.delenv("XDG_CACHE_HOME")  # what was fetched before needn't be fetched again
     folder = programs.install()
@@ -112,16 +116,16 @@ def test_mongodb_is_installed_without_micromamba(tmp_path, environment, monkeypa
         assert programs.RELEASES[programs.CURRENT] in shown
 
 
-def test_processes_share_one_install_of_mongodb(environment):
-    """Tests that run side by side wait for the first that installs it."""
-    with ThreadPoolExecutor() as processes:  # each call has a lock of its own, as in a process
+def test_concurrent_callers_install_mongodb_only_once(environment):
+    """Parallel test workers wait for the first installation and then reuse it."""
+    with ThreadPoolExecutor() as processes:  # each call opens the lock, as a process would
         folders = {call.result() for call in [processes.submit(programs.install) for _ in range(3)]}
     assert len(folders) == 1
     assert (environment / "calls").read_text() == "called\n"
 
 
-def test_an_interrupted_install_of_mongodb_is_done_again(environment):
-    """What is half there is neither used nor in the way."""
+def test_a_failed_mongodb_installation_is_retried(environment):
+    """The partial installation is not used, and doesn't block the next attempt."""
     (environment / "calls.fail").touch()
     with pytest.raises(ServerNotFoundError, match="put it on PATH"):
         programs.install()
@@ -130,15 +134,19 @@ def test_an_interrupted_install_of_mongodb_is_done_again(environment):
     assert (environment / "calls").read_text() == "called\n" * 2
 
 
-def test_mongodb_is_installed_beside_a_python_of_the_system(environment, monkeypatch):
-    """Its folder may belong to somebody else, or to the system's packages."""
+def test_mongodb_is_installed_in_the_user_cache_if_there_is_no_virtual_environment(
+    environment, monkeypatch
+):
+    """The system Python's folder may belong to another user or to the package manager."""
     monkeypatch.setattr(sys, "prefix", sys.base_prefix)
     assert programs.install().is_relative_to(environment / "cache")
 
 
 @pytest.mark.parametrize("path", ["", os.environ["PATH"]], ids=["py-rattler", "PATH"])
-def test_mongodb_is_missed_without_a_network(environment, monkeypatch, capfd, path):
-    """The error says why, and how to do without."""
+def test_an_offline_mongodb_installation_fails_and_suggests_a_workaround(
+    environment, monkeypatch, capfd, path
+):
+    """The output shows the connection error, and mnc suggests putting mongod on PATH."""
     monkeypatch.setenv("PATH", path)
     monkeypatch.setenv("HTTPS_PROXY", "http://127.0.0.1:9")
     for cache in ("RATTLER_CACHE_DIR", "MAMBA_ROOT_PREFIX"):

@@ -1,4 +1,4 @@
-"""The data of `mnc up` survives each change of MongoDB, or is left alone, with the way out."""
+"""`mnc up` upgrades its data to a newer MongoDB, or leaves it intact and explains the options."""
 
 from contextlib import contextmanager
 
@@ -15,7 +15,7 @@ from mnc.embedded.servers import start_mongod
 
 @contextmanager
 def _mongod(release, folder, *options):
-    """Run a release on a folder; it is killed at the end, as when the power fails."""
+    """Run a MongoDB version on a data folder, and kill it on exit to simulate a crash."""
     program = install(release) / "bin" / "mongod"
     server = start_mongod(folder, program=program, extra_args=options)
     try:
@@ -33,13 +33,15 @@ def old_data(tmp_path):
 
 
 def _use(release, monkeypatch):
-    """Let `mnc up` find a release on PATH."""
+    """Put a MongoDB version on PATH for `mnc up` to find."""
     monkeypatch.setenv("PATH", str(install(release) / "bin"))
 
 
 @pytest.mark.parametrize("release", ["7.0", "8.0"])
-def test_an_interrupted_upgrade_goes_on(release, old_data, monkeypatch, capsys):
-    """Data that is between two releases becomes that of the newest, with its documents."""
+def test_an_interrupted_mongodb_upgrade_is_completed_at_the_next_start(
+    release, old_data, monkeypatch, capsys
+):
+    """Data that is stuck between two versions is upgraded to 8.0 and keeps its documents."""
     if release == "8.0":
         _use("7.0", monkeypatch)
         start_upgraded(old_data, port=0).stop()
@@ -59,8 +61,10 @@ def test_an_interrupted_upgrade_goes_on(release, old_data, monkeypatch, capsys):
     assert "to 8.0; an earlier version" in capsys.readouterr().err
 
 
-def test_data_stays_without_a_network(old_data, monkeypatch):
-    """If the release between can't be had, the error names ways out, and nothing is lost."""
+def test_data_stays_intact_if_the_intermediate_mongodb_version_cannot_be_installed(
+    old_data, monkeypatch
+):
+    """An upgrade from 6.0 to 8.0 needs 7.0. The error lists the workarounds."""
 
     def fail(_):
         raise ServerNotFoundError("MongoDB 7.0 can't be installed")
@@ -75,7 +79,9 @@ def test_data_stays_without_a_network(old_data, monkeypatch):
         assert client["mnc"]["users"].distinct("_id") == ["ada"]
 
 
-def test_an_older_mongodb_leaves_data_alone(tmp_path, monkeypatch):
+def test_data_from_a_newer_mongodb_is_rejected_with_both_versions_in_the_error(
+    tmp_path, monkeypatch
+):
     """A mongod on PATH may be older than the one that wrote the data."""
     with _mongod("7.0", tmp_path):
         pass

@@ -115,7 +115,7 @@ def demo(tmp_path):
 
 
 def test_each_step_prints_what_the_tutorial_shows(demo, tmp_path):
-    """A new user's first quarter of an hour depends on it."""
+    """The test runs the commands of docs/tutorial.md in one shell, as a new user would."""
     ports = {
         "27017": re.search(r"mongodb://127.0.0.1:(\d+)", demo)[1],
         "4222": re.search(r"nats://127.0.0.1:(\d+)", demo)[1],

@@ -69,7 +69,7 @@ class _Up:
         return [re.split(r"\s+", it) for it in self._out.read_text().split("\n")[:-1]]
 
     def place(self, name):
-        """Return one of the addresses that it prints at first."""
+        """Return one of the addresses that `mnc up` prints at startup."""
         return wait_until(
             lambda: next((row[1].strip(",") for row in self.rows() if row[0] == name), ""),
             timeout_s=_TIMEOUT_S,
@@ -104,8 +104,8 @@ def _up(data_dir, *, log_dir, path=_ENVIRON["PATH"]):
         run.process.wait()
 
 
-def test_demo_shows_every_operation_until_nobody_reads(tmp_path):
-    """Sample changes of all kinds arrive, and `mnc up --demo | head` ends well."""
+def test_the_demo_prints_every_operation_and_exits_when_its_output_is_closed(tmp_path):
+    """A pipeline such as `mnc up --demo | head` must exit with code 0."""
     seen = set()
     with closing(PipedProcess(*_command(tmp_path / "data", "--demo"), env=_ENVIRON)) as run:
         for line in run.stdout:
@@ -118,8 +118,8 @@ def test_demo_shows_every_operation_until_nobody_reads(tmp_path):
 
 
 @pytest.mark.sample
-def test_a_run_goes_on_where_the_last_one_was_killed(tmp_path):
-    """Kill -9 takes the servers along. What was stored isn't shown again."""
+def test_up_resumes_without_duplicates_after_it_was_killed(tmp_path):
+    """SIGKILL also stops the embedded servers, and the next run shows only new events."""
     with _up(tmp_path / "data", log_dir=tmp_path) as first:
         assert first.insert(1) == ["1"]
         servers = first.servers()
@@ -131,8 +131,8 @@ def test_a_run_goes_on_where_the_last_one_was_killed(tmp_path):
         assert count_events(second.place("NATS"), "cs") == 2
 
 
-def test_data_of_mongodb_6_is_taken_along(tmp_path):
-    """The last release had that. Each change arrives once: before, during and after the upgrade."""
+def test_up_upgrades_a_data_folder_from_mongodb_6(tmp_path):
+    """An earlier mnc version embedded MongoDB 6. No change is lost or duplicated by the upgrade."""
     data, old = tmp_path / "data", install("6.0") / "bin"
     install("7.0")
     with _up(data, log_dir=tmp_path, path=old) as first:
@@ -152,8 +152,8 @@ def test_data_of_mongodb_6_is_taken_along(tmp_path):
         assert count_events(second.place("NATS"), "cs") == 3
 
 
-def test_settings_of_collections_count(tmp_path):
-    """A wrong one is refused rather than ignored, and those that don't count are named."""
+def test_up_validates_collection_settings_and_reports_the_settings_it_ignores(tmp_path):
+    """An invalid NATS_SUBJECT is rejected, and NATS_NOTICES is reported as ignored."""
     settings = {"NATS_SUBJECT": "users", "NATS_NOTICES": "true"}
     refused = run_mnc(*_command(tmp_path / "data"), env=_ENVIRON | settings)
     assert "up ignores NATS_NOTICES;" in refused.stderr
@@ -161,8 +161,8 @@ def test_settings_of_collections_count(tmp_path):
     assert "NATS_SUBJECT: " in refused.stderr
 
 
-def test_a_second_run_is_refused_and_the_first_ends_with_its_servers(tmp_path):
-    """Folders and ports belong to one run. If a server dies, the run says so and ends the other."""
+def test_up_rejects_a_folder_or_port_in_use_and_exits_if_a_server_dies(tmp_path):
+    """When mongod is killed, `mnc up` reports it, stops NATS and exits with code 1."""
     with _up(tmp_path / "data", log_dir=tmp_path) as run:
         port = run.place("HTTP").partition("127.0.0.1:")[2].partition("/")[0]
         refused = run_mnc(*_command(tmp_path / "data"), env={})
@@ -190,7 +190,9 @@ def test_a_second_run_is_refused_and_the_first_ends_with_its_servers(tmp_path):
         (["--http-port", "99999"], "99999"),
     ],
 )
-def test_wrong_arguments_are_told(tmp_path, arguments, problem):
+def test_invalid_arguments_are_rejected_before_the_data_folder_is_created(
+    tmp_path, arguments, problem
+):
     refused = run_mnc(*_command(tmp_path / "data", *arguments), env={})
     assert refused.returncode == 2
     assert problem in refused.stderr
@@ -216,13 +218,13 @@ class _Terminal:
             self.drawn += os.read(self._controller, 65536)
 
     def read_to_end(self):
-        """Read until nobody can draw any more, which Linux tells by an error."""
+        """Read until all writers have closed the terminal, which Linux signals with an error."""
         with suppress(OSError):
             while True:
                 self.drawn += os.read(self._controller, 65536)
 
     def hang_up(self):
-        """Take the terminal away. Idempotent."""
+        """Close the terminal. Idempotent."""
         if self._controller >= 0:
             os.close(self._controller)
         self._controller = -1
@@ -238,7 +240,7 @@ def terminal(tmp_path):
     running.hang_up()
 
 
-def test_terminal_gets_a_live_view(terminal, tmp_path):
+def test_up_shows_a_live_view_on_a_terminal_and_restores_the_cursor_on_exit(terminal, tmp_path):
     terminal.read_until(b"2 events")
     terminal.process.send_signal(signal.SIGINT)
     terminal.read_to_end()
@@ -249,8 +251,8 @@ def test_terminal_gets_a_live_view(terminal, tmp_path):
     assert "service.stopped" in (tmp_path / "data" / "mnc.log").read_text()
 
 
-def test_connector_outlives_its_view(terminal, tmp_path):
-    """A terminal that is gone ends the view alone: events go on arriving in the stream."""
+def test_up_keeps_publishing_after_its_terminal_is_closed(terminal, tmp_path):
+    """Losing the terminal stops only the live view, and the failure is logged."""
     terminal.read_until(b"2 events")
     [url] = set(re.findall(rb"http://127.0.0.1:\d+", terminal.drawn))
     terminal.hang_up()
