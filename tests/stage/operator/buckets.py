@@ -36,13 +36,13 @@ class Generations:
         self._outdated[name] = checkpoint.generation if has_lost else None
 
     def leave_checkpoints(self):
-        """Note that the checkpoints are gone, which alone reveal a loss of messages."""
+        """Note that the checkpoints are gone. Without them, lost messages can't be detected."""
         self._outdated.clear()
 
     def check(self, stream, name, *, has_harm, may_rebuild):
         """Yield what is wrong with the generation of a collection in its present stream.
 
-        `has_harm` says that the stream may have reused sequence numbers. With `may_rebuild`,
+        `has_harm` means that the stream may have reused sequence numbers. With `may_rebuild`,
         something other than a change of the settings justifies a rebuild.
         """
         markers = [

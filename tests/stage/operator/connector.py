@@ -1,7 +1,7 @@
-"""The connector that sequences are played on: its servers, one run of it, and its commands.
+"""The connector that sequences are played on: its servers, its process, and its commands.
 
-All that the sequences need of mnc's own interfaces is here. The settings are those with which
-consumers keep a copy of a collection; see docs/sinks.md.
+The sequences use mnc's interfaces through this module. The settings are those that a sink needs;
+see docs/sinks.md.
 """
 
 import math
@@ -43,7 +43,7 @@ _NEW_FIELDS = {
     *("quietSince", "store", "form", "earlier", "record"),
     *("first", "copied", "rewound", "connector"),
 }
-"""Those of markers and token documents that commit 522cdc0 doesn't write."""
+"""The fields of markers and checkpoints that commit 522cdc0 doesn't write."""
 
 _SHUTDOWN_S = 10
 
@@ -52,7 +52,7 @@ _CALL_S = 0.001
 
 @contextmanager
 def fresh_world():
-    """Make servers, for what mnc's own modules look for, too."""
+    """Yield new fake servers, and patch mnc's commands to use their change source."""
     servers = Servers()
     with patch.object(mongo_requests, "MongoChangeSource", lambda *_, **__: servers.source):
         yield servers
@@ -62,7 +62,7 @@ def fresh_world():
 def settings_of(start, *, has_decided=False):
     """Return the settings with which a step starts the connector.
 
-    Somebody who `has_decided` gives up what the oplog has lost.
+    With `has_decided`, the operator accepts a snapshot in place of changes that left the oplog.
     """
     section = {"match": f"{DATABASE}.{start.section}", "nats_stream_name": OWN_STREAM}
     return watching(
@@ -82,7 +82,7 @@ def settings_of(start, *, has_decided=False):
 
 
 class Servers:
-    """MongoDB and NATS. They outlive the connector, and know how often they are called."""
+    """Fakes of MongoDB and NATS, which outlive the connector and count its calls."""
 
     def __init__(self, *, cluster=""):
         self.source = FakeSource(latency=self._call, cluster=cluster)
@@ -91,7 +91,7 @@ class Servers:
             home: FakeCheckpointCollection(self.source, latency=self._call, home=home)
             for home in HOMES
         }
-        """The token documents of each database that MONGO_URI may name."""
+        """The checkpoint collection of each database that MONGO_URI may name."""
         self.streams = {name: FakeStream(name=name, latency=self._call) for name in _STREAMS}
         self.call_s = _CALL_S
         """How long a call takes."""
@@ -99,7 +99,7 @@ class Servers:
         self._called = trio.Event()
 
     def beside(self, other):
-        """Return the servers of a second connector, which has an "other" MongoDB or NATS."""
+        """Return a second connector's servers; `other` names the server that isn't shared."""
         servers = Servers(cluster="other ")
         for stream in servers.streams.values():
             stream.creation = "second"
@@ -117,7 +117,7 @@ class Servers:
         return self.call_s
 
     async def wait_called(self, count):
-        """Wait until servers were called so many times, and the last call is on its way."""
+        """Wait for `count` more calls to the servers. The last call is still in flight."""
         self._calls_left, self._called = count, trio.Event()
         await self._called.wait()
 
@@ -133,7 +133,7 @@ class Servers:
             tokens.faults = partial(ServerSelectionTimeoutError, "no primary")
 
     def connect(self, server, *, is_noticed=True):
-        """Make it reachable again."""
+        """Make a server reachable again."""
         if server == "nats":
             for stream in self.streams.values():
                 stream.connect(is_noticed=is_noticed)
@@ -144,7 +144,7 @@ class Servers:
 
 
 def _stored_in(servers, start):
-    """Return the arguments by which drivers find token documents."""
+    """Return the arguments with which drivers locate the checkpoints."""
     settings = settings_of(start)
     return {
         "connection": servers.tokens[start.home],
@@ -154,7 +154,7 @@ def _stored_in(servers, start):
 
 
 class _OldStore(MongoCheckpointStore):
-    """Leaves the fields of token documents alone that commit 522cdc0 doesn't know."""
+    """A checkpoint store that writes only the fields that commit 522cdc0 knows."""
 
     async def _apply(self, write):
         for fields in write._doc.values():
@@ -202,7 +202,7 @@ class Connector(SingleInstance):
 
 
 class Operator:
-    """Whoever runs `mnc pause` and the like, with the settings of the connector."""
+    """Runs commands such as `mnc pause`, with the settings of the connector."""
 
     def __init__(self, servers, start):
         self._source = servers.source
@@ -239,9 +239,9 @@ class Operator:
             return False
 
     async def is_done(self, step):
-        """Return whether a command that waits would say that it is done.
+        """Return whether a waiting command would report completion.
 
-        Raises CheckpointRefusedError if it would say that this will never be.
+        Raises CheckpointRefusedError if the command would report a failure.
         """
         try:
             state = await self._requests.state(

@@ -1,4 +1,4 @@
-"""What consumers get out of a stream. They know the manual, and nothing of mnc."""
+"""Read a stream as a consumer would, relying only on the documented message format."""
 
 import json
 from dataclasses import dataclass
@@ -26,7 +26,7 @@ class Message:
 
     @property
     def is_change(self):
-        """Whether this is a change that was published as it came."""
+        """Whether this is a live change, as opposed to part of a rewind or a snapshot."""
         return not self.is_rewound and self.operation not in _OF_SNAPSHOTS
 
 
@@ -51,7 +51,7 @@ def messages_of(stream, collection):
 
 
 def copy_of(messages):
-    """Keep a copy as docs/sinks.md says; return when each document was written."""
+    """Apply messages as a sink does (docs/sinks.md); return when each document was written."""
     copy, begun = {}, 0
     for it in messages:
         if it.operation in _GONE:

@@ -1,4 +1,4 @@
-"""Play a sequence on fakes in virtual time, and say which promises it breaks."""
+"""Play a sequence on fakes in virtual time, and report which guarantees it violates."""
 
 import itertools
 from dataclasses import replace
@@ -25,24 +25,24 @@ _DISCOVERED_S = 15
 """How long it may take until discovery has found the existing collections."""
 
 _HEALING_S = 120
-"""How long it may take in the end until everything is done."""
+"""The time limit for lanes to recover and for commands to complete."""
 
 _QUIET_S = 4
-"""More than the time between two looks for requests."""
+"""Longer than the interval at which the connector polls for requests."""
 
 _ASK_AGAIN_S = 10
-"""How often a command looks whether it is done, if nothing has changed."""
+"""How often a command polls for its completion while no checkpoint changes."""
 
 _NOOP_S = 10
-"""How often an idle MongoDB writes to its oplog, so that its time goes on."""
+"""How often an idle MongoDB writes a no-op to its oplog, which advances the cluster time."""
 
 _DUPLICATE_WINDOW_S = 120
 
 _NOTICED_S = 60
-"""How long it may take until a lane notices that its stream has forgotten something."""
+"""How long a lane may take to notice that its stream has lost messages."""
 
 _ENDS = {do.Pause: (do.Resume,), do.Resume: (do.Pause,), do.Cancel: (do.Rewind, do.Snapshot)}
-"""The commands that a later one may end before they are done."""
+"""For each command, the pending commands that it supersedes."""
 
 
 class _Player:
@@ -52,10 +52,10 @@ class _Player:
         self._source = servers.source
         self._started_s = self._source.now.seconds
         self._sources = [self._source]
-        """Those of all connectors, each with its own writes."""
+        """The change source of each connector. Every write is applied to all of them."""
         self.promises = Promises(servers)
         self._start = do.Start()
-        """The last one, whose settings are in force."""
+        """The latest `Start` step, whose settings are in force."""
         self._connector = None
         self._running = trio.CancelScope()
         self._ended = trio.Event()
@@ -63,9 +63,9 @@ class _Player:
         self._back_at = dict.fromkeys(("mongodb", "nats"), 0.0)
         """When each server can be reached again."""
         self._has_decided = False
-        """Whether MONGO_ON_HISTORY_LOST is set, because without checkpoints a person has to."""
+        """Whether MONGO_ON_HISTORY_LOST is set, which is necessary after losing the checkpoints."""
         self._must_decide = False
-        """Whether a person has to in the end, because nothing else gives up lost changes."""
+        """Whether the last start needs MONGO_ON_HISTORY_LOST to get past lost changes."""
         self._has_expired = False
         """Whether the oplog may have lost what a collection needs."""
         self._homes = set()
@@ -73,8 +73,7 @@ class _Player:
         self._has_left_checkpoints = False
         """Whether the checkpoints were dropped or replaced since the last start."""
         self._moving = set()
-        """The collections that have moved, and not begun since."""
-        """Each collection, with each stream and database of checkpoints that it has used."""
+        """The collections that have moved, and have not started in their new place yet."""
         self._repeated_pauses = set()
         """The collections whose last `mnc pause` was done at once, because the checkpoint had a
         pause. After a return to earlier checkpoints, the marker may not have that pause yet."""
@@ -83,7 +82,7 @@ class _Player:
         self._beside = None
         """The second connector and its servers."""
         self._shares_stream = False
-        """Whether it publishes another MongoDB to the same streams."""
+        """Whether the second connector publishes another MongoDB to the same streams."""
 
     async def play(self, steps, logs):
         # Versions run side by side only in a cluster, where each new owner has a higher epoch.
@@ -211,7 +210,7 @@ class _Player:
                 for it in self._tokens.find({"first": None, "token": {"$exists": True}}):
                     stream, _, name = it["_id"].values()
                     if self._servers.streams[stream].position(name) is None:
-                        self.promises.purge()  # the last release didn't note where it began
+                        self.promises.purge()  # the previous version stores no first position
 
     async def _change_streams(self, step):
         streams = self._servers.streams
@@ -231,10 +230,10 @@ class _Player:
                 if not step.has_markers:
                     self.promises.lose_markers(self._stream_of)
             case do.Purge() if self.promises.is_shared:
-                return  # the other one's checkpoints would say where this one continues
+                return  # this connector would resume from the other connector's checkpoints
             case do.Purge():
                 self.promises.purge()
-                # Until then, JetStream takes purged events that come again for duplicates.
+                # Until then, JetStream discards republished events as duplicates.
                 self._back_at["purged events"] = trio.current_time() + _DUPLICATE_WINDOW_S
                 for stream in streams.values():
                     stream.purge()
@@ -293,7 +292,7 @@ class _Player:
     async def _reconnect(self, server, is_noticed):
         back_at = self._back_at[server]
         await trio.sleep_until(back_at)
-        if self._back_at[server] == back_at:  # no longer outage has begun meanwhile
+        if self._back_at[server] == back_at:  # unless a longer outage has begun meanwhile
             self._servers.connect(server, is_noticed=is_noticed)
 
     # --- the connector and its commands ----------------------------------------------------------
@@ -387,15 +386,15 @@ class _Player:
             self.promises.forget_pause(name)  # it may have the pause that it had then
 
     def _forget_beginnings(self):
-        """Let collections begin that nobody can know."""
+        """Treat collections that have neither a checkpoint nor a position as new."""
         begun = self._tokens.collections(self._stream_of)
         for name in {*WATCHED} - begun:
             stream = self._servers.streams[self._stream_of(name)]
-            if stream.position(name) is None:  # it begins there like in a new one
+            if stream.position(name) is None:  # as if the stream were new
                 stream.first_markers.pop(name, None)
 
     async def _end(self):
-        """End the connector, and wait for that."""
+        """Stop the connector, and wait until it has exited."""
         if self._connector is not None:
             self._connector.stop()
         await self._ended.wait()
@@ -463,7 +462,7 @@ class _Player:
     # --- the end ---------------------------------------------------------------------------------
 
     async def _settle(self, logs):
-        """Resume everything, leave it alone, and return the collections that don't capture."""
+        """Resume all collections, let them settle, and return those that aren't capturing."""
         self._servers.call_s = 0.001
         await trio.sleep_until(max(self._back_at.values()) + 1)
         if self._must_decide or (self._has_expired and len(self._homes) > 1):
@@ -524,14 +523,14 @@ class Outcome(NamedTuple):
     """What a sequence leaves behind."""
 
     broken: list
-    """What isn't as promised."""
+    """The violated guarantees."""
     logs: list
     messages: dict
-    """By stream and collection."""
+    """The published messages, by stream and collection."""
 
 
 def play(steps, *, note=lambda _: None):
-    """Play a sequence, and return what isn't as promised. `note` gets each step and log."""
+    """Play a sequence, and return the violated guarantees. `note` gets each step and log line."""
     return run(steps, note=note).broken
 
 

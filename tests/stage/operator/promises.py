@@ -35,13 +35,13 @@ class Command:
     documents: dict
     """The collection's documents at that time, if the command has to publish them."""
     done: int | None = None
-    """The last message when the command said that it was done; None if it hasn't yet."""
+    """The last message when the command reported completion; None until then."""
     is_open: bool = True
-    """Whether it has to be carried out yet."""
+    """Whether the command is still pending."""
     is_left_behind: bool = False
-    """Whether it still waited when MONGO_URI named another database, where nobody can cancel it."""
+    """Whether it was pending when MONGO_URI switched databases, so it can't be cancelled."""
     lacking: set = field(default_factory=set)
-    """What it should have published before it said that it was done."""
+    """The changes or documents that were missing when the command reported completion."""
 
     def __str__(self):
         return f"{type(self.step).__name__} of {self.step.collection}"
@@ -69,32 +69,32 @@ class Promises:
         """How many messages each paused collection has."""
 
         self._excused = {name: set() for name in self._streams}
-        """The changes that nobody has to find in each stream."""
+        """For each stream, the changes that may be missing from it."""
         self._is_purged = False
         self.has_harm = False
         """Whether a stream may have lost something after the collection has left it."""
         self._takes_snapshots = True
         self._unwanted = {name: set() for name in WATCHED}
-        """The changes of collections while they were forgotten."""
+        """For each collection, the changes between forgetting it and starting it again."""
         self.forgotten = {}
-        """When each collection was forgotten that hasn't begun anew."""
+        """The time at which each collection was forgotten, until it starts again."""
         self._suspected = set()
         self.is_shared = False
         """Whether another connector writes the same checkpoints, of which the log warns."""
         self._is_dropped = False
-        """Whether the checkpoints were, so that only the streams knew of pauses then."""
+        """Whether the checkpoints were lost, which leaves only the markers to record pauses."""
 
     # --- what others do --------------------------------------------------------------------------
 
     def purge(self):
-        """Note that somebody removes all messages."""
+        """Note that the streams are purged."""
         self._is_purged = True
         for name in WATCHED:
             for excused in self._excused.values():
                 excused |= {_token(it).data for it in self._source.changes(name)}
 
     def forget(self, name):
-        """Note that somebody lets mnc forget a collection, and with it what was asked of it."""
+        """Note that a collection's checkpoint is deleted, together with its pending requests."""
         for command in self._commands:
             if command.step.collection == name:
                 command.is_open, command.done = False, None
@@ -114,7 +114,7 @@ class Promises:
         """Note that all markers are gone.
 
         A collection's stream looks new if its messages came later than the last change. After a
-        database was dropped, the documents don't say where the collection began.
+        database was dropped, the checkpoints don't record where the collection began.
         """
         self.suspect_data_loss()
         for name in WATCHED:
@@ -233,12 +233,12 @@ class Promises:
 
     @property
     def open(self):
-        """The commands that have to be carried out yet."""
+        """The pending commands."""
         return [it for it in self._commands if it.is_open]
 
     @property
     def open_pauses(self):
-        """Those of them that pause a collection."""
+        """The pending `mnc pause` commands."""
         return [it for it in self.open if isinstance(it.step, Pause)]
 
     def check_pauses(self):
@@ -246,7 +246,7 @@ class Promises:
         self.broken += [f"{it} isn't carried out" for it in self.open_pauses]
 
     def answer(self, command):
-        """Check what a command says when it is done."""
+        """Note that a command has reported completion, and what it has not published yet."""
         command.is_open, command.done = False, self._last(command.stream)
         if isinstance(command.step, Pause):
             self._paused[command.step.collection] = self._count(command.step.collection)
@@ -280,7 +280,7 @@ class Promises:
         return set()
 
     def _was_early(self, command, logs):
-        """Return whether a command said that it was done before it had published everything.
+        """Return whether a command reported completion before it had published everything.
 
         A stream may have lost messages just before the answer. And changes that a collection
         repeats after a warning follow by themselves, like those that were never published.
@@ -304,7 +304,7 @@ class Promises:
     def _rewound(self, command, since_s):
         """Yield the changes since a time, up to the command.
 
-        Those that were never published follow by themselves.
+        Changes that were never published are left out, because normal capture delivers them.
         """
         name, stream = command.step.collection, command.stream
         reached = max(self._changes(name, stream), default="")
@@ -329,7 +329,7 @@ class Promises:
             if command.is_open:
                 self.broken.append(f"{command} isn't carried out")
             elif self.has_harm and command.stream != stream_of(command.step.collection):
-                pass  # nobody notices what a stream forgets that the collection has left
+                pass  # mnc can't detect losses in a stream that the collection has left
             elif never := command.lacking & self._lacking(command):
                 self.broken.append(f"{command} has left out {len(never)}")
             elif self._was_early(command, logs):
@@ -353,7 +353,7 @@ class Promises:
                 self._check_requested(name, stream, is_released=name in released(logs))
 
     def check_ready(self, stream_of, logs, *, unknown):
-        """Check that a quiet collection lacks nothing, because all of it looks ready.
+        """Check that each collection's last change is published, given that all lanes are ready.
 
         The `unknown` collections don't exist, so discovery can't have found them.
         """
@@ -413,7 +413,7 @@ class Promises:
     def _check_moves(self, name, skipped):
         """Check that without snapshots, no change is missing between two streams.
 
-        The checkpoints say where a collection was in another stream, or else its marker there.
+        The position in the previous stream comes from the checkpoint, or else from the marker.
         """
         if self._takes_snapshots or self.has_harm or self.is_shared:
             return
@@ -435,7 +435,7 @@ class Promises:
     def _check_copy(self, name, stream):
         """Check that a consumer's copy equals the collection.
 
-        If a snapshot was cancelled, only those documents have to whose last change was published.
+        After a cancelled snapshot, only documents whose last change was published are compared.
         """
         copy = copy_of(self._messages(name, stream))
         true = {number: it["written"] for number, it in self._source.documents[name].items()}
@@ -460,11 +460,11 @@ class Promises:
         return bool(cancelled) and max(cancelled) >= max(ends, default=0)
 
     def _known(self, name, stream):
-        """Return the ids of the documents whose last change was published as it came."""
+        """Return the ids of the documents whose last change was published live."""
         last = {}
         for change in self._source.changes(name):
             if change.get("to", {}).get("coll") == name:
-                last.clear()  # the documents that came with it have no changes here
+                last.clear()  # MongoDB emits no events for the documents of a renamed collection
             number = change.get("documentKey", {}).get("_id")
             last |= dict.fromkeys(last if number is None else [number], _token(change).data)
         published = set(self._changes(name, stream))
@@ -473,7 +473,7 @@ class Promises:
     def _check_changes(self, name, stream, skipped, repeated, *, is_current):
         """Check that each change is published once and in order, from the first position on.
 
-        Streams that aren't current end somewhere.
+        A stream that the collection has left is checked only up to its last stored change.
         """
         if name not in self._streams[stream].first_markers:
             return
@@ -490,7 +490,7 @@ class Promises:
             self.broken.append(f"{stream} has the changes of {name} in another order")
 
     def _check_enclosed(self, name, stream):
-        """Check that consumers hear of each snapshot's beginning before its end."""
+        """Check that each `snapshotEnd` follows a `snapshotBegin`."""
         if self._is_purged:
             return
         is_open = False
@@ -501,10 +501,10 @@ class Promises:
                 is_open = it.operation == "snapshotBegin"
 
     def _check_requested(self, name, stream, *, is_released):
-        """Check that changes are published again as often as somebody has asked for it.
+        """Check that no change is republished more often than rewinds have requested.
 
         A rewind whose request was left behind in other checkpoints may run there once more if the
-        collection `is_released`, because only its marker said that the rewind was completed.
+        collection `is_released`, because only its marker recorded the rewind's completion.
         """
         rewinds = self._of(Rewind, name, stream)
         again = [it for it in rewinds if it.is_left_behind and is_released]
@@ -515,7 +515,7 @@ class Promises:
             if times > sum(each <= seconds for each in since_s):
                 self.broken.append(f"a change of {name} was rewound {times} times")
                 break
-        # If a stream forgets the end of a rewind, that goes on.
+        # A rewind continues if the stream loses the message that ended it.
         for cancel in () if self.has_harm else self._of(Cancel, name, stream):
             later = any(it.asked_at > cancel.asked_at or it.is_left_behind for it in rewinds)
             if cancel.done and not later and any(it.seq > cancel.done for it in messages):
@@ -555,7 +555,7 @@ def released(logs):
 
 
 def _repeated(name, logs):
-    """Return the periods that a released collection may publish once more, as a warning says."""
+    """Return the periods for which a warning announces duplicates of a released collection."""
     periods = _periods(logs, "position.uncertain", name, effect="published again")
     return periods if name in released(logs) else []
 
@@ -580,7 +580,7 @@ def _seconds(time):
 
 
 def _renewed(name, logs):
-    """Yield the times, in seconds, whose changes the oplog has lost, as the log says."""
+    """Yield the periods, in seconds, whose changes were logged as lost from the oplog."""
     for log in logs:
         if log["event"] == "position.renewed" and log["collection"] == f"{DATABASE}.{name}":
             since_s = _seconds(log["since"])

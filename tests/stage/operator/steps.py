@@ -8,7 +8,7 @@ import random
 from dataclasses import dataclass, replace
 
 WATCHED = ("users", "test")
-"""One is named like the database, so that subjects can be misread."""
+"""One collection has the database's name, which makes subjects ambiguous."""
 
 _UNWATCHED = "staging"
 
@@ -36,9 +36,9 @@ class Sleep:
 
 @dataclass(frozen=True)
 class Calls:
-    """Wait until the connector has called servers so many times, but for ten seconds at most.
+    """Wait until the connector has made `count` calls to the servers, for at most ten seconds.
 
-    The next step comes while the last of these calls is on its way.
+    The next step runs while the last of these calls is in flight.
     """
 
     count: int
@@ -66,7 +66,7 @@ class Write:
 
 @dataclass(frozen=True)
 class Delete:
-    """Delete those of the documents that exist."""
+    """Delete `count` documents with the ids from `first` on, if they exist."""
 
     collection: str
     first: int
@@ -87,7 +87,7 @@ class DropDatabase:
 
 @dataclass(frozen=True)
 class Rename:
-    """Rename a collection if it exists, in place of the one with the new name."""
+    """Rename a collection if it exists, replacing any collection called `target`."""
 
     collection: str
     target: str
@@ -115,13 +115,13 @@ class Outage:
 
 @dataclass(frozen=True)
 class Slow:
-    """Let each call of a server take so long from now on, instead of a millisecond."""
+    """Set the latency of each call to a server. The default is one millisecond."""
 
     call_s: float
 
 
 class Disaster:
-    """What people do to the servers behind the connector's back."""
+    """A step that changes the servers without the connector's knowledge."""
 
 
 @dataclass(frozen=True)
@@ -131,21 +131,21 @@ class BackUp(Disaster):
 
 @dataclass(frozen=True)
 class Restore(Disaster):
-    """End the connector, and give the streams the state of the last backup, if there is one."""
+    """Stop the connector, and restore the streams from the last backup, if there is one."""
 
 
 @dataclass(frozen=True)
 class LosePower(Disaster):
-    """Let the streams forget their last messages."""
+    """Make the streams lose their last acknowledged messages."""
 
     messages: int
     is_noticed: bool = True
-    """Whether the connector loses its connection, because that is to the same server."""
+    """Whether the connector is connected to the failing server, and so gets disconnected."""
 
 
 @dataclass(frozen=True)
 class Promote(Disaster):
-    """End the connector, and replace the streams by mirrors that lack the last messages."""
+    """Stop the connector, and replace the streams by mirrors that lack the last messages."""
 
     messages: int
     has_markers: bool = False
@@ -158,9 +158,9 @@ class Purge(Disaster):
 
 @dataclass(frozen=True)
 class Share(Disaster):
-    """Start a second connector, of other people.
+    """Start a second, independent connector.
 
-    It shares everything but the streams' "nats", the "mongodb", or only the name of the "stream".
+    `other` names the only thing that it doesn't share: "nats", "mongodb" or "stream".
     """
 
     other: str
@@ -211,7 +211,7 @@ class Migrate:
 
 @dataclass(frozen=True)
 class Start:
-    """Start the connector unless it runs."""
+    """Start the connector unless it is already running."""
 
     stream: str = "cs"
     """NATS_STREAM_NAME."""
@@ -233,7 +233,7 @@ class Start:
 
 @dataclass(frozen=True)
 class Upgrade:
-    """Replace the connector by the other version, so a second one goes back."""
+    """Switch the connector to the other version of mnc. A second `Upgrade` switches back."""
 
     beside_s: float = 0
     """How long both versions run side by side."""
@@ -241,12 +241,12 @@ class Upgrade:
 
 @dataclass(frozen=True)
 class Stop:
-    """Tell the connector to end. The next step doesn't wait until it has."""
+    """Begin a graceful shutdown. The next step doesn't wait for the connector to exit."""
 
 
 @dataclass(frozen=True)
 class Kill:
-    """End the connector at once."""
+    """Kill the connector, without a graceful shutdown."""
 
 
 # --- commands ------------------------------------------------------------------------------------
@@ -268,7 +268,7 @@ class Resume:
 
 @dataclass(frozen=True)
 class Rewind:
-    """Run `mnc rewind --ago`, with a negative time if the clock there is ahead."""
+    """Run `mnc rewind --ago`. A negative time simulates an operator's clock that is ahead."""
 
     collection: str
     ago_s: int
@@ -293,7 +293,7 @@ class Cancel:
 
 @dataclass(frozen=True)
 class Forget(Disaster):
-    """End the connector, and delete the checkpoint of a collection."""
+    """Stop the connector, and delete the checkpoint of a collection."""
 
     collection: str
 
@@ -308,7 +308,7 @@ class RunForget:
 # --- sequences -----------------------------------------------------------------------------------
 
 _SOON_AFTER_COMMANDS = 0.7
-"""How often something interrupts what the connector does after a command."""
+"""The probability that the next step interrupts the connector's work on a command."""
 
 
 def _some(rng):
@@ -336,7 +336,7 @@ _KINDS = {
     ): 9,
     lambda rng: Cancel(_some(rng)): 5,
 }
-"""Makes each kind of step, with its frequency."""
+"""A factory for each kind of step, with its relative frequency."""
 
 _DISASTERS = {
     lambda _: BackUp(): 15,
@@ -360,7 +360,7 @@ def generate_disasters(seed):
     """Return a sequence in which the settings change, and the servers lose something."""
     rng = random.Random(seed)
     snapshots = rng.random() < 0.5
-    # Only the markers lead from one database to the next, so the manual wants the same streams.
+    # Only markers carry positions to another database, so the manual requires the same streams.
     places = [("cs", "", home) for home in HOMES]
     if rng.random() < 0.75:
         places = [(*it, HOMES[0]) for it in [("cs", "")] * 4 + [("payments", ""), ("cs", "users")]]
@@ -379,18 +379,18 @@ def generate_disasters(seed):
         step = make(rng)
         steps += [step, *_wait(rng, after=steps[-1])]
         if isinstance(step, Forget):
-            # As in the manual: nothing else changes until the collection begins anew.
+            # As in the manual: nothing else changes until the collection has started again.
             steps.append(next(it for it in reversed(steps) if isinstance(it, Start)))
         elif isinstance(steps[-1], Stop | Kill | Restore | Promote) or rng.random() < 0.1:
             steps += [Stop(), *_wait(rng, after=steps[-1]), start()]
     if any(isinstance(it, Promote) for it in steps):
-        # A mirror may lack the marker that says how the events look, so the manual wants the same
-        # subjects.
+        # A mirror may lack the marker that records the event format, so the manual requires the
+        # same subjects.
         steps = [replace(it, subject="") if isinstance(it, Start) else it for it in steps]
     if any(isinstance(it, Upgrade) for it in steps):  # the earlier version has no generations
         steps = [replace(it, has_buckets=False) if isinstance(it, Start) else it for it in steps]
     if any(isinstance(it, Upgrade | Forget) for it in steps):
-        # Markers of the last release, and those without a change, fit to either MongoDB.
+        # Markers of the previous version, and those without a change, match either MongoDB.
         steps = [it for it in steps if it != Share("mongodb")]
     if any(isinstance(it, Promote | Purge) for it in steps):  # no marker leads to another database
         steps = [replace(it, home=HOMES[0]) if isinstance(it, Start) else it for it in steps]
@@ -400,7 +400,7 @@ def generate_disasters(seed):
 def generate_neighbours(seed):
     """Return a sequence with foreign messages and fields, in which settings change in pairs."""
     rng = random.Random(seed)
-    # Only the markers lead from one database to the next, so the streams then stay the same.
+    # Only markers carry positions to another database, so the streams then stay the same.
     choices = {"subject": _SUBJECTS, "home": HOMES}
     if rng.random() < 0.75:
         choices = {"subject": _SUBJECTS, "stream": ("cs", "payments"), "section": ("", "users")}

@@ -1,4 +1,4 @@
-"""An operator who never sleeps: whatever is asked for, and whatever breaks meanwhile."""
+"""The documented guarantees hold through sequences of commands, faults and changed settings."""
 
 import pytest
 from tests.stage.operator.player import play
@@ -249,8 +249,11 @@ _SEQUENCES = {
 
 
 @pytest.mark.parametrize("steps", _SEQUENCES.values(), ids=_SEQUENCES)
-def test_nothing_is_lost_or_taken_for_something_else(steps):
-    """MongoDB still has what a stream lacks, and everybody's own decisions are kept."""
+def test_scripted_fault_scenarios_keep_the_delivery_guarantees(steps):
+    """Each change is stored once and in order, and commands such as `mnc pause` are honoured.
+
+    The scenarios include restored backups, power losses, changed settings and a second connector.
+    """
     assert not play(steps)
 
 
@@ -259,8 +262,8 @@ _AT_ONCE = 5
 
 @pytest.mark.parametrize("kind", GENERATORS)
 @pytest.mark.parametrize("seed", seeds(10, soak=2000))
-def test_random_sequences_keep_every_promise(seed, kind):
-    """Copies equal their collections, each change comes once, and every answer was true."""
+def test_random_commands_and_faults_keep_the_delivery_guarantees(seed, kind):
+    """Each change is stored once, sinks match MongoDB, and no command reports success early."""
     broken = {}
     for each in range(seed * _AT_ONCE, (seed + 1) * _AT_ONCE):
         if found := play(GENERATORS[kind](each)):

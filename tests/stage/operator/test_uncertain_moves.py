@@ -1,4 +1,9 @@
-"""Moves after which mnc can't know whether changes are skipped or repeated, and says so."""
+"""mnc warns when a change of settings may have skipped or duplicated events.
+
+A *move* is a restart with another stream, checkpoint database or selection of collections. A
+dropped collection that a glob matched is *released*: its lane and checkpoint are removed, and its
+marker expires.
+"""
 
 from dataclasses import replace
 from datetime import datetime
@@ -50,8 +55,12 @@ def _inserts(outcome, start, document):
         ),
     ],
 )
-def test_a_rewind_publishes_what_a_recreated_collection_has_skipped(before, after, event):
-    """The warning has the command, and isn't repeated by the next start."""
+def test_the_rewind_suggested_by_a_warning_recovers_skipped_changes(before, after, event):
+    """A dropped collection is recreated while mnc is down, and several settings change at once.
+
+    mnc skips the new insert and logs a warning with a `mnc rewind` command, which publishes the
+    insert. The next start doesn't repeat the warning.
+    """
     steps = [before, *_RELEASE, *_STOP, Write("users", _WAITING), Sleep(9), after, Sleep(5)]
     outcome = run([*steps, *_STOP, after])
     assert not outcome.broken
@@ -62,8 +71,12 @@ def test_a_rewind_publishes_what_a_recreated_collection_has_skipped(before, afte
     assert len(_inserts(repaired, after, _WAITING)) == 1
 
 
-def test_a_collection_that_is_named_before_its_released_marker_expires_is_reported():
-    """Without its checkpoint, it looks like a collection that was forgotten."""
+def test_switching_from_a_glob_to_names_soon_after_a_drop_warns_of_skipped_changes():
+    """The collection is recreated while mnc is down, and the suggested rewind recovers its insert.
+
+    After the drop, mnc deleted the checkpoint, but the marker has not expired yet. That state looks
+    the same as a deliberate reset of the collection's position.
+    """
     steps = [_GLOBS, *_RECENT_RELEASE, *_STOP, Write("users", _WAITING), _NAMES, Sleep(5)]
     outcome = run(steps)
     assert not outcome.broken
@@ -73,8 +86,12 @@ def test_a_collection_that_is_named_before_its_released_marker_expires_is_report
     assert len(_inserts(repaired, _NAMES, _WAITING)) == 1
 
 
-def test_a_collection_that_was_dropped_during_a_move_is_published_when_it_is_named():
-    """Discovery can't find it, but a lane finds its marker in the previous stream."""
+def test_watching_a_dropped_collection_by_name_recovers_changes_missed_in_a_stream_switch():
+    """A glob can't find a collection that was dropped while the stream and checkpoints changed.
+
+    A warning suggests listing the collection by name. It then resumes from its marker in the
+    previous stream.
+    """
     steps = [_GLOBS, *_PUBLISH, Write("test", 0), Sleep(1), *_STOP]
     # After the release of another collection, not even a recreation leads to the marker.
     steps += [Write("users", _WAITING), Drop("users"), _MOVED, Sleep(5), Drop("test"), Sleep(45)]
@@ -89,8 +106,12 @@ def test_a_collection_that_was_dropped_during_a_move_is_published_when_it_is_nam
     assert len(_inserts(repaired, _MOVED, _WAITING)) == 1
 
 
-def test_a_dropped_collection_that_moves_before_its_release_is_published_when_it_is_named():
-    """Its pending changes precede discovery's position, so discovery doesn't find it."""
+def test_pending_changes_of_a_paused_and_dropped_collection_can_be_recovered_in_a_new_stream():
+    """After a switch of streams, the glob no longer finds the dropped collection, so mnc warns.
+
+    The pending changes precede discovery's position. Listing the collection by name and resuming it
+    publishes them.
+    """
     moved = replace(_GLOBS, stream="payments")
     steps = [_GLOBS, *_PUBLISH, Pause("users"), Sleep(5), Write("users", _WAITING), Drop("users")]
     steps += [Sleep(15), *_STOP, moved, Sleep(5)]
@@ -105,8 +126,12 @@ def test_a_dropped_collection_that_moves_before_its_release_is_published_when_it
 
 
 @pytest.mark.parametrize("earlier", [_GLOBS, replace(_GLOBS, stream="payments")])
-def test_events_that_are_repeated_after_a_release_are_reported(earlier):
-    """The collection continues at an old checkpoint, and its events have had other subjects."""
+def test_duplicates_after_switching_back_to_an_old_checkpoint_database_cause_a_warning(earlier):
+    """A dropped and recreated collection resumes from an outdated checkpoint.
+
+    Its marker has expired, and the events since that checkpoint were published on other subjects,
+    so mnc publishes them again.
+    """
     steps = [earlier, Sleep(4), Write("users", 1), Sleep(4), *_STOP]
     steps += [replace(_GLOBS, home="office"), *_RELEASE, *_STOP]
     outcome = run([*steps, Write("users", _WAITING), _GLOBS])
@@ -118,8 +143,8 @@ def test_events_that_are_repeated_after_a_release_are_reported(earlier):
     assert warning["reason"].endswith("published again")
 
 
-def test_a_harmless_move_has_the_same_warning_and_continues():
-    """An error would stop moves that lose nothing."""
+def test_changing_the_stream_and_the_checkpoint_database_together_warns_but_continues():
+    """Skipped changes can't be ruled out, but an error would also block safe migrations."""
     outcome = run([_GLOBS, *_PUBLISH, *_STOP, Write("users", _WAITING), _MOVED, Sleep(5)])
     assert not outcome.broken
     assert len(_inserts(outcome, _MOVED, _WAITING)) == 1
@@ -129,8 +154,8 @@ def test_a_harmless_move_has_the_same_warning_and_continues():
 @pytest.mark.parametrize(
     "change", [{}, {"stream": "payments"}, {"home": "office"}, {"selection": "names"}], ids=str
 )
-def test_one_changed_setting_loses_nothing_and_has_no_warning(change):
-    """The manual recommends separate steps."""
+def test_changing_one_setting_at_a_time_loses_nothing_and_logs_no_warning(change):
+    """The manual recommends changing the stream, checkpoint database and globs separately."""
     after = replace(_GLOBS, **change)
     outcome = run([_GLOBS, *_RELEASE, *_STOP, Write("users", _WAITING), Sleep(9), after, Sleep(5)])
     assert not outcome.broken

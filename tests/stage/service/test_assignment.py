@@ -1,4 +1,4 @@
-"""Collections come and go, and a process ends: each assignment has a lane, and is relinquished."""
+"""An instance runs a lane for each assigned collection, and relinquishes it when unassigned."""
 
 import random
 from collections import Counter
@@ -18,11 +18,8 @@ _NAMES = ("users", "movies", "orders")
 
 
 @virtual_time
-async def test_new_collections_start_at_once_together():
-    """What is assigned later is captured by one more change stream, which the first one takes over.
-
-    Those that run already go on.
-    """
+async def test_newly_assigned_collections_start_immediately_on_one_extra_change_stream():
+    """The running collection isn't interrupted, and the two change streams are merged later."""
     world = World()
     async with Process(world, "users") as process:
         await trio.sleep(2)
@@ -38,8 +35,8 @@ async def test_new_collections_start_at_once_together():
 
 
 @virtual_time
-async def test_a_withdrawn_collection_is_stored_before_it_is_relinquished():
-    """What was captured of it is in the stream and in its checkpoint; the others don't notice."""
+async def test_an_unassigned_collection_is_drained_before_it_is_handed_over():
+    """The captured events are published and checkpointed first. Other collections keep running."""
     world = World()
     async with Process(world, *_NAMES, epoch=1) as process:
         await trio.sleep(1)
@@ -63,8 +60,8 @@ async def test_a_withdrawn_collection_is_stored_before_it_is_relinquished():
 
 
 @virtual_time
-async def test_a_collection_that_is_idle_is_relinquished_at_once():
-    """The next owner doesn't wait until the change stream's wait for an event is over."""
+async def test_an_idle_collection_is_handed_over_immediately():
+    """The handover doesn't wait for the change stream's pending read to time out."""
     world = World()
     process = Process(world, *_NAMES, epoch=1)
     async with trio.open_nursery() as nursery:
@@ -79,8 +76,8 @@ async def test_a_collection_that_is_idle_is_relinquished_at_once():
 
 
 @virtual_time
-async def test_a_drain_has_a_deadline():
-    """What can't be stored in time is left to the next owner, and lost to nobody."""
+async def test_draining_an_unassigned_collection_times_out_while_nats_is_down():
+    """The next owner publishes the remaining events, so none is lost."""
     world = World()
     async with Process(world, "users", epoch=1) as process:
         await trio.sleep(1)
@@ -101,8 +98,8 @@ async def test_a_drain_has_a_deadline():
 
 @pytest.mark.parametrize("at_ms", range(1, 30, 2))
 @virtual_time
-async def test_a_collection_is_relinquished_once_whenever_it_goes(at_ms):
-    """Withdrawn at any moment of a start, it is relinquished soon, once, and leaves nothing."""
+async def test_a_collection_that_is_unassigned_during_startup_is_handed_over_exactly_once(at_ms):
+    """Whatever the timing, the handover is prompt and leaks no buffers or change streams."""
     world = World()
     async with Process(world, *_NAMES, epoch=1) as process:
         await trio.sleep(at_ms * 0.0005)
@@ -119,8 +116,8 @@ async def test_a_collection_is_relinquished_once_whenever_it_goes(at_ms):
 
 
 @virtual_time
-async def test_a_collection_that_stays_down_is_relinquished():
-    """One that waits for a person can go to another instance like any other."""
+async def test_a_collection_that_stopped_with_an_error_can_be_handed_over():
+    """A collection whose position is lost needs an operator, but can still be reassigned."""
     world = World()
     async with Process(world, "users", epoch=1) as process:
         await trio.sleep(1)
@@ -133,8 +130,11 @@ async def test_a_collection_that_stays_down_is_relinquished():
 
 
 @virtual_time
-async def test_a_collection_that_comes_back_waits_for_its_old_lane():
-    """While the old lane drains there is no second one; an epoch in between is relinquished."""
+async def test_a_collection_that_is_assigned_back_waits_until_its_old_lane_has_drained():
+    """An instance never runs two lanes for one collection.
+
+    An assignment that is superseded during the wait is given up without starting a lane.
+    """
     world = World()
     async with Process(world, "users", epoch=1) as process:
         await trio.sleep(1)
@@ -159,10 +159,10 @@ async def test_a_collection_that_comes_back_waits_for_its_old_lane():
 
 @pytest.mark.parametrize("seed", seeds(4, soak=80))
 @virtual_time
-async def test_any_assignments_leave_the_stream_exact(seed):
-    """Two instances, to which collections come and go as they like, store everything once.
+async def test_random_reassignments_publish_every_change_exactly_once(seed):
+    """Collections move between two instances, with overlapping owners and NATS outages.
 
-    Each assignment is relinquished once, and nothing is left of it.
+    Each assignment is given up exactly once, and all buffers are freed.
     """
     rng = random.Random(seed)
     world = World(latency=lambda: rng.uniform(0.0005, 0.003))
@@ -202,8 +202,8 @@ async def test_any_assignments_leave_the_stream_exact(seed):
 
 
 @virtual_time
-async def test_stopping_drains_what_was_captured():
-    """Everything that was delivered is stored and checkpointed before `run` returns."""
+async def test_a_graceful_shutdown_drains_the_captured_events():
+    """Every captured event is published and checkpointed first, even across a NATS outage."""
     world = World()
     process = Process(world, *_NAMES)
     async with trio.open_nursery() as nursery:
@@ -225,8 +225,8 @@ async def test_stopping_drains_what_was_captured():
 
 @pytest.mark.parametrize("at_s", [0.0, 0.001, 0.005, 0.01, 0.5, 1.003, 1.3, 2.0])
 @virtual_time
-async def test_a_cancelled_process_leaves_nothing_behind(at_s):
-    """Cancelled at any step, streams are closed and bytes freed; the next process is exact."""
+async def test_a_cancelled_process_closes_its_change_streams_and_frees_its_buffers(at_s):
+    """Whenever the cancellation occurs, the next process publishes every change exactly once."""
     world = World()
     first = Process(world, *_NAMES)
     async with run_and_cancelling(first.run):

@@ -47,8 +47,10 @@ class _Servers:
 @pytest.mark.parametrize("stream", ["cs", "other"])
 @pytest.mark.parametrize("later", ["ord*", "orders", "a*,orders"])
 @virtual_time
-async def test_a_collection_that_is_created_during_the_restart_is_complete(later, stream):
-    """The old glob and the new settings both select it, so nobody expects a gap."""
+async def test_a_collection_created_during_a_restart_with_other_globs_loses_no_change(
+    later, stream
+):
+    """Both the old and the new settings select the collection, so users expect no gap."""
     servers = _Servers()
     async with servers.connector("*"):
         pass
@@ -61,7 +63,7 @@ async def test_a_collection_that_is_created_during_the_restart_is_complete(later
 
 @pytest.mark.parametrize("watched", ["orders", "ord*"])
 @virtual_time
-async def test_a_gap_after_a_move_to_another_stream_is_counted(watched):
+async def test_an_oplog_gap_during_a_switch_of_streams_is_counted_in_the_metrics(watched):
     """The alert on skipped changes must fire whether a name or a glob selects the collection."""
     servers = _Servers()
     async with servers.connector(watched):
@@ -74,7 +76,7 @@ async def test_a_gap_after_a_move_to_another_stream_is_counted(watched):
 
 
 @virtual_time
-async def test_a_gap_is_counted_before_the_collection_has_an_owner():
+async def test_an_oplog_gap_is_counted_in_the_metrics_before_the_collection_has_an_owner():
     """In a cluster, the first checkpoint is stored before any lane starts."""
     servers = _Servers()
     async with servers.connector("orders"):
@@ -92,8 +94,8 @@ def _gaps(process):
 
 
 @virtual_time
-async def test_a_collection_that_no_glob_selected_begins_now():
-    """Its earlier changes were never asked for."""
+async def test_a_newly_watched_collection_starts_at_the_current_time():
+    """The previous globs didn't match the collection, so its earlier changes aren't published."""
     servers = _Servers()
     async with servers.connector("a*"):
         pass
@@ -104,8 +106,8 @@ async def test_a_collection_that_no_glob_selected_begins_now():
 
 
 @virtual_time
-async def test_a_paused_collection_of_a_glob_moves_with_its_waiting_changes():
-    """Discovery is further on than the collection, whose own position has to apply."""
+async def test_a_paused_collection_keeps_its_pending_changes_after_a_switch_of_streams():
+    """A collection found by a glob resumes from its own position, not discovery's later one."""
     servers = _Servers()
     async with servers.connector("*"):
         servers.source.write("orders")

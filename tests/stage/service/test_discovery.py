@@ -1,4 +1,4 @@
-"""Discovery finds every collection that the globs take, from before its first event."""
+"""Discovery finds every collection that matches a glob, and misses none of its events."""
 
 import random
 from collections.abc import Sequence
@@ -36,7 +36,7 @@ _WRITE_FAULTS = (None, _NOT_WRITABLE, Unacknowledged(_NOT_WRITABLE))
 
 
 class _Observer:
-    """Keeps what is told of lost positions."""
+    """Records discovery's reports of lost positions."""
 
     def __init__(self):
         self.renewals = []
@@ -51,7 +51,7 @@ class _Observer:
 
 @dataclass(kw_only=True)
 class _World:
-    """A database, its checkpoints, and instances that discover, one after the other."""
+    """A database, its checkpoints, and a discovery that can be restarted."""
 
     entries: Sequence[str] = ("orders_*", "users", "!orders_old")
     oplog: FakeSource = field(default_factory=FakeSource)
@@ -117,25 +117,28 @@ class _World:
 
     @property
     def position(self):
-        """Where discovery itself stands."""
+        """The stored position of discovery's own change stream."""
         return self.positions[DISCOVERY_NAME]
 
 
 @virtual_time
-async def test_what_exists_is_found_at_the_first_start():
-    """Collections that exist are watched from the first start on, and nothing else is."""
+async def test_existing_collections_that_match_a_glob_are_found_at_the_first_start():
+    """Each match is watched from that start on. Excluded collections are ignored."""
     world = _World()
     before = [world.oplog.write(name) for name in ("orders_1", "movies", "orders_old", "orders_2")]
     await world.run_for(2)
     assert world.heard == {"users", "orders_1", "orders_2"}
     after = world.oplog.write("orders_1")
     assert all(before[-1] < world.positions[name] < after for name in ("orders_1", "orders_2"))
-    assert "users" not in world.positions  # its lane makes that, as for any name
+    assert "users" not in world.positions  # a named collection gets its position from its lane
 
 
 @virtual_time
-async def test_what_exists_begins_with_a_snapshot_if_that_is_wanted():
-    """The documents of what exists are read first; what comes later has none but its events'."""
+async def test_only_existing_collections_get_an_initial_snapshot():
+    """A collection that is created later needs none, because each document has a change event.
+
+    An existing collection whose own settings disable snapshots gets none either.
+    """
     world = _World(snapshot_first=True)
     world.oplog.write("orders_1")
     world.oplog.write("orders_outbox")
@@ -146,8 +149,8 @@ async def test_what_exists_begins_with_a_snapshot_if_that_is_wanted():
 
 
 @virtual_time
-async def test_only_a_collection_that_is_created_is_known_to_begin_empty():
-    """A sink needs a snapshot of the others, whose documents have no events."""
+async def test_only_a_newly_created_collection_is_recorded_as_starting_empty():
+    """Existing and renamed collections have documents without events, so sinks need a snapshot."""
     world = _World()
     world.write("orders_existing")
     world.write("movies")
@@ -163,8 +166,8 @@ async def test_only_a_collection_that_is_created_is_known_to_begin_empty():
 
 
 @virtual_time
-async def test_many_newcomers_at_once_are_found():
-    """More events than a reply holds, of many collections, are all gone through."""
+async def test_discovery_finds_all_of_many_collections_that_are_created_at_once():
+    """The events of 250 new collections don't fit into one reply of the change stream."""
     world = _World()
     names = [f"orders_{number}" for number in range(250)]
 
@@ -177,8 +180,8 @@ async def test_many_newcomers_at_once_are_found():
 
 
 @virtual_time
-async def test_names_that_are_left_out_now_are_dropped():
-    """A document of a collection that the settings don't want any more brings nothing back."""
+async def test_a_newly_excluded_collection_is_no_longer_watched_after_a_restart():
+    """The collection's leftover checkpoint doesn't override the exclusion."""
     world = _World(entries=["*"])
     world.oplog.write("orders_old")
     world.oplog.write("orders_1")
@@ -191,22 +194,22 @@ async def test_names_that_are_left_out_now_are_dropped():
 
 
 @virtual_time
-async def test_the_position_moves_on_while_nothing_is_found():
-    """The position never ages out: it is written every ten seconds, and no more often."""
+async def test_discovery_saves_its_position_periodically_while_it_finds_nothing():
+    """The position must stay within the oplog, but is written at most every ten seconds."""
     world = _World()
     await world.run_for(1)
     begun, writes = world.position, len(world.checkpoints.history())
     for _ in range(60):
         await world.run_for(1, lambda: world.oplog.tick(seconds=1))
-    assert world.position == begun  # restarted each second, it has no reason to
+    assert world.position == begun  # each run is shorter than the interval between saves
     await world.run_for(60, lambda: world.oplog.tick(seconds=30))
     assert world.position > begun
     assert len(world.checkpoints.history()) - writes <= 6
 
 
 @virtual_time
-async def test_the_position_is_stored_at_the_end():
-    """So a collection that the next start adds doesn't begin with changes from before."""
+async def test_discovery_saves_its_position_at_shutdown():
+    """Otherwise a collection added at the next start would get changes from before shutdown."""
     world = _World()
     change = world.oplog.write("movies")
     await world.run_for(9, lambda: world.oplog.tick(seconds=2))
@@ -215,8 +218,8 @@ async def test_the_position_is_stored_at_the_end():
 
 @pytest.mark.parametrize("has_neighbour", [False, True])
 @virtual_time
-async def test_after_a_dropped_database_the_markers_say_where_to_begin(has_neighbour):
-    """Also if a connector with another stream has gone on meanwhile, and is further."""
+async def test_discovery_resumes_from_the_markers_after_the_checkpoints_were_dropped(has_neighbour):
+    """The markers take precedence over a later checkpoint of a connector with another stream."""
     world = _World()
     world.oplog.tick(seconds=600)
     marker = Marker(
@@ -238,8 +241,11 @@ async def test_after_a_dropped_database_the_markers_say_where_to_begin(has_neigh
 @pytest.mark.parametrize("lost", [0, 1, 37, 99, 100])
 @virtual_time
 @pytest.mark.slow
-async def test_moved_collections_need_few_probes_of_the_oplog(lost):
-    """A probe takes up to half a second, and thousands of collections may have moved."""
+async def test_checking_many_positions_after_a_switch_of_streams_takes_few_oplog_probes(lost):
+    """Each position may have left the oplog, but one probe per collection would be too slow.
+
+    A probe takes up to half a second, and there may be thousands of collections.
+    """
     world, probes = _World(), []
     stood = {f"orders_{number}": world.oplog.write(f"orders_{number}") for number in range(100)}
     for name, token in stood.items():
@@ -255,11 +261,8 @@ async def test_moved_collections_need_few_probes_of_the_oplog(lost):
 
 
 @virtual_time
-async def test_a_lost_position_is_told_and_not_passed_over():
-    """When the oplog doesn't reach back any more, nothing is tried again, and readiness says so.
-
-    What is known goes on being watched.
-    """
+async def test_discovery_stops_and_reports_when_its_position_has_left_the_oplog():
+    """Discovery neither retries nor skips ahead. Known collections are still watched."""
     world = _World()
     lost, _ = await _lose(world)
     opened = len(world.oplog.streams)
@@ -274,7 +277,7 @@ async def test_a_lost_position_is_told_and_not_passed_over():
 
 
 async def _lose(world):
-    """Let the oplog forget a time in which orders_2 was made; return tokens before and after it."""
+    """Create orders_2, then truncate the oplog; return tokens from before and after the gap."""
     world.oplog.write("orders_1")
     await world.run_for(2)
     lost = world.position
@@ -289,8 +292,8 @@ async def _lose(world):
 @pytest.mark.parametrize("lost_history", ["now", "snapshot"])
 @pytest.mark.parametrize("snapshot_first", [False, True])
 @virtual_time
-async def test_a_lost_position_is_given_up_where_that_is_allowed(lost_history, snapshot_first):
-    """What was made in the lost time goes on from now, or with a snapshot, and is told of."""
+async def test_discovery_skips_an_oplog_gap_if_the_settings_allow_it(lost_history, snapshot_first):
+    """A collection created during the gap is reported, and starts from now or with a snapshot."""
     world = _World(lost_history=lost_history, snapshot_first=snapshot_first)
     lost, now = await _lose(world)
     kept = world.positions["orders_1"]
@@ -299,7 +302,7 @@ async def test_a_lost_position_is_given_up_where_that_is_allowed(lost_history, s
     assert why_unready(world.discovery) is None
     assert world.positions["orders_2"] >= now
     assert world.is_snapshot("orders_2") == (snapshot_first or lost_history == "snapshot")
-    assert world.positions["orders_1"] == kept  # its lane has it to say what is lost
+    assert world.positions["orders_1"] == kept  # its lane needs the position to report the gap
     assert not world.is_snapshot("orders_3")
     ((told, found),) = world.observer.renewals
     assert told == lost < now <= found < world.position
@@ -311,8 +314,8 @@ async def test_a_lost_position_is_given_up_where_that_is_allowed(lost_history, s
 
 
 @virtual_time
-async def test_a_position_of_another_cluster_is_never_given_up():
-    """A position that is lost and lies in the future is another cluster's: it stops discovery."""
+async def test_discovery_stops_if_its_position_is_from_another_mongodb_cluster():
+    """A saved position in the future suggests a wrong MONGO_URI, so discovery never resets it."""
     world = _World(lost_history="snapshot")
     await world.run_for(2)
     begun = world.position
@@ -330,8 +333,8 @@ async def test_a_position_of_another_cluster_is_never_given_up():
 
 
 @virtual_time
-async def test_a_marker_from_the_future_gives_no_collection_a_position():
-    """A checkpoint in the future would outlast the correction of MONGO_URI."""
+async def test_discovery_writes_no_checkpoint_from_a_marker_with_a_future_timestamp():
+    """Such a marker suggests a wrong MONGO_URI, and the checkpoint would remain after the fix."""
     world = _World()
     world.write("orders_1")
     future = Position(token=ResumeToken.before(world.oplog.now.seconds + 3600))
@@ -343,8 +346,8 @@ async def test_a_marker_from_the_future_gives_no_collection_a_position():
 
 @pytest.mark.parametrize("error", [_AWAY, KeyError()])
 @virtual_time
-async def test_it_is_not_ready_before_it_has_looked(error):
-    """Until the stream has answered, collections may be missing, and readiness says so."""
+async def test_discovery_is_not_ready_until_its_change_stream_has_responded(error):
+    """Collections may still be missing, so readiness reports the ongoing search or its error."""
     world = _World()
     assert why_unready(world.discovery) == "collection discovery is in progress"
     world.oplog.open_faults = Script(error)
@@ -356,8 +359,8 @@ async def test_it_is_not_ready_before_it_has_looked(error):
 
 
 @virtual_time
-async def test_refusals_are_asked_again_rarely():
-    """What a person has to heal is tried every half a minute, and goes on when it is healed."""
+async def test_discovery_retries_slowly_when_mongodb_rejects_its_change_stream():
+    """Such an error needs an operator, so discovery backs off, and recovers once it is fixed."""
     world = _World()
     world.oplog.open_faults = Script(*[SourceRefusedError("no")] * 10)
     await world.run_for(100)
@@ -367,7 +370,7 @@ async def test_refusals_are_asked_again_rarely():
 
 
 async def _play(seed, lost_history):
-    """Write at random, with crashes, faults and perhaps an oplog that is cut off."""
+    """Write at random, with crashes, faults and, if the policy allows, oplog truncations."""
     rng = random.Random(seed)
     world = _World(seed=seed, lost_history=lost_history)
     await world.run_for(1)
@@ -407,10 +410,10 @@ async def _play(seed, lost_history):
 
 @pytest.mark.parametrize("lost_history", ["stop", "now", "snapshot"])
 @pytest.mark.parametrize("seed", seeds(8, soak=700))
-def test_nothing_is_missed_whatever_happens(seed, lost_history):
-    """Crashes, faults and lost acknowledgements leave no collection out, and none too late.
+def test_discovery_misses_no_collection_under_random_faults(seed, lost_history):
+    """Despite crashes and lost acknowledgements, each collection starts before its first event.
 
-    Where the oplog is cut off, what may be missed is told.
+    The only exception is a gap in the oplog, which must be reported.
     """
     run_in_virtual_time(_play, seed, lost_history)
 
@@ -431,8 +434,8 @@ def _discoveries(store, oplogs, selections):
 
 
 @virtual_time
-async def test_each_database_is_looked_through():
-    """What is found is told at once, and has its document under its database."""
+async def test_discovery_applies_each_glob_to_its_own_database():
+    """A new collection is reported promptly, and its checkpoint includes its database's name."""
     checkpoints = FakeCheckpointCollection()
     oplogs = {it: FakeSource(database=it) for it in ("shop", "crm")}
     selections = _select("users", "orders_*", "crm.lead_*", "crm.boss")
@@ -461,8 +464,8 @@ async def test_each_database_is_looked_through():
 
 
 @virtual_time
-async def test_the_selection_can_change():
-    """What is still watched stays so without a gap, and what was there already is found."""
+async def test_discovery_applies_changed_globs_without_a_restart():
+    """Collections that still match stay watched, and existing matches of a new glob are found."""
     oplogs = {"shop": FakeSource(database="shop")}
     for name in ("orders_1", "bills_1"):
         oplogs["shop"].write(name)
@@ -488,7 +491,7 @@ async def test_the_selection_can_change():
 
 @virtual_time
 async def test_discovery_resumes_where_its_change_stream_failed():
-    """The stored position is older, perhaps from before the removal of a shard."""
+    """The saved checkpoint is older and may be unusable, for example after a shard was removed."""
     world = _World()
     async with run_and_cancelling(world.discovery.run, lambda: None):
         await trio.sleep(1)
@@ -535,7 +538,8 @@ async def test_a_stalled_discovery_is_not_ready(monkeypatch):
 
 
 @virtual_time
-async def test_a_process_that_crashes_soon_after_each_start_keeps_its_position_in_the_oplog():
+async def test_discovery_advances_its_checkpoint_even_if_each_run_is_short():
+    """Otherwise the position of a process in a crash loop would eventually leave the oplog."""
     world = _World()
     for _ in range(3):
         elsewhere = world.oplog.write("movies")

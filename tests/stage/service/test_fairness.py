@@ -1,4 +1,4 @@
-"""A lane that can't store its events holds up no other for long, nor do many that start."""
+"""Neither a slow lane nor many starting lanes delay the other collections for long."""
 
 import random
 
@@ -18,13 +18,13 @@ from mnc.lifecycle import Capturing
 BUDGET_BYTES = 1024 * 1024
 
 BACKLOG = 300
-"""So many events of _PADDING_BYTES are more than the budget holds."""
+"""A number of events of _PADDING_BYTES that exceeds the memory budget."""
 
 _PADDING_BYTES = 10_000
 
 
 class _Uneven(FakeStream):
-    """A stream that takes its time with some collections."""
+    """A stream that delays the batches of some collections."""
 
     def __init__(self):
         super().__init__()
@@ -36,7 +36,7 @@ class _Uneven(FakeStream):
 
 
 class UnevenWorld(World):
-    """A world with such a stream."""
+    """A world whose stream can delay individual collections."""
 
     def __init__(self):
         super().__init__()
@@ -44,7 +44,7 @@ class UnevenWorld(World):
 
 
 def write_backlog(world, collection, *, events=BACKLOG):
-    """Commit more than the budget holds."""
+    """Write more events than fit into the memory budget."""
     for _ in range(events):
         world.source.write(collection, padding_bytes=_PADDING_BYTES)
 
@@ -54,9 +54,9 @@ _NAMES = ("users", "movies", "orders")
 
 @virtual_time
 async def test_a_stuck_lane_does_not_hold_up_the_others():
-    """While one collection stores nothing, events of the others arrive within two seconds.
+    """While one collection can't publish, events of the others arrive within two seconds.
 
-    It goes on where it was, in the same lane, and shares the change stream again in the end.
+    The stuck lane later catches up without a restart, and rejoins the shared change stream.
     """
     world = UnevenWorld()
     async with Process(world, *_NAMES, budget_bytes=BUDGET_BYTES) as process:
@@ -81,8 +81,8 @@ async def test_a_stuck_lane_does_not_hold_up_the_others():
 
 @pytest.mark.slow
 @virtual_time
-async def test_an_outage_opens_few_change_streams():
-    """While nobody stores anything, lanes aren't detached one after the other without end."""
+async def test_a_nats_outage_does_not_open_a_change_stream_for_each_collection():
+    """A slow lane normally gets its own change stream, which is useless if all lanes are stuck."""
     names = [f"c{number}" for number in range(10)]
     world = World()
     async with Process(world, *names, budget_bytes=BUDGET_BYTES):
@@ -99,8 +99,8 @@ async def test_an_outage_opens_few_change_streams():
 
 
 @virtual_time
-async def test_a_slow_lane_without_a_stream_of_its_own_goes_on():
-    """No lane fails, the server is asked once a minute at most, and nothing is lost."""
+async def test_a_slow_lane_keeps_running_when_mongodb_rejects_an_extra_change_stream():
+    """No lane fails, nothing is lost, and MongoDB gets at most two attempts in a minute."""
     world = UnevenWorld()
     async with Process(world, *_NAMES, budget_bytes=BUDGET_BYTES) as process:
         await trio.sleep(1)
@@ -121,8 +121,8 @@ async def test_a_slow_lane_without_a_stream_of_its_own_goes_on():
 
 
 @virtual_time
-async def test_lanes_that_come_back_share_the_stream_that_is_there():
-    """Where a lane would catch up on a stream of its own, the reader of the others goes back."""
+async def test_a_restarted_lane_catches_up_on_the_shared_change_stream_if_no_other_can_be_opened():
+    """The only change stream that MongoDB allows is reopened at the lane's older position."""
     world = World()
     async with Process(world, *_NAMES):
         await trio.sleep(1)
@@ -139,8 +139,8 @@ async def test_lanes_that_come_back_share_the_stream_that_is_there():
 
 
 @virtual_time
-async def test_a_snapshot_does_not_need_another_stream():
-    """Documents are read while others have the only stream, and their collection joins them."""
+async def test_a_snapshot_completes_when_mongodb_allows_only_one_change_stream():
+    """All documents are published, and the collection shares the change stream of the others."""
     world = World()
     async with Process(world, *_NAMES) as process:
         await trio.sleep(1)
@@ -159,8 +159,8 @@ async def test_a_snapshot_does_not_need_another_stream():
 
 
 @virtual_time
-async def test_a_collection_without_any_stream_is_tried_again_and_again():
-    """While others hold all streams its reason says so; it goes on soon after one is free."""
+async def test_lanes_keep_retrying_while_mongodb_is_at_its_limit_of_change_streams():
+    """Readiness reports the limit, and lanes recover soon after a change stream is available."""
     world = World()
     async with Process(world, *_NAMES) as process:
         await trio.sleep(1)
@@ -178,8 +178,8 @@ async def test_a_collection_without_any_stream_is_tried_again_and_again():
 
 
 @virtual_time
-async def test_new_collections_get_their_first_positions():
-    """Each takes a change stream for a moment, beside that of the collections that have theirs."""
+async def test_fifty_new_collections_start_when_mongodb_allows_only_five_change_streams():
+    """A new collection briefly needs an extra change stream to get its initial position."""
     names = [f"c{number}" for number in range(50)]
     world = World()
     world.source.stream_limit = 5
@@ -194,8 +194,10 @@ async def test_new_collections_get_their_first_positions():
 @pytest.mark.slow
 @pytest.mark.parametrize(("is_new", "latency_s"), [(True, 0.05), (False, 0.15)])
 @virtual_time
-async def test_the_first_of_many_do_not_wait_for_the_others(is_new, latency_s):
-    """They capture within a second, the others join them in a few groups, and nothing is missed."""
+async def test_the_first_of_many_collections_capture_while_the_others_are_still_starting(
+    is_new, latency_s
+):
+    """Some of 250 collections capture within a second. The rest join in groups and lose nothing."""
     names = [f"c{number}" for number in range(250)]
     world = World(latency=lambda: latency_s)
     if not is_new:
@@ -222,7 +224,7 @@ async def test_the_first_of_many_do_not_wait_for_the_others(is_new, latency_s):
 
 
 class _Turns(trio.abc.Instrument):
-    """Sees how many collections change their state in one turn of the event loop."""
+    """Counts the collections that change their state in each iteration of the event loop."""
 
     def __init__(self, process):
         self._process = process
@@ -240,8 +242,8 @@ class _Turns(trio.abc.Instrument):
 
 @virtual_time
 @pytest.mark.slow
-async def test_others_have_their_turn_while_many_start_and_fail():
-    """The event loop does something for a few of them at once, with their log lines and metrics."""
+async def test_many_lanes_that_start_or_fail_together_do_not_block_the_event_loop():
+    """At most 64 of 200 lanes change their state in one iteration of the event loop."""
     names = [f"c{number}" for number in range(200)]
     world = World()
     process = Process(world, *names)
@@ -263,8 +265,8 @@ async def test_others_have_their_turn_while_many_start_and_fail():
 @pytest.mark.parametrize("seed", seeds(1, soak=20))
 @virtual_time
 @pytest.mark.slow
-async def test_what_happens_within_a_start_leaves_the_stream_exact(seed):
-    """Two instances crash, hand collections over, and lose readers while many have yet to start."""
+async def test_faults_during_the_startup_of_many_collections_cause_no_loss_or_duplicates(seed):
+    """Two instances crash, swap collections and lose change streams while lanes are starting."""
     rng = random.Random(seed)
     names = [f"c{number}" for number in range(60)]
     world = World(latency=lambda: rng.uniform(0.05, 0.2))

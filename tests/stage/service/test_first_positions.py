@@ -1,4 +1,4 @@
-"""Settings that change, and instances that join, miss no change."""
+"""A cluster member stores an initial position for each collection before it becomes ready."""
 
 import os
 from contextlib import asynccontextmanager
@@ -45,7 +45,7 @@ class _Instance:
             yield
 
     async def get_ready(self):
-        """Let it do what it has to, and check that it has no reason left."""
+        """Wait for the initial positions, and check that the instance is ready."""
         await trio.sleep(5)
         assert why_unready(self.positions) is None
 
@@ -58,8 +58,8 @@ class _Instance:
 
 
 @virtual_time
-async def test_what_is_written_before_there_is_an_owner_arrives():
-    """A leader with older settings may assign a collection much later."""
+async def test_changes_made_before_a_collection_has_an_owner_are_published():
+    """The initial position is saved at startup, as the leader may assign the collection late."""
     instance = _Instance(watched=AsyncValue(_select("users")))
     assert why_unready(instance.positions) is not None
     async with instance.running():
@@ -73,8 +73,8 @@ async def test_what_is_written_before_there_is_an_owner_arrives():
 
 
 @virtual_time
-async def test_added_collections_are_waited_for():
-    """The instance isn't ready from the moment of the change on."""
+async def test_an_instance_is_not_ready_until_added_collections_have_a_position():
+    """The instance becomes unready as soon as the list of watched collections changes."""
     instance = _Instance(watched=AsyncValue(_select("users")))
     async with instance.running():
         await instance.get_ready()
@@ -85,8 +85,8 @@ async def test_added_collections_are_waited_for():
 
 
 @virtual_time
-async def test_a_published_collection_keeps_its_position():
-    """Dropping a database removes its checkpoint, and the stream still has the position."""
+async def test_a_missing_checkpoint_is_restored_from_the_marker_at_startup():
+    """Dropping the database deletes the checkpoint, but the stream still has the position."""
     instance = _Instance(watched=AsyncValue(_select("users")))
     world = instance.world
     async with Process(world, "users"):
@@ -100,8 +100,8 @@ async def test_a_published_collection_keeps_its_position():
 
 
 @virtual_time
-async def test_an_error_is_a_reason_until_it_is_over():
-    """Nobody knows then whether changes would be missed."""
+async def test_an_instance_is_not_ready_while_it_cannot_save_an_initial_position():
+    """Changes could be missed meanwhile, so readiness reports the error until a retry succeeds."""
     instance = _Instance(watched=AsyncValue(_select("users")))
     instance.world.checkpoints.write_faults = Script(CheckpointUnavailableError("MongoDB is away"))
     async with instance.running():
@@ -113,7 +113,7 @@ async def test_an_error_is_a_reason_until_it_is_over():
 
 @pytest.fixture
 def file(tmp_path):
-    """Give a TOML file whose identity changes with each write."""
+    """Return a function that writes a TOML file, with a new modification time at each call."""
     path = tmp_path / "mnc.toml"
     times = iter(range(1, 100))
 
@@ -125,8 +125,8 @@ def file(tmp_path):
     return write
 
 
-async def test_warnings_end_when_the_file_is_right_again(file, autojump_clock):
-    """A mistake that somebody has removed again needs no restart."""
+async def test_warnings_about_the_settings_file_clear_when_the_file_is_fixed(file, autojump_clock):
+    """The file is reloaded, so reverting a bad edit needs no restart."""
     good = 'mongo_watch_collections = "users"\n'
     path = file(good)
     environ = {"MONGO_URI": "mongodb://host/shop?replicaSet=rs0", "MNC_CONFIG": str(path)}

@@ -14,8 +14,11 @@ from mnc.service.freshness import stored_before_s
 
 
 @virtual_time
-async def test_a_lane_that_is_behind_is_only_current_up_to_its_oldest_waiting_change():
-    """Its reader may be much further. Before MongoDB has answered, nothing is known."""
+async def test_the_freshness_timestamp_stops_at_the_oldest_unpublished_change():
+    """Sinks rely on all earlier changes being in the stream, however far the reader has got.
+
+    There is no timestamp before MongoDB has responded, or while data loss is suspected.
+    """
     world = await make_world()
     lane, waiting, frontier = world.lane(), events(1, 5), ResumeToken("8265F0C0FF00000001")
     assert stored_before_s(lane) is None
@@ -32,8 +35,8 @@ async def test_a_lane_that_is_behind_is_only_current_up_to_its_oldest_waiting_ch
 
 
 @virtual_time
-async def test_a_batch_in_flight_is_covered_only_after_its_acknowledgement():
-    """The batch has left the queue, but a table that claimed its time would lack its changes."""
+async def test_the_freshness_timestamp_passes_a_batch_only_after_nats_acknowledges_it():
+    """Otherwise a sink would report being up to date while it lacks the changes in flight."""
     world = await make_world()
     world.stream.publish_faults = Script(NEVER_STORED)
     lane, batch, frontier = world.lane(), events(1, 3), ResumeToken("8265F0C0FF00000001")

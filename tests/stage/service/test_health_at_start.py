@@ -17,8 +17,13 @@ from mnc.service.probes_and_status import ServiceProbes
     ids=["a slow start", "a start that doesn't end", "NATS is down"],
 )
 @virtual_time
-async def test_mongodb_is_healthy_once_collections_have_begun(begins_s, nats_error, healthy_s):
-    """The wait has a limit, and doesn't blame MongoDB for an outage of NATS."""
+async def test_the_mongodb_health_check_waits_for_collections_to_start(
+    begins_s, nats_error, healthy_s
+):
+    """Scripts may write as soon as `/health` returns 200, and expect the change in the stream.
+
+    The check waits for at most five seconds, and not at all while NATS is down.
+    """
     started_at = trio.current_time()
 
     def lanes():

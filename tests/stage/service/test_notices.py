@@ -1,4 +1,4 @@
-"""People are told once of what happens to a collection, whoever owns it."""
+"""Each incident of a collection causes one notice, whichever instance owns the collection."""
 
 import pytest
 import trio
@@ -24,7 +24,7 @@ _AWAY = SourceUnavailableError("no primary")
 
 
 class _Stream:
-    """Has all notices, for every instance."""
+    """A fake notice stream that all instances share."""
 
     def __init__(self):
         self.notices = []
@@ -66,7 +66,7 @@ def stream():
 
 
 class _Instance:
-    """An owner of one collection, from its start on."""
+    """A newly started instance that owns one collection."""
 
     def __init__(self, nursery, stream, *, endangered=tuple):
         lanes = Lifecycles()
@@ -85,7 +85,7 @@ class _Instance:
         self._scope.cancel()
 
     async def fail(self):
-        """Fail again and again, and look well for a moment each time."""
+        """Fail repeatedly, and appear healthy for two seconds after each restart."""
         until = trio.current_time() + 1000
         while trio.current_time() < until:
             self.lane.enter(Restarting(error=_FULL, retry_at=trio.current_time() + 20))
@@ -96,8 +96,8 @@ class _Instance:
 
 
 @virtual_time
-async def test_a_collection_that_keeps_failing_is_told_once(stream):
-    """Not for each retry, nor again by the next owner; and then that it has recovered."""
+async def test_a_collection_that_keeps_failing_causes_one_stopped_notice(stream):
+    """Retries and new owners don't repeat the notice, and one `recovered` notice follows it."""
     async with trio.open_nursery() as nursery:
         first = _Instance(nursery, stream)
         await first.fail()
@@ -118,8 +118,8 @@ async def test_a_collection_that_keeps_failing_is_told_once(stream):
 
 
 @virtual_time
-async def test_short_failures_are_not_told(stream):
-    """An election or a restart of a server heals by itself."""
+async def test_a_failure_shorter_than_a_minute_causes_no_notice(stream):
+    """An election or a server restart needs no attention from an operator."""
     async with trio.open_nursery() as nursery:
         instance = _Instance(nursery, stream)
         instance.lane.enter(Restarting(error=_AWAY, retry_at=trio.current_time() + 1))
@@ -134,8 +134,8 @@ async def test_short_failures_are_not_told(stream):
 
 
 @virtual_time
-async def test_an_outage_of_nats_is_not_told_afterwards(stream):
-    """Nobody could hear of it, and all collections would tell it at once."""
+async def test_a_nats_outage_causes_no_notices_after_it_has_ended(stream):
+    """Notices can't be sent during the outage, and afterwards every collection would send one."""
     async with trio.open_nursery() as nursery:
         instance = _Instance(nursery, stream)
         stream.connected_at = float("inf")
@@ -151,8 +151,8 @@ async def test_an_outage_of_nats_is_not_told_afterwards(stream):
 
 
 @virtual_time
-async def test_the_end_of_a_backfill_is_told(stream):
-    """Of each one, even if NATS refuses the notice at first; a rewind says if it ended early."""
+async def test_the_end_of_each_snapshot_or_rewind_causes_a_notice(stream):
+    """A notice is retried if NATS is unavailable. An aborted rewind's notice includes the error."""
     async with trio.open_nursery() as nursery:
         lane = _Instance(nursery, stream).lane
         stream.fault = NatsUnavailableError("no leader")
@@ -172,8 +172,8 @@ async def test_the_end_of_a_backfill_is_told(stream):
 
 
 @virtual_time
-async def test_a_position_that_the_oplog_soon_loses_is_told_once(stream):
-    """A restart doesn't repeat the notice, but the next pause gets its own."""
+async def test_a_position_that_is_about_to_leave_the_oplog_causes_one_notice(stream):
+    """A restart doesn't repeat the notice, but a later position at risk gets a new one."""
     problem = Problem(Kind.OPLOG_ENDING, collection=NAMESPACE)
     async with trio.open_nursery() as nursery:
         for since_s in (1, 1, 2):
@@ -185,7 +185,7 @@ async def test_a_position_that_the_oplog_soon_loses_is_told_once(stream):
 
 
 @virtual_time
-async def test_the_owner_corrects_what_a_former_owner_announces(stream):
+async def test_the_owner_of_a_collection_corrects_stale_notices_from_a_former_owner(stream):
     """A false alarm would otherwise stay, and a false recovery would hide an outage."""
     async with trio.open_nursery() as nursery:
         owner = _Instance(nursery, stream)
@@ -201,8 +201,8 @@ async def test_the_owner_corrects_what_a_former_owner_announces(stream):
 
 
 @virtual_time
-async def test_healthy_collections_cost_nothing(stream, monkeypatch):
-    """An instance may own tens of thousands."""
+async def test_healthy_collections_are_not_polled_for_errors_to_announce(stream, monkeypatch):
+    """Polling would be expensive, because an instance may own tens of thousands of collections."""
     async with trio.open_nursery() as nursery:
         _Instance(nursery, stream)
         await trio.sleep(200)
@@ -225,8 +225,8 @@ async def test_healthy_collections_cost_nothing(stream, monkeypatch):
     ids=["restart", "retry", "stall", "blocked snapshot", "end of a snapshot"],
 )
 @virtual_time
-async def test_what_happens_after_a_long_quiet_time_is_announced(stream, happen, told):
-    """By then, the collection is only looked at if its lifecycle reports a change."""
+async def test_an_incident_after_a_long_healthy_period_causes_a_notice(stream, happen, told):
+    """Healthy collections aren't polled, so a failure or finished snapshot must trigger a check."""
     async with trio.open_nursery() as nursery:
         instance = _Instance(nursery, stream)
         await trio.sleep(1000)

@@ -1,4 +1,4 @@
-"""Readiness follows the progress of readers, whatever keeps them from advancing."""
+"""An instance is unready while a change stream reader stalls, whatever the cause."""
 
 from contextlib import asynccontextmanager
 
@@ -22,7 +22,7 @@ _NOTICED_S = STALL_S + 15
 
 
 class _Mongo:
-    """What the watch asks of a connection."""
+    """The part of a MongoDB connection that `ReaderStallWatch` uses."""
 
     def __init__(self, source):
         self.source = source
@@ -85,8 +85,8 @@ async def _stays_ready(process, seconds, each_second=lambda: None):
 
 @pytest.mark.parametrize("replies", [True, False], ids=["empty replies", "no replies"])
 @virtual_time
-async def test_a_reader_that_stops_following_the_cluster_time_is_reported(holding, replies):
-    """Each of its collections says so, and is ready again when events flow."""
+async def test_a_change_stream_that_stalls_while_mongodb_takes_writes_is_reported(holding, replies):
+    """Every collection on the change stream is unready, with a remedy, until events flow again."""
     world = World()
     async with _watched(world, "users", "movies") as (process, _):
         holding.is_on, holding.replies = True, replies
@@ -102,8 +102,8 @@ async def test_a_reader_that_stops_following_the_cluster_time_is_reported(holdin
 
 
 @virtual_time
-async def test_a_change_stream_that_is_never_reopened_is_reported(monkeypatch):
-    """The lanes were capturing before, so nothing else says that they wait."""
+async def test_a_change_stream_that_hangs_while_reopening_makes_the_instance_unready(monkeypatch):
+    """The lanes were already capturing, so only stall detection can reveal the hang."""
     world = World()
     async with _watched(world, "users", "movies") as (process, _):
         reopened = trio.Event()
@@ -124,8 +124,8 @@ async def test_a_change_stream_that_is_never_reopened_is_reported(monkeypatch):
 
 
 @virtual_time
-async def test_a_missing_majority_is_reported_sooner(holding):
-    """The primary itself confirms the stall."""
+async def test_a_stall_is_reported_sooner_if_the_replica_set_has_lost_its_majority(holding):
+    """The primary confirms the cause, so there is no need to wait for the usual stall timeout."""
     world = World()
     async with _watched(world, "users") as (process, mongo):
         world.write("users")
@@ -138,8 +138,10 @@ async def test_a_missing_majority_is_reported_sooner(holding):
 
 
 @virtual_time
-async def test_a_secondary_that_is_cut_off_from_the_primary_is_reported(monkeypatch):
-    """It looks idle, and nobody can say what the primary has written."""
+async def test_an_idle_change_stream_counts_as_stalled_while_the_primary_is_unreachable(
+    monkeypatch,
+):
+    """A secondary that is cut off from the primary looks idle, but may be missing writes."""
     world = World()
     async with _watched(world, "users") as (process, mongo):
         monkeypatch.setattr(world.source, "tick", lambda **_: None)
@@ -149,8 +151,8 @@ async def test_a_secondary_that_is_cut_off_from_the_primary_is_reported(monkeypa
 
 
 @virtual_time
-async def test_an_idle_replica_set_stays_ready(monkeypatch):
-    """Even if nothing at all is written to its oplog."""
+async def test_an_idle_replica_set_is_not_reported_as_stalled(monkeypatch):
+    """The instance stays ready even if nothing is written to the oplog for ten minutes."""
     world = World()
     async with _watched(world, "users") as (process, _):
         monkeypatch.setattr(world.source, "tick", lambda **_: None)
@@ -158,8 +160,10 @@ async def test_an_idle_replica_set_stays_ready(monkeypatch):
 
 
 @virtual_time
-async def test_a_quiet_shard_that_writes_every_twenty_seconds_is_no_stall(monkeypatch):
-    """That is the longest gap between its no-ops, while other servers advance the cluster time."""
+async def test_a_change_stream_that_advances_every_twenty_seconds_is_not_reported_as_stalled(
+    monkeypatch,
+):
+    """An idle shard can go twenty seconds between no-op writes while the cluster time advances."""
     world = World()
     began_at = trio.current_time()
 
@@ -176,8 +180,8 @@ async def test_a_quiet_shard_that_writes_every_twenty_seconds_is_no_stall(monkey
 
 
 @virtual_time
-async def test_a_backlog_that_is_being_worked_off_stays_ready():
-    """The position is hours behind the cluster time, but it moves."""
+async def test_an_instance_stays_ready_while_it_catches_up_on_a_backlog():
+    """The position is hours behind the cluster time, but it keeps advancing."""
     world = World()
     async with _watched(world, "users") as (process, _):
         world.source._latency = lambda: 10
@@ -188,8 +192,8 @@ async def test_a_backlog_that_is_being_worked_off_stays_ready():
 
 
 @virtual_time
-async def test_backpressure_is_a_stall_only_if_nothing_is_stored(monkeypatch):
-    """On a slow link, the reader waits for minutes, and asks MongoDB nothing."""
+async def test_backpressure_counts_as_a_stall_only_if_nats_acknowledges_nothing(monkeypatch):
+    """On a slow link to NATS, a healthy reader may not read from MongoDB for minutes."""
     world = World()
     async with _watched(world, "users", budget_bytes=20_000) as (process, _):
         publish, is_stuck = world.stream.publish, False
@@ -210,8 +214,8 @@ async def test_backpressure_is_a_stall_only_if_nothing_is_stored(monkeypatch):
 
 
 @virtual_time
-async def test_a_paused_collection_stays_ready(holding):
-    """It has no reader, so MongoDB holds nothing back from it."""
+async def test_pausing_a_stalled_collection_makes_the_instance_ready_again(holding):
+    """A paused collection reads no change stream, so it can't stall."""
     world = World()
     async with _watched(world, "users") as (process, _):
         holding.is_on = True
@@ -225,8 +229,8 @@ async def test_a_paused_collection_stays_ready(holding):
 
 
 @virtual_time
-async def test_a_slow_snapshot_stays_ready():
-    """Its reader follows the cluster time meanwhile."""
+async def test_a_slow_snapshot_is_not_reported_as_a_stall():
+    """The collection's change stream keeps advancing during the snapshot."""
     world = World()
     world.source.insert("users", 200)
     async with _watched(world, "users") as (process, _):
@@ -237,8 +241,8 @@ async def test_a_slow_snapshot_stays_ready():
 
 
 @virtual_time
-async def test_a_rewind_is_ready_while_it_advances(holding):
-    """It has a reader of its own, whose position is in the past."""
+async def test_a_rewind_is_reported_as_stalled_only_when_it_stops_advancing(holding):
+    """A rewind reads old changes on its own change stream, so lag alone is not a stall."""
     world = World()
     async with _watched(world, "users") as (process, _):
         world.source.tick(seconds=1)  # a rewind begins at a whole second
@@ -258,8 +262,8 @@ async def test_a_rewind_is_ready_while_it_advances(holding):
 
 
 @virtual_time
-async def test_a_quiet_collection_resumes_where_its_reader_failed():
-    """Its periodic checkpoint is older, perhaps from before the removal of a shard."""
+async def test_an_idle_collection_resumes_where_its_change_stream_failed():
+    """The saved checkpoint is older and may be unusable, for example after a shard was removed."""
     world = World()
     async with Process(world, "users") as process:
         await trio.sleep(35)

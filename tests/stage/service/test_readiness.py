@@ -18,10 +18,10 @@ _AWAY, _REFUSED = NatsUnavailableError("away"), SourceRefusedError("denied")
 
 @pytest.mark.parametrize("failing", [0, 1, 1000])
 @virtual_time
-async def test_a_probe_asks_only_the_failing_collections_and_lists_all_of_them(
+async def test_a_readiness_probe_inspects_only_the_failing_collections_and_lists_them_all(
     failing, monkeypatch
 ):
-    """Kubernetes probes every few seconds, also during an outage."""
+    """A probe must be cheap, because Kubernetes sends one every few seconds, even in an outage."""
     lanes, problem, calls = Lifecycles(), Lifecycle.problem, []
     for number in range(1000):
         (lane := lanes.open(ns(f"tenant_{number}"))).opened()
@@ -33,8 +33,8 @@ async def test_a_probe_asks_only_the_failing_collections_and_lists_all_of_them(
 
 
 @virtual_time
-async def test_a_probe_finds_the_problem_after_any_sequence_of_reports():
-    """An instance must never be ready because a failing collection wasn't asked."""
+async def test_readiness_matches_the_state_of_a_lane_after_any_sequence_of_transitions():
+    """Probes inspect only the lanes tracked as unhealthy, so that set must never be out of date."""
     snapshot = Mock(Snapshot, documents=1)
     states = Starting(), Paused(), Draining(), Stopped(error=None)
     reports = [

@@ -1,4 +1,8 @@
-"""Dropped collections that a glob found are released, and nothing is lost or published twice."""
+"""Dropped collections that a glob found are released, and nothing is lost or published twice.
+
+To *release* a collection is to clean up after its drop: its lane, metrics and checkpoint are
+removed, and its marker expires. Discovery stores a *release record*; see `mnc.position.release`.
+"""
 
 import gc
 import inspect
@@ -118,7 +122,7 @@ class _Instance:
     def __init__(self, servers):
         self.is_stalled = AsyncBool(False)
         self.steps_left = math.inf
-        """After how many more steps it stalls. A call to a server has two."""
+        """The number of steps until the instance stalls. Each call to a server is two steps."""
         store, self._source, stream = (
             _Stalling(it, self._stall) for it in (servers.store(), servers.source, servers.stream)
         )
@@ -169,8 +173,8 @@ async def _live_and_drop(servers, name="tenant_1"):
 
 @pytest.mark.parametrize("ending", ["drop", "rename", "drop_database"])
 @virtual_time
-async def test_a_dropped_collection_leaves_nothing_behind(ending):
-    """Otherwise lanes, metrics, checkpoints and markers grow with every tenant there ever was."""
+async def test_a_dropped_collection_that_a_glob_matched_is_cleaned_up(ending):
+    """Otherwise lanes, metrics, checkpoints and markers would pile up as tenants come and go."""
     servers = _Servers()
     async with servers.instance() as instance:
         await trio.sleep(1)
@@ -200,7 +204,7 @@ async def test_a_dropped_collection_leaves_nothing_behind(ending):
 @pytest.mark.parametrize("restarts", [False, True])
 @virtual_time
 async def test_a_recreated_collection_is_published_from_its_first_document(has_expired, restarts):
-    """Also if the oplog no longer reaches back to the last event of the dropped one."""
+    """Nothing is lost even if the last event of the dropped collection has left the oplog."""
     servers = _Servers()
     async with servers.instance():
         await trio.sleep(1)
@@ -225,8 +229,11 @@ async def test_a_recreated_collection_is_published_from_its_first_document(has_e
 
 
 @virtual_time
-async def test_a_collection_that_was_dropped_before_the_start_is_released():
-    """Earlier versions left such collections behind, and discovery never sees their drops."""
+async def test_a_collection_that_was_dropped_before_a_restart_is_cleaned_up():
+    """The new process never sees the drop event, but must still delete the leftover checkpoint.
+
+    Earlier versions of mnc also left such checkpoints behind.
+    """
     servers = _Servers()
     async with servers.instance():
         await trio.sleep(1)
@@ -240,7 +247,8 @@ async def test_a_collection_that_was_dropped_before_the_start_is_released():
 
 
 @virtual_time
-async def test_the_memory_of_a_released_collection_is_freed():
+async def test_the_memory_of_a_dropped_collection_is_freed():
+    """After the cleanup, the object that holds the lane's state is garbage collected."""
     servers = _Servers()
     async with servers.instance() as instance:
         await trio.sleep(1)
@@ -252,8 +260,11 @@ async def test_the_memory_of_a_released_collection_is_freed():
 
 
 @virtual_time
-async def test_nothing_is_released_without_the_privilege_to_delete_checkpoints():
-    """An obsolete checkpoint would stay, and an earlier version would start from it."""
+async def test_a_dropped_collection_keeps_its_lane_without_the_privilege_to_delete_checkpoints():
+    """A cleanup would leave a stale checkpoint, from which an earlier version of mnc would resume.
+
+    A warning names the missing privilege.
+    """
 
     def refuse(_):
         raise OperationFailure("not authorized", UNAUTHORIZED)
@@ -271,8 +282,8 @@ async def test_nothing_is_released_without_the_privilege_to_delete_checkpoints()
 
 
 @virtual_time
-async def test_a_collection_that_is_recreated_at_once_keeps_its_lane():
-    """Discovery sees the drop late, and has skipped the events after it."""
+async def test_a_collection_that_is_recreated_right_after_its_drop_keeps_its_lane():
+    """Discovery has already skipped the new events, so it would not find the collection again."""
     servers = _Servers()
     async with servers.instance() as instance:
         await trio.sleep(1)
@@ -283,8 +294,8 @@ async def test_a_collection_that_is_recreated_at_once_keeps_its_lane():
 
 
 @virtual_time
-async def test_a_collection_that_is_dropped_before_it_is_found_is_published():
-    """Its whole life is in one reply of discovery's change stream."""
+async def test_a_collection_that_is_dropped_before_discovery_finds_it_is_still_published():
+    """The inserts and the drop all arrive in one reply of discovery's change stream."""
     servers = _Servers()
     async with servers.instance():
         await trio.sleep(1)
@@ -295,7 +306,8 @@ async def test_a_collection_that_is_dropped_before_it_is_found_is_published():
 
 
 @virtual_time
-async def test_unpublished_events_delay_the_release():
+async def test_a_dropped_collection_keeps_its_lane_until_all_its_events_are_published():
+    """NATS rejects the events for a minute, and the cleanup waits until they are stored."""
     servers = _Servers()
     async with servers.instance() as instance:
         await trio.sleep(1)
@@ -311,8 +323,10 @@ async def test_unpublished_events_delay_the_release():
 
 @pytest.mark.parametrize("loses", ["the last events", "the whole collection"])
 @virtual_time
-async def test_events_that_the_stream_has_lost_delay_the_release(loses):
-    """The checkpoint shows them as published, and after the release nobody would publish them."""
+async def test_events_lost_by_the_stream_are_republished_before_a_dropped_collection_is_cleaned_up(
+    loses,
+):
+    """The stream is restored from a backup, while the checkpoint shows the events as published."""
     servers = _Servers()
     async with servers.instance() as instance:
         await trio.sleep(1)
@@ -335,8 +349,8 @@ async def test_events_that_the_stream_has_lost_delay_the_release(loses):
 
 @pytest.mark.parametrize("remove", [FakeStream.purge, FakeStream.evict])
 @virtual_time
-async def test_messages_that_were_removed_on_purpose_do_not_delay_the_release(remove):
-    """They are never published again, so the collection would keep its lane for ever."""
+async def test_purged_or_evicted_messages_do_not_delay_the_cleanup_of_a_dropped_collection(remove):
+    """Such messages are never republished, so waiting for them would keep the lane forever."""
     servers = _Servers()
     async with servers.instance() as instance:
         await trio.sleep(1)
@@ -348,8 +362,8 @@ async def test_messages_that_were_removed_on_purpose_do_not_delay_the_release(re
 
 
 @virtual_time
-async def test_a_collection_that_comes_and_goes_during_its_release_is_published():
-    """The checks before the release have only covered the events up to the first drop."""
+async def test_a_collection_that_is_recreated_and_dropped_again_during_its_cleanup_loses_nothing():
+    """The checks before the cleanup have only covered the events up to the first drop."""
     servers, checks = _Servers(), count()
 
     async def empty_bucket(*_):
@@ -371,8 +385,8 @@ async def test_a_collection_that_comes_and_goes_during_its_release_is_published(
 
 
 @virtual_time
-async def test_a_release_keeps_a_checkpoint_that_discovery_has_not_seen():
-    """A lane writes its checkpoint again after the checkpoint collection was dropped."""
+async def test_cleaning_up_one_collection_keeps_another_checkpoint_that_discovery_has_not_seen():
+    """Such a checkpoint appears when a lane rewrites it after the checkpoints were dropped."""
     servers = _Servers()
     begun = Position(token=await servers.source.current_token())
     servers.source.insert("tenant_2", 3)
@@ -387,8 +401,11 @@ async def test_a_release_keeps_a_checkpoint_that_discovery_has_not_seen():
 
 
 @virtual_time
-async def test_two_releases_never_have_the_same_position():
-    """A stale leader could not tell the records apart, and would miss a recreated collection."""
+async def test_a_second_dropped_collection_is_not_cleaned_up_until_discovery_has_advanced():
+    """Each cleanup is recorded with discovery's position, which must therefore be unique.
+
+    Otherwise a stale leader could confuse two records, and miss a recreated collection.
+    """
     servers, filled = _Servers(), {"tenant_1", "tenant_2"}
 
     async def empty_bucket(_buckets, namespace, _):
@@ -425,23 +442,26 @@ async def _may_release(*, marker, before):
 
 
 @virtual_time
-async def test_a_release_waits_until_discovery_has_passed_the_last_event():
-    """Discovery would find the collection again, and a work queue has no marker to skip events."""
+async def test_a_dropped_collection_is_not_cleaned_up_until_discovery_has_passed_its_last_event():
+    """Otherwise discovery would find the collection again, and could publish duplicates.
+
+    A stream with work-queue retention keeps no marker that would prevent them.
+    """
     marker = Marker(position=Position(token=token(5)))
     assert not await _may_release(marker=marker, before=4)
     assert await _may_release(marker=marker, before=6)
 
 
 @virtual_time
-async def test_a_pause_that_only_the_marker_has_delays_the_release():
-    """The checkpoint lacks the pause after its database was dropped, until a start adopts it."""
+async def test_a_dropped_collection_is_not_cleaned_up_while_its_marker_records_a_pause():
+    """After a database drop, only the marker records the pause until the lane starts again."""
     marker = Marker(position=Position(token=token(5)), is_paused=True)
     assert not await _may_release(marker=marker, before=6)
 
 
 @virtual_time
-async def test_a_paused_collection_is_released_after_it_is_resumed():
-    """A pause outlives a drop, so that a recreated collection waits, too."""
+async def test_a_paused_and_dropped_collection_is_cleaned_up_only_after_it_is_resumed():
+    """The pause must survive the drop, so that it also applies if the collection is recreated."""
     servers, namespace = _Servers(), ns("tenant_1")
     async with servers.instance() as instance:
         await trio.sleep(1)
@@ -455,7 +475,8 @@ async def test_a_paused_collection_is_released_after_it_is_resumed():
 
 
 @virtual_time
-async def test_a_pause_during_the_release_is_not_lost():
+async def test_a_pause_requested_during_the_cleanup_of_a_dropped_collection_is_not_lost():
+    """The request arrives just after the collection's lane was removed."""
     servers, namespace = _Servers(), ns("tenant_1")
     async with servers.instance() as instance:
         await trio.sleep(1)
@@ -470,7 +491,9 @@ async def test_a_pause_during_the_release_is_not_lost():
 @pytest.mark.parametrize("has_expired", [False, True])
 @pytest.mark.parametrize("recreates_after_s", [0, 4, 30])
 @virtual_time
-async def test_a_released_collection_can_be_paused(has_expired, recreates_after_s):
+async def test_a_dropped_collection_can_be_paused_after_its_checkpoint_was_deleted(
+    has_expired, recreates_after_s
+):
     """A nightly job drops a collection, pauses it, loads it again, and resumes it."""
     servers, namespace = _Servers(), ns("tenant_1")
     async with servers.instance():
@@ -494,8 +517,8 @@ async def test_a_released_collection_can_be_paused(has_expired, recreates_after_
 
 @pytest.mark.parametrize("command", ["resume", "snapshot", "cancel"])
 @virtual_time
-async def test_a_released_collection_is_released_again_after_a_request(command):
-    """The request is answered within seconds, and no earlier event is published twice."""
+async def test_a_command_for_a_dropped_collection_restores_its_lane_only_temporarily(command):
+    """The command completes within seconds, without duplicates, and the cleanup then runs again."""
     servers, namespace = _Servers(), ns("tenant_1")
     async with servers.instance() as instance:
         await trio.sleep(1)
@@ -514,8 +537,8 @@ async def test_a_released_collection_is_released_again_after_a_request(command):
 
 
 @virtual_time
-async def test_a_request_restores_no_checkpoint_for_a_name_that_no_release_covers():
-    """Such a checkpoint would have no lane, and the command would wait for ever."""
+async def test_pausing_an_unknown_collection_is_rejected_and_creates_no_checkpoint():
+    """No lane would read such a checkpoint, so the command would wait forever."""
     servers = _Servers()
     async with servers.instance():
         await trio.sleep(1)
@@ -527,8 +550,11 @@ async def test_a_request_restores_no_checkpoint_for_a_name_that_no_release_cover
 
 
 @virtual_time
-async def test_only_a_released_collection_counts_as_published_up_to_discoverys_position():
-    """`mnc verify` waits for that position, and a request restores a checkpoint there."""
+async def test_a_cleaned_up_collection_counts_as_published_up_to_the_position_of_discovery():
+    """A dropped collection loses its checkpoint, so commands like `mnc verify` need a fallback.
+
+    This doesn't apply to a collection that still exists.
+    """
     servers = _Servers()
     async with servers.instance():
         await trio.sleep(1)
@@ -542,8 +568,11 @@ async def test_only_a_released_collection_counts_as_published_up_to_discoverys_p
 
 
 @virtual_time
-async def test_a_record_that_an_earlier_version_has_passed_restores_no_checkpoint():
-    """Versions up to `522cdc0` advance discovery's token, and leave the record as it is."""
+async def test_a_dropped_collection_cannot_be_paused_after_an_older_mnc_has_run():
+    """Versions up to `522cdc0` advance discovery without updating its record of cleanups.
+
+    The deleted checkpoint can't be restored from an outdated record, so the command is rejected.
+    """
     servers = _Servers()
     async with servers.instance():
         await trio.sleep(1)
@@ -555,8 +584,8 @@ async def test_a_record_that_an_earlier_version_has_passed_restores_no_checkpoin
 
 
 @virtual_time
-async def test_a_request_long_after_the_release_needs_no_old_history():
-    """The oplog may no longer reach back to the position of the release record."""
+async def test_a_dropped_collection_can_be_paused_and_resumed_after_its_drop_has_left_the_oplog():
+    """The command must restore the deleted checkpoint at a position that is still in the oplog."""
     servers, namespace = _Servers(), ns("tenant_1")
     async with servers.instance():
         await trio.sleep(1)
@@ -575,8 +604,8 @@ async def test_a_request_long_after_the_release_needs_no_old_history():
 
 
 @virtual_time
-async def test_a_command_that_stalls_leaves_a_recreated_collections_checkpoint_alone():
-    """The command has seen no checkpoint, and one from it would be obsolete."""
+async def test_a_slow_command_does_not_overwrite_the_checkpoint_of_a_recreated_collection():
+    """`mnc pause` finds no checkpoint, and the collection is recreated before it can write one."""
     servers, namespace = _Servers(), ns("tenant_1")
     documents = servers.documents
 
@@ -603,8 +632,8 @@ async def test_a_command_that_stalls_leaves_a_recreated_collections_checkpoint_a
 
 
 @virtual_time
-async def test_a_release_outlives_the_checkpoint_collection():
-    """Discovery then starts from the markers, and must not find the released collection again."""
+async def test_a_dropped_collection_is_not_republished_after_all_checkpoints_are_lost():
+    """Discovery then resumes from the markers, and must pick up only the events since the drop."""
     servers = _Servers()
     async with servers.instance():
         await trio.sleep(1)
@@ -619,8 +648,8 @@ async def test_a_release_outlives_the_checkpoint_collection():
 
 
 @virtual_time
-async def test_what_an_earlier_version_has_found_since_a_release_is_kept():
-    """After a rollback and another upgrade, the old record must not make checkpoints obsolete."""
+async def test_a_collection_found_by_an_older_mnc_during_a_rollback_is_published_after_upgrading():
+    """A cleanup that was recorded before the rollback must not invalidate the new checkpoint."""
     servers = _Servers()
     async with servers.instance():
         await trio.sleep(1)
@@ -639,8 +668,8 @@ async def test_what_an_earlier_version_has_found_since_a_release_is_kept():
 
 
 @virtual_time
-async def test_an_owner_that_stalls_before_its_first_marker_publishes_nothing():
-    """It expects that there is no marker, which is true again after the release."""
+async def test_a_stale_owner_publishes_no_duplicates_after_a_dropped_collection_was_cleaned_up():
+    """The owner's delayed first write expects no marker, which is true again after the cleanup."""
     servers, wakes_up = _Servers(), trio.Event()
 
     class StallingStream:
@@ -679,7 +708,7 @@ async def test_an_owner_that_stalls_before_its_first_marker_publishes_nothing():
 async def _take_over_after(steps, *, is_killed, recreates):
     """Let an instance stall after some steps of a tenant's life, while another one finishes it.
 
-    Returns whether it had that many steps.
+    Returns whether the instance reached that step.
     """
     servers = _Servers()
 
@@ -731,8 +760,10 @@ _PARTS = 3
 @pytest.mark.parametrize(
     ("is_killed", "recreates", "first"), [(True, False, 1), (False, False, 2), (False, True, 3)]
 )
-def test_an_instance_may_crash_or_stall_at_every_step(is_killed, recreates, first, stride, part):
-    """A stale owner or leader that wakes up after a release has no marker to fence it."""
+def test_the_cleanup_of_a_dropped_collection_survives_a_crash_or_stall_at_any_step(
+    is_killed, recreates, first, stride, part
+):
+    """Each change is stored once, even if a stale instance wakes up with no marker to fence it."""
     outcomes = []
 
     async def play(steps):
@@ -797,5 +828,6 @@ async def _play(seed):
 
 
 @pytest.mark.parametrize("seed", seeds(6, soak=500))
-def test_tenants_come_and_go_while_instances_stall(seed):
+def test_random_drops_renames_and_failovers_publish_every_change_exactly_once(seed):
+    """Stalled instances wake up at random, and no dropped collection keeps a checkpoint."""
     run_in_virtual_time(_play, seed)

@@ -1,4 +1,8 @@
-"""Requests are found among thousands of checkpoints, without reading them all at each poll."""
+"""Operators' requests are found among thousands of checkpoints, without a scan at each poll.
+
+A command stores its request in a checkpoint, and then *announces* it in one shared document.
+Instances poll that document, and otherwise scan only rarely.
+"""
 
 from contextlib import asynccontextmanager
 
@@ -49,7 +53,7 @@ class _Connector:
         return self.process.supervisor.lanes.open(NAMESPACE)
 
     def edit(self, update):
-        """Change the checkpoint as an earlier release does, without an announcement."""
+        """Change the checkpoint as an earlier version of mnc does, without an announcement."""
         self.documents.update_one({"_id": document_key("cs", NAMESPACE)}, update)
 
     @asynccontextmanager
@@ -61,8 +65,8 @@ class _Connector:
 
 
 @virtual_time
-async def test_polls_between_two_scans_read_one_document():
-    """A scan of 20,000 checkpoints every three seconds is a steady load on the primary."""
+async def test_polling_for_operator_requests_does_not_scan_all_checkpoints_each_time():
+    """Scanning 20,000 checkpoints every three seconds would put a steady load on the primary."""
     async with _Connector(_MANY).running() as it:
         before = it.documents.examined
         await trio.sleep(60)
@@ -70,8 +74,8 @@ async def test_polls_between_two_scans_read_one_document():
 
 
 @virtual_time
-async def test_the_supervisor_visits_no_quiet_collection(monkeypatch):
-    """Neither to apply requests, nor to report the progress of the readers."""
+async def test_the_periodic_work_of_the_supervisor_skips_idle_collections(monkeypatch):
+    """Neither applying requests nor reporting the readers' progress touches an idle collection."""
     async with _Connector(0).running() as it:
         visits = []
         with monkeypatch.context() as patch:
@@ -83,8 +87,8 @@ async def test_the_supervisor_visits_no_quiet_collection(monkeypatch):
 
 
 @virtual_time
-async def test_a_command_takes_effect_at_the_next_poll():
-    """However many checkpoints there are."""
+async def test_pause_and_resume_take_effect_at_the_next_poll():
+    """Commands don't wait for a periodic scan, which is rare when there are many checkpoints."""
     async with _Connector(_MANY).running() as it:
         await it.requests.pause(NAMESPACE)
         await trio.sleep(_POLL_S)
@@ -97,8 +101,13 @@ async def test_a_command_takes_effect_at_the_next_poll():
 
 @pytest.mark.parametrize(("others", "within_s"), [(0, _POLL_S), (_MANY, _SCAN_S + _POLL_S)])
 @virtual_time
-async def test_a_request_without_an_announcement_is_found(others, within_s):
-    """Earlier releases announce nothing. The end of a known pause needs no scan."""
+async def test_a_pause_written_directly_to_a_checkpoint_is_found_by_the_periodic_scan(
+    others, within_s
+):
+    """Earlier versions of mnc store a request without notifying the running instances.
+
+    Once the pause is known, its removal is noticed at the next poll.
+    """
     async with _Connector(others).running() as it:
         it.edit({"$set": {PAUSED: new_pause()}})
         await trio.sleep(within_s)
@@ -109,7 +118,7 @@ async def test_a_request_without_an_announcement_is_found(others, within_s):
 
 
 @virtual_time
-async def test_a_pause_that_a_lane_finds_first_stays_in_force():
+async def test_a_pause_that_a_starting_lane_finds_before_the_poller_stays_in_force():
     """Otherwise the lane would restart at each poll, and the instance wouldn't stay ready."""
     async with _Connector(_MANY).running() as it:
         it.edit({"$set": {PAUSED: new_pause()}})
@@ -124,8 +133,8 @@ async def test_a_pause_that_a_lane_finds_first_stays_in_force():
 
 
 @virtual_time
-async def test_a_command_is_prompt_without_a_place_for_announcements():
-    """That document is missing from a drop of the checkpoint collection until a lane starts."""
+async def test_a_pause_takes_effect_promptly_without_the_document_that_signals_new_requests():
+    """After the checkpoint collection is dropped, that document is missing until a lane starts."""
     async with _Connector(_MANY).running() as it:
         it.documents.delete_one({"_id": STORE_KEY})
         await it.requests.pause(NAMESPACE)
@@ -134,8 +143,8 @@ async def test_a_command_is_prompt_without_a_place_for_announcements():
 
 
 @virtual_time
-async def test_an_announcement_outlasts_a_failed_scan(monkeypatch):
-    """Or the request would wait for the next periodic scan."""
+async def test_a_failed_scan_for_a_new_request_is_retried_at_the_next_poll(monkeypatch):
+    """Otherwise `mnc pause` would have to wait for the next periodic scan of all checkpoints."""
 
     def fail():
         raise AutoReconnect
@@ -151,8 +160,8 @@ async def test_an_announcement_outlasts_a_failed_scan(monkeypatch):
 
 
 @virtual_time
-async def test_a_command_succeeds_although_its_announcement_fails():
-    """The request is stored by then, and will be carried out."""
+async def test_a_command_succeeds_even_if_it_fails_to_notify_the_instances():
+    """The request is already stored in the checkpoint, where the next periodic scan finds it."""
     async with _Connector(_MANY).running() as it:
         faults = iter([None, AutoReconnect()])
         it.documents.faults = lambda: next(faults, None)

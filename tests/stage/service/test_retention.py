@@ -1,4 +1,4 @@
-"""Retention never moves a collection back, whereas a restore does."""
+"""Events that the stream's retention limits have removed are never published again."""
 
 import trio
 from tests.fakes.faults import Script
@@ -16,8 +16,8 @@ async def _publish(world, count):
 
 
 @virtual_time
-async def test_an_evicted_marker_repeats_nothing_although_checkpoints_fail():
-    """The process still knows what was acknowledged, and saves that before it continues."""
+async def test_an_evicted_marker_causes_no_duplicates_even_while_checkpoint_writes_fail():
+    """The process remembers the last acknowledged position, and saves it before continuing."""
     world = World(duplicate_window_s=0)
     async with Process(world, "users"):
         await trio.sleep(5)
@@ -33,8 +33,8 @@ async def test_an_evicted_marker_repeats_nothing_although_checkpoints_fail():
 
 
 @virtual_time
-async def test_a_marker_that_is_evicted_at_once_is_not_taken_for_a_restore():
-    """The stream's first message is from the same second as the collection's last event."""
+async def test_immediate_eviction_of_a_marker_is_not_mistaken_for_a_restored_backup():
+    """Retention removes the messages within a second of the last event, and none is republished."""
     world = World(duplicate_window_s=0)
     async with Process(world, "users"):
         await trio.sleep(5)
@@ -47,8 +47,8 @@ async def test_a_marker_that_is_evicted_at_once_is_not_taken_for_a_restore():
 
 
 @virtual_time
-async def test_events_that_expire_before_they_get_a_marker_are_not_repeated():
-    """A full stream has stored a prefix of a batch, and has no room for a marker."""
+async def test_events_of_a_partly_stored_batch_are_not_republished_after_they_expire():
+    """A full stream has stored the first events of a batch, but had no room for its marker."""
     world = World(duplicate_window_s=0)
     async with Process(world, "users"):
         await trio.sleep(5)
@@ -65,8 +65,8 @@ async def test_events_that_expire_before_they_get_a_marker_are_not_repeated():
 
 
 @virtual_time
-async def test_a_new_process_saves_the_events_that_it_has_no_room_to_mark():
-    """Its predecessor was killed before it had learnt that the events were stored."""
+async def test_a_crash_after_a_partly_stored_batch_causes_no_duplicates_when_its_events_expire():
+    """The full stream has no room for a marker, so the next process checkpoints those events."""
     world = World(duplicate_window_s=0)
     async with run_and_cancelling(Process(world, "users").run):
         await trio.sleep(5)

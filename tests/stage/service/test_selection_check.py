@@ -1,4 +1,4 @@
-"""The types of named collections are polled, at a pace that suits their number."""
+"""mnc polls whether a named collection is a view, and polls less often if there are many."""
 
 from contextlib import asynccontextmanager
 
@@ -48,8 +48,8 @@ async def _checking(watched, owned):
 
 @pytest.mark.parametrize(("count", "noticed_s"), [(2, 6), (5000, 16)])
 @virtual_time
-async def test_many_collections_are_listed_less_often(count, noticed_s):
-    """Each name costs CPU on both sides. An operator's fix is noticed promptly anyway."""
+async def test_the_check_for_views_runs_less_often_with_many_watched_collections(count, noticed_s):
+    """Listing many collections costs CPU. Once a view is reported, a fix is noticed promptly."""
     names = [f"c{number}" for number in range(count)]
     async with _checking(names, names) as (mongo, check):
         await trio.sleep(60)
@@ -63,8 +63,8 @@ async def test_many_collections_are_listed_less_often(count, noticed_s):
 
 
 @virtual_time
-async def test_the_databases_of_a_glob_are_not_listed():
-    """Globs skip views, and there may be a database for each customer."""
+async def test_the_check_for_views_skips_databases_that_a_glob_selects():
+    """Globs never match views, and listing one database per customer would be expensive."""
     owned = [f"tenant{number}.users" for number in range(100)]
     async with _checking(["tenant*.users"], owned) as (mongo, _):
         await trio.sleep(60)

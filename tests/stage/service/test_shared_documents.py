@@ -63,8 +63,10 @@ async def _wait(source, seconds):
     ],
 )
 @virtual_time
-async def test_connectors_that_affect_each_other_say_so(created, first, second, is_shared):
-    """Or nobody would know why a command has no effect, or why leaders keep changing."""
+async def test_connectors_that_conflict_in_a_shared_checkpoint_collection_both_report_it(
+    created, first, second, is_shared
+):
+    """Otherwise operators couldn't see why a command has no effect or why leaders keep changing."""
     source = FakeSource()
     documents = FakeCheckpointCollection(source)
     with capture_logs() as logs:
@@ -80,8 +82,8 @@ async def test_connectors_that_affect_each_other_say_so(created, first, second, 
 
 
 @virtual_time
-async def test_a_restored_stream_is_not_another_connector():
-    """It has a new creation time as well, and its instances have to become ready."""
+async def test_a_restored_stream_is_not_mistaken_for_a_second_connector():
+    """A restore changes the stream's creation time, which is also how connectors are told apart."""
     source = FakeSource()
     documents = FakeCheckpointCollection(source)
     async with _connector(documents, "9:00"):
@@ -93,8 +95,8 @@ async def test_a_restored_stream_is_not_another_connector():
 
 
 @virtual_time
-async def test_a_rolling_restart_with_other_globs_stays_ready():
-    """The old instance is only stopped once the new one is ready."""
+async def test_a_rolling_restart_with_other_globs_is_not_reported_as_a_conflict():
+    """The old and the new instance briefly run together, until the new one is ready."""
     source = FakeSource()
     documents = FakeCheckpointCollection(source)
     with capture_logs() as logs:
@@ -120,8 +122,10 @@ async def _inherit(documents, *, is_paused):
 
 @pytest.mark.parametrize("decide", [MongoRequests.resume, MongoRequests.pause])
 @virtual_time
-async def test_a_pause_from_another_connector_is_reported_until_an_operator_decides(decide):
-    """With the default names, a second connector would be ready and publish nothing."""
+async def test_a_pause_inherited_from_another_connector_is_reported_until_confirmed_or_resumed(
+    decide,
+):
+    """Otherwise a second connector with default names would look ready but publish nothing."""
     source = FakeSource()
     documents = FakeCheckpointCollection(source)
     async with _connector(documents, "9:00") as first:
@@ -153,8 +157,10 @@ _CLUSTER = Usage(["users"], "connector")
     ids=["no pause", "a rolling restart", "handed over", "a new section", "a slow cluster"],
 )
 @virtual_time
-async def test_a_move_to_another_stream_is_not_a_conflict(is_paused, old, old_s, new):
-    """The previous stream's heartbeat goes on for a while, or for other collections."""
+async def test_a_switch_of_streams_is_not_reported_as_a_conflict_between_connectors(
+    is_paused, old, old_s, new
+):
+    """Heartbeats for the old stream may continue during a rollout, or for other collections."""
     source = FakeSource()
     documents = FakeCheckpointCollection(source)
     await _inherit(documents, is_paused=is_paused)
@@ -168,7 +174,7 @@ async def test_a_move_to_another_stream_is_not_a_conflict(is_paused, old, old_s,
 
 @virtual_time
 async def test_heartbeats_do_not_scan_all_checkpoints_each_time(monkeypatch):
-    """Not even beside another connector, from which a pause may have been inherited."""
+    """The search for pauses inherited from a second connector must not run at every heartbeat."""
     monkeypatch.setattr(paced_search, "_FEW_DOCUMENTS", 10)
     monkeypatch.setattr(paced_search, "_SCANNED_PER_S", 1)
     source = FakeSource()

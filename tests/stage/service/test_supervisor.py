@@ -1,4 +1,4 @@
-"""The supervisor: what fails starts again, and shares change streams with those alike."""
+"""The supervisor restarts failed lanes, and groups lanes onto shared change streams."""
 
 from collections import Counter
 
@@ -48,8 +48,8 @@ class _Picky(FakeSource):
 
 
 @virtual_time
-async def test_a_lane_is_ready_when_its_stream_has_answered():
-    """A lane is starting until the change stream is open, then it captures."""
+async def test_a_lane_is_capturing_only_once_its_change_stream_is_open():
+    """The lane's state goes from `Starting` to `Capturing`, and to `Stopped` at shutdown."""
     world = World()
     process = Process(world, "users")
     states = [process.lanes["users"].state]
@@ -62,8 +62,8 @@ async def test_a_lane_is_ready_when_its_stream_has_answered():
 
 
 @virtual_time
-async def test_a_lane_that_restarts_is_starting_again():
-    """Once its wait is over, a lane looks for its place again, and still says what ended it."""
+async def test_a_restarting_lane_still_reports_the_error_that_stopped_it():
+    """After its backoff, the lane is in the state `Starting`, with the previous error attached."""
     world = World()
     async with Process(world, "users") as process:
         await trio.sleep(1)
@@ -76,8 +76,10 @@ async def test_a_lane_that_restarts_is_starting_again():
 @pytest.mark.parametrize("failing", [0, 3, 20])
 @virtual_time
 @pytest.mark.slow
-async def test_a_server_that_is_away_is_asked_by_few_of_a_cohort(failing):
-    """When one lane finds a server away, those that wait aren't built; those before it run."""
+async def test_an_outage_during_startup_makes_the_waiting_lanes_back_off_without_querying_mongodb(
+    failing,
+):
+    """Only a few of 100 lanes try the unavailable server. Lanes that have started keep running."""
     names = [f"c{number}" for number in range(100)]
     world = World()
     loads, load = 0, world.store.load_with_requests
@@ -105,8 +107,8 @@ async def test_a_server_that_is_away_is_asked_by_few_of_a_cohort(failing):
 
 
 @virtual_time
-async def test_a_reader_takes_its_lanes_along():
-    """When the change stream breaks, its lanes restart together, and nothing is lost."""
+async def test_lanes_restart_together_when_their_shared_change_stream_fails():
+    """Each lane restarts once, one new change stream is opened, and nothing is lost."""
     world = World()
     async with Process(world, *_NAMES) as process:
         await trio.sleep(1)
@@ -124,8 +126,8 @@ async def test_a_reader_takes_its_lanes_along():
 
 @pytest.mark.slow
 @virtual_time
-async def test_restarts_back_off_and_go_on_for_ever():
-    """In a long outage, a server is tried about every second and a half, and no faster."""
+async def test_a_lane_keeps_retrying_with_backoff_during_a_long_outage():
+    """The lane tries MongoDB every one to two seconds, and recovers when the outage ends."""
     world = World()
     world.source.open_faults = lambda: _AWAY
     async with Process(world, "users") as process:
@@ -152,10 +154,10 @@ def _restarts(lane):
     ],
 )
 @virtual_time
-async def test_one_collections_lasting_error_leaves_the_others_running(error):
-    """When a shared stream fails for good, each lane gets a try of its own: one is to blame.
+async def test_a_permanent_error_of_one_collection_leaves_the_others_running(error):
+    """When a shared change stream fails permanently, lanes retry separately to find the cause.
 
-    The remedy then has its name, so that people can copy a command from it.
+    The remedy then names the affected collection, so that operators can copy a command from it.
     """
     source = _Picky("users", error)
     world = World(source=source)
@@ -174,8 +176,8 @@ async def test_one_collections_lasting_error_leaves_the_others_running(error):
 
 @pytest.mark.parametrize("others", [1, 2])
 @virtual_time
-async def test_an_event_that_cannot_be_read_stops_its_own_collection(others):
-    """The quiet ones fail with it until it is found, and never again, although it is tried."""
+async def test_an_unreadable_event_stops_only_its_own_collection(others):
+    """Collections on the same change stream restart only until the faulty one is identified."""
     world = World()
     quiet = [f"c{number}" for number in range(others)]
     async with Process(world, "users", *quiet) as process:
@@ -200,8 +202,8 @@ async def test_an_event_that_cannot_be_read_stops_its_own_collection(others):
 
 
 @virtual_time
-async def test_readers_need_not_wait_for_the_oldest():
-    """While that one takes long to find what makes it fail, the others share a change stream."""
+async def test_healthy_collections_merge_their_change_streams_without_waiting_for_a_failing_one():
+    """The failing collection's change stream hangs on an oversized event."""
     world = World()
     async with Process(world, *_NAMES) as process:
         await trio.sleep(10)
@@ -220,7 +222,7 @@ _BARE = CaptureOptions(full_document="off")
 
 
 def _open_readers(world, process):
-    """Return what the readers that run read, by their options; each is the only one."""
+    """Return the collections of each running reader, by its options, which must be unique."""
     readers = [reader for reader in process.builder.readers if reader.routes]
     assert sum(not stream.is_closed for stream in world.source.streams) == len(readers)
     found = {
@@ -232,8 +234,8 @@ def _open_readers(world, process):
 
 
 @virtual_time
-async def test_lanes_move_when_the_settings_want_another_stream():
-    """Those alike share a reader. It ends when they leave it, and all events are stored once."""
+async def test_lanes_switch_change_streams_when_their_capture_options_change():
+    """Lanes with equal options share a change stream, and the switch loses or repeats no event."""
     world = World()
     process = Process(world, *_ALL)
     process.builder.settings.own_options = dict.fromkeys(_OTHERS, _BARE)
@@ -257,8 +259,8 @@ async def test_lanes_move_when_the_settings_want_another_stream():
     ids=lambda it: getattr(it, "kind", ""),
 )
 @virtual_time
-async def test_a_stream_that_cannot_be_made_delays_all(error, most):
-    """As long as the stream can't be used nothing is read; it is tried now and then, for ever."""
+async def test_no_lane_reads_from_mongodb_until_the_nats_stream_can_be_created(error, most):
+    """Creating the stream is retried with backoff, and all lanes start once it succeeds."""
     world = World()
     tries = 0
 
@@ -281,8 +283,8 @@ async def test_a_stream_that_cannot_be_made_delays_all(error, most):
 @pytest.mark.parametrize("error", [NatsUnavailableError("no leader"), KeyError()])
 @pytest.mark.parametrize("when", ["at once", "later"])
 @virtual_time
-async def test_a_broken_stream_delays_its_own_collections(when, error):
-    """What goes to other streams is captured, also where a stream ceases to answer in between."""
+async def test_a_failing_nats_stream_delays_only_its_own_collections(when, error):
+    """Other streams get their events, whether the stream fails during its setup or afterwards."""
     world = World()
     process = Process(world, *_NAMES)
     builder = process.builder
@@ -301,8 +303,8 @@ async def test_a_broken_stream_delays_its_own_collections(when, error):
 
 
 @virtual_time
-async def test_a_slow_restart_does_not_end_the_trouble():
-    """An instance isn't ready before it stores the event that it failed to store."""
+async def test_an_instance_stays_unready_during_slow_restarts_of_a_failing_lane():
+    """The instance becomes ready only when the event that caused the failure is published."""
     world = World(source=FakeSource(latency=lambda: 1.5))
     async with Process(world, "users") as process:
         await trio.sleep(10)
@@ -319,10 +321,10 @@ async def test_a_slow_restart_does_not_end_the_trouble():
 
 
 @virtual_time
-async def test_a_lost_position_that_may_be_given_up_is_behind_a_lane_soon():
-    """With permission the lane goes on from now, once, and stores all that is written then.
+async def test_a_lane_whose_position_has_left_the_oplog_skips_ahead_if_that_is_allowed():
+    """With MONGO_ON_HISTORY_LOST=now, the lane skips the gap once and publishes later changes.
 
-    The others that share its change stream lose nothing.
+    Another collection on the same change stream loses nothing.
     """
     world = World()
     async with Process(world, "users", "movies") as process:
@@ -350,8 +352,8 @@ async def test_a_lost_position_that_may_be_given_up_is_behind_a_lane_soon():
 
 
 @virtual_time
-async def test_each_collection_has_its_own_choice():
-    """A snapshot of an outbox would send its messages again."""
+async def test_the_policy_for_lost_oplog_history_applies_per_collection():
+    """One collection takes a snapshot, while an outbox stops to avoid resending its messages."""
     world = World()
     async with Process(world, "users", "outbox") as process:
         await trio.sleep(1)
@@ -372,10 +374,10 @@ async def test_each_collection_has_its_own_choice():
 
 
 @virtual_time
-async def test_another_cluster_is_recognised_by_a_quiet_collection():
-    """Its position moves on, but its last event stays known.
+async def test_a_switch_to_another_mongodb_cluster_is_detected_even_for_an_idle_collection():
+    """The checkpoint remembers the collection's last event, which the other cluster's oplog lacks.
 
-    A person who accepts the other cluster isn't asked again.
+    After one start with MONGO_ON_HISTORY_LOST=now, later starts accept the new cluster.
     """
     world = World()
 
@@ -406,8 +408,8 @@ def _renewals(lane):
 
 @virtual_time
 @pytest.mark.slow
-async def test_an_owner_that_was_replaced_stands_down():
-    """It notices at its next batch, says so, and stores nothing; the stream stays exact."""
+async def test_a_replaced_owner_stops_publishing():
+    """The old owner's lane fails with `NotOwnerError`, and every change is stored exactly once."""
     world = World()
     old, new = Process(world, "users", epoch=1), Process(world, "users", epoch=2, seed=1)
     epochs = []
@@ -443,8 +445,10 @@ async def test_an_owner_that_was_replaced_stands_down():
 @pytest.mark.slow
 @pytest.mark.parametrize(("backlog", "openings"), [(0, 3), (3, 2)])
 @virtual_time
-async def test_lanes_join_a_backlog_together_and_otherwise_in_groups(backlog, openings):
-    """Each group would read the backlog again. Without one, no lane should wait for the last."""
+async def test_starting_lanes_reopen_the_shared_change_stream_less_often_if_there_is_a_backlog(
+    backlog, openings
+):
+    """Lanes normally join in groups to start sooner, but each group would reread the backlog."""
     world, names = World(latency=lambda: 0.02), [f"c{number}" for number in range(1000)]
     async with Process(world, *names):
         await trio.sleep(30)

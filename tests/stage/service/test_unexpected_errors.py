@@ -1,4 +1,4 @@
-"""An error that nobody foresaw ends only the part that it belongs to."""
+"""An unexpected exception affects only the collection or task in which it occurs."""
 
 from contextlib import contextmanager
 from itertools import pairwise
@@ -26,7 +26,7 @@ class _UnforeseenError(Exception):
 
 @contextmanager
 def _broken(owner, name, concerns):
-    """Let a method fail if `concerns` says so of its arguments."""
+    """Make a method raise whenever `concerns` returns true for its arguments."""
     method = getattr(owner, name)
 
     def fail(*args, **kwargs):
@@ -41,7 +41,7 @@ def _broken(owner, name, concerns):
 
 @contextmanager
 def _unreadable(source):
-    """Let the last event of `users` make each reply fail that would have it."""
+    """Make every change stream reply fail that would contain the last event of `users`."""
     token = source.tokens("users")[-1]
     source.unreadable[token] = _UnforeseenError()
     yield
@@ -49,7 +49,7 @@ def _unreadable(source):
 
 
 def _unanswerable(world):
-    """Let a request for `users` wait, and its removal fail."""
+    """Store a request for `users`, and make its removal fail."""
     world.checkpoints.ask("users", cancel=1)
     return _broken(world.store, "finish", _is_users)
 
@@ -84,8 +84,8 @@ def _has_users(batch):
     ],
 )
 @virtual_time
-async def test_an_unexpected_error_ends_only_its_own_collection(broken):
-    """It is logged once, without data, and tried again after growing pauses; nothing is lost."""
+async def test_an_unexpected_error_stops_only_the_affected_collection(broken):
+    """The traceback is logged once, without document data. The lane retries and loses nothing."""
     world = World()
     async with Process(world, "users", *_QUIET):
         await trio.sleep(2)
@@ -120,8 +120,8 @@ def _failures(lines):
 
 
 @virtual_time
-async def test_changes_go_on_while_a_snapshot_meets_a_bug():
-    """The rest of the documents follows as soon as the bug is gone."""
+async def test_live_changes_are_published_while_a_snapshot_fails_with_an_unexpected_error():
+    """The error is logged once, and the snapshot completes when the error no longer occurs."""
     world = World()
     world.source.insert("users", 100)
     process = Process(world, "users", "movies", snapshot_first=True)
@@ -142,8 +142,8 @@ async def test_changes_go_on_while_a_snapshot_meets_a_bug():
 
 
 @virtual_time
-async def test_events_go_on_while_their_positions_cannot_be_saved():
-    """A restart finds them in the stream."""
+async def test_events_are_published_while_saving_checkpoints_fails_with_an_unexpected_error():
+    """The marker still records the position, so the instance reports the error and stays ready."""
     world = World()
     async with Process(world, "users") as process:
         await trio.sleep(2)
@@ -162,8 +162,8 @@ async def test_events_go_on_while_their_positions_cannot_be_saved():
 
 
 @virtual_time
-async def test_a_task_that_fails_starts_again():
-    """After growing pauses. Each error is logged once in a row, with its traceback."""
+async def test_a_failing_background_task_is_restarted_with_backoff():
+    """An error that repeats is logged only once, with its traceback."""
     errors = [KeyError()] * 12 + [ValueError()] * 2
     started_at = []
 
@@ -184,8 +184,8 @@ async def test_a_task_that_fails_starts_again():
 
 
 @virtual_time
-async def test_a_task_can_be_cancelled():
-    """Also while it waits for its next start."""
+async def test_a_failing_background_task_can_be_cancelled_during_its_backoff():
+    """The restart loop, `keep_running`, must not swallow the cancellation."""
 
     async def run():
         raise KeyError
@@ -195,8 +195,8 @@ async def test_a_task_can_be_cancelled():
     assert scope.cancelled_caught
 
 
-async def test_an_interrupt_ends_a_task():
-    """The process has to end then."""
+async def test_a_keyboard_interrupt_does_not_restart_a_background_task():
+    """`KeyboardInterrupt` propagates, so that the process can exit."""
 
     async def run():
         raise KeyboardInterrupt

@@ -26,7 +26,10 @@ def exactly_once_and_in_order(world):
 
 
 def markers_never_go_back(world):
-    """Otherwise a former owner has passed the fence, and a restart may publish events again."""
+    """A marker never has an earlier position or epoch than the marker before it.
+
+    Otherwise a former owner has passed the fence, and a restart may publish events again.
+    """
     for name, markers in _by_collection(world.stream.history, "cs_position").items():
         for before, after in pairwise(markers):
             old, new = json.loads(before.payload), json.loads(after.payload)
@@ -58,7 +61,10 @@ def snapshots_are_complete(world):
 
 
 def links_lead_to_the_previous_event(world):
-    """Consumers detect a loss by these links. A released collection is exempt: it starts over."""
+    """`Mnc-Previous` points to the previous event, which lets consumers detect a loss.
+
+    Tenants are exempt, because their links start over after a release.
+    """
     events = _by_collection(world.stream.history, "cs")
     for name in BUSY + QUIET:
         for previous, event in pairwise(events[name]):
@@ -78,7 +84,7 @@ def checkpoints_skip_nothing(world, checkpoints):
 
 
 def checkpoints_advance(world, checkpoints):
-    """Otherwise the position of a quiet collection leaves the oplog."""
+    """Checkpoints stay recent, so that an idle collection's position doesn't leave the oplog."""
     for namespace, checkpoint in checkpoints.items():
         age_s = unix_time() - checkpoint.position.token.cluster_time.seconds
         if age_s > 45 and namespace.collection not in world.paused:
@@ -86,7 +92,7 @@ def checkpoints_advance(world, checkpoints):
 
 
 def markers_are_renewed(world):
-    """A starting nats-server removes a marker that is older than the stream's maximum age."""
+    """Markers stay recent, because a starting nats-server removes those beyond the maximum age."""
     markers = _by_collection(world.stream.messages, "cs_position")
     for name in sorted(markers.keys() - {*TENANTS}) if world.setup.max_age_s else ():
         age_s = unix_time() - markers[name][-1].stored_at_s
@@ -107,7 +113,7 @@ def the_cluster_is_healthy(world):
 
 
 def nothing_is_unexpected(logs):
-    """The service survives a bug by restarting the component, which must not hide the bug here."""
+    """No unexpected error is logged. The service's automatic restarts must not hide a bug."""
     for line in logs:
         if "traceback" in line or line["event"] == "service.task_failed":
             yield f"{line['event']}: {line.get('traceback') or line['error']}"

@@ -22,7 +22,7 @@ _HEALING_S = 60
 """The longest backoff of a lane, and a round of checkpoints or renewals."""
 
 _NEAR_BYTES = 40_000
-"""After how much growth of the stream a marker is renewed, instead of megabytes."""
+"""The growth of the stream after which a marker is renewed, scaled down from megabytes."""
 
 
 @asynccontextmanager

@@ -3,8 +3,8 @@
 A fault lasts for its `seconds` and then heals, while the next steps go on, so faults overlap. Every
 step also makes sense without those before it, so a failing sequence can be shortened.
 
-A fault of an instance says `who` it hits: an instance's number, "leader", a collection's owner, or
-one of MOMENTS. The races that matter last a millisecond, so a random time would hardly meet them.
+In an instance's fault, `who` is the target: an instance's number, "leader", a collection's owner,
+or one of MOMENTS. The races that matter last a millisecond, so random timing would rarely hit them.
 """
 
 import random
@@ -39,7 +39,7 @@ _LEAVING_S = 5
 
 
 def _moment_of(messages):
-    """Return which of MOMENTS a write is that ends with a marker."""
+    """Classify a write that ends with a marker as one of MOMENTS."""
     if len(messages) == 1:
         return "renewal" if b'"renews"' in messages[0].payload else "marker"
     markers = sum(it.subject.startswith("cs_position.") for it in messages)
@@ -199,7 +199,7 @@ class Stall(_InstanceFault):
 
 @dataclass(frozen=True)
 class Disconnect(_InstanceFault):
-    """Break the connection for events, so that acknowledgements are lost. Raft's stays."""
+    """Break the connection for events, but not Raft's, so that acknowledgements are lost."""
 
     delivers: int = 1000
 
@@ -218,7 +218,7 @@ class Isolate(_InstanceFault):
 
 @dataclass(frozen=True)
 class Slow(_InstanceFault):
-    """Slow down the instance's requests to "nats", or of its checkpoints in "mongodb"."""
+    """Slow down the instance's requests to "nats", or its checkpoint requests to "mongodb"."""
 
     server: str
 

@@ -15,7 +15,8 @@ from mnc.nats.buckets.large_payloads import JetStreamPayloadStore
 
 
 @virtual_time
-async def test_each_instance_reports_the_stream_and_all_collections():
+async def test_the_status_of_each_instance_lists_the_stream_and_all_collections():
+    """The status includes the collections that other instances of the cluster own."""
     async with running_cluster(Setup()) as world:
         for instance in world.instances:
             status = await instance.service.probes.status()
@@ -25,7 +26,8 @@ async def test_each_instance_reports_the_stream_and_all_collections():
 
 
 @virtual_time
-async def test_the_instances_share_one_heartbeat():
+async def test_the_instances_of_a_cluster_share_one_heartbeat_record():
+    """Heartbeats in the checkpoint collection identify a connector, not each of its instances."""
     async with running_cluster(Setup()) as world:
         heartbeats = await MongoHeartbeats(world.checkpoints, collection="").read()
         assert [it.stream for it in heartbeats] == ["cs"]
@@ -43,7 +45,8 @@ async def test_a_stalled_change_stream_makes_its_instance_unready():
 
 @pytest.mark.slow
 @virtual_time
-async def test_a_collection_that_stops_is_announced_once():
+async def test_a_stopped_collection_causes_one_notice_in_the_whole_cluster():
+    """A corrupt marker stops the collection, and the notice stream gets one `stopped` message."""
     async with running_cluster(Setup()) as world:
         world.nats.publish(Message("cs_position.busy_0", b"not a marker"))
         await play_on(world, [Write("busy_0"), Sleep(45)])
@@ -55,7 +58,8 @@ async def test_a_collection_that_stops_is_announced_once():
 
 @pytest.mark.slow
 @virtual_time
-async def test_the_release_marker_is_renewed():
+async def test_the_marker_that_records_the_cleanup_of_dropped_collections_is_rewritten_regularly():
+    """Otherwise the marker would become older than the stream's maximum age."""
     async with running_cluster(Setup(max_age_s=60)) as world:
         await play_on(world, [Write("tenant_0"), Sleep(2), Drop("tenant_0"), Sleep(70)])
         marker = world.stream.last("cs_position.%24released%2Etest")
@@ -65,6 +69,7 @@ async def test_the_release_marker_is_renewed():
 @pytest.mark.slow
 @virtual_time
 async def test_a_stalled_discovery_makes_the_leader_unready():
+    """Only the leader runs discovery, so the other instances stay ready."""
     async with running_cluster(Setup()) as world:
         world.source.delay_s = lambda stream: 0 if stream.collections else 60
         await trio.sleep(50)
@@ -73,8 +78,10 @@ async def test_a_stalled_discovery_makes_the_leader_unready():
 
 
 @virtual_time
-async def test_payloads_are_swept_even_after_the_task_has_met_a_bug(monkeypatch):
-    """A background task that fails is restarted, and ends nothing else."""
+async def test_the_task_that_cleans_up_large_payloads_is_restarted_after_an_unexpected_error(
+    monkeypatch,
+):
+    """The first cleanup raises an exception and is retried, while the cluster stays healthy."""
     sweeps = []
 
     async def sweep(store):

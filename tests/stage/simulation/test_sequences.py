@@ -42,13 +42,14 @@ def _replay(*arguments):
 
 
 @pytest.mark.parametrize("seed", seeds(16, soak=500))
-def test_a_random_sequence_keeps_the_invariants(seed):
+def test_a_simulated_cluster_keeps_its_invariants_under_random_faults(seed):
+    """Despite crashes, freezes and outages, each change is stored once and the cluster recovers."""
     _replay(seed, "--quiet")
 
 
 @pytest.mark.slow
-def test_a_seed_repeats_every_log_event_at_the_same_time():
-    """Otherwise a failure couldn't be debugged."""
+def test_the_simulation_is_deterministic():
+    """Two runs with the same seed produce identical traces, so that a failure can be replayed."""
     trace = _replay(2).splitlines()
     assert any("lane.acquired" in line for line in trace)
     assert _replay(2).splitlines() == trace
@@ -96,7 +97,8 @@ _SEQUENCES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("setup", "steps"), _SEQUENCES.values(), ids=_SEQUENCES)
-def test_a_known_race_keeps_the_invariants(setup, steps):
+def test_a_simulated_cluster_keeps_its_invariants_in_known_race_conditions(setup, steps):
+    """Each change is stored once and in order, for example if a batch arrives after a failover."""
     notes = []
 
     def note(what):
@@ -108,8 +110,8 @@ def test_a_known_race_keeps_the_invariants(setup, steps):
 
 
 @virtual_time
-async def test_a_frozen_instance_does_nothing_and_then_gives_way():
-    """If its tasks went on, no sequence would have two owners of a collection."""
+async def test_a_frozen_instance_gives_up_its_collection_only_after_it_wakes_up():
+    """The simulated freeze must suspend every task, so that a collection briefly has two owners."""
     async with running_cluster(Setup()) as world:
         (frozen,) = world.owners_of("busy_0")
         world.freezer.freeze(frozen)
@@ -122,7 +124,8 @@ async def test_a_frozen_instance_does_nothing_and_then_gives_way():
 
 @pytest.mark.parametrize("who", ["leader", "batch"])
 @virtual_time
-async def test_an_instance_exits_only_after_it_has_handed_over(who):
+async def test_an_instance_hands_over_its_collections_before_it_exits(who):
+    """A graceful shutdown finishes in time, even on the leader or with a batch in flight."""
     async with running_cluster(Setup()) as world:
         world.write(*BUSY)
         await play_on(world, [Stop(who, 0)])

@@ -123,12 +123,12 @@ class World:
             self.source.tick(seconds=1)
 
     async def suffer(self, fault, seconds):
-        """Let a fault last at least so long, and wait that long. `fault` is any key."""
+        """Keep a fault active for at least `seconds`, and wait that long. `fault` is any key."""
         self._until[fault] = max(self._until.get(fault, 0), trio.current_time() + seconds)
         await trio.sleep(seconds)
 
     def left_s(self, fault):
-        """Return how long a fault still lasts; 0 if it doesn't."""
+        """Return the remaining duration of a fault; 0 if it isn't active."""
         return max(self._until.get(fault, 0) - trio.current_time(), 0)
 
     def _lag_s(self, change_stream):
@@ -180,12 +180,12 @@ class Instance:
         return self.service.ownership.status().get("role") == "leader"
 
     def stall(self, seconds):
-        """Hold up what it has sent to NATS, and what it sends meanwhile."""
+        """Delay the instance's messages to NATS, including those already in flight."""
         for session in self.sessions:
             session.stalled_until = max(session.stalled_until, trio.current_time() + seconds)
 
     def kill(self, *, delivers=math.inf):
-        """End it without running any of its code, which a cancellation would do."""
+        """Kill the instance. Unlike a cancellation, this runs none of its cleanup code."""
         self.is_running = False
         self._world.freezer.freeze(self)
         for session in self.sessions:

@@ -27,5 +27,5 @@ async def running(world, *watched, **settings):
 
 
 def codes(instance):
-    """Return the codes of the instance's problems, except for mere information."""
+    """Return the codes of the instance's problems, except those of severity `info`."""
     return [it.kind.code for it in instance.service.probes.problems if it.kind.severity != "info"]

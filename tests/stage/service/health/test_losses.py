@@ -1,4 +1,4 @@
-"""A loss is a problem until a complete, later snapshot has repaired it."""
+"""Data loss is reported as a problem until a complete, later snapshot has repaired it."""
 
 import pytest
 import trio
@@ -22,7 +22,8 @@ async def _after_a_lost_stream():
 
 
 @virtual_time
-async def test_only_a_complete_snapshot_repairs_a_loss_even_across_a_crash():
+async def test_a_deleted_stream_is_reported_until_a_full_snapshot_completes():
+    """A cancelled snapshot, a filtered snapshot and a crash all leave `stream_lost` in place."""
     world = await _after_a_lost_stream()
     requests = world.checkpoints.requests()
     async with running(world) as instance:
@@ -43,7 +44,8 @@ async def test_only_a_complete_snapshot_repairs_a_loss_even_across_a_crash():
 
 
 @virtual_time
-async def test_a_snapshot_that_began_before_a_loss_does_not_repair_it():
+async def test_a_snapshot_that_began_before_the_stream_was_deleted_does_not_clear_the_problem():
+    """The first documents of the snapshot were deleted too, so `stream_lost` is still reported."""
     world = await _after_a_lost_stream()
     async with running(world) as instance:
         await world.checkpoints.requests().snapshot(_USERS, documents_per_s=1)
@@ -55,7 +57,8 @@ async def test_a_snapshot_that_began_before_a_loss_does_not_repair_it():
 
 
 @virtual_time
-async def test_when_needed_takes_one_snapshot_even_if_it_is_set_later():
+async def test_enabling_automatic_snapshots_repairs_an_earlier_loss_of_the_stream():
+    """After a restart with MONGO_SNAPSHOT=when_needed, exactly one snapshot refills the stream."""
     world = await _after_a_lost_stream()
     async with running(world):
         await trio.sleep(60)
@@ -74,7 +77,13 @@ async def test_when_needed_takes_one_snapshot_even_if_it_is_set_later():
     ],
 )
 @virtual_time
-async def test_a_gap_is_recorded_for_known_and_new_collections(policy, expected):
+async def test_an_oplog_gap_is_reported_for_existing_and_newly_created_collections(
+    policy, expected
+):
+    """Each collection reports skipped changes, unless an automatic snapshot has repaired them.
+
+    The gap in the search for new collections is reported in either case.
+    """
     world = World()
     async with running(world, "users", "new_*"):
         pass
@@ -86,7 +95,8 @@ async def test_a_gap_is_recorded_for_known_and_new_collections(policy, expected)
 
 
 @virtual_time
-async def test_a_late_removal_leaves_a_newer_loss():
+async def test_clearing_a_repaired_data_loss_keeps_a_loss_that_was_recorded_meanwhile():
+    """Both losses share one record, which a repair of only the first loss must not delete."""
     losses = World().store.losses
     await losses.record(Kind.CHANGES_SKIPPED, _USERS, since_s=1, until_s=2)
     earlier = await losses.of(_USERS)
@@ -98,7 +108,8 @@ async def test_a_late_removal_leaves_a_newer_loss():
 
 
 @virtual_time
-async def test_a_loss_of_another_connectors_collection_is_not_reported():
+async def test_data_loss_in_an_unwatched_collection_is_not_reported():
+    """The loss record may belong to another connector that shares the checkpoint collection."""
     world = World()
     await world.store.losses.record(Kind.STREAM_LOST, ns("movies"), since_s=1, until_s=2)
     async with running(world) as instance:
@@ -107,7 +118,10 @@ async def test_a_loss_of_another_connectors_collection_is_not_reported():
 
 @pytest.mark.parametrize(("snapshots", "left"), [("never", ["changes_skipped"]), ("initial", [])])
 @virtual_time
-async def test_a_forgotten_gap_is_a_loss_unless_a_snapshot_follows(snapshots, left):
+async def test_changes_skipped_by_mnc_forget_are_reported_unless_a_snapshot_follows(
+    snapshots, left
+):
+    """`mnc forget` resets the position, and the resulting problem persists across restarts."""
     world = World()
     async with running(world):
         pass

@@ -42,13 +42,17 @@ def _exported(instance):
         (99, math.inf, False),
     ],
 )
-def test_the_alarm_leaves_a_third_of_the_window_or_an_hour(lag_h, window_h, expected):
+def test_the_oplog_alarm_fires_when_a_third_of_the_window_or_one_hour_is_left(
+    lag_h, window_h, expected
+):
+    """The larger margin applies, but a small lag on a short oplog raises no alarm."""
     assert is_ending(lag_s=lag_h * _HOUR, window_s=window_h * _HOUR) == expected
 
 
 @pytest.mark.parametrize("window_s", [3, 100, 86400, 10**8])
 @virtual_time
-async def test_few_probes_find_the_window_and_fewer_confirm_it(window_s):
+async def test_the_oplog_window_is_measured_with_at_most_twelve_probes(window_s):
+    """The result is accurate to 5%, and confirming an unchanged window takes only two probes."""
     source, probes = FakeSource(), []
     now_s, check = source.now.seconds, source.check_history
     source.oldest = ClusterTime(now_s - window_s, 0)
@@ -63,7 +67,10 @@ async def test_few_probes_find_the_window_and_fewer_confirm_it(window_s):
 
 @pytest.mark.parametrize("metrics", ["all", "problems"])
 @virtual_time
-async def test_a_pause_from_before_a_restart_is_followed_to_its_loss(metrics):
+async def test_a_paused_collection_is_reported_before_and_after_its_position_leaves_the_oplog(
+    metrics,
+):
+    """The status and the metrics show the time left, even if the pause predates a restart."""
     world = _world(window_h=12)
     async with running(world) as instance:
         await world.checkpoints.requests().pause(ns("users"))
@@ -87,7 +94,8 @@ async def test_a_pause_from_before_a_restart_is_followed_to_its_loss(metrics):
 
 
 @virtual_time
-async def test_only_a_waiting_change_ages_the_position_of_a_quiet_collection():
+async def test_an_idle_collection_raises_the_oplog_alarm_only_when_an_unpublished_change_gets_old():
+    """Two idle days don't count as lag, but the time that a change waits for NATS does."""
     world = _world(window_h=0.1)
     async with running(world) as instance:
         world.write("users")
@@ -106,7 +114,8 @@ async def test_only_a_waiting_change_ages_the_position_of_a_quiet_collection():
 
 
 @virtual_time
-async def test_discovery_has_a_time_left_too():
+async def test_the_oplog_alarm_also_covers_the_position_of_discovery():
+    """Discovery has its own change stream, whose position can leave the oplog while it stalls."""
     world = _world(window_h=12)
     async with running(world, "new_*") as instance:
         await trio.sleep(20)
@@ -119,7 +128,8 @@ async def test_discovery_has_a_time_left_too():
 
 
 @virtual_time
-async def test_a_pause_is_reported_before_the_first_truncation():
+async def test_the_oplog_alarm_fires_for_a_paused_collection_before_the_oplog_first_rolls_over():
+    """The alarm fires when the growing oplog is 90% full, and clears when the oplog is enlarged."""
     world = World()
     world.source.oldest = ClusterTime(0, 0)
     world.source.oplog_size = OplogSize(100, 1000)

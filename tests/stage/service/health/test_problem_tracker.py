@@ -1,4 +1,4 @@
-"""A lasting problem is logged and announced once, however often it flickers."""
+"""A persistent problem is logged and announced once, however often it flaps."""
 
 import pytest
 import trio
@@ -24,7 +24,8 @@ def _lost(*names):
 
 @pytest.mark.parametrize(("retries", "levels"), [(1, []), (20, ["error", "info"])])
 @virtual_time
-async def test_retries_neither_clear_the_metric_nor_fill_the_log(retries, levels):
+async def test_a_flapping_problem_neither_resets_its_metric_nor_floods_the_log(retries, levels):
+    """A recurring problem logs one error and one recovery. A single brief one logs nothing."""
     problems = []
     with capture_logs() as logs:
         async with run_and_cancelling((tracker := ProblemTracker(problems, Lifecycles())).run):
@@ -54,7 +55,8 @@ class _Notices:
 
 
 @virtual_time
-async def test_a_problem_is_announced_as_it_spreads_and_resolved_by_whoever_is_left():
+async def test_a_problem_is_announced_when_it_starts_spreads_and_is_resolved():
+    """The `resolved` notice waits until no instance has the problem; any instance may send it."""
     problems, elsewhere, stream = [], _lost("orders"), _Notices()
     tracker = ProblemTracker(problems, Lifecycles())
     notices = ProblemNotices(stream, tracker, lambda: elsewhere)
@@ -74,7 +76,9 @@ async def test_a_problem_is_announced_as_it_spreads_and_resolved_by_whoever_is_l
 
 @pytest.mark.parametrize("query", ["read", "estimate"])
 @virtual_time
-async def test_a_snapshot_whose_queries_time_out_stays_a_problem(query, monkeypatch):
+async def test_an_instance_stays_unready_while_its_snapshot_queries_time_out(query, monkeypatch):
+    """Retries don't clear the problem `snapshot_blocked` until a query succeeds."""
+
     async def time_out(*_, **__):
         await trio.sleep(60)
         raise SourceUnavailableError("timed out")
@@ -93,7 +97,8 @@ async def test_a_snapshot_whose_queries_time_out_stays_a_problem(query, monkeypa
 
 
 @virtual_time
-async def test_a_new_loss_gets_its_own_series_beside_any_number_of_old_ones():
+async def test_a_new_data_loss_gets_a_metric_series_despite_the_limit_on_series():
+    """Only 20 of 500 affected collections have a series, which must not hide a new loss."""
     problems = _lost(*map(str, range(500)))
     async with run_and_cancelling((tracker := ProblemTracker(problems, Lifecycles())).run):
         await trio.sleep(60)
@@ -105,7 +110,8 @@ async def test_a_new_loss_gets_its_own_series_beside_any_number_of_old_ones():
 
 
 @virtual_time
-async def test_a_second_loss_is_announced_although_another_one_was_never_repaired():
+async def test_a_second_data_loss_in_a_collection_is_announced_again():
+    """Another collection's loss stays unrepaired throughout, and must not suppress the notice."""
     problems, stream = [], _Notices()
     notices = ProblemNotices(stream, tracker := ProblemTracker(problems, Lifecycles()), list)
     async with run_and_cancelling(tracker.run):

@@ -1,4 +1,4 @@
-"""Fake probes, and a guarded server on a free port of this machine."""
+"""Fake probes, and the HTTP server on a free local port."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,4 +1,4 @@
-"""Every path of the app, over a real socket."""
+"""Every HTTP endpoint, tested over a real socket."""
 
 import pickle
 from functools import partial
@@ -39,7 +39,7 @@ async def ask(probes, nursery, monkeypatch):
         with trio.fail_after(30):
             async with httpx.AsyncClient(trust_env=False) as client:
                 answer = await client.request(method, f"http://127.0.0.1:{port}{path}")
-        assert answer.headers["cache-control"] == "no-store"  # refusals included
+        assert answer.headers["cache-control"] == "no-store"  # error responses included
         return answer
 
     return request
@@ -50,8 +50,8 @@ async def ask(probes, nursery, monkeypatch):
     [(answer_up, 200, b"UP"), (raise_down, 503, b"DOWN"), (trio.sleep_forever, 503, b"DOWN")],
     ids=["answers", "refuses", "hangs"],
 )
-async def test_health_says_which_server_is_down(probes, ask, check, status, state):
-    """The answer is that of the earlier connector, byte by byte."""
+async def test_the_health_endpoint_reports_which_server_is_down(probes, ask, check, status, state):
+    """The body of `/health` is byte for byte that of the connector that mnc replaces."""
     probes.checks["mongo"] = check
     answer = await ask("/health")
     assert answer.status_code == status
@@ -59,8 +59,8 @@ async def test_health_says_which_server_is_down(probes, ask, check, status, stat
     assert answer.headers["content-type"] == "application/json"
 
 
-async def test_a_burst_of_checks_asks_each_server_once(autojump_clock):
-    """All get the same answer after one deadline, and it is used again for a second."""
+async def test_concurrent_health_requests_check_each_server_only_once(autojump_clock):
+    """All requests get the same result within one timeout, and it is cached for a second."""
     asked = []
 
     async def hang():
@@ -89,8 +89,8 @@ async def test_a_burst_of_checks_asks_each_server_once(autojump_clock):
     assert autojump_clock.autojump_threshold == 0
 
 
-async def test_liveness_does_not_depend_on_servers(probes, ask):
-    """`/livez` is 200 as long as the process turns, whatever the servers do."""
+async def test_liveness_does_not_depend_on_mongodb_or_nats(probes, ask):
+    """`/livez` returns 200 as long as the process responds, even if both servers are down."""
     probes.checks.update(nats=raise_down, mongo=trio.sleep_forever)
     probes.reasons = ["NATS can't be reached."]
     answer = await ask("/livez")
@@ -99,8 +99,8 @@ async def test_liveness_does_not_depend_on_servers(probes, ask):
 
 
 @pytest.mark.parametrize("reasons", [[], ["users is waiting.", "movies lost its position."]])
-async def test_readiness_has_its_reasons(probes, ask, reasons):
-    """`/readyz` is 200 when there is no reason against it, and a 503 with all of them otherwise."""
+async def test_the_readiness_endpoint_lists_why_the_instance_is_not_ready(probes, ask, reasons):
+    """`/readyz` returns 503 with all the reasons, or 200 if there are none."""
     probes.reasons = reasons
     answer = await ask("/readyz")
     assert answer.status_code == (503 if reasons else 200)
@@ -116,8 +116,8 @@ async def test_metrics_are_prometheus_text(probes, ask):
     assert answer.headers["content-type"] == "text/plain; version=0.0.4; charset=utf-8"
 
 
-async def test_scrapes_that_come_together_share_one_text():
-    """It is built once for them, others have their turn after each piece, and it isn't kept."""
+async def test_concurrent_metrics_scrapes_share_one_rendering():
+    """Rendering yields to other tasks after each chunk, and a later scrape renders again."""
     built = []
 
     def build():
@@ -143,8 +143,8 @@ async def test_scrapes_that_come_together_share_one_text():
     assert len(built) == 200
 
 
-async def test_a_scrape_outlives_the_one_that_it_waited_for():
-    """A client that goes away while the text is built takes nothing from the others."""
+async def test_a_metrics_scrape_completes_when_a_concurrent_scrape_is_cancelled():
+    """Scrapes share one rendering, and the client that started it may disconnect halfway."""
     scrapes = CachedAnswer(partial(in_pieces, lambda: iter([b"piece"] * 10)), reuse_s=0)
     texts = []
 
@@ -174,7 +174,7 @@ async def test_a_large_scrape_is_not_held_in_memory_at_its_full_size(ask, probes
 
 
 async def test_index_lists_every_path(ask):
-    """`/` names every other path, so that a person finds them."""
+    """`/` lists the other endpoints, so that users can find them."""
     answer = await ask("/")
     assert answer.status_code == 200
     assert set(answer.json()["paths"]) == {*PATHS} - {"/"}
@@ -206,8 +206,8 @@ async def test_wrong_method_is_405(ask, path):
     assert answer.json() == {"error": "Method Not Allowed"}
 
 
-async def test_bug_is_500_and_stays_inside(probes, ask):
-    """A bug becomes an error in the log, and a 500 whose body tells nothing of it."""
+async def test_an_unexpected_exception_returns_500_without_leaking_details(probes, ask):
+    """The exception is logged as an error, and the response has only a generic message."""
 
     async def fail():
         raise ZeroDivisionError
@@ -229,7 +229,7 @@ BROWSER = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
 
 @pytest.fixture
 async def ask_many(nursery):
-    """Return a function that asks a server with 1,000 collections."""
+    """Return a function that sends a GET request to a server with 1,000 collections."""
     names = [f"shop.c{number:03}" for number in range(999, -1, -1)]
     probes = FakeProbes(lanes=[*map(collection, names)])
     port = await start_server(nursery, build_app(probes))
@@ -242,8 +242,8 @@ async def ask_many(nursery):
     return request
 
 
-async def test_a_browser_gets_a_page_and_others_json(ask_many):
-    """The same address serves both, and caches know."""
+async def test_the_root_path_serves_html_to_browsers_and_json_to_other_clients(ask_many):
+    """Both responses have `Vary: Accept`, so that caches keep them apart."""
     page, other = await ask_many("/", headers=BROWSER), await ask_many("/")
     assert page.headers["content-type"] == "text/html; charset=utf-8"
     assert page.text.startswith("<!doctype html>")
@@ -251,8 +251,8 @@ async def test_a_browser_gets_a_page_and_others_json(ask_many):
     assert page.headers["vary"] == other.headers["vary"] == "Accept"
 
 
-async def test_the_page_may_load_nothing_from_elsewhere(ask_many):
-    """The policy allows its own files only, and no text becomes markup."""
+async def test_the_web_ui_has_a_strict_content_security_policy(ask_many):
+    """The policy allows no external or inline resources, and requires Trusted Types."""
     policy = (await ask_many("/", headers=BROWSER)).headers["content-security-policy"]
     assert "default-src 'none'" in policy
     assert "require-trusted-types-for 'script'" in policy
@@ -260,8 +260,8 @@ async def test_the_page_may_load_nothing_from_elsewhere(ask_many):
     assert "http" not in policy
 
 
-async def test_every_row_of_the_web_ui_has_the_same_fields(ask_many):
-    """Status boards read `/page.json`, too. A field that doesn't apply is null, not missing."""
+async def test_fields_that_do_not_apply_to_a_collection_are_null_in_the_web_ui_data(ask_many):
+    """External dashboards also read `/page.json`, so such fields must not be omitted."""
     state = (await ask_many("/page.json")).json()
     row = state["collections"][0]
     assert row["name"] == "shop.c000"
@@ -269,8 +269,8 @@ async def test_every_row_of_the_web_ui_has_the_same_fields(ask_many):
     assert state["instance"]["uptime_s"] == 60.0
 
 
-async def test_only_what_is_shown_is_sent(ask_many):
-    """With 1,000 collections, an answer has the first 50 of those that match."""
+async def test_the_web_ui_data_is_filtered_and_limited_on_the_server(ask_many):
+    """`/page.json` returns the first 50 of 1,000 collections, and accepts `name` and `rows`."""
     answer = await ask_many("/page.json")
     state = answer.json()
     assert len(answer.content) < 30_000
@@ -286,8 +286,8 @@ async def test_only_what_is_shown_is_sent(ask_many):
 
 
 @pytest.mark.parametrize("rows", ["-1", "x", "", "9" * 5000, "٣"])
-async def test_a_strange_number_is_ignored(ask_many, rows):
-    """Whatever the address has in it, the answer is bounded."""
+async def test_invalid_numbers_in_query_parameters_cause_no_error(ask_many, rows):
+    """`/page.json` returns 200 if `rows` and `after` are negative, huge, empty or not numeric."""
     answer = await ask_many("/page.json", params={"rows": rows, "after": rows})
     assert answer.status_code == 200
     assert len(answer.json()["collections"]) <= 1000
@@ -302,8 +302,8 @@ class CountingEvents:
         return []
 
 
-async def test_the_stream_is_left_alone_unless_events_are_wanted(nursery):
-    """A browser that shows no live events, or another client, doesn't cause any reading."""
+async def test_live_events_are_fetched_only_when_the_client_requests_them(nursery):
+    """A request for `/page.json` without the `after` parameter doesn't read the NATS stream."""
     events = CountingEvents()
     port = await start_server(nursery, build_app(FakeProbes(), events=events))
     async with httpx.AsyncClient(trust_env=False) as client:
@@ -320,8 +320,8 @@ class CountingProbes(FakeProbes):
         return await super().status()
 
 
-async def test_many_viewers_share_an_overview(nursery):
-    """The collections are read once a second, not once for each browser."""
+async def test_web_ui_requests_share_a_cached_status(nursery):
+    """The status of the collections is computed once a second, not once for each request."""
     probes = CountingProbes()
     port = await start_server(nursery, build_app(probes))
     async with httpx.AsyncClient(trust_env=False) as client:
@@ -365,8 +365,8 @@ async def client(actions, nursery):
             yield client
 
 
-async def test_an_action_needs_a_session_and_is_logged(client, actions):
-    """The log says what was asked for and from where, but never the token."""
+async def test_an_admin_action_requires_signing_in_and_is_logged(client, actions):
+    """The log records the action and the client's address, but never the admin token."""
     with capture_logs() as logged:
         assert (await client.post("/actions", json=PAUSE)).status_code == 403
         assert (await client.post("/sign-in", json={"token": "wrong"})).status_code == 403
@@ -385,8 +385,8 @@ async def test_an_action_needs_a_session_and_is_logged(client, actions):
     assert (await client.get("/page.json")).json()["is_signed_in"] is False
 
 
-async def test_another_site_can_do_nothing(client, actions):
-    """Even with a session, a request must come from the web UI."""
+async def test_admin_actions_from_another_origin_are_rejected(client, actions):
+    """To prevent CSRF, even a signed-in browser must send the request from the web UI itself."""
     await client.post("/sign-in", json={"token": KEY})
     for headers in ({"Sec-Fetch-Site": "cross-site"}, {"Sec-Fetch-Site": "same-site"}):
         answer = await client.post("/actions", json=PAUSE, headers=headers)
@@ -410,16 +410,16 @@ async def test_another_site_can_do_nothing(client, actions):
         (b"x" * 5000, 413),
     ],
 )
-async def test_bad_requests_are_refused(client, body, status):
-    """Nothing is asked for unless the request is complete."""
+async def test_invalid_admin_requests_are_rejected(client, body, status):
+    """A malformed or incomplete body gets a 400, and an oversized body gets a 413."""
     await client.post("/sign-in", json={"token": KEY})
     answer = await client.post("/actions", content=body)
     assert answer.status_code == status
     assert "error" in answer.json()
 
 
-async def test_without_a_token_there_is_nothing_to_sign_in_to(nursery):
-    """The paths don't exist, and the web UI offers nothing."""
+async def test_admin_endpoints_are_disabled_without_an_admin_token(nursery):
+    """`/actions` and `/sign-in` return 404, and the web UI offers no sign-in."""
     port = await start_server(nursery)
     async with httpx.AsyncClient(trust_env=False, base_url=f"http://127.0.0.1:{port}") as client:
         assert (await client.post("/actions", json=PAUSE, headers=OWN)).status_code == 404
@@ -452,7 +452,7 @@ _MALFORMED = {
 
 @pytest.mark.parametrize(("sent", "status"), _MALFORMED.values(), ids=_MALFORMED)
 async def test_a_malformed_request_is_not_logged_as_a_bug(client, sent, status):
-    """An error in the log wakes somebody up, so a client without the token can't cause one."""
+    """Logged errors trigger alerts, so an unauthenticated client must not be able to cause one."""
     with capture_logs() as logged:
         async with await trio.open_tcp_stream("127.0.0.1", client.base_url.port) as stream:
             await stream.send_all(sent)

@@ -1,4 +1,4 @@
-"""The web UI's latest events cost nothing while nobody looks, and little on a busy stream."""
+"""The web UI's live events are read only while it is open, and sampled on a busy stream."""
 
 from contextlib import asynccontextmanager
 from functools import partial
@@ -57,8 +57,8 @@ async def following(stream, *, shows_documents=False):
 
 
 @virtual_time
-async def test_the_stream_is_read_only_while_somebody_looks():
-    """Nobody pays for a web UI that isn't open."""
+async def test_events_are_fetched_only_while_the_web_ui_polls_for_them():
+    """Reading starts with the first poll and stops soon after the last, to avoid needless load."""
     stream = Stream()
     async with following(stream) as events:
         await trio.sleep(100)
@@ -78,7 +78,7 @@ async def test_the_stream_is_read_only_while_somebody_looks():
 
 
 @virtual_time
-async def test_documents_are_shown_only_if_asked_for():
+async def test_the_web_ui_shows_documents_only_if_that_is_enabled():
     """Without HTTP_SHOW_DOCUMENTS, neither ids nor payloads leave the process."""
     for shows, shown in ((False, (None, None)), (True, ("0", '{"name":"Ann"}'))):
         async with following(Stream(), shows_documents=shows) as events:
@@ -91,8 +91,8 @@ async def test_documents_are_shown_only_if_asked_for():
 
 
 @virtual_time
-async def test_a_busy_stream_is_not_read_completely():
-    """A batch a second is enough, and the next one begins with the latest messages."""
+async def test_the_web_ui_only_samples_the_events_of_a_busy_stream():
+    """About one batch is read per second, and each batch skips ahead to the latest messages."""
     stream = Stream(rate=50_000)
     async with following(stream) as events:
         events.after(0)
@@ -103,8 +103,8 @@ async def test_a_busy_stream_is_not_read_completely():
 
 
 @virtual_time
-async def test_an_outage_has_a_reason_and_an_end():
-    """The web UI says why no events come, until they come again."""
+async def test_the_live_event_feed_reports_a_nats_outage_and_recovers():
+    """The web UI gets the connection error until events can be read again."""
     stream = Stream()
     stream.is_down = True
     async with following(stream) as events:

@@ -1,4 +1,4 @@
-"""The guarded server: its socket, its bound on connections, its end."""
+"""The HTTP server: binding its socket, limiting connections, and shutting down."""
 
 import errno
 import socket
@@ -30,8 +30,8 @@ async def connect():
         yield open_one
 
 
-async def test_taken_port_is_one_clear_line():
-    """Listening everywhere fails, too, if another process has the port on one address."""
+async def test_a_port_in_use_causes_a_one_line_error_with_a_remedy():
+    """Binding to 0.0.0.0 fails the same way if the port is taken only on 127.0.0.1."""
     with server.bind("127.0.0.1", 0) as taken:
         port = taken.getsockname()[1]
         for host in ("127.0.0.1", "0.0.0.0"):
@@ -53,16 +53,16 @@ async def test_taken_port_is_one_clear_line():
         (socket.EAI_NONAME, "HTTP_HOST"),
     ],
 )
-async def test_refusal_to_listen_names_setting_and_remedy(code, setting):
-    """Whatever the system objects to, the error names the setting at fault and what to do."""
+async def test_a_bind_error_names_the_setting_and_a_remedy(code, setting):
+    """Each error code of the operating system is attributed to HTTP_PORT or HTTP_HOST."""
     explained = server._explain(OSError(code, "objection"), "example.test", 80)
     assert explained.setting == setting
     assert explained.remedy
 
 
 @pytest.mark.parametrize("host", ["192.0.2.1", "2001:db8::1", "[::1]", "not a host"])
-async def test_host_of_no_use_is_one_clear_line(host):
-    """An address that this machine doesn't have, or that is none, is a wrong HTTP_HOST."""
+async def test_an_unusable_listen_address_causes_a_one_line_error(host):
+    """The error names HTTP_HOST if the address is malformed or doesn't belong to this machine."""
     with pytest.raises(ConfigError) as raised:
         server.bind(host, 0)
     assert raised.value.setting == "HTTP_HOST"
@@ -70,8 +70,8 @@ async def test_host_of_no_use_is_one_clear_line(host):
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::"])
-async def test_unspecified_host_is_ipv4_and_ipv6(nursery, host):
-    """A server on every address is reached over IPv4 and, where there is IPv6, over IPv6."""
+async def test_a_wildcard_address_listens_on_both_ipv4_and_ipv6(nursery, host):
+    """Both `0.0.0.0` and `::` accept IPv4 clients, and IPv6 clients if the machine has IPv6."""
     listening = server.bind(host, 0)
     port = listening.getsockname()[1]
     await nursery.start(server.serve, build_app(FakeProbes()), listening)
@@ -90,8 +90,10 @@ def _has_ipv6_loopback():
     return True
 
 
-async def test_oldest_connection_makes_room_at_the_bound(nursery, connect, monkeypatch):
-    """At the bound a newcomer is served, the oldest connection is closed and the others stay."""
+async def test_the_oldest_connection_is_closed_at_the_connection_limit(
+    nursery, connect, monkeypatch
+):
+    """The new client is served, and the remaining connections stay open."""
     monkeypatch.setattr(server, "_KEEP_ALIVE_S", 60)  # or others may be idle for too long
     monkeypatch.setattr(server, "MAX_CONNECTIONS", 3)
     port = await start_server(nursery)
@@ -104,8 +106,8 @@ async def test_oldest_connection_makes_room_at_the_bound(nursery, connect, monke
 
 
 @pytest.mark.slow
-async def test_slow_head_is_cut_off(nursery, connect):
-    """A client that trickles its head byte by byte is cut off before it has sent it."""
+async def test_a_client_that_sends_its_headers_too_slowly_is_disconnected(nursery, connect):
+    """The client sends one byte every 50 ms, and the server doesn't wait for it to finish."""
     port = await start_server(nursery)
     with trio.fail_after(90):
         slow = await connect(port)
@@ -133,8 +135,8 @@ _CHUNKED = b"POST /health HTTP/1.1\r\nHost: test\r\nTransfer-Encoding: chunked\r
     ],
     ids=["h2c", "bad head", "long head", "bad chunk", "HTTP/2"],
 )
-async def test_a_malformed_request_ends_its_connection_alone(connect, request_bytes, logged):
-    """An error goes no further than the log, and the server answers others."""
+async def test_a_malformed_request_closes_only_its_own_connection(connect, request_bytes, logged):
+    """The server logs at most one line, and keeps serving other clients."""
     with trio.fail_after(30), capture_logs() as lines:
         async with trio.open_nursery() as serving:
             port = await start_server(serving)
@@ -149,15 +151,15 @@ async def test_a_malformed_request_ends_its_connection_alone(connect, request_by
 
 
 async def test_a_websocket_upgrade_with_a_body_gets_a_400(nursery, connect):
-    """Without an answer, a proxy in front would report an error of the server."""
+    """Without a response, a reverse proxy would report a server error."""
     with trio.fail_after(30):
         stream = await connect(await start_server(nursery))
         await stream.send_all(_WEBSOCKET + b"Content-Length: 5\r\n\r\nhello")
         assert (await stream.receive_some()).startswith(b"HTTP/1.1 400 ")
 
 
-async def test_end_does_not_wait_for_idle_connections(connect, monkeypatch):
-    """Cancelled with idle connections, the server ends before their time or the grace is up."""
+async def test_shutdown_does_not_wait_for_idle_connections(connect, monkeypatch):
+    """Idle connections are closed before the keep-alive timeout or the grace period expires."""
     monkeypatch.setattr(server, "_KEEP_ALIVE_S", 60)
     monkeypatch.setattr(server, "_GRACE_S", 60)
     with trio.fail_after(30):
@@ -170,8 +172,8 @@ async def test_end_does_not_wait_for_idle_connections(connect, monkeypatch):
         assert await used.receive_some() == b""
 
 
-async def test_end_finishes_the_answer_under_way(connect):
-    """Cancelled while a request is being answered, the server sends that answer first."""
+async def test_shutdown_completes_a_request_in_progress(connect):
+    """A client whose request is being handled still gets the whole response."""
     asked, go_on = trio.Event(), trio.Event()
 
     async def check():
@@ -192,8 +194,8 @@ async def test_end_finishes_the_answer_under_way(connect):
 
 
 @pytest.mark.slow
-async def test_end_is_bounded_when_a_client_does_not_read(connect):
-    """The server ends before a client that asks for much has read anything of it."""
+async def test_shutdown_does_not_hang_on_a_client_that_stops_reading(connect):
+    """The client requests 64 MiB of metrics, and reads only the first byte."""
     app = build_app(FakeProbes(exposition=[bytes(2**20)] * 64))
     with trio.fail_after(30):
         async with trio.open_nursery() as serving:
@@ -204,8 +206,8 @@ async def test_end_is_bounded_when_a_client_does_not_read(connect):
             serving.cancel_scope.cancel()
 
 
-async def test_hypercorn_internals_are_those_that_the_guard_knows():
-    """The guard uses what hypercorn promises to nobody: a new version is read before it is used."""
+async def test_the_installed_hypercorn_is_the_reviewed_version():
+    """The HTTP server uses private APIs of hypercorn, which must be reviewed at each upgrade."""
     assert version("hypercorn") == "0.18.0"
 
 
