@@ -5,7 +5,7 @@ tests in virtual time see what the drivers really store, overwrite and delete.
 
 A command that was sent takes effect even if its sender is cancelled meanwhile, because the real
 driver abandons the thread that waits for it. No task executes the commands: those that are due are
-executed in the order of their arrival, whenever a driver or a test next looks.
+executed in the order of their arrival, on the next access by a driver or a test.
 """
 
 import heapq
@@ -49,7 +49,7 @@ class Unacknowledged:
 
 @dataclass(order=True)
 class _Command:
-    """A command on its way, and its outcome once it has arrived."""
+    """A command in flight, and its outcome once it has arrived."""
 
     arrives_at: float
     number: int
@@ -77,7 +77,7 @@ class FakeCheckpointCollection:
         self.examined = 0
         """How many documents the queries have looked at, with an index on `_id` only."""
         self._documents = {}
-        """By their `_id`, all in BSON."""
+        """The documents by `_id`. Keys and values are BSON."""
         self._saved = []
         """Each version of a document in which a driver has saved a position, in BSON."""
         self._sent = []
@@ -181,11 +181,11 @@ class FakeCheckpointCollection:
 
     @property
     def client(self):
-        """What is asked about other collections: a query's plan, a count, the oplog's beginning."""
+        """A client for queries about other collections and the oplog."""
         return _OtherCollections(self.source)
 
     def read_member(self):
-        """Have only one member."""
+        """Return None, because there is only one member to read from."""
 
     # --- the collection --------------------------------------------------------------------------
 
@@ -250,7 +250,7 @@ class FakeCheckpointCollection:
             self._note_change()
 
     def bulk_write(self, writes, *, ordered):
-        """Carry out each of the updates, whatever becomes of the others."""
+        """Apply each write, even if others fail."""
         assert not ordered
         fault = self.write_faults()
         if isinstance(fault, Exception):
@@ -312,7 +312,7 @@ class FakeCheckpointCollection:
 
 
 class _OtherCollections:
-    """What the drivers ask a client about other collections than that of the checkpoints."""
+    """The parts of `MongoClient` that the drivers use outside the checkpoint collection."""
 
     def __init__(self, source):
         self._source = source
@@ -348,7 +348,7 @@ class _Database:
         return [{"name": it, "type": "collection"} for it in self._source.collections()]
 
     def command(self, explain, **_):
-        """Plan a query, of which none is wrong."""
+        """Accept any `explain` command, so every query counts as valid."""
         assert "explain" in explain
 
 

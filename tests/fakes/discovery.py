@@ -16,7 +16,7 @@ from mnc.telemetry.metrics import Metrics
 
 
 def discover(selection, known, *, oplog, store, stream=None, **parts):
-    """Build the discovery of a database; `parts` are others than the defaults."""
+    """Build the discovery of a database; `parts` override its default dependencies."""
     markers = FakeReleasedMarkers(stream or FakeStream())
     usual = {
         "releaser": Releaser(
@@ -41,7 +41,7 @@ def discover(selection, known, *, oplog, store, stream=None, **parts):
 
 
 class FakeDiscoverySource:
-    """What a predicate takes of a fake source's collections."""
+    """The collections of a fake source that match the predicate `wants`."""
 
     def __init__(self, oplog, wants):
         self._oplog = oplog
@@ -55,7 +55,7 @@ class FakeDiscoverySource:
         await self._oplog.check_start(since)
 
     async def existing(self, *, among=None):
-        # As long as a question to the server takes, with its faults.
+        # Simulates the latency and the faults of a request to the server.
         await self._oplog.current_token()
         wants = self._wants if among is None else among.__contains__
         return list(filter(wants, map(self._namespace, self._oplog.collections())))

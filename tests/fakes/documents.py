@@ -20,27 +20,27 @@ class FakeDocuments:
     def __init__(self, source):
         self.read_faults = Script()
         self.limits = []
-        """What each chunk was asked to hold at most."""
+        """The requested limit of each chunk."""
         self.before_read = lambda: None
-        """Called before each chunk, to write meanwhile."""
+        """Called before each chunk is read, so that a test can write concurrently."""
         self.delays_s = defaultdict(lambda: 0.01)
-        """What a chunk of each collection takes."""
+        """How long reading a chunk takes, by collection."""
         self.per_document_s = 0.0
-        """What each document adds to that."""
+        """The additional read time per document."""
         self.search_s = 0.01
-        """What a search takes."""
+        """How long a search takes."""
         self.left_out = set()
-        """What any pipeline or query leaves out."""
+        """The ids that every pipeline or query filters out."""
         self.twins = set()
-        """The ids of which there is a second document, on another shard."""
+        """The ids that a second document on another shard also has."""
         self.defects = set()
-        """What each document has that can't be published as it is."""
+        """The defects to report for every document, such as "not_utf8"."""
         self._source = source
 
     async def read(
         self, namespace, *, after, since, limit, pipeline, query=NO_QUERY, keys=None, until=""
     ):
-        """Return the documents that follow `after`, through `left_out` if there is a pipeline."""
+        """Return the documents that follow `after`; a pipeline or query omits `left_out`."""
         assert since <= self._source.now
         self.limits.append(limit)
         fault = self.read_faults()
@@ -74,7 +74,7 @@ class FakeDocuments:
         return _key(max(self._source.documents[namespace.collection], default=0))
 
     def search(self, namespace, where):
-        """Look for documents; it only knows `_id` with a number or `$in`, and `$or` of those."""
+        """Start a search. Supports only `_id` with a number or `$in`, and `$or` of those."""
         return _Search(self, namespace.collection, sorted(_numbers_in(json.loads(where))))
 
     async def estimate(self, namespace, *, was_collection=False):
@@ -83,7 +83,7 @@ class FakeDocuments:
 
 
 class _Search:
-    """Finds documents, after some time."""
+    """A search that returns all its matches after `search_s`."""
 
     def __init__(self, documents, collection, numbers):
         self._documents = documents

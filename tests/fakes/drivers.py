@@ -53,7 +53,7 @@ def fake_nats_drivers(streams):
 
 
 class _ServedStream:
-    """Adds to a fake stream what only the service's background tasks ask of `JetStream`."""
+    """A fake stream with the `JetStream` methods that only the service's background tasks use."""
 
     mode = PublishingMode.ATOMIC
 

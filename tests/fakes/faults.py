@@ -1,4 +1,4 @@
-"""What goes wrong on a fake, and when: at most one fault a call."""
+"""Scripted faults and latency for fakes, with at most one fault per call."""
 
 from collections import deque
 
@@ -6,7 +6,7 @@ import trio
 
 
 class Script:
-    """Faults for the calls to come, in order; None lets a call pass, as does a script's end."""
+    """The faults of the next calls, in order. A call succeeds on None or after the script ends."""
 
     def __init__(self, *faults):
         self._faults = deque(faults)
@@ -16,14 +16,14 @@ class Script:
 
 
 def one_millisecond():
-    """Return the latency of a server next door."""
+    """Return the latency of a server on the local network."""
     return 0.001
 
 
 async def in_thread(latency):
     """Take time like a blocking call in a thread.
 
-    Cancellation: takes effect before it or, like a thread that isn't abandoned, not at all.
+    Cancellation: takes effect only before the call starts, as with a thread that isn't abandoned.
     """
     await trio.lowlevel.checkpoint_if_cancelled()
     with trio.CancelScope(shield=True):

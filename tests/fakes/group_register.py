@@ -1,7 +1,7 @@
-"""The register in which groups are founded, in memory.
+"""The register of Raft groups, in memory.
 
-A record that was sent lands at a time of its own, also when its sender was cancelled meanwhile:
-the thread that writes is abandoned then. Landing happens when anybody next looks.
+A write takes effect even if its sender is cancelled meanwhile, because the real driver abandons
+the writing thread. Writes that are due are applied on the next access.
 """
 
 from dataclasses import dataclass
@@ -14,7 +14,7 @@ from mnc.model import GroupRecord
 
 @dataclass(eq=False)
 class _Write:
-    """A record on its way, and what was stored when it had landed."""
+    """A write in flight, and the newest record after it was applied."""
 
     lands_at: float
     record: GroupRecord
@@ -39,7 +39,7 @@ class FakeGroupRegister:
         return max((it.position.epoch for it in self._checkpoints.saved().values()), default=0)
 
     async def store(self, record):
-        """Store a record unless one as late is there; return what is stored then."""
+        """Store a record if its generation is the highest so far; return the newest record."""
         await trio.lowlevel.checkpoint_if_cancelled()
         latency_s = one_millisecond()
         write = _Write(trio.current_time() + latency_s / 2, record)

@@ -37,7 +37,7 @@ class FakeLaneSettings:
         self._encoder = Encoder(stream=stream)
 
     def tell_everything(self):
-        """Publish all that a copy of a collection needs."""
+        """Publish every operation and snapshot that a sink needs to mirror a collection."""
         everything = settings_for(
             nats_stream_name=self._stream,
             lost_history="when_needed",
@@ -56,13 +56,13 @@ class FakeLaneSettings:
         return self._encoder.encode_run(run, indexes, self.key_of(namespace), stamp)
 
     def check(self, namespace):
-        """Know them all."""
+        """Accept every collection."""
 
     def form(self, namespace):
-        """Have no buckets."""
+        """Return None, because no collection has a key-value bucket."""
 
     def searched_in(self, namespace):
-        """Name them all."""
+        """Return None, as for a collection that is named in the settings and not discovered."""
 
     def of(self, namespace):
         return self._settings_of(self.own_streams.get(namespace.collection, self._stream))

@@ -1,4 +1,4 @@
-"""One process's connection to a fake MongoDB, for what the service asks besides its drivers."""
+"""One process's connection to a fake MongoDB, for the service's requests outside its drivers."""
 
 from functools import partial
 from types import SimpleNamespace
@@ -32,7 +32,7 @@ class FakeMongoConnection:
         return await self.ask_source(lambda: self._checkpoints.source.now)
 
     def known_delay(self):
-        """Know of no lagging member."""
+        """Return None, because no member lags."""
 
     def explain_stall(self):
         return MEMBER_STALLED

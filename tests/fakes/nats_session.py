@@ -24,7 +24,7 @@ class FakeSession(NatsSession):
         self.latency = latency
         self.on_send = on_send
         self.stalled_until = 0.0
-        """Until then, what the session has sent stays on its way."""
+        """Sent messages don't reach the server before this time."""
         self._offline_until = 0.0
 
     async def run(self, *, task_status=trio.TASK_STATUS_IGNORED):

@@ -11,21 +11,21 @@ _CAPACITY_FOR_HELLO = 128
 
 
 class FakeNetwork:
-    """Carry messages at once, or never.
+    """Delivers each message immediately or drops it.
 
-    Invariants: a message waits nowhere but in the arrivals of its receiver.
+    Invariants: messages are queued only in the receiver's `arrivals`.
     """
 
     def __init__(self):
         self.loses = lambda _: False
-        """Says for each message whether it is lost on the way."""
+        """Returns whether to drop a message."""
         self._transports = {}
         self._cut = set()
         self._deaf = set()
 
     @property
     def dropped(self):
-        """How many messages didn't fit, of the processes that were connected last."""
+        """How many messages overflowed the queues of the nodes' latest processes."""
         return sum(transport.dropped for transport in self._transports.values())
 
     def connect(self, node):
@@ -80,7 +80,7 @@ class FakeTransport:
         self.node = node
         self.is_connected = True
         self.dropped = 0
-        """How many arrivals found no room."""
+        """How many arrivals were dropped because the queue was full."""
         self._network = network
         self._arrive, self.arrivals = trio.open_memory_channel[Arrival](_CAPACITY)
 

@@ -1,4 +1,4 @@
-"""An observer that remembers what it hears of one lane."""
+"""An observer that records what one lane reports."""
 
 from collections import Counter
 

@@ -27,4 +27,4 @@ class FakePayloadStore:
 
 
 STOPPING = Remedies(oversize="stop", poison="stop", dead_letters="", payloads=FakePayloadStore())
-"""The policies that wait for a person."""
+"""The policies that stop a collection until an operator intervenes."""

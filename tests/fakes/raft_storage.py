@@ -1,4 +1,4 @@
-"""A disk in memory that survives a restart of what writes to it."""
+"""Raft storage on an in-memory disk that survives a restart of its node."""
 
 from dataclasses import dataclass, field, replace
 
@@ -9,9 +9,9 @@ from mnc.raft import NodeId, Persisted
 
 @dataclass(slots=True)
 class FakeDisk:
-    """What survives; a test may look at it, and let it fail.
+    """A node's persistent state, which a test can inspect or make fail.
 
-    Invariants: `writes` counts what was stored.
+    Invariants: `writes` counts the successful writes.
     """
 
     node: NodeId
@@ -69,7 +69,7 @@ class FakeStorage:
         self._write(replace(stored, snapshot=snapshot, entries=entries))
 
     def close(self):
-        """Hold no lock that would have to be released."""
+        """Do nothing, because there is no lock to release."""
 
     def _write(self, persisted):
         self._require_trust()

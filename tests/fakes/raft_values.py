@@ -1,4 +1,4 @@
-"""Values of the Raft core for tests of what is around it."""
+"""Values of the Raft core, for tests of the code that uses the core."""
 
 from mnc.raft import Entry, HardState, NodeId, Ready, Role, SoftState
 
@@ -8,7 +8,7 @@ def entry(index, term=1, payload=b"command"):
 
 
 def ready(*entries, vote=None, snapshot=None, committed=()):
-    """Make what a node wants stored; `vote` is the term and for whom."""
+    """Return a `Ready` to be stored; `vote` is a pair of term and candidate."""
     return Ready(
         hard_state=None if vote is None else HardState(term=vote[0], vote=_node(vote[1])),
         snapshot=snapshot,

@@ -38,7 +38,7 @@ class Unanswered:
     """A batch that is never answered."""
 
     stores_after_s: float | None
-    """When it lands; None for never."""
+    """The delay until the batch is stored; None if it never is."""
     breaks_after: int | None = None
     """How many of its events are stored, without a marker; None for the whole batch."""
 
@@ -67,11 +67,11 @@ class FakeMessage:
     content: EncodedEvent | StreamPosition | None
     """None for a message of another application."""
     headers: dict = field(default_factory=dict)
-    """Those of such a message."""
+    """The headers of another application's message."""
     payload: bytes = b""
-    """That of a marker, if its writer has encoded it."""
+    """The payload of an encoded marker or of another application's message."""
     stored_at_s: float = 0.0
-    """By the clock of MongoDB."""
+    """The time of storage, by MongoDB's clock."""
 
 
 @dataclass(order=True)
@@ -104,13 +104,13 @@ class FakeWriter:
         return await self.stream.publish(batch)
 
     def last_event_seq(self, fence):
-        """Know no links."""
+        """Return None, because the fake stream doesn't link events."""
 
     def keep_marker(self):
         """Renew nothing: lanes don't notice renewals."""
 
     def close(self):
-        """Remember nothing that would have to be freed."""
+        """Do nothing, because the writer has no state to free."""
 
 
 class FakeStream:
@@ -118,15 +118,15 @@ class FakeStream:
 
     def __init__(self, *, name="cs", latency=one_millisecond, duplicate_window_s=120.0):
         self.publish_faults = Script()
-        """For batches with events."""
+        """The faults of batches with events."""
         self.mark_faults = Script()
-        """For those without."""
+        """The faults of batches that have only a marker."""
         self.read_faults = Script()
         self.ensure_faults = Script()
         self.refused = lambda _: False
-        """Says which events JetStream refuses."""
+        """Returns whether JetStream rejects an event."""
         self.refusal = errors.EventRefusedError("too many headers", code=10097)
-        """What it says of them."""
+        """The error for a rejected event."""
         self.allowed_batch_events = None
         """How many events an operator allows in a batch."""
         self._wanted_batch_events = None
@@ -137,9 +137,9 @@ class FakeStream:
         self.batches = []
         """Every batch with events that was sent, in order."""
         self.first_markers = {}
-        """What the first marker of each subject ever said."""
+        """The position in each collection's very first marker."""
         self.creation = "first"
-        """Tells it apart from a stream of the same name on other servers."""
+        """Distinguishes this stream from one of the same name on other servers."""
         self._name = name
         self._latency = latency
         self._duplicate_window_s = duplicate_window_s
@@ -208,12 +208,12 @@ class FakeStream:
         return [it.marker for it in self._markers.values()]
 
     async def markers_elsewhere(self, namespace):
-        """Know of no other stream; `StreamView` does."""
+        """Return no markers; only `StreamView` sees other streams."""
         del namespace
         return {}
 
     async def other_markers(self):
-        """Know of no other stream; `StreamView` does."""
+        """Return no markers; only `StreamView` sees other streams."""
         return ()
 
     async def release_markers(self, database, *, in_all_streams):
@@ -223,7 +223,7 @@ class FakeStream:
         return [] if found is None else [found.marker]
 
     async def has_lost_markers(self):
-        """Remember no markers; `StreamView` does."""
+        """Return False; only `StreamView` tracks recent markers."""
         return False
 
     async def last_seq(self):
@@ -314,7 +314,7 @@ class FakeStream:
         self._connected.value = False
 
     def connect(self, *, is_noticed=True):
-        """Restore the connection. Behind another server, nobody notices that it was broken."""
+        """Restore the connection. A client of another server wouldn't notice the interruption."""
         if is_noticed:
             self.interrupted_at = trio.current_time()
         self._connected.value = True
@@ -330,7 +330,7 @@ class FakeStream:
     def forget(self, after):
         """Lose what came after a sequence number, like a server that loses power."""
         self._land()
-        self._flights.clear()  # nobody sends that again to the next server process
+        self._flights.clear()  # batches in flight are lost with the server process
         after = max(after, self._synced_seq)
         self._keep(self.until(after))
         self._last_seq = after
@@ -370,7 +370,7 @@ class FakeStream:
                 self._stored = [m for m in self._stored if m.collection != name or not m.payload]
 
     def evict(self):
-        """Remove all messages, as a full stream does for a younger one of another collection."""
+        """Remove all messages, as a full stream does to make room for another collection's."""
         self.purge()
         self.publish_foreign("other", {}, b"")
 
@@ -384,7 +384,7 @@ class FakeStream:
         return self.messages, self._last_seq
 
     def restore(self, saved):
-        """Take the place of the stream as it was once, or of a copy of it on another server."""
+        """Replace the stream's contents with a backup from `back_up`."""
         self._land()
         self._flights.clear()
         messages, self._last_seq = saved
@@ -461,7 +461,7 @@ class FakeStream:
     def _keep(self, messages):
         """Hold only `messages`, and find the last ones of each collection."""
         self._stored = []
-        """Also the markers that later ones have replaced."""
+        """All stored messages, including superseded markers."""
         self._messages = {}
         self._markers = {}
         self._last_events = {}

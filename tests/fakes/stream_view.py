@@ -1,7 +1,7 @@
 """A stream as one connector sees it, with its subjects and the markers that its version writes.
 
-The real drivers find the positions and encode the markers, so that a test in virtual time meets
-other settings, other versions, and what these leave out.
+The real drivers find the positions and encode the markers, so that a test in virtual time can
+cover other settings, and other versions that omit some fields of a marker.
 """
 
 import math
@@ -27,7 +27,7 @@ from mnc.nats.writers.tracked_marker import TrackedMarker
 
 
 class StreamView:
-    """A fake stream that others may see in another way."""
+    """One connector's view of a fake stream that it may share with other connectors."""
 
     def __init__(self, stream, subjects, *, forgets=(), account=None):
         """`forgets` are the fields of a marker that this version doesn't know.
@@ -105,7 +105,7 @@ class StreamView:
 
 
 class _Api:
-    """What the driver of positions asks of JetStream."""
+    """The JetStream API requests that the driver uses to read positions."""
 
     def __init__(self, stream, name):
         self.stream = name

@@ -1,7 +1,7 @@
 """Resume tokens in the form in which MongoDB 6.0 writes them, as far as order depends on it.
 
 A token is hexadecimal: a type byte, the cluster time, the token's version and kind, the number
-within a transaction, and the document's key. A high-water mark, which is no event's token, sorts
+within a transaction, and the document's key. A high-water mark, which belongs to no event, sorts
 before the events of its cluster time.
 """
 
@@ -23,7 +23,7 @@ def invalidate_token(time):
 
 
 def high_water_mark(time):
-    """Return the token that stands before every event of `time` and after all earlier ones."""
+    """Return the token that sorts before every event of `time` and after all earlier ones."""
     return ResumeToken(_begin(time) + _HIGH_WATER_MARK)
 
 

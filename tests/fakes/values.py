@@ -33,7 +33,7 @@ def token(number):
 
 
 def event(number, *, payload=None, stream="cs"):
-    """Return event `number`, an insert into `users`, whose payload says its token."""
+    """Return event `number`, an insert into `users`, whose payload contains its token."""
     position = token(number)
     if payload is None:
         payload = b'{"_id":{"_data":"%b"}}' % position.data.encode()
@@ -54,7 +54,7 @@ def events(first, last):
 
 
 def checkpoint(number, *, stream_seq, epoch=0):
-    """Return the checkpoint of event `number` behind the fence `stream_seq`."""
+    """Return the checkpoint of event `number` with the fence `stream_seq`."""
     position = Position(token=token(number), epoch=Epoch(epoch))
     return LaneProgress(position=position, stream_seq=StreamSeq(stream_seq))
 

@@ -34,7 +34,7 @@ def run_in_virtual_time(function, *args, **kwargs):
     `trio.to_thread` uses no thread: the clock would run on for as long as the thread takes.
     """
     _run._r.seed(0)
-    in_order = patch.object(_run, "_ALLOW_DETERMINISTIC_SCHEDULING", True)  # not that of addresses
+    in_order = patch.object(_run, "_ALLOW_DETERMINISTIC_SCHEDULING", True)  # not by memory address
     seeds, seed = count(), random.Random.seed
 
     def seed_repeatably(generator, given=None):

@@ -24,7 +24,7 @@ from mnc.service import build
 _STREAM = "cs"
 
 OWN_STREAM = "payments"
-"""A stream for collections that a test gives their own."""
+"""A second stream, for tests that publish some collections separately."""
 
 _SETTINGS = watching("nothing_*", mongo_snapshot_documents_per_s=0)
 
@@ -77,7 +77,7 @@ class World:
         return [event.token for event in self.stream.events if event.subject.startswith(prefix)]
 
     def skipped(self, collection):
-        """Whether the stream begins later than the collection was first watched from."""
+        """Whether the collection's first marker is later than its first checkpoint."""
         history = self.checkpoints.history()[self._forgotten_until.get(collection, 0) :]
         first = next((it for namespace, it in history if namespace.collection == collection), None)
         marker = self._first_marker(collection)
@@ -100,7 +100,7 @@ class World:
         return all(self.stored(name) == self.expected(name) for name in collections)
 
     def latest(self, collection):
-        """Return when each document was last written, as its last message says it."""
+        """Return the version of each document according to its last message."""
         known = {}
         for event in self.stream.events:
             if not event.subject.startswith(f"{_STREAM}.{collection}."):
@@ -163,7 +163,7 @@ class _NamedStream:
 class Process(SingleInstance):
     """A service of which only the supervisor runs. The test assigns collections and polls requests.
 
-    Cancelling `run` is its crash.
+    Cancelling `run` simulates a crash.
     """
 
     def __init__(
@@ -203,22 +203,22 @@ class Process(SingleInstance):
         return self
 
     async def __aexit__(self, *error):
-        """Stop it, and wait for its end; cancel it after an error."""
+        """Stop the process and wait for it to exit; cancel it after an error."""
         self.stop()
         return await self._running.__aexit__(*error)
 
     async def run_for(self, seconds):
-        """Run it for a while, after which it must be ready."""
+        """Run the process for a while, after which it must be ready."""
         async with self:
             await trio.sleep(seconds)
             assert self.is_ready
 
     def assign(self, *collections, epoch=0):
-        """Give it `collections`, all with one epoch, and no others."""
+        """Assign exactly `collections` to the process, all with the same epoch."""
         self.assign_epochs(dict.fromkeys(collections, epoch))
 
     def assign_epochs(self, wanted):
-        """Give it the collections of `wanted`, each with its epoch, and no others."""
+        """Assign exactly the collections of `wanted` to the process, each with its epoch."""
         self.supervisor.assign({ns(name): Epoch(epoch) for name, epoch in wanted.items()})
 
     @property
@@ -240,12 +240,12 @@ class Process(SingleInstance):
         await self.ask(collection, cancel=self._world.next_number())
 
     async def ask(self, collection, **requests):
-        """Request something as an operator does, and let the process notice it."""
+        """Store an operator's request, and let the process apply it."""
         self._world.checkpoints.ask(collection, **requests)
         await self.apply_requests()
 
     async def apply_requests(self):
-        """Notice what operators ask; return the paused collections."""
+        """Apply the stored operator requests; return the paused collections."""
         requests = await self._world.store.all_requests(also=self.supervisor.paused())
         self.supervisor.apply_requests(requests)
         return [it.collection for it, asked in requests.items() if asked.must_pause]

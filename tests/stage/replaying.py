@@ -7,7 +7,7 @@ import click
 import trio
 
 _PLAIN = {"first": 0, "count": 1, "document": None, "documents_per_s": None}
-"""The values that say least."""
+"""The simplest value of each field of a step."""
 
 
 def shorten_failure(steps, play):
@@ -19,7 +19,7 @@ def shorten_failure(steps, play):
 
 
 def _kind_of(broken):
-    """Return what is broken without its numbers and names, which may change on the way."""
+    """Return a failure message without its numbers and names, which shortening may change."""
     return re.sub(r"\d+", "N", re.sub(r"\b(users|test)\b", "C", broken))
 
 

@@ -59,12 +59,12 @@ class SingleInstance:
         await self.service.run(self.shutdown)
 
     def stop(self):
-        """Let it end as after SIGTERM."""
+        """Begin a graceful shutdown, as SIGTERM does."""
         self.shutdown.set()
 
     @asynccontextmanager
     async def running(self):
-        """Run it during the block, and then wait for its shutdown."""
+        """Run the service during the block, and then wait for its shutdown."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.run)
             yield self

@@ -35,13 +35,13 @@ def take_all(route):
 
 
 class Reading:
-    """The surroundings of readers: a source, a byte budget and observers."""
+    """What readers depend on: a source, a byte budget and observers."""
 
     def __init__(self, *, budget_bytes=10**9):
         self.source = FakeSource()
         self.budget = ByteBudget(budget_bytes)
         self.observers = defaultdict(RecordingObserver)
-        """What is heard of each collection."""
+        """The observer of each collection."""
         self.beginning = high_water_mark(self.source.now)
 
     def route(self, collection, frontier=None):

@@ -1,4 +1,4 @@
-"""The byte budget stays within its limit and is fair, and a route keeps to it."""
+"""The byte budget stays within its limit and is fair, and routes respect it."""
 
 from dataclasses import dataclass
 
@@ -19,8 +19,8 @@ _LIMIT = 100
 
 
 @virtual_time
-async def test_an_account_closed_as_it_is_admitted_holds_nothing():
-    """Closed between being admitted and going on, a reservation ends with an error."""
+async def test_closing_an_account_frees_a_reservation_that_was_just_granted():
+    """The account is closed before its waiting task wakes up, so `reserve` raises an error."""
     budget = ByteBudget(_LIMIT)
     holder, closed = budget.open_account(), budget.open_account()
 
@@ -39,8 +39,8 @@ async def test_an_account_closed_as_it_is_admitted_holds_nothing():
 
 
 @virtual_time
-async def test_a_reservation_cancelled_as_it_is_admitted_holds_nothing():
-    """Cancelled between being admitted and going on, a reservation is given back."""
+async def test_a_reservation_cancelled_just_as_space_is_freed_leaks_no_bytes():
+    """The waiting task is cancelled, and another account frees its bytes before the task wakes."""
     budget = ByteBudget(_LIMIT)
     holder, cancelled = budget.open_account(), budget.open_account()
     await holder.reserve(100)
@@ -65,7 +65,7 @@ class _Reserve:
 class _Release:
     account: int
     percent: int
-    """How much of what it holds."""
+    """The share of the account's bytes to free."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,11 +99,11 @@ class _Machine:
         self._budget = ByteBudget(_LIMIT)
         self._accounts = [self._budget.open_account() for _ in range(_ACCOUNTS)]
         self._waiting = {}
-        """For what size each account waits, in the order in which they came."""
+        """The size that each account waits for, in order of arrival."""
         self._admitted = []
 
     async def take(self, step):
-        """Do one thing, let all that follows happen, and check what has to be true."""
+        """Perform one step, wait until all tasks are blocked, and check the invariants."""
         account = self._accounts[step.account]
         arrived = list(dict.fromkeys([*self._waiting, step.account]))
         self._admitted.clear()
@@ -124,7 +124,7 @@ class _Machine:
         self._check_waiting(arrived)
 
     async def drain(self):
-        """Release everything again and again, until nobody waits any more."""
+        """Free all bytes repeatedly, until no reservation is waiting."""
         while any(account.held_bytes for account in self._accounts):
             for number in range(_ACCOUNTS):
                 await self.take(_Release(number, 100))
@@ -164,10 +164,11 @@ class _Machine:
 
 
 @given(_STEPS)
-def test_invariants_hold_in_any_schedule(steps):
-    """After any steps the sum is right and within the limit, and everything is released.
+def test_the_budget_keeps_its_invariants_under_random_operations(steps):
+    """Accounts reserve, free, cancel and close at random, and the total stays within the limit.
 
-    No reservation waits without a reason, and none that waits for free space is overtaken.
+    Only an account that is the sole user may exceed the limit. No reservation waits needlessly,
+    none that waits for free space is overtaken, and no bytes leak.
     """
 
     async def run():
@@ -180,8 +181,8 @@ def test_invariants_hold_in_any_schedule(steps):
     run_in_virtual_time(run)
 
 
-async def test_a_reservation_at_once_overtakes_nobody_and_keeps_to_the_quota():
-    """Otherwise large events of other lanes would starve."""
+async def test_a_non_blocking_reservation_respects_the_quota_and_the_queue():
+    """If `reserve_now` could overtake waiting reservations, large events would starve."""
     budget = ByteBudget(100)
     one, other = budget.open_account(), budget.open_account()
     assert one.reserve_now(40)
@@ -211,8 +212,8 @@ def _route(budget):
 
 
 @virtual_time
-async def test_a_batch_keeps_to_both_bounds():
-    """The number of events and their bytes are limited, but an event of any size goes alone."""
+async def test_a_batch_is_limited_in_both_event_count_and_bytes():
+    """An event that exceeds the byte limit by itself is returned as a batch of one."""
     route = _route(ByteBudget(_ROOMY))
     large = event(8, payload=b"." * 1000)
     await route.deliver([*events(1, 7), large, event(9)])
@@ -223,21 +224,21 @@ async def test_a_batch_keeps_to_both_bounds():
 
 
 @virtual_time
-async def test_closing_drops_everything():
-    """The route releases all bytes and has no events."""
+async def test_closing_a_route_discards_its_events_and_frees_their_bytes():
+    """The bytes of events that the lane has already taken from the route are freed too."""
     budget = ByteBudget(_ROOMY)
     route = _route(budget)
     await route.deliver(events(1, 3))
     taken = await route.take(max_events=1, max_bytes=_ROOMY)
     route.close()
-    route.free(taken)  # too late to count
+    route.free(taken)  # has no effect after `close`
     assert budget.used_bytes == 0
     assert await route.take(max_events=1, max_bytes=_ROOMY) == ()
 
 
 @virtual_time
-async def test_an_idle_lane_does_not_exceed_a_full_budget():
-    """The shortcut for single events keeps to the limit, also for a lane that has no quota yet."""
+async def test_non_blocking_delivery_does_not_exceed_the_byte_budget():
+    """`deliver_now` rejects an event that is one byte too large, even if its lane is empty."""
     budget = ByteBudget(100 * _EVENT_BYTES)
     others, route = budget.open_account(), _route(budget)
     await others.reserve(budget.limit_bytes - _EVENT_BYTES + 1)

@@ -1,4 +1,4 @@
-"""In a backlog over many collections, lanes get larger batches. Nothing else has to wait."""
+"""In a backlog over many collections, the reader holds events back to form larger batches."""
 
 import random
 from collections import defaultdict
@@ -73,7 +73,10 @@ class _Lanes:
 @pytest.mark.parametrize(("budget_bytes", "least_events"), [(10**9, 15), (2_000_000, 8)])
 @virtual_time
 async def test_a_backlog_over_many_collections_is_stored_in_few_batches(budget_bytes, least_events):
-    """Each batch has its own marker and fence. A reply has at most 3 events for each lane here."""
+    """Batches have a fixed cost, so the reader combines the events of several MongoDB replies.
+
+    In this test, one reply has at most 3 events for each collection.
+    """
     lanes = _Lanes(300 if budget_bytes > 10**8 else 200, events=4500, budget_bytes=budget_bytes)
     async with lanes.running():
         await lanes.until_captured(4500)
@@ -83,7 +86,8 @@ async def test_a_backlog_over_many_collections_is_stored_in_few_batches(budget_b
 
 
 @virtual_time
-async def test_a_backlog_over_few_collections_is_not_held():
+async def test_a_backlog_over_few_collections_is_passed_on_without_delay():
+    """With only 16 collections, the reader doesn't hold events back to form larger batches."""
     lanes = _Lanes(16, events=2000)
     async with lanes.running():
         while lanes.captured < 2000:
@@ -92,8 +96,8 @@ async def test_a_backlog_over_few_collections_is_not_held():
 
 
 @virtual_time
-async def test_a_burst_that_fits_into_one_reply_is_not_held():
-    """Outside a backlog, latency matters more than CPU."""
+async def test_a_burst_that_fits_into_one_mongodb_reply_is_passed_on_without_delay():
+    """Events are held back for batching only in a backlog. Otherwise, latency matters more."""
     lanes = _Lanes(30)
     async with lanes.running():
         await trio.sleep(1)
@@ -103,8 +107,11 @@ async def test_a_burst_that_fits_into_one_reply_is_not_held():
 
 
 @virtual_time
-async def test_a_burst_that_exactly_fills_a_reply_is_held_only_briefly():
-    """It looks like the start of a backlog, and MongoDB's next reply takes half a second."""
+async def test_a_burst_that_exactly_fills_a_mongodb_reply_is_delayed_only_briefly():
+    """A full reply looks like the start of a backlog, so its events are held back for batching.
+
+    The reader must not hold them until the next reply, which takes half a second.
+    """
     lanes = _Lanes(30)
     async with lanes.running():
         await trio.sleep(1)
@@ -115,8 +122,8 @@ async def test_a_burst_that_exactly_fills_a_reply_is_held_only_briefly():
 
 @pytest.mark.parametrize(("events", "padding_bytes"), [(70, 0), (3, 100_000)])
 @virtual_time
-async def test_a_lane_with_enough_for_a_batch_does_not_wait(events, padding_bytes):
-    """A busy collection is published while the next replies are read."""
+async def test_a_collection_with_enough_events_for_a_batch_is_not_held_back(events, padding_bytes):
+    """A busy collection is published while the events of the others are still accumulating."""
     lanes = _Lanes(100, events=FIRST_BATCH_SIZE)
     for _ in range(events):
         lanes.source.write("c0", padding_bytes=padding_bytes)
@@ -128,7 +135,7 @@ async def test_a_lane_with_enough_for_a_batch_does_not_wait(events, padding_byte
 
 @pytest.mark.parametrize("reply_s", [0.7, 5])
 @virtual_time
-async def test_no_event_is_held_for_more_than_two_seconds(reply_s):
+async def test_events_are_held_back_for_batching_for_at_most_two_seconds(reply_s):
     """A slow MongoDB, or a long backlog, must not keep a rarely changed collection waiting."""
     lanes = _Lanes(300, events=4000, reply_s=reply_s)
     async with lanes.running():
@@ -141,7 +148,11 @@ async def test_no_event_is_held_for_more_than_two_seconds(reply_s):
 
 @pytest.mark.parametrize("cause", ["stop", "failure", "reopening", "shortage", "ended routes"])
 @virtual_time
-async def test_held_events_are_handed_over_at_once(cause):
+async def test_events_held_back_for_batching_are_passed_on_when_reading_is_interrupted(cause):
+    """The lanes get their events at once if the reader stops, fails or reopens its change stream.
+
+    The same applies if the byte budget runs out or the routes end.
+    """
     lanes = _Lanes(100, events=1000, reply_s=0.5)
     budget = lanes.reading.budget
     async with lanes.running(), trio.open_nursery() as nursery:
@@ -165,7 +176,7 @@ async def test_held_events_are_handed_over_at_once(cause):
 
 
 @virtual_time
-async def test_a_cancelled_reader_leaves_no_route_held():
+async def test_a_cancelled_reader_passes_on_the_events_it_held_back_for_batching():
     lanes = _Lanes(100, events=1000)
     async with run_and_cancelling(lanes.reader.run):
         await lanes.until_captured(1)
@@ -175,8 +186,8 @@ async def test_a_cancelled_reader_leaves_no_route_held():
 
 
 @virtual_time
-async def test_a_held_route_is_not_idle_and_has_not_passed_its_events():
-    """Otherwise a checkpoint or a snapshot would get ahead of events that aren't stored."""
+async def test_events_held_back_for_batching_still_count_as_pending():
+    """Otherwise, a checkpoint or a snapshot could get ahead of events that aren't published yet."""
     lanes = _Lanes(100, events=1000)
     async with lanes.running():
         await lanes.until_captured(1)
@@ -185,8 +196,8 @@ async def test_a_held_route_is_not_idle_and_has_not_passed_its_events():
 
 
 @virtual_time
-async def test_a_limited_number_of_lanes_is_held():
-    """Thousands of lanes that wake up together would stall the event loop."""
+async def test_events_are_held_back_for_batching_in_at_most_2000_lanes():
+    """If many more lanes woke up at the same time, they would stall the event loop."""
     lanes = _Lanes(3000, events=4000)
     async with lanes.running():
         await lanes.until_captured(2500)
@@ -195,7 +206,7 @@ async def test_a_limited_number_of_lanes_is_held():
 
 @pytest.mark.parametrize("seed", seeds(4, soak=60))
 @virtual_time
-async def test_every_event_arrives_once_and_in_order_with_any_budget(seed):
+async def test_every_event_arrives_once_and_in_order_with_any_byte_budget(seed):
     rng = random.Random(seed)
     lanes = _Lanes(40, budget_bytes=rng.choice([1, 30_000, 300_000, 10**9]))
     lanes.source._latency = lambda: rng.choice([0, 0.01, 0.3])
@@ -211,8 +222,8 @@ async def test_every_event_arrives_once_and_in_order_with_any_budget(seed):
 
 
 @virtual_time
-async def test_held_events_leave_a_quarter_of_the_budget_free():
-    """The lanes of other change streams need room, too."""
+async def test_events_held_back_for_batching_leave_a_quarter_of_the_byte_budget_free():
+    """The budget is shared with the collections of other change streams, which also need memory."""
     lanes = _Lanes(200, events=4500, budget_bytes=3_000_000)
     used_bytes = []
     async with lanes.running():
@@ -223,8 +234,8 @@ async def test_held_events_leave_a_quarter_of_the_budget_free():
 
 
 @virtual_time
-async def test_events_that_a_lane_has_seen_are_not_hidden_again():
-    """The lane would wait in `take`, and during a snapshot it would block the snapshot's turn."""
+async def test_events_are_not_held_back_once_their_lane_has_been_notified_of_them():
+    """Otherwise, the lane would block while fetching the events, and stall a running snapshot."""
     lanes = _Lanes(20)
     async with run_and_cancelling(lanes.reader.run):
         lanes.write(1)

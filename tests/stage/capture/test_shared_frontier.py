@@ -1,4 +1,4 @@
-"""Quiet routes cost a reply nothing, and no route's frontier passes an event that it lacks."""
+"""Idle routes add no work per reply, and no route's frontier passes an undelivered event."""
 
 import sys
 from contextlib import contextmanager
@@ -46,8 +46,8 @@ async def _work_for_lone_events(reading, route):
 
 
 @virtual_time
-async def test_a_reply_costs_the_same_beside_any_number_of_quiet_routes():
-    """With a collection per customer, almost all collections are quiet during any one reply."""
+async def test_the_work_per_change_stream_reply_does_not_grow_with_idle_collections():
+    """With one collection per customer, almost all collections are idle at any given time."""
 
     async def work(quiet):
         reading = Reading()
@@ -64,8 +64,8 @@ async def test_a_reply_costs_the_same_beside_any_number_of_quiet_routes():
 
 @pytest.mark.parametrize("obstacle", ["a full lane", "not caught up"])
 @virtual_time
-async def test_a_rejected_merge_costs_the_same_beside_any_number_of_quiet_routes(obstacle):
-    """A younger reader offers its routes after each reply, which can go on for hours."""
+async def test_the_cost_of_a_rejected_reader_merge_does_not_grow_with_idle_collections(obstacle):
+    """A new reader tries to merge into an older one after each MongoDB reply, maybe for hours."""
 
     async def work(quiet):
         reading = Reading(budget_bytes=20_000)
@@ -83,8 +83,8 @@ async def test_a_rejected_merge_costs_the_same_beside_any_number_of_quiet_routes
 
 
 @virtual_time
-async def test_an_ended_route_keeps_its_frontier():
-    """Its lane saves the frontier as a checkpoint, so a later one would skip events."""
+async def test_the_position_of_a_stopped_collection_no_longer_advances_with_the_reader():
+    """The lane saves this position as its checkpoint, so advancing it would skip events."""
     reading = Reading()
     users, movies = reading.route("users"), reading.route("movies")
     async with reading.running(reading.reader(users, movies)):
@@ -98,8 +98,8 @@ async def test_an_ended_route_keeps_its_frontier():
 
 
 @virtual_time
-async def test_a_detached_route_keeps_its_frontier():
-    """Its next reader starts at the frontier."""
+async def test_a_collection_detached_from_its_reader_stays_at_its_last_delivered_event():
+    """The collection's next reader starts at this position, so advancing it would skip events."""
     reading = Reading(budget_bytes=40_000)
     stuck, flowing = reading.route("stuck"), reading.route("flowing")
     reading.source.insert("stuck", 100)
@@ -109,8 +109,11 @@ async def test_a_detached_route_keeps_its_frontier():
 
 
 @virtual_time
-async def test_an_added_route_gets_nothing_from_the_open_change_stream():
-    """The filter of that change stream lacks the collection. The older routes don't go back."""
+async def test_an_added_collection_does_not_advance_with_the_old_change_stream():
+    """The old change stream filters the new collection out, so its events would be skipped.
+
+    When the reader reopens at an earlier position, the other collections keep their positions.
+    """
     reading = Reading(budget_bytes=1)
     others = reading.budget.open_account()
     await others.reserve(1)
@@ -130,8 +133,8 @@ async def test_an_added_route_gets_nothing_from_the_open_change_stream():
 
 
 @virtual_time
-async def test_a_route_has_not_advanced_while_the_reader_is_behind_it():
-    """Its lane would report that it has recovered before the reader is past the failing event."""
+async def test_a_collection_reports_no_progress_until_the_reader_reaches_its_position():
+    """Otherwise, a restarted lane would report recovery before it is past the event that failed."""
     reading = Reading(budget_bytes=40_000)
     reading.source.insert("slow", 100)
     slow, ahead = reading.route("slow"), reading.route("ahead", reading.source.write("ahead"))
@@ -148,8 +151,10 @@ async def test_a_route_has_not_advanced_while_the_reader_is_behind_it():
 
 @pytest.mark.parametrize("is_from_failed_reader", [False, True])
 @virtual_time
-async def test_an_ended_route_does_not_displace_its_successor(is_from_failed_reader):
-    """A lane that restarts has a new route under the same name."""
+async def test_a_closed_route_does_not_displace_the_new_route_of_its_collection(
+    is_from_failed_reader,
+):
+    """A restarted lane has a new route (event buffer), and the reader must deliver to that one."""
     reading = Reading()
     old, new, movies = map(reading.route, ["users", "users", "movies"])
     reader = reading.reader(movies) if is_from_failed_reader else reading.reader(movies, old)
@@ -167,7 +172,7 @@ async def test_an_ended_route_does_not_displace_its_successor(is_from_failed_rea
 
 @virtual_time
 async def test_a_lane_that_restarts_while_the_change_stream_opens_gets_its_events():
-    """The first reply is for the ended route, and must not remove its successor."""
+    """The first MongoDB reply must not make the reader discard the restarted lane's new buffer."""
     reading = Reading()
     old, new, movies = map(reading.route, ["users", "users", "movies"])
     token = reading.source.write("users")
@@ -181,8 +186,8 @@ async def test_a_lane_that_restarts_while_the_change_stream_opens_gets_its_event
 
 
 @virtual_time
-async def test_a_route_stays_advanced_during_a_delivery():
-    """The route's own frontier is ahead of the shared one until the whole reply is delivered."""
+async def test_a_collection_still_reports_progress_while_a_mongodb_reply_is_partly_delivered():
+    """The byte budget blocks the second of two events, and `has_advanced` must remain true."""
     reading = Reading(budget_bytes=1)
     users = reading.route("users")
     async with run_and_cancelling(reading.reader(users).run):

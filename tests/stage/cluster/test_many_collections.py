@@ -61,15 +61,15 @@ def _owned(cluster):
 
 @pytest.mark.slow
 def test_the_cost_of_handovers_grows_linearly():
-    """Eight times as many collections need about eight times as many calls."""
+    """Rebalancing eight times as many collections takes under ten times as many function calls."""
     few, _ = _hand_over(99, drain_s=0.01)
     many, _ = _hand_over(792, drain_s=0.01)
     assert many < 10 * few
 
 
 @pytest.mark.slow
-def test_a_thousand_releases_leave_room_for_heartbeats():
-    """Even if all collections are relinquished at once, the leader's inbox doesn't overflow."""
+def test_handing_over_a_thousand_collections_at_once_drops_no_raft_messages():
+    """The leader's inbox must not overflow, because heartbeats would be dropped too."""
     _, dropped = _hand_over(3000, drain_s=0.0, counts_calls=False)
     assert dropped == 0
 
@@ -77,8 +77,11 @@ def test_a_thousand_releases_leave_room_for_heartbeats():
 @pytest.mark.parametrize("seed", seeds(1, soak=3))
 @pytest.mark.slow
 @virtual_time
-async def test_many_collections_stay_with_an_instance_that_is_only_slow(seed):
-    """Moving 500 collections takes longer than the two seconds in which their owner is silent."""
+async def test_a_brief_outage_does_not_reassign_hundreds_of_collections(seed):
+    """Moving an instance's 500 collections would take longer than its outage of two seconds.
+
+    If the instance stays unreachable, the others take over within five seconds.
+    """
     async with trio.open_nursery() as nursery:
         cluster = VirtualCluster(nursery, seed=seed)
         cluster.wanted = lambda _: _names(1500)
@@ -131,8 +134,8 @@ async def _restart(cluster, number, count):
 
 @pytest.mark.slow
 @virtual_time
-async def test_no_message_grows_with_the_number_of_collections():
-    """The first assignment alone has 90 KB, and the Raft snapshot 240 KB."""
+async def test_raft_messages_stay_under_32_kib_with_3000_collections():
+    """The first assignment (90 KB) and the Raft snapshot (240 KB) must be split up to fit."""
     largest = Counter()
 
     def measure(message):
@@ -155,8 +158,8 @@ async def test_no_message_grows_with_the_number_of_collections():
 @pytest.mark.parametrize("seed", seeds(1, soak=20))
 @pytest.mark.slow
 @virtual_time
-async def test_a_snapshot_arrives_despite_lost_chunks_and_a_new_leader(seed):
-    """The instance with the empty disk takes its share in the end."""
+async def test_a_raft_snapshot_arrives_despite_lost_chunks_and_a_leader_change(seed):
+    """An instance that restarted with an empty disk still gets its share of the collections."""
     rng, chunks = random.Random(seed), []
 
     def lose(message):
@@ -188,8 +191,11 @@ def _owners(cluster):
 
 @pytest.mark.slow
 @virtual_time
-async def test_an_instance_that_cannot_get_the_snapshot_gets_no_collections():
-    """It answers heartbeats, like an earlier release for which the snapshot is too large."""
+async def test_an_instance_that_cannot_receive_the_raft_snapshot_gets_no_collections():
+    """Answering heartbeats isn't enough: the instance must catch up with the Raft log first.
+
+    For example, the snapshot may be too large for an earlier version of mnc.
+    """
     async with _cluster_of(9) as cluster:
         stuck = (cluster.leader() + 1) % 3
         cluster.network.loses = lambda message: isinstance(message, SnapshotChunk)
@@ -206,8 +212,8 @@ async def test_an_instance_that_cannot_get_the_snapshot_gets_no_collections():
 
 
 @virtual_time
-async def test_an_instance_that_gets_no_more_entries_loses_its_collections():
-    """It answers heartbeats, but would never hear of a new collection or of a handover."""
+async def test_an_instance_that_stops_receiving_raft_entries_loses_its_collections():
+    """The instance still answers heartbeats, but would never learn of a change in ownership."""
     async with _cluster_of(9) as cluster:
         stuck = (cluster.leader() + 1) % 3
         node = cluster.disk(stuck).node
@@ -232,8 +238,8 @@ async def test_the_number_of_raft_snapshots_does_not_grow_with_the_collections()
 
 
 @virtual_time
-async def test_a_new_collection_is_assigned_while_releases_are_uncommitted():
-    """An Assign that ignored the commands before it in the log would have no effect."""
+async def test_a_new_collection_is_assigned_once_despite_an_uncommitted_handover():
+    """The leader must account for uncommitted Raft entries, or its assignment has no effect."""
     async with _cluster_of(9) as cluster:
         await trio.sleep(3)
         leader, assigns = cluster.leader(), set()

@@ -29,8 +29,8 @@ MOMENT_S = 0.005
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("instances", [3, 5])
 @virtual_time
-async def test_one_group_forms_and_the_work_is_spread(seed, instances):
-    """As many instances as the cluster's size own collections, and the others are spares."""
+async def test_instances_form_one_raft_group_and_share_the_collections_evenly(seed, instances):
+    """With a cluster size of three, three instances own collections and any others are spares."""
     async with working_cluster(seed=seed, instances=instances) as cluster:
         await cluster.wait_for(
             lambda: (
@@ -45,8 +45,8 @@ async def test_one_group_forms_and_the_work_is_spread(seed, instances):
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(("leads", "within_s"), [(False, TICK_S), (True, 2 * TICK_S)])
 @virtual_time
-async def test_the_broker_reports_a_crash_before_any_time_out(seed, leads, within_s):
-    """A follower's collections have new owners after one tick, a leader's after two."""
+async def test_failover_after_a_crash_does_not_wait_for_a_timeout(seed, leads, within_s):
+    """NATS reports "no responders", so failover takes one Raft tick, or two for the leader."""
     async with working_cluster(seed=seed) as cluster:
         await trio.sleep(seed / len(SEEDS) * TICK_S)  # at any moment of a tick
         leader = cluster.leader()
@@ -55,8 +55,8 @@ async def test_the_broker_reports_a_crash_before_any_time_out(seed, leads, withi
 
 
 @virtual_time
-async def test_an_idle_cluster_sends_a_heartbeat_a_tick_and_few_answers():
-    """There is hardly any other traffic, because every message wakes up a process."""
+async def test_an_idle_cluster_sends_little_more_than_heartbeats():
+    """Every message wakes up a process, so followers acknowledge only every third heartbeat."""
     async with working_cluster(seed=0) as cluster:
         sent = Counter()
 
@@ -74,8 +74,8 @@ async def test_an_idle_cluster_sends_a_heartbeat_a_tick_and_few_answers():
 
 
 @virtual_time
-async def test_followers_of_a_frozen_leader_go_by_clocks_of_their_own():
-    """Otherwise they would often campaign at the same moment, and split the votes."""
+async def test_followers_of_a_frozen_leader_do_not_tick_in_lockstep():
+    """Otherwise, the followers would often start elections at the same time and split the vote."""
     async with working_cluster(seed=0) as cluster:
         frozen = cluster.disk(cluster.leader()).node
         asked_at = defaultdict(set)
@@ -95,8 +95,8 @@ async def test_followers_of_a_frozen_leader_go_by_clocks_of_their_own():
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("leads", [False, True])
 @virtual_time
-async def test_a_clean_stop_hands_over_without_waiting(seed, leads):
-    """After SIGTERM, the others get the collections as soon as the lanes have ended."""
+async def test_a_graceful_shutdown_hands_collections_over_without_delay(seed, leads):
+    """The other instances take over as soon as the stopping instance has drained its lanes."""
     async with working_cluster(seed=seed) as cluster:
         await trio.sleep(seed / len(SEEDS) * TICK_S)  # at any moment of a tick
         stopped = cluster.leader() if leads else (cluster.leader() + 1) % 3
@@ -112,10 +112,12 @@ async def test_a_clean_stop_hands_over_without_waiting(seed, leads):
 @pytest.mark.parametrize(("ends_cleanly", "warnings"), [(False, 1), (True, 0)])
 @pytest.mark.slow
 @virtual_time
-async def test_the_group_warns_once_of_a_crash(seed, ends_cleanly, warnings):
-    """Only the leader logs the warning, and a clean stop causes none."""
+async def test_a_crashed_instance_causes_exactly_one_warning_in_the_cluster(
+    seed, ends_cleanly, warnings
+):
+    """Only the leader logs `cluster.member_gone` as a warning. A graceful shutdown causes none."""
     async with working_cluster(seed=seed) as cluster:
-        # In turns the leader and another one.
+        # The seed selects the leader or a follower.
         number = (cluster.leader() + seed) % 3
         with capture_logs() as logs:
             if ends_cleanly:
@@ -130,11 +132,10 @@ async def test_the_group_warns_once_of_a_crash(seed, ends_cleanly, warnings):
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("is_only_deaf", [False, True])
 @virtual_time
-async def test_a_cut_off_instance_is_replaced_and_comes_back(seed, is_only_deaf):
-    """The others have to notice its silence, unless the broker says that nobody listens there.
-
-    An instance that only hears nothing still sends messages, which don't bring collections back.
-    """
+async def test_a_partitioned_instance_loses_its_collections_until_the_network_heals(
+    seed, is_only_deaf
+):
+    """The other instances take over within two seconds, even if the instance can still send."""
     async with working_cluster(seed=seed) as cluster:
         cut_off = seed % 3
         cut = cluster.network.deafen if is_only_deaf else cluster.network.isolate
@@ -156,7 +157,7 @@ async def test_a_cut_off_instance_is_replaced_and_comes_back(seed, is_only_deaf)
 @pytest.mark.parametrize("seed", SEEDS)
 @virtual_time
 async def test_an_instance_with_an_empty_disk_replaces_its_old_node(seed):
-    """It comes back as a new node, and the old one is removed from the group."""
+    """The instance rejoins with a new Raft node id, and its old id is removed from the voters."""
     async with working_cluster(seed=seed) as cluster:
         lost = seed % 3
         old = cluster.disk(lost).node
@@ -181,8 +182,8 @@ async def test_an_instance_with_an_empty_disk_replaces_its_old_node(seed):
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.slow
 @virtual_time
-async def test_a_spare_replaces_a_voter_although_leaders_change(seed):
-    """No leader lasts long enough here to give up a member by itself."""
+async def test_a_spare_replaces_a_crashed_voter_despite_frequent_leader_changes(seed):
+    """No leader lasts for the ten seconds after which an unresponsive member is replaced."""
     async with working_cluster(seed=seed, instances=4) as cluster:
         (first, *_rest) = [number for number in cluster.processes if cluster.owned(number)]
         gone = cluster.disk(first).node
@@ -207,8 +208,8 @@ async def test_a_spare_replaces_a_voter_although_leaders_change(seed):
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.slow
 @virtual_time
-async def test_a_group_that_lost_its_majority_for_good_is_replaced(seed):
-    """After the loss of two disks of three, the new group still knows the owners."""
+async def test_a_raft_group_that_permanently_lost_its_majority_is_replaced(seed):
+    """After two of three disks are wiped, a new group assigns collections with higher epochs."""
     async with working_cluster(seed=seed) as cluster:
         epochs = [epoch for number in range(3) for epoch in cluster.owned(number).values()]
         for number in (0, 1):
@@ -228,8 +229,8 @@ async def test_a_group_that_lost_its_majority_for_good_is_replaced(seed):
 
 @virtual_time
 @pytest.mark.slow
-async def test_a_removed_group_record_is_restored():
-    """Even after the database was dropped, there is no second group."""
+async def test_a_deleted_raft_group_record_is_restored():
+    """Instances that start after the record was dropped from MongoDB don't form a second group."""
     async with working_cluster(seed=1) as cluster:
         (record,) = cluster.register.records
         cluster.register.records.clear()
@@ -241,7 +242,7 @@ async def test_a_removed_group_record_is_restored():
 
 @virtual_time
 async def test_the_leader_can_own_all_collections():
-    """With RAFT_ASSIGNMENT=leader, the collections follow the leadership."""
+    """With RAFT_ASSIGNMENT=leader, all collections move to the new leader after a failover."""
     async with working_cluster(seed=1, assignment="leader") as cluster:
         leader = cluster.leader()
         await cluster.wait_for(lambda: cluster.owned(leader).keys() == COLLECTIONS, timeout_s=5)
@@ -253,7 +254,7 @@ async def test_the_leader_can_own_all_collections():
 
 
 @virtual_time
-async def test_an_owner_that_crashes_while_it_hands_over_does_not_hold_it_up():
+async def test_a_crash_of_the_old_owner_does_not_block_a_collection_handover():
     """After a quick restart, the new process finishes the handovers of the old one."""
     async with trio.open_nursery() as nursery:
         cluster = VirtualCluster(nursery, seed=3)
@@ -264,7 +265,7 @@ async def test_an_owner_that_crashes_while_it_hands_over_does_not_hold_it_up():
         await trio.sleep(3)
         cluster.crash(2)
         await cluster.wait_working()
-        cluster.start(2)  # the others begin to hand over, which takes them long
+        cluster.start(2)  # the others begin to hand over, which takes 30 seconds
         await trio.sleep(1)
         for number in (0, 1):
             cluster.crash(number)
@@ -276,8 +277,8 @@ async def test_an_owner_that_crashes_while_it_hands_over_does_not_hold_it_up():
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.slow
 @virtual_time
-async def test_every_instance_says_who_is_silent(seed):
-    """The others show a killed instance as silent until it is back."""
+async def test_every_instance_reports_a_crashed_member_in_its_status(seed):
+    """`/status` shows `silent_since` for the crashed member until that member restarts."""
     async with working_cluster(seed=seed) as cluster:
         killed = (cluster.leader() + seed) % 3
         node = cluster.disk(killed).node
@@ -296,15 +297,15 @@ async def test_every_instance_says_who_is_silent(seed):
 
 
 def _silent(cluster, number):
-    """Return who has joined and is silent, as an instance's `/status` shows it."""
+    """Return the joined members that an instance's `/status` shows as silent."""
     view = cluster.processes[number].node.view
     members = view.status()["members"] if view else []
     return [each["node"] for each in members if each["joined"] and each["silent_since"]]
 
 
 @virtual_time
-async def test_epochs_continue_after_stored_ones():
-    """Even if the clocks of an earlier group were ahead, a new group has higher epochs."""
+async def test_a_new_raft_group_uses_higher_epochs_than_any_stored_one():
+    """Ownership epochs must keep increasing, even if an earlier group's clock was an hour ahead."""
     ahead = Epoch(round(time.time() * 1000) + 3_600_000)
     async with trio.open_nursery() as nursery:
         cluster = VirtualCluster(nursery)
@@ -317,8 +318,8 @@ async def test_epochs_continue_after_stored_ones():
 
 
 @virtual_time
-async def test_no_group_is_created_while_the_stored_epochs_are_unknown():
-    """The instances say what they wait for, and continue once JetStream answers."""
+async def test_no_raft_group_forms_until_the_stored_epochs_can_be_read():
+    """While JetStream is unavailable, the instances wait and the readiness check reports why."""
     async with trio.open_nursery() as nursery:
         cluster = VirtualCluster(nursery)
         cluster.newest_epoch = NatsUnavailableError("JetStream doesn't answer")
@@ -333,8 +334,8 @@ async def test_no_group_is_created_while_the_stored_epochs_are_unknown():
 
 
 @virtual_time
-async def test_one_of_three_says_how_to_work_alone():
-    """A new user starts one instance, but the default is three."""
+async def test_a_lone_instance_explains_how_to_run_without_a_cluster():
+    """New users often start one instance, but RAFT_CLUSTER_SIZE defaults to three."""
     async with trio.open_nursery() as nursery:
         cluster = VirtualCluster(nursery)
         with capture_logs() as logs:
@@ -392,9 +393,9 @@ async def _cause_fault(cluster, rng):
 @pytest.mark.slow
 @virtual_time
 async def test_a_cluster_recovers_from_random_faults(seed):
-    """Afterwards each collection has one owner.
+    """After crashes, partitions and message loss, each collection has exactly one owner again.
 
-    All the time, each epoch of a collection has only one owner.
+    At no time does a collection have two owners in the same epoch.
     """
     rng = random.Random(seed)
     async with trio.open_nursery() as nursery:
@@ -417,8 +418,8 @@ async def test_a_cluster_recovers_from_random_faults(seed):
 
 @pytest.mark.parametrize("seed", SEEDS)
 @virtual_time
-async def test_votes_and_entries_are_on_disk_before_anybody_hears_of_them(seed):
-    """A node that crashes between the two would break its word, and a committed entry is lost."""
+async def test_a_node_persists_votes_and_log_entries_before_it_replies(seed):
+    """Otherwise, a crash right after the reply could lead to a second vote or a lost entry."""
     is_on_disk = defaultdict(list)
 
     def compare_with_disk(message):

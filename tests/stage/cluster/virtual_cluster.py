@@ -34,7 +34,7 @@ class _Process:
 
 
 class _Watch(trio.abc.Instrument):
-    """Looks whether a condition holds whenever something has happened."""
+    """Checks a condition on every iteration of the event loop."""
 
     def __init__(self, condition):
         self._condition = condition
@@ -46,7 +46,7 @@ class _Watch(trio.abc.Instrument):
 
 
 class VirtualCluster:
-    """Numbered instances.
+    """A cluster whose instances are identified by number.
 
     It asserts that each epoch of a collection has only one owner.
     """
@@ -194,7 +194,7 @@ async def _at_once(write):
 async def working_cluster(*, seed, instances=3, assignment="spread"):
     """Run a cluster of size three until the block ends.
 
-    It is at rest: each collection has an owner, and all instances have the same leader.
+    The cluster is stable: each collection has an owner, and all instances have the same leader.
     """
     async with trio.open_nursery() as nursery:
         cluster = VirtualCluster(nursery, seed=seed, assignment=assignment)

@@ -33,7 +33,7 @@ class LaneWorld:
     """The fakes around one lane."""
 
     def __init__(self, *, port=None, name="cs"):
-        """Make one; `port` is another stream than the fake one, named `name`."""
+        """`port` replaces the fake stream, and `name` is the stream's name."""
         self.source = FakeSource()
         self.documents = FakeDocuments(self.source)
         self.stream = FakeStream()
@@ -62,7 +62,7 @@ class LaneWorld:
         return acquired
 
     async def publish(self, *numbers, fence):
-        """Publish as an earlier writer, or a rival, did."""
+        """Publish events as a previous or competing writer."""
         batch = events(numbers[0], numbers[-1])
         return await self.stream.publish(
             Batch(
@@ -105,7 +105,7 @@ class LaneWorld:
 
 
 async def make_world(*, write_faults=(), home=None):
-    """Return a world whose stream is made ready.
+    """Return a world whose stream already exists.
 
     With the database `home`, the real driver finds the markers, also under other names.
     """

@@ -1,4 +1,4 @@
-"""A lane: where it begins, and its way from the route to the checkpoint."""
+"""Acquiring a collection: how a lane determines and stores its start position."""
 
 import pytest
 import trio
@@ -33,11 +33,8 @@ async def _save_in_other_stream(world, position):
 
 
 @virtual_time
-async def test_a_first_watch_is_durable_before_anything_is_read():
-    """A collection that was never watched gets its position stored, and keeps it.
-
-    So a crash before the first event doesn't skip what is committed meanwhile.
-    """
+async def test_a_new_collection_stores_its_start_position_before_reading_changes():
+    """Otherwise, a crash before the first event would skip the changes made during the downtime."""
     world = await make_world()
     world.source.write("users")
     first = await world.acquire(epoch=3)
@@ -50,8 +47,11 @@ async def test_a_first_watch_is_durable_before_anything_is_read():
 
 
 @virtual_time
-async def test_a_new_stream_begins_where_the_collection_stood_in_another():
-    """So a stream's name can be changed without a gap; beyond the oplog it begins now."""
+async def test_a_collection_that_moves_to_another_stream_keeps_its_position():
+    """Changing the stream name skips no changes, as long as the position is still in the oplog.
+
+    Otherwise, the collection starts from the current time.
+    """
     world = await make_world()
     stood = world.source.write("users")
     world.source.write("users")
@@ -66,8 +66,8 @@ async def test_a_new_stream_begins_where_the_collection_stood_in_another():
 
 
 @virtual_time
-async def test_a_marker_from_before_a_drop_still_counts_after_a_restart():
-    """Discovery has made a new checkpoint, whose later beginning would skip a change."""
+async def test_the_marker_takes_precedence_over_a_checkpoint_recreated_after_a_drop():
+    """After a database drop, discovery creates a later checkpoint, which would skip a change."""
     world = await make_world()
     begun = await world.acquire()
     world.checkpoints.drop()
@@ -79,8 +79,11 @@ async def test_a_marker_from_before_a_drop_still_counts_after_a_restart():
 
 
 @virtual_time
-async def test_a_marker_names_the_checkpoint_collection_that_knows_its_pause():
-    """Others don't, so with the previous database in MONGO_URI, the collection stays paused."""
+async def test_a_paused_collection_updates_its_marker_to_the_new_checkpoint_collection():
+    """The marker records the id of the checkpoint collection that holds the pause request.
+
+    That keeps the collection paused if MONGO_URI is switched back to the previous database.
+    """
     world = await make_world()
     begun = await world.acquire()
     world.checkpoints.drop()
@@ -91,15 +94,15 @@ async def test_a_marker_names_the_checkpoint_collection_that_knows_its_pause():
 
 
 @virtual_time
-async def test_a_first_watch_that_another_began_is_shared():
-    """Of instances that begin at once, all begin at the earliest one's position."""
+async def test_instances_that_start_a_new_collection_concurrently_agree_on_its_position():
+    """Three instances race to store the first position while the collection is being written to."""
     world = await make_world()
     results = []
 
     async def acquire_into():
         try:
             results.append(await world.acquire())
-        except FenceLostError:  # another one put the first marker there: the lane starts again
+        except FenceLostError:  # another instance wrote the first marker, so the lane restarts
             results.append(await world.acquire())
 
     async with trio.open_nursery() as nursery:
@@ -111,8 +114,8 @@ async def test_a_first_watch_that_another_began_is_shared():
 
 
 @virtual_time
-async def test_a_document_is_corrected_if_the_stream_has_forgotten_messages():
-    """Otherwise it would count as soon as another marker got the number that it names."""
+async def test_the_checkpoint_is_reset_to_the_marker_if_the_stream_lost_messages():
+    """Otherwise, the stale checkpoint would look valid once its sequence number is reused."""
     world = await make_world()
     await world.store.create(NAMESPACE, checkpoint(0, stream_seq=0))
     seq = await world.publish(1, 2, 3, fence=0)
@@ -123,8 +126,8 @@ async def test_a_document_is_corrected_if_the_stream_has_forgotten_messages():
 
 
 @virtual_time
-async def test_a_bucket_is_filled_again_if_the_stream_has_forgotten_messages():
-    """Its contents may be newer than the stream, which then uses its numbers again."""
+async def test_a_key_value_bucket_is_marked_for_a_rebuild_if_the_stream_lost_messages():
+    """The bucket may hold values from the lost messages, whose sequence numbers will be reused."""
     world = await make_world()
     acquired = await world.acquire(bucket_digest="settings")
     assert (
@@ -137,8 +140,8 @@ async def test_a_bucket_is_filled_again_if_the_stream_has_forgotten_messages():
 
 
 @virtual_time
-async def test_a_lane_resumes_at_the_document_when_the_stream_is_new():
-    """Without a marker the document says the position, and the stream gets a marker of it."""
+async def test_a_lane_resumes_from_its_checkpoint_if_the_stream_has_no_marker():
+    """The lane also writes a marker with the checkpoint's position to the stream."""
     world = await make_world()
     await world.store.save(NAMESPACE, checkpoint(9, stream_seq=70))
     acquired = await world.acquire()
@@ -147,8 +150,8 @@ async def test_a_lane_resumes_at_the_document_when_the_stream_is_new():
 
 
 @virtual_time
-async def test_a_lost_document_leaves_the_first_position_in_the_stream():
-    """Whoever drops the database takes the checkpoints along, and nothing is skipped."""
+async def test_a_lane_resumes_from_its_marker_if_the_checkpoint_collection_was_dropped():
+    """Dropping the database also drops the checkpoints, which must not cause skipped changes."""
     world = await make_world()
     first = await world.acquire()
     world.checkpoints.drop()
@@ -157,8 +160,8 @@ async def test_a_lost_document_leaves_the_first_position_in_the_stream():
 
 
 @virtual_time
-async def test_a_deleted_document_lets_a_collection_begin_anew():
-    """A person deletes a single one, so that the changes up to now are forgotten."""
+async def test_deleting_a_single_checkpoint_restarts_its_collection_from_now():
+    """An operator deletes a collection's checkpoint to skip all its changes up to now."""
     world = await make_world()
     await _save_in_other_stream(world, Position(token=await world.source.current_token()))
     await world.acquire()
@@ -170,8 +173,8 @@ async def test_a_deleted_document_lets_a_collection_begin_anew():
 
 
 @virtual_time
-async def test_a_new_owner_gets_between_the_batches_of_an_earlier_one():
-    """An earlier owner that goes on fast is fenced out at once; only one that never rests wins."""
+async def test_a_new_owner_retries_its_takeover_while_the_old_owner_is_still_publishing():
+    """Ten conflicts on the marker are retried, but constant conflicts raise FenceLostError."""
     world = await make_world()
     seq = await world.publish(1, 2, fence=0)
     moved = FenceLostError("wrong last sequence")
@@ -195,8 +198,8 @@ async def test_a_new_owner_gets_between_the_batches_of_an_earlier_one():
     ids=lambda error: error.kind,
 )
 @virtual_time
-async def test_a_lane_that_cannot_know_its_position_does_not_begin(failure):
-    """Whichever reading fails, nothing is guessed and nothing written."""
+async def test_a_lane_does_not_start_if_its_position_cannot_be_read(failure):
+    """If a read from NATS or MongoDB fails, the error is raised and no checkpoint is written."""
     world = await make_world()
     match failure:
         case CheckpointUnavailableError():
@@ -214,8 +217,8 @@ async def test_a_lane_that_cannot_know_its_position_does_not_begin(failure):
 
 @pytest.mark.parametrize("fault", [_AWAY, Unacknowledged(_AWAY)], ids=["not done", "done"])
 @virtual_time
-async def test_a_first_position_that_is_not_durable_is_not_used(fault):
-    """A first checkpoint whose write fails is an error; the next try agrees with what is stored."""
+async def test_a_lane_does_not_start_if_writing_its_first_checkpoint_fails(fault):
+    """If MongoDB applied the write despite the error, the next attempt uses that position."""
     world = await make_world(write_faults=(fault,))
     with pytest.raises(CheckpointUnavailableError):
         await world.acquire()
@@ -234,16 +237,19 @@ async def _forgotten(*, epoch=0):
 
 
 @virtual_time
-async def test_a_lost_position_is_kept_unless_it_may_be_given_up():
-    """Without permission nothing is skipped: the change stream says what is wrong."""
+async def test_a_position_that_has_left_the_oplog_is_kept_by_default():
+    """Skipping changes requires an explicit MONGO_ON_HISTORY_LOST setting."""
     world, reached = await _forgotten()
     assert await world.acquire() == reached
     assert world.observer.renewals == []
 
 
 @virtual_time
-async def test_only_the_collection_of_an_unreadable_event_gives_up_its_position():
-    """Its reader had others, too. All events before that one are read first."""
+async def test_a_collection_skips_ahead_only_if_its_own_next_event_is_unreadable():
+    """With MONGO_ON_HISTORY_LOST=now, a collection skips an event too large for MongoDB to return.
+
+    It doesn't skip if the event belongs to another collection, or while earlier events are unread.
+    """
     world = await make_world()
     options = {"lost_history": "now", "after": EventTooLargeError("too large")}
     reached = await world.acquire(**options)
@@ -259,8 +265,8 @@ async def test_only_the_collection_of_an_unreadable_event_gives_up_its_position(
 
 @pytest.mark.parametrize("epoch", [0, 3])
 @virtual_time
-async def test_a_lost_position_is_replaced_behind_its_fence(epoch):
-    """The new position stands in the stream and in MongoDB, and is told; it can be read from."""
+async def test_skipping_lost_oplog_history_stores_the_new_position_and_fences_out_old_lanes(epoch):
+    """With MONGO_ON_HISTORY_LOST=now, marker and checkpoint advance, and the gap is reported."""
     world, lost = await _forgotten(epoch=epoch)
     acquired = await world.acquire(epoch=epoch, lost_history="now")
     assert acquired == world.stream.marker("users")
@@ -277,16 +283,16 @@ async def test_a_lost_position_is_replaced_behind_its_fence(epoch):
 
 
 @virtual_time
-async def test_an_earlier_cancellation_does_not_end_the_snapshot_after_lost_history():
-    """Copies need it, because changes are missing."""
+async def test_an_old_cancel_request_does_not_cancel_the_snapshot_after_lost_history():
+    """Changes have left the oplog unpublished, so sinks need the snapshot to catch up."""
     world, _ = await _forgotten()
     world.checkpoints.ask("users", cancel=1)
     assert (await world.acquire(lost_history="snapshot")).position.backfill is not None
 
 
 @virtual_time
-async def test_what_is_given_up_is_told_whatever_becomes_of_it():
-    """An acquisition that never hears of its success isn't silent: the next one has no reason."""
+async def test_skipping_lost_oplog_history_is_reported_even_if_the_marker_write_times_out():
+    """The marker was stored despite the timeout, so the next attempt finds no gap to report."""
     world, lost = await _forgotten()
     world.stream.mark_faults = Script(LOST_ACK)
     with pytest.raises(OutcomeUnknownError):
@@ -298,8 +304,8 @@ async def test_what_is_given_up_is_told_whatever_becomes_of_it():
 
 
 @virtual_time
-async def test_a_position_that_another_writer_moved_on_is_not_given_up():
-    """What counts is where the collection stands now, not what the last lane met."""
+async def test_no_changes_are_skipped_if_another_writer_has_replaced_an_expired_position():
+    """The lane failed on a position that had left the oplog, but the current marker is valid."""
     world, lost = await _forgotten()
     moved = Position(token=await world.source.current_token())
     world.source.write("users")
@@ -316,8 +322,8 @@ async def test_a_position_that_another_writer_moved_on_is_not_given_up():
 
 
 @virtual_time
-async def test_a_position_of_another_cluster_is_not_given_up():
-    """A position that lies in the future is an error whatever the settings say."""
+async def test_a_position_from_another_mongodb_cluster_is_not_replaced():
+    """A position in the future is an error, even with MONGO_ON_HISTORY_LOST=now."""
     world, lost = await _forgotten()
     world.source.now = ClusterTime(lost.position.token.cluster_time.seconds - 3600, 1)
     with pytest.raises(ForeignPositionError):
@@ -326,8 +332,8 @@ async def test_a_position_of_another_cluster_is_not_given_up():
 
 
 @virtual_time
-async def test_an_outage_gives_up_no_position():
-    """Only the oplog's own word counts: a source that is away says nothing of a position."""
+async def test_a_mongodb_outage_is_not_treated_as_lost_oplog_history():
+    """Even with MONGO_ON_HISTORY_LOST=now, the error is raised and the marker stays unchanged."""
     world, lost = await _forgotten()
     world.source.open_faults = Script(SourceUnavailableError("away"))
     with pytest.raises(SourceUnavailableError):

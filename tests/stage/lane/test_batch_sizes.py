@@ -1,4 +1,4 @@
-"""How many events a publisher sends together: as many as the link and the stream take."""
+"""A publisher adapts its batch size to the limits of the network and the stream."""
 
 import pytest
 from tests.fakes.observer import RecordingObserver
@@ -11,8 +11,8 @@ from mnc.errors import BatchRefusedError
 
 
 @virtual_time
-async def test_a_batch_too_large_for_a_slow_link_is_sent_in_smaller_ones():
-    """Batches without an answer shrink until one gets through, and grow again after that."""
+async def test_the_batch_size_halves_after_each_timeout_and_then_recovers():
+    """A batch that is too large for a slow network link still gets through in smaller parts."""
     stream = await stream_with(NEVER_STORED, NEVER_STORED, NEVER_STORED)
     publisher = publisher_of(stream)
     await publisher.publish(events(1, 80))
@@ -21,8 +21,8 @@ async def test_a_batch_too_large_for_a_slow_link_is_sent_in_smaller_ones():
 
 
 @virtual_time
-async def test_a_batch_is_no_larger_than_the_stream_takes_well():
-    """A larger event is sent alone."""
+async def test_batches_stay_within_the_byte_limit_of_the_stream():
+    """An event that exceeds the limit by itself is sent as a batch of one."""
     stream = await stream_with()
     stream.max_batch_bytes = 4 * events(1, 1)[0].size_bytes
     large = event(7, payload=bytes(stream.max_batch_bytes))
@@ -34,8 +34,8 @@ async def test_a_batch_is_no_larger_than_the_stream_takes_well():
 
 @virtual_time
 @pytest.mark.slow
-async def test_batches_fit_into_what_an_operator_allows():
-    """Batches that are refused for their length shrink at once, and hardly any is sent in vain."""
+async def test_batches_adapt_to_the_batch_size_limit_of_the_server():
+    """If NATS allows only 100 events per batch, fewer than 5% of the batches are rejected."""
     stream, observer = await stream_with(), RecordingObserver()
     stream.allowed_batch_events = 100
     publisher = publisher_of(stream, observer=observer)
@@ -48,8 +48,8 @@ async def test_batches_fit_into_what_an_operator_allows():
 
 
 @virtual_time
-async def test_an_event_whose_batch_is_refused_alone_is_tried_again():
-    """A batch of one that went stale is no event's fault: it is sent until it arrives in time."""
+async def test_a_single_event_batch_rejected_as_incomplete_is_retried():
+    """JetStream's "batch is incomplete" error is transient, and isn't caused by the event."""
     late = BatchRefusedError("the batch is incomplete", code=10176)
     stream, observer = await stream_with(late, late, late), RecordingObserver()
     await publisher_of(stream, observer=observer).publish(events(1, 1))
@@ -58,8 +58,8 @@ async def test_an_event_whose_batch_is_refused_alone_is_tried_again():
 
 
 @virtual_time
-async def test_a_batch_has_as_many_events_as_the_stream_wants():
-    """For a distant server, that is more than fit into an atomic batch."""
+async def test_the_publisher_uses_the_batch_size_that_the_stream_driver_requests():
+    """With a high latency to NATS, that size can exceed the 1,000 messages of an atomic batch."""
     stream = await stream_with()
     stream.max_batch_events = 2000
     await publisher_of(stream).publish(events(1, 2500))

@@ -1,4 +1,4 @@
-"""Quiet collections share one write, and each of them still survives as long an outage."""
+"""One shared write, an *extension*, keeps the checkpoints of idle collections in the oplog."""
 
 import pytest
 import trio
@@ -50,7 +50,10 @@ async def _assert_continues_exactly(world, *, oplog_from):
 
 @pytest.mark.parametrize(("collections", "per_round"), [(3, 3), (20, 11), (200, 11)])
 @virtual_time
-async def test_the_writes_at_rest_do_not_grow_with_the_collections(collections, per_round):
+async def test_idle_collections_need_at_most_eleven_checkpoint_writes_per_round(
+    collections, per_round
+):
+    """Every 30 seconds, ten checkpoints are saved individually and one write advances the rest."""
     world, names = World(), [f"c{number}" for number in range(collections)]
     async with Process(world, *names):
         await trio.sleep(15)
@@ -60,7 +63,8 @@ async def test_the_writes_at_rest_do_not_grow_with_the_collections(collections, 
 
 
 @virtual_time
-async def test_quiet_collections_survive_a_crash_after_their_own_tokens_left_the_oplog():
+async def test_idle_collections_resume_from_their_shared_position_after_a_crash():
+    """The tokens in some individual checkpoints have left the oplog, but the shared one hasn't."""
     world = World()
     async with run_and_cancelling(Process(world, *_NAMES).run):
         await trio.sleep(5)
@@ -71,8 +75,8 @@ async def test_quiet_collections_survive_a_crash_after_their_own_tokens_left_the
 
 
 @virtual_time
-async def test_an_extension_passes_no_event_that_is_not_stored(monkeypatch):
-    """And the collection keeps its earlier extension, while those of the others go on."""
+async def test_advancing_idle_checkpoints_does_not_skip_an_unacknowledged_event(monkeypatch):
+    """Publishing hangs for half of the collections, and no event is missing after a crash."""
     world = World()
     async with run_and_cancelling(Process(world, *_NAMES).run):
         await trio.sleep(5)
@@ -86,8 +90,8 @@ async def test_an_extension_passes_no_event_that_is_not_stored(monkeypatch):
 
 @pytest.mark.parametrize("lagging", ["c0", "c1"])
 @virtual_time
-async def test_an_extension_ends_where_the_collections_own_change_stream_is(lagging):
-    """Another change stream may already be past changes that this one has yet to deliver."""
+async def test_an_idle_checkpoint_advances_only_as_far_as_its_own_change_stream(lagging):
+    """A faster change stream may be past changes that the slower one has yet to deliver."""
     world = World()
     process = Process(world, *_NAMES)
     bare = CaptureOptions(full_document="off")
@@ -105,8 +109,11 @@ async def test_an_extension_ends_where_the_collections_own_change_stream_is(lagg
 
 
 @virtual_time
-async def test_an_extension_hides_no_event_that_the_stream_has_lost(monkeypatch):
-    """The event's own checkpoint is still deferred when the round comes."""
+async def test_advancing_idle_checkpoints_does_not_skip_events_that_the_stream_loses(monkeypatch):
+    """Idle checkpoints advance while the checkpoint write for a published event is still pending.
+
+    After a crash in which the stream loses that event, the event is published again.
+    """
     monkeypatch.setattr("mnc.lane.checkpoint_writer.WriteBudget.reserve", lambda _, now: now + 99)
     world = World(duplicate_window_s=0)
     async with run_and_cancelling(Process(world, *_NAMES).run):
@@ -120,7 +127,7 @@ async def test_an_extension_hides_no_event_that_the_stream_has_lost(monkeypatch)
 
 
 @virtual_time
-async def test_deleted_checkpoints_are_back_after_a_round():
+async def test_dropped_checkpoints_of_idle_collections_are_recreated_by_the_periodic_update():
     world = World()
     async with run_and_cancelling(Process(world, *_NAMES).run):
         await trio.sleep(5)
@@ -131,7 +138,7 @@ async def test_deleted_checkpoints_are_back_after_a_round():
 
 
 @virtual_time
-async def test_checkpoints_are_saved_in_full_if_they_cannot_be_extended():
+async def test_idle_checkpoints_are_saved_individually_if_their_shared_update_fails():
     world = World()
     async with run_and_cancelling(Process(world, *_NAMES).run):
         await trio.sleep(5)
@@ -141,8 +148,11 @@ async def test_checkpoints_are_saved_in_full_if_they_cannot_be_extended():
 
 
 @virtual_time
-async def test_each_checkpoint_is_saved_in_full_in_its_turn():
-    """After a crash, a version without extensions goes back this far at most."""
+async def test_idle_checkpoints_take_turns_being_saved_individually():
+    """Idle collections share one stored position, but older mnc versions need individual ones.
+
+    Saving ten checkpoints every 30 seconds limits how far back such a version resumes.
+    """
     world = World()
     async with run_and_cancelling(Process(world, *_NAMES).run):
         await trio.sleep(5)
@@ -152,8 +162,8 @@ async def test_each_checkpoint_is_saved_in_full_in_its_turn():
 
 
 @virtual_time
-async def test_a_shutdown_saves_each_checkpoint_in_full_even_if_that_takes_long(monkeypatch):
-    """A version without extensions can then continue, however short the oplog is."""
+async def test_a_shutdown_saves_every_idle_checkpoint_even_if_mongodb_is_slow(monkeypatch):
+    """Idle collections share one stored position, but older mnc versions need individual ones."""
     monkeypatch.setattr("mnc.concurrency.batched_calls._MAX_BATCH", 1)
     world, names = World(), [f"c{number}" for number in range(200)]
     async with Process(world, *names):
@@ -164,8 +174,11 @@ async def test_a_shutdown_saves_each_checkpoint_in_full_even_if_that_takes_long(
 
 
 @virtual_time
-async def test_quiet_collections_survive_a_restart_long_after_their_checkpoints_were_dropped():
-    """Their markers name the dropped collection and have left the oplog, but aren't foreign."""
+async def test_idle_collections_resume_long_after_the_checkpoint_collection_was_dropped():
+    """The recreated checkpoints apply, although the markers still refer to the dropped ones.
+
+    The positions in the markers have left the oplog by then.
+    """
     world = World()
     async with run_and_cancelling(Process(world, *_NAMES).run):
         await trio.sleep(5)
@@ -178,8 +191,8 @@ async def test_quiet_collections_survive_a_restart_long_after_their_checkpoints_
 
 
 @virtual_time
-async def test_all_idle_lanes_check_their_markers_soon_after_an_interruption():
-    """Most of them are only extended, and may not have another event for months."""
+async def test_idle_lanes_republish_lost_events_soon_after_a_nats_interruption():
+    """An idle lane must check its marker proactively, because its next event may be months away."""
     world = World(duplicate_window_s=0)
     async with Process(world, *_NAMES):
         await trio.sleep(5)

@@ -1,4 +1,4 @@
-"""A lane: where it begins, and its way from the route to the checkpoint."""
+"""A lane publishes the events of its route and saves its position as a checkpoint."""
 
 import random
 from contextlib import nullcontext
@@ -49,8 +49,8 @@ async def _run_with_rounds(lane):
 
 @pytest.mark.parametrize("error", [None, SourceUnavailableError("away")])
 @virtual_time
-async def test_a_lane_drains_when_its_route_ends(error):
-    """What was delivered is stored at once, before `run` returns or raises the reader's error."""
+async def test_a_lane_publishes_its_buffered_events_when_its_reader_stops(error):
+    """The events are stored and checkpointed before `run` returns or raises the reader's error."""
     world = await make_world()
     lane = world.lane()
     await lane.route.deliver(events(1, 2000))
@@ -65,8 +65,8 @@ async def test_a_lane_drains_when_its_route_ends(error):
 
 
 @virtual_time
-async def test_bytes_are_freed_by_the_acknowledgement():
-    """As long as a batch isn't confirmed, its bytes count."""
+async def test_events_count_against_the_byte_budget_until_they_are_acknowledged():
+    """During a NATS outage, the bytes of the pending batch stay reserved."""
     world = await make_world()
     lane = world.lane()
     world.stream.disconnect()
@@ -83,8 +83,8 @@ async def test_bytes_are_freed_by_the_acknowledgement():
 
 
 @virtual_time
-async def test_a_batch_collects_while_another_is_in_flight():
-    """What comes during a publish goes as one batch after it."""
+async def test_events_that_arrive_during_a_publish_form_the_next_batch():
+    """Nine events arrive one by one while the first is in flight, and are then sent together."""
     world = await make_world()
     world.stream.publish_faults = Script(LOST_ACK)  # which takes a second
     lane = world.lane()
@@ -99,8 +99,8 @@ async def test_a_batch_collects_while_another_is_in_flight():
 
 
 @virtual_time
-async def test_a_lane_that_fails_checkpoints_what_is_stored():
-    """The position before the failure is written, and the failure raised."""
+async def test_a_failing_lane_checkpoints_the_events_it_has_already_published():
+    """When the stream is full, the lane saves its last stored position and raises the error."""
     world = await make_world()
     lane = world.lane()
     await lane.route.deliver(events(1, 1000))
@@ -112,8 +112,8 @@ async def test_a_lane_that_fails_checkpoints_what_is_stored():
 
 
 @virtual_time
-async def test_a_last_checkpoint_that_fails_is_no_failure():
-    """A lane that drained ends well though its last checkpoint can't be written; it is heard."""
+async def test_a_lane_stops_cleanly_even_if_its_final_checkpoint_write_fails():
+    """All events are in the stream, so the failed write is reported but not raised."""
     world = await make_world(write_faults=(_AWAY,) * 100)
     lane = world.lane()
     await lane.route.deliver(events(1, 3))
@@ -124,8 +124,8 @@ async def test_a_last_checkpoint_that_fails_is_no_failure():
 
 
 @virtual_time
-async def test_a_last_checkpoint_that_takes_too_long_is_given_up():
-    """A lane that failed is reported soon, though the store is frozen; the marker says as much."""
+async def test_a_failing_lane_does_not_wait_long_for_its_final_checkpoint_write():
+    """The lane raises its error within five seconds, even if the write to MongoDB hangs."""
     world = await make_world()
     world.checkpoints.latency = lambda: 3600.0
     lane = world.lane()
@@ -137,8 +137,8 @@ async def test_a_last_checkpoint_that_takes_too_long_is_given_up():
 
 
 @virtual_time
-async def test_a_quiet_collections_position_moves_on():
-    """Without events the checkpoint follows the reader, soon at first and then seldom."""
+async def test_the_checkpoint_of_an_idle_collection_keeps_advancing():
+    """The checkpoint is first updated within 10 seconds, and then every 30 seconds."""
     world = await make_world()
     lane = world.lane(marked(checkpoint(3, stream_seq=7)))
     async with run_and_cancelling(_run_with_rounds, lane):
@@ -157,8 +157,8 @@ async def test_a_quiet_collections_position_moves_on():
 
 
 @virtual_time
-async def test_a_position_does_not_move_past_what_is_not_stored():
-    """As long as an event is on its way, the checkpoint stays behind it."""
+async def test_the_checkpoint_does_not_advance_past_an_unpublished_event():
+    """During a NATS outage, the checkpoint stays before the event although the reader moves on."""
     world = await make_world()
     lane = world.lane()
     world.stream.disconnect()
@@ -175,8 +175,8 @@ async def test_a_position_does_not_move_past_what_is_not_stored():
 
 @virtual_time
 @pytest.mark.parametrize("has_forgotten", [True, False])
-async def test_a_quiet_lane_looks_for_its_position_after_an_interruption(has_forgotten):
-    """It ends if the stream has forgotten it, and otherwise asks only once."""
+async def test_an_idle_lane_checks_its_marker_once_after_a_nats_reconnect(has_forgotten):
+    """If the stream has lost the marker, the lane fails with FenceLostError."""
     world = await make_world()
     seq = await world.publish(1, 1, fence=0)
     lane = world.lane(marked(checkpoint(1, stream_seq=seq)))
@@ -203,8 +203,8 @@ async def test_a_quiet_lane_looks_for_its_position_after_an_interruption(has_for
 
 
 @virtual_time
-async def test_publishing_goes_on_after_idle_progress():
-    """An event after a quiet time is published behind the marker's fence, and checkpointed."""
+async def test_publishing_continues_after_an_idle_period_advanced_the_checkpoint():
+    """The new events are stored, and the checkpoint then matches the marker again."""
     world = await make_world()
     lane = world.lane()
     async with trio.open_nursery() as nursery:
@@ -259,8 +259,8 @@ def _keeper(*faults, latency_s=0.001, observer=None):
 
 
 @virtual_time
-async def test_a_position_after_a_quiet_while_is_written_at_once():
-    """A keeper that has nothing to do waits for the next position and not for its interval."""
+async def test_the_first_checkpoint_after_an_idle_period_is_written_immediately():
+    """The checkpoint interval is a minimum gap between writes, not a fixed schedule."""
     keeper, store = _keeper()
     async with run_and_cancelling(keeper.run):
         for number in range(1, 10):
@@ -271,8 +271,8 @@ async def test_a_position_after_a_quiet_while_is_written_at_once():
 
 
 @virtual_time
-async def test_a_position_that_comes_during_a_write_is_written_next():
-    """What is noted while a write is in flight isn't taken for written with it."""
+async def test_a_position_reached_during_a_checkpoint_write_is_saved_by_the_next_write():
+    """Completing the write in flight must not mark the newer position as saved."""
     keeper, store = _keeper(latency_s=5.0)
     async with run_and_cancelling(keeper.run):
         keeper.advance(checkpoint(1, stream_seq=1))
@@ -284,8 +284,8 @@ async def test_a_position_that_comes_during_a_write_is_written_next():
 
 
 @virtual_time
-async def test_writes_keep_to_the_interval_and_to_the_newest():
-    """However fast positions come, one is written an interval, and each time the newest."""
+async def test_at_most_one_checkpoint_is_written_per_interval():
+    """A hundred positions in ten intervals result in ten writes, in ascending order."""
     keeper, store = _keeper()
     async with run_and_cancelling(keeper.run):
         for number in range(1, 101):
@@ -297,8 +297,8 @@ async def test_writes_keep_to_the_interval_and_to_the_newest():
 
 
 @virtual_time
-async def test_nothing_is_written_twice():
-    """A position that is written already is not written again."""
+async def test_an_unchanged_checkpoint_is_not_written_again():
+    """Reporting the same position ten times and then flushing causes only one write."""
     keeper, store = _keeper()
     async with run_and_cancelling(keeper.run):
         for _ in range(10):
@@ -309,8 +309,8 @@ async def test_nothing_is_written_twice():
 
 
 @virtual_time
-async def test_a_failed_write_is_tried_again_with_the_newest():
-    """While writes fail nothing is given up; when they work, the newest position is written."""
+async def test_a_failed_checkpoint_write_is_retried_with_the_newest_position():
+    """Each failure is reported, and positions that were superseded meanwhile are never written."""
     observer = RecordingObserver()
     keeper, store = _keeper(*[_AWAY] * 5, observer=observer)
     async with run_and_cancelling(keeper.run):
@@ -325,8 +325,8 @@ async def test_a_failed_write_is_tried_again_with_the_newest():
 
 @pytest.mark.parametrize(("error", "first_s"), [(_AWAY, 0), (_OVERLOADED, 2)])
 @virtual_time
-async def test_failing_writes_back_off(error, first_s):
-    """The first pause is as long as the store asks for, and the longest is ten seconds."""
+async def test_failing_checkpoint_writes_back_off_up_to_ten_seconds(error, first_s):
+    """The first delay is longer if MongoDB reports that it is overloaded."""
     keeper, store = _keeper(*[error] * 1000)
     keeper.advance(checkpoint(1, stream_seq=1))
     with trio.move_on_after(600):
@@ -337,8 +337,8 @@ async def test_failing_writes_back_off(error, first_s):
 
 
 @virtual_time
-async def test_a_success_ends_the_row_of_failures():
-    """After a write that worked, the next failure backs off from the beginning."""
+async def test_a_successful_checkpoint_write_resets_the_backoff():
+    """After ten failures and one success, the next failed write is retried within a second."""
     keeper, store = _keeper(*[_AWAY] * 10, None, _AWAY)
     async with run_and_cancelling(keeper.run):
         keeper.advance(checkpoint(1, stream_seq=1))
@@ -349,8 +349,8 @@ async def test_a_success_ends_the_row_of_failures():
 
 
 @virtual_time
-async def test_a_flush_writes_what_run_left():
-    """After `run` is cancelled, the newest position is written by a flush, without waiting."""
+async def test_flush_writes_the_pending_checkpoint():
+    """`flush` saves the position that was still unsaved when the background task was cancelled."""
     keeper, store = _keeper()
     async with run_and_cancelling(keeper.run):
         keeper.advance(checkpoint(1, stream_seq=1))
@@ -363,10 +363,10 @@ async def test_a_flush_writes_what_run_left():
 
 
 @virtual_time
-async def test_a_flush_raises_what_fails():
-    """A flush that fails says so, and can be done again."""
+async def test_a_failed_checkpoint_flush_raises_and_can_be_retried():
+    """The position stays pending after the error, so the second `flush` writes it."""
     keeper, store = _keeper(_AWAY)
-    await keeper.flush()  # nothing noted, nothing to do
+    await keeper.flush()  # there is no position to write yet
     keeper.advance(checkpoint(1, stream_seq=1))
     with pytest.raises(CheckpointError):
         await keeper.flush()
@@ -376,8 +376,13 @@ async def test_a_flush_raises_what_fails():
 
 
 @virtual_time
-async def test_a_position_does_not_pass_an_event_that_arrives_during_a_check(monkeypatch):
-    """A quiet lane asks the stream before it advances. A crash would skip the event otherwise."""
+async def test_the_checkpoint_does_not_skip_an_event_that_arrives_during_a_marker_check(
+    monkeypatch,
+):
+    """An idle lane checks its marker in NATS before it advances its checkpoint.
+
+    If the checkpoint passed an event that arrived meanwhile, a crash would lose that event.
+    """
     world = await make_world()
     lane = world.lane()
     check = type(lane.publisher).check
@@ -397,8 +402,8 @@ async def test_a_position_does_not_pass_an_event_that_arrives_during_a_check(mon
 
 
 @virtual_time
-async def test_a_lane_takes_its_fence_while_its_first_events_are_held():
-    """Later, the server would have to search through the backlog of all other collections."""
+async def test_a_lane_writes_its_marker_while_its_first_events_are_held_back_for_batching():
+    """A later write would make NATS search other collections' new events for the last marker."""
     world = await make_world()
     lane = world.lane()
     async with run_and_cancelling(lane.run):

@@ -1,4 +1,4 @@
-"""The whole pipeline in virtual time: whatever fails when, the stream becomes and stays exact.
+"""The whole pipeline in virtual time: delivery is exactly-once under random faults.
 
 Every run is decided by its seed: writes to the database, faults of the database, of the stream and
 of the checkpoints, batches that land long after they were given up, outages, crashes, graceful
@@ -80,7 +80,7 @@ class _Run:
         world.checkpoints.write_faults = self._faults("write", _WRITE_FAULTS)
 
     async def run(self):
-        """Let chaos reign for a while, then heal, and check."""
+        """Inject faults for a while, then let the system recover, and check the stream."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._write)
             nursery.start_soon(self._break_connections)
@@ -163,7 +163,7 @@ class _Run:
     # --- what has to be true at any time ---------------------------------------------------------
 
     def _check(self):
-        """Assert that nothing is out of order, twice, or skipped by who resumes now."""
+        """Assert that no event is reordered or duplicated, or would be skipped by a restart."""
         world = self._world
         for name in _NAMES:
             expected, stored = world.expected(name), world.stored(name)
@@ -180,7 +180,7 @@ class _Run:
         def draw():
             if not self._is_chaos or self._rng.random() >= self._fault_rate:
                 return None
-            # A copy: an error that is raised again and again drags its tracebacks along.
+            # Copied, because an error that is raised repeatedly accumulates tracebacks.
             fault = deepcopy(self._rng.choice(kinds))
             self._note(f"{call}: {fault!r}")
             return fault
@@ -192,8 +192,8 @@ class _Run:
 
 
 @pytest.mark.parametrize("seed", seeds(6, soak=1000))
-def test_any_run_leaves_an_exact_stream(seed):
-    """The stream holds each committed event once, in its collection's order, in every run."""
+def test_the_pipeline_delivers_exactly_once_under_random_faults(seed):
+    """Despite crashes, outages and a competing instance, each event is stored once and in order."""
     run = _Run(seed)
     with structlog.testing.capture_logs():
         try:

@@ -1,4 +1,4 @@
-"""A publisher: every event into the stream, exactly once and in order, whatever the stream does."""
+"""A publisher stores every event exactly once and in order, despite faults of the stream."""
 
 import random
 
@@ -41,8 +41,8 @@ async def _rival_publishes(stream, batch, fence):
 
 
 @virtual_time
-async def test_batches_follow_each_other_behind_their_fences():
-    """Each acknowledgement is the next batch's fence, and moves what is reached."""
+async def test_each_batch_expects_the_sequence_number_of_the_previous_marker():
+    """Each acknowledgement advances the publisher's position and provides the next fence."""
     stream, observer = await stream_with(), RecordingObserver()
     publisher = publisher_of(stream, observer=observer, epoch=4)
     await publisher.publish(events(1, 2))
@@ -56,8 +56,8 @@ async def test_batches_follow_each_other_behind_their_fences():
 
 
 @virtual_time
-async def test_an_event_that_comes_alone_waits_for_no_turn():
-    """While fewer batches than may be are in flight, one is sent before any other task goes on."""
+async def test_a_single_event_is_sent_without_yielding_to_the_event_loop():
+    """Letting other tasks run before the send would add latency."""
     stream = await stream_with()
     publisher = publisher_of(stream)
     await publisher.publish(events(1, 1))
@@ -73,8 +73,8 @@ async def test_an_event_that_comes_alone_waits_for_no_turn():
 
 
 @virtual_time
-async def test_a_lost_acknowledgement_is_found_in_the_marker():
-    """A batch that is stored without an answer is not sent again."""
+async def test_a_batch_whose_acknowledgement_is_lost_is_not_sent_again():
+    """The publisher reads the marker and finds that the batch was stored."""
     stream, observer = await stream_with(LOST_ACK), RecordingObserver()
     publisher = publisher_of(stream, observer=observer)
     await publisher.publish(events(1, 3))
@@ -87,7 +87,7 @@ async def test_a_lost_acknowledgement_is_found_in_the_marker():
 
 @virtual_time
 async def test_a_batch_that_never_arrives_is_sent_again():
-    """An unchanged position means that nothing is stored: the same goes behind another fence."""
+    """The marker shows that nothing was stored, so the publisher retries with a new fence."""
     stream, observer = await stream_with(NEVER_STORED, NEVER_STORED), RecordingObserver()
     publisher = publisher_of(stream, observer=observer)
     await publisher.publish(events(1, 3))
@@ -106,11 +106,8 @@ async def test_a_batch_that_never_arrives_is_sent_again():
     ],
 )
 @virtual_time
-async def test_a_predecessors_late_batch_counts_or_is_too_late(fault, before):
-    """What an earlier publisher has sent is stored before its successor begins, or never.
-
-    The earlier one was cancelled, so nobody waits for its answer.
-    """
+async def test_a_delayed_batch_of_a_cancelled_publisher_causes_no_duplicates(fault, before):
+    """The next publisher skips the events that were already stored, and fences out the rest."""
     stream = await stream_with(fault, duplicate_window_s=0)
     with trio.move_on_after(0.5):
         await publisher_of(stream).publish(events(1, 2))
@@ -125,12 +122,12 @@ async def test_a_predecessors_late_batch_counts_or_is_too_late(fault, before):
 
 
 @virtual_time
-async def test_a_duplicate_is_told_from_a_loss_by_the_marker():
-    """A rejected repeat of what is stored already is found in the marker."""
+async def test_after_a_duplicate_error_only_the_missing_events_are_sent_again():
+    """The publisher reads the marker to find out which events of the batch are already stored."""
     stream, observer = await stream_with(), RecordingObserver()
     publisher = publisher_of(stream, observer=observer)
     await publisher.publish(events(1, 1))
-    # By an earlier attempt, as it were.
+    # Simulates an earlier attempt that was stored.
     await _rival_publishes(stream, events(2, 3), publisher.reached.stream_seq)
     await publisher.publish(events(2, 5))
     assert stream.events == events(1, 5)
@@ -139,8 +136,8 @@ async def test_a_duplicate_is_told_from_a_loss_by_the_marker():
 
 
 @virtual_time
-async def test_a_rival_between_the_attempts_stops_the_publisher():
-    """A writer that comes in after a lost batch is noticed by the next attempt's fence."""
+async def test_a_publisher_stops_if_another_instance_publishes_between_its_retries():
+    """The other instance has moved the marker, so the retry raises FenceLostError."""
     stream = await stream_with(NEVER_STORED)
     publisher = publisher_of(stream)
     async with trio.open_nursery() as nursery:
@@ -162,8 +159,8 @@ async def _rival_publishes_after(stream, delay_s):
     ids=["purged", "deleted"],
 )
 @virtual_time
-async def test_a_stream_that_somebody_emptied_stops_the_publisher(empty, error):
-    """The lane has to look for its position again, or to make the stream."""
+async def test_a_publisher_stops_if_the_stream_is_purged_or_deleted(empty, error):
+    """The error is raised because the lane has to reload its position or recreate the stream."""
     stream = await stream_with()
     publisher = publisher_of(stream)
     await publisher.publish(events(1, 3))
@@ -174,8 +171,8 @@ async def test_a_stream_that_somebody_emptied_stops_the_publisher(empty, error):
 
 @pytest.mark.parametrize("before", range(10))
 @virtual_time
-async def test_an_event_over_the_limit_is_for_the_supervisor(before):
-    """An event that the broker doesn't take ends the publisher, when those before it are stored."""
+async def test_an_oversized_event_stops_the_publisher_after_the_earlier_events_are_stored(before):
+    """With NATS_OVERSIZE=stop, PayloadTooLargeError is raised and no later event is published."""
     stream = await stream_with()
     large = event(before + 1, payload=b"." * 2_000_000)
     with pytest.raises(PayloadTooLargeError):
@@ -184,11 +181,8 @@ async def test_an_event_over_the_limit_is_for_the_supervisor(before):
 
 
 @virtual_time
-async def test_a_disconnect_is_waited_for():
-    """However long the connection is away, events stay in hand and are stored when it is back.
-
-    The outage is heard of.
-    """
+async def test_a_publisher_waits_out_a_long_nats_outage():
+    """An hour's outage is reported once, and the pending events are stored after the reconnect."""
     stream, observer = await stream_with(), RecordingObserver()
     publisher = publisher_of(stream, observer=observer)
     stream.disconnect()
@@ -201,8 +195,8 @@ async def test_a_disconnect_is_waited_for():
 
 
 @virtual_time
-async def test_the_marker_is_read_however_long_it_takes():
-    """While JetStream has no leader the marker can't be read, and nothing is given up."""
+async def test_reading_the_marker_is_retried_until_jetstream_has_a_leader():
+    """After a lost acknowledgement, the publisher outlasts 50 failed reads of the marker."""
     stream, observer = await stream_with(LOST_ACK), RecordingObserver()
     stream.read_faults = Script(*[NatsUnavailableError("no leader")] * 50)
     await publisher_of(stream, observer=observer).publish(events(1, 3))
@@ -211,8 +205,8 @@ async def test_the_marker_is_read_however_long_it_takes():
 
 
 @virtual_time
-async def test_attempts_with_a_live_connection_are_bounded():
-    """A stream that neither stores nor refuses ends the publisher with its last error."""
+async def test_a_publisher_gives_up_after_eight_timeouts_on_a_live_connection():
+    """If NATS is connected but never answers a batch, the publisher raises the last error."""
     stream = await stream_with(*[NEVER_STORED] * 100)
     publisher = publisher_of(stream)
     with pytest.raises(OutcomeUnknownError):
@@ -222,8 +216,8 @@ async def test_attempts_with_a_live_connection_are_bounded():
 
 
 @virtual_time
-async def test_attempts_are_counted_from_the_last_success():
-    """A link over which some of it gets through now and then is no reason to give up."""
+async def test_a_stored_batch_resets_the_retry_count():
+    """The publisher doesn't give up on a lossy link where only every eighth batch gets through."""
     stream = await stream_with(*[*[NEVER_STORED] * 7, None] * 2)
     await publisher_of(stream).publish(events(1, 80))
     assert stream.events == events(1, 80)
@@ -231,8 +225,8 @@ async def test_attempts_are_counted_from_the_last_success():
 
 @pytest.mark.parametrize("at_s", [0.0006, 1.02])
 @virtual_time
-async def test_a_cancelled_publish_is_found_out_by_a_new_publisher(at_s):
-    """Cancelled at any step, a publisher leaves a stream that its successor completes exactly."""
+async def test_a_new_publisher_completes_a_cancelled_publish_without_duplicates(at_s):
+    """The new publisher resumes from the marker, so each event is stored exactly once."""
     stream = await stream_with(NEVER_STORED, duplicate_window_s=0)
     with trio.move_on_after(at_s):
         await publisher_of(stream).publish(events(1, 3))
@@ -245,8 +239,8 @@ async def test_a_cancelled_publish_is_found_out_by_a_new_publisher(at_s):
 
 @pytest.mark.parametrize("seed", seeds(20, soak=1000))
 @virtual_time
-async def test_any_row_of_faults_leaves_an_exact_stream(seed):
-    """Random faults on every call: the events are stored once, in order, or a new one goes on."""
+async def test_events_are_stored_once_and_in_order_under_random_nats_faults(seed):
+    """Whenever a publisher fails or is cancelled, a new one resumes from the marker."""
     rng = random.Random(seed)
     stream = await stream_with(duplicate_window_s=rng.choice([0.0, 2.0, 120.0]))
     kinds = [

@@ -1,4 +1,4 @@
-"""Events that the stream doesn't take: something else is stored in their place, or they wait."""
+"""A rejected event becomes a dead letter or an object store reference, or stops its lane."""
 
 import json
 import random
@@ -23,7 +23,7 @@ _LARGE = b"." * 2_000_000
 
 
 class _Bench:
-    """A stream, a store, and a publisher with policies for the two."""
+    """A stream, an object store, and a publisher with policies for oversized and poison events."""
 
     def __init__(self, *, oversize="objectstore", poison="deadletter"):
         self.stream = FakeStream()
@@ -35,7 +35,7 @@ class _Bench:
         self.publisher = publisher_of(self.stream, remedies=self.remedies, observer=self.observer)
 
     async def publish(self, *published):
-        """Make the stream and publish."""
+        """Create the stream and publish the events."""
         await self.stream.ensure()
         await self.publisher.publish(published)
 
@@ -45,17 +45,17 @@ def _numbers(stored):
 
 
 def _refuse(bench, *numbers):
-    """Let the stream refuse these events, and nothing else."""
+    """Make the stream reject only these events."""
     refused = {event(number).subject for number in numbers}
     bench.stream.refused = lambda each: each.subject in refused
 
 
 @pytest.mark.parametrize("seed", range(10))
 @virtual_time
-async def test_poison_is_stored_as_dead_letters_in_its_place(seed):
-    """Refused events become dead letters, wherever they are; the others go where they belong.
+async def test_events_that_jetstream_rejects_become_dead_letters(seed):
+    """Each dead letter keeps its event's payload and order, and has the error in its headers.
 
-    All are stored once and in order, and the publisher has reached the last.
+    The other events are published normally.
     """
     rng = random.Random(seed)
     poison = set(rng.sample(range(1, 101), rng.randrange(1, 8)))
@@ -79,8 +79,8 @@ async def test_poison_is_stored_as_dead_letters_in_its_place(seed):
 
 
 @virtual_time
-async def test_a_stream_that_refuses_everything_gets_no_dead_letter():
-    """A refusal that isn't the event's fault is raised, and nothing is stored."""
+async def test_the_error_is_raised_if_the_stream_also_rejects_the_dead_letter():
+    """If the stream rejects every message, the events aren't at fault, and nothing is stored."""
     bench = _Bench()
     bench.stream.refused = lambda _: True
     with pytest.raises(NatsRefusedError) as raised:
@@ -90,8 +90,8 @@ async def test_a_stream_that_refuses_everything_gets_no_dead_letter():
 
 
 @virtual_time
-async def test_a_refusal_that_may_have_another_cause_is_no_poison():
-    """Only an event whose own fault it is becomes a dead letter; what precedes it is stored."""
+async def test_an_unknown_jetstream_error_does_not_create_a_dead_letter():
+    """The event may not be at fault, so the publisher stores the earlier events and then raises."""
     bench = _Bench()
     _refuse(bench, 3)
     bench.stream.refusal = NatsRefusedError("for whatever reason", code=10999)
@@ -101,8 +101,8 @@ async def test_a_refusal_that_may_have_another_cause_is_no_poison():
 
 
 @virtual_time
-async def test_a_missing_permission_is_no_poison():
-    """What isn't JetStream's own answer to a batch is raised at once."""
+async def test_a_missing_publish_permission_does_not_create_a_dead_letter():
+    """The permission error is raised after the first attempt, and nothing is stored."""
     bench = _Bench()
     denial = NatsRefusedError("NATS denies publishing to cs.users.insert.>")
     bench.stream.publish_faults = Script(denial)
@@ -113,8 +113,8 @@ async def test_a_missing_permission_is_no_poison():
 
 
 @virtual_time
-async def test_poison_that_stops_says_which_setting_lets_it_go_on():
-    """What stands before the event is stored; the error names the setting."""
+async def test_the_error_for_a_rejected_event_names_the_poison_setting():
+    """With PUBLISH_ON_POISON=stop, publishing stops after the preceding events are stored."""
     bench = _Bench(poison="stop")
     _refuse(bench, 3)
     with pytest.raises(NatsRefusedError, match="PUBLISH_ON_POISON") as raised:
@@ -124,8 +124,8 @@ async def test_poison_that_stops_says_which_setting_lets_it_go_on():
 
 
 @virtual_time
-async def test_a_dead_letter_whose_acknowledgement_is_lost_is_heard_of():
-    """The observer hears of what was stored, and not of what should have been."""
+async def test_a_dead_letter_is_reported_even_if_its_acknowledgement_is_lost():
+    """Telemetry receives the dead letter that was stored, not the original event."""
     bench = _Bench()
     _refuse(bench, 1)
     bench.stream.publish_faults = Script(*[None] * 2, LOST_ACK)
@@ -136,8 +136,8 @@ async def test_a_dead_letter_whose_acknowledgement_is_lost_is_heard_of():
 
 
 @virtual_time
-async def test_a_large_payload_is_kept_elsewhere_and_referred_to():
-    """The message keeps subject, message id and place; its payload says where the event's is."""
+async def test_an_oversized_payload_is_moved_to_the_object_store():
+    """The message keeps its subject, id and order, and carries a reference to the stored object."""
     bench = _Bench()
     large = event(3, payload=_LARGE)
     await bench.publish(*events(1, 2), large, *events(4, 5))
@@ -154,8 +154,8 @@ async def test_a_large_payload_is_kept_elsewhere_and_referred_to():
 
 @pytest.mark.parametrize("fault", [NEVER_STORED, LOST_ACK, NatsUnavailableError("no leader")])
 @virtual_time
-async def test_a_reference_is_stored_once_whatever_happens_to_it(fault):
-    """Like every event, a reference is sent again until the stream has it."""
+async def test_an_object_store_reference_is_published_once_despite_nats_faults(fault):
+    """The message that stands in for an oversized event is retried like any other event."""
     bench = _Bench()
     bench.stream.publish_faults = Script(fault)
     await bench.publish(event(1, payload=_LARGE), event(2))
@@ -164,8 +164,8 @@ async def test_a_reference_is_stored_once_whatever_happens_to_it(fault):
 
 
 @virtual_time
-async def test_an_object_store_that_is_away_is_tried_again():
-    """Nothing is stored without its payload; the outage is heard of."""
+async def test_an_upload_to_an_unavailable_object_store_is_retried():
+    """Each failed attempt is reported, and the oversized event is published in the end."""
     bench = _Bench()
     bench.store.faults = Script(*[NatsUnavailableError("no leader")] * 3)
     await bench.publish(event(1, payload=_LARGE))
@@ -174,8 +174,8 @@ async def test_an_object_store_that_is_away_is_tried_again():
 
 
 @virtual_time
-async def test_an_object_store_that_refuses_is_an_operators_matter():
-    """The refusal is raised: no dead letter for want of a permission."""
+async def test_a_denied_object_store_upload_stops_the_publisher():
+    """An operator has to grant the permission, so the event doesn't become a dead letter."""
     bench = _Bench()
     bench.store.faults = Script(NatsRefusedError("NATS denies publishing"))
     with pytest.raises(NatsRefusedError):
@@ -184,8 +184,8 @@ async def test_an_object_store_that_refuses_is_an_operators_matter():
 
 
 @virtual_time
-async def test_a_large_event_can_be_a_dead_letter():
-    """By policy its short payload goes to the dead letters, and the others go on."""
+async def test_an_oversized_event_can_become_a_dead_letter():
+    """With NATS_OVERSIZE=deadletter, a summary of the event is stored and publishing continues."""
     bench = _Bench(oversize="deadletter")
     await bench.publish(event(1, payload=_LARGE), event(2))
     letter, other = bench.stream.events
@@ -196,8 +196,8 @@ async def test_a_large_event_can_be_a_dead_letter():
 
 
 @virtual_time
-async def test_a_large_event_that_stops_says_which_setting_lets_it_go_on():
-    """The collection waits, and the error names the setting."""
+async def test_the_error_for_an_oversized_event_names_the_oversize_setting():
+    """With NATS_OVERSIZE=stop, the publisher raises the error and stores nothing."""
     bench = _Bench(oversize="stop")
     with pytest.raises(PayloadTooLargeError, match="NATS_OVERSIZE"):
         await bench.publish(event(1, payload=_LARGE))
@@ -205,8 +205,8 @@ async def test_a_large_event_that_stops_says_which_setting_lets_it_go_on():
 
 
 @virtual_time
-async def test_a_refused_reference_becomes_a_dead_letter_with_the_reference():
-    """The payload of a large event that is poison too can still be read."""
+async def test_the_dead_letter_of_an_oversized_event_keeps_its_object_store_reference():
+    """If JetStream also rejects the reference message, the full payload can still be retrieved."""
     bench = _Bench()
     _refuse(bench, 1)
     await bench.publish(event(1, payload=_LARGE), event(2))
@@ -218,8 +218,8 @@ async def test_a_refused_reference_becomes_a_dead_letter_with_the_reference():
 
 @pytest.mark.parametrize("oversize", ["deadletter", "stop", "objectstore"])
 @virtual_time
-async def test_an_event_without_a_summary_has_no_substitute(oversize):
-    """Where a few kilobytes are too large already, nothing smaller can be stored."""
+async def test_a_small_event_that_nats_rejects_as_too_large_stops_publishing(oversize):
+    """No NATS_OVERSIZE policy helps, because only large events have a shorter form to publish."""
     with pytest.raises(PayloadTooLargeError):
         await _Bench(oversize=oversize).remedies.substitute(
             event(1), PayloadTooLargeError("over max_msg_size")

@@ -1,4 +1,4 @@
-"""Requests of operators beside restarts, drops, faults and one another."""
+"""How operator requests interact with restarts, drops, faults and each other."""
 
 import pytest
 import trio
@@ -26,8 +26,8 @@ def _reads(world):
 
 
 @virtual_time
-async def test_a_request_during_another_one_survives_a_restart():
-    """All documents are published after those that a query selects."""
+async def test_a_snapshot_requested_during_another_snapshot_survives_a_restart():
+    """After the restart, the filtered snapshot completes and the queued full snapshot follows."""
     world = World()
     world.source.insert("users", 50)
     process = Process(world, "users")
@@ -46,8 +46,8 @@ async def test_a_request_during_another_one_survives_a_restart():
 
 
 @virtual_time
-async def test_a_pause_outlives_a_drop_of_the_database():
-    """The marker says it, too, even if the instance restarts in the same moment."""
+async def test_a_collection_stays_paused_after_its_database_is_dropped():
+    """The drop deletes the checkpoint while mnc is down, but the marker also records the pause."""
     world = World()
     async with Process(world, "users") as process:
         await trio.sleep(1)
@@ -67,8 +67,8 @@ async def test_a_pause_outlives_a_drop_of_the_database():
 
 
 @virtual_time
-async def test_a_pause_right_after_a_resume_is_answered():
-    """The owner has seen neither, so nothing has changed for it."""
+async def test_a_new_pause_request_for_a_paused_collection_is_confirmed():
+    """If an operator resumes and quickly pauses again, mnc sees only a second pause request."""
     world = World()
     async with Process(world, "users") as process:
         await trio.sleep(1)
@@ -81,7 +81,7 @@ async def test_a_pause_right_after_a_resume_is_answered():
 @pytest.mark.parametrize("is_resumed", [False, True])
 @virtual_time
 async def test_a_paused_collection_stays_ready_while_it_confirms_another_pause(is_resumed):
-    """A resume may arrive before the lane has read that request."""
+    """The collection stays in the Paused state, and starts only if a resume request follows."""
     world = World()
     async with Process(world, "users") as process:
         await trio.sleep(1)
@@ -97,8 +97,8 @@ async def test_a_paused_collection_stays_ready_while_it_confirms_another_pause(i
 
 
 @virtual_time
-async def test_a_search_that_takes_minutes_delays_no_change():
-    """Only the documents wait for it."""
+async def test_a_slow_snapshot_query_does_not_delay_live_changes():
+    """Changes are published within 100 ms while a filtered snapshot searches for five minutes."""
     world = World()
     world.source.write("users", document_id=7)
     process = Process(world, "users")
@@ -116,8 +116,8 @@ async def test_a_search_that_takes_minutes_delays_no_change():
 
 
 @virtual_time
-async def test_a_snapshot_that_only_a_person_can_help_delays_no_change():
-    """It says so, and goes on by itself once the reason is gone."""
+async def test_a_snapshot_that_mongodb_rejects_does_not_delay_live_changes():
+    """The readiness check reports the error, and the snapshot resumes once the cause is fixed."""
     world = World()
     world.source.insert("users", 100)
     process = Process(world, "users")
@@ -138,8 +138,8 @@ async def test_a_snapshot_that_only_a_person_can_help_delays_no_change():
 
 
 @virtual_time
-async def test_snapshots_of_a_silent_stream_delay_no_others():
-    """However many of them hold documents that nobody takes."""
+async def test_snapshots_into_an_unresponsive_stream_do_not_block_other_snapshots():
+    """While six snapshots wait for acknowledgements, a snapshot into another stream completes."""
     world = World()
     names = [f"silent{number}" for number in range(6)]
     for name in names:
@@ -165,7 +165,7 @@ async def _never(_):
 
 
 @virtual_time
-async def test_a_collection_of_another_database_is_left_alone():
+async def test_a_lane_does_not_start_if_its_marker_belongs_to_another_database():
     """Two connectors for two databases may have been given the same stream by mistake."""
     world = await make_world()
     marker = Marker(position=Position(token=token(1)), database="north")
@@ -185,8 +185,8 @@ async def test_a_collection_of_another_database_is_left_alone():
 
 
 @virtual_time
-async def test_another_database_in_mongo_uri_skips_no_changes():
-    """The collection had another name in the stream, whose marker says where it was."""
+async def test_changing_the_database_in_mongo_uri_skips_no_changes():
+    """`users` is then called `test.users` in the stream, and resumes from its old name's marker."""
     world = await make_world(home=NAMESPACE.database)
     first = await world.acquire()
     written = world.source.write("users")
@@ -197,8 +197,8 @@ async def test_another_database_in_mongo_uri_skips_no_changes():
 
 
 @virtual_time
-async def test_a_pause_outlives_another_database_in_mongo_uri():
-    """Its checkpoint was in the one before."""
+async def test_a_collection_stays_paused_when_the_database_in_mongo_uri_changes():
+    """The checkpoint stays behind in the old database, but the marker also records the pause."""
     world = await make_world(home=NAMESPACE.database)
     first = await world.acquire()
     world.checkpoints.ask(NAMESPACE.collection, pause="pause")
@@ -213,8 +213,8 @@ async def test_a_pause_outlives_another_database_in_mongo_uri():
 
 
 @virtual_time
-async def test_an_earlier_cancellation_does_not_end_the_snapshot_after_a_rename():
-    """It was about another one, and copies would lack the documents."""
+async def test_an_old_cancel_request_does_not_cancel_the_snapshot_after_a_rename():
+    """MongoDB emits no events for a renamed collection's documents, so sinks need the snapshot."""
     world = World()
     world.source.insert("staging", 3)
     process = Process(world, "users", snapshot_first=True)

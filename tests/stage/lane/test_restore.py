@@ -17,7 +17,9 @@ async def _pass(world, seconds):
 @pytest.mark.parametrize("earlier_changes", [0, 1])
 @pytest.mark.parametrize("later_changes", [0, 30])
 @virtual_time
-async def test_the_changes_since_the_backup_are_published_again(earlier_changes, later_changes):
+async def test_restoring_the_stream_republishes_the_changes_since_the_backup(
+    earlier_changes, later_changes
+):
     world = World()
     async with Process(world, "countries"):
         await trio.sleep(5)

@@ -1,4 +1,4 @@
-"""A rewind publishes earlier changes once more, each exactly once, whatever crashes."""
+"""A rewind republishes each earlier change exactly once, even across crashes."""
 
 import random
 from collections import Counter
@@ -39,8 +39,8 @@ def _write(world, numbers):
 
 @pytest.mark.parametrize("seed", seeds(2, soak=100))
 @virtual_time
-async def test_each_change_comes_once_more(seed):
-    """In order, between what was stored before and what is committed from then on."""
+async def test_a_rewind_republishes_each_change_exactly_once_despite_crashes(seed):
+    """The replayed changes are stored in order, with no new changes in between."""
     rng = random.Random(seed)
     world = World(duplicate_window_s=rng.choice([0.1, 120]))
     async with Process(world, "users") as process:
@@ -83,8 +83,8 @@ def _was_rewound(world):
 
 @pytest.mark.parametrize("moment", range(1, 5))
 @virtual_time
-async def test_a_rewind_that_is_interrupted_goes_on(moment):
-    """Also if the instance stops while MongoDB answers for the last time."""
+async def test_a_rewind_interrupted_by_a_shutdown_completes_after_the_restart(moment):
+    """The instance stops during one of the rewind's reads from MongoDB, including the last read."""
     world = World()
     process, asked = Process(world, "users"), 0
 
@@ -138,8 +138,8 @@ async def _meet_a_bug(world, process):
 
 @pytest.mark.parametrize("interrupt", [_cancel, _forget, _miss_images, _meet_a_bug])
 @virtual_time
-async def test_a_rewind_that_ends_early_leaves_no_old_versions(interrupt):
-    """A snapshot follows it, so the last message of each document is its latest version."""
+async def test_an_aborted_rewind_leaves_no_document_at_an_old_version(interrupt):
+    """A snapshot follows the rewind, so each document's last message is its latest version."""
     world = World(latency=lambda: 0.01)
     async with Process(world, "users") as process:
         await trio.sleep(1)
@@ -159,8 +159,8 @@ async def test_a_rewind_that_ends_early_leaves_no_old_versions(interrupt):
 
 @pytest.mark.parametrize("interrupt", [_cancel, _forget])
 @virtual_time
-async def test_a_rewind_of_inserts_needs_no_snapshot(interrupt):
-    """It would send the older messages of an outbox again, too."""
+async def test_an_aborted_rewind_takes_no_snapshot_if_only_inserts_are_watched(interrupt):
+    """For a transactional outbox, a snapshot would also resend messages from before the rewind."""
     world = World(latency=lambda: 0.01)
     process = Process(world, "users")
     of_outbox = settings_for(mongo_watch_operations=["insert"])
@@ -182,8 +182,8 @@ async def test_a_rewind_of_inserts_needs_no_snapshot(interrupt):
 
 
 @virtual_time
-async def test_a_rewind_ends_where_the_oplog_does():
-    """The collection then continues where it was, and no change is lost."""
+async def test_a_rewind_to_a_time_before_the_oplog_window_is_abandoned():
+    """Nothing is replayed, and the collection continues from its position without data loss."""
     world = World()
     async with Process(world, "users") as process:
         await trio.sleep(1)
@@ -199,8 +199,8 @@ async def test_a_rewind_ends_where_the_oplog_does():
 
 
 @virtual_time
-async def test_a_cancelled_snapshot_ends_as_it_is():
-    """And the changes since its start follow."""
+async def test_a_cancelled_snapshot_stops_early_and_live_changes_continue():
+    """A cancel request doesn't affect snapshots that are requested later."""
     world = World()
     _write(world, range(1, 5000))
     process = Process(world, "users")

@@ -17,8 +17,8 @@ class _Keeper:
 
 
 @virtual_time
-async def test_each_slow_batch_hurries_its_own_checkpoint_after_a_second():
-    """Whichever batch the timer was set for, and however quick the other lanes are."""
+async def test_a_lane_saves_its_deferred_checkpoint_when_a_batch_takes_over_a_second():
+    """All lanes share one timer, which fires on time for slow batches and never for fast ones."""
     batches = SlowBatches()
     quick, first, second, after_a_pause = (_Keeper() for _ in range(4))
 
@@ -40,7 +40,7 @@ async def test_each_slow_batch_hurries_its_own_checkpoint_after_a_second():
 
 
 @virtual_time
-async def test_idle_lanes_need_no_timer():
+async def test_the_slow_batch_timer_is_off_while_no_batch_is_in_flight():
     batches, keeper = SlowBatches(), _Keeper()
     async with run_and_cancelling(batches.run):
         batches.begin(keeper)

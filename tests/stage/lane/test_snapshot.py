@@ -1,4 +1,4 @@
-"""Snapshots on fakes: whatever happens meanwhile, the last message of a document is its latest."""
+"""After a snapshot, each document's last message is its latest version, despite any faults."""
 
 import random
 from collections import Counter
@@ -27,7 +27,7 @@ _AWAY = SourceUnavailableError("away")
 
 
 def _change(world, rng):
-    """Change, make or delete one of a hundred documents, or one that is new."""
+    """Update, replace or delete a random document, or insert a new one."""
     present = list(world.source.documents["users"])
     number = rng.choice(present) if present and rng.random() < 0.7 else rng.randrange(10**6)
     operation = rng.choice(("update", "replace", "delete")) if number in present else "insert"
@@ -39,8 +39,8 @@ def _reads(events):
 
 
 @virtual_time
-async def test_changes_go_on_during_a_snapshot():
-    """Each document is read once, in order, and a change is late by a chunk at most."""
+async def test_live_changes_are_published_during_a_snapshot():
+    """Each document is read once and in order, and a change waits for at most one chunk."""
     world = World()
     world.source.insert("users", 600)
     process = Process(world, "users", "movies", snapshot_first=True)
@@ -71,7 +71,7 @@ async def _insert_for_ever(world, *, first, per_s):
 
 
 @virtual_time
-async def test_a_snapshot_ends_while_the_collection_grows():
+async def test_a_snapshot_finishes_even_if_the_collection_keeps_growing():
     """New documents are published as inserts. A restart doesn't move the snapshot's end."""
     world = World()
     world.source.insert("users", 60)
@@ -87,8 +87,11 @@ async def test_a_snapshot_ends_while_the_collection_grows():
 
 
 @virtual_time
-async def test_a_snapshot_ends_while_the_collection_grows_below_its_greatest_id():
-    """That happens with random ids. The rate limit holds for as many documents as there were."""
+async def test_a_snapshot_finishes_despite_constant_inserts_into_its_remaining_id_range():
+    """With random ids, inserts can outpace a rate-limited snapshot.
+
+    The rate limit therefore applies only to as many documents as the collection had at the start.
+    """
     world = World()
     world.source.insert("users", 60)
     world.source.write("users", document_id=10**7)
@@ -122,14 +125,14 @@ async def _distant_snapshot_s(*, is_busy):
 
 
 @virtual_time
-async def test_changes_hardly_slow_down_the_snapshot_of_a_distant_mongodb():
+async def test_live_changes_barely_slow_down_a_snapshot_over_a_high_latency_link():
     """Each chunk costs a round trip, so with small chunks a large collection would take days."""
     quiet_s = await _distant_snapshot_s(is_busy=False)
     assert await _distant_snapshot_s(is_busy=True) < 1.5 * quiet_s
 
 
 @virtual_time
-async def test_all_changes_that_waited_for_a_chunk_precede_the_next_chunk():
+async def test_all_pending_changes_are_published_before_the_next_snapshot_chunk():
     """With one batch per chunk, the changes of a busy collection would fall further behind."""
     world = World()
     world.source.insert("users", 100)
@@ -145,8 +148,8 @@ async def test_all_changes_that_waited_for_a_chunk_precede_the_next_chunk():
 
 @pytest.mark.parametrize("seed", seeds(3, soak=60))
 @virtual_time
-async def test_crashes_under_writes_leave_the_end_state_true(seed):
-    """Cut off at any moment, with faults of both servers, no document is missing or read twice."""
+async def test_a_snapshot_stays_consistent_despite_crashes_and_concurrent_writes(seed):
+    """Even with MongoDB and NATS faults, no document is missing, stale or snapshotted twice."""
     rng = random.Random(seed)
     world = World(duplicate_window_s=0.1)
     for number in rng.sample(range(10**6), 400):
@@ -171,8 +174,8 @@ async def test_crashes_under_writes_leave_the_end_state_true(seed):
 
 
 @virtual_time
-async def test_what_documents_lack_is_reported():
-    """As it is of changes, and the documents are published all the same."""
+async def test_snapshot_documents_with_invalid_utf8_are_reported_and_still_published():
+    """Telemetry counts these documents as incomplete, as it does for change events."""
     world = await make_world()
     for number in (1, 2, 3):
         world.source.write("users", document_id=number)
@@ -183,8 +186,11 @@ async def test_what_documents_lack_is_reported():
 
 
 @virtual_time
-async def test_a_late_batch_of_another_run_is_not_taken_for_ones_own():
-    """What was read as the same number then may have been another document."""
+async def test_a_snapshot_stops_if_another_run_has_already_published_documents():
+    """The collection may have changed, so the other run's batch may hold different documents.
+
+    The lane therefore raises FenceLostError instead of counting that batch as its own.
+    """
     world = await make_world()
     for number in (1, 2, 3):
         world.source.write("users", document_id=number)
@@ -201,8 +207,8 @@ async def test_a_late_batch_of_another_run_is_not_taken_for_ones_own():
 
 
 @virtual_time
-async def test_a_crash_between_documents_with_the_same_id_loses_neither():
-    """Reading goes on before the first one, because it can't begin at the second."""
+async def test_a_snapshot_interrupted_between_two_documents_with_the_same_id_loses_neither():
+    """Two shards can hold the same `_id`. The snapshot resumes by `_id`, so it reads both again."""
     world = await make_world()
     for number in range(6):
         world.source.write("users", document_id=number, padding_bytes=MAX_BATCH_BYTES // 5)
@@ -219,8 +225,8 @@ async def test_a_crash_between_documents_with_the_same_id_loses_neither():
 
 
 @virtual_time
-async def test_an_empty_collection_is_complete_at_once():
-    """There is nothing to read, and the stream says so."""
+async def test_the_snapshot_of_an_empty_collection_completes_immediately():
+    """The completion is stored, so a restart doesn't begin another snapshot."""
     world = await make_world()
     reached = await world.acquire(snapshot_first=True)
     assert reached.position.backfill is not None
@@ -231,8 +237,8 @@ async def test_an_empty_collection_is_complete_at_once():
 
 
 @virtual_time
-async def test_a_snapshot_of_an_end_that_was_not_heard_of_ends_again():
-    """A lost answer to the last marker costs another look at the end of the collection."""
+async def test_a_snapshot_whose_final_marker_write_fails_completes_after_a_restart():
+    """The restarted lane finds no further documents, and publishes no duplicates."""
     world = await make_world()
     world.source.write("users", document_id=1)
     reached = await world.acquire(snapshot_first=True)
@@ -247,8 +253,8 @@ async def test_a_snapshot_of_an_end_that_was_not_heard_of_ends_again():
 
 
 @virtual_time
-async def test_a_snapshot_may_take_longer_than_the_oplog_lasts():
-    """Its position moves on with the changes, so it goes on even after a crash."""
+async def test_a_snapshot_can_take_longer_than_the_oplog_window():
+    """The change stream position advances during the snapshot, so a crash is still recoverable."""
     world = World()
     world.source.insert("users", 400)
     for _ in range(3):
@@ -266,8 +272,8 @@ async def test_a_snapshot_may_take_longer_than_the_oplog_lasts():
 
 
 @virtual_time
-async def test_a_snapshot_of_an_earlier_version_continues():
-    """It read all documents before the first change since the start, which still waits."""
+async def test_a_snapshot_started_by_an_earlier_mnc_version_is_resumed():
+    """The changes that the earlier version held back during its snapshot are published too."""
     world = await make_world()
     world.source.insert("users", 100)
     since = await world.source.current_token()
@@ -291,8 +297,8 @@ async def test_a_snapshot_of_an_earlier_version_continues():
 
 
 @virtual_time
-async def test_a_rename_during_a_snapshot_begins_another():
-    """Documents that came with it may have any `_id`, so the old progress must not go on."""
+async def test_a_rename_during_a_snapshot_restarts_the_snapshot():
+    """A collection renamed to the watched name has other documents, so the progress is reset."""
     world = await make_world()
     world.source.insert("users", 400)
     lane = world.lane(await world.acquire(snapshot_first=True))
@@ -308,8 +314,8 @@ async def test_a_rename_during_a_snapshot_begins_another():
 
 
 @virtual_time
-async def test_the_speed_of_a_snapshot_can_be_changed():
-    """The request takes effect at once, and lasts, whoever continues."""
+async def test_the_rate_limit_of_a_snapshot_survives_a_restart_and_can_be_changed():
+    """A second request removes the limit of the running snapshot without starting it over."""
     world = World()
     world.source.insert("users", 300)
     async with Process(world, "users") as process:
@@ -327,8 +333,8 @@ async def test_the_speed_of_a_snapshot_can_be_changed():
 
 
 @virtual_time
-async def test_what_a_pipeline_leaves_out_is_passed_over():
-    """However much there is of it, the others are read once, in order, and the end is found."""
+async def test_a_snapshot_skips_documents_that_the_aggregation_pipeline_filters_out():
+    """Long runs of filtered documents neither stall the snapshot nor end it early."""
     world = await make_world()
     world.source.insert("users", 1000)
     world.documents.left_out = {*range(400), *range(450, 1000)}
@@ -341,8 +347,8 @@ async def test_what_a_pipeline_leaves_out_is_passed_over():
 
 
 @virtual_time
-async def test_a_withdrawn_snapshot_goes_on_elsewhere():
-    """Whoever gets the collection reads on behind what was stored, and nothing twice."""
+async def test_a_snapshot_continues_on_the_new_owner_after_a_handover():
+    """The new owner resumes after the last stored document, so no document is published twice."""
     world = World()
     world.source.insert("users", 2000)
     first = Process(world, "users", epoch=1, snapshot_first=True)
@@ -365,8 +371,8 @@ async def test_a_withdrawn_snapshot_goes_on_elsewhere():
 
 
 @virtual_time
-async def test_others_do_not_wait_for_a_snapshot():
-    """A collection that is being read for hours holds up no other of its cohort."""
+async def test_a_slow_snapshot_does_not_delay_other_collections():
+    """A change to `movies` is published within a second during the snapshot of `users`."""
     world = World()
     world.source.insert("users", 2000)
     process = Process(world, "users", "movies", snapshot_first=True)
@@ -380,8 +386,8 @@ async def test_others_do_not_wait_for_a_snapshot():
 
 
 @virtual_time
-async def test_a_snapshot_on_demand_has_each_document_once():
-    """A second request meanwhile changes nothing, and no change is lost."""
+async def test_a_snapshot_requested_twice_publishes_each_document_once():
+    """The repeated request has no effect, and no concurrent change is lost."""
     world = World()
     async with Process(world, "users", "movies") as process:
         await trio.sleep(1)
@@ -399,8 +405,8 @@ async def test_a_snapshot_on_demand_has_each_document_once():
 
 @pytest.mark.parametrize("after_ms", [0.5, 1.5, 2.5, 3.0, 3.4, 3.6, 4.5])
 @virtual_time
-async def test_a_snapshot_begins_behind_what_an_earlier_owner_stores(after_ms):
-    """An event that arrives while the collection is acquired comes before it, or never."""
+async def test_a_snapshot_starts_after_any_delayed_event_of_the_previous_owner(after_ms):
+    """An event in flight during the takeover is either stored before the snapshot or rejected."""
     world = await make_world()
     first = await world.acquire()
     committed = world.source.write("users")

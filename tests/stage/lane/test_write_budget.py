@@ -1,4 +1,4 @@
-"""Many collections share a budget of checkpoint writes, and nothing that needs one waits for it."""
+"""Collections share a budget (rate limit) for checkpoint writes, which urgent writes bypass."""
 
 import random
 from contextlib import asynccontextmanager
@@ -42,8 +42,13 @@ async def _with_deferred_checkpoint(world):
     [(True, None, range(30, 65)), (False, None, range(200, 241)), (True, "b", range(200, 241))],
 )
 @virtual_time
-async def test_the_budget_applies_only_where_markers_suffice(has_markers, bucket, writes):
-    """Elsewhere, a crash would turn the lag of a checkpoint into duplicates or a wrong bucket."""
+async def test_checkpoint_writes_are_throttled_only_if_markers_suffice_for_recovery(
+    has_markers, bucket, writes
+):
+    """Throttling is off for streams without lasting markers and for key-value buckets.
+
+    There, a crash with a lagging checkpoint would cause duplicates or wrong values in the bucket.
+    """
     world, settings, names = World(), FakeLaneSettings(), [f"c{it}" for it in range(20)]
     world.stream.has_lasting_markers = has_markers
     settings.form = lambda _: bucket  # type: ignore[method-assign] # the digest of a bucket
@@ -60,7 +65,7 @@ async def test_the_budget_applies_only_where_markers_suffice(has_markers, bucket
 @pytest.mark.usefixtures("no_turns")
 @virtual_time
 async def test_a_deferred_checkpoint_is_saved_when_nats_stops_answering():
-    """A shutdown would cancel the lane before it could save its last checkpoint."""
+    """A shutdown during the outage would cancel the lane before it could save the checkpoint."""
     world = World()
     async with _with_deferred_checkpoint(world):
         world.stream.disconnect()
@@ -72,8 +77,8 @@ async def test_a_deferred_checkpoint_is_saved_when_nats_stops_answering():
 
 @pytest.mark.usefixtures("no_turns")
 @virtual_time
-async def test_a_purge_under_a_running_lane_publishes_nothing_again():
-    """A lane that misses its marker saves its checkpoint before it restarts there."""
+async def test_purging_the_stream_while_a_checkpoint_is_deferred_republishes_nothing():
+    """When the lane finds its marker gone, it saves the checkpoint before it restarts from it."""
     world = World(duplicate_window_s=0.1)
     async with _with_deferred_checkpoint(world):
         world.stream.purge()
@@ -84,7 +89,7 @@ async def test_a_purge_under_a_running_lane_publishes_nothing_again():
 
 @pytest.mark.usefixtures("no_turns")
 @virtual_time
-async def test_a_crash_with_a_deferred_checkpoint_loses_and_repeats_nothing():
+async def test_a_crash_with_a_deferred_checkpoint_causes_no_loss_or_duplicates():
     world = World(duplicate_window_s=0.1)
     with trio.CancelScope() as crash:
         async with _with_deferred_checkpoint(world):
@@ -97,7 +102,7 @@ async def test_a_crash_with_a_deferred_checkpoint_loses_and_repeats_nothing():
 
 @pytest.mark.usefixtures("no_turns")
 @virtual_time
-async def test_a_pause_saves_a_deferred_checkpoint():
+async def test_pausing_a_collection_saves_its_deferred_checkpoint():
     world = World()
     async with _with_deferred_checkpoint(world) as process:
         await process.ask("users", pause="pause")
@@ -107,8 +112,8 @@ async def test_a_pause_saves_a_deferred_checkpoint():
 
 @pytest.mark.usefixtures("no_turns")
 @virtual_time
-async def test_the_progress_of_a_snapshot_is_not_deferred():
-    """`mnc snapshot` shows the progress from the checkpoint, and waits for its end there."""
+async def test_snapshot_progress_is_checkpointed_without_throttling():
+    """`mnc snapshot` reads the checkpoint to show the progress and to detect completion."""
     world = World()
     world.source.insert("users", 100)
     async with _with_deferred_checkpoint(world) as process:
@@ -122,7 +127,7 @@ async def test_the_progress_of_a_snapshot_is_not_deferred():
 @pytest.mark.usefixtures("no_turns")
 @virtual_time
 async def test_the_checkpoint_of_a_dropped_collection_is_not_deferred():
-    """The release of the collection waits for it."""
+    """A dropped collection stays tracked until its final checkpoint is saved."""
     world = World()
     async with _with_deferred_checkpoint(world):
         world.source.drop("users")
@@ -132,8 +137,8 @@ async def test_the_checkpoint_of_a_dropped_collection_is_not_deferred():
 
 @pytest.mark.usefixtures("no_turns")
 @virtual_time
-async def test_a_collection_that_falls_quiet_stays_within_the_oplog_window():
-    """However long the queue for the budget is, a restart goes back half a minute at most."""
+async def test_the_checkpoint_of_an_idle_collection_lags_by_at_most_30_seconds():
+    """Even if the write budget is exhausted, the position has to stay within the oplog window."""
     world = World()
     async with _with_deferred_checkpoint(world):
         await trio.sleep(29 - _SOON_S)
@@ -147,8 +152,8 @@ async def test_a_collection_that_falls_quiet_stays_within_the_oplog_window():
 
 @pytest.mark.usefixtures("no_turns")
 @virtual_time
-async def test_the_first_progress_of_a_lane_is_not_deferred():
-    """Only then does the checkpoint record that there is a marker to be lost."""
+async def test_the_checkpoint_after_the_first_event_of_a_lane_is_not_deferred():
+    """The checkpoint records that a marker exists, which is needed to detect the marker's loss."""
     world = World()
     async with Process(world, "users"):
         await trio.sleep(0.1)
@@ -161,8 +166,8 @@ async def test_the_first_progress_of_a_lane_is_not_deferred():
     ("collections", "interval_s", "per_s"),
     [(100, 0.5, 2), (100, 60, 2), (100, 0.1, 10), (600, 0.5, 10)],
 )
-def test_the_budget_bounds_both_the_writes_and_their_wait(collections, interval_s, per_s):
-    """Each of the collections asks for its next turn as soon as it has had one."""
+def test_the_write_budget_limits_the_checkpoint_rate_and_the_delay(collections, interval_s, per_s):
+    """Even if all collections write continuously, no checkpoint waits for more than a minute."""
     budget, rng = WriteBudget(interval_s=interval_s), random.Random(1)
     asks_at, writes = [rng.random() for _ in range(collections)], 0
     while (now := min(asks_at)) < 600:
@@ -173,6 +178,6 @@ def test_the_budget_bounds_both_the_writes_and_their_wait(collections, interval_
     assert writes / 600 == pytest.approx(per_s, rel=0.15)
 
 
-def test_an_interval_of_zero_turns_the_budget_off():
+def test_a_checkpoint_interval_of_zero_disables_the_write_budget():
     budget = WriteBudget(interval_s=0)
     assert {budget.reserve(5.0) for _ in range(1000)} == {5.0}

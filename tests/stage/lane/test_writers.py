@@ -1,4 +1,4 @@
-"""A collection's writer outlives its lanes, but not its time on this instance."""
+"""A collection's writer survives lane restarts, and is closed when the collection is unassigned."""
 
 import pytest
 import trio
@@ -13,7 +13,7 @@ from mnc.errors import NatsRefusedError
 
 @pytest.fixture
 def calls(monkeypatch):
-    """Give the calls of `keep_marker` and `close`, as pairs of the method's name and the writer."""
+    """Record the calls of `keep_marker` and `close`, as pairs of a name and the writer."""
     calls = []
     monkeypatch.setattr(FakeWriter, "keep_marker", lambda writer: calls.append(("keep", writer)))
     monkeypatch.setattr(FakeWriter, "close", lambda writer: calls.append(("close", writer)))
@@ -21,7 +21,7 @@ def calls(monkeypatch):
 
 
 @virtual_time
-async def test_lanes_share_one_writer_until_the_collection_is_withdrawn(calls):
+async def test_a_restarted_lane_reuses_its_writer_until_the_collection_is_unassigned(calls):
     """A second writer would renew the same marker, and one that stays open would leak."""
     world = World()
     async with Process(world, "users") as process:
@@ -37,8 +37,8 @@ async def test_lanes_share_one_writer_until_the_collection_is_withdrawn(calls):
 
 
 @virtual_time
-async def test_storing_a_first_position_leaves_no_writer_open(calls):
-    """The leader does that for every collection, including those that other instances will own."""
+async def test_storing_the_start_position_of_a_collection_closes_its_writer(calls):
+    """The leader stores a start position for every collection, even those that others will own."""
     await Process(World()).builder.begin(ns("users"))
     assert [name for name, _ in calls] == ["close"]
 

@@ -25,7 +25,7 @@ _SETTINGS = load_settings(
 
 
 def known(newest, *, event=None):
-    """Return where `users` stands."""
+    """Return the known positions of `users`."""
     earlier = EarlierTokens(place="test.tokens", documents=1, unreadable=0, newest=newest)
     return KnownPositions(
         collection="users",
@@ -37,12 +37,12 @@ def known(newest, *, event=None):
 
 
 async def apply(stream, store, start):
-    """Take `users` over, to go on after `start`."""
+    """Migrate `users` so that it resumes after `start`."""
     await take_over(_SETTINGS, "users", start, stream=stream, store=store)
 
 
 async def mark(stream, position):
-    """Let the stream have a marker, as it puts one behind the last event."""
+    """Store a marker at `position`, as if that were the stream's last event."""
     await stream.ensure()
     batch = Batch(
         events=(),
@@ -54,8 +54,8 @@ async def mark(stream, position):
 
 
 @virtual_time
-async def test_oplog_decides_what_is_lost():
-    """Tokens before its beginning and in the future are lost."""
+async def test_migration_reports_resume_tokens_outside_the_oplog_as_lost():
+    """A token is unusable if it is older than the oplog's first entry or lies in the future."""
     source = FakeSource()
     old = source.write("users")
     source.forget()
@@ -69,8 +69,8 @@ async def test_oplog_decides_what_is_lost():
 
 
 @virtual_time
-async def test_an_unavailable_mongodb_is_no_lost_position():
-    """Only MongoDB's own word makes a position lost."""
+async def test_migration_does_not_mistake_a_mongodb_outage_for_a_lost_position():
+    """The connection error is raised, because the resume token may still be in the oplog."""
     source = FakeSource()
     token = source.write("users")
     source.open_faults = Script(SourceUnavailableError("away"))
@@ -79,8 +79,8 @@ async def test_an_unavailable_mongodb_is_no_lost_position():
 
 
 @virtual_time
-async def test_the_token_wins_over_an_older_event_in_the_stream():
-    """The checkpoint names the stream's fence."""
+async def test_a_migrated_token_takes_precedence_over_an_older_position_in_the_stream():
+    """After the migration, mnc resumes from the previous connector's newest resume token."""
     source, stream, store = FakeSource(), FakeStream(), FakeCheckpointCollection().store()
     event, newest = source.write("users"), source.write("movies")
     await mark(stream, event)
@@ -90,8 +90,8 @@ async def test_the_token_wins_over_an_older_event_in_the_stream():
 
 
 @virtual_time
-async def test_a_new_event_stops_the_migration():
-    """The earlier connector still publishes, so nothing is written."""
+async def test_migration_aborts_if_the_stream_has_advanced_past_the_chosen_token():
+    """The previous connector must still be publishing, so no checkpoint is written."""
     source, stream, store = FakeSource(), FakeStream(), FakeCheckpointCollection().store()
     newest, later = source.write("users"), source.write("users")
     await mark(stream, later)

@@ -1,4 +1,4 @@
-"""Beside any consumer, superseded markers stay few, and their removal leaves time to publish."""
+"""Superseded markers are removed without stalling publishing, whatever consumers exist."""
 
 import json
 from contextlib import asynccontextmanager
@@ -139,8 +139,11 @@ async def _world(**config):
 
 
 @virtual_time
-async def test_filtered_consumers_are_never_recounted():
-    """Neither after their creation, nor after an outage, nor when they can't be listed again."""
+async def test_old_markers_do_not_accumulate_if_all_consumers_filter_them_out():
+    """Each marker replaces the previous one at once, so no costly bulk cleanup is ever needed.
+
+    This holds after a consumer is created, after an outage, and when listing consumers fails.
+    """
     async with _world() as world:
         for _ in range(8):
             world.add_consumer("cs.>")
@@ -157,7 +160,11 @@ async def test_filtered_consumers_are_never_recounted():
 
 @pytest.mark.parametrize("is_announced", [True, False])
 @virtual_time
-async def test_a_new_unfiltered_consumer_stops_the_rollups_or_is_reported(is_announced):
+async def test_marker_rollups_stop_when_an_unfiltered_consumer_is_created(is_announced):
+    """Rollups stop at once if NATS sends an advisory about the new consumer.
+
+    Without an advisory, they stop within a second and `stream.consumer_noticed_late` is logged.
+    """
     with capture_logs() as log:
         async with _world() as world:
             await world.write(12)
@@ -170,7 +177,7 @@ async def test_a_new_unfiltered_consumer_stops_the_rollups_or_is_reported(is_ann
 
 
 @virtual_time
-async def test_a_stream_of_new_consumers_hardly_delays_publishing():
+async def test_frequent_consumer_creation_barely_delays_publishing():
     async with _world() as world:
         world.session.latency = lambda: 0.05
         for _ in range(400):
@@ -182,8 +189,14 @@ async def test_a_stream_of_new_consumers_hardly_delays_publishing():
 
 @pytest.mark.parametrize(("recount_s", "latency_s", "within_s"), [(0.1, 0, 70), (0, 0.15, 12)])
 @virtual_time
-async def test_cleanups_are_paced_by_their_cost_and_not_by_distance(recount_s, latency_s, within_s):
-    """Together, the collections exceed the budget, although each has only a few markers."""
+async def test_marker_cleanup_is_paced_by_server_time_not_by_latency(
+    recount_s, latency_s, within_s
+):
+    """Removing the old markers of 100 collections must not stall publishing.
+
+    The cleanup is spread out if each removal keeps the server busy, but not if only the network is
+    slow.
+    """
     async with _world() as world:
         world.add_consumer("")
         await world.write(700, every_s=0.01, collections=100)
@@ -196,7 +209,8 @@ async def test_cleanups_are_paced_by_their_cost_and_not_by_distance(recount_s, l
 
 
 @virtual_time
-async def test_a_long_round_is_interrupted_for_redeliveries():
+async def test_a_long_marker_cleanup_pauses_for_a_minute_to_allow_redeliveries():
+    """The rollups that remove old markers disturb redeliveries to unfiltered consumers."""
     async with _world() as world:
         consumer, world.recount_s = world.add_consumer(""), 1
         await world.write(600, every_s=0.01, collections=50)
@@ -207,7 +221,7 @@ async def test_a_long_round_is_interrupted_for_redeliveries():
 
 
 @virtual_time
-async def test_a_consumer_that_holds_too_many_markers_is_named_until_they_are_gone():
+async def test_a_consumer_that_blocks_marker_cleanup_is_reported_until_it_catches_up():
     async with _world() as world:
         world.add_consumer("cs.>")
         stuck = world.add_consumer("", "all")
@@ -223,8 +237,11 @@ async def test_a_consumer_that_holds_too_many_markers_is_named_until_they_are_go
 
 @pytest.mark.parametrize("collections", [1, 10])
 @virtual_time
-async def test_a_consumer_that_always_has_a_marker_pending_does_not_fill_the_stream(collections):
-    """The stream has room for its events. Publishing waits for the consumer instead of failing."""
+async def test_old_markers_do_not_fill_the_stream_if_a_consumer_is_always_mid_batch(collections):
+    """Old markers can't be removed while an AckAll consumer has yet to acknowledge them.
+
+    When the stream is nearly full, publishing waits for the consumer instead of failing.
+    """
     async with _world(max_msgs=400, max_age=15 * 10**9) as world:
         consumer = world.add_consumer("", "all")
         world.nursery.start_soon(lambda: world.work_in_batches(consumer, batch_s=4))
@@ -233,7 +250,8 @@ async def test_a_consumer_that_always_has_a_marker_pending_does_not_fill_the_str
 
 
 @virtual_time
-async def test_a_consumer_that_never_acknowledges_causes_one_long_wait():
+async def test_a_consumer_that_never_acknowledges_stalls_publishing_only_once():
+    """Publishing waits for the consumer so that old markers can be removed, and then gives up."""
     async with _world(max_msgs=400) as world:
         consumer = world.add_consumer("", "all")
         await world.write(5)

@@ -12,7 +12,8 @@ from mnc.nats.connection.denials import OptionalRequest
     ("code", "expected"), [(None, [0, 1, 3, 7, 15, 25, 35]), (10047, [*range(40)])]
 )
 @virtual_time
-async def test_only_a_missing_permission_delays_the_next_attempt(code, expected):
+async def test_an_optional_request_backs_off_only_after_a_permission_error(code, expected):
+    """nats-server logs every denied request, so frequent retries would flood its log."""
     request, sent = OptionalRequest(), []
 
     def send(minute):

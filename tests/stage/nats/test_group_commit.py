@@ -1,4 +1,4 @@
-"""Lanes that wait share a batch, and no lane's trouble becomes another's."""
+"""Waiting lanes share one atomic batch, and one lane's failure doesn't stop the others."""
 
 import random
 from collections import defaultdict
@@ -130,13 +130,13 @@ async def test_waiting_lanes_share_one_batch_and_each_gets_its_own_fence():
 
 @virtual_time
 async def test_a_shared_batch_has_each_collection_only_once():
-    """Two parts with the same fence could both pass it, and store their events twice."""
+    """Two batches of one collection could both pass the fence check, and store duplicates."""
     stream = _Stream()
     await stream.round([1, 1, 2, 2])
     assert list(map(sorted, stream.shared)) == [[1, 2], [1, 2]]
 
 
-def test_a_lone_batch_is_sent_without_a_turn_of_the_event_loop():
+def test_a_single_batch_is_sent_without_yielding_to_the_event_loop():
     async def publish_alone(*_):
         return 7
 
@@ -161,7 +161,7 @@ def test_a_lone_batch_is_sent_without_a_turn_of_the_event_loop():
     ],
 )
 @virtual_time
-async def test_groups_stay_within_the_limits_and_take_turns(options, sizes):
+async def test_shared_batches_respect_the_size_limits_and_the_in_flight_limit(options, sizes):
     stream = _Stream()
     assert await stream.round(range(1, 8), **options) == _stored(range(1, 8))
     assert list(map(len, stream.sent)) == sizes
@@ -169,7 +169,8 @@ async def test_groups_stay_within_the_limits_and_take_turns(options, sizes):
 
 
 @virtual_time
-async def test_batches_that_cannot_be_shared_still_share_the_slot():
+async def test_batches_that_cannot_be_merged_are_sent_concurrently():
+    """Batches that waited together count once against the in-flight limit, even if not merged."""
     stream = _Stream()
     stream.cannot_share = {2, 4}
     assert await stream.round(range(1, 7)) == _stored(range(1, 7))
@@ -183,7 +184,8 @@ async def test_batches_that_cannot_be_shared_still_share_the_slot():
     "error", [FenceLostError, DuplicateInBatchError, NatsRefusedError, StreamFullError]
 )
 @virtual_time
-async def test_a_rejected_collection_costs_the_others_one_attempt_only_once(error):
+async def test_a_rejected_collection_is_excluded_from_later_shared_batches(error):
+    """JetStream rejects a shared batch as a whole, so the other collections must retry once."""
     stream, lanes = _Stream(), range(1, 21)
     stream.errors[7] = error("rejected")
     expected = _stored(lanes) | {7: error}
@@ -198,7 +200,7 @@ async def test_a_rejected_collection_costs_the_others_one_attempt_only_once(erro
 
 
 @virtual_time
-async def test_a_collection_that_is_rejected_now_and_then_stays_alone_until_that_ends():
+async def test_an_intermittently_rejected_collection_is_sent_separately_until_it_recovers():
     stream, lanes = _Stream(), range(1, 6)
     stream.errors[3] = FenceLostError("another writer")
     await stream.round(lanes)
@@ -216,8 +218,8 @@ async def test_a_collection_that_is_rejected_now_and_then_stays_alone_until_that
 
 @pytest.mark.parametrize("error", [OutcomeUnknownError, NatsUnavailableError])
 @virtual_time
-async def test_after_an_outage_each_lane_tries_alone_once(error):
-    """Nothing is sent again before the lane has renewed its fence."""
+async def test_after_an_outage_each_lane_sends_one_separate_batch_before_sharing_again(error):
+    """The failed shared batch isn't retried automatically: each lane gets the error first."""
     stream, lanes = _Stream(), range(1, 6)
     stream.errors[3] = error("no answer")
     assert await stream.round(lanes) == dict.fromkeys(lanes, error)
@@ -230,7 +232,7 @@ async def test_after_an_outage_each_lane_tries_alone_once(error):
 
 
 @virtual_time
-async def test_shared_batches_adapt_to_the_limit_of_the_server():
+async def test_shared_batches_adapt_to_the_batch_size_limit_of_the_server():
     stream, lanes = _Stream(), range(1, 101)
     stream.max_messages = 60
     rejected = 0
@@ -246,7 +248,7 @@ async def test_shared_batches_adapt_to_the_limit_of_the_server():
 
 
 @virtual_time
-async def test_a_lane_that_is_cancelled_while_it_waits_is_left_out():
+async def test_a_lane_cancelled_while_waiting_is_left_out_of_the_shared_batch():
     stream = _Stream()
     scopes = {1: trio.move_on_at(0.75 * _ROUND_TRIP_S)}
     assert await stream.round([1, 2, 3], scopes=scopes) == _stored([2, 3])
@@ -255,8 +257,8 @@ async def test_a_lane_that_is_cancelled_while_it_waits_is_left_out():
 
 @pytest.mark.parametrize("is_sender", [False, True])
 @virtual_time
-async def test_a_lane_is_cancelled_at_once_while_its_shared_batch_is_in_flight(is_sender):
-    """If it was the sender, the others learn that the outcome is unknown."""
+async def test_a_lane_can_be_cancelled_while_its_shared_batch_is_in_flight(is_sender):
+    """If the cancelled lane was sending the batch, the other lanes get OutcomeUnknownError."""
     stream, lanes = _Stream(), range(1, 6)
     scopes = {number: trio.CancelScope() for number in lanes}
 
@@ -277,7 +279,7 @@ async def test_a_lane_is_cancelled_at_once_while_its_shared_batch_is_in_flight(i
 
 @pytest.mark.parametrize("seed", seeds(5, soak=200))
 @virtual_time
-async def test_no_slot_is_lost_or_gained_whatever_is_cancelled_or_fails(seed):
+async def test_the_in_flight_limit_is_intact_after_random_cancellations_and_failures(seed):
     rng, stream, numbers = random.Random(seed), _Stream(slots=3), count(1)
     kinds = (FenceLostError, OutcomeUnknownError, StreamFullError)
 

@@ -1,4 +1,4 @@
-"""The real driver on a fake server, with every order of a renewal and its writer's requests."""
+"""Races between marker renewal and publishing, with the real driver on a fake server."""
 
 from contextlib import asynccontextmanager
 
@@ -43,8 +43,8 @@ async def _store_due_marker(port):
 @pytest.mark.parametrize("numbers", [[3], [2, 3]], ids=["at once", "after reading the account"])
 @pytest.mark.parametrize("delay_s", [it / 2000 for it in range(14)])  # a request takes 1 ms
 @virtual_time
-async def test_a_renewal_never_costs_its_own_lane_the_fence(delay_s, numbers):
-    """The lane would take itself for a former owner, and restart."""
+async def test_a_concurrent_marker_renewal_does_not_make_a_publish_fail(delay_s, numbers):
+    """A failed fence check would make the lane assume that another instance took over."""
     async with _owner(FakeNatsServer(unix_time)) as port:
         fence = await _store_due_marker(port)
         async with trio.open_nursery() as nursery:
@@ -55,8 +55,8 @@ async def test_a_renewal_never_costs_its_own_lane_the_fence(delay_s, numbers):
 
 
 @virtual_time
-async def test_a_read_that_a_renewal_overtakes_leaves_the_fence_valid(monkeypatch):
-    """The read finds a marker that the writer hasn't seen yet, but that is outdated already."""
+async def test_a_marker_renewal_during_a_position_read_keeps_the_fence_valid(monkeypatch):
+    """The read returns a marker that was just replaced, and the next publish still succeeds."""
     server, search = FakeNatsServer(unix_time), renewal.last_positions
 
     async def search_before_a_renewal(*arguments, **options):
@@ -75,8 +75,11 @@ async def test_a_read_that_a_renewal_overtakes_leaves_the_fence_valid(monkeypatc
 
 
 @virtual_time
-async def test_a_renewal_does_not_cover_an_event_that_arrives_after_its_search(monkeypatch):
-    """The first event of a former owner's broken chain would be published again."""
+async def test_a_renewed_marker_does_not_hide_a_late_event_of_the_previous_owner(monkeypatch):
+    """The event arrives without a marker, just after the new owner has read the position.
+
+    The next owner must still find the event, or it would publish a duplicate.
+    """
     server, search = FakeNatsServer(unix_time), renewal.last_positions
 
     async def search_before_the_event(*arguments, **options):
@@ -98,8 +101,12 @@ async def test_a_renewal_does_not_cover_an_event_that_arrives_after_its_search(m
 
 
 @virtual_time
-async def test_what_a_writer_knows_about_one_marker_is_not_applied_to_another():
-    """Neither the link of its own marker, nor the sequence number of a marker that it has read."""
+async def test_a_writer_does_not_reuse_cached_state_for_a_different_marker():
+    """When two instances publish in turn, each one's cached state becomes stale.
+
+    A writer must not send an outdated `Mnc-Previous` header, and rereading the position must not
+    make an outdated fence valid.
+    """
     server = FakeNatsServer(unix_time)
     async with _owner(server) as port, _owner(server) as other:
         old = await port.publish(batch_of(port, 1))
@@ -113,7 +120,7 @@ async def test_what_a_writer_knows_about_one_marker_is_not_applied_to_another():
 
 @virtual_time
 async def test_the_loss_of_the_newest_of_many_markers_is_noticed():
-    """Only some markers are checked, and a server loses its newest messages first."""
+    """The data loss check samples the markers, and a server loses its newest messages first."""
     server = FakeNatsServer(unix_time)
     async with _owner(server) as port:
         for number in range(150):

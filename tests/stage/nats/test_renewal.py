@@ -88,7 +88,7 @@ class _Stream:
 
 @pytest.mark.parametrize("max_age_s", [0, 7 * 24 * _HOUR_S])
 @virtual_time
-async def test_quiet_markers_are_examined_only_every_ten_minutes(monkeypatch, max_age_s):
+async def test_idle_markers_are_checked_for_renewal_only_every_ten_minutes(monkeypatch, max_age_s):
     """Examining 20,000 markers stalls the event loop."""
     stream = _Stream(monkeypatch, max_age_s=max_age_s)
     for number in range(10):
@@ -98,7 +98,7 @@ async def test_quiet_markers_are_examined_only_every_ten_minutes(monkeypatch, ma
 
 
 @virtual_time
-async def test_no_marker_gets_older_than_a_quarter_of_the_maximum_age(monkeypatch):
+async def test_markers_are_renewed_at_a_quarter_of_the_maximum_age_of_the_stream(monkeypatch):
     stream = _Stream(monkeypatch, max_age_s=4 * _HOUR_S)
     for number in range(10):
         await stream.own(f"c{number}", age_s=37 * number)
@@ -108,7 +108,8 @@ async def test_no_marker_gets_older_than_a_quarter_of_the_maximum_age(monkeypatc
 
 
 @virtual_time
-async def test_growth_causes_a_renewal_at_once_unless_the_writer_is_closed(monkeypatch):
+async def test_stream_growth_triggers_marker_renewal_except_for_closed_writers(monkeypatch):
+    """After the stream grows by 9 MB, only the collection that is still owned gets a new marker."""
     stream = _Stream(monkeypatch)
     await stream.own("users")
     closed = await stream.own("movies")
@@ -120,7 +121,7 @@ async def test_growth_causes_a_renewal_at_once_unless_the_writer_is_closed(monke
 
 
 @virtual_time
-async def test_an_old_marker_of_a_new_collection_is_renewed_at_once(monkeypatch):
+async def test_a_nearly_expired_marker_is_renewed_once_its_collection_is_acquired(monkeypatch):
     stream = _Stream(monkeypatch, max_age_s=400 * _HOUR_S)
     await stream.own("users")
     await stream.run(10)
@@ -130,7 +131,7 @@ async def test_an_old_marker_of_a_new_collection_is_renewed_at_once(monkeypatch)
 
 
 @virtual_time
-async def test_a_rejected_renewal_is_repeated_soon(monkeypatch):
+async def test_a_marker_renewal_rejected_by_a_full_stream_is_retried_soon(monkeypatch):
     stream = _Stream(monkeypatch, max_age_s=400 * _HOUR_S)
     await stream.own("users", age_s=399 * _HOUR_S)
     stream.is_full = True

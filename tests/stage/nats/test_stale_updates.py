@@ -1,4 +1,4 @@
-"""An instance that was frozen doesn't update a stream with the configuration from before."""
+"""An instance that was frozen doesn't update a stream from a stale configuration."""
 
 import trio
 from tests.fakes.stream_info import info_with
@@ -34,8 +34,8 @@ class _FreezingApi:
 
 
 @virtual_time
-async def test_a_late_update_does_not_bring_back_a_shorter_maximum_age():
-    """nats-server would delete the older events at once."""
+async def test_a_delayed_stream_update_does_not_revert_a_raised_maximum_age():
+    """If a frozen instance wrote back the old `max_age`, NATS would delete older events at once."""
     api = _FreezingApi()
     await RetentionKeeper(api).apply(Retention(replicas=3))
     assert (api.config.max_age_ns, api.config.num_replicas) == (30 * _DAY_NS, 3)

@@ -1,4 +1,4 @@
-"""A verification on fakes: a test decides when the stream has which changes."""
+"""`mnc verify` on fakes, where each test controls when changes reach the stream."""
 
 import math
 from itertools import count
@@ -63,7 +63,7 @@ class _QuietCluster(FakeSource):
         self.messages = _Messages()
         self.position = None
         self.while_waiting = lambda: None
-        """What happens while the stream is behind."""
+        """Called while the stream lags behind the collection."""
         self._encoder = Encoder(stream="cs")
         self._published = 0
 
@@ -135,10 +135,10 @@ async def _verify(cluster, state, *, twins=(), before_read=lambda: None):
 
 
 @virtual_time
-async def test_a_quiet_shard_is_waited_for_once(state):
-    """It delays all events by ten seconds, which a look at each document would take again.
+async def test_verify_waits_for_an_idle_shard_once_and_not_per_document(state):
+    """An idle shard delays every change stream by ten seconds.
 
-    Documents that change meanwhile are looked at once more, and are equal then.
+    Documents that change during the wait are compared again, and aren't reported as different.
     """
     cluster = _QuietCluster()
     lost, busy = range(500), range(500, 900)
@@ -159,8 +159,8 @@ async def test_a_quiet_shard_is_waited_for_once(state):
 
 
 @virtual_time
-async def test_documents_with_the_same_id_cannot_be_compared(state):
-    """Consumers take them for one, so they can't have both."""
+async def test_documents_with_the_same_id_on_two_shards_are_reported_as_unknown(state):
+    """Consumers can't distinguish the two documents, so no comparison is possible."""
     cluster = _QuietCluster()
     for number in range(3):
         cluster.write("users", document_id=number)
@@ -169,8 +169,8 @@ async def test_documents_with_the_same_id_cannot_be_compared(state):
 
 
 @virtual_time
-async def test_it_ends_while_the_collection_grows(state):
-    """More documents are inserted during each chunk than a chunk has."""
+async def test_verify_finishes_even_if_inserts_outpace_it(state):
+    """Only the documents that existed at the start are compared."""
     cluster = _QuietCluster()
     cluster.insert("users", 100)
     cluster.publish(lost={7})
@@ -186,8 +186,8 @@ async def test_it_ends_while_the_collection_grows(state):
 
 
 @virtual_time
-async def test_expired_documents_are_counted_and_the_others_compared(state):
-    """A document that is only waiting for its message doesn't count as expired."""
+async def test_documents_whose_messages_expired_are_counted_and_the_rest_compared(state):
+    """A new document whose message isn't published yet doesn't count as expired."""
     cluster = _QuietCluster()
     cluster.insert("users", 10)
     cluster.publish()
@@ -201,8 +201,8 @@ async def test_expired_documents_are_counted_and_the_others_compared(state):
 
 
 @virtual_time
-async def test_events_that_expire_before_they_are_read_make_no_difference(state):
-    """The command was interrupted or is slow, so it has read only a document's older message."""
+async def test_a_document_whose_events_expire_during_verify_is_reported_as_unknown(state):
+    """A slow `mnc verify` has read only the older message, which must not count as a mismatch."""
     cluster = _QuietCluster()
     cluster.insert("users", 3)
     cluster.publish()
@@ -238,8 +238,8 @@ def _lacking_a_document(positions):
 
 @pytest.mark.parametrize("side", ["stream", "collection"])
 @virtual_time
-async def test_a_failed_read_is_not_taken_for_the_end(tmp_path, side):
-    """The verification would report that all is equal, after comparing only a part."""
+async def test_a_read_error_is_not_mistaken_for_the_end_of_the_data(tmp_path, side):
+    """Otherwise, `mnc verify` would report a match after comparing only some of the documents."""
 
     def fail(*_):
         raise NatsRefusedError("not allowed")
@@ -266,8 +266,8 @@ def _later(token, seconds):
     [("snapshot", Snapshot), ("rewind", lambda since: Rewind(since, ResumeToken.before(1)))],
 )
 @virtual_time
-async def test_a_stuck_backfill_ends_the_wait_although_the_position_advances(state, name, backfill):
-    """The position of a quiet collection follows the cluster time, whatever its backfill does."""
+async def test_verify_times_out_on_a_stalled_snapshot_or_rewind(state, name, backfill):
+    """The change stream position keeps advancing meanwhile, which must not count as progress."""
 
     def positions(first):
         tokens = (_later(first, seconds) for seconds in count(1))
@@ -281,8 +281,8 @@ async def test_a_stuck_backfill_ends_the_wait_although_the_position_advances(sta
 
 
 @virtual_time
-async def test_a_slow_snapshot_is_waited_for(state):
-    """The timeout limits how long nothing happens, not how long the work takes."""
+async def test_verify_waits_for_a_slow_snapshot_that_makes_progress(state):
+    """The timeout limits the time without progress, not the total duration."""
 
     def positions(first):
         for polls in range(300):
@@ -294,8 +294,8 @@ async def test_a_slow_snapshot_is_waited_for(state):
 
 
 @virtual_time
-async def test_a_lane_that_keeps_starting_over_ends_the_wait(state):
-    """Its position changes all the time, but gets no further."""
+async def test_verify_times_out_on_a_snapshot_that_keeps_restarting(state):
+    """The snapshot's document count keeps changing, but never exceeds its earlier maximum."""
 
     def positions(first):
         return (Position(token=first).begin(Snapshot(first, documents=n % 3)) for n in count())
@@ -306,8 +306,8 @@ async def test_a_lane_that_keeps_starting_over_ends_the_wait(state):
 
 @pytest.mark.parametrize("answers", [False, True])
 @virtual_time
-async def test_a_stalled_change_stream_ends_the_wait(state, answers):
-    """Behind a frozen shard, a mongos keeps answering with the same position, or not at all."""
+async def test_verify_times_out_on_a_stalled_change_stream(state, answers):
+    """If a shard is frozen, mongos keeps returning the same position or doesn't reply at all."""
     cluster = _QuietCluster()
     cluster.insert("users", 3)
     cluster.publish(lost={1})
