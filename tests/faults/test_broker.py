@@ -1,4 +1,4 @@
-"""A broker that is away delays events, and nothing else: none is lost, doubled or misplaced."""
+"""A NATS outage delays events, but none is lost, duplicated or reordered."""
 
 import random
 import shutil
@@ -9,8 +9,11 @@ from tests.support.soak import SOAK
 from tests.support.waiting import wait_until
 
 
-def test_outages_are_reported_and_waited_for(deploy, start_own_nats):
-    """Idle or not, the connector publishes what it held, and reads it again after a crash."""
+def test_a_nats_outage_fails_readiness_and_loses_no_event(deploy, start_own_nats):
+    """The connector is not ready while NATS is killed or frozen, and catches up afterwards.
+
+    If the connector crashes during the outage, it reads the unpublished events from MongoDB again.
+    """
     server = start_own_nats()
     deployment = deploy(nats_server=server, NATS_ACK_TIMEOUT_S="1")
     connector = deployment.start_ready()
@@ -44,7 +47,10 @@ def test_outages_are_reported_and_waited_for(deploy, start_own_nats):
 @pytest.mark.sample
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 4), pytest.param(2, 100, marks=SOAK)])
 def test_short_outages_mid_batch_leave_the_stream_exact(deploy, start_own_nats, seed, rounds):
-    """Batches whose answer never came are stored once, whether the broker had them or not."""
+    """No event is lost or duplicated when NATS is killed or frozen in the middle of a batch.
+
+    The connector gets no acknowledgement, so it has to find out whether the batch was stored.
+    """
     rng = random.Random(seed)
     server = start_own_nats()
     deployment = deploy(nats_server=server, NATS_ACK_TIMEOUT_S="0.2")
@@ -64,8 +70,14 @@ def test_short_outages_mid_batch_leave_the_stream_exact(deploy, start_own_nats, 
     assert connector.log("publish.recovered"), "no batch was stored without an answer"
 
 
-def test_broker_restored_from_a_backup_gets_what_it_lost(deploy, start_own_nats, tmp_path):
-    """As after a power failure. No further event is needed, and checkpoints don't count."""
+def test_missing_events_are_republished_after_nats_is_restored_from_a_backup(
+    deploy, start_own_nats, tmp_path
+):
+    """The running connector notices the gap without waiting for another write to MongoDB.
+
+    It republishes the events even though its checkpoints are already past them. A power failure of
+    the NATS server has the same effect as the restore.
+    """
     server = start_own_nats()
     deployment = deploy(nats_server=server)
     connector = deployment.start_ready()

@@ -1,4 +1,4 @@
-"""Nodes of a NATS cluster come and go: events are delayed, and nothing else happens to them."""
+"""Node failures in a NATS cluster delay events, but none is lost, duplicated or reordered."""
 
 import random
 import shutil
@@ -19,12 +19,12 @@ LEADERLESS_S = 25
 """nats-server notices a lost majority after 10 to 20 s."""
 
 READY_S = 40
-"""Elections, a lane's longest rest, and a first batch."""
+"""Enough for elections, a lane's longest backoff, and a first batch."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scene:
-    """A connector that publishes to a cluster to which things happen."""
+    """A connector, and the NATS cluster into which faults are injected."""
 
     cluster: NatsCluster
     deployment: Deployment
@@ -33,8 +33,11 @@ class Scene:
 
 
 @pytest.mark.parametrize("rounds", [pytest.param(20, marks=SOAK)])
-def test_a_lost_majority_is_told_and_waited_for(deploy, start_own_nats, rounds):
-    """Two nodes crash, for so long that the connector has to say so, and come back."""
+def test_a_lost_nats_quorum_is_reported_and_loses_no_event(deploy, start_own_nats, rounds):
+    """While two of three nodes are down, `/health` reports NATS as down.
+
+    When the nodes return, the connector catches up without a restart.
+    """
     rng = random.Random(2)
     cluster = NatsCluster(start_own_nats)
     deployment = deploy_replicated(cluster, deploy)
@@ -46,9 +49,9 @@ def test_a_lost_majority_is_told_and_waited_for(deploy, start_own_nats, rounds):
             print(f"{number} of {rounds}: {lost}")
             for name in lost:
                 cluster.kill(name)
-            # A lane waits or has failed, by what the node that is left answers.
+            # A lane waits or has failed, depending on the reply of the remaining node.
             connector.wait_not_ready(deployment.database)
-            # A leader says that it leads until it notices that nobody follows.
+            # A leader reports itself as the leader until it notices the lost quorum.
             wait_until(
                 lambda: connector.get("/health").json()["nats"] == "DOWN",
                 timeout_s=LEADERLESS_S,
@@ -63,8 +66,8 @@ def test_a_lost_majority_is_told_and_waited_for(deploy, start_own_nats, rounds):
     assert len(connector.log("service.started")) == 1
 
 
-def test_a_stream_that_moves_is_no_full_disk(deploy, start_own_nats):
-    """Messages get lost on the way, and are sent again; nobody is told to restart a server."""
+def test_moving_the_stream_to_another_node_is_not_reported_as_a_full_disk(deploy, start_own_nats):
+    """NATS can drop messages during the move. mnc resends them and logs no disk problem."""
     cluster = NatsCluster(start_own_nats)
     deployment = deploy(nats_server=cluster)
     connector = deployment.start_ready()
@@ -80,10 +83,13 @@ def test_a_stream_that_moves_is_no_full_disk(deploy, start_own_nats):
 
 
 @pytest.mark.parametrize("rounds", [pytest.param(5, marks=SOAK)])
-def test_replicas_that_differ_after_a_power_failure_can_be_made_equal(
+def test_the_documented_repair_fixes_replicas_that_diverged_in_a_power_failure(
     deploy, start_own_nats, tmp_path, rounds
 ):
-    """What the manual says about it helps, whichever replica is kept."""
+    """The operator scales the stream to one replica and back, and takes a snapshot if needed.
+
+    Afterwards, `mnc verify` passes whichever NATS node leads the stream.
+    """
     cluster = NatsCluster(start_own_nats)
     deployment = deploy_replicated(cluster, deploy)
     connector = deployment.start_ready()
@@ -127,7 +133,7 @@ def test_replicas_that_differ_after_a_power_failure_can_be_made_equal(
 
 
 BULK = 300
-"""So many documents at once make batches of more than FEW events, whatever has happened before."""
+"""Inserting this many documents at once always yields batches of more than FEW events."""
 
 FEW = 60
 
@@ -160,7 +166,7 @@ def open_link():
 
 
 def insert_bulk(deployment):
-    """Insert what makes large batches for each collection; return the number of events."""
+    """Insert enough documents for large batches in each collection; return the event count."""
     for name in deployment.collections:
         deployment.db[name].insert_many({"n": n} for n in range(BULK))
     return BULK * len(deployment.collections)
@@ -196,8 +202,14 @@ def lose_leader_at(scene, links, trap):
         *(pytest.param(2, [step] * 20, id=step.__name__, marks=SOAK) for step in STEPS),
     ],
 )
-def test_leader_is_lost_at_a_step_of_a_batch(deploy, start_own_nats, open_link, seed, rounds):
-    """A batch whose leader is lost is stored once, or not at all and then again, whole."""
+def test_each_event_is_stored_once_if_the_stream_leader_fails_during_a_batch(
+    deploy, start_own_nats, open_link, seed, rounds
+):
+    """The NATS node that leads the stream is killed or frozen at four points of an atomic batch.
+
+    The points are before the first message, in the middle, before the commit, and before the
+    acknowledgement.
+    """
     rng = random.Random(seed)
     cluster = NatsCluster(start_own_nats)
     links = {name: open_link(cluster.server(name).port) for name in NODES}

@@ -1,4 +1,4 @@
-"""A broker whose disk is slow, hangs or is full delays events, and nothing else."""
+"""A slow, stalled or full disk of nats-server delays events, but none is lost or duplicated."""
 
 import os
 import random
@@ -26,8 +26,8 @@ def disk(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 1), pytest.param(2, 20, marks=SOAK)])
-def test_slow_disk_leaves_the_stream_exact(deploy, disk, start_own_nats, seed, rounds):
-    """Late acknowledgements double nothing. While no write ends, the connector says so."""
+def test_a_slow_nats_disk_causes_no_loss_or_duplicates(deploy, disk, start_own_nats, seed, rounds):
+    """The slow disk delays acknowledgements. While it stalls completely, mnc is not ready."""
     rng = random.Random(seed)
     deployment = deploy(nats_server=start_own_nats(extra_config=SYNCED), NATS_ACK_TIMEOUT_S="1")
     connector = deployment.start_ready()
@@ -49,8 +49,10 @@ def test_slow_disk_leaves_the_stream_exact(deploy, disk, start_own_nats, seed, r
 
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 1), pytest.param(2, 20, marks=SOAK)])
 @pytest.mark.short_timers("retries")
-def test_full_disk_is_named_until_the_broker_restarts(deploy, disk, start_own_nats, seed, rounds):
-    """The reason says what to do; with room and a restart the events are stored."""
+def test_a_full_nats_disk_is_reported_with_the_advice_to_restart_the_server(
+    deploy, disk, start_own_nats, seed, rounds
+):
+    """Once space is freed and nats-server is restarted, every pending event is stored."""
     rng = random.Random(seed)
     server = start_own_nats()
     deployment = deploy(nats_server=server)

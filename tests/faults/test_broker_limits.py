@@ -1,4 +1,4 @@
-"""A stream stays exact while it reaches a storage limit, its events expire, and NATS is killed."""
+"""No event is lost or duplicated when storage fills up, events expire, and NATS is killed."""
 
 import pytest
 from tests.support.jetstream import ask_jetstream, count_events, last_of_subject
@@ -63,8 +63,11 @@ def _state(deployment):
 
 
 @pytest.mark.parametrize("kind", ["stream", "account", "server"])
-def test_a_single_server_stays_exact_at_its_limit(deploy, start_own_nats, kind):
-    """The server is killed as soon as it is full, which makes it complete a broken batch."""
+def test_a_crash_of_a_full_nats_server_causes_no_loss_or_duplicates(deploy, start_own_nats, kind):
+    """The server is killed as soon as the stream, account or server storage limit is reached.
+
+    The risk is that the restarted server completes an atomic batch that it had only partly stored.
+    """
     config, settings = _limit(kind, replicas=1)
     server = start_own_nats(extra_config=config)
     deployment = deploy(
@@ -85,8 +88,13 @@ def test_a_single_server_stays_exact_at_its_limit(deploy, start_own_nats, kind):
 
 @pytest.mark.parametrize("replicas", [1, 3])
 @pytest.mark.parametrize("kind", ["stream", "account", "server"])
-def test_a_cluster_stays_exact_at_its_limit(deploy, start_own_nats, kind, replicas):
-    """A stream with one replica has the faults of a single server, even in a cluster."""
+def test_a_leader_crash_in_a_full_nats_cluster_causes_no_loss_or_duplicates(
+    deploy, start_own_nats, kind, replicas
+):
+    """The stream's leader is killed as soon as a storage limit is reached.
+
+    A stream with one replica is tested too, because it fails like a stream on a single server.
+    """
     config, settings = _limit(kind, replicas)
     servers = NatsCluster(start_own_nats, extra_config=config)
     deployment = deploy(
@@ -111,8 +119,12 @@ def test_a_cluster_stays_exact_at_its_limit(deploy, start_own_nats, kind, replic
 
 
 @pytest.mark.sample
-def test_a_restart_at_the_accounts_limit_skips_no_event(deploy, start_own_nats):
-    """The server would complete an atomic batch with the small events and the marker only."""
+def test_restarting_nats_at_the_account_storage_limit_loses_no_event(deploy, start_own_nats):
+    """Large and small events alternate, and only the small ones still fit into the account.
+
+    The risk is that the restarted server completes an atomic batch without its large events, so
+    that the stored position skips them.
+    """
     server = start_own_nats(extra_config=_account(_LIMIT_BYTES))
     deployment = deploy(
         nats_server=server, collections=["users"], make_stream=False, NATS_STREAM_MAX_AGE="7d"
@@ -130,8 +142,11 @@ def test_a_restart_at_the_accounts_limit_skips_no_event(deploy, start_own_nats):
     deployment.finish(10)
 
 
-def test_broken_batches_do_not_block_the_stream(deploy, start_own_nats):
-    """The only slot for atomic batches is lost at the server's limit, until the server restarts."""
+def test_publishing_resumes_after_an_atomic_batch_failed_on_a_full_server(deploy, start_own_nats):
+    """nats-server counts the failed batch as in flight until the server restarts.
+
+    The server allows only one batch in flight here, yet mnc must continue once space is freed.
+    """
     limits = "limits: {batch: {max_inflight_per_stream: 1}}"
     server = start_own_nats(extra_config=f"jetstream: {{max_file_store: {_LIMIT_BYTES}, {limits}}}")
     deployment = deploy(
@@ -152,8 +167,11 @@ def test_broken_batches_do_not_block_the_stream(deploy, start_own_nats):
     assert report.is_exact, report
 
 
-def test_an_outage_longer_than_the_maximum_age_repeats_nothing(deploy, start_own_nats):
-    """The markers are gone then, but each next event is still linked to the previous one."""
+def test_an_outage_longer_than_the_stream_retention_causes_no_duplicates(deploy, start_own_nats):
+    """All messages expire during the outage, so mnc resumes from its checkpoints in MongoDB.
+
+    The `Mnc-Previous` header of the next event still points to the last event before the outage.
+    """
     server, names = start_own_nats(), [f"c{number}" for number in range(30)]
     deployment = deploy(
         nats_server=server, collections=names, make_stream=False, NATS_STREAM_MAX_AGE="8s"

@@ -1,4 +1,4 @@
-"""A bad network between the connector and the broker delays events, and nothing else."""
+"""Network faults between mnc and NATS delay events, but none is lost, duplicated or reordered."""
 
 import random
 
@@ -24,10 +24,10 @@ from tests.support.waiting import wait_until
 BULK = 200
 TEXT_BYTES = 700
 BATCH_BYTES = BULK * (TEXT_BYTES + 600)
-"""More than so many documents with so much text take on the way, as the events of one batch."""
+"""An upper bound for the wire size of a batch of BULK documents."""
 
 ACK_BYTES = 120
-"""About what an acknowledgement takes on the way."""
+"""The approximate wire size of an acknowledgement."""
 
 
 def mid_batch(rng):
@@ -89,8 +89,8 @@ def wait_for_cut(link, number):
     [(mid_ack, 1, 5), *(pytest.param(draw, 2, 100, marks=SOAK) for draw in (mid_batch, mid_ack))],
 )
 @pytest.mark.sample
-def test_cuts_leave_the_stream_exact(deploy, link, draw, seed, rounds):
-    """A connection may break at any byte of a batch or of its acknowledgement."""
+def test_a_broken_nats_connection_causes_no_loss_or_duplicates(deploy, link, draw, seed, rounds):
+    """The connection is cut at a random byte of a batch or of its acknowledgement."""
     rng = random.Random(seed)
     deployment = deploy_behind(link, deploy)
     connector = deployment.start_ready()
@@ -109,8 +109,8 @@ def test_cuts_leave_the_stream_exact(deploy, link, draw, seed, rounds):
         assert connector.log("publish.recovered"), "no batch was stored without an answer"
 
 
-def test_delayed_link_costs_time_alone(deploy, link):
-    """With a broker far away batches take longer and grow, and none is ever in doubt."""
+def test_network_latency_to_nats_causes_no_retries(deploy, link):
+    """With 50 ms of latency in each direction, every batch is published on the first attempt."""
     deployment = deploy_behind(link, deploy)
     link.inject(Delay(delay_s=0.05, jitter_s=0.02))
     connector = deployment.start_ready()
@@ -121,10 +121,10 @@ def test_delayed_link_costs_time_alone(deploy, link):
     assert not connector.log("lane.failed")
 
 
-def test_slow_link_carries_large_documents(deploy, link):
-    """At 1 Mbit/s, each takes longer than a ping and an acknowledgement may take on a fast link.
+def test_large_documents_are_published_over_a_slow_link(deploy, link):
+    """At 1 Mbit/s, a 900 kB document takes longer than the usual ping and ack timeouts.
 
-    The proxy's buffers hide the movement at first, so a connection may be given up once.
+    The proxy's buffers hide the progress at first, so the connector may reconnect once.
     """
     deployment = deploy(NATS_SERVER_URL=nats_url(link.port))
     connector = deployment.start_ready()
@@ -141,8 +141,11 @@ def test_slow_link_carries_large_documents(deploy, link):
     deployment.finish(writer.events + events)
 
 
-def test_dead_connection_with_unsent_bytes_is_given_up(deploy, link):
-    """Another machine has the address now. More is on the way than the kernel's buffers hold."""
+def test_a_dead_nats_connection_is_replaced_even_if_its_send_buffer_is_full(deploy, link):
+    """The connection goes silent during large batches. mnc reconnects and loses no event.
+
+    This happens when another machine takes over the server's address.
+    """
     url = nats_url(link.port)
     deployment = deploy(NATS_SERVER_URL=url, collections=("a", "b", "c", "d"))
     connector = deployment.start_ready()
@@ -175,8 +178,8 @@ def test_dead_connection_with_unsent_bytes_is_given_up(deploy, link):
         pytest.param(ALL, 3, 100, id="all for long", marks=SOAK),
     ],
 )
-def test_faults_at_random_times_leave_the_stream_exact(deploy, link, kinds, seed, rounds):
-    """Whatever the network does, and when, no event is lost, doubled or misplaced."""
+def test_random_network_faults_cause_no_loss_or_duplicates(deploy, link, kinds, seed, rounds):
+    """The link to NATS is cut, refused, blackholed, delayed and throttled during writes."""
     deployment = deploy_behind(link, deploy)
     connector = deployment.start_ready()
     with deployment.writer(seed=seed) as writer:

@@ -9,10 +9,10 @@ from tests.support.servers import reload
 from tests.support.soak import SOAK
 
 NOTICED_S = 15
-"""After how long at most the connector isn't ready and says why."""
+"""The deadline for `/readyz` to fail with the reason."""
 
 READY_S = 45
-"""A refused lane tries again after 15 to 30 s."""
+"""A lane retries 15 to 30 s after a rejection."""
 
 # The tests are the operator, who may do anything.
 _CONFIG = """
@@ -31,7 +31,7 @@ no_auth_user: operator
 
 
 class Change(NamedTuple):
-    """What is changed, and what `/readyz` says then. `STREAM` is the connector's stream."""
+    """A server configuration, and what `/readyz` reports for it. `STREAM` is a placeholder."""
 
     says: tuple[str, ...]
     permissions: str = ""
@@ -50,7 +50,7 @@ PERMIT = "permit it to the user that mnc logs in as"
 
 
 def unpublishable(subjects):
-    """Deny the user to publish to subjects that begin so."""
+    """Return a change that denies publishing to subjects with this prefix."""
     says = f"NATS denies publishing to {subjects}", PERMIT
     return Change(says, permissions=f'publish: {{deny: ["{subjects}>"]}}')
 
@@ -63,7 +63,7 @@ CHANGES = {
     "no events": unpublishable("STREAM."),
     "no events of one collection": unpublishable("STREAM.users."),
     "no markers": unpublishable("STREAM_position."),
-    # It is needed when an answer has not come, and at a lane's start.
+    # The API is needed after a lost acknowledgement, and when a lane starts.
     "no API": unpublishable("$JS.API."),
     "no JetStream": Change(
         ("enable JetStream for the account that mnc logs in to",), jetstream="disabled"
@@ -79,8 +79,11 @@ CHANGES = {
 
 @pytest.mark.parametrize("rounds", [pytest.param(20, marks=SOAK)])
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
-def test_changes_under_writes_leave_the_stream_exact(deploy, start_own_nats, change, rounds):
-    """A connector that lost a right isn't ready and says which; given it back, it goes on."""
+def test_revoked_nats_access_is_reported_and_loses_no_event(deploy, start_own_nats, change, rounds):
+    """A reload of nats-server changes a permission, the password or a limit during writes.
+
+    `/readyz` names the cause. Once the change is reverted, mnc catches up without a restart.
+    """
     rng = random.Random(1)
     server = start_own_nats(extra_config=NOTHING.config(""))
     login = {"NATS_USER": "mnc", "NATS_PASSWORD": "mnc"}

@@ -1,4 +1,4 @@
-"""A stream with limits can run for ever: nothing is lost or repeated, and nothing keeps growing."""
+"""A stream with retention limits runs indefinitely without loss, duplicates or growth."""
 
 from contextlib import suppress
 from functools import partial
@@ -15,8 +15,8 @@ from tests.support.waiting import wait_until
 
 
 @pytest.mark.short_timers("retries")
-def test_a_full_stream_whose_events_expire_repeats_nothing(deploy, start_own_nats):
-    """The stream is full in the middle of a batch, and is empty when the lane tries again."""
+def test_a_full_stream_that_empties_by_expiry_gets_no_duplicates(deploy, start_own_nats):
+    """The stream fills up in the middle of a batch, and the stored part expires before a retry."""
     limits = {"NATS_STREAM_MAX_AGE": "12s", "NATS_STREAM_MAX_BYTES": "1MiB"}
     server = start_own_nats()
     deployment = deploy(nats_server=server, collections=["users"], make_stream=False, **limits)
@@ -29,8 +29,8 @@ def test_a_full_stream_whose_events_expire_repeats_nothing(deploy, start_own_nat
 
 
 @pytest.mark.short_timers("retries")
-def test_a_backlog_larger_than_the_size_limit_gets_through(deploy, start_own_nats):
-    """No batch is so large that even the empty stream would reject it."""
+def test_a_backlog_larger_than_the_stream_size_limit_is_delivered(deploy, start_own_nats):
+    """`mnc` splits a 1.5 MB backlog into batches that fit a 1 MiB stream as older events expire."""
     server = start_own_nats()
     limits = {"NATS_STREAM_MAX_AGE": "12s", "NATS_STREAM_MAX_BYTES": "1MiB"}
     deployment = deploy(nats_server=server, collections=["users"], make_stream=False, **limits)
@@ -71,7 +71,7 @@ class _Production:
         self.cluster.wait_working()
 
     def play_round(self, tenants, fault):
-        """Let tenants come, write and go, with a fault in the middle."""
+        """Create, write to and drop the tenants' collections, with a fault in the middle."""
         db = self.deployment.db
         for name in tenants:
             db[name].insert_many([{"text": "x" * 2000} for _ in range(10)])
@@ -116,8 +116,13 @@ class _Production:
 
 
 @pytest.mark.parametrize("rounds", [4, pytest.param(40, marks=SOAK)])
-def test_a_cluster_with_limits_stops_growing(deploy, start_own_nats, tmp_path, rounds):
-    """A consumer that keeps up misses nothing, although more is written than the limits hold."""
+def test_storage_and_memory_stay_bounded_while_collections_are_created_and_dropped(
+    deploy, start_own_nats, tmp_path, rounds
+):
+    """More is written than the stream can hold, while mnc instances and NATS nodes are killed.
+
+    A consumer that keeps up misses no event, and the dropped collections leave no state behind.
+    """
     production = _Production(deploy, start_own_nats, tmp_path)
     deployment, survivor = production.deployment, production.cluster.instances[0]
     faults = cycle(

@@ -139,7 +139,7 @@ def _break_connection(scene):
 
 
 def _replace_stalled_connector(scene):
-    """Let the rest of its batch arrive after a successor has stored the same events."""
+    """Let the rest of a stalled batch arrive after another connector has stored its events."""
     scene.connector.pause()
     stalled = scene.connector
     successor = scene.deployment.start_ready(NATS_SERVER_URL=scene.servers.url)
@@ -163,8 +163,11 @@ def scene(request, deploy, start_own_nats):
 
 
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 0), pytest.param(2, 30, marks=SOAK)])
-def test_interrupted_shared_batches_are_stored_once(scene, seed, rounds):
-    """Afterwards, an older release continues from the markers in the middle of such batches."""
+def test_an_interrupted_batch_of_many_collections_stores_each_event_once(scene, seed, rounds):
+    """The batch is interrupted by a cut connection, a stalled connector or a NATS crash.
+
+    Afterwards, an older version of mnc can resume from the positions that such batches stored.
+    """
     rng = random.Random(seed)
     steps = [
         (_BEFORE_ACKNOWLEDGEMENT, _break_connection),
@@ -187,8 +190,11 @@ def test_interrupted_shared_batches_are_stored_once(scene, seed, rounds):
     scene.deployment.finish(scene.events)
 
 
-def test_a_second_writer_of_some_collections_does_not_disturb_the_others(scene):
-    """Its markers invalidate fences inside shared batches, while random changes go on."""
+def test_a_competing_connector_causes_conflicts_only_for_the_collections_it_watches(scene):
+    """A second connector publishes 3 of the 30 collections that the first one batches together.
+
+    The other 27 collections report no write conflict, and every event is stored once.
+    """
     contested = _COLLECTIONS[:3]
     deployment = scene.deployment
     scene.write_until_shared()

@@ -1,4 +1,4 @@
-"""Operators change the stream and JetStream: what they remove is gone, all else arrives."""
+"""An operator purges, deletes or reconfigures the stream while mnc publishes to it."""
 
 import json
 import random
@@ -14,7 +14,7 @@ from tests.support.soak import SOAK
 from tests.support.waiting import wait_until
 
 RETRY_S = 30
-"""A refused lane tries again after 15 to 30 s."""
+"""A lane retries 15 to 30 s after a rejection."""
 
 
 def ask(deployment, verb, body=None):
@@ -41,7 +41,7 @@ def stored_events(deployment):
 
 
 def wait_for_last(deployment):
-    """Wait until the newest event of each collection is stored; return all that there ever were."""
+    """Wait until the newest event of each collection is stored; return all committed events."""
     committed = list(deployment.oracle.committed())
     newest = {event.collection: event.place for event in committed}
     wait_until(
@@ -81,7 +81,7 @@ def delete(deployment):
 
 
 def recreate(deployment):
-    """Create the stream again, without what batches need, also if the connector just has."""
+    """Recreate the stream without batch support, even if the connector has just created it."""
     name = deployment.stream
     window_ns = round(DUPLICATE_WINDOW_S * 1e9)
     config = {"name": name, "subjects": [f"{name}.>"], "duplicate_window": window_ns}
@@ -103,8 +103,8 @@ def recreate(deployment):
         ),
     ],
 )
-def test_nothing_is_missing_but_what_was_removed(deploy, rounds, seed):
-    """The next event arrives within seconds, and the connector adds what batches need."""
+def test_publishing_continues_after_the_stream_is_purged_deleted_or_recreated(deploy, rounds, seed):
+    """The connector needs no restart, and the later events are stored in order without gaps."""
     rng = random.Random(seed)
     deployment = deploy(NATS_ACK_TIMEOUT_S="1")
     connector = deployment.start_ready()
@@ -114,13 +114,13 @@ def test_nothing_is_missing_but_what_was_removed(deploy, rounds, seed):
             print(f"{number} of {len(rounds)}: {remove.__name__}")
             remove(deployment)
             connector.wait_for_more(50, timeout_s=60)
-            connector.run_for(rng.uniform(1, 3))  # at once again, it would be one trouble
+            connector.run_for(rng.uniform(1, 3))  # or two removals would count as one failure
     check_rest(deployment, connector)
     assert len(connector.log("service.started")) == 1
 
 
-def test_stream_that_keeps_one_message_per_subject_goes_on(deploy):
-    """Every event was there once, and what is kept is in order."""
+def test_publishing_continues_when_the_stream_keeps_one_message_per_subject(deploy):
+    """Every event is acknowledged once, and the events that the stream retains are in order."""
     deployment = deploy()
     connector = deployment.start_ready()
     with deployment.writer(seed=1) as writer:
@@ -140,21 +140,24 @@ def test_stream_that_keeps_one_message_per_subject_goes_on(deploy):
     assert not connector.log("lane.failed")
 
 
-def test_purged_events_without_a_position_are_stored_again(deploy):
-    """They are refused as duplicates until the stream has forgotten their ids, and arrive then."""
+def test_events_purged_before_they_were_checkpointed_are_republished(deploy):
+    """After a crash and a purge of the stream, mnc resumes from its older checkpoint.
+
+    NATS rejects the events until its duplicate window has passed, so mnc has to retry them.
+    """
     deployment = deploy(make_stream=False, CHECKPOINT_INTERVAL_S="60")
     create_stream(deployment.nats_url, deployment.stream, duplicate_window_s=4)
     connector = deployment.start_ready()
     events = write(deployment)
     wait_for_last(deployment)
-    connector.kill()  # before it writes tokens
+    connector.kill()  # before it writes checkpoints
     purge(deployment)
     deployment.start()
     deployment.finish(events)
 
 
 class Refusal(NamedTuple):
-    """What makes a stream with this state take no more events, and how the connector says so."""
+    """Stream settings that make NATS reject events, and the reason that the connector reports."""
 
     settings: Callable[[Mapping[str, int]], Mapping[str, object]]
     reason: str
@@ -170,26 +173,29 @@ SEALED = Refusal(lambda _: {"sealed": True}, "sealed")
 
 
 def refuse(deployment, refusal):
-    """Let the stream refuse events, and return what ends that."""
+    """Make the stream reject events, and return a function that undoes this."""
     info = ask(deployment, "STREAM.INFO")
     settings = refusal.settings(info["state"])
     before = {name: info["config"].get(name) for name in settings}  # null is the default
     amend(deployment, **settings)
-    if refusal is SEALED:  # which nobody can take back
+    if refusal is SEALED:  # sealing can't be undone
         return lambda: recreate(deployment)
     return lambda: amend(deployment, **before)
 
 
 @pytest.mark.short_timers("retries")
-def test_refusals_are_named_and_waited_for(deploy, start_own_nats):
-    """Cured, they end by themselves. All are tested at once, because a lane waits for 15 s."""
+def test_a_stream_that_rejects_events_is_reported_until_it_is_fixed(deploy, start_own_nats):
+    """`/readyz` names the cause, such as a full or sealed stream, and mnc recovers by itself.
+
+    All cases run at the same time, because each has to wait for a retry.
+    """
     cases = []
     for refusal in (MESSAGES, BYTES, SUBJECTS, SEALED):
         deployment = deploy()
         connector = deployment.start_ready()
         cure = refuse(deployment, refusal)
         cases.append((deployment, connector, refusal.reason, cure, write(deployment)))
-    # One that may not add to the stream what batches need.
+    # This connector lacks the permission to enable atomic batches on the stream.
     server = start_own_nats(extra_config=DENYING)
     denied = deploy(
         nats_server=server,
@@ -210,7 +216,8 @@ def test_refusals_are_named_and_waited_for(deploy, start_own_nats):
         assert len(connector.log("service.started")) == 1
 
 
-def test_message_over_the_streams_limit_is_named(deploy):
+def test_readiness_names_max_msg_size_when_an_event_exceeds_it(deploy):
+    """With NATS_OVERSIZE=stop, an event over the stream's message size limit fails `/readyz`."""
     deployment = deploy(NATS_OVERSIZE="stop")
     connector = deployment.start_ready()
     amend(deployment, max_msg_size=2000)
@@ -219,8 +226,8 @@ def test_message_over_the_streams_limit_is_named(deploy):
 
 
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 1), pytest.param(2, 20, marks=SOAK)])
-def test_broker_without_jetstream_is_reported_and_waited_for(deploy, start_own_nats, seed, rounds):
-    """A broker that comes back without JetStream is as good as none, until it has it again."""
+def test_a_nats_server_without_jetstream_is_reported_as_down(deploy, start_own_nats, seed, rounds):
+    """The server restarts with JetStream disabled. mnc catches up once it is enabled again."""
     rng = random.Random(seed)
     server = start_own_nats()
     deployment = deploy(nats_server=server)

@@ -1,4 +1,4 @@
-"""NATS can be upgraded server by server, and go back, while connectors run and restart."""
+"""NATS can be upgraded and downgraded server by server, while connectors run and restart."""
 
 import random
 
@@ -10,7 +10,7 @@ from tests.support.soak import SOAK
 from tests.support.waiting import wait_until
 
 _WINDOW_S = 120
-"""nats-server's default. Old versions take what they have refused for a duplicate that long."""
+"""nats-server's default. For this long, old versions treat a rejected message as a duplicate."""
 
 
 @pytest.mark.parametrize(
@@ -21,8 +21,10 @@ _WINDOW_S = 120
         *(pytest.param([old] * len(NODES), 5, id=old, marks=SOAK) for old in OLD_SERVERS),
     ],
 )
-def test_events_go_on_while_nats_is_upgraded(deploy, start_own_nats, versions, rounds):
-    """In any order, forwards and back, while one of two connectors ends and starts again."""
+def test_a_rolling_upgrade_and_downgrade_of_nats_causes_no_loss_or_duplicates(
+    deploy, start_own_nats, versions, rounds
+):
+    """The servers are replaced in random order, and one of two connectors restarts each time."""
     rng = random.Random()
     seed = rng.randrange(1000)
     print(f"seed {seed}")
@@ -50,8 +52,13 @@ def test_events_go_on_while_nats_is_upgraded(deploy, start_own_nats, versions, r
 
 
 @pytest.mark.parametrize("version", [pytest.param(old, marks=SOAK) for old in OLD_SERVERS])
-def test_a_stream_gets_batches_a_day_after_an_upgrade(deploy, start_own_nats, version):
-    """Running connectors change over, and with the manual's command NATS can still go back."""
+def test_running_connectors_switch_to_atomic_batches_a_day_after_a_nats_upgrade(
+    deploy, start_own_nats, version
+):
+    """`mnc` waits a day before it enables atomic batches, so that the upgrade is easy to undo.
+
+    After that day, NATS can still be downgraded if the operator turns off `allow_atomic`.
+    """
     cluster = NatsCluster(start_own_nats, versions=[version] * len(NODES))
     deployment = deploy_replicated(cluster, deploy, duplicate_window_s=_WINDOW_S)
     connectors = [

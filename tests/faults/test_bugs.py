@@ -1,4 +1,4 @@
-"""A bug of mnc, or of a library, ends only the collection in which it shows."""
+"""A bug in mnc or in a library stops only the collection that triggers it."""
 
 import pytest
 from tests.support.waiting import wait_until
@@ -32,8 +32,11 @@ break_(MongoCheckpointStore, "save", lambda it, _: it.collection == "users")
 
 
 @pytest.mark.parametrize("place", ["open", "write", "publish", "load_with_requests"])
-def test_a_bug_ends_only_its_own_collection(deploy, tmp_path, place):
-    """`/readyz` names the collection, the log has a traceback without data, and it heals."""
+def test_an_unexpected_exception_stops_only_the_affected_collection(deploy, tmp_path, place):
+    """`/readyz` names the collection, and no document data is logged.
+
+    The collection catches up once the exception no longer occurs.
+    """
     trigger = tmp_path / "trigger"
     trigger.write_text("")
     bugs = _BUGS.format(trigger=str(trigger), document=_DOCUMENT)
@@ -60,8 +63,8 @@ def test_a_bug_ends_only_its_own_collection(deploy, tmp_path, place):
     deployment.finish(10)
 
 
-def test_a_bug_in_saving_positions_holds_up_no_event(deploy, tmp_path):
-    """The stream has the positions, too. `/status` says what is wrong."""
+def test_an_unexpected_exception_while_saving_checkpoints_leaves_mnc_ready(deploy, tmp_path):
+    """The error is logged and no event is lost, because the stream also stores the position."""
     trigger = tmp_path / "trigger"
     trigger.write_text("save")
     bugs = _BUGS.format(trigger=str(trigger), document=_DOCUMENT)

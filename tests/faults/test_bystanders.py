@@ -1,4 +1,4 @@
-"""The consumers beside which the benchmarks and the soak test run."""
+"""The background consumers ("bystanders") that add load in the benchmarks and the soak test."""
 
 from tests.support.bystanders import LAGGING, PARTITIONED, PARTITIONS, STOPPED, WORKER, Bystanders
 from tests.support.jetstream import ask_jetstream
@@ -6,8 +6,10 @@ from tests.support.soak import NatsCpu
 from tests.support.waiting import wait_until
 
 
-def test_bystanders_outlast_a_crash_and_a_lost_stream(deploy, start_own_nats, tmp_path):
-    """Otherwise, the soak test would measure a stream without consumers after its first fault."""
+def test_the_soak_tests_background_consumers_survive_a_nats_crash_and_a_deleted_stream(
+    deploy, start_own_nats, tmp_path
+):
+    """The soak test needs load from consumers throughout, not only until its first fault."""
     server = start_own_nats()
     deployment = deploy(nats_server=server, make_stream=False, NATS_SUBJECT=PARTITIONED)
     stream = deployment.stream

@@ -1,4 +1,4 @@
-"""Checkpoints that can't be written cost nothing: the stream knows how far it is."""
+"""Failed checkpoint writes cause no loss or duplicates, because the stream holds the position."""
 
 import time
 
@@ -8,7 +8,7 @@ from tests.support.servers import failing
 from tests.support.waiting import wait_until
 
 OUT_OF_DISK_SPACE = 14031
-"""A code that drivers don't take for a server that shuts down."""
+"""An error code that drivers don't interpret as a server shutdown."""
 
 
 def failing_checkpoint_writes(deployment):
@@ -22,8 +22,11 @@ def tokens(deployment):
 
 
 @pytest.mark.sample
-def test_crash_after_failed_checkpoint_writes_repeats_nothing(deploy):
-    """Message ids are forgotten by then: only the position markers say what is stored."""
+def test_a_crash_after_failed_checkpoint_writes_causes_no_duplicates(deploy):
+    """`mnc` resumes from the position in the stream, not from the outdated checkpoint in MongoDB.
+
+    The restart comes after JetStream's duplicate window, so deduplication can't hide a mistake.
+    """
     deployment = deploy()
     connector = deployment.start_ready()
     with deployment.writer(seed=1) as writer:
@@ -47,8 +50,8 @@ def test_crash_after_failed_checkpoint_writes_repeats_nothing(deploy):
     deployment.finish(writer.events)
 
 
-def test_collection_is_not_watched_before_its_first_position_is_durable(deploy):
-    """Or, after a crash before the first event, the first position would be a later "now"."""
+def test_capture_does_not_start_until_the_first_checkpoint_is_saved(deploy):
+    """Without a saved start position, a crash before the first event would skip changes."""
     deployment = deploy()
     with failing_checkpoint_writes(deployment):
         connector = deployment.start()

@@ -193,7 +193,7 @@ class Sink:
 
 
 class Operator:
-    """Does things to the cluster, the stream and the sinks."""
+    """Applies faults and maintenance operations to the cluster, the stream and the consumers."""
 
     def __init__(self, stream, sinks, rng):
         self._stream, self._sinks, self._rng = stream, sinks, rng
@@ -210,14 +210,14 @@ class Operator:
             sink.check()
 
     def catch_up(self):
-        """Wait until each sink has a new event, which it can't get past an unreported loss."""
+        """Publish an event and wait until each consumer has it, which exposes unreported losses."""
         self._stream.insert(1)
         for sink in self._sinks:
             sink.resume()
         self._wait(lambda sink: sink.next_id == self._stream.published, "the sinks to catch up")
 
     def idle(self):
-        """Restart the sinks, and let them judge the stream without the link of a new event."""
+        """Restart the consumers, so that they must check for losses without a new event."""
         for sink in self._sinks:
             sink.restart()
         self._wait(lambda sink: sink.has_idled, "the sinks to idle")
@@ -297,8 +297,13 @@ class Operator:
 
 
 @pytest.mark.parametrize("seed", seeds(1, soak=20))
-def test_clients_report_every_loss_and_nothing_else(seed, start_own_nats, consume):
-    """A false alarm costs a full reload, and a missed loss leaves a sink wrong for ever."""
+def test_client_libraries_report_every_loss_of_events_and_raise_no_false_alarm(
+    seed, start_own_nats, consume
+):
+    """The Python, JavaScript and Go clients read through NATS restarts, purges and expiry.
+
+    A false alarm costs a full reload, and a missed loss leaves a sink wrong permanently.
+    """
     rng = random.Random(seed)
     stream = Stream(NatsCluster(start_own_nats, extra_config=_SLOW_CATCH_UP + nats_config()))
     stream.insert(5)
@@ -322,8 +327,10 @@ def test_clients_report_every_loss_and_nothing_else(seed, start_own_nats, consum
     assert {sink.language for sink in sinks if sink.losses} == {"python", "javascript", "go"}
 
 
-def test_a_replica_that_is_catching_up_hides_no_payload(start_own_nats, consume):
-    """JetStream places consumers on new replicas too, where a stored object looks missing."""
+def test_clients_fetch_large_payloads_while_new_object_store_replicas_catch_up(
+    start_own_nats, consume
+):
+    """JetStream may serve a read from a new replica, on which a stored payload looks missing."""
     stream = Stream(NatsCluster(start_own_nats, extra_config=_SLOW_CATCH_UP + nats_config()))
     url, bucket = stream.cluster.url, PAYLOAD_BUCKET["name"]
     stream.ask(f"STREAM.CREATE.{bucket}", PAYLOAD_BUCKET)
@@ -338,8 +345,11 @@ def test_a_replica_that_is_catching_up_hides_no_payload(start_own_nats, consume)
     consumers.run().expect("document", documents)
 
 
-def test_clients_read_from_the_leader(start_own_nats, consume):
-    """Another server may be behind, which would stall a client or look like a loss."""
+def test_clients_read_from_the_nats_node_that_leads_the_stream(start_own_nats, consume):
+    """A follower may lag, which would stall a client or look like lost events.
+
+    After a leader election, the clients move to the new leader.
+    """
     stream = Stream(NatsCluster(start_own_nats, extra_config=nats_config()))
     stream.insert(1)
     for name in NODES:

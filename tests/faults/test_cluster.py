@@ -1,4 +1,4 @@
-"""Three connectors share the work: whatever happens to them, the stream stays exact."""
+"""A cluster of three instances loses and duplicates no event during faults and rollouts."""
 
 import random
 
@@ -28,7 +28,7 @@ SAMPLE = (freeze_one, wipe_one, kill_all, break_one_link, restart_broker, elect_
 
 @pytest.fixture
 def scene(deploy, tmp_path, start_own_mongod, start_own_nats):
-    """Give a cluster that works, and servers of its own."""
+    """Provide a running cluster with its own MongoDB and NATS servers."""
     with set_scene(
         deploy, tmp_path, start_mongod=start_own_mongod, start_nats=start_own_nats
     ) as found:
@@ -44,8 +44,8 @@ def scene(deploy, tmp_path, start_own_mongod, start_own_nats):
         pytest.param(CLUSTER_FAULTS, 3, 100, id="all for long", marks=SOAK),
     ],
 )
-def test_faults_at_random_times_leave_the_stream_exact(scene, faults, seed, rounds):
-    """Whoever dies, is cut off, forgets or leaves, the others go on where it stopped."""
+def test_random_faults_in_an_mnc_cluster_cause_no_loss_or_duplicates(scene, faults, seed, rounds):
+    """Instances crash, freeze, or lose their disk or network, and NATS and MongoDB go down."""
     rng = random.Random(seed)
     cluster = scene.cluster
     drawn = []
@@ -61,8 +61,11 @@ def test_faults_at_random_times_leave_the_stream_exact(scene, faults, seed, roun
     cluster.deployment.finish(writer.possible_events)
 
 
-def test_a_rollout_of_another_collection_misses_nothing(deploy, tmp_path):
-    """A new instance is ready, and people write, before its leader assigns the collection."""
+def test_a_rolling_restart_that_adds_a_collection_captures_its_first_writes(deploy, tmp_path):
+    """Writes begin as soon as one instance is ready with the new setting.
+
+    The leader restarts last, so it has not yet assigned the collection to any instance.
+    """
     deployment = deploy(collections=COLLECTIONS)
     *watched, new = COLLECTIONS
     deployment.settings["MONGO_WATCH_COLLECTIONS"] = ",".join(watched)
@@ -82,12 +85,13 @@ def test_a_rollout_of_another_collection_misses_nothing(deploy, tmp_path):
 @pytest.mark.parametrize(
     ("before", "after"), [("orders,crm.leads", "shop.orders,leads"), ("*s,crm.*s", "shop.*s,*s")]
 )
-def test_a_rollout_of_another_default_database_leaves_the_stream_exact(
+def test_a_rolling_change_of_the_default_database_causes_no_loss_or_duplicates(
     deploy, start_own_mongod, tmp_path, before, after
 ):
-    """The keys in the previous Raft log, such as `orders`, would mean other collections.
+    """MONGO_DATABASE is changed and changed back, while the same collections stay watched.
 
-    After the change back, the first group's epochs would be below those in the stream.
+    The cluster can't reuse its Raft log: unqualified names such as `orders` would mean other
+    collections, and after the change back its ownership epochs would be older than the stream's.
     """
     deployment = deploy(mongod=start_own_mongod(), collections=("orders", "leads"))
     deployment.settings |= {"MONGO_DATABASE": "shop", "MONGO_WATCH_COLLECTIONS": before}
@@ -123,8 +127,10 @@ def test_a_rollout_of_another_default_database_leaves_the_stream_exact(
         assert report.expected == writer.events
 
 
-def test_one_instance_completes_the_stream(deploy, start_own_nats, tmp_path):
-    """After two changes at the same moment, nats-server may store each message twice."""
+def test_a_starting_cluster_updates_the_stream_configuration_only_once(
+    deploy, start_own_nats, tmp_path
+):
+    """If two instances updated the stream at once, nats-server could store each message twice."""
     deployment = deploy(collections=COLLECTIONS, nats_server=start_own_nats())
     updated = f"$JS.EVENT.ADVISORY.STREAM.UPDATED.{deployment.stream}"
     made = ask_jetstream(

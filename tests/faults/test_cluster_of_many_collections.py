@@ -1,4 +1,4 @@
-"""A collection for each customer, of which one in a hundred is busy, in a cluster of three."""
+"""A cluster of three instances with one collection per customer, of which 1% are busy."""
 
 import json
 import time
@@ -56,7 +56,7 @@ def patient_http(monkeypatch):
         pytest.param(20_000, 1024 * 1024, 1, marks=SOAK),
     ],
 )
-def test_a_failover_and_an_empty_volume_leave_the_stream_exact(  # noqa: PLR0917
+def test_a_cluster_with_many_collections_survives_failovers_and_a_wiped_disk(  # noqa: PLR0917
     request,
     deploy,
     start_own_mongod,
@@ -66,10 +66,10 @@ def test_a_failover_and_an_empty_volume_leave_the_stream_exact(  # noqa: PLR0917
     max_payload_bytes,
     election_timeout_s,
 ):
-    """Neither the list of all owners nor the first assignment would fit into one NATS message.
+    """No event is lost or duplicated, although the Raft snapshot exceeds NATS' `max_payload`.
 
     The small run shares its machine with other tests, so it has a long election timeout. The full
-    run has the default, and reports its elections, of which three are needed.
+    run uses the default and reports the number of elections, which is three at best.
     """
     names = [f"{_PREFIX}{uuid4().hex}" for _ in range(count)]
     busy, woken = names[: count // 100], names[-_WOKEN:]
@@ -128,12 +128,18 @@ def test_a_failover_and_an_empty_volume_leave_the_stream_exact(  # noqa: PLR0917
 
 @pytest.mark.parametrize("newcomer_is_older", [True, False])
 @pytest.mark.parametrize("commit", RELEASES)
-def test_a_raft_snapshot_passes_between_releases(deploy, tmp_path, commit, newcomer_is_older):
-    """An empty volume needs a snapshot. 5fb6efc2 only sends and accepts whole ones."""
+def test_raft_snapshots_are_compatible_between_mnc_versions(
+    deploy, tmp_path, commit, newcomer_is_older
+):
+    """An instance with a wiped disk rejoins a cluster that runs an older or a newer version.
+
+    The instance needs the leader's Raft snapshot, which old versions such as commit 5fb6efc2 can't
+    send or receive in chunks.
+    """
     released = released_version(commit)
     members, newcomer = ({}, released) if newcomer_is_older else (released, {})
     deployment = deploy(collections=("users", "movies", "orders"))
-    assert deployment.start_ready(**released).terminate() == 0  # completes the stream
+    assert deployment.start_ready(**released).terminate() == 0  # configures the stream
     cluster = Cluster(deployment, folder=tmp_path, instances=0)
     for number in range(SIZE):
         cluster.start(number, **members)

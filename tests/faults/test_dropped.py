@@ -1,4 +1,4 @@
-"""Dropped and re-created collections and databases: the change stream ends, the lanes don't."""
+"""Capture continues when collections and databases are dropped, renamed and recreated."""
 
 from contextlib import contextmanager
 
@@ -27,7 +27,7 @@ def drop_database(deployment):
 
 
 def rename_away(deployment):
-    """Give one of the collections another name, so that the next write creates it anew."""
+    """Rename one of the collections, so that the next write recreates it."""
     deployment.db[deployment.collections[0]].rename("elsewhere", dropTarget=True)
 
 
@@ -44,7 +44,7 @@ def swap(deployment):
 @pytest.mark.sample
 @pytest.mark.parametrize("rounds", [1, pytest.param(50, marks=SOAK)])
 def test_no_write_is_lost_around_drops_and_renames(deploy, rounds):
-    """While others write on, whatever happens to a collection costs none of their changes."""
+    """An application keeps writing while its collections and database are dropped or renamed."""
     deployment = deploy()
     deployment.start_ready()
     harms = [rename_away, rename_onto, swap, drop_collections, drop_database]
@@ -81,7 +81,8 @@ def paused_in_a_yield(collection):
 
 @pytest.mark.skipif(is_sharded(), reason="a mongos doesn't pass fail points on to its shards")
 @pytest.mark.parametrize("harm", [rename_away, drop_collections, drop_database])
-def test_a_write_that_a_drop_or_rename_kills_is_captured_as_far_as_it_got(deploy, harm):
+def test_a_write_aborted_by_a_drop_or_rename_has_its_committed_changes_published(deploy, harm):
+    """A fail point pauses a write between documents while its collection is dropped or renamed."""
     deployment = deploy(MONGO_FULL_DOCUMENT="off")  # or a lookup could pause instead of a write
     deployment.start_ready()
     name = deployment.collections[0]
@@ -98,8 +99,8 @@ def test_a_write_that_a_drop_or_rename_kills_is_captured_as_far_as_it_got(deploy
     deployment.finish(range(possible.start + filled, possible.stop + filled))
 
 
-def test_drops_while_the_connector_is_down_lose_nothing(deploy):
-    """The checkpoints go with a dropped database: the position markers are enough."""
+def test_dropping_the_database_while_the_connector_is_down_loses_no_event(deploy):
+    """The drop also deletes mnc's checkpoints, so mnc resumes from the positions in the stream."""
     deployment = deploy()
     connector = deployment.start_ready()
     events = insert(deployment, 100)

@@ -1,4 +1,4 @@
-"""Killing the connector with -9 leaves the stream exact, whatever it was doing."""
+"""Killing the connector with SIGKILL never loses or duplicates an event."""
 
 import random
 from functools import partial
@@ -15,8 +15,8 @@ SEVERAL_BATCHES = 2500
 
 @pytest.mark.sample
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 12), pytest.param(2, 300, marks=SOAK)])
-def test_kills_at_random_moments_leave_the_stream_exact(deploy, seed, rounds):
-    """Every run ends with kill -9: in imports, acquiring, catching up or idling."""
+def test_killing_the_connector_at_random_moments_causes_no_loss_or_duplicates(deploy, seed, rounds):
+    """SIGKILL may arrive while the connector is starting, catching up or idle."""
     rng = random.Random(seed)
     deployment = deploy()
     connector = deployment.start_ready()
@@ -28,8 +28,10 @@ def test_kills_at_random_moments_leave_the_stream_exact(deploy, seed, rounds):
     deployment.finish(writer.events)
 
 
-def test_kills_while_many_collections_start_leave_the_stream_exact(deploy, nats_server):
-    """Some of them are captured already when the connector is killed, and others aren't yet."""
+def test_a_kill_during_the_startup_of_many_collections_causes_no_loss_or_duplicates(
+    deploy, nats_server
+):
+    """The connector is killed when it has started to capture only some of its 150 collections."""
     rng = random.Random(1)
     names = [f"c{number}" for number in range(150)]  # more than are acquired together
     deployment = deploy(collections=names)
@@ -55,8 +57,10 @@ def insert_in_a_transaction(deployment):
     return SEVERAL_BATCHES
 
 
-def test_kills_within_transactions_leave_the_stream_exact(deploy, nats_server):
-    """The events of a transaction share a cluster time; a crash between two of them is exact."""
+def test_a_kill_while_publishing_a_large_transaction_causes_no_loss_or_duplicates(
+    deploy, nats_server
+):
+    """All events of a transaction share one cluster time, yet mnc must resume between them."""
     deployment = deploy(collections=("users",))
     deployment.start_ready().kill()
     events = 0

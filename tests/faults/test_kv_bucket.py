@@ -1,4 +1,4 @@
-"""A key-value bucket has exactly the documents of its collection, for the official client."""
+"""A key-value bucket mirrors its collection, as read with the official NATS client."""
 
 import json
 import random
@@ -40,7 +40,7 @@ _NS = 10**9
 def read_bucket(url, name):
     """Return the values of a bucket, by key. It follows references to the object store.
 
-    Not by `watchall`, which sometimes says that there is nothing, before the first entry comes.
+    This avoids `watchall`, which sometimes reports an empty bucket before the first entry arrives.
     """
     info = ask_jetstream(url, f"STREAM.INFO.KV_{name}", {"subjects_filter": ">"})
     keys = [it.removeprefix(f"$KV.{name}.") for it in info.get("state", {}).get("subjects") or ()]
@@ -70,7 +70,7 @@ def read_bucket(url, name):
 
 
 def equals(deployment, collection="users", bucket="mongo_users"):
-    """Say whether a bucket has the documents of its collection, of which there are some."""
+    """Return whether the collection has documents, and the bucket has exactly those."""
     documents = {str(it["_id"]): it for it in deployment.db[collection].find()}
     return documents and documents == read_bucket(deployment.nats_url, bucket)
 
@@ -104,8 +104,8 @@ def _write(database, rng, *, until):
 
 @pytest.mark.sample
 @pytest.mark.parametrize("rounds", [4, pytest.param(20, marks=SOAK)])
-def test_a_bucket_equals_its_collection(deploy, rounds):
-    """Nobody has to know how it was filled."""
+def test_a_bucket_matches_its_collection_after_crashes_a_drop_and_a_rename(deploy, rounds):
+    """The connector is killed repeatedly during random writes, yet the KV bucket converges."""
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users", **_SETTINGS)
     rng = random.Random(7)
     deployment.db["users"].insert_many({"_id": number, "n": 0} for number in range(1000, 1200))
@@ -123,8 +123,8 @@ def test_a_bucket_equals_its_collection(deploy, rounds):
     wait_equal(deployment)
 
 
-def test_a_bucket_is_filled_once(deploy):
-    """A collection that was watched before gets a snapshot, and no second one."""
+def test_enabling_a_bucket_snapshots_each_document_only_once(deploy):
+    """One snapshot fills the new KV bucket. A later drop or restart repeats no document."""
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users", **_SETTINGS)
     users = deployment.db["users"]
     users.insert_many({"_id": number} for number in range(50))
@@ -140,15 +140,15 @@ def test_a_bucket_is_filled_once(deploy):
     connector = deployment.start_ready()
     users.insert_one({"_id": 111})
     wait_equal(deployment)
-    connector.run_for(3)  # it looks every second whether something is missing
+    connector.run_for(3)  # mnc checks every second whether a snapshot is needed
     if is_sharded():  # the drop may be due to `movePrimary`, so a snapshot has what exists now
         assert set(count_reads(deployment).values()) == {1}
     else:
         assert count_reads(deployment) == once
 
 
-def test_a_bucket_follows_a_changed_allow_list(deploy):
-    """A field that is taken off the list must also leave the documents that never change."""
+def test_a_bucket_is_updated_when_the_included_fields_change(deploy):
+    """A new MONGO_INCLUDE_FIELDS also applies to documents that are never written again."""
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users", **_SETTINGS)
     ada = {"_id": "ada", "name": "Ada", "ssn": 7, "city": "Rome"}
     deployment.db["users"].insert_one(ada)
@@ -163,8 +163,8 @@ def test_a_bucket_follows_a_changed_allow_list(deploy):
         assert connector.terminate() == 0
 
 
-def test_earlier_messages_are_left_out(deploy):
-    """A bucket is asked for after the stream was used with other settings, and by people."""
+def test_a_new_bucket_ignores_older_messages_in_the_stream(deploy):
+    """The stream already holds events in other formats, and malformed messages from elsewhere."""
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users,movies")
     operations = "insert,update,replace,delete,drop,snapshotBegin,snapshotEnd"
     for settings in (
@@ -193,8 +193,8 @@ def test_earlier_messages_are_left_out(deploy):
     connector.wait_ready()
 
 
-def test_a_bucket_that_was_left_alone_is_filled_again(deploy):
-    """nats-server goes on copying when `mnc` runs without NATS_KV_BUCKET."""
+def test_a_bucket_is_rebuilt_after_mnc_ran_without_the_bucket_setting(deploy):
+    """Without NATS_KV_BUCKET, NATS keeps copying events into the bucket, in the wrong format."""
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users", **_SETTINGS)
     users = deployment.db["users"]
     users.insert_many({"_id": number} for number in range(10))
@@ -216,8 +216,11 @@ def test_a_bucket_that_was_left_alone_is_filled_again(deploy):
     wait_equal(deployment)
 
 
-def test_a_bucket_that_somebody_made_is_filled(deploy):
-    """It keeps its history and loses its time limit. One with other keys is left alone."""
+def test_a_bucket_created_by_the_user_is_adopted_unless_it_has_unrelated_keys(deploy):
+    """`mnc` fills an empty KV bucket, keeps its history setting and removes its TTL.
+
+    A bucket with unrelated keys is left unchanged and reported in `/readyz`.
+    """
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users,movies", **_SETTINGS)
 
     async def make():
@@ -239,8 +242,11 @@ def test_a_bucket_that_somebody_made_is_filled(deploy):
     assert read_bucket(deployment.nats_url, "mongo_movies") == {"mine": "keep it"}
 
 
-def test_a_bucket_of_an_earlier_version_is_kept(deploy):
-    """Also if it was being filled, and if it has stayed with another stream."""
+def test_a_bucket_created_by_an_older_mnc_version_keeps_working_after_an_upgrade(deploy):
+    """The new version completes a half-filled KV bucket without reading any document twice.
+
+    It also repairs a bucket that the old version left attached to a previous stream.
+    """
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users", **_SETTINGS)
     earlier = released_version(_FIRST_VERSION)
     users = deployment.db["users"]
@@ -271,8 +277,8 @@ def test_a_bucket_of_an_earlier_version_is_kept(deploy):
     wait_equal(deployment)
 
 
-def test_documents_outlive_their_events(deploy):
-    """Large ones, too, whose payloads are in the object store."""
+def test_documents_stay_in_the_bucket_after_their_events_expire(deploy):
+    """Large documents, whose payloads are in the object store, also stay readable."""
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users", **_SETTINGS)
     change_stream(deployment.nats_url, deployment.stream, max_age=2 * _NS)
     users = deployment.db["users"]
@@ -284,8 +290,8 @@ def test_documents_outlive_their_events(deploy):
     assert equals(deployment)
 
 
-def test_large_documents_of_an_earlier_version_come_back(deploy):
-    """Their payloads have expired with their events."""
+def test_an_upgrade_restores_large_documents_whose_payloads_expired(deploy):
+    """An older mnc version let payloads expire while the KV bucket still referred to them."""
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users", **_SETTINGS)
     change_stream(deployment.nats_url, deployment.stream, max_age=2 * _NS)
     deployment.db["users"].insert_one({"_id": 1, "text": "x" * 2_000_000})
@@ -310,8 +316,11 @@ def test_large_documents_of_an_earlier_version_come_back(deploy):
 
 
 @pytest.mark.short_timers("retries")
-def test_a_stream_with_delete_markers_is_refused(deploy):
-    """They would empty the bucket. It keeps what it has, and goes on when the markers are off."""
+def test_bucket_updates_stop_while_the_stream_has_delete_markers_enabled(deploy):
+    """The delete markers that NATS writes when events expire would erase the KV bucket's keys.
+
+    mnc reports the setting. The bucket keeps its keys, and catches up once the setting is off.
+    """
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users", **_SETTINGS)
     users = deployment.db["users"]
     users.insert_many({"_id": number} for number in range(10))

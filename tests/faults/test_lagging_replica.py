@@ -76,10 +76,14 @@ def _place_first_consumers(monkeypatch, server):
 
 
 @pytest.mark.parametrize("version", [None, pytest.param(OLD_SERVERS[0], marks=pytest.mark.soak)])
-async def test_the_end_of_a_replicas_copy_is_not_the_end_of_the_stream(
+async def test_readers_get_all_messages_even_if_they_start_on_a_lagging_replica(
     nursery, start_own_nats, monkeypatch, version
 ):
-    """Otherwise an erasure misses events, and a bucket keeps the keys of a dropped collection."""
+    """A reader must not mistake the last message of a NATS replica for the end of the stream.
+
+    That mistake would leave events behind when a document is erased from the stream, and leave the
+    keys of a dropped collection in its KV bucket.
+    """
 
     def start(*arguments, extra_config, **options):
         config = extra_config.replace("routes:", f"{_NO_CATCH_UP}, routes:")

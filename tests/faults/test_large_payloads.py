@@ -1,4 +1,4 @@
-"""Events over the broker's limit arrive, each once and in order, whatever goes wrong meanwhile."""
+"""Events over NATS' `max_payload` are delivered once and in order, even across crashes."""
 
 import hashlib
 import json
@@ -34,7 +34,7 @@ def references(deployment):
 
 
 def check_payloads(deployment, *, at_least):
-    """Assert that every reference gives its event, read as any client of NATS does."""
+    """Assert that the official NATS client can fetch the event behind every reference."""
     found = list(references(deployment))
 
     async def read_all():
@@ -55,8 +55,8 @@ def check_payloads(deployment, *, at_least):
     assert len(found) >= at_least
 
 
-def test_event_of_up_to_16_mib_goes_through(deploy, start_own_nats):
-    """An insert, a replacement and a deletion of a document that is as large as can be arrive."""
+def test_a_document_of_almost_16_mib_is_delivered_through_the_object_store(deploy, start_own_nats):
+    """NATS accepts 1 MiB per message, yet `mnc tail` prints the insert, replace and delete."""
     deployment = deploy(nats_server=start_own_nats())  # its max_payload is 1 MiB
     connector = deployment.start_ready()
     collection = deployment.db[deployment.collections[0]]
@@ -75,10 +75,10 @@ def test_event_of_up_to_16_mib_goes_through(deploy, start_own_nats):
 
 @pytest.mark.sample
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 2), pytest.param(2, 40, marks=SOAK)])
-def test_crashes_while_payloads_are_stored_leave_the_stream_exact(
+def test_crashes_while_large_payloads_are_uploaded_cause_no_loss_or_duplicates(
     deploy, start_own_nats, seed, rounds
 ):
-    """Whether broker or connector crashes before, in or after a put, each event is whole."""
+    """NATS and mnc are killed in turn, and every payload in the object store is still intact."""
     rng = random.Random(seed)
     server = start_own_nats()
     deployment = deploy(nats_server=server, NATS_ACK_TIMEOUT_S="2")
@@ -102,8 +102,13 @@ def test_crashes_while_payloads_are_stored_leave_the_stream_exact(
 
 
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 2), pytest.param(2, 20, marks=SOAK)])
-def test_documents_with_ids_of_megabytes_arrive_once(deploy, start_own_nats, seed, rounds):
-    """Up to 2.7 MB: a reply of MongoDB's has the id twice, and in hexadecimal tokens twice more."""
+def test_documents_with_very_long_ids_are_published_once_across_crashes(
+    deploy, start_own_nats, seed, rounds
+):
+    """An `_id` has up to 2.6 MB here, and the resume token in the checkpoint still stays short.
+
+    The limit is about 2.7 MB, because MongoDB's reply holds the id twice as is and twice in hex.
+    """
     rng = random.Random(seed)
     deployment = deploy(nats_server=start_own_nats())
     connector = deployment.start_ready()

@@ -1,4 +1,4 @@
-"""MongoDB forgets changes before they were read: what happens then is the operator's choice."""
+"""When changes leave the oplog before mnc has read them, the operator chooses how to continue."""
 
 import shutil
 import time
@@ -17,7 +17,7 @@ _CHANGE_STREAM_HISTORY_LOST = 286
 
 @pytest.fixture
 def forgetful(start_own_mongod):
-    """Serve a mongod with a small oplog that is cut off every second."""
+    """Provide a mongod with a small oplog that is truncated every second."""
     return start_own_mongod(oplog_size_mb=_OPLOG_MB, extra_args=("--syncdelay", "1"))
 
 
@@ -40,7 +40,7 @@ def forget(mongod):
 
 
 def lose_history(deploy, mongod, *, snapshot="never"):
-    """Watch `users` and a glob, end, and have changes of both forgotten, and a new collection."""
+    """Kill a connector, write to `users` and a new collection, and let the oplog roll over."""
     deployment = deploy(
         mongod=mongod,
         collections=("users", "orders_1"),
@@ -55,7 +55,7 @@ def lose_history(deploy, mongod, *, snapshot="never"):
 
 
 def lost_in(connector):
-    """Return the collections that lack changes, by the log, which says so once of each."""
+    """Return the collections with skipped changes; assert that each got exactly one warning."""
     (discovery,) = connector.log("discovery.renewed")
     renewed = connector.log("position.renewed")
     assert {line["level"] for line in (discovery, *renewed)} == {"warning"}
@@ -66,8 +66,8 @@ def lost_in(connector):
 
 
 @pytest.mark.setting("MONGO_ON_HISTORY_LOST")
-def test_lost_history_stops_the_collection_until_a_person_decides(deploy, forgetful):
-    """Nothing is skipped in silence. With permission, the next start goes on from now."""
+def test_a_collection_stops_when_its_unread_changes_have_left_the_oplog(deploy, forgetful):
+    """`mnc` skips the gap only after the operator restarts it with MONGO_ON_HISTORY_LOST=now."""
     deployment = lose_history(deploy, forgetful)
     stopped = deployment.start()
     for reason in ("users is stopped", "new collections can't be found"):
@@ -89,8 +89,11 @@ def test_lost_history_stops_the_collection_until_a_person_decides(deploy, forget
 
 
 @pytest.mark.sample
-def test_lost_history_is_healed_by_a_snapshot(deploy, forgetful):
-    """The stream has the documents again, then the changes, of new collections, too."""
+def test_a_snapshot_recovers_documents_whose_changes_have_left_the_oplog(deploy, forgetful):
+    """With MONGO_SNAPSHOT=when_needed, mnc republishes the documents and then resumes capture.
+
+    The recovery includes a collection that was created while mnc was down.
+    """
     deployment = lose_history(deploy, forgetful, snapshot="when_needed")
     connector = deployment.start()
     connector.wait_for_log("discovery.renewed")
@@ -106,8 +109,11 @@ def test_lost_history_is_healed_by_a_snapshot(deploy, forgetful):
         assert_end_state(deployment.oracle.everything(), deployment.db, name)
 
 
-def test_a_person_decides_about_an_event_that_can_not_be_read(deploy):
-    """Its `_id` is too long for a reply. The other collections go on."""
+def test_an_unreadable_event_stops_its_collection_until_the_operator_skips_ahead(deploy):
+    """MongoDB can't return an event with a 7 MB `_id`. Other collections keep publishing.
+
+    With MONGO_ON_HISTORY_LOST=now, the stopped collection resumes from the current time.
+    """
     deployment = deploy(collections=("users", "movies"))
     connector = deployment.start_ready()
     deployment.db.users.insert_one({"_id": "k" * 7_000_000})
@@ -131,10 +137,14 @@ def test_a_person_decides_about_an_event_that_can_not_be_read(deploy):
 
 @pytest.mark.short_timers("quiet checkpoints")
 @pytest.mark.parametrize("lacks_collection", [pytest.param(False, marks=pytest.mark.soak), True])
-def test_a_restore_needs_no_oplog_from_before_the_backup(
+def test_recovery_from_a_nats_restore_needs_no_oplog_from_before_the_backup(
     deploy, forgetful, start_own_nats, tmp_path, lacks_collection
 ):
-    """A backup under load may lack a marker, whose collection's events have expired."""
+    """A collection was idle for so long that its last event in the backup has left the oplog.
+
+    mnc still republishes the event that the restore lost, even if the backup holds neither events
+    nor a position marker of that collection.
+    """
     server = start_own_nats()
     deployment = deploy(mongod=forgetful, nats_server=server, collections=["users", "movies"])
     connector, db, stream = deployment.start_ready(), deployment.db, deployment.stream

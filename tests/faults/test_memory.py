@@ -1,4 +1,4 @@
-"""Memory stays bounded while the broker is slow and then away, however much is waiting for it."""
+"""Memory stays bounded while NATS is slow or unreachable, however large the backlog is."""
 
 import time
 from dataclasses import dataclass
@@ -61,7 +61,10 @@ def wait_drained(connector, load):
 def test_memory_stays_bounded_while_the_broker_is_slow(
     deploy, start_own_mongod, start_own_nats, load
 ):
-    """Gigabytes drain through a slow link, which stalls in between, in under 200 MB."""
+    """`mnc` uses under 200 MB while a backlog drains through a throttled link that also stalls.
+
+    The backlog is about 50 MB in the short run, and 2 GB in the soak run.
+    """
     mongod, nats_server = start_own_mongod(oplog_size_mb=8192), start_own_nats()
     with threaded(nats_server.port) as link:
         deployment = deploy(

@@ -1,4 +1,4 @@
-"""MongoDB is upgraded and goes back, and with it the format of its resume tokens."""
+"""MongoDB is upgraded and downgraded, which also changes the format of its resume tokens."""
 
 import json
 import random
@@ -10,7 +10,7 @@ from tests.support.soak import SOAK
 from tests.support.waiting import wait_until
 
 _READY_S = 60
-"""Elections, and a lane's longest rest."""
+"""Enough for elections and a lane's longest backoff."""
 
 
 @pytest.fixture
@@ -22,8 +22,8 @@ def cluster(tmp_path):
 @pytest.mark.parametrize(
     ("seed", "rounds"), [(1, 1), *(pytest.param(seed, 20, marks=SOAK) for seed in range(2, 7))]
 )
-def test_upgrades_of_mongodb_leave_the_stream_exact(cluster, deploy, seed, rounds):
-    """Through each release, and back by one. The connector is killed while the primary changes."""
+def test_rolling_upgrades_of_mongodb_cause_no_loss_or_duplicates(cluster, deploy, seed, rounds):
+    """The replica set goes from 6.0 to 8.3 and back to 8.0, and mnc is killed at each failover."""
     rng = random.Random(seed)
     steps = [("6.0", "7.0"), ("7.0", "8.0"), *(("8.0", "8.3"), ("8.3", "8.0")) * rounds]
     deployment = deploy(mongod=cluster)
@@ -54,8 +54,13 @@ def test_upgrades_of_mongodb_leave_the_stream_exact(cluster, deploy, seed, round
 
 @skipped_on_mongos("the user can't read the oplog")
 @pytest.mark.parametrize("is_behind", [False, True])
-def test_a_step_back_loses_only_what_was_not_read(start_own_mongod, deploy, is_behind):
-    """MongoDB 7.0 can't read how 8.0 stores a large `insertMany`, also if nobody needs that."""
+def test_a_downgrade_to_mongodb_7_skips_changes_only_if_a_bulk_insert_was_unread(
+    start_own_mongod, deploy, is_behind
+):
+    """MongoDB 7.0 can't read the oplog entries that 8.0 writes for a large `insertMany`.
+
+    With MONGO_ON_HISTORY_LOST=now, only a collection that still needs those entries skips ahead.
+    """
     server = start_own_mongod(release="8.0")
     deployment = deploy(mongod=server, collections=("users", "movies"), MONGO_ON_HISTORY_LOST="now")
 

@@ -16,8 +16,8 @@ from tests.support.waiting import wait_until
 Kill = Callable[[Deployment, dict[str, Any]], object]
 
 
-def test_killed_reads_are_resumed(deploy):
-    """An administrator who kills the connector's cursor or operation costs no event."""
+def test_capture_resumes_after_its_cursor_or_operation_is_killed(deploy):
+    """No event is lost when an administrator kills the connector's change stream in MongoDB."""
     deployment = deploy()
     connector = deployment.start_ready()
     with deployment.writer(seed=1) as writer:
@@ -36,10 +36,10 @@ def test_killed_reads_are_resumed(deploy):
 
 @pytest.mark.sample
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 1), pytest.param(2, 50, marks=SOAK)])
-def test_crashes_of_mongod_under_writes_leave_the_stream_exact(
+def test_a_mongod_crash_during_writes_causes_no_loss_or_duplicates(
     deploy, start_own_mongod, seed, rounds
 ):
-    """A server that is killed and comes back gives every event that it had committed, once."""
+    """After mongod restarts, every change that it had committed is published exactly once."""
     rng = random.Random(seed)
     server = start_own_mongod()
     deployment = deploy(mongod=server)
@@ -56,8 +56,8 @@ def test_crashes_of_mongod_under_writes_leave_the_stream_exact(
     assert connector.log("lane.failed")
 
 
-def test_a_read_ends_with_its_server_even_if_its_connection_stays(deploy, start_own_mongod):
-    """As when the machine lost its power: nothing says that the reply will never come."""
+def test_capture_resumes_when_mongod_dies_without_closing_the_connection(deploy, start_own_mongod):
+    """As in a power failure, the pending read gets neither a reply nor a TCP reset."""
     server = start_own_mongod()
     with threaded(server.port) as link:
         deployment = deploy(mongod=server)
@@ -74,8 +74,8 @@ def test_a_read_ends_with_its_server_even_if_its_connection_stays(deploy, start_
         deployment.finish(writer.possible_events)
 
 
-def test_an_overloaded_mongod_is_left_alone(deploy, start_own_mongod):
-    """MongoDB 8.2 and newer refuse work then: the pauses grow, and what was written arrives."""
+def test_mnc_backs_off_while_mongod_is_overloaded(deploy, start_own_mongod):
+    """MongoDB 8.2 and newer reject commands under overload. Retries slow down and lose no event."""
     deployment = deploy(mongod=start_own_mongod(), LOG_LEVEL="debug")
     connector = deployment.start_ready()
     commands = ("aggregate", "find", "getMore", "update")

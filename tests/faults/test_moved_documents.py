@@ -1,4 +1,4 @@
-"""Documents and collections of a sharded cluster that move to another shard are still there."""
+"""Documents and collections that move to another shard must not look deleted to consumers."""
 
 import json
 import random
@@ -76,8 +76,11 @@ def operations(found):
     return [operation for operation, _ in found]
 
 
-def test_a_moved_document_stays_in_its_bucket(cluster, deploy):
-    """Also if it moves while the connector is down."""
+def test_a_document_that_moves_to_another_shard_stays_in_the_kv_bucket(cluster, deploy):
+    """MongoDB reports a move as an insert and a delete, and mnc turns the delete into a replace.
+
+    Moves that happen while the connector is down are handled in the same way.
+    """
     deployment = deploy(mongod=cluster, collections=("users",), **_BUCKET)
     name = shard_users(cluster, deployment)
     connector = deployment.start_ready()
@@ -95,8 +98,13 @@ def test_a_moved_document_stays_in_its_bucket(cluster, deploy):
     wait_equal(deployment)
 
 
-def test_a_document_that_gets_its_shard_key_late_stays_in_its_bucket(cluster, deploy):
-    """The key of its `delete` has only the `_id`, as where documents never move."""
+def test_a_document_that_moves_when_it_first_gets_a_shard_key_stays_in_the_kv_bucket(
+    cluster, deploy
+):
+    """The old shard's delete event has no shard key, so it resembles an ordinary delete.
+
+    mnc still recognises the move, and publishes real deletes unchanged.
+    """
     deployment = deploy(mongod=cluster, collections=("users", "movies"), **_BUCKET)
     shard_users(cluster, deployment)
     users, movies = deployment.db.users, deployment.db.movies
@@ -120,8 +128,11 @@ def test_a_document_that_gets_its_shard_key_late_stays_in_its_bucket(cluster, de
 
 
 @pytest.mark.parametrize("key", ["_id", "region", "address.zip"])
-async def test_a_bulk_lookup_finds_the_documents_of_all_shards(cluster, deploy, key):
-    """Some documents lack the shard key, and a second collection isn't sharded."""
+async def test_a_bulk_lookup_finds_updated_documents_on_all_shards(cluster, deploy, key):
+    """Fetching full documents in bulk gives the same events as MongoDB's `updateLookup`.
+
+    The data includes a document without the shard key, and an unsharded collection.
+    """
     deployment = deploy(mongod=cluster)
     db, uri = deployment.db, cluster.database_uri(deployment.database)
     cluster.shard_collection(f"{db.name}.users", key=key, split=5)
@@ -136,8 +147,10 @@ async def test_a_bulk_lookup_finds_the_documents_of_all_shards(cluster, deploy, 
     assert reading.lookups == [BULK]
 
 
-async def test_a_bulk_lookup_finds_a_document_that_has_moved(cluster, deploy):
-    """MongoDB's own lookup searches under the earlier shard key, and finds nothing."""
+async def test_a_bulk_lookup_finds_a_document_that_moved_to_another_shard_after_its_update(
+    cluster, deploy
+):
+    """MongoDB's `updateLookup` would search under the old shard key and find no full document."""
     deployment = deploy(mongod=cluster)
     db, uri = deployment.db, cluster.database_uri(deployment.database)
     name = shard_users(cluster, deployment)
@@ -152,8 +165,8 @@ async def test_a_bulk_lookup_finds_a_document_that_has_moved(cluster, deploy):
     assert reading.lookups == [BULK]
 
 
-async def test_a_moved_document_is_looked_up_in_its_own_database(cluster, deploy):
-    """The database in MONGO_URI belongs to another tenant, who has a document with the same id."""
+async def test_a_document_that_changed_shards_is_looked_up_in_its_own_database(cluster, deploy):
+    """The default database in MONGO_URI holds another tenant's document with the same `_id`."""
     own, other = deploy(mongod=cluster), deploy(mongod=cluster)
     name = shard_users(cluster, own)
     for tenant in (own, other):
@@ -168,7 +181,7 @@ async def test_a_moved_document_is_looked_up_in_its_own_database(cluster, deploy
 
 
 async def test_a_bulk_lookup_does_not_confuse_documents_with_the_same_id(cluster, deploy):
-    """They are on two shards, and only their shard keys tell them apart."""
+    """When two shards hold the same `_id`, mnc falls back to MongoDB's own `updateLookup`."""
     deployment = deploy(mongod=cluster)
     db, uri = deployment.db, cluster.database_uri(deployment.database)
     shard_users(cluster, deployment)
@@ -179,8 +192,8 @@ async def test_a_bulk_lookup_does_not_confuse_documents_with_the_same_id(cluster
     assert reading.lookups[:2] == [BULK, SERVER]
 
 
-def test_a_load_balancer_changes_nothing(cluster, deploy):
-    """Each connection gets another router, and only one of them has a change stream's cursor."""
+def test_moves_between_shards_are_captured_through_a_load_balancer(cluster, deploy):
+    """Connections alternate between two mongos routers, and only one has the change stream."""
     deployment = deploy(mongod=cluster, collections=("users",), **_BUCKET)
     name = shard_users(cluster, deployment)
     ports = [cluster.add_router() for _ in range(2)]
@@ -197,8 +210,11 @@ def test_a_load_balancer_changes_nothing(cluster, deploy):
         assert not connector.log("lane.failed")
 
 
-def test_what_was_looked_up_passes_the_pipeline(cluster, deploy):
-    """It judges an update only with its document, and hides the same fields as always."""
+def test_the_pipeline_and_excluded_fields_apply_to_documents_that_changed_shards(cluster, deploy):
+    """`mnc` fetches a moved document itself, which must not bypass the user's filters.
+
+    MONGO_PIPELINE matches on the fetched document, and hidden fields stay hidden.
+    """
     pipeline = [
         {"$match": {"$or": [{"fullDocument.is_public": True}, {"operationType": "delete"}]}},
         {"$unset": "fullDocument.notes"},
@@ -223,8 +239,14 @@ def test_what_was_looked_up_passes_the_pipeline(cluster, deploy):
     assert operations(wait_published(deployment, 6)[4:]) == ["delete", "delete"]
 
 
-def test_a_pipeline_may_enlarge_what_was_looked_up(cluster, deploy, start_own_nats):
-    """Its results exceed a reply of 16 MiB: those of several events, and that of a single one."""
+def test_moved_documents_are_published_even_if_the_pipeline_output_exceeds_16_mib(
+    cluster, deploy, start_own_nats
+):
+    """MONGO_PIPELINE quadruples the size of documents that have moved to another shard.
+
+    Events that only exceed MongoDB's reply limit together are published whole. An event that
+    exceeds the limit alone is marked as truncated.
+    """
     copies = {f"fullDocument.copy{number}": "$fullDocument.text" for number in range(3)}
     deployment = deploy(
         mongod=cluster,
@@ -247,8 +269,11 @@ def test_a_pipeline_may_enlarge_what_was_looked_up(cluster, deploy, start_own_na
     assert last["truncated"] == ["fullDocument"]
 
 
-def test_a_dropped_database_stops_no_other(cluster, deploy):
-    """Before MongoDB 8.0, a mongos rejects the question whether its documents may have moved."""
+def test_a_delete_event_from_a_dropped_database_does_not_stop_capture(cluster, deploy):
+    """`mnc` queries the mongos to distinguish a delete from a move to another shard.
+
+    Before MongoDB 8.0, that query fails if the database has been dropped since.
+    """
     deployment = deploy(mongod=cluster, collections=("users",))
     leaving = deployment.client[f"{deployment.database}_leaving"]
     deployment.settings["MONGO_WATCH_COLLECTIONS"] = f"{deployment.database}*.users"
@@ -267,8 +292,10 @@ def test_a_dropped_database_stops_no_other(cluster, deploy):
 
 
 @pytest.mark.parametrize("options", [{"viewOn": "former"}, {"timeseries": {"timeField": "at"}}])
-def test_a_view_may_replace_a_sharded_collection(cluster, deploy, options):
-    """The lookups of the mongos and of mnc both reach the view."""
+def test_pending_events_are_published_after_a_view_replaces_a_sharded_collection(
+    cluster, deploy, options
+):
+    """Full-document lookups for these events now reach a view or a time series collection."""
     deployment = deploy(mongod=cluster, collections=("users",))
     name, database = shard_users(cluster, deployment), deployment.db
     deployment.start_ready().kill()
@@ -281,8 +308,8 @@ def test_a_view_may_replace_a_sharded_collection(cluster, deploy, options):
     assert operations(wait_published(deployment, 8))[:6] == [*3 * ["insert"], *3 * ["update"]]
 
 
-def test_documents_with_the_same_id_are_told(cluster, deploy):
-    """MongoDB allows them on two shards, but in the stream they are one."""
+def test_a_snapshot_logs_that_two_shards_have_documents_with_the_same_id(cluster, deploy):
+    """MongoDB allows the duplicate `_id`, but consumers would see the two documents as one."""
     deployment = deploy(mongod=cluster, collections=("users",), MONGO_SNAPSHOT="initial")
     shard_users(cluster, deployment)
     deployment.db.users.insert_many([{"_id": 1, "region": region} for region in (1, 7)])
@@ -290,8 +317,11 @@ def test_documents_with_the_same_id_are_told(cluster, deploy):
     assert "have the same _id" in line["reason"]
 
 
-def test_a_moved_collection_is_published_again(cluster, deploy):
-    """MongoDB may report that it was dropped. The connector is killed before it hears of that."""
+def test_a_consumer_ends_up_with_all_documents_after_move_primary(cluster, deploy):
+    """MongoDB may report `movePrimary` as a drop, so mnc has to publish the documents again.
+
+    The database moves while the connector is down. A real drop still removes the documents.
+    """
     settings = {"NATS_PAYLOAD": "document", "MONGO_SNAPSHOT": "when_needed"}
     watched = "insert,update,replace,delete,drop"
     deployment = deploy(
@@ -312,8 +342,8 @@ def test_a_moved_collection_is_published_again(cluster, deploy):
     wait_until(lambda: not copy_users(deployment), what="an empty copy")
 
 
-def test_an_event_about_a_collection_is_published_once(cluster, deploy):
-    """Each shard reports it. Equal events with another one in between are different."""
+def test_a_ddl_event_is_published_once_although_every_shard_reports_it(cluster, deploy):
+    """An index that is created, dropped and created again still yields two `createIndexes`."""
     watched = "create,createIndexes,dropIndexes,modify,drop"
     deployment = deploy(mongod=cluster, collections=("users",), MONGO_WATCH_OPERATIONS=watched)
     shard_users(cluster, deployment)
@@ -331,8 +361,8 @@ def test_an_event_about_a_collection_is_published_once(cluster, deploy):
     assert found == [*expected, "drop", "create"]
 
 
-def test_one_snapshot_follows_a_rename(cluster, deploy):
-    """Also if the connector is killed after the first shard's event."""
+def test_renaming_a_sharded_collection_triggers_only_one_snapshot(cluster, deploy):
+    """Each shard reports the rename, and mnc is killed after it has published the first report."""
     watched = "insert,update,replace,delete,rename,snapshotBegin,snapshotEnd"
     settings = {"MONGO_SNAPSHOT": "when_needed", "MONGO_WATCH_OPERATIONS": watched}
     deployment = deploy(mongod=cluster, collections=("users",), **settings)
@@ -355,10 +385,10 @@ def test_one_snapshot_follows_a_rename(cluster, deploy):
 
 
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 3), pytest.param(2, 20, marks=SOAK)])
-def test_moves_and_kills_leave_stream_bucket_and_collection_equal(
+def test_the_stream_and_the_kv_bucket_match_the_collection_after_moves_and_crashes(
     cluster, deploy, tmp_path, seed, rounds
 ):
-    """Documents are written and moved on both shards, while the connector or a shard is killed."""
+    """Documents are written and moved between shards, while the connector or a shard is killed."""
     deployment = deploy(mongod=cluster, collections=("users",), **_BUCKET)
     name = shard_users(cluster, deployment)
     users, rng = deployment.db.users, random.Random(seed)

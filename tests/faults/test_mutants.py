@@ -1,4 +1,4 @@
-"""Without a mechanism that a guarantee rests on, a test of the suite fails."""
+"""Mutation tests: disabling a safety mechanism must make a fault test fail."""
 
 import os
 import subprocess
@@ -10,7 +10,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 240
 
-# Each is a program that removes the mechanism, the test that has to fail, and what it has to say.
+# Each is a program that removes the mechanism, the test that has to fail, and its expected output.
 NO_FENCE = (
     """
 from mnc.nats.writers.marked import MarkedSender
@@ -48,8 +48,10 @@ ByteBudget.free_bytes = 2**40
         pytest.param(*NO_BUDGET, id="no byte budget"),
     ],
 )
-def test_suite_fails_without_the_mechanism(mutation, test, evidence, tmp_path):
-    """A test of the suite fails, for the expected reason, when the mechanism is gone."""
+def test_a_fault_test_fails_when_its_safety_mechanism_is_disabled(
+    mutation, test, evidence, tmp_path
+):
+    """This mutation test disables fencing, recovery from a lost ack, or the memory limit."""
     # Python runs this file at the start of each process, connectors included.
     (tmp_path / "sitecustomize.py").write_text(mutation)
     environ = {name: value for name, value in os.environ.items() if "PYTEST" not in name}

@@ -54,7 +54,8 @@ def _stall(deploy, cluster, *, user):
     return connector
 
 
-def test_a_stalled_bucket_gets_a_new_leader(deploy, start_own_nats):
+def test_mnc_repairs_a_stalled_kv_bucket_by_forcing_a_leader_election(deploy, start_own_nats):
+    """nats-server can stop copying events into a busy bucket when replicas are added to it."""
     cluster = NatsCluster(start_own_nats, extra_config=DENYING)
     connector = _stall(deploy, cluster, user="operator")
     wait_until(
@@ -65,7 +66,13 @@ def test_a_stalled_bucket_gets_a_new_leader(deploy, start_own_nats):
 
 
 @pytest.mark.short_timers("buckets", "retries")
-def test_without_the_permission_the_operator_gets_the_command(deploy, start_own_nats):
+def test_readiness_shows_the_repair_command_if_mnc_may_not_repair_a_stalled_bucket(
+    deploy, start_own_nats
+):
+    """A stalled KV bucket needs a new leader, but mnc lacks the permission to force an election.
+
+    The bucket catches up once the operator makes its leader step down.
+    """
     users = DENYING.replace("STREAM.UPDATE", "STREAM.LEADER")
     cluster = NatsCluster(start_own_nats, extra_config=users)
     connector = _stall(deploy, cluster, user="mnc")
@@ -76,8 +83,10 @@ def test_without_the_permission_the_operator_gets_the_command(deploy, start_own_
 
 
 @pytest.mark.short_timers("buckets", "retries")
-def test_a_stalled_bucket_that_is_back_at_one_replica_is_reported(deploy, start_own_nats):
-    """It has no other leader to elect."""
+def test_readiness_advises_a_nats_restart_for_a_stalled_bucket_with_one_replica(
+    deploy, start_own_nats
+):
+    """A leader election normally repairs a stalled KV bucket, but it needs a second replica."""
     cluster = NatsCluster(start_own_nats, extra_config=DENYING)
     connector = _stall(deploy, cluster, user="operator")
     cluster.scale(_BUCKET, replicas=1)

@@ -1,4 +1,4 @@
-"""Without atomic batches the stream is as exact, and on the way to newer servers, too."""
+"""Delivery is exactly-once on NATS versions without atomic batches, and across their upgrade."""
 
 import random
 import re
@@ -16,11 +16,11 @@ from tests.support.soak import SOAK
 
 BATCH_BYTES = 50_000
 RARELY_S = "60"
-"""How rarely checkpoints are written: they lag, and the stream says where to go on."""
+"""A long checkpoint interval, so that mnc has to resume from the position in the stream."""
 
 *_OLDER, _NEWEST = OLD_SERVERS
 _FAULTY = [OLD_SERVERS[0], *(pytest.param(version, marks=SOAK) for version in OLD_SERVERS[1:])]
-"""All are written in the same way, so the soak alone repeats the faults on the newer ones."""
+"""mnc publishes to all old versions in the same way, so only the soak run covers the newer ones."""
 
 
 class Connectors:
@@ -72,7 +72,7 @@ def broker(request, start_own_nats):
 
 
 def check_mode(connector, mode):
-    """Assert that a connector publishes in this mode and says what that doesn't promise."""
+    """Assert that a connector publishes in this mode, and reports the guarantees that it lacks."""
     publishing = connector.get("/status").json()["publishing"]
     assert publishing["mode"] == mode
     assert bool(publishing["not_promised"]) == (mode != "atomic")
@@ -88,8 +88,10 @@ def check_mode(connector, mode):
         pytest.param(ALL, 3, 140, id="all for long", marks=SOAK),
     ],
 )
-def test_faults_leave_an_old_servers_stream_exact(deploy, broker, kinds, seed, rounds):
-    """Whatever ends, sleeps or breaks, and when, no event is lost, doubled or misplaced."""
+def test_random_faults_cause_no_loss_or_duplicates_on_nats_without_atomic_batches(
+    deploy, broker, kinds, seed, rounds
+):
+    """`mnc` and an old nats-server are killed and frozen, and the link between them is broken."""
     with threaded(broker.server.port, seed=seed) as link:
         deployment = deploy(
             nats_server=broker.server,
@@ -108,11 +110,13 @@ def test_faults_leave_an_old_servers_stream_exact(deploy, broker, kinds, seed, r
 
 
 @pytest.mark.parametrize("rounds", [2, pytest.param(20, marks=SOAK)])
-def test_replicated_streams_of_old_servers_stay_exact(deploy, start_own_nats, rounds):
-    """Leaders are killed and frozen while a connector writes alone, crashes, and goes on.
+def test_leader_failures_in_a_cluster_of_old_nats_servers_cause_no_loss_or_duplicates(
+    deploy, start_own_nats, rounds
+):
+    """The stream's leader is killed or frozen, and sometimes the connector crashes as well.
 
-    The duplicate window isn't as narrow as elsewhere here: with 100 ms such a server's replicas
-    stopped following their leader once.
+    The duplicate window is 10 s, because with 100 ms the replicas of this NATS version can stop
+    following their leader.
     """
     rng = random.Random(1)
     cluster = NatsCluster(start_own_nats, versions=[_OLDER[-1]] * len(NODES))
@@ -137,8 +141,10 @@ def test_replicated_streams_of_old_servers_stay_exact(deploy, start_own_nats, ro
 
 
 @pytest.mark.parametrize("version", _FAULTY)
-def test_an_upgraded_server_is_used_from_where_the_old_one_ended(deploy, start_own_nats, version):
-    """Events come in atomic batches a day later; until then, NATS can go back."""
+def test_mnc_resumes_after_a_nats_upgrade_and_uses_atomic_batches_a_day_later(
+    deploy, start_own_nats, version
+):
+    """`mnc` keeps its old publishing mode for a day, so that NATS can still be downgraded."""
     server = start_own_nats(version=version)
     deployment = deploy(nats_server=server, CHECKPOINT_INTERVAL_S=RARELY_S)
     connector = deployment.start_ready()

@@ -1,7 +1,7 @@
-"""An operator who never sleeps: whatever somebody does to collections, their copies stay true.
+"""Random sequences of operator actions leave streams and buckets equal to their collections.
 
-The sequences are those of tests/stage/operator, which judges each answer of a command, too.
-MNC_SEED=17 pytest tests/faults/test_operator.py plays those of a seed; 17,18 of several.
+The sequences come from tests/stage/operator, which also checks the output of each command. To
+replay a seed, run `MNC_SEED=17 pytest tests/faults/test_operator.py`; for several, use `17,18`.
 """
 
 import os
@@ -23,7 +23,7 @@ from tests.support.soak import SOAK
 from mnc.encode.subject import SubjectTemplate
 
 _LONGEST_S = 3
-"""Nobody waits for longer, because time isn't virtual here."""
+"""The limit for sleeps and outages, because these tests run in real time."""
 
 _SEEDS = (
     [*map(int, os.environ["MNC_SEED"].split(","))]
@@ -33,7 +33,7 @@ _SEEDS = (
 
 
 class _Operator:
-    """Carries out steps on servers of its own; those that only fakes can do take no time."""
+    """Carries out steps on real servers, and skips the steps that only fakes support."""
 
     def __init__(self, deploy, config, starts):
         self._starts = starts
@@ -53,7 +53,7 @@ class _Operator:
         self.connector = None
         self._start = do.Start()
         self._backup = config.with_name("backup")
-        """The files of nats-server as they were once. Losing power goes back to them, too."""
+        """A backup of nats-server's files. A simulated power failure also restores it."""
 
     def carry_out(self, step):  # noqa: PLR0912, PLR0915 - a few lines for each kind
         database = self.deployment.db
@@ -96,7 +96,7 @@ class _Operator:
                 self.carry_out(do.Stop())
                 self.carry_out(replace(self._start, is_old=not self._start.is_old))
             case do.Stop() if self.is_running:
-                self.connector.wait_for_log("service.started")  # before, it can't end well
+                self.connector.wait_for_log("service.started")  # no clean exit before this
                 assert self.connector.terminate() == 0
             case do.Kill():
                 self.deployment.kill()
@@ -143,7 +143,7 @@ class _Operator:
         return self.connector is not None and self.connector.is_alive
 
     def ask(self, *words):
-        """Run a command, which may refuse what doesn't fit, but says so in a line."""
+        """Run a command, which may fail with an error message, but not with a traceback."""
         done = self.deployment.run(*words)
         print(*words, done.returncode, done.stdout, done.stderr)
         assert done.returncode in {0, 1}
@@ -153,8 +153,10 @@ class _Operator:
 
 @pytest.mark.parametrize("make", [generate, generate_disasters, generate_neighbours])
 @pytest.mark.parametrize("seed", _SEEDS)
-def test_copies_stay_true(deploy, tmp_path, start_own_mongod, start_own_nats, *, seed, make):
-    """Users who read a bucket or the stream never notice commands, crashes and other settings."""
+def test_streams_and_kv_buckets_match_mongodb_after_random_operator_actions(
+    deploy, tmp_path, start_own_mongod, start_own_nats, *, seed, make
+):
+    """A seeded sequence mixes writes with mnc commands, crashes, restores and changed settings."""
     starts = {"mongodb": start_own_mongod, "nats": start_own_nats}
     operator = _Operator(deploy, tmp_path / "mnc.toml", starts)
     steps = make(seed)
@@ -166,7 +168,7 @@ def test_copies_stay_true(deploy, tmp_path, start_own_mongod, start_own_nats, *,
     for name in WATCHED:
         operator.carry_out(do.Write(name, 1000))
         operator.ask("resume", name)
-        if any(isinstance(step, do.Cancel) for step in steps):  # the manual says so
+        if any(isinstance(step, do.Cancel) for step in steps):  # as the manual requires
             assert operator.ask("snapshot", name, "--wait") == 0
     for name in WATCHED:
         wait_equal(operator.deployment, collection=name, bucket=name)

@@ -1,4 +1,4 @@
-"""MongoDB doesn't have what the stream was filled from: another cluster, or an older backup."""
+"""MongoDB lacks changes that are already in the stream, as after a restore from a backup."""
 
 import shutil
 
@@ -14,8 +14,11 @@ def wait_stored(deployment, *ids):
     wait_until(lambda: stored(deployment) == expected, what=f"{expected} in it")
 
 
-def test_another_history_waits_for_a_person(deploy, start_own_mongod):
-    """A running connector notices it, too, and stores nothing until a person allows it."""
+def test_capture_stops_when_mongodb_is_restored_from_an_older_backup(deploy, start_own_mongod):
+    """The running connector notices that MongoDB no longer has the last published change.
+
+    Nothing more is published until the operator restarts mnc with MONGO_ON_HISTORY_LOST=now.
+    """
     mongod = start_own_mongod()
     deployment = deploy(mongod=mongod, collections=("users",))
     connector = deployment.start_ready()

@@ -1,4 +1,4 @@
-"""Plain durable consumers that reject some events finally handle every one."""
+"""Ordinary durable JetStream consumers get a redelivery of every event that they NAK."""
 
 import json
 import time
@@ -47,7 +47,13 @@ class _Worker:
 
 
 @pytest.mark.short_timers("rollups", "retries")
-def test_rejected_events_come_again_through_rollups_and_a_restart(deploy, start_own_nats):
+def test_rejected_events_are_redelivered_despite_marker_cleanup_and_a_nats_restart(
+    deploy, start_own_nats
+):
+    """Removing mnc's old position markers from the stream must not cancel pending redeliveries.
+
+    Durable consumers with and without a subject filter NAK events, and finally handle them all.
+    """
     server = start_own_nats()
     deployment = deploy(nats_server=server, collections=["users"])
     connector, stream, written = deployment.start_ready(), deployment.stream, set()
@@ -93,10 +99,13 @@ _NO_ADVISORIES = 'subscribe: {deny: "$JS.EVENT.>"}'
         pytest.param(f"{_NO_LISTING}, {_NO_ADVISORIES}", True, id="no optional permission"),
     ],
 )
-def test_an_unfiltered_consumer_that_joins_between_batches_loses_nothing(
+def test_a_new_consumer_without_a_subject_filter_gets_all_redeliveries(
     deploy, start_own_nats, permissions, is_first
 ):
-    """The new consumers reject all their first events, while more are published."""
+    """The consumer is created while mnc is publishing, and at first NAKs every event.
+
+    No event is lost, even if mnc lacks the NATS permissions to discover consumers.
+    """
     users = f"{{user: mnc, password: a-password, permissions: {{{permissions}}}}}, {{user: test}}"
     server = start_own_nats(extra_config=f"authorization {{users: [{users}]}}\nno_auth_user: test")
     login = {"NATS_USER": "mnc", "NATS_PASSWORD": "a-password"}

@@ -1,4 +1,4 @@
-"""A collection that stops at an event that the broker refuses waits alone, and says why."""
+"""An event that NATS rejects stops only its own collection, and `/readyz` reports the reason."""
 
 import pytest
 from tests.support.waiting import wait_until
@@ -8,8 +8,8 @@ pytestmark = pytest.mark.short_timers("retries")
 MIB = 1024 * 1024
 
 
-def test_event_over_the_brokers_limit_holds_up_its_own_collection_alone(deploy, start_own_nats):
-    """With a larger limit it goes on by itself: a refused lane tries again every 15 to 30 s."""
+def test_an_event_over_max_payload_blocks_only_its_own_collection(deploy, start_own_nats):
+    """With NATS_OVERSIZE=stop, the collection retries until the server's limit is raised."""
     server = start_own_nats()  # its max_payload is 1 MiB
     deployment = deploy(nats_server=server, NATS_OVERSIZE="stop")
     poisoned, other = deployment.collections

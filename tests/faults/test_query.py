@@ -1,4 +1,4 @@
-"""With MONGO_QUERY, buckets and tables equal `find(query)`, whatever happens meanwhile."""
+"""With MONGO_QUERY, KV buckets and Postgres tables hold exactly the matching documents."""
 
 import json
 import random
@@ -72,7 +72,10 @@ def _wait_for_bucket(deployment, name, query):
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(it, marks=pytest.mark.soak) for it in range(1, 10))]
 )
-def test_buckets_and_tables_equal_find_after_writes_snapshots_and_kills(make_world, tmp_path, seed):
+def test_kv_buckets_and_postgres_tables_hold_exactly_the_documents_matching_the_query(
+    make_world, tmp_path, seed
+):
+    """After random writes and crashes, each bucket and table equals `find(MONGO_QUERY)`."""
     rng, config, lines = random.Random(seed), tmp_path / "mnc.toml", []
     for name, section in _SECTIONS.items():
         lines += ["[[collections]]", f'match = "{name}"']
@@ -108,8 +111,8 @@ def test_buckets_and_tables_equal_find_after_writes_snapshots_and_kills(make_wor
 
 @pytest.mark.setting("MONGO_QUERY")
 @pytest.mark.parametrize("bucket", ["", "{collection}"])
-def test_replicas_follow_a_changed_query(make_world, bucket):
-    """Each change causes one snapshot, and a restart with the same query causes none."""
+def test_postgres_tables_and_kv_buckets_are_updated_when_the_query_changes(make_world, bucket):
+    """Each change of MONGO_QUERY causes one snapshot. A restart with the same query causes none."""
     world = make_world(collections=["users"], NATS_KV_BUCKET=bucket)
     deployment = world.deployment
     world.users.insert_many({"_id": it, "n": it % 2} for it in range(6))
@@ -131,7 +134,8 @@ def test_replicas_follow_a_changed_query(make_world, bucket):
         assert bucket or count("snapshotBegin") == snapshots
 
 
-def test_an_upgrade_removes_what_a_rollback_has_published(make_world):
+def test_an_upgrade_removes_rows_that_an_older_version_published_despite_the_query(make_world):
+    """After a rollback, the older mnc ignores MONGO_QUERY, so unwanted documents reach Postgres."""
     world = make_world(collections=["users"], MONGO_QUERY='{"n": 1}')
     connector = world.deployment.start_ready()
     world.sink("users")

@@ -1,4 +1,4 @@
-"""Tenants that come and go leave nothing behind, and lose or duplicate no event."""
+"""mnc releases a dropped collection: it deletes the collection's checkpoint and position marker."""
 
 import json
 
@@ -37,8 +37,13 @@ def _insert(deployment, *names):
     return 5 * len(names)
 
 
-def test_a_stale_instance_cannot_undo_a_release(deploy, tmp_path):
-    """The leader stalls while its collections are dropped, released and recreated."""
+def test_a_stale_leader_causes_no_duplicates_after_dropped_collections_are_cleaned_up(
+    deploy, tmp_path
+):
+    """The leader is frozen while collections are dropped and their checkpoints are deleted.
+
+    The collections are then recreated and the old leader wakes up. Each event is stored once.
+    """
     tenants = [f"tenant_{number}" for number in range(6)]
     deployment = deploy(collections=tenants, MONGO_WATCH_COLLECTIONS="tenant_*")
     cluster = Cluster(deployment, folder=tmp_path)
@@ -64,8 +69,13 @@ def test_a_stale_instance_cannot_undo_a_release(deploy, tmp_path):
     deployment.finish(events)
 
 
-def test_a_released_collection_keeps_its_alarms_and_takes_commands(deploy, tmp_path):
-    """Every instance reports what consumers lack, and scripts needn't know about the release."""
+def test_a_dropped_collection_keeps_its_warnings_and_accepts_commands_after_cleanup(
+    deploy, tmp_path
+):
+    """`mnc` deletes a dropped collection's checkpoint, but still reports its undelivered events.
+
+    Commands such as `mnc pause` still accept the name, so scripts keep working.
+    """
     deployment = deploy(
         collections=["tenant_1"],
         MONGO_WATCH_COLLECTIONS="tenant_*",
@@ -109,8 +119,8 @@ def test_a_released_collection_keeps_its_alarms_and_takes_commands(deploy, tmp_p
     wait_until(lambda: _inserted(deployment) == ["old", "new"], timeout_s=60, what="the new event")
 
 
-def test_a_misspelt_name_is_not_taken_for_a_released_collection(deploy, tmp_path):
-    """`mnc pause ordres && migrate` must not migrate while `orders` is published."""
+def test_commands_reject_a_misspelt_collection_but_accept_a_dropped_one(deploy, tmp_path):
+    """Neither collection exists, but a typo must fail, as in `mnc pause ordres && migrate`."""
     deployment = deploy(collections=["tenant_1"], MONGO_WATCH_COLLECTIONS="tenant_*")
     connector = deployment.start_ready()
     for name in ("tenant_2", "tenant_1"):
@@ -141,8 +151,8 @@ def _inserted(deployment):
     return [it.removeprefix(prefix) for it in subjects if it.startswith(prefix)]
 
 
-def test_the_bucket_of_a_released_collection_is_emptied_and_filled_again(deploy):
-    """Its tenant's database is dropped while no instance runs, and recreated after the release."""
+def test_the_kv_bucket_of_a_dropped_collection_is_emptied_and_refilled_on_recreation(deploy):
+    """The database is dropped while mnc is down, and recreated after mnc has deleted its state."""
     deployment = deploy(
         collections=(),
         NATS_KV_BUCKET="{collection}",

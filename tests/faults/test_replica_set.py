@@ -1,4 +1,4 @@
-"""Nodes of a replica set come and go, and the ways to them: events are late, and nothing else."""
+"""Node and network faults in a replica set delay events, but none is lost or duplicated."""
 
 import json
 import random
@@ -30,25 +30,25 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.own_topology
 
 READY_S = 60
-"""Elections, and a lane's longest rest."""
+"""Enough for elections and a lane's longest backoff."""
 
 NOTICED_S = 30
 """A node that doesn't answer is given up after four seconds, and lanes fail one after the other."""
 
 REPLY_BYTES = 20_000
-"""More than so many the writer's changes take on the way from one fault to the next."""
+"""A lower bound for the wire size of the writer's changes between two faults."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scene:
-    """A connector that reads from a replica set to which things happen."""
+    """A connector, and the replica set into which faults are injected."""
 
     cluster: MongoCluster
     deployment: Deployment
     connector: ConnectorProcess
     rng: random.Random
     rolled_back: list[str] = field(default_factory=list)
-    """The ids of documents that MongoDB had confirmed and then forgot."""
+    """The ids of documents that MongoDB acknowledged and then rolled back."""
 
     def leave_for(self, shortest_s, longest_s):
         self.connector.run_for(self.rng.uniform(shortest_s, longest_s))
@@ -93,7 +93,7 @@ def primary_steps_down(scene):
 
 
 def primary_frozen(scene):
-    """Let the primary stall, and go on in the belief that it is one."""
+    """Freeze the primary, which still considers itself the primary when it wakes up."""
     primary = scene.cluster.primary()
     scene.cluster.freeze(primary)
     scene.leave_for(*scene.rng.choice(((0.1, 2), (2, 12))))
@@ -101,7 +101,7 @@ def primary_frozen(scene):
 
 
 def primary_frozen_until_noticed(scene):
-    """Let the primary stall until the connector, unlike a patient client, gives it up."""
+    """Freeze the primary until the connector times out, while an ordinary client still waits."""
     read = scene.read_member()
     with scene.cluster.connected(read) as patient, ThreadPoolExecutor() as threads:
         patient.admin.command("ping")  # it is connected before the node stalls
@@ -118,7 +118,7 @@ def primary_frozen_until_noticed(scene):
 
 
 def majority_lost(scene):
-    """Let two nodes crash until the connector says so and perhaps for longer, and come back."""
+    """Kill two nodes, wait at least until the connector reports the outage, and restart them."""
     lost = scene.rng.sample(NODES, 2)
     for name in lost:
         scene.cluster.kill(name)
@@ -129,7 +129,7 @@ def majority_lost(scene):
 
 
 def write_rolled_back(scene):
-    """Let the primary confirm a write that no other node gets, and lose it."""
+    """Make the primary acknowledge a write that no other node gets, and roll the write back."""
     name = scene.rng.choice(scene.deployment.collections)
     document_id = f"rolled back {len(scene.rolled_back)}"
     primary = scene.cluster.primary()
@@ -150,7 +150,7 @@ def write_rolled_back(scene):
 
 
 def majority_behind(scene):
-    """Let no majority have the latest writes: change streams wait, and without an error."""
+    """Stop replication, which stalls change streams without an error."""
     with scene.cluster.replication_stopped():
         scene.connector.wait_not_ready("no majority of its replica set has them", timeout_s=READY_S)
         checked = scene.deployment.run("check", "--timeout", "30").stdout
@@ -177,21 +177,21 @@ def read_member_frozen(scene):
 
 
 def read_member_behind(scene):
-    """Let it get no writes, without an error, until another one is read."""
+    """Stop replication to the secondary that mnc reads, until mnc switches to another."""
     name = scene.read_member()
     with scene.cluster.replication_stopped(name):
         scene.wait_left(name)
 
 
 def read_member_elected(scene):
-    """Let it become the primary, which is to be spared."""
+    """Elect the secondary that mnc reads, and wait until mnc switches to another secondary."""
     name = scene.read_member()
     scene.cluster.step_up(name)
     scene.wait_left(name)
 
 
 def primary_out_of_reach(scene):
-    """Let the connector reach no other nodes than secondaries, until it has published enough."""
+    """Cut the connector off from the primary until it has published 200 more events."""
     primary = [scene.cluster.primary()]
     enough = scene.connector.counted("events_published") + 200
     scene.disturb(Refuse(cut=True), primary)
@@ -204,7 +204,7 @@ def primary_out_of_reach(scene):
 
 
 def secondaries_lack_history(scene):
-    """Let only the primary have what is read next, as among new members, until it is read."""
+    """Make the secondaries report a missing oplog range, until mnc switches to the primary."""
     with ExitStack() as clients:
         for secondary in scene.cluster.secondaries():
             client = clients.enter_context(scene.cluster.connected(secondary))
@@ -218,11 +218,11 @@ def secondaries_lack_history(scene):
     assert not scene.connector.log("lane.stopped")
 
 
-# --- the ways to the nodes --------------------------------------------------------------------
+# --- the links to the nodes -------------------------------------------------------------------
 
 
 def link_disturbed(scene):
-    """Let the ways to the primary be narrow or closed for a while, in one direction or both."""
+    """Throttle or break the link to the primary for a while, in one direction or both."""
     primary, directions = [scene.cluster.primary()], scene.rng.choice((BOTH_WAYS, *ONE_WAY))
     faults = (
         Cut(after_bytes=scene.rng.randrange(REPLY_BYTES), direction="to_client"),
@@ -291,8 +291,8 @@ def cluster(tmp_path):
         ),
     ],
 )
-def test_source_is_read_through_its_faults(cluster, deploy, seed, rounds, reading):
-    """Each committed event is stored once, and none that was rolled back."""
+def test_replica_set_failures_cause_no_loss_or_duplicates(cluster, deploy, seed, rounds, reading):
+    """Members crash, freeze, lag or become unreachable. No rolled-back write is ever published."""
     rng = random.Random(seed)
     deployment = deploy(mongod=cluster)
     uri = cluster.outside_uri(deployment.database, reading=f"readPreference={reading}")
@@ -312,8 +312,11 @@ def test_source_is_read_through_its_faults(cluster, deploy, seed, rounds, readin
     assert b"rolled back" not in published
 
 
-def test_a_snapshot_comes_from_secondaries_that_fall_behind(cluster, deploy):
-    """A chunk from a member that is behind would lack changes that were published before it."""
+def test_a_snapshot_read_from_lagging_secondaries_publishes_no_stale_documents(cluster, deploy):
+    """A stale document from a secondary would overwrite changes that were already published.
+
+    The snapshot must not fall back to the primary either.
+    """
     deployment = deploy(
         mongod=cluster,
         collections=("users",),
@@ -343,8 +346,8 @@ def test_a_snapshot_comes_from_secondaries_that_fall_behind(cluster, deploy):
 READING_ONE = "readPreference=secondary&readPreferenceTags=use:analytics"
 
 
-def test_a_connector_waits_for_its_only_member(cluster, deploy):
-    """It says that the member is behind, and doesn't take it for another MongoDB."""
+def test_mnc_waits_if_the_only_member_that_matches_its_read_preference_lags(cluster, deploy):
+    """The secondary lacks the last published change, which mnc reports as lag, not as data loss."""
     deployment = deploy(mongod=cluster)
     name, _ = cluster.secondaries()
     cluster.configure(name, tags={"use": "analytics"})
@@ -369,8 +372,10 @@ def test_a_connector_waits_for_its_only_member(cluster, deploy):
     ("images", "is_synced_before"),
     [("required", False), ("whenAvailable", False), ("whenAvailable", True)],
 )
-def test_what_a_new_primary_lacks_comes_from_others(cluster, deploy, images, is_synced_before):
-    """Its oplog begins with its initial sync, which copies no images, and others have it all."""
+def test_pre_images_that_a_resynced_primary_lacks_are_read_from_other_members(
+    cluster, deploy, images, is_synced_before
+):
+    """An initial sync copies neither the older oplog nor the pre-images to the member."""
     deployment = deploy(mongod=cluster, collections=("users",))
     options = {"changeStreamPreAndPostImages": {"enabled": True}}
     users = deployment.db.create_collection("users", **options)
@@ -409,8 +414,8 @@ def test_what_a_new_primary_lacks_comes_from_others(cluster, deploy, images, is_
     images_stored(5)
 
 
-def test_a_slow_majority_is_explained(cluster, deploy):
-    """Writers with w:1 see their changes at once, so late events look like a connector's fault."""
+def test_status_explains_latency_caused_by_slow_majority_replication(cluster, deploy):
+    """Writers with w:1 don't wait for replication, so users would blame mnc for the late events."""
     deployment = deploy(mongod=cluster)
     delayed, lost = cluster.secondaries()
     cluster.configure(delayed, priority=0, secondaryDelaySecs=6)
@@ -428,8 +433,8 @@ def test_a_slow_majority_is_explained(cluster, deploy):
     cluster.come_back(lost)
 
 
-def test_a_cursor_is_closed_on_the_member_that_is_left(cluster, deploy):
-    """No member has these images, so all are tried. An open cursor would stay there for good."""
+def test_no_cursor_is_leaked_when_mnc_switches_between_replica_set_members(cluster, deploy):
+    """No member has the requested pre-images, so mnc opens a change stream on each in turn."""
     deployment = deploy(mongod=cluster, collections=("users",))
     settings = {
         "MONGO_URI": cluster.outside_uri(deployment.database),
@@ -456,8 +461,8 @@ def test_a_cursor_is_closed_on_the_member_that_is_left(cluster, deploy):
     wait_until(lambda: not open_cursors(), what="all cursors to be closed")
 
 
-def test_a_known_cause_is_only_a_warning_while_nothing_waits_for_it(cluster, deploy):
-    """The member that is read falls behind, but the only collection is paused."""
+def test_a_lagging_secondary_is_only_a_warning_while_all_collections_are_paused(cluster, deploy):
+    """`mnc` reads from the lagging secondary, but stays ready because the lag delays no event."""
     deployment = deploy(mongod=cluster, collections=("users",))
     name, _ = cluster.secondaries()
     cluster.configure(name, tags={"use": "analytics"})

@@ -228,8 +228,10 @@ def _flush_and_count_rollbacks(cluster, name):
 
 
 @pytest.mark.parametrize("seed", seeds(1, soak=20))
-async def test_bulk_lookups_make_the_same_events_as_mongodb(cluster, client, seed):
-    """No event gets another tenant's document, a null instead of its own, or a doomed version.
+async def test_bulk_lookups_produce_the_same_events_as_mongodbs_update_lookup(
+    cluster, client, seed
+):
+    """When mnc fetches full documents in bulk, none is missing, mixed up or later rolled back.
 
     Three databases with 275 collections share names and ids. The seed chooses the changes, the
     members, the options, the sizes of the replies and the order of the steps.
@@ -262,11 +264,13 @@ def _has_waiting_query(cluster, name, collection):
         return any(member.admin.aggregate([{"$currentOp": {}}, {"$match": waiting}]))
 
 
-async def test_a_member_that_takes_over_a_lookup_first_catches_up(cluster, client, monkeypatch):
-    """An update with an older document would leave consumers with that version for good.
+async def test_a_document_lookup_that_fails_over_to_a_lagging_member_waits_for_replication(
+    cluster, client, monkeypatch
+):
+    """An update event with a stale full document would leave consumers with that version.
 
-    The member with the change stream crashes between a reply and its lookup. The next member has
-    the first update of that reply, but not the last one.
+    One secondary returns two update events and crashes before mnc fetches their documents. The
+    other secondary has replicated only the first update.
     """
     users = client[f"test_{uuid4().hex[:12]}"].users
     crashing, lagging = cluster.secondaries()

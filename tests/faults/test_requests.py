@@ -1,4 +1,4 @@
-"""What operators ask for is done once, although the collection's owner is killed meanwhile."""
+"""An operator's request is carried out once, even if the collection's owner is killed."""
 
 import json
 import time
@@ -28,7 +28,7 @@ def _last(deployment):
 
 
 def _kill_first_to_log(cluster, event):
-    """Kill the instance that logs something, as soon as it has."""
+    """Kill and restart the first instance that logs `event`."""
 
     def find():
         return [number for number, it in cluster.instances.items() if it.log(event)]
@@ -38,8 +38,8 @@ def _kill_first_to_log(cluster, event):
     cluster.start(owner)
 
 
-def test_a_new_owner_carries_on(deploy, tmp_path):
-    """A rewind publishes each change once more, in order, and a pause lasts."""
+def test_a_rewind_and_a_pause_survive_a_crash_of_the_publishing_instance(deploy, tmp_path):
+    """`mnc rewind` still replays each change once and in order, and `mnc pause` stays in effect."""
     deployment = deploy(collections=("users",))
     cluster = Cluster(deployment, folder=tmp_path)
     cluster.wait_working()

@@ -1,4 +1,4 @@
-"""What only happens behind a mongos, where `.ci/run` repeats the other tests, too."""
+"""Faults specific to sharded clusters. `.ci/run` also repeats other tests behind a mongos."""
 
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
@@ -53,8 +53,8 @@ def _wait_stored(deployment, *ids):
     wait_until(lambda: stored() == [*map(str, ids)], what=f"{ids} in the stream")
 
 
-def test_a_collection_goes_on_after_a_restart(cluster, deploy):
-    """Its last event is found, although the token of a mongos's reply is ahead of it."""
+def test_capture_through_a_mongos_resumes_after_a_connector_restart(cluster, deploy):
+    """`mnc` finds its last published event, although the mongos returns a later resume token."""
     deployment = deploy(mongod=cluster)
     other = f"{deployment.database}_crm"  # without checkpoints, whose events would follow
     deployment.settings["MONGO_WATCH_COLLECTIONS"] = f"{other}.users"
@@ -68,8 +68,8 @@ def test_a_collection_goes_on_after_a_restart(cluster, deploy):
     _wait_stored(deployment, 1, 2)
 
 
-def test_new_collections_are_found_at_once(cluster, deploy):
-    """Their first events are no reason to search the oplog, which takes ten seconds for each."""
+def test_new_collections_in_a_sharded_cluster_are_captured_promptly(cluster, deploy):
+    """The first event of a new collection must not trigger an oplog search, which takes 10 s."""
     deployment = deploy(mongod=cluster, collections=("orders_*",))
     deployment.start_ready()
     for number in range(4):
@@ -77,8 +77,11 @@ def test_new_collections_are_found_at_once(cluster, deploy):
     wait_until(lambda: len(deployment.oracle.everything()) == 4, what="events of all four")
 
 
-def test_a_quiet_shard_is_found(cluster, deploy):
-    """All events wait for it, which looks like a slow connector."""
+def test_check_reports_an_idle_shard_that_delays_events(cluster, deploy):
+    """A mongos holds events back until every shard has advanced, which makes mnc look slow.
+
+    `mnc check` recommends `periodicNoopIntervalSecs=1` for the idle shard.
+    """
     deployment = deploy(mongod=cluster, collections=("users",))
     cluster.shard_collection(f"{deployment.database}.users", key="_id", split=5)
     users = deployment.db["users"]
@@ -108,7 +111,7 @@ def test_a_quiet_shard_is_found(cluster, deploy):
 
 @pytest.mark.short_timers("stalls")
 def test_a_frozen_shard_makes_the_instance_not_ready(cluster, deploy):
-    """Writes go on at the other shard, and MongoDB holds back their events without an error."""
+    """Writes continue on the other shard, but MongoDB holds back their events without an error."""
     deployment = deploy(mongod=cluster, collections=("users",))
     deployment.client.admin.command("enableSharding", deployment.database, primaryShard="shard1")
     connector = deployment.start_ready()
@@ -128,8 +131,10 @@ def test_a_frozen_shard_makes_the_instance_not_ready(cluster, deploy):
     deployment.finish(writer.events)
 
 
-def test_a_quiet_collection_outlives_a_shard_that_its_reader_has_passed(own_cluster, deploy):
-    """Its last event was on that shard, and its periodic checkpoint may precede the removal."""
+def test_an_idle_collection_resumes_after_the_shard_with_its_last_event_is_removed(
+    own_cluster, deploy
+):
+    """`mnc` has read past the removal, so no event is missing, even if the checkpoint is older."""
     deployment = deploy(mongod=own_cluster)
     own_cluster.shard_collection(f"{deployment.database}.movies", key="_id", split=5)
     connector = deployment.start_ready()
@@ -149,8 +154,13 @@ def test_a_quiet_collection_outlives_a_shard_that_its_reader_has_passed(own_clus
     _wait_stored(deployment, 7, 1, 2, 8)
 
 
-async def test_a_backlog_of_updates_is_read_to_its_end_from_a_removed_shard(own_cluster, deploy):
-    """Reopening the cursor for a bulk lookup would lose the shard's remaining events."""
+async def test_an_open_change_stream_delivers_all_pending_updates_of_a_removed_shard(
+    own_cluster, deploy
+):
+    """`mnc` must keep its cursor open, because a new cursor would omit the removed shard's events.
+
+    With such a backlog, mnc would normally reopen the cursor to fetch the documents in bulk.
+    """
     deployment = deploy(mongod=own_cluster)
     db = deployment.db
     own_cluster.shard_collection(f"{db.name}.users", key="_id", split=0)
@@ -177,9 +187,10 @@ async def test_a_backlog_of_updates_is_read_to_its_end_from_a_removed_shard(own_
 async def test_a_bulk_lookup_that_fails_while_a_shard_is_removed_skips_no_event(
     own_cluster, deploy
 ):
-    """A failed lookup needs a new cursor, which before MongoDB 8.0 silently omits a removed shard.
+    """When fetching full documents in bulk fails, mnc has to reopen the change stream.
 
-    So reading continues while the shard is draining, and stops with the reason once it is removed.
+    Before MongoDB 8.0, a new change stream silently omits a removed shard. So mnc continues while
+    the shard is draining, but raises PositionLostError once the shard is removed.
     """
     db = deploy(mongod=own_cluster).db
     own_cluster.shard_collection(f"{db.name}.users", key="_id", split=0)
@@ -215,10 +226,13 @@ async def test_a_bulk_lookup_that_fails_while_a_shard_is_removed_skips_no_event(
     assert documents == [{"_id": number, "seen": True} for number in range(len(documents))]
 
 
-async def test_a_failed_bulk_lookup_behind_a_removal_is_a_lost_position(
+async def test_a_failed_document_lookup_after_a_shard_removal_raises_position_lost(
     cluster, deploy, monkeypatch
 ):
-    """A new cursor would omit the shard's events. The shard is made up, and exists only briefly."""
+    """Retrying needs a new change stream, which would omit the removed shard's unread events.
+
+    The test simulates the removal by patching the list of shards.
+    """
     db = deploy(mongod=cluster).db
     db.users.insert_many([{"_id": number} for number in range(600)])
     connection = MongoConnection(cluster.database_uri(db.name), app_name="test")
@@ -246,8 +260,11 @@ async def test_a_failed_bulk_lookup_behind_a_removal_is_a_lost_position(
     await connection.close()
 
 
-def test_a_removal_that_mongodb_does_not_report_is_noticed(cluster, deploy):
-    """Before 8.0, only the changelog tells. This MongoDB is newer, so the entry is made up."""
+def test_a_shard_removal_is_detected_from_the_config_changelog(cluster, deploy):
+    """Before MongoDB 8.0, change streams don't report a removal, so mnc reads the changelog.
+
+    The test runs on a newer MongoDB and inserts a fake `removeShard` entry.
+    """
     deployment = deploy(mongod=cluster, collections=("users",))
     deployment.start_ready().kill()
     removal = {"what": "removeShard", "time": datetime.now(UTC) + timedelta(minutes=1)}
@@ -257,8 +274,11 @@ def test_a_removal_that_mongodb_does_not_report_is_noticed(cluster, deploy):
     changelog.delete_one(removal)
 
 
-def test_a_removed_shard_is_a_lost_position(cluster, deploy):
-    """The last change is gone, and a person decides. The cluster has one shard then."""
+def test_removing_a_shard_with_unread_changes_stops_the_collection(cluster, deploy):
+    """The shard is removed while mnc is down. MONGO_ON_HISTORY_LOST=snapshot recovers the data.
+
+    This test leaves the module's shared cluster with only one shard.
+    """
     deployment = deploy(mongod=cluster, collections=("users",))
     cluster.shard_collection(f"{deployment.database}.users", key="_id", split=5)
     connector = deployment.start_ready()

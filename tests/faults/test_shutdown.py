@@ -1,4 +1,4 @@
-"""SIGTERM ends the connector in an orderly way, whatever it has in hand."""
+"""SIGTERM shuts the connector down cleanly, even with events in flight."""
 
 import pytest
 from tests.support.waiting import wait_until
@@ -6,8 +6,8 @@ from tests.support.waiting import wait_until
 BACKLOG = 5_000
 
 
-def test_sigterm_in_a_backlog_drains_what_was_captured(deploy):
-    """What it captured is stored and checkpointed, it exits with 0, and the next one goes on."""
+def test_sigterm_during_a_backlog_checkpoints_the_published_events_and_exits_cleanly(deploy):
+    """The connector exits before the backlog is finished, and the next run publishes the rest."""
     deployment = deploy(PUBLISH_MAX_INFLIGHT_BYTES="1MiB")
     deployment.start_ready().terminate()
     for first in range(0, BACKLOG, 1000):
@@ -20,15 +20,15 @@ def test_sigterm_in_a_backlog_drains_what_was_captured(deploy):
     assert 0 < stored < BACKLOG, "it didn't end in the middle"
     for name in deployment.collections:
         document = deployment.checkpoint_document(name)
-        # Further on for the same marker, where a collection had nothing to store.
+        # The checkpoint may be ahead of the marker if the collection had nothing to publish.
         assert document["token"] >= deployment.marker_token(name)
     deployment.start()
     deployment.finish(BACKLOG)
 
 
 @pytest.mark.sample
-def test_a_second_sigterm_waits_for_no_broker(deploy, start_own_nats):
-    """What can't be drained is left at once, and is not lost."""
+def test_a_second_sigterm_exits_without_waiting_for_an_unreachable_nats(deploy, start_own_nats):
+    """The connector abandons its pending events, and the next run publishes them."""
     server = start_own_nats()
     deployment = deploy(nats_server=server, SHUTDOWN_TIMEOUT_S="600")
     connector = deployment.start_ready()

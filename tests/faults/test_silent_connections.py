@@ -1,6 +1,6 @@
-"""A gateway forgets each connection of a running system in turn, and nobody restarts anything.
+"""A gateway silently drops each connection of a running system in turn; nothing is restarted.
 
-MongoDB's connections are pooled, so there the gateway forgets one for each kind of request that it
+MongoDB's connections are pooled, so there the gateway drops one for each kind of request that it
 sees. A new connection or request is covered without a change to this file.
 """
 
@@ -122,10 +122,14 @@ def _from_manual(page, port, stream):
         pytest.param(False, marks=SOAK, id="production timers"),
     ],
 )
-def test_work_resumes_after_each_connection_has_gone_silent(
+def test_mnc_and_the_postgres_sink_recover_from_silently_dropped_connections(
     *, make_world, mongod, nats_server, postgres, start_process, is_quick
 ):
-    """The quick case omits the consumers, and the requests with a fixed deadline of their own."""
+    """A proxy blackholes the connections to MongoDB, NATS and Postgres, one at a time.
+
+    The soak run also covers the manual's example consumers, and MongoDB requests with a fixed
+    timeout.
+    """
     world = make_world(collections=(), MONGO_WATCH_COLLECTIONS="users,movies,n*")
     with ExitStack() as stack:
         system, deployment = _System(world, stack), world.deployment

@@ -1,4 +1,4 @@
-"""A shop of twenty collections reaches Postgres whole, whichever process is killed."""
+"""A shop's twenty collections are replicated to Postgres while processes are killed."""
 
 import signal
 from datetime import UTC, datetime, timedelta
@@ -85,10 +85,13 @@ class _Shop:
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(it, marks=pytest.mark.soak) for it in range(1, 6))]
 )
-def test_a_report_has_the_same_figures_in_postgres_as_in_mongodb(
+def test_a_sales_report_is_the_same_in_postgres_and_mongodb_after_crashes(
     make_world, start_own_nats, tmp_path, seed
 ):
-    """With a glob, unique indexes, typed views, and documents that don't fit."""
+    """The sink, Postgres and NATS are each killed twice while 20 collections are replicated.
+
+    The tables have unique indexes and typed views, and Postgres rejects some of the documents.
+    """
     rng, nats = Random(seed), start_own_nats(tmp_path / "nats")
     with running_postgres() as postgres:
         world = make_world(

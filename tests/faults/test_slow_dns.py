@@ -1,4 +1,4 @@
-"""Every program works with slow DNS, names a DNS outage, and exits at a signal during a lookup."""
+"""Every program tolerates slow DNS, reports a DNS outage, and can be interrupted in a lookup."""
 
 import signal
 import sys
@@ -45,7 +45,7 @@ def start(world, mongod, start_process):
     return start_program
 
 
-def test_lookups_may_take_five_seconds(world, start):
+def test_mnc_and_the_postgres_sink_work_when_dns_lookups_take_five_seconds(world, start):
     world.users.insert_one({})
     port = free_port()
     connector = start("mnc serve", LOOKUP_S="5", HTTP_PORT=str(port))
@@ -57,7 +57,8 @@ def test_lookups_may_take_five_seconds(world, start):
     assert [it.exit_code() for it in commands] == [0, 0]
 
 
-def test_an_outage_of_dns_is_named(world, start):
+def test_mnc_check_and_the_postgres_sink_report_a_dns_outage(world, start):
+    """The message blames DNS, and names the setting or server whose host can't be resolved."""
     outage = {"LOOKUP_S": "3600", "DEADLINE_S": "1"}
     check = start("mnc check --timeout 1", **outage)
     sinks = [
@@ -76,7 +77,7 @@ def test_an_outage_of_dns_is_named(world, start):
     ("command", "code"),
     [("mnc serve", 0), ("mnc check", 130), ("mnc tail", 130), ("mnc_postgres users", 0)],
 )
-def test_ctrl_c_ends_a_lookup(start, command, code):
+def test_ctrl_c_exits_a_command_during_a_hanging_dns_lookup(start, command, code):
     process = start(command, LOOKUP_S="3600", DEADLINE_S="3600")
     process.wait_for("looking up")
     assert process.exit_code(signal.SIGINT) == code

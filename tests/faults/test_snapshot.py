@@ -1,4 +1,4 @@
-"""A snapshot of collections that are written to: killed at any moment, it ends with the truth."""
+"""Snapshots complete correctly despite long ids, concurrent writes and crashes."""
 
 import pytest
 from tests.support.mongo_cluster import mongo_cluster
@@ -8,8 +8,8 @@ from tests.support.waiting import wait_until
 
 
 @pytest.mark.sample
-def test_a_snapshot_goes_past_documents_with_long_ids(deploy):
-    """A message says behind which `_id` the snapshot is, and JetStream takes 64 KiB of headers."""
+def test_a_snapshot_publishes_documents_with_very_long_ids(deploy):
+    """A header records the snapshot's last `_id`, and JetStream limits headers to 64 KiB."""
     deployment = deploy(collections=("users",), MONGO_SNAPSHOT="initial")
     deployment.db["users"].insert_many([{"_id": "x" * 47_000}, {"_id": "y" * 47_000}])
     deployment.expect_from_now()
@@ -20,8 +20,10 @@ def test_a_snapshot_goes_past_documents_with_long_ids(deploy):
 
 
 @pytest.mark.parametrize("rounds", [pytest.param(20, marks=SOAK)])
-def test_a_large_snapshot_survives_its_owners_and_a_primary(deploy, tmp_path, rounds):
-    """It has a million documents, and hundreds of writes a second go on."""
+def test_a_large_snapshot_survives_connector_crashes_and_a_mongodb_failover(
+    deploy, tmp_path, rounds
+):
+    """The snapshot reads a million documents during constant writes, and `mnc verify` passes."""
     documents = 50_000 * rounds
     with mongo_cluster(tmp_path / "mongo") as mongo:
         deployment = deploy(

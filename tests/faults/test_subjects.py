@@ -1,4 +1,4 @@
-"""Other subjects go together with everything else, also when they change."""
+"""Custom subject templates work with the other features, even when the template changes."""
 
 import random
 
@@ -15,8 +15,10 @@ _SETTINGS = {
 }
 
 
-def test_subjects_change_while_everything_goes_on(deploy, tmp_path):
-    """The bucket and `mnc verify` follow, and nothing is lost in crashes or large documents."""
+def test_the_stream_and_the_kv_bucket_stay_correct_when_the_subject_template_changes(
+    deploy, tmp_path
+):
+    """NATS_SUBJECT is changed and changed back, amid crashes, pauses and large documents."""
     rng = random.Random(1)
     deployment = deploy(collections=["users"], **_SETTINGS)
     db = deployment.db

@@ -1,4 +1,4 @@
-"""Two connectors that both believe that they own a collection leave its stream exact."""
+"""Two connectors that publish the same collections cause no loss or duplicates."""
 
 import random
 
@@ -9,7 +9,10 @@ from tests.support.soak import SOAK
 @pytest.mark.sample
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 4), pytest.param(2, 100, marks=SOAK)])
 def test_stale_writers_cannot_append(deploy, seed, rounds):
-    """They race for every batch and sleep in turn, and the fence alone decides."""
+    """Two connectors publish the same collections, and are frozen in turn.
+
+    Fencing rejects the outdated batches of the one that wakes up, so each event is stored once.
+    """
     rng = random.Random(seed)
     deployment = deploy()
     connectors = (deployment.start_ready(), deployment.start_ready())

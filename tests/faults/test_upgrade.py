@@ -1,4 +1,4 @@
-"""Versions of the connector side by side: what one has stored, another goes on from."""
+"""Upgrades and rollbacks: each version of mnc resumes from the state that another has stored."""
 
 import json
 import random
@@ -25,9 +25,9 @@ _FIRST_RELEASE = "2947e3a"
 """The first commit whose formats every later version reads."""
 
 _WITHOUT_QUIET_TIMES = "522cdc0"
-"""The last commit in which a checkpoint doesn't say since when there are no changes.
+"""The last commit in which a checkpoint doesn't record since when its collection has been idle.
 
-Beside a later one, it leaves checkpoints with fields of both, which still have to be read.
+Running beside a later version, it leaves checkpoints with fields of both, which must stay readable.
 """
 
 _WITHOUT_NUMBERS = "3225ebd"
@@ -64,12 +64,14 @@ mongo_snapshot = "initial"
         pytest.param(_WITHOUT_QUIET_TIMES, 4, 10, marks=SOAK),
     ],
 )
-def test_rolling_upgrades_leave_the_stream_exact(deploy, tmp_path, commit, seed, rounds):
-    """Instances of a cluster are replaced one by one, some by a kill, forwards and back."""
+def test_a_rolling_upgrade_and_rollback_of_mnc_causes_no_loss_or_duplicates(
+    deploy, tmp_path, commit, seed, rounds
+):
+    """The instances of a cluster are stopped or killed and replaced one by one, during writes."""
     rng = random.Random(seed)
     released = released_version(commit)
     deployment = deploy()
-    # This completes the stream. Instances of the released version do it at the same moment, after
+    # Configure the stream first. Instances of the released version would all do so at once, after
     # which nats-server may store each message twice.
     assert deployment.start_ready(**released).terminate() == 0
     cluster = Cluster(deployment, folder=tmp_path, instances=0)
@@ -96,11 +98,11 @@ def _assert_verified(deployment, folder):
     assert results == ["equal"] * len(deployment.collections), (done.stdout, done.stderr)
 
 
-def test_a_stopped_cluster_of_the_first_release_is_continued(deploy, tmp_path):
-    """Users of older commits stop all instances for the upgrade, while their application writes."""
+def test_a_cluster_on_the_first_mnc_release_can_be_upgraded_with_downtime(deploy, tmp_path):
+    """The first release has no rolling upgrades. Writes during the downtime are not lost."""
     released = released_version(_FIRST_RELEASE)
     deployment = deploy()
-    assert deployment.start_ready(**released).terminate() == 0  # completes the stream, as above
+    assert deployment.start_ready(**released).terminate() == 0  # configures the stream, as above
     cluster = Cluster(deployment, folder=tmp_path, instances=0)
     for number in range(SIZE):
         cluster.start(number, **released)
@@ -123,8 +125,11 @@ def test_a_stopped_cluster_of_the_first_release_is_continued(deploy, tmp_path):
     [*((it, "kill") for it in RELEASES), (WITHOUT_EXTENSIONS, "terminate")],
 )
 @pytest.mark.short_timers("quiet checkpoints")
-def test_a_release_continues_collections_whose_checkpoints_were_extended(deploy, commit, how):
-    """For a release that doesn't read extensions, a clean shutdown saves each position in full."""
+def test_an_older_mnc_version_resumes_idle_collections_after_a_rollback(deploy, commit, how):
+    """The current version advances the checkpoints of idle collections in one shared document.
+
+    Some older versions don't read that document, so a clean shutdown also updates each checkpoint.
+    """
     names = tuple(f"c{number}" for number in range(25))
     deployment = deploy(collections=names)
     connector = deployment.start_ready()
@@ -156,8 +161,8 @@ def _changed(deployment, collection, operation):
 
 
 @pytest.mark.parametrize("commit", RELEASES)
-def test_work_in_progress_passes_to_and_from_a_release(deploy, tmp_path, commit):
-    """A snapshot keeps its query and its progress, a pause lasts, and no bucket is rebuilt."""
+def test_a_running_snapshot_and_a_pause_survive_an_upgrade_and_a_rollback(deploy, tmp_path, commit):
+    """The snapshot keeps its filter and progress across mnc versions, and no bucket is rebuilt."""
     deployment = deploy(
         collections=("users", "orders"),
         NATS_PAYLOAD="document",
@@ -205,10 +210,10 @@ def test_work_in_progress_passes_to_and_from_a_release(deploy, tmp_path, commit)
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(it, marks=SOAK) for it in range(1, 10))])
 @pytest.mark.parametrize("commit", RELEASES)
-def test_finished_work_in_several_streams_is_verified_after_a_rollback(
+def test_verify_passes_for_several_streams_after_an_upgrade_and_a_rollback(
     deploy, start_own_nats, tmp_path, seed, commit
 ):
-    """Twelve collections in three streams, with buckets, snapshots and a rewind, at rest."""
+    """Twelve collections in three streams get writes, snapshots and a rewind between versions."""
     rng, names = random.Random(seed), [f"c{number}" for number in range(12)]
     config = tmp_path / "mnc.toml"
     config.write_text(_THREE_STREAMS)
@@ -237,8 +242,8 @@ def _has_ended(deployment, collection):
     return any(it.subject.startswith(prefix) for it in messages)
 
 
-def test_an_earlier_version_finishes_what_this_one_has_begun(deploy, tmp_path):
-    """After a step back, the query of a half-done snapshot goes on selecting its documents."""
+def test_an_older_mnc_version_finishes_a_filtered_snapshot_after_a_rollback(deploy, tmp_path):
+    """The older version keeps the `--where` filter, and publishes each matching document once."""
     deployment = deploy(collections=("users",))
     connector = deployment.start_ready()
     documents = [{"_id": it, "even": it % 2 == 0} for it in range(_DOCUMENTS)]
@@ -260,8 +265,8 @@ def test_an_earlier_version_finishes_what_this_one_has_begun(deploy, tmp_path):
     _assert_verified(deployment, tmp_path)
 
 
-def test_what_operators_asked_an_earlier_version_is_finished(deploy, tmp_path):
-    """Also if it was killed in the middle. A snapshot keeps its query, and a pause lasts."""
+def test_pending_snapshots_rewinds_and_pauses_survive_an_upgrade(deploy, tmp_path):
+    """An older mnc version is killed with unfinished requests, and the new one takes over."""
     earlier = released_version(_WITHOUT_NUMBERS)
     names = ("users", "movies", "orders", "visits")
     deployment = deploy(collections=names)
@@ -316,8 +321,10 @@ def test_what_operators_asked_an_earlier_version_is_finished(deploy, tmp_path):
 @pytest.mark.parametrize(
     ("commit", "keeps_them"), [(LAST_RELEASE, True), (WITHOUT_SUPERSEDED_MARKERS, False)]
 )
-def test_an_older_release_continues_after_superseded_markers(deploy, commit, keeps_them):
-    """They are appended because of a consumer without a filter."""
+def test_an_older_mnc_version_resumes_from_a_stream_with_outdated_position_markers(
+    deploy, commit, keeps_them
+):
+    """The current version leaves old markers in the stream if a consumer has no subject filter."""
     deployment = deploy(collections=["users"])
     url, stream, markers = deployment.nats_url, deployment.stream, []
     consumer = {"stream_name": stream, "config": {"durable_name": "all", "ack_policy": "explicit"}}
@@ -333,8 +340,11 @@ def test_an_older_release_continues_after_superseded_markers(deploy, commit, kee
 
 
 @pytest.mark.short_timers("rollups")
-def test_the_superseded_markers_of_the_last_release_are_removed(deploy):
-    """That release has a limit for each collection, and these stay below it."""
+def test_an_upgrade_removes_outdated_position_markers_left_by_the_previous_version(deploy):
+    """The previous mnc version lets markers accumulate up to a limit for each collection.
+
+    After the upgrade, only the newest marker of each collection remains in the stream.
+    """
     deployment = deploy(collections=["users", "movies"])
     url, stream = deployment.nats_url, deployment.stream
     connector = deployment.start_ready(**released_version(LAST_RELEASE))

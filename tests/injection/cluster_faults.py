@@ -169,7 +169,7 @@ def break_one_link(scene, rng):
 
 
 def deny_one(scene, rng):
-    """Keep an instance from sending to the others, from hearing them, or both."""
+    """Deny an instance the permission to send cluster messages, to receive them, or both."""
     ways = rng.choice((["publish"], ["subscribe"], ["publish", "subscribe"]))
     scene.deny(rng.randrange(SIZE), *ways)
     scene.run_for(rng.uniform(0.5, 3.0))

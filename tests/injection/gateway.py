@@ -1,6 +1,7 @@
-"""A gateway on 127.0.0.1 that forgets single connections, which it chooses by their requests.
+"""A gateway on 127.0.0.1 that silently drops single connections, chosen by their requests.
 
-A forgotten connection stays open on both sides, and loses everything after the chosen request.
+A dropped connection (`is_forgotten`) stays open on both sides, and loses everything after the
+chosen request.
 """
 
 import socket
@@ -54,7 +55,7 @@ class Gateway:
         return [it for it in self._flows if it.is_open]
 
     def forget_next(self, is_chosen):
-        """Forget the next connection that carries a request of a chosen kind; None for none."""
+        """Drop the next connection whose request satisfies `is_chosen`; None drops nothing."""
         with self._choosing:
             self._is_chosen = is_chosen
 

@@ -17,7 +17,7 @@ def thaw(process):
 
 
 class ServerTarget:
-    """A server as a target, in the main thread. `start` gets a killed one, and starts the next."""
+    """A server that faults are injected into, from the main thread. `start` restarts it."""
 
     def __init__(self, server, *, start):
         self.server = server
@@ -25,7 +25,7 @@ class ServerTarget:
         self._start = start
 
     def inject(self, fault, /):
-        """Apply a fault, which is in effect on return. Raises TypeError if it can't be had here."""
+        """Apply a fault, which is in effect on return. Raises TypeError for a link fault."""
         match fault:
             case Kill():
                 self.server.kill()

@@ -251,7 +251,7 @@ class Proxy:
         )
 
     def inject(self, fault, /):
-        """Apply a fault, which is in effect on return. Raises TypeError if it can't be had here."""
+        """Apply a fault, which is in effect on return. Raises TypeError for a process fault."""
         match fault:
             case Delay() | Throttle() | Hold() | Swallow():
                 for direction in fault.directions:
@@ -389,7 +389,7 @@ class Proxy:
                         continue
                     connection.note(piece, direction)
                     conditions.passed += len(piece)
-                    # If the sink is broken, its end arrives in the other direction.
+                    # If the receiver is gone, its close arrives in the other direction.
                     with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
                         await sink.send_all(piece)
             rest = rest[len(piece) :]

@@ -1,4 +1,4 @@
-"""A group that does what a test says, step by step, with nothing left to chance."""
+"""A deterministic Raft group that a test drives step by step."""
 
 from tests.raft.disk import SimulatedDisk
 from tests.raft.oracle import Oracle
@@ -24,7 +24,7 @@ def ids(names):
 class Group:
     """Nodes whose messages `run_until_idle` delivers, unless `lost` says otherwise.
 
-    The oracle looks after each message, and what each node applied is in `applied`.
+    The oracle checks the group after each message, and what each node applied is in `applied`.
     """
 
     def __init__(self, voters, *, others="", disks=None, settings=SETTINGS):
@@ -69,7 +69,7 @@ class Group:
         self.lost = lambda message: frozenset((message.sender, message.receiver)) in pairs
 
     def join(self):
-        """Lose nothing from now on."""
+        """Deliver all messages from now on."""
         self.lost = lambda _: False
 
     def run_until_idle(self):

@@ -1,4 +1,4 @@
-"""Ways to get Raft wrong, one rule left out in each. What checks the core has to find them."""
+"""Deliberate Raft bugs, each of which omits one rule. The tests must detect all of them."""
 
 from dataclasses import dataclass
 
@@ -18,7 +18,7 @@ class Mutant:
     attribute: str
     replacement: object
     profile: Profile = STEADY
-    """Whose schedules find it, unless a script does."""
+    """The profile whose schedules detect this bug, unless a script does."""
 
 
 def _yes(*_):
@@ -34,7 +34,7 @@ _init = Raft.__init__
 
 
 def _send_first(raft):
-    """Return the messages first, and what they rest on in the next Ready."""
+    """Return the messages first, and the state that they depend on only in the next Ready."""
     held = vars(raft).pop("held", None)
     if isinstance(held, Ready):
         return held

@@ -1,4 +1,4 @@
-"""A network that loses, repeats, delays and reorders messages, and splits."""
+"""A simulated network with partitions, which loses, duplicates, delays and reorders messages."""
 
 from itertools import permutations
 

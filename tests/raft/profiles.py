@@ -26,10 +26,10 @@ CHANGING = Profile(voters=3, spares=2, faults=(*_FAULTS, *["change"] * 8), fault
 """Two to five nodes that come and go."""
 
 REPORTED = replace(CHANGING, reports_crashes=True)
-"""The same, and the drivers of the others notice a crash, each after its own time."""
+"""Like CHANGING, and each node is notified of a crash after a random delay."""
 
 MISREPORTED = replace(REPORTED, faults=(*REPORTED.faults, *["misreport"] * 8))
-"""The same, with false reports about nodes that still run."""
+"""Like REPORTED, with false reports about nodes that still run."""
 
 MORTAL = replace(CHANGING, voters=4, faults=(*CHANGING.faults, *["die"] * 8))
 """Nodes that come and go. Some never return, but a majority of the voters always lives."""

@@ -1,4 +1,4 @@
-"""Schedules written by hand, for errors that random ones hardly ever find.
+"""Scripted schedules for bugs that random schedules rarely find.
 
 Each passes with the real core, and raises BrokenInvariantError if its rule is missing.
 """
@@ -69,7 +69,7 @@ def figure_8():
 
 
 def cut_off_follower():
-    """Let a follower campaign that hears the others, but not the leader."""
+    """Let a follower campaign that can reach the other follower, but not the leader."""
     group = led_by_a("abc")
     group.cut("ac")
     group.tick("abc", 2 * TIMEOUT_TICKS)
@@ -87,7 +87,7 @@ def cut_off_follower_and_a_restart():
 
 
 def end_of_a_follower():
-    """Tell the others that a follower is gone."""
+    """Report a follower's crash to the other nodes."""
     group = led_by_a("abcde")
     group.crash("e")
     for name in "abcd":
@@ -97,7 +97,7 @@ def end_of_a_follower():
 
 
 def two_successors():
-    """Tell both followers at once that their leader is gone; one is elected, in no time."""
+    """Report the leader's crash to both followers together; one is elected without a tick."""
     group = led_by_a("abc")
     group.crash("a")
     for name in "bc":
@@ -107,7 +107,7 @@ def two_successors():
 
 
 def reported_one_after_the_other():
-    """Tell the followers that their leader is gone, in either order; one is elected at once."""
+    """Report the leader's crash to the followers in either order; one is elected without a tick."""
     for names in ("bc", "cb"):
         group = led_by_a("abc")
         group.crash("a")
@@ -123,7 +123,7 @@ def _expect_leader(group, name):
 
 
 def two_changes_of_one_configuration():
-    """Let two leaders remove each another node from the same four (dissertation §4.1)."""
+    """Let two leaders each remove a different node from the same four (dissertation §4.1)."""
     group = led_by_a("abcd")
     group.tick("abcd", 2)
     group.cut("ab", "ac", "ad")
@@ -152,7 +152,7 @@ def learner_that_some_count_as_a_voter():
     group["a"].change_membership(AddLearner(NodeId("f")))
     group.run_until_idle()
     group.tick("abcde", 2)
-    # Only c hears that f is promoted, and b is elected by those who don't.
+    # Only c learns that f is promoted, and b is elected by those who don't.
     group.lost = lambda message: (
         "a" in (message.sender, message.receiver) and (message.receiver != "c")
     )

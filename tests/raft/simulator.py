@@ -54,7 +54,7 @@ _SETTINGS = RaftSettings(
 
 
 class SimulatedNode:
-    """A node's process, which may be down, and its disk, which is not."""
+    """A node's process, which may crash, and its disk, which survives crashes."""
 
     __slots__ = (
         "applied_index",
@@ -452,7 +452,7 @@ class Simulation:
 
 
 def simulate(seed, profile):
-    """Play one schedule. A failure tells how to repeat it."""
+    """Play one schedule. A failure includes the command that reproduces it."""
     try:
         Simulation(seed, profile).run()
     except Exception as error:

@@ -33,8 +33,8 @@ def _ask(raft, *, candidate=_B, term, ballot):
 
 
 @pytest.mark.parametrize("ballot", [Ballot.PRE_VOTE, Ballot.ELECTION])
-def test_a_voter_ignores_candidates_while_it_hears_a_leader(ballot):
-    """During the lease, not even a higher term counts (dissertation §4.2.3)."""
+def test_a_voter_ignores_vote_requests_until_the_leaders_lease_expires(ballot):
+    """During the lease, even a request with a higher term is ignored (Raft dissertation §4.2.3)."""
     raft = _node(has_lease=True)
     for _ in range(ELECTION_TICKS - 1):
         raft.tick()
@@ -45,7 +45,7 @@ def test_a_voter_ignores_candidates_while_it_hears_a_leader(ballot):
 
 
 def test_a_leader_without_a_majority_steps_down():
-    """Without answers from a majority, a leader steps down after the longest time-out (§6.2)."""
+    """An isolated leader steps down after the maximum election timeout (Raft dissertation §6.2)."""
     group = led_by_a("abc")
     group.tick("abc", 4)
     group.cut("ab", "ac")
@@ -56,8 +56,8 @@ def test_a_leader_without_a_majority_steps_down():
     assert group["a"].soft_state.leader is None
 
 
-def test_votes_of_another_ballot_do_not_count():
-    """Late votes, pre-votes and votes of other nodes don't count."""
+def test_a_candidate_counts_only_votes_of_members_in_the_current_election():
+    """A candidate ignores votes from an earlier term, pre-votes, and votes from unknown nodes."""
     raft = _node()
     for _ in range(TIMEOUT_TICKS):
         raft.tick()
@@ -82,8 +82,8 @@ def _granted(*, term, ballot, voter=_B):
     return Vote(sender=voter, receiver=_A, term=term, ballot=ballot, granted=True)
 
 
-def test_a_voter_waits_for_its_candidate():
-    """A vote starts the voter's time-out again, so that it doesn't compete (paper §5.2)."""
+def test_granting_a_vote_resets_the_election_timeout():
+    """The reset keeps the voter from competing with its own candidate (Raft paper §5.2)."""
     raft = _node()
     for _ in range(TIMEOUT_TICKS - ELECTION_TICKS - 1):
         raft.tick()
@@ -95,8 +95,8 @@ def test_a_voter_waits_for_its_candidate():
     assert _role(raft) is Role.PRE_CANDIDATE
 
 
-def test_a_vote_in_a_term_that_is_already_stored_survives_a_crash():
-    """Otherwise the node could vote twice in that term, which would have two leaders (§3.8)."""
+def test_a_vote_is_persisted_even_if_the_term_has_not_changed():
+    """A node that lost its vote in a crash could vote twice in a term (Raft dissertation §3.8)."""
     stored = Persisted(hard_state=HardState(term=2), snapshot=bootstrap(ids("abc")).snapshot)
     group = Group("abc", disks={"a": stored})
 

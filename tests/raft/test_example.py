@@ -5,6 +5,6 @@ import doctest
 import mnc.raft
 
 
-def test_the_example_works_as_written():
-    """Its output is what the docstring shows."""
+def test_the_example_in_the_raft_package_docstring_passes_as_a_doctest():
+    """The usage example of `mnc.raft` prints the output that its docstring shows."""
     assert doctest.testmod(mnc.raft).failed == 0

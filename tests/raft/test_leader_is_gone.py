@@ -1,4 +1,4 @@
-"""A group replaces its leader at once when its process has ended."""
+"""Followers that are notified of their leader's crash elect a new one without a timeout."""
 
 import pytest
 from tests.raft.group import ELECTION_TICKS, led_by_a
@@ -22,8 +22,8 @@ def _report(group, names, gone=_A):
     group.run_until_idle()
 
 
-def test_the_next_voter_succeeds_when_the_first_lacks_entries():
-    """A more complete log is more important than the order (paper §5.4.1)."""
+def test_the_second_follower_replaces_a_crashed_leader_if_the_first_lacks_entries():
+    """Followers campaign in a fixed order, but only an up-to-date log wins (Raft paper §5.4.1)."""
     group = _group()
     group.cut("ab")
     group["a"].propose(b"x")
@@ -35,8 +35,8 @@ def test_the_next_voter_succeeds_when_the_first_lacks_entries():
     assert group.leaders() == "c"
 
 
-def test_a_voter_without_a_report_keeps_the_lease():
-    """A voter needs the report of its own driver; a candidate isn't enough."""
+def test_a_follower_honours_the_leaders_lease_until_it_is_notified_of_the_crash():
+    """A vote request from a node that knows of the leader's crash doesn't end the lease."""
     group = _group()
     group.crash("a")
     _report(group, "b")
@@ -48,8 +48,8 @@ def test_a_voter_without_a_report_keeps_the_lease():
 
 
 @pytest.mark.parametrize("gone", ["b", "c", "z"])
-def test_a_report_about_another_node_changes_nothing(gone):
-    """Only the end of the leader matters, and not to the leader itself."""
+def test_a_crash_report_about_a_node_other_than_the_leader_starts_no_election(gone):
+    """Followers react only to a crash of the leader, which ignores reports about itself."""
     group = _group()
     _report(group, "abc", gone=NodeId(gone))
     _report(group, "a")

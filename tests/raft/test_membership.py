@@ -18,8 +18,8 @@ def _do(group, change):
     group.run_until_idle()
 
 
-def test_a_learner_is_promoted_when_it_has_caught_up():
-    """A voter that lacks entries would delay commits (§4.2.1)."""
+def test_a_learner_can_be_promoted_only_after_it_has_caught_up():
+    """A voter that lacks entries would delay commits (Raft dissertation §4.2.1)."""
     group = led_by_a("abc", others="d")
     group.cut("ad")
     _do(group, AddLearner(_D))
@@ -30,8 +30,8 @@ def test_a_learner_is_promoted_when_it_has_caught_up():
     assert group.configuration("a") == ("abcd", "")
 
 
-def test_one_change_at_a_time():
-    """The next change waits until the last one is committed (§4.1)."""
+def test_a_membership_change_is_rejected_until_the_previous_one_is_committed():
+    """Overlapping changes could create two disjoint majorities (Raft dissertation §4.1)."""
     group = led_by_a("abc", others="d")
     group.cut("ab", "ac")
     _do(group, Remove(_C))
@@ -42,8 +42,8 @@ def test_one_change_at_a_time():
     assert group.configuration("a") == ("ab", "d")
 
 
-def test_no_change_before_the_term_has_committed():
-    """A new leader waits until its own first entry is committed."""
+def test_a_new_leader_rejects_membership_changes_until_it_commits_an_entry():
+    """An uncommitted change by the previous leader could otherwise lead to two majorities."""
     group = Group("abc", others="d")
     group.lost = lambda message: isinstance(message, AppendEntries)
     group.elect("a")
@@ -51,8 +51,8 @@ def test_no_change_before_the_term_has_committed():
 
 
 @pytest.mark.parametrize("voters", ["ab", "abc"])
-def test_a_removed_node_learns_it_and_stands_still(voters):
-    """A removed node hears of it once that is committed, and never campaigns again."""
+def test_a_removed_node_applies_its_removal_and_never_campaigns(voters):
+    """Once the removal is committed, the node neither sends nor receives Raft messages."""
     group = led_by_a(voters)
     _do(group, Remove(_B))
     left = Configuration(voters=ids(voters) - {_B})
@@ -63,7 +63,7 @@ def test_a_removed_node_learns_it_and_stands_still(voters):
     assert [message for message in group.sent if "b" in (message.sender, message.receiver)] == []
 
 
-def test_the_leader_is_not_removed():
-    """It has to transfer the leadership first (§4.2.2)."""
+def test_the_leader_rejects_its_own_removal():
+    """The leader has to transfer its leadership first (Raft dissertation §4.2.2)."""
     group = led_by_a("abc")
     _refuses(group, Remove(_A), "is the leader")

@@ -1,4 +1,4 @@
-"""The simulator and the scripts notice each rule that is missing."""
+"""Mutation tests: the simulator or a scripted scenario detects each deliberate Raft bug."""
 
 import pytest
 from tests.raft.mutants import MUTANTS
@@ -33,21 +33,21 @@ def _fails(seed, profile):
 
 
 @pytest.mark.parametrize("name", sorted(MUTANTS.keys() - _FOUND_BY_SCRIPT.keys()))
-def test_the_simulator_finds_the_mutant(name, monkeypatch):
-    """One of the schedules that test_schedules.py plays fails without this rule."""
+def test_random_simulations_detect_a_deliberate_raft_bug(name, monkeypatch):
+    """With a bug such as voting twice patched in, at least one of the regular seeds must fail."""
     _install(name, monkeypatch)
     assert any(_fails(seed, MUTANTS[name].profile) for seed in range(SCHEDULES))
 
 
 @pytest.mark.parametrize("name", sorted(_FOUND_BY_SCRIPT))
-def test_a_script_finds_the_mutant(name, monkeypatch):
-    """Rare errors have a schedule of their own."""
+def test_a_scripted_scenario_detects_a_deliberate_raft_bug(name, monkeypatch):
+    """Random simulations rarely trigger some bugs, so each of those has a dedicated scenario."""
     _install(name, monkeypatch)
     with pytest.raises(AssertionError):
         SCRIPTS[_FOUND_BY_SCRIPT[name]]()
 
 
 @pytest.mark.parametrize("name", sorted(SCRIPTS))
-def test_the_core_survives_the_script(name):
-    """With all rules in place, every script passes."""
+def test_the_unmodified_raft_implementation_passes_every_scripted_scenario(name):
+    """The scenarios that detect deliberate bugs must not fail when no bug is patched in."""
     SCRIPTS[name]()

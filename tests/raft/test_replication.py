@@ -31,15 +31,15 @@ def _disk(*terms):
     )
 
 
-def test_only_the_leader_takes_proposals():
-    """A follower refuses."""
+def test_a_follower_rejects_proposals():
+    """Only the leader may append entries, so `propose` raises RefusedError on a follower."""
     group = led_by_a("abc")
     with pytest.raises(RefusedError, match="not the leader"):
         group["b"].propose(b"x")
 
 
-def test_no_more_than_the_window_is_in_flight():
-    """A follower that doesn't answer gets a limited number of messages with entries."""
+def test_the_leader_limits_unacknowledged_appends_to_a_follower():
+    """A silent follower gets `max_inflight_appends` messages, while the other gets every entry."""
     group = led_by_a("abc")
     group.sent.clear()
     group.lost = lambda message: isinstance(message, Appended) and message.sender == "b"
@@ -52,8 +52,8 @@ def test_no_more_than_the_window_is_in_flight():
 
 
 @pytest.mark.parametrize(("max_bytes", "at_most"), [(1, 1), (30, 3), (39, 3), (40, 4)])
-def test_a_message_has_no_more_bytes_than_allowed(max_bytes, at_most):
-    """Only a single entry may exceed the limit in bytes."""
+def test_append_entries_messages_respect_the_byte_limit(max_bytes, at_most):
+    """A message may exceed `max_message_bytes` only if it holds a single entry."""
     group = led_by_a("abc", settings=replace(SETTINGS, max_message_bytes=max_bytes))
     group.cut("ac")
     for number in range(8):
@@ -65,8 +65,8 @@ def test_a_message_has_no_more_bytes_than_allowed(max_bytes, at_most):
     assert max(len(m.entries) for m in group.sent if isinstance(m, AppendEntries)) == at_most
 
 
-def test_answers_to_an_earlier_term_do_not_count():
-    """Answers from another term don't count."""
+def test_an_acknowledgement_from_an_earlier_term_commits_nothing():
+    """The same acknowledgement commits the entry when it carries the leader's current term."""
     group = led_by_a("abc")
     for leader, target in ("ab", "ba"):
         group[leader].transfer_leadership(NodeId(target))
@@ -86,8 +86,8 @@ def test_answers_to_an_earlier_term_do_not_count():
     assert group.commands("a") == [b"x"]
 
 
-def test_a_late_conflict_changes_nothing():
-    """An old conflict doesn't interrupt the pipeline if the logs match by now."""
+def test_the_leader_ignores_a_delayed_conflict_reply():
+    """The follower's log already matches, so the leader resends nothing."""
     group = led_by_a("abc")
     group["a"].propose(b"x")
     group.run_until_idle()
@@ -106,16 +106,16 @@ def test_a_late_conflict_changes_nothing():
     assert group.sent == []
 
 
-def test_a_conflict_names_the_beginning_of_its_term():
-    """The follower names the start of its wrong term, so the leader skips all of it (§5.3)."""
+def test_a_conflict_reply_has_the_first_index_of_the_conflicting_term():
+    """The leader can then skip all entries of the conflicting term at once (Raft paper §5.3)."""
     group = Group("abc", disks={"a": _disk(3, 3, 3, 3), "b": _disk(2, 2, 2, 2)})
     group.elect("a")
     conflict = next(message for message in group.sent if isinstance(message, Conflict))
     assert (conflict.conflict_term, conflict.conflict_index) == (2, 2)
 
 
-def test_a_leader_goes_back_to_where_it_has_that_term_too():
-    """The leader continues after its own last entry of that term (end of §5.3)."""
+def test_after_a_log_conflict_the_leader_resumes_after_its_last_entry_of_that_term():
+    """Entries of the conflicting term that both logs share aren't resent (Raft paper §5.3)."""
     group = Group("abc", disks={"a": _disk(2, 2, 3, 3, 3), "b": _disk(2, 2, 2, 2, 2)})
     group.elect("a")
     to_b = [m for m in group.sent if isinstance(m, AppendEntries) and m.receiver == "b"]

@@ -1,4 +1,4 @@
-"""The core in random schedules: safe after every event, live once the faults have ended."""
+"""Random simulations check Raft's safety after every event, and its liveness after the faults."""
 
 from collections import Counter
 
@@ -8,25 +8,25 @@ from tests.raft.simulator import Simulation, simulate
 from tests.support.soak import SOAK
 
 SCHEDULES = 60
-"""Of each profile; test_mutants.py shows that they are enough."""
+"""The number of schedules per profile; test_mutants.py shows that this is enough."""
 
 _MORE = [pytest.param(range(n, n + 20_000), marks=SOAK) for n in (100_000, 200_000)]
 
 
 @pytest.mark.parametrize("profile", PROFILES.values(), ids=PROFILES.keys())
 @pytest.mark.parametrize("seeds", [range(SCHEDULES), *_MORE], ids=str)
-def test_nodes_agree_and_recover(seeds, profile):
-    """Whatever the network, the disks and the clocks do, all nodes have the same log.
+def test_raft_nodes_apply_the_same_entries_and_recover_after_random_faults(seeds, profile):
+    """The simulator injects network partitions, crashes, lost disk writes and clock drift.
 
-    The profiles add members that change, reports of crashes, false reports, nodes that never
-    return, and interrupted transfers of snapshots.
+    The profiles add membership changes, true and false crash reports, permanent node failures, and
+    interrupted snapshot transfers.
     """
     for seed in seeds:
         simulate(seed, profile)
 
 
-def test_a_schedule_is_a_function_of_its_seed():
-    """A seed plays the same schedule again, to the last message."""
+def test_the_raft_simulation_is_deterministic():
+    """Two runs with the same seed produce identical traces, so a failure can be reproduced."""
     traces = []
     for _ in range(2):
         traces.append([])
@@ -34,8 +34,8 @@ def test_a_schedule_is_a_function_of_its_seed():
     assert traces[0] == traces[1]
 
 
-def test_schedules_are_eventful():
-    """Every kind of event happens, so the schedules don't pass because they are empty."""
+def test_the_raft_simulation_exercises_every_kind_of_event():
+    """Elections, crashes, partitions and other events each occur at least ten times in 50 runs."""
     seen = Counter()
     for seed in range(50):
         lines = []

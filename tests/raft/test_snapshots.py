@@ -50,8 +50,8 @@ def _send_half(group):
     group.join()
 
 
-def test_a_snapshot_travels_in_chunks_without_waiting_for_heartbeats(group):
-    """No message has more data than allowed, and the follower is in sync only afterwards."""
+def test_a_snapshot_is_sent_in_chunks_without_waiting_for_heartbeats(group):
+    """Only a lost chunk waits for a heartbeat. The follower is in sync after the last chunk."""
     _send_half(group)
     assert group["a"].in_sync == {"b"}
     _heartbeat(group)
@@ -61,15 +61,15 @@ def test_a_snapshot_travels_in_chunks_without_waiting_for_heartbeats(group):
     assert group["a"].in_sync == {"b", "c"}
 
 
-def test_a_follower_that_is_down_gets_no_chunks(group):
-    """It may be down for days."""
+def test_the_leader_sends_no_snapshot_chunks_to_an_unreachable_follower(group):
+    """A follower may be down for days, and chunks sent in that time would be wasted."""
     for _ in range(5):
         _heartbeat(group)
     assert _chunks(group) == []
 
 
-def test_duplicated_chunks_and_answers_cause_no_more_chunks(group):
-    """Otherwise each duplicate would start one more copy of the rest of the transfer."""
+def test_duplicated_snapshot_chunks_and_replies_trigger_no_extra_chunks(group):
+    """If the leader reacted to duplicates, it would send the rest of the snapshot once for each."""
     _send_half(group)
     for message in reversed(list(group.sent)):
         if isinstance(message, SnapshotChunk | Conflict) and message != _chunks(group)[2]:
@@ -79,8 +79,8 @@ def test_duplicated_chunks_and_answers_cause_no_more_chunks(group):
     assert group.restored["c"] == Oracle.state(3, writer="a")
 
 
-def test_a_restarted_follower_begins_again(group):
-    """Chunks aren't stored."""
+def test_a_snapshot_transfer_starts_over_when_the_follower_restarts(group):
+    """The follower keeps received chunks only in memory."""
     _send_half(group)
     group.restart("c")
     _heartbeat(group)
@@ -89,7 +89,7 @@ def test_a_restarted_follower_begins_again(group):
 
 
 def test_a_new_leader_sends_its_own_snapshot_from_the_start(group):
-    """Its snapshot has the same index, but other bytes."""
+    """Two leaders' snapshots of the same index may differ in bytes, so chunks can't be mixed."""
     _send_half(group)
     late = _chunks(group)[2]
     group["a"].transfer_leadership(NodeId("b"))
@@ -99,8 +99,8 @@ def test_a_new_leader_sends_its_own_snapshot_from_the_start(group):
     assert group.restored["c"] == Oracle.state(3, writer="b")
 
 
-def test_a_newer_snapshot_replaces_the_one_in_transfer(group):
-    """The entries after the older snapshot are gone."""
+def test_a_transfer_restarts_with_the_newer_snapshot_when_the_leader_compacts_again(group):
+    """The older snapshot is useless, because the leader has discarded the entries after it."""
     _send_half(group)
     group.cut("ac")
     _commit_and_compact(group)
@@ -112,7 +112,7 @@ def test_a_newer_snapshot_replaces_the_one_in_transfer(group):
 
 @pytest.mark.parametrize("offset_bytes", [3, 6])
 def test_a_late_chunk_of_an_older_snapshot_does_not_become_part_of_a_newer_one(group, offset_bytes):
-    """It has the same leader, and just the offset that the follower waits for."""
+    """The follower ignores the stale chunk, although its sender and offset are as expected."""
     _send_half(group)
     (late,) = (it for it in _chunks(group) if it.offset_bytes == offset_bytes)
     group.cut("ac")
@@ -127,8 +127,8 @@ def test_a_late_chunk_of_an_older_snapshot_does_not_become_part_of_a_newer_one(g
     assert group.restored["c"] == Oracle.state(4, writer="a")
 
 
-def test_a_follower_of_an_earlier_release_gets_the_whole_snapshot(group):
-    """It would report the leader as a mismatched instance if it were sent a chunk."""
+def test_a_follower_on_an_older_mnc_version_gets_the_snapshot_in_one_message(group):
+    """The older version can't decode chunks, and would report the leader as incompatible."""
     group.lost = lambda message: isinstance(message, Conflict)
     _heartbeat(group)
     group.deliver(replace(group.sent[-1], snapshot_bytes=None))

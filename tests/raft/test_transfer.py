@@ -8,8 +8,8 @@ from mnc.raft import AddLearner, NodeId, RefusedError, TimeoutNow
 _A, _B, _C = map(NodeId, "abc")
 
 
-def test_the_target_is_brought_up_to_date_first():
-    """A target that lags gets the log first."""
+def test_a_leadership_transfer_waits_until_the_target_has_caught_up():
+    """The leader stays in office until it has replicated its whole log to the lagging target."""
     group = led_by_a("abc")
     group.cut("ab")
     group["a"].propose(b"x")
@@ -23,8 +23,8 @@ def test_the_target_is_brought_up_to_date_first():
     assert group.commands("b") == [b"x"]
 
 
-def test_proposals_are_refused_meanwhile():
-    """During a transfer, the leader accepts no entries that the target might lack."""
+def test_the_leader_rejects_proposals_during_a_leadership_transfer():
+    """New entries would put the target behind again. A second transfer is rejected as well."""
     group = led_by_a("abc")
     group.cut("ab")
     group["a"].transfer_leadership(_B)
@@ -33,8 +33,8 @@ def test_proposals_are_refused_meanwhile():
             ask()
 
 
-def test_a_target_may_take_over_later_than_it_was_waited_for():
-    """The leader continues; if the request still arrives, the target is elected."""
+def test_a_delayed_leadership_transfer_still_succeeds_after_it_has_timed_out():
+    """The leader accepts proposals again, but a late TimeoutNow still gets the target elected."""
     group = led_by_a("abc")
     group.lost = lambda message: isinstance(message, TimeoutNow)
     group["a"].transfer_leadership(_B)
@@ -48,16 +48,16 @@ def test_a_target_may_take_over_later_than_it_was_waited_for():
 
 
 @pytest.mark.parametrize("target", "adz")
-def test_only_another_voter_can_take_over(target):
-    """The target must be another voter."""
+def test_leadership_cannot_be_transferred_to_the_leader_itself_or_a_non_member(target):
+    """The target of a leadership transfer must be another voter of the group."""
     group = led_by_a("abc", others="d")
     with pytest.raises(RefusedError, match="not another voter"):
         group["a"].transfer_leadership(NodeId(target))
 
 
 @pytest.mark.parametrize("name", ["a", "b", "d"])
-def test_a_late_request_to_take_over_is_ignored(name):
-    """Leaders, learners and followers in a later term ignore the request."""
+def test_timeout_now_is_ignored_by_leaders_learners_and_followers_in_a_later_term(name):
+    """TimeoutNow requests an immediate election, which none of these nodes may start."""
     group = led_by_a("abc", others="d")
     group["a"].change_membership(AddLearner(NodeId("d")))
     group.run_until_idle()

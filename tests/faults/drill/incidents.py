@@ -25,7 +25,7 @@ class Incident(NamedTuple):
     is_ready: bool = True
     check_fails: bool = False
     has_notice: bool = True
-    """False if NATS can't store one, or if the problem is only an information."""
+    """False if NATS can't store one, or if the problem is only informational."""
     may_begin_as: str = ""
     """The code of an earlier symptom. A collection gets only one notice that it has stopped."""
     is_in_ci: bool = False

@@ -1,4 +1,4 @@
-"""Every signal names each incident of `incidents.py`, and clears after the repair.
+"""Each incident of `incidents.py` is reported to the operator until it is repaired.
 
 CI runs a sample. For all of them, run `.scripts/test --all -m "" tests/faults/drill`.
 """
@@ -17,7 +17,7 @@ from mnc.problems import KINDS
 _ALERTS = {"critical": "MncCriticalProblem", "warning": "MncProblem"}
 
 _WARNED_ONCE = {"oplog_ending", "oplog_overrun"}
-"""The notice `history_ending` has no counterpart."""
+"""No `resolved` notice follows the notice `history_ending`."""
 
 
 def _eventually(condition, what):
@@ -44,7 +44,12 @@ def _alerts_about(code, scene):
     "incident",
     [pytest.param(it, id=it.play.__name__, marks=() if it.is_in_ci else SOAK) for it in INCIDENTS],
 )
-def test_every_signal_names_an_incident_and_clears(scene, incident):
+def test_an_incident_is_reported_to_the_operator_until_it_is_repaired(scene, incident):
+    """An incident such as a full stream shows in the log, web UI, `mnc status` and `mnc check`.
+
+    Depending on the incident, it also fails `/readyz`, fires a Prometheus alert, and is published
+    as a notice on NATS.
+    """
     code, severity = incident.code, KINDS[incident.code].severity
 
     def is_in_status():

@@ -1,4 +1,4 @@
-"""Routine operations fire no alert, and never look like a loss, not even for a moment."""
+"""Routine operations fire no alert, and are never reported as data loss, not even briefly."""
 
 import re
 from contextlib import contextmanager, suppress
@@ -59,7 +59,8 @@ def _write(scene):
     assert scene.deployment.oracle.report(timeout_s=60).is_exact
 
 
-def test_a_rolling_restart_of_mnc_with_new_settings(scene):
+def test_a_rolling_restart_of_mnc_with_new_settings_fires_no_alert(scene):
+    """The settings of the instances differ during the rollout, but too briefly for an alert."""
     scene.deploy(collections=("users", "movies"), RAFT_ELECTION_TIMEOUT_S="3").start_cluster()
     cluster = scene.cluster
     with _without_alerts(scene, briefly={*_INTERRUPTIONS, "settings_differ"}):
@@ -70,7 +71,7 @@ def test_a_rolling_restart_of_mnc_with_new_settings(scene):
 
 
 @pytest.mark.soak
-def test_a_rolling_restart_of_nats(scene):
+def test_a_rolling_restart_of_nats_fires_no_alert(scene):
     servers = NatsCluster(scene.start_nats)
     scene.deploy(nats_server=servers, NATS_STREAM_REPLICAS="3").start()
     with _without_alerts(scene, briefly=_INTERRUPTIONS):
@@ -82,7 +83,7 @@ def test_a_rolling_restart_of_nats(scene):
 
 
 @pytest.mark.soak
-def test_a_rolling_restart_of_mongodb(scene):
+def test_a_rolling_restart_of_mongodb_fires_no_alert(scene):
     servers = scene.cleanup.enter_context(mongo_cluster(scene.folder / "mongodb"))
     scene.deploy(mongod=servers).start()
     with _without_alerts(scene, briefly=_INTERRUPTIONS):
@@ -93,7 +94,8 @@ def test_a_rolling_restart_of_mongodb(scene):
             _write(scene)
 
 
-def test_a_snapshot_and_a_short_pause(scene):
+def test_a_short_pause_and_a_running_snapshot_fire_no_alert(scene):
+    """`mnc pause` and `mnc snapshot` are routine operations, so neither counts as a problem."""
     scene.deploy().start()
     with _without_alerts(scene):
         scene.run("pause", "users")
@@ -104,7 +106,11 @@ def test_a_snapshot_and_a_short_pause(scene):
         scene.instance.wait_for_log("snapshot.began")
 
 
-def test_events_and_markers_that_expire_even_while_mnc_is_stopped(scene):
+def test_normal_expiry_of_messages_fires_no_alert(scene):
+    """Events and position markers that expire from the stream are not reported as data loss.
+
+    A purge simulates that they also expire while mnc is stopped.
+    """
     scene.deploy(collections=("users", "movies"), NATS_STREAM_MAX_AGE="3s").start()
     scene.db.movies.insert_one({})
     scene.add_consumer("quiet", f"{scene.deployment.stream}.orders.>")
@@ -119,7 +125,8 @@ def test_events_and_markers_that_expire_even_while_mnc_is_stopped(scene):
         scene.start()
 
 
-def test_an_import_that_waits_for_a_nightly_consumer(scene):
+def test_the_backlog_of_a_nightly_consumer_fires_no_alert(scene):
+    """A bulk import leaves 2 MB of unread events, far below the stream's limit of 100 MiB."""
     scene.deploy(NATS_STREAM_MAX_BYTES="100MiB").start()
     with _without_alerts(scene):
         scene.add_consumer("nightly", f"{scene.deployment.stream}.users.>")
@@ -128,7 +135,8 @@ def test_an_import_that_waits_for_a_nightly_consumer(scene):
 
 
 @pytest.mark.soak
-def test_a_new_worker_that_starts_near_the_end_of_the_retention(scene):
+def test_a_new_worker_that_starts_with_almost_expired_events_fires_no_alert(scene):
+    """The stream keeps events for 40 s, and the worker catches up on a backlog that is 36 s old."""
     scene.deploy(NATS_STREAM_MAX_AGE="40s").start()
     stop = scene.repeat(lambda: scene.db.users.insert_one({}), every_s=0.2)
     scene.instance.run_for(36)
@@ -139,7 +147,8 @@ def test_a_new_worker_that_starts_near_the_end_of_the_retention(scene):
 
 
 @pytest.mark.soak
-def test_an_instance_that_is_added_and_removed(scene):
+def test_adding_and_removing_a_cluster_instance_fires_no_alert(scene):
+    """A fourth instance joins and then stops. It is reported as missing, but only briefly."""
     scene.deploy().start_cluster()
     with _without_alerts(scene, briefly=_INTERRUPTIONS):
         scene.cluster.start(3).wait_ready()
@@ -147,7 +156,8 @@ def test_an_instance_that_is_added_and_removed(scene):
         wait_until(lambda: "instance_silent" in scene.web_ui(), what="the missing instance")
 
 
-def test_tenants_that_come_and_go(scene):
+def test_creating_and_dropping_collections_fires_no_alert(scene):
+    """Five collections that match the watched glob `tenant_*` are created and dropped at once."""
     scene.deploy(MONGO_WATCH_COLLECTIONS="users,tenant_*").start()
     with _without_alerts(scene):
         for number in range(5):
@@ -157,7 +167,11 @@ def test_tenants_that_come_and_go(scene):
         wait_until(released, timeout_s=90, what="the releases")
 
 
-def test_a_missing_permission_to_list_consumers_is_one_line_in_the_servers_log(scene):
+def test_a_denied_request_to_list_consumers_is_reported_and_not_repeated(scene):
+    """nats-server logs every denied request, so repeating the request would flood its log.
+
+    `mnc status` names the missing permission, and no alert fires.
+    """
     own = (
         '{user: mnc, password: "a-password", permissions: {publish: {deny: "$JS.API.CONSUMER.>"}}}'
     )
