@@ -1,4 +1,4 @@
-"""The clients for consumers agree with the connector, and hide no loss."""
+"""The client libraries decode what the connector encodes, and report lost changes."""
 
 import asyncio
 import json
@@ -40,14 +40,17 @@ _READ = {
 }
 
 
-def test_vectors_are_up_to_date():
-    """They follow from the connector and the Python client's audit; run `python -m generate`."""
+def test_the_shared_test_vectors_are_up_to_date():
+    """The vectors are generated from the connector and the Python client's loss detection.
+
+    If this test fails, run `python -m generate`.
+    """
     assert files() == {FILE: FILE.read_text()}
 
 
 @pytest.mark.parametrize("vector", _VECTORS["ids"], ids=lambda it: it["token"][:30])
-def test_ids_in_python(vector):
-    """A consumer finds a document by its `_id`, and knows which one was deleted."""
+def test_the_python_client_converts_ids_to_subject_tokens_and_keys_and_back(vector):
+    """A consumer needs this to look a document up by `_id`, and to identify a deleted one."""
     document_id, token, key = _READ[vector["type"]](vector["id"]), vector["token"], vector["key"]
     if vector["type"] == "other":
         with pytest.raises(TypeError):
@@ -62,12 +65,12 @@ def test_ids_in_python(vector):
 
 
 @pytest.mark.parametrize("payload", _VECTORS["payloads"])
-def test_documents_may_have_a_payload_of_their_own(payload):
-    """They aren't looked for in the object store."""
+def test_a_document_with_a_payload_field_is_not_mistaken_for_an_object_store_reference(payload):
+    """`read` returns such a message unchanged, without contacting the object store."""
     assert asyncio.run(read(None, payload.encode())) == payload.encode()
 
 
-def test_changes_in_python():
+def test_the_python_client_decodes_changes_as_the_test_vectors_specify():
     """Only an upsert has a document, whatever a pipeline has added to the other events."""
     for it in _VECTORS["changes"]:
         change = to_change(Msg(None, it["subject"], headers=it["headers"]), it["data"].encode())
@@ -76,21 +79,21 @@ def test_changes_in_python():
         assert json.loads(change.document_json or "null") == it["document"]
 
 
-def test_errors_in_python():
-    """A consumer waits for what passes, and reports what doesn't."""
+def test_the_python_client_classifies_jetstream_errors_as_the_test_vectors_specify():
+    """The class of an error decides whether a consumer retries or fails."""
     found = [it | {"class": _classify(it["status"], it["code"])} for it in _VECTORS["errors"]]
     assert found == _VECTORS["errors"]
 
 
-def test_vectors_in_javascript(tmp_path):
-    """Its ids, its classes of errors and its verdicts about losses equal those in Python."""
+def test_the_javascript_client_passes_the_shared_test_vectors(tmp_path):
+    """The client must convert ids, classify errors and detect losses as the Python one does."""
     folder = copy_clients(tmp_path) / "clients" / "javascript"
     run_tool("npm", "install", "--no-audit", cwd=folder)
     run_tool("node", "test.mjs", cwd=folder)
 
 
-def test_vectors_in_go(tmp_path):
-    """Its ids, its classes of errors and its verdicts about losses equal those in Python."""
+def test_the_go_client_passes_the_shared_test_vectors(tmp_path):
+    """The client must convert ids, classify errors and detect losses as the Python one does."""
     folder = copy_clients(tmp_path) / "clients" / "go"
     run_tool("go", "test", cwd=folder)
     run_tool("go", "test", cwd=folder / "mncbson")
@@ -104,8 +107,10 @@ def _make(url, stream, subject, **config):
 
 
 @pytest.mark.parametrize("language", ["python", "javascript", "go"])
-def test_a_copy_survives_a_restart_and_a_new_bucket(language, start_own_nats, tmp_path):
-    """The watchers of NATS' own clients would miss documents of a new bucket, without an error."""
+def test_the_key_value_example_stays_in_sync_after_a_nats_restart_and_a_recreated_bucket(
+    language, start_own_nats, tmp_path
+):
+    """The watchers of the NATS libraries would silently miss documents in a recreated bucket."""
     command = install_example(language, tmp_path)
     data_dir, copy = tmp_path / "nats", tmp_path / "users.json"
     nats = start_own_nats(data_dir)
@@ -132,7 +137,7 @@ def test_a_copy_survives_a_restart_and_a_new_bucket(language, start_own_nats, tm
             put("c")
             wait_for("a", "b", "c")
             ask_jetstream(nats.url, "STREAM.DELETE.KV_users")
-            time.sleep(2)  # the consumer looks for it in vain
+            time.sleep(2)  # let the consumer find the bucket missing
             _make(nats.url, "KV_users", "$KV.users.>")
             put("d", "e", "f", "g")
             wait_for("d", "e", "f", "g")
@@ -154,8 +159,10 @@ def _next(url, position=""):
     return asyncio.run(asyncio.wait_for(ask(), 60))
 
 
-def test_lost_changes_are_told(start_own_nats, monkeypatch):
-    """A copy without them would be wrong for ever, and nobody would know."""
+def test_follow_raises_after_unread_messages_are_evicted_or_the_stream_is_recreated(
+    start_own_nats, monkeypatch
+):
+    """Without `ChangesLostError`, a sink would lack those changes, and nobody would notice."""
     url = start_own_nats().url
     _make(url, "cs", "cs.>", max_msgs=10)
 
@@ -170,7 +177,7 @@ def test_lost_changes_are_told(start_own_nats, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr("mnc_client.QUIET_S", 1)
         found, position = _next(url, position)
-    assert found == []  # the position moves all the same
+    assert found == []  # the position still advances
     publish("orders", *range(9))
     publish("users", 3)
     assert _next(url, position)[0] == ["3"]
@@ -180,7 +187,7 @@ def test_lost_changes_are_told(start_own_nats, monkeypatch):
     publish("users", 4)
     found, position = _next(url)
     assert found == ["4"]
-    time.sleep(1)  # positions name the second in which their stream was made
+    time.sleep(1)  # a position records its stream's creation time in whole seconds
     ask_jetstream(url, "STREAM.DELETE.cs")
     _make(url, "cs", "cs.>")
     publish("users", *range(50))
@@ -188,8 +195,10 @@ def test_lost_changes_are_told(start_own_nats, monkeypatch):
         _next(url, position)
 
 
-def test_a_marker_hides_no_expired_change(start_own_nats, monkeypatch):
-    """Markers never expire, so the stream's first message may be older than what it has lost."""
+def test_an_expired_change_is_detected_although_an_older_marker_remains(
+    start_own_nats, monkeypatch
+):
+    """Markers never expire, so the stream's first sequence number doesn't reveal the loss."""
     monkeypatch.setattr("mnc_client.QUIET_S", 1)
     url = start_own_nats().url
     _make(url, "cs", "cs.>", max_age=3 * 10**9, allow_msg_ttl=True)
@@ -197,15 +206,15 @@ def test_a_marker_hides_no_expired_change(start_own_nats, monkeypatch):
     publish_message(url, "cs.users.insert.1")
     _, position = _next(url)
     time.sleep(3)
-    assert _next(url, position)[0] == []  # an old position is good if nothing came after it
+    assert _next(url, position)[0] == []  # an old position is valid if no event followed it
     publish_message(url, "cs.users.insert.2")
     time.sleep(3.5)
     with pytest.raises(ChangesLostError):
         _next(url, position)
 
 
-def test_a_server_that_stands_still_hides_no_message(start_own_nats, monkeypatch):
-    """A message that is late isn't taken for none, or the position would move past it."""
+def test_follow_skips_no_message_while_nats_is_frozen(start_own_nats, monkeypatch):
+    """If the client mistook a late reply for an idle stream, its position would skip ahead."""
     monkeypatch.setattr("mnc_client.QUIET_S", 1)
     nats = start_own_nats()
     _make(nats.url, "cs", "cs.>")
@@ -224,7 +233,7 @@ def test_a_server_that_stands_still_hides_no_message(start_own_nats, monkeypatch
 
 
 @pytest.mark.parametrize("lost", [b"2", b"3"], ids=["in the middle", "at the end"])
-def test_a_message_that_is_lost_on_the_way_comes_again(lost, start_own_nats, monkeypatch):
+def test_a_message_that_is_dropped_in_transit_is_fetched_again(lost, start_own_nats, monkeypatch):
     """A connection that breaks drops messages that the server counts as delivered."""
     url = start_own_nats().url
     _make(url, "cs", "cs.>")
@@ -244,8 +253,8 @@ def test_a_message_that_is_lost_on_the_way_comes_again(lost, start_own_nats, mon
     assert not to_drop
 
 
-def test_a_large_payload_that_was_replaced_is_an_error(start_own_nats):
-    """The object store's own digest only proves that the object is what was last put there."""
+def test_reading_a_payload_that_was_overwritten_in_the_object_store_is_an_error(start_own_nats):
+    """The client checks the digest in the event, since the store's own digest is replaced too."""
     url = start_own_nats().url
     place = {"bucket": "cs_payloads", "object": "82", "sha256": sha256(b"original").hexdigest()}
     reference = json.dumps({"_id": {"_data": "82"}, "payload": place}, separators=(",", ":"))
@@ -261,7 +270,9 @@ def test_a_large_payload_that_was_replaced_is_an_error(start_own_nats):
         asyncio.run(read_after_putting(b"replaced"))
 
 
-def test_a_long_idle_pull_is_neither_an_outage_nor_a_delay(start_own_nats, monkeypatch):
+def test_an_idle_reader_waits_with_one_long_pull_and_still_receives_the_next_event(
+    start_own_nats, monkeypatch
+):
     """A sink with hundreds of tables would otherwise poll for each of them every second."""
     monkeypatch.setattr("mnc_client.QUIET_S", 3600)
     url = start_own_nats().url

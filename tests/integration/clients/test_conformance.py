@@ -1,6 +1,8 @@
 """The conformance suite: the Python, JavaScript and Go clients behave alike, on real servers.
 
-Every scenario runs all three at once, as a NATS user with exactly the manual's permissions.
+Every scenario runs all three at once, as a NATS user with exactly the manual's permissions. In a
+*linked* stream, each event has a header that refers to the collection's previous event. An
+*unlinked* stream lacks that header, as if an earlier version of mnc had filled it.
 """
 
 import json
@@ -80,10 +82,10 @@ _IDS = [
     (ObjectId(_OID), {"$oid": _OID}),
     (Binary(UUID(_UUID).bytes, 4), {"$uuid": _UUID}),
 ]
-"""Each `_id` with the id of its changes."""
+"""Pairs of a stored `_id` and the id that clients report for it."""
 
 _OTHER_IDS = [2.5, None, {"a": 40}, "long" * 200]
-"""Only the payload has these, each form of payload in its own way."""
+"""Ids that can only be read from the payload, where each format encodes them differently."""
 
 
 @pytest.mark.parametrize(
@@ -101,7 +103,7 @@ _OTHER_IDS = [2.5, None, {"a": 40}, "long" * 200]
     ],
     ids=["default", "bucket", "no id in subjects", "cloudevents", "collection last"],
 )
-def test_changes_are_the_same_for_any_subject_and_payload(
+def test_clients_decode_the_same_changes_from_any_subject_layout_and_payload_format(
     settings, start_own_nats, deploy, consume
 ):
     """A consumer needs no parser of its own, and survives a change of the connector's settings."""
@@ -155,8 +157,8 @@ def test_changes_are_the_same_for_any_subject_and_payload(
             assert [it["id"] for it in changes if it["key"] == key] == [typed] * 2, each.language
 
 
-def test_changes_of_earlier_versions_have_their_keys(unlinked, consume):
-    """These have no header with the key, and the end of their subjects may be something else."""
+def test_clients_find_the_document_key_in_events_from_earlier_mnc_versions(unlinked, consume):
+    """Those events have no key header, and their subjects don't always end with the key."""
     uuid = {"$binary": {"base64": "VQ6EAOKbQdSnFkRmVUQAAA==", "subType": "04"}}
     keys = []
     for subject, document_id, key in [
@@ -185,14 +187,20 @@ def test_changes_of_earlier_versions_have_their_keys(unlinked, consume):
     ],
     ids=["MONGO_FULL_DOCUMENT=off", "NATS_PAYLOAD=field:body"],
 )
-def test_a_message_without_its_document_is_an_error(payload, headers, unlinked, consume):
-    """Otherwise a copy would take the update for a delete."""
+def test_an_update_without_its_document_is_an_error(payload, headers, unlinked, consume):
+    """Otherwise a sink would mistake the update for a delete."""
     publish_message(unlinked.nats.url, "cs.users.update.1", payload, headers)
     consume(unlinked.nats).expect_error("no_document", naming="NATS_PAYLOAD")
 
 
-def test_an_update_without_a_post_image_is_never_a_delete(start_own_nats, deploy, consume):
-    """A sink would remove a document that exists: in a partition, or after a change of settings."""
+def test_an_update_without_a_post_image_is_not_reported_as_a_delete(
+    start_own_nats, deploy, consume
+):
+    """A sink would otherwise remove a document that still exists.
+
+    The test covers a running consumer, a consumer of one partition, and a consumer that starts
+    after MONGO_FULL_DOCUMENT has been changed back.
+    """
     subjects = "{stream}.{collection}.{partition:2}.{operation}.{id}"
     stream = LinkedStream(start_own_nats, deploy, NATS_SUBJECT=subjects)
     stream.insert([1])
@@ -222,8 +230,14 @@ def test_an_update_without_a_post_image_is_never_a_delete(start_own_nats, deploy
     ],
     ids=lambda settings: settings["NATS_PAYLOAD"],
 )
-def test_no_payload_format_makes_an_update_a_delete(settings, start_own_nats, deploy, consume):
-    """Each has its own way to lack a document, and only the marker shows that to be an error."""
+def test_an_update_without_a_document_is_not_reported_as_a_delete_in_any_payload_format(
+    settings, start_own_nats, deploy, consume
+):
+    """Each format represents a missing document differently.
+
+    The update is reported as `unreadable` while the collection's marker shows mnc's settings, and
+    has the action `none` after the marker is purged.
+    """
     stream = LinkedStream(start_own_nats, deploy, **settings)
     stream.insert([1])
     stream.users.update_one({"_id": 1}, {"$set": {"city": "Rome"}})
@@ -235,8 +249,10 @@ def test_no_payload_format_makes_an_update_a_delete(settings, start_own_nats, de
     consume(stream.nats, unreadable=True).run().expect("action", [first, "none"])
 
 
-def test_an_update_is_a_delete_only_if_its_batch_deletes_the_document(unlinked, consume):
-    """The lookup finds no document if that was deleted first, which is no error."""
+def test_an_update_with_a_null_document_is_a_delete_only_if_a_delete_follows_in_the_batch(
+    unlinked, consume
+):
+    """MongoDB's `updateLookup` returns null if the document was deleted before the lookup."""
     key = {"documentKey": {"_id": 1}}
     update = json.dumps({"operationType": "update", **key, "fullDocument": None}).encode()
     publish_message(unlinked.nats.url, "cs.users.update.1", update)
@@ -248,16 +264,16 @@ def test_an_update_is_a_delete_only_if_its_batch_deletes_the_document(unlinked, 
     consume(unlinked.nats).run().expect("action", ["delete", "delete", "none", "delete", "delete"])
 
 
-def test_every_way_to_remove_a_collection_is_a_clear(unlinked, consume):
-    """MongoDB emits no deletes for the documents, so a sink would keep them."""
+def test_clients_report_a_dropped_or_renamed_collection_as_a_clear_action(unlinked, consume):
+    """MongoDB emits no deletes for the documents, so a sink needs this action to remove them."""
     for operation in ("drop", "rename", "dropDatabase"):
         event = json.dumps({"operationType": operation}).encode()
         publish_message(unlinked.nats.url, f"cs.users.{operation}.all", event)
     consume(unlinked.nats).run().expect("action", ["clear"] * 3)
 
 
-def test_a_follower_can_start_from_now(linked, consume):
-    """It skips the history once, and not what it misses while it is stopped."""
+def test_a_consumer_that_starts_from_now_skips_old_events_only_on_its_first_start(linked, consume):
+    """After a restart, the saved position takes precedence, so the consumer misses no change."""
     linked.insert([1, 2])
     consumers = consume(linked.nats, fromNow=True).run().wait(lambda it: it.reports, "a position")
     positions = consumers.expect("id", []).kill()
@@ -266,14 +282,19 @@ def test_a_follower_can_start_from_now(linked, consume):
 
 
 def test_nak_warns_that_it_has_no_effect(unlinked, consume):
-    """Users of JetStream expect a redelivery."""
+    """JetStream users expect `nak()` to cause a redelivery, which these clients don't do."""
     unlinked.insert([1, 2])
     consumers = consume(unlinked.nats, nak=True).run().expect("id", [1, 2])
     consumers.wait(lambda it: it.log.lower().count("nak() has no effect") == 1, "one warning")
 
 
-def test_a_follower_of_a_partition_learns_of_drops_and_snapshots(start_own_nats, deploy, consume):
-    """Otherwise its copy would keep dropped documents. Without the permission, it warns."""
+def test_a_consumer_of_one_partition_can_receive_drops_and_snapshot_boundaries(
+    start_own_nats, deploy, consume
+):
+    """Without these events, a sink would keep the documents of a dropped collection.
+
+    The client logs a warning if it lacks the NATS permission to read them.
+    """
     permissions = manual_permissions()
     permissions["publish"].append("$JS.API.CONSUMER.CREATE.cs.*")
     stream = LinkedStream(
@@ -321,8 +342,13 @@ def _wait_for_event(stream, name):
     wait_until(lambda: any(f".{name}" in it.subject for it in stream.events()), what=name)
 
 
-def test_a_follower_of_a_partition_gets_collection_events_only_on_request(partitioned, consume):
-    """Followers that share a table would erase each other's rows at a snapshot, drop or rename."""
+def test_a_consumer_of_one_partition_gets_collection_wide_events_only_if_it_opts_in(
+    partitioned, consume
+):
+    """Consumers that share a table would erase each other's rows on a snapshot or a drop.
+
+    The same applies to a rename.
+    """
     partitioned.insert([1, 4])
     assert partitioned.deployment.run("snapshot", "users", "--wait").returncode == 0
     partitioned.users.drop()
@@ -339,8 +365,10 @@ def test_a_follower_of_a_partition_gets_collection_events_only_on_request(partit
     assert not any("misses drops" in it.log for it in (*declined, *chosen))
 
 
-def test_a_position_survives_a_change_of_collection_events(partitioned, consume):
-    """Its last message may be outside the new filter, which must not look like a purge."""
+def test_a_saved_position_stays_valid_when_the_collection_events_option_is_toggled(
+    partitioned, consume
+):
+    """The last message read may not match the new filter, which must not look like a purge."""
     follow = partial(consume, partitioned.nats, collection="users", subject="cs.users.1.>")
     with_events = partial(follow, user="admin", collectionEvents=True)
     partitioned.insert([4])
@@ -356,8 +384,11 @@ def test_a_position_survives_a_change_of_collection_events(partitioned, consume)
     follow(at_drop).expect_error("changes_lost")
 
 
-def test_a_name_may_have_the_default_database(linked, consume):
-    """It does in the settings and the web UI. A name that matches nothing causes a warning."""
+def test_a_collection_name_may_be_qualified_with_the_default_database(linked, consume):
+    """Clients accept `database.users`, as the settings and the web UI do.
+
+    A name that matches no collection causes a warning.
+    """
     linked.insert([1])
     name = f"{linked.deployment.database}.users"
     other = consume(linked.nats, user="admin", collection="other.users").run()
@@ -368,8 +399,10 @@ def test_a_name_may_have_the_default_database(linked, consume):
     consume(linked.nats, collection=name).run().expect("id", [1])
 
 
-def test_a_name_with_the_default_database_waits_for_its_collection(unlinked, deploy, consume):
-    """A consumer may start before mnc does, when nothing tells it the default database."""
+def test_a_consumer_with_a_database_qualified_collection_name_can_start_before_mnc(
+    unlinked, deploy, consume
+):
+    """The client can't know the default database until mnc has started, so it warns and waits."""
     deployment = deploy(
         nats_server=unlinked.nats, collections=["users"], make_stream=False, NATS_STREAM_NAME="cs"
     )
@@ -382,7 +415,10 @@ def test_a_name_with_the_default_database_waits_for_its_collection(unlinked, dep
 
 
 def test_a_damaged_large_payload_is_an_error(linked, consume):
-    """A consumer never gets a wrong document, a reference in its place, or an endless wait."""
+    """A missing or corrupt object must not cause a wrong document or an endless wait.
+
+    The consumer must not receive the object store reference in place of the document either.
+    """
     linked.insert([0])
     linked.insert([1], text=_LARGE)
     linked.insert([2])
@@ -407,8 +443,8 @@ def test_a_damaged_large_payload_is_an_error(linked, consume):
 # --- kills and outages ---------------------------------------------------------------------------
 
 
-def test_a_killed_consumer_continues_exactly(linked, consume):
-    """It also continues from the position of a client in another language."""
+def test_a_killed_consumer_resumes_without_gaps_or_duplicates(linked, consume):
+    """Each client resumes from a position that a client in another language has saved."""
     linked.insert(range(350))
     linked.insert([1], "orders")
     linked.insert(range(350, 500))
@@ -423,8 +459,10 @@ def test_a_killed_consumer_continues_exactly(linked, consume):
         positions, done = [*positions[1:], positions[0]], done + size
 
 
-def test_a_batch_that_ends_at_its_size_limit_has_its_own_position(unlinked, consume):
-    """With the position of the whole pull, a restarted consumer would skip the rest of the pull."""
+def test_a_batch_cut_short_by_its_size_limit_has_the_position_of_its_last_message(
+    unlinked, consume
+):
+    """If the position covered all fetched messages, a restarted consumer would skip the rest."""
     url, key = unlinked.nats.url, {"_id": 1}
     unlinked.ask("STREAM.CREATE.OBJ_cs_payloads", PAYLOAD_BUCKET)
     event = {"operationType": "insert", "documentKey": key, "fullDocument": key}
@@ -436,8 +474,11 @@ def test_a_batch_that_ends_at_its_size_limit_has_its_own_position(unlinked, cons
     consume(unlinked.nats, positions).run().expect("id", [2, 3])
 
 
-def test_a_message_that_never_reaches_its_consumer_comes_again(unlinked, consume):
-    """The server counts it as delivered. Without links, only that count reveals the gap."""
+def test_a_message_that_never_reaches_the_client_is_fetched_again(unlinked, consume):
+    """The server counts the message as delivered, and that count reveals the gap to the client.
+
+    The events here don't refer to their predecessors, so nothing else would.
+    """
     unlinked.insert([1])
     consumers = consume(unlinked.nats, subject="cs.users.>").read(1)
     unlinked.insert([2, 3])
@@ -449,7 +490,7 @@ def test_a_message_that_never_reaches_its_consumer_comes_again(unlinked, consume
 
 
 def test_a_consumer_survives_restarts_and_stalls_of_nats(stream, consume):
-    """It neither repeats nor skips a message, whether it was waiting or busy at the time."""
+    """No message is duplicated or skipped, whether the consumer was idle or busy at the time."""
     stream.insert(range(5))
     waiting, busy = consume(stream.nats).read(5).run(), consume(stream.nats).read(5)
     stream.restart_nats()
@@ -464,8 +505,8 @@ def test_a_consumer_survives_restarts_and_stalls_of_nats(stream, consume):
         consumers.expect("id", [*range(15)])
 
 
-def test_a_consumer_survives_a_crash_and_an_offline_stream(start_own_nats, consume):
-    """Its JetStream consumer disappears with a server, and the stream has no leader for a while."""
+def test_a_consumer_survives_a_nats_server_crash_and_an_offline_stream(start_own_nats, consume):
+    """The JetStream consumer is lost with its server, and the stream is briefly leaderless."""
     cluster = NatsCluster(start_own_nats, extra_config=nats_config())
     create_stream(cluster.url, "cs", replicas=3, duplicate_window_s=120)
     cluster.wait_replicated("cs")
@@ -504,10 +545,10 @@ def test_a_consumer_survives_a_crash_and_an_offline_stream(start_own_nats, consu
     consumers.expect("subject", subjects[-1:])
 
 
-def test_consumers_and_tail_work_in_an_account_with_only_the_tier_r3(
+def test_clients_and_mnc_tail_work_in_a_nats_account_that_requires_three_replicas(
     start_own_nats, deploy, consume, tmp_path
 ):
-    """Hosted accounts may have no other tier, and a consumer has one replica by default."""
+    """A hosted account may have only the R3 tier, but consumers default to one replica."""
     operator, creds = Operator(), tmp_path / "user.creds"
     creds.write_text(operator.creds())
     tier = {"disk_storage": 2**30, "streams": 10, "consumer": 100}
@@ -526,8 +567,8 @@ def test_consumers_and_tail_work_in_an_account_with_only_the_tier_r3(
     assert _LARGE in deployment.run("tail", "--from", "start", "--count", "1", "--json").stdout
 
 
-def test_a_backlog_arrives_over_a_slow_link(start_own_nats, consume):
-    """The server disconnects a client that takes longer than `write_deadline` for a pull."""
+def test_clients_fetch_a_backlog_in_small_batches_over_a_slow_network(start_own_nats, consume):
+    """NATS disconnects a client that takes longer than `write_deadline` to receive a batch."""
     nats = start_own_nats(extra_config=nats_config() + 'write_deadline: "3s"\n')
     create_stream(nats.url, "cs")
     for number in range(200):  # the first message is larger than the first pull
@@ -543,8 +584,10 @@ def test_a_backlog_arrives_over_a_slow_link(start_own_nats, consume):
             assert max(len(report["items"]) for report in each.reports) < 40, each.language
 
 
-def test_consumers_get_along_with_few_and_short_lived_consumers(linked, consume):
-    """Each needs one slot, and frees those for markers and payloads without a new permission."""
+def test_each_client_keeps_only_one_jetstream_consumer_under_strict_consumer_limits(
+    linked, consume
+):
+    """The temporary consumers for markers and payloads go away without an extra permission."""
     linked.insert(range(3), text=_LARGE)
     limits = {"consumer_limits": {"inactive_threshold": 20 * 10**9, "max_ack_pending": 1}}
     for name in ("cs", "OBJ_cs_payloads"):
@@ -559,7 +602,7 @@ def test_consumers_get_along_with_few_and_short_lived_consumers(linked, consume)
     wait_until(lambda: counts() == [3, 0], timeout_s=10, what="consumers to be released")
 
 
-def test_a_consumer_outlives_its_jetstream_consumer(start_own_nats, consume):
+def test_a_client_continues_after_its_jetstream_consumer_has_expired(start_own_nats, consume):
     """The stream's `consumer_limits` may allow less time than a batch takes to apply."""
     limits = {"inactive_threshold": 10**8, "max_ack_pending": 1}
     stream = UnlinkedStream(start_own_nats, config={"consumer_limits": limits})
@@ -570,8 +613,8 @@ def test_a_consumer_outlives_its_jetstream_consumer(start_own_nats, consume):
     consumers.run().expect("id", [1, 2, 3, 4, 5])
 
 
-def test_a_consumer_works_with_a_single_slot(start_own_nats, consume):
-    """To read the marker, it gives up its own JetStream consumer for a moment."""
+def test_clients_work_when_max_consumers_allows_only_one_consumer_each(start_own_nats, consume):
+    """To read the marker, a client briefly gives up the JetStream consumer for its events."""
     stream = UnlinkedStream(start_own_nats, config={"max_consumers": 3})
     stream.insert([1])
     consumers = consume(stream.nats).run()
@@ -580,7 +623,9 @@ def test_a_consumer_works_with_a_single_slot(start_own_nats, consume):
     consumers.expect("id", [1, 2])
 
 
-def test_the_oldest_nats_with_limited_pulls_works(start_own_nats, deploy, consume):
+def test_clients_work_on_the_oldest_supported_nats_with_a_pull_limit_of_one_message(
+    start_own_nats, deploy, consume
+):
     """Version 2.10 has no atomic batches, and an operator may limit the size of pulls."""
 
     def start_old(*arguments, extra_config, **options):
@@ -602,7 +647,7 @@ def test_the_oldest_nats_with_limited_pulls_works(start_own_nats, deploy, consum
 
 
 def _expect_loss(stream, consume, remove):
-    """Let `remove` take events that consumers haven't read: both paused ones and stopped ones."""
+    """Check that paused and restarted consumers both fail if `remove` deletes unread events."""
     stream.insert(range(3))
     paused = consume(stream.nats).read(3)
     positions = [each.position for each in paused]
@@ -615,8 +660,8 @@ def _expect_loss(stream, consume, remove):
             assert 9 not in [change["id"] for change in each.items], each.language
 
 
-def test_expiry_under_a_slow_consumer_is_an_error(stream, consume):
-    """An old marker stays in the stream, so the first sequence number doesn't reveal this."""
+def test_the_expiry_of_unread_events_is_reported_as_lost_changes(stream, consume):
+    """An old marker stays in the stream, so the first sequence number doesn't show the loss."""
 
     def expire():
         stream.limit(max_age=10**9)
@@ -626,14 +671,19 @@ def test_expiry_under_a_slow_consumer_is_an_error(stream, consume):
 
 
 @pytest.mark.parametrize("limit", [{"max_msgs": 4}, {"max_bytes": 600}], ids=["count", "size"])
-def test_a_limit_that_removes_unread_messages_is_an_error(limit, unlinked, consume):
-    """Without links, only the stream's first sequence number reveals this."""
+def test_unread_messages_evicted_by_a_stream_limit_are_reported_as_lost(limit, unlinked, consume):
+    """Events here don't refer to their predecessors, so only the stream's `first_seq` shows it.
+
+    Earlier versions of mnc publish such events.
+    """
     _expect_loss(unlinked, consume, lambda: unlinked.limit(**limit))
 
 
 @pytest.mark.parametrize("limit", [{"max_msgs": 3}, {"max_bytes": 500}], ids=["count", "size"])
-def test_a_limit_that_removes_unread_keys_of_a_bucket_is_an_error(limit, unlinked, consume):
-    """Without such a limit, a bucket's first message only goes when its key gets a new value."""
+def test_unread_keys_evicted_by_a_key_value_buckets_limit_are_reported_as_lost(
+    limit, unlinked, consume
+):
+    """A count or size limit removes current values, whereas an overwritten value is harmless."""
     bucket = {"name": "KV_users", "subjects": ["$KV.users.>"], "max_msgs_per_subject": 1}
     unlinked.ask("STREAM.CREATE.KV_users", bucket | limit | {"discard": "old"})
 
@@ -647,8 +697,8 @@ def test_a_limit_that_removes_unread_keys_of_a_bucket_is_an_error(limit, unlinke
     consumers.expect_error("changes_lost")
 
 
-def test_changed_subjects_are_an_error_for_a_running_consumer(linked, consume):
-    """Its filter matches none of the new events, so it would wait forever."""
+def test_a_running_consumer_fails_when_the_subject_layout_changes(linked, consume):
+    """The consumer's filter matches none of the new events, so it would wait forever."""
     linked.limit(max_age=40 * 10**9)  # a quiet client reads the marker five times per maximum age
     linked.insert([1])
     consumers = consume(linked.nats).read(1).run()
@@ -661,18 +711,20 @@ def test_changed_subjects_are_an_error_for_a_running_consumer(linked, consume):
 
 @pytest.mark.parametrize("purge", [{"keep": 2}, {"filter": "cs.users.>"}], ids=["all", "subject"])
 def test_a_purge_of_unread_messages_is_an_error(purge, stream, consume):
-    """A purge by subject leaves the stream's first sequence number as it is."""
+    """The client must detect even a purge by subject, which leaves `first_seq` unchanged."""
     _expect_loss(stream, consume, lambda: stream.ask("STREAM.PURGE.cs", purge))
 
 
 def test_the_removal_of_one_unread_message_is_an_error(linked, consume):
-    """Only the link of the next event reveals this."""
+    """Each event refers to its predecessor, and only that reference reveals the gap."""
     erase = {"filter": "cs.users.*.5"}
     _expect_loss(linked, consume, lambda: linked.ask("STREAM.PURGE.cs", erase))
 
 
-def test_a_removal_from_the_first_backlog_is_an_error(linked, consume):
-    """A gap from before a consumer's start is tolerated, so links don't reveal this one."""
+def test_a_message_purged_while_a_new_consumer_reads_its_backlog_is_reported_as_lost(
+    linked, consume
+):
+    """A new consumer tolerates gaps that predate its start, but not gaps that appear later."""
     linked.insert(range(1100))  # more than one pull
     consumers = consume(linked.nats).read(1)
     linked.ask("STREAM.PURGE.cs", {"filter": "cs.users.*.1099"})
@@ -681,7 +733,7 @@ def test_a_removal_from_the_first_backlog_is_an_error(linked, consume):
 
 
 def test_the_loss_of_the_last_event_is_an_error(linked, consume):
-    """No later event may ever come to reveal it."""
+    """The client can't rely on a later event to reveal the gap, because none may ever come."""
     linked.limit(max_age=15 * 10**9)  # so that quiet consumers check every three seconds
     linked.insert([1])
     paused = consume(linked.nats).read(1)
@@ -692,8 +744,8 @@ def test_the_loss_of_the_last_event_is_an_error(linked, consume):
         consumers.expect_error("changes_lost")
 
 
-def test_a_recreated_stream_is_an_error(unlinked, consume):
-    """The new stream has the same sequence numbers for other messages."""
+def test_a_recreated_stream_is_reported_as_lost_changes(unlinked, consume):
+    """The new stream reuses the same sequence numbers for different messages."""
 
     def recreate():
         unlinked.ask("STREAM.DELETE.cs")
@@ -703,8 +755,8 @@ def test_a_recreated_stream_is_an_error(unlinked, consume):
     _expect_loss(unlinked, consume, recreate)
 
 
-def test_a_restored_stream_is_an_error(unlinked, consume, tmp_path):
-    """It keeps its time of creation, and may have grown past the position with other messages."""
+def test_a_stream_restored_from_a_backup_is_reported_as_lost_changes(unlinked, consume, tmp_path):
+    """A restored stream keeps its creation time, but reuses sequence numbers for new messages."""
     unlinked.insert([1])
     store = unlinked.nats.data_dir / "jetstream"
     unlinked.nats.stop()
@@ -723,7 +775,7 @@ def test_a_restored_stream_is_an_error(unlinked, consume, tmp_path):
 
 
 def test_a_new_consumer_can_require_the_complete_history(linked, consume):
-    """Otherwise a new copy would silently lack the documents whose events have expired."""
+    """Otherwise a new sink would silently lack the documents whose events have expired."""
     linked.insert([1, 2])
     consume(linked.nats, complete=True).run().expect("id", [1, 2]).kill()
     linked.limit(max_age=10**9)
@@ -738,8 +790,10 @@ def test_a_new_consumer_can_require_the_complete_history(linked, consume):
 # --- no false alarms -----------------------------------------------------------------------------
 
 
-def test_a_quiet_consumer_moves_past_other_collections(unlinked, consume):
-    """Otherwise the expiry of their messages would look like a loss."""
+def test_an_idle_consumer_advances_its_position_past_the_events_of_other_collections(
+    unlinked, consume
+):
+    """Otherwise the expiry of those events would be reported as lost changes."""
     unlinked.limit(max_age=10 * 10**9)
     consumers = consume(unlinked.nats).run().wait(lambda it: it.reports, "a position")
     unlinked.insert([1])
@@ -749,7 +803,7 @@ def test_a_quiet_consumer_moves_past_other_collections(unlinked, consume):
     consumers.expect("id", [1, 2])
 
 
-def test_the_removal_of_what_was_read_is_no_error(linked, consume):
+def test_removing_messages_that_were_already_read_is_not_reported_as_a_loss(linked, consume):
     """A consumer may be away for longer than `max_age` if its collection doesn't change."""
     linked.insert([1, 2])
     paused = consume(linked.nats).read(2)
@@ -765,8 +819,8 @@ def test_the_removal_of_what_was_read_is_no_error(linked, consume):
     restarted.expect("id", [3])
 
 
-def test_erasing_the_last_read_message_is_no_error(unlinked, consume):
-    """Without links, an older message shows that no purge has taken unread ones too."""
+def test_erasing_the_last_read_message_is_not_reported_as_a_loss(unlinked, consume):
+    """An older message remains in the stream, which shows that the collection wasn't purged."""
     unlinked.insert([1, 2])
     paused = consume(unlinked.nats, user="admin", subject=">").read(4)
     positions = consume(unlinked.nats).read(2).kill()
@@ -781,8 +835,8 @@ def test_erasing_the_last_read_message_is_no_error(unlinked, consume):
     )
 
 
-def test_superseded_versions_in_a_compacted_stream_are_no_error(linked, consume):
-    """The document's latest version arrives, although its link refers to a removed event."""
+def test_superseded_versions_in_a_compacted_stream_are_not_reported_as_lost(linked, consume):
+    """The document's latest event is delivered, although it refers to a removed predecessor."""
     linked.limit(max_msgs_per_subject=1)
     linked.insert([1])
     paused = consume(linked.nats).read(1)
@@ -795,8 +849,10 @@ def test_superseded_versions_in_a_compacted_stream_are_no_error(linked, consume)
     consume(linked.nats, positions).run().expect("document", [latest])
 
 
-def test_a_discarded_dead_letter_is_no_error(unlinked, consume):
-    """A monitor of dead letters has no other message left that would rule out a purge."""
+def test_discarding_a_dead_letter_that_was_already_read_is_not_reported_as_a_loss(
+    unlinked, consume
+):
+    """A consumer of dead letters continues even if every message it has read has been purged."""
     unlinked.limit(subjects=["cs.>", "cs_position.*", "cs_deadletter.*"])
     publish_message(unlinked.nats.url, "cs_deadletter.users")
     monitor = partial(consume, unlinked.nats, user="admin", subject="cs_deadletter.>")
@@ -809,8 +865,8 @@ def test_a_discarded_dead_letter_is_no_error(unlinked, consume):
     paused.run().expect("subject", ["cs_deadletter.users", "cs_deadletter.orders"])
 
 
-def test_a_later_creation_time_of_the_same_stream_is_no_error(stream, consume):
-    """nats-server before 2.14.6 reports one after an update of the stream and a restart."""
+def test_a_changed_creation_time_alone_is_not_mistaken_for_a_recreated_stream(stream, consume):
+    """Before 2.14.6, nats-server changes that time after a stream update and a restart."""
     stream.insert([1])
     seq, created_s, *rest = consume(stream.nats).read(1).kill()[0].split("@")
     stream.insert([2])
@@ -818,7 +874,7 @@ def test_a_later_creation_time_of_the_same_stream_is_no_error(stream, consume):
     consume(stream.nats, [position] * 3).run().expect("id", [2])
 
 
-def test_replaced_markers_are_no_error(linked, consume):
+def test_superseded_markers_are_not_reported_as_lost(linked, consume):
     """A consumer of the whole stream receives markers, and each replaces the one before it."""
     linked.insert([1])
     consumers = consume(linked.nats, user="admin", subject=">")
@@ -830,7 +886,7 @@ def test_replaced_markers_are_no_error(linked, consume):
     )
 
 
-def test_replaced_values_in_a_bucket_are_no_error(unlinked, consume):
+def test_overwritten_values_in_a_key_value_bucket_are_not_reported_as_lost(unlinked, consume):
     """Each new value of the oldest key moves the bucket's first sequence number."""
     bucket = {"name": "KV_users", "subjects": ["$KV.users.>"], "max_msgs_per_subject": 1}
     unlinked.ask("STREAM.CREATE.KV_users", bucket)
@@ -863,8 +919,8 @@ def test_each_missing_permission_is_an_error(start_own_nats, deploy, consume):
     consume(stream.nats, user="no_inbox", inbox="_INBOX_other").run().expect("id", [1])
 
 
-def test_setups_of_version_1_0_keep_working(start_own_nats, consume):
-    """Their positions are shorter, and their users may not read markers."""
+def test_positions_and_permissions_from_client_version_1_0_keep_working(start_own_nats, consume):
+    """Those positions have fewer fields, and those permissions don't allow reading markers."""
     publish = [
         "$JS.API.STREAM.INFO.cs",
         "$JS.API.CONSUMER.CREATE.cs.*.cs.users.>",
@@ -890,17 +946,17 @@ def test_setups_of_version_1_0_keep_working(start_own_nats, consume):
 def test_large_payloads_are_read_with_the_permissions_of_version_1_0(
     start_own_nats, deploy, consume
 ):
-    """The object stores of the NATS libraries need other permissions than the manual's."""
+    """Version 1.0 used the NATS libraries' object stores, which need different permissions."""
     permissions = {"publish": {"deny": ["$JS.API.CONSUMER.MSG.NEXT.OBJ_cs_payloads.*"]}}
     stream = LinkedStream(start_own_nats, deploy, {"old": permissions})
     stream.insert([1], text=_LARGE)
     consume(stream.nats, user="old").run().expect("document", [{"_id": 1, "text": _LARGE}])
 
 
-def test_the_listed_permissions_of_version_1_0_suffice_with_few_consumers(
+def test_large_payloads_are_read_with_version_1_0_permissions_under_a_consumer_limit(
     start_own_nats, deploy, consume
 ):
-    """They allow no pulls from the bucket, and no deletion of a consumer."""
+    """Those permissions allow neither pulling from the payload bucket nor deleting a consumer."""
     events = [it for it in manual_permissions()["publish"] if "OBJ_" not in it]
     listed = events + OLD_PAYLOAD_PERMISSIONS
     users = {"old": listed, "stalled": [it for it in listed if ".FC." not in it]}
@@ -914,18 +970,19 @@ def test_the_listed_permissions_of_version_1_0_suffice_with_few_consumers(
     wait_until(lambda: not info()["state"]["consumer_count"], what="consumers to be released")
 
 
-def test_go_reads_large_payloads_with_the_permissions_of_its_library(
-    start_own_nats, deploy, consume
-):
-    """Version 1.0 used that library, which finds an object with DIRECT.GET."""
+def test_the_go_client_falls_back_to_direct_get_for_large_payloads(start_own_nats, deploy, consume):
+    """NATS users set up for client version 1.0 may lack the STREAM.MSG.GET permission.
+
+    That version used the object store of nats.go, which finds objects with DIRECT.GET.
+    """
     permissions = {"publish": {"deny": ["$JS.API.STREAM.MSG.GET.OBJ_cs_payloads"]}}
     stream = LinkedStream(start_own_nats, deploy, {"old": permissions})
     stream.insert([1], text=_LARGE)
     consume(stream.nats, [""], languages=["go"], user="old").run().expect("id", [1])
 
 
-def test_bad_arguments_are_errors(unlinked, consume):
-    """A damaged position must not restart the stream, nor a wrong name cause an endless wait."""
+def test_a_malformed_position_or_an_unknown_stream_name_is_an_error(unlinked, consume):
+    """The client must neither replay the stream from the start nor wait forever."""
     consume(unlinked.nats, ["7", "7@x", "1@2@3@4"]).expect_error("other", naming="position")
     consume(unlinked.nats, user="admin", stream="typo").expect_error("other", naming="not found")
 
@@ -933,8 +990,8 @@ def test_bad_arguments_are_errors(unlinked, consume):
 # --- packages ------------------------------------------------------------------------------------
 
 
-def test_the_programs_of_the_manual_print_changes(unlinked, drivers, tmp_path):
-    """A new user copies one of them first."""
+def test_the_example_programs_in_the_manual_print_changes(unlinked, drivers, tmp_path):
+    """The programs in docs/clients.md are the first code that a new user copies."""
     manual = (_ROOT / "docs" / "clients.md").read_text()
     manual = manual.replace("nats://127.0.0.1:4222", unlinked.nats.url)
     unlinked.insert(["ann"])
@@ -959,8 +1016,8 @@ def test_the_programs_of_the_manual_print_changes(unlinked, drivers, tmp_path):
         assert output.read_text().startswith("upsert"), language
 
 
-def test_the_installation_from_a_checkout_survives_npm(tmp_path):
-    """A linked package wouldn't find its dependencies after the next `npm install`."""
+def test_the_javascript_client_installed_from_a_checkout_survives_a_later_npm_install(tmp_path):
+    """A symlinked package wouldn't find its dependencies after the next `npm install`."""
     project = copy_clients(tmp_path / "mnc").with_name("service")
     project.mkdir()
     (project / "package.json").write_text("{}")
@@ -971,8 +1028,8 @@ def test_the_installation_from_a_checkout_survives_npm(tmp_path):
     run_tool("node", "--input-type=module", "--eval", 'import "mnc-client"', cwd=project)
 
 
-def test_the_packages_have_one_version_and_their_types(client_packages):
-    """The manual's commands name that version, and type checkers accept imports of the clients."""
+def test_the_client_packages_share_one_version_and_include_types_and_readmes(client_packages):
+    """The manual and the READMEs must also name the package files of that version."""
     with zipfile.ZipFile(client_packages["python"]) as wheel:
         assert "mnc_client/py.typed" in wheel.namelist()
         assert b"# The mnc client" in wheel.read(f"mnc_client-{CLIENT_VERSION}.dist-info/METADATA")
@@ -991,7 +1048,7 @@ def test_the_packages_have_one_version_and_their_types(client_packages):
 
 
 def test_the_typescript_declarations_are_up_to_date(tmp_path):
-    """They describe the source, which passes strict checks; if not, run `npm run types`."""
+    """The declarations are generated from the source. If this fails, run `npm run types`."""
     folder = copy_clients(tmp_path) / "clients" / "javascript"
     committed = (folder / "types").rename(tmp_path / "committed")
     run_tool("npm", "install", "--no-audit", "--prefer-offline", cwd=folder)
@@ -999,7 +1056,7 @@ def test_the_typescript_declarations_are_up_to_date(tmp_path):
     run_tool("diff", "--recursive", "--unified", committed, "types", cwd=folder)
 
 
-def test_a_copy_of_the_javascript_folder_has_the_public_exports(tmp_path):
+def test_a_vendored_javascript_client_exports_exactly_the_public_api(tmp_path):
     """A vendored client needs no installation, and its entry point hides the internals."""
     copy_clients(tmp_path)
     exports = [

@@ -1,4 +1,4 @@
-"""The clients replace a connection that a gateway has forgotten."""
+"""The clients replace a connection that a gateway has silently dropped."""
 
 from types import SimpleNamespace
 
@@ -14,8 +14,10 @@ __all__ = [
 ]
 
 
-def test_workers_and_followers_continue_on_a_new_connection(unlinked, serve, consume):
-    """The libraries' own pings take four minutes or more."""
+def test_clients_reconnect_when_their_connection_silently_stops_responding(
+    unlinked, serve, consume
+):
+    """The NATS libraries' own pings take four minutes or more to detect a dead connection."""
     unlinked.insert([1])
     with threaded(unlinked.nats.port) as proxy:
         gateway = SimpleNamespace(url=nats_url(proxy.port))

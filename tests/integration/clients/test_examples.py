@@ -1,4 +1,4 @@
-"""The examples keep an exact copy of a collection, also when they are killed."""
+"""The examples replicate a collection exactly, even if they are killed."""
 
 import json
 import subprocess
@@ -63,8 +63,10 @@ def test_an_example_starts_from_a_checkout(name, tmp_path):
 @pytest.mark.parametrize(
     "language", [pytest.param("python", marks=pytest.mark.sample), "javascript", "go"]
 )
-def test_a_copy_equals_its_collection(language, deploy, start_own_nats, tmp_path):
-    """Whatever happens while the consumer is away is in its copy when it is back."""
+def test_the_key_value_example_keeps_a_json_file_equal_to_the_collection(
+    language, deploy, start_own_nats, tmp_path
+):
+    """After a restart, the file also reflects the changes made while the example was stopped."""
     command = install_example(language, tmp_path)
     nats = start_own_nats()
     deployment = deploy(
@@ -105,8 +107,10 @@ def test_a_copy_equals_its_collection(language, deploy, start_own_nats, tmp_path
         wait_until(equals, timeout_s=60, what="an empty copy")
 
 
-def test_a_table_equals_its_collection(deploy, start_own_nats, table, tmp_path):
-    """Exactly once, through kills of the consumer, a rename, snapshots, lost changes and a drop."""
+def test_the_postgres_example_keeps_a_table_equal_to_the_collection(
+    deploy, start_own_nats, table, tmp_path
+):
+    """No change is applied twice, despite kills, a rename, snapshots, a purge and a drop."""
     nats = start_own_nats()
     deployment = deploy(
         nats_server=nats,
@@ -144,8 +148,8 @@ def test_a_table_equals_its_collection(deploy, start_own_nats, table, tmp_path):
 
     with running(command):
         wait_until(equals, timeout_s=60, what="a first copy")
-    table.execute(_ONCE)  # a change that comes again ends the consumer
-    for number in range(3):  # each is killed with changes left to do
+    table.execute(_ONCE)  # a duplicate change now crashes the consumer
+    for number in range(3):  # each run is killed while it has a backlog
         users.insert_one({"_id": f"large {number}", "text": "x" * 1_200_000})
         users.delete_one({"_id": number})
         for _ in range(30):
@@ -159,7 +163,7 @@ def test_a_table_equals_its_collection(deploy, start_own_nats, table, tmp_path):
     staging.rename("people", dropTarget=True)
     with running(command):
         wait_until(equals, timeout_s=60, what="the renamed collection")
-    users.delete_one({"_id": 15})  # which the consumer never learns, because of the purge
+    users.delete_one({"_id": 15})  # the purge removes this event before it is read
     assert deployment.run("snapshot", "people", "--wait").returncode == 0
     last_seq = ask_jetstream(nats.url, "STREAM.INFO.cs")["state"]["last_seq"]
     assert ask_jetstream(nats.url, "STREAM.PURGE.cs", {"seq": last_seq})["purged"]  # and the delete

@@ -109,7 +109,7 @@ def _running(example, *urls, log):
 
 
 def test_the_example_compiles_with_generated_types(example, monkeypatch):
-    """Its types are what `mnc config --events` generates, and they fit the client's types."""
+    """The committed types must match both `mnc config --events` and the client's own types."""
     committed = (example / "users.d.ts").read_text()
     required = {"MONGO_URI": "mongodb://127.0.0.1/shop", "MONGO_WATCH_COLLECTIONS": "users"}
     for name, value in (required | _SETTINGS).items():
@@ -120,8 +120,13 @@ def test_the_example_compiles_with_generated_types(example, monkeypatch):
     run_tool("npm", "run", "check", cwd=example)
 
 
-def test_an_index_equals_its_collection(example, meilisearch, deploy, start_own_nats, tmp_path):
-    """Through kills of the example and of Meilisearch, lost changes, a snapshot and a drop."""
+def test_the_example_keeps_the_search_index_equal_to_the_collection(
+    example, meilisearch, deploy, start_own_nats, tmp_path
+):
+    """The index recovers from kills of the example and of Meilisearch, and from lost changes.
+
+    The test also covers a snapshot, a dropped collection and a deleted index.
+    """
     nats = start_own_nats(extra_config=nats_config())
     deployment = deploy(nats_server=nats, collections=["users"], make_stream=False, **_SETTINGS)
     users = deployment.db["users"]
@@ -209,10 +214,13 @@ def _gateway(meilisearch, failures):
             server.shutdown()
 
 
-def test_the_example_survives_maps_a_gateway_and_a_list_of_servers(
+def test_the_example_handles_very_wide_documents_gateway_errors_and_several_nats_urls(
     example, meilisearch, start_own_nats, tmp_path
 ):
-    """Each of them would end the example at every start. An index has 65,535 field names."""
+    """If unhandled, each of these cases would crash the example on every start.
+
+    Wide documents matter because a Meilisearch index allows only 65,535 field names.
+    """
     nats = start_own_nats(extra_config=nats_config())
     ask_jetstream(nats.url, "STREAM.CREATE.cs", {"name": "cs", "subjects": ["cs.>"]})
     documents = [

@@ -1,4 +1,4 @@
-"""What only the JavaScript client has: TypeScript types, the driver's types, and signals."""
+"""Features specific to the JavaScript client: TypeScript types, BSON types and abort signals."""
 
 import json
 import shutil
@@ -28,8 +28,8 @@ def project(client_packages, tmp_path_factory):
     return folder
 
 
-def test_the_manual_and_earlier_programs_compile_in_strict_typescript(project):
-    """The earlier program is also compiled with the types that it was written for."""
+def test_the_manuals_examples_and_code_for_an_older_client_compile_in_strict_typescript(project):
+    """As a control, the older code is also compiled against the types it was written for."""
     for page in ("workers", "clients"):
         manual = (_ROOT / "docs" / f"{page}.md").read_text()
         (project / f"{page}.mts").write_text(manual.split("```js\n")[1].partition("```")[0])
@@ -41,11 +41,11 @@ def test_the_manual_and_earlier_programs_compile_in_strict_typescript(project):
     run_tool("npx", "--no", "--", "tsc", *project.glob("*.mts"), *options, cwd=project)
 
 
-def test_a_change_has_the_drivers_types_in_both_module_systems(project):
+def test_changes_use_the_mongodb_drivers_bson_types_with_both_import_and_require(project):
     for loader in ("import", "require"):
         run_tool("node", "changes.cjs", loader, cwd=project)
 
 
-def test_any_rejection_and_a_timeout_are_failed_attempts(project, unlinked):
+def test_a_rejected_promise_or_a_timeout_in_a_handler_counts_as_a_failed_attempt(project, unlinked):
     unlinked.insert([1])
     run_tool("node", "handlers.mjs", unlinked.nats.url, cwd=project)

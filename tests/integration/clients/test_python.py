@@ -1,4 +1,4 @@
-"""What only the Python client has: its package, its shortcuts for payloads, and its pulls."""
+"""Features specific to the Python client: packaging, fast payload parsing and fetching."""
 
 import asyncio
 import json
@@ -71,7 +71,7 @@ def test_the_document_is_found_whatever_its_fields_are_called(headers, payload, 
 
 
 def test_the_changes_before_an_unreadable_one_are_delivered(url):
-    """A consumer stores them, and may choose to go on past the message."""
+    """A consumer can store those changes, and then choose to skip the unreadable message."""
     publish_message(url, "cs.users.insert.1", b'{"_id":1}', _PLAIN)
     publish_message(url, "cs.users.insert.2", b"text", {**_PLAIN, "Mnc-Previous": "1"})
 
@@ -88,8 +88,10 @@ def test_the_changes_before_an_unreadable_one_are_delivered(url):
 
 
 @pytest.mark.parametrize("arrivals", [0, 5], ids=["at the end", "hidden by new messages"])
-def test_a_purge_in_the_first_backlog_is_an_error(arrivals, url, monkeypatch):
-    """Holes from before a new consumer are tolerated, but not those that appear as it reads."""
+def test_a_purge_while_a_new_consumer_reads_its_backlog_is_reported_as_lost_changes(
+    arrivals, url, monkeypatch
+):
+    """A new consumer tolerates gaps that predate its start, but not gaps that appear later."""
     monkeypatch.setattr("mnc_client.session._PULL_MESSAGES", 2)
     for subject in ("insert.1", "insert.2", "insert.3", "insert.4", "delete.1"):
         publish_message(url, f"cs.users.{subject}")
@@ -107,7 +109,7 @@ def test_a_purge_in_the_first_backlog_is_an_error(arrivals, url, monkeypatch):
         _run(url, consume)
 
 
-def test_readers_can_share_a_budget_for_their_batches(url):
+def test_a_reader_limits_its_batches_to_its_share_of_a_memory_budget(url):
     """Otherwise the sink's memory would grow by megabytes with each table that catches up."""
     budget = Budget()
     for number in range(100):
@@ -129,7 +131,7 @@ def test_readers_can_share_a_budget_for_their_batches(url):
     assert _run(url, consume) == budget.share_bytes() // 50_000
 
 
-def test_a_message_that_somebody_else_pulls_comes_again(url):
+def test_a_message_that_another_client_pulls_from_the_same_consumer_is_fetched_again(url):
     """The permission to pull applies to all consumers of a stream."""
     publish_message(url, "cs.users.insert.1")
 
@@ -163,7 +165,9 @@ def bucket_url(start_own_nats):
     ],
     ids=["object", "chunk", "bucket"],
 )
-def test_a_missing_payload_is_also_the_error_of_version_1_0(verb, body, kind, user, bucket_url):
+def test_a_missing_payload_can_still_be_caught_as_the_nats_py_error_of_version_1_0(
+    verb, body, kind, user, bucket_url
+):
     """Programs catch nats-py's errors to skip a message whose payload has expired."""
     reference = store_payload(bucket_url, "82", b"abc", chunk_bytes=1)
     assert ask_jetstream(bucket_url, f"STREAM.{verb}.OBJ_cs_payloads", body)["success"]
@@ -176,9 +180,11 @@ def _read_at_once(url, references):
     return _run(url, lambda jetstream: asyncio.gather(*(read(jetstream, it) for it in references)))
 
 
-def test_payloads_are_read_at_once_with_the_permissions_of_version_1_0(bucket_url, monkeypatch):
-    """The connection keeps only its last denial, which all waiting calls have to recognize."""
-    monkeypatch.setattr("mnc_client.outage._TIMEOUTS_S", [3600])  # a call that misses it never ends
+def test_payloads_can_be_read_concurrently_with_the_permissions_of_version_1_0(
+    bucket_url, monkeypatch
+):
+    """The connection records only its last permission error, which every read must recognize."""
+    monkeypatch.setattr("mnc_client.outage._TIMEOUTS_S", [3600])  # a missed denial would hang
     payloads = [b"%d" % number for number in range(12)]
     payloads.append(b"x" * 6_000_000)  # more than the server sends without flow control
     references = [store_payload(bucket_url, str(n), it) for n, it in enumerate(payloads)]
@@ -186,15 +192,17 @@ def test_payloads_are_read_at_once_with_the_permissions_of_version_1_0(bucket_ur
 
 
 @pytest.mark.parametrize("user", ["reader", "old"])
-def test_reads_of_payloads_share_few_consumers(user, bucket_url):
-    """Neither user may delete a consumer, and the server's limit is no reason to fail."""
+def test_concurrent_payload_reads_succeed_when_the_bucket_allows_only_two_consumers(
+    user, bucket_url
+):
+    """Reads must not fail at the limit, even though the NATS user can't delete consumers."""
     change_stream(bucket_url, "OBJ_cs_payloads", max_consumers=2)
     payloads = [b"%d" % number for number in range(8)]
     references = [store_payload(bucket_url, it.decode(), it) for it in payloads]
     assert _read_at_once(login(bucket_url, user), references) == payloads
 
 
-def test_the_wheel_has_types(tmp_path):
+def test_mypy_finds_the_type_annotations_of_the_installed_package(tmp_path):
     """Type checkers ignore an installed module unless it is a package with py.typed."""
     site, project = tmp_path / "site", tmp_path / "project"
     options = ["--quiet", "--no-deps", "--no-build-isolation", "--target", site]

@@ -1,4 +1,4 @@
-"""Consumers share a collection as the manual says, and keep the order of each document."""
+"""Consumers share a partitioned collection, and apply each document's changes in order."""
 
 import random
 import subprocess
@@ -16,8 +16,10 @@ _TIMEOUT_S = {500: 60, 100_000: 1200}
 
 
 @pytest.mark.parametrize("changes", [500, pytest.param(100_000, marks=SOAK)])
-def test_each_document_is_changed_in_order(deploy, start_own_nats, tmp_path, changes):
-    """Also while workers are killed. What they had just applied may come a second time."""
+def test_workers_that_share_a_collection_apply_each_documents_changes_in_order(
+    deploy, start_own_nats, tmp_path, changes
+):
+    """The order holds even if workers are killed, though their last changes may be repeated."""
     nats = start_own_nats()
     deployment = deploy(
         nats_server=nats,

@@ -30,7 +30,7 @@ _IN_UTC = json_util.DEFAULT_JSON_OPTIONS.with_options(tz_aware=True)
     [{}, {"NATS_SUBJECT": "{stream}.v2.{operation}.{collection}", "NATS_PAYLOAD": "document"}],
     ids=["defaults", "custom messages"],
 )
-def test_a_worker_takes_several_collections_and_later_tenants(
+def test_a_worker_handles_several_collections_including_new_ones_that_match_its_globs(
     settings, start_own_nats, deploy, serve
 ):
     users = {"worker": worker_permissions(has_several_collections=True)}
@@ -56,8 +56,8 @@ def test_a_worker_takes_several_collections_and_later_tenants(
         client.drop_database(f"{tenant}_{name}")
 
 
-def test_a_glob_matches_names_with_a_dot(unlinked, serve):
-    """Their subjects have the database, even if it is the default one."""
+def test_a_glob_matches_collection_names_that_contain_a_dot(unlinked, serve):
+    """The subjects of such collections include the database, even if it is the default one."""
     for number, name in enumerate(["logs.old", "users.old"]):
         event = {"operationType": "delete", "ns": {"db": "test", "coll": name}}
         subject = f"cs.test%2E{name.replace('.', '%2E')}.delete.{number}"
@@ -71,7 +71,9 @@ def test_a_misspelt_operation_is_rejected(unlinked, serve):
 
 
 @pytest.mark.parametrize("payload", ["event", "canonical", "document", "debezium"])
-def test_a_change_has_its_source_its_time_and_bson_types(payload, start_stream, serve):
+def test_a_change_exposes_its_database_collection_time_and_bson_values(
+    payload, start_stream, serve
+):
     stream, began_ms = start_stream(NATS_PAYLOAD=payload), time.time() * 1000
     day = datetime(2024, 3, 1, 12, 30, 0, 250_000, UTC)
     compound = {"tenant": ObjectId(), "key": [1, "a.b", None], "day": day}
@@ -91,7 +93,7 @@ def test_a_change_has_its_source_its_time_and_bson_types(payload, start_stream, 
         assert all(began_ms - 1000 <= it["time_ms"] <= time.time() * 1000 for it in steps)
 
 
-def test_a_change_keeps_its_id_through_a_rewind(start_stream, serve):
+def test_a_change_keeps_its_change_id_when_a_rewind_republishes_it(start_stream, serve):
     stream = start_stream()
     began = datetime.now(UTC).strftime("%FT%TZ")
     stream.insert([1, 2])
@@ -101,7 +103,10 @@ def test_a_change_keeps_its_id_through_a_rewind(start_stream, serve):
         assert (len(each.handled()), len(set(ids)), ids[:2]) == (4, 2, ids[2:]), each.name
 
 
-def test_a_handler_can_tell_a_document_that_left_the_query(unlinked, serve):
+def test_a_handler_can_distinguish_a_real_delete_from_a_document_that_stopped_matching(
+    unlinked, serve
+):
+    """A document that no longer matches mnc's query arrives as a delete with `unmatched` set."""
     event = json.dumps({"operationType": "delete", "documentKey": {"_id": 1}}).encode()
     for headers in ({"Mnc-Unmatched": "true"}, None):
         publish_message(unlinked.nats.url, "cs.users.delete.1", event, headers)
@@ -126,8 +131,8 @@ def test_a_worker_handles_the_messages_of_an_outbox(start_stream, serve):
         assert bodies == [{"order": 7}, "paid", "[1]", large, {}], each.name
 
 
-def test_a_worker_can_start_before_its_stream_and_reports_its_phase(unlinked, serve):
-    """Even from now on, it gets the changes that precede its first look at the new stream."""
+def test_a_worker_can_wait_for_its_stream_to_be_created_and_reports_its_state(unlinked, serve):
+    """Even with `fromNow`, the worker gets changes published before it notices the new stream."""
     unlinked.ask("STREAM.DELETE.cs")
     serve(unlinked.nats).expect_exit(1, r"(?si)has ended.*wait_?for_?stream")
     services = serve(unlinked.nats, waitForStream=True, fromNow=True)

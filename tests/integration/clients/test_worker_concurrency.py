@@ -1,4 +1,7 @@
-"""Workers with concurrency and batches keep each document in order through failures."""
+"""Workers with concurrency and batches keep each document's changes in order despite faults.
+
+Such a worker holds a *window* of unhandled changes. JetStream *pins* each consumer to one replica.
+"""
 
 import signal
 import sys
@@ -24,7 +27,7 @@ _PARALLEL, _BATCHES = {"concurrency": 8}, {"concurrency": 4, "batchSize": 10}
 _WINDOWS = [pytest.param(_PARALLEL, id="concurrency"), pytest.param(_BATCHES, id="batches")]
 _ALL = [pytest.param({}, id="serial"), *_WINDOWS]
 _PATIENT = {"ackWaitMs": 30_000}
-"""For tests that allow no repetition, which a stall of a few seconds would cause."""
+"""For tests that allow no redelivery, which a stall of a few seconds would cause."""
 _PARTITIONED = "{stream}.{collection}.{operation}.{partition:4}"
 _WITHOUT_WINDOWS = "1aaff7ff"
 
@@ -38,7 +41,7 @@ def _write(users, changes, tag=""):
 
 
 def _assert_in_order(service):
-    """Allow repetitions, as long as no change is passed over, and the last one comes last."""
+    """Allow duplicates, as long as no change is overtaken and the newest one is handled last."""
     handled = defaultdict(list)
     for step in service.steps("handled"):
         handled[step["key"]].append(step["sequence"])
@@ -52,7 +55,10 @@ def _finish(services, stream, total):
     return services.wait(lambda it: it.info(stream).get("num_ack_pending") == 0, "the answers")
 
 
-def test_a_failing_change_holds_up_only_its_document_within_the_window(unlinked, serve, tmp_path):
+def test_a_failing_change_blocks_only_its_own_document_until_the_workers_buffer_is_full(
+    unlinked, serve, tmp_path
+):
+    """The `window` option limits how many unhandled changes the worker holds."""
     gated = [{"_id": it, "gate": str(tmp_path / "gate")} for it in range(4)]
     unlinked.publish({"_id": "bad", "failures": 999}, {"_id": "bad"}, *gated)
     services = serve(unlinked.nats, concurrency=4, window=6)
@@ -68,7 +74,7 @@ def test_a_failing_change_holds_up_only_its_document_within_the_window(unlinked,
 
 
 @pytest.mark.parametrize("concurrency", [1, 4])
-def test_a_failing_batch_is_narrowed_down_to_the_change(concurrency, unlinked, serve):
+def test_only_the_failing_change_of_a_failed_batch_is_skipped(concurrency, unlinked, serve):
     unlinked.publish(*({"_id": it, "failures": 99 * (it == 13)} for it in range(40)))
     options = {"batchSize": 16, "concurrency": concurrency, "maxAttempts": 2, "skips": True}
     services = serve(unlinked.nats, **options, **_PATIENT).reach("skipped")
@@ -80,7 +86,9 @@ def test_a_failing_batch_is_narrowed_down_to_the_change(concurrency, unlinked, s
 
 
 @pytest.mark.parametrize("options", _WINDOWS)
-def test_order_survives_a_handover_a_kill_and_a_freeze(options, start_stream, serve, tmp_path):
+def test_changes_stay_in_order_when_a_worker_replica_is_stopped_killed_or_frozen(
+    options, start_stream, serve, tmp_path
+):
     stream = start_stream()
     stream.insert(["first"])
     services, total = serve(stream.nats, replicas=2, **options).pull(stream, 2), 1
@@ -115,8 +123,10 @@ def test_order_survives_a_handover_a_kill_and_a_freeze(options, start_stream, se
 
 
 @pytest.mark.parametrize("options", _WINDOWS)
-def test_order_survives_leader_changes(options, start_own_nats, deploy, serve, tmp_path):
-    """A new leader forgets the pin while its former owner still holds changes."""
+def test_changes_stay_in_order_when_the_jetstream_consumer_changes_its_leader(
+    options, start_own_nats, deploy, serve, tmp_path
+):
+    """The new leader doesn't know which replica was pinned, and that one still holds changes."""
     cluster = NatsCluster(start_own_nats)
     settings = {"NATS_STREAM_NAME": "cs", "NATS_STREAM_REPLICAS": "3"}
     deployment = deploy(nats_server=cluster, collections=["users"], make_stream=False, **settings)
@@ -143,7 +153,9 @@ def test_order_survives_leader_changes(options, start_own_nats, deploy, serve, t
     [(_PARALLEL, {}), (_BATCHES, {"NATS_SUBJECT": _PARTITIONED})],
     ids=["concurrency", "batches and partitions"],
 )
-def test_a_drop_stays_in_order_with_everything(options, settings, start_stream, serve, tmp_path):
+def test_a_drop_is_handled_after_all_earlier_changes_and_before_all_later_ones(
+    options, settings, start_stream, serve, tmp_path
+):
     stream = start_stream(MONGO_WATCH_OPERATIONS="insert,drop", **settings)
     stream.insert([1], gate=str(tmp_path / "gate"))
     services = serve(stream.nats, **options, **_PATIENT).reach("began")
@@ -158,7 +170,7 @@ def test_a_drop_stays_in_order_with_everything(options, settings, start_stream, 
 
 
 def test_a_new_replica_gets_its_share_of_the_partitions(start_stream, serve):
-    """Otherwise the first replica would keep all pins, and do all the work."""
+    """Otherwise every partition would stay pinned to the first replica."""
     stream = start_stream(NATS_SUBJECT=_PARTITIONED)
     stream.insert(range(20))
     services, turns = serve(stream.nats, **_PARALLEL).expect(range(20)), iter(range(10**6))
@@ -172,8 +184,10 @@ def test_a_new_replica_gets_its_share_of_the_partitions(start_stream, serve):
 
 
 @pytest.mark.parametrize("options", _ALL)
-def test_a_broken_replica_leaves_the_changes_to_the_others(options, unlinked, serve, tmp_path):
-    """It gives up on none of them, although each of its failures is a last attempt."""
+def test_a_replica_whose_handler_always_fails_leaves_the_changes_to_healthy_replicas(
+    options, unlinked, serve, tmp_path
+):
+    """No change is skipped, although the worker is set to skip after a single failed attempt."""
     unlinked.publish({"_id": 0, "gate": str(tmp_path / "gate")})
     services = serve(unlinked.nats, broken=True, maxAttempts=1, skips=True, **options, **_PATIENT)
     services.reach("began").add_replicas(broken=False)
@@ -185,8 +199,8 @@ def test_a_broken_replica_leaves_the_changes_to_the_others(options, unlinked, se
 
 
 @pytest.mark.parametrize("options", _ALL)
-def test_only_the_change_that_kills_the_process_is_given_up(options, unlinked, serve):
-    """The other changes in the window are delivered just as often."""
+def test_only_the_change_that_crashes_the_worker_process_is_skipped(options, unlinked, serve):
+    """Each crash also redelivers the other buffered changes, which must not be blamed for it."""
     unlinked.publish(*({"_id": it, "kills": it == 5} for it in range(12)))
     services = serve(unlinked.nats, maxAttempts=3, skips=True, ackWaitMs=2000, **options)
 
@@ -216,10 +230,10 @@ def test_a_hanging_handler_is_reported_and_times_out(unlinked, serve, tmp_path):
     [(_BATCHES, None), (_PARALLEL, OLD_SERVERS[1])],
     ids=["batches", "concurrency on the oldest server"],
 )
-def test_a_rolling_deploy_adds_and_removes_a_window(
+def test_a_rolling_deploy_can_turn_concurrency_on_and_off_and_keep_changes_in_order(
     options, version, start_stream, serve, tmp_path
 ):
-    """The first and the last replicas are those of an earlier release."""
+    """The deploy starts and ends with replicas of an earlier release that has no concurrency."""
     release = released_checkout(_WITHOUT_WINDOWS)
     path, program = release / "clients/python", release / "tests/conformance/worker.py"
     old = ["env", f"PYTHONPATH={path}", sys.executable, program]
@@ -251,7 +265,8 @@ def test_a_rolling_deploy_adds_and_removes_a_window(
         assert set(repeats.values()) == {1}, each.name
 
 
-def test_a_server_without_pinning_is_rejected(start_own_nats, serve):
+def test_a_concurrent_worker_rejects_a_nats_server_older_than_2_11(start_own_nats, serve):
+    """Concurrency relies on pinned consumers, which older servers don't support."""
     nats = start_own_nats(version=OLD_SERVERS[0])
     ask_jetstream(nats.url, "STREAM.CREATE.cs", {"name": "cs", "subjects": ["cs.>"]})
     serve(nats, **_PARALLEL).expect_exit(1, r"nats-server 2\.11 or newer")

@@ -1,4 +1,4 @@
-"""A worker says when it has missed changes, and only then."""
+"""A worker reports missed changes, and raises no false alarms."""
 
 import shutil
 from functools import partial
@@ -22,14 +22,16 @@ def _purge(stream):
 
 
 @_LAYOUTS
-def test_a_worker_reports_what_was_removed_while_it_was_stopped(settings, start_stream, serve):
+def test_a_worker_reports_unhandled_changes_that_were_purged_while_it_was_stopped(
+    settings, start_stream, serve
+):
     """A purge also moves the consumer, which then looks as if it had caught up."""
     stream = start_stream(**settings)
     stream.insert(["before the worker"])
     _purge(stream)
     stream.insert([1, 2])
     serve(stream.nats, stopsIfLost=True).expect([1, 2]).stop()
-    _purge(stream)  # only of handled changes
+    _purge(stream)  # removes only handled changes
     stream.insert([3])
     serve(stream.nats, stopsIfLost=True).expect([3]).stop()
     stream.insert([4, 5])
@@ -41,8 +43,10 @@ def test_a_worker_reports_what_was_removed_while_it_was_stopped(settings, start_
     serve(stream.nats, stopsIfLost=True).expect([7]).stop()
 
 
-def test_a_worker_reports_the_removal_of_the_window_that_it_returned(start_stream, serve):
-    """For JetStream, those changes were delivered."""
+def test_a_worker_reports_the_purge_of_changes_that_it_left_unfinished_at_shutdown(
+    start_stream, serve
+):
+    """JetStream counts those changes as delivered, although they were never handled."""
     stream = start_stream()
     stream.insert([1], failures=99)
     stream.insert([2])
@@ -54,8 +58,10 @@ def test_a_worker_reports_the_removal_of_the_window_that_it_returned(start_strea
     start().expect_exit(1, _MISSED)
 
 
-def test_a_worker_reports_what_only_its_window_still_had(start_stream, serve):
-    """It drops such a change at a shutdown, or earlier if the change fails."""
+def test_a_worker_reports_a_loss_when_it_drops_a_buffered_change_that_was_purged(
+    start_stream, serve
+):
+    """The worker drops such a change at shutdown, or earlier if the handler fails on it."""
     stream = start_stream()
     stream.insert([1], failures=99)
     stream.insert([2])
@@ -68,7 +74,7 @@ def test_a_worker_reports_what_only_its_window_still_had(start_stream, serve):
 
 
 def test_a_running_worker_reports_a_single_removed_event(start_stream, serve, tmp_path):
-    """Its callback can keep it from handling the next one."""
+    """The callback for lost changes can stop the worker before it handles the next event."""
     stream = start_stream()
     stream.insert([1], gate=str(tmp_path / "gate"))
     services = serve(stream.nats, stopsIfLost=True).reach("began")
@@ -78,7 +84,7 @@ def test_a_running_worker_reports_a_single_removed_event(start_stream, serve, tm
     services.expect_exit(1, _MISSED).expect([1, 2])
 
 
-def test_stuck_replicas_report_the_purge_of_their_backlog(start_stream, serve):
+def test_replicas_stuck_on_failing_changes_report_the_purge_of_their_backlog(start_stream, serve):
     stream = start_stream(**_PARTITIONS)
     stream.insert(range(200), failures=99)
     services = serve(stream.nats, replicas=2, retryDelayMs=500).reach("began", attempt=2)
@@ -87,8 +93,8 @@ def test_stuck_replicas_report_the_purge_of_their_backlog(start_stream, serve):
     services.reach_log(_MISSED).expect(range(200, 210))
 
 
-def test_a_worker_reports_that_the_stream_has_lost_its_end(start_stream, serve, tmp_path):
-    """After a power failure, older servers keep the consumer beyond the stream's end."""
+def test_a_worker_reports_that_the_stream_lost_acknowledged_messages(start_stream, serve, tmp_path):
+    """After a power failure, older NATS servers leave the consumer ahead of the stream's end."""
     stream = start_stream(OLD_SERVERS[2])
     stream.insert([0])
     (folder,) = stream.nats.data_dir.glob("**/streams/cs/msgs")
@@ -104,7 +110,10 @@ def test_a_worker_reports_that_the_stream_has_lost_its_end(start_stream, serve, 
     services.reach_log(_MISSED + ".*lost acknowledged messages")
 
 
-def test_a_worker_does_not_start_afresh_with_only_one_partition(start_stream, serve):
+def test_a_partitioned_worker_exits_if_only_its_first_jetstream_consumer_was_deleted(
+    start_stream, serve
+):
+    """Otherwise the worker would start over for only a part of the changes."""
     stream = start_stream(**_PARTITIONS)
     stream.insert(range(8))
     for each in serve(stream.nats).expect(range(8)).stop():

@@ -66,9 +66,9 @@ def _assert_in_order(service):
     ids=["partitions", "no partitions"],
 )
 def test_three_replicas_handle_every_change_in_order(settings, start_stream, serve, tmp_path):
-    """Through failing handlers, SIGTERM, SIGKILL and a restart of NATS, each amid a backlog.
+    """The order survives failing handlers, SIGTERM, SIGKILL and a NATS restart during a backlog.
 
-    Only changes in flight at the kill or the restart are repeated: at most one of each partition.
+    Only changes in flight at the kill or the restart are redelivered: at most one per partition.
     """
     stream = start_stream(**settings)
     stream.insert(["first"])
@@ -120,8 +120,8 @@ def _signal(number, processes):
 
 
 @pytest.mark.parametrize("fault", [pytest.param(it, marks=SOAK) for it in ("stop", "kill")])
-def test_workers_survive_a_rolling_restart_of_a_cluster(fault, start_own_nats, deploy, serve):
-    """The consumers of the partitions change their leaders at different times."""
+def test_workers_survive_a_rolling_restart_of_a_nats_cluster(fault, start_own_nats, deploy, serve):
+    """Each partition has its own JetStream consumer, and they fail over at different times."""
     cluster = NatsCluster(start_own_nats)
     settings = {"NATS_STREAM_NAME": "cs", "NATS_STREAM_REPLICAS": "3", "NATS_SUBJECT": _PARTITIONED}
     deployment = deploy(nats_server=cluster, collections=["users"], make_stream=False, **settings)
@@ -139,8 +139,10 @@ def test_workers_survive_a_rolling_restart_of_a_cluster(fault, start_own_nats, d
         assert each.handled().total() <= 1500 + 3 * 4, each.name
 
 
-def test_a_slow_handler_keeps_its_change_and_a_drop_waits_for_it(start_stream, serve, tmp_path):
-    """Other partitions continue up to the drop, which would otherwise clear the wrong documents."""
+def test_a_slow_handler_causes_no_redelivery_and_a_later_collection_drop_waits_for_it(
+    start_stream, serve, tmp_path
+):
+    """A drop handled out of order would clear the wrong documents, so all partitions wait."""
     stream = start_stream(NATS_SUBJECT=_PARTITIONED, MONGO_WATCH_OPERATIONS="insert,drop")
     services = serve(stream.nats, replicas=2)
     stream.insert([1], gate=str(tmp_path / "gate"))
@@ -157,8 +159,10 @@ def test_a_slow_handler_keeps_its_change_and_a_drop_waits_for_it(start_stream, s
         assert steps.count(("began", "1")) == 1, each.name
 
 
-def test_a_frozen_replica_does_not_acknowledge_for_its_successor(unlinked, serve, tmp_path):
-    """The next change would start while the successor still handles this one."""
+def test_a_replica_warns_if_its_change_was_redelivered_while_it_was_frozen(
+    unlinked, serve, tmp_path
+):
+    """Another replica has taken the change over in the meantime, so it may be handled twice."""
     unlinked.publish({"_id": 1, "gate": str(tmp_path / "gate")})
     frozen = serve(unlinked.nats, ackWaitMs=1000).reach("began")
     processes = [process for each in frozen for process in each.replicas.values()]
@@ -170,7 +174,10 @@ def test_a_frozen_replica_does_not_acknowledge_for_its_successor(unlinked, serve
 
 
 def test_a_cancelled_python_worker_finishes_its_handler(unlinked):
-    """Ctrl-C and task groups cancel. A handler's own CancelledError is an ordinary failure."""
+    """Cancellation, as by Ctrl-C or a task group, lets the running handler complete.
+
+    A CancelledError that the handler raises itself counts as an ordinary failure.
+    """
     unlinked.insert([1, 2])
     handled = []
 
@@ -194,8 +201,8 @@ def test_a_cancelled_python_worker_finishes_its_handler(unlinked):
     assert (handled, info["num_ack_pending"], info["num_pending"]) == ([1], 0, 1)
 
 
-def test_the_user_chooses_what_follows_the_last_attempt(unlinked, serve):
-    """The worker stops at the change, or skips it after a callback. Attempts survive a restart."""
+def test_a_worker_exits_or_skips_the_change_after_max_attempts_as_configured(unlinked, serve):
+    """The worker skips only if it has a give-up callback. The attempt count survives restarts."""
     unlinked.publish({"_id": 1, "failures": 99})
     unlinked.insert([2])
     for each in serve(unlinked.nats, maxAttempts=3).expect_exit(1, "the mail server is down"):
@@ -205,7 +212,7 @@ def test_the_user_chooses_what_follows_the_last_attempt(unlinked, serve):
         assert steps == [("began", 4), ("began", 5), ("skipped", 5)], each.name
 
 
-def test_a_change_stays_if_giving_up_fails(unlinked, serve):
+def test_a_change_is_redelivered_if_the_give_up_callback_fails(unlinked, serve):
     """A change that is neither handled nor stored as a dead letter would be lost."""
     unlinked.publish({"_id": 1, "failures": 1, "unskippable": True})
     unlinked.insert([2])
@@ -237,8 +244,10 @@ def test_a_python_worker_awaits_what_a_plain_callable_returns(unlinked):
 
 
 @pytest.mark.parametrize("version", [None, pytest.param(OLD_SERVERS[0], marks=SOAK)])
-def test_a_worker_starts_from_now_only_once(version, start_stream, serve):
-    """A new mailer skips the history, but not the changes during its next deployment."""
+def test_a_worker_that_starts_from_now_skips_old_events_only_on_its_first_start(
+    version, start_stream, serve
+):
+    """After a restart, the worker receives the changes that were made while it was stopped."""
     stream = start_stream(version)
     stream.insert([1])
     serve(stream.nats, fromNow=True).pull(stream).stop().expect([])
@@ -247,8 +256,10 @@ def test_a_worker_starts_from_now_only_once(version, start_stream, serve):
         assert len(each.steps()[0]["document"]["text"]) == 1_200_000
 
 
-def test_other_partitions_never_make_a_worker_miss_changes(start_stream, serve):
-    """An old worker reports them, and a new one reads the mixed history without partitions."""
+def test_changing_the_partition_count_never_makes_a_worker_silently_miss_changes(
+    start_stream, serve
+):
+    """An existing worker exits with an error, and a new one reads both layouts serially."""
     stream = start_stream(NATS_SUBJECT=_PARTITIONED)
     stream.insert(range(10))
     serve(stream.nats).expect(range(10)).stop()
@@ -266,8 +277,8 @@ def test_other_partitions_never_make_a_worker_miss_changes(start_stream, serve):
 
 @pytest.mark.soak
 @pytest.mark.timeout(600)
-def test_mnc_reports_the_changes_that_a_stopped_worker_loses(start_stream, serve):
-    """The worker itself reports them only when it starts again."""
+def test_mnc_reports_changes_that_expire_while_a_worker_is_stopped(start_stream, serve):
+    """The worker itself can report the loss only when it starts again."""
     stream = start_stream(NATS_SUBJECT=_PARTITIONED, NATS_STREAM_MAX_AGE="60s")
     stream.insert([4])
     serve(stream.nats).expect([4]).stop()
@@ -280,15 +291,15 @@ def test_mnc_reports_the_changes_that_a_stopped_worker_loses(start_stream, serve
         )
 
 
-def test_a_change_that_expires_during_its_retries_is_an_error(unlinked, serve):
-    """JetStream would skip it as if it had been acknowledged."""
+def test_a_worker_exits_if_a_failing_change_would_expire_before_its_next_retry(unlinked, serve):
+    """JetStream would skip the expired change as if it had been acknowledged."""
     unlinked.limit(max_age=3600 * 10**9)
     unlinked.publish({"_id": 1, "failures": 2})
     serve(unlinked.nats, suffix="_soon").expect([1]).stop()
     serve(unlinked.nats, retryDelayMs=3_600_000).expect_exit(1, "expires before its next attempt")
 
 
-def test_a_wrong_setup_is_reported(unlinked, serve):
+def test_a_misconfigured_worker_exits_or_logs_a_warning(unlinked, serve):
     """In each case, the worker would otherwise look healthy and handle nothing."""
     unlinked.insert([1])
     running = serve(unlinked.nats).expect([1])
@@ -303,8 +314,8 @@ def test_a_wrong_setup_is_reported(unlinked, serve):
     running.expect_exit(1, "was deleted")
 
 
-def test_a_worker_empties_a_work_queue(start_own_nats, serve):
-    """Such a stream allows one consumer for a subject, so all three languages share a name."""
+def test_workers_drain_a_stream_with_work_queue_retention(start_own_nats, serve):
+    """Such a stream allows one consumer per subject, so the three clients share a worker name."""
     stream = UnlinkedStream(start_own_nats, {"retention": "workqueue"})
     services = serve(stream.nats, user="admin", name="mailer")
     services.pull(stream, replicas=len(services))
@@ -313,8 +324,13 @@ def test_a_worker_empties_a_work_queue(start_own_nats, serve):
     assert "subjects" not in stream.ask("STREAM.INFO.cs", {"subjects_filter": "cs.>"})["state"]
 
 
-def test_an_unreadable_change_reaches_the_handler_only_on_request(unlinked, serve):
-    """A cache would silently go stale, but a mailer may only need the updated fields."""
+def test_an_update_without_its_document_reaches_the_handler_only_if_the_worker_opts_in(
+    unlinked, serve
+):
+    """The default is an error, because a handler that fills a cache would silently go stale.
+
+    Other handlers, such as one that sends emails, may only need the updated fields.
+    """
     update = {"updatedFields": {"a": 1}, "removedFields": []}
     event = {"operationType": "update", "documentKey": {"_id": 1}, "updateDescription": update}
     publish_message(unlinked.nats.url, "cs.users.update.1", json.dumps(event).encode())
@@ -325,7 +341,7 @@ def test_an_unreadable_change_reaches_the_handler_only_on_request(unlinked, serv
 
 
 @pytest.mark.parametrize("payload", ["event", "debezium", "document"])
-def test_any_message_can_be_decoded(payload, start_stream, serve):
+def test_clients_decode_every_kind_of_message_in_the_stream(payload, start_stream, serve):
     """A consumer without a filter also receives markers and dead letters."""
     stream = start_stream(NATS_PAYLOAD=payload, MONGO_FULL_DOCUMENT_BEFORE_CHANGE="whenAvailable")
     stream.deployment.db.create_collection("users", changeStreamPreAndPostImages={"enabled": True})
@@ -348,8 +364,10 @@ def test_any_message_can_be_decoded(payload, start_stream, serve):
         assert [it["sequence"] for it in changes] == [it.stream_seq for it in stream.events()]
 
 
-def test_the_workers_of_the_manual_and_the_readmes_run(unlinked, drivers, tmp_path):
-    """A new user copies one of them first."""
+def test_the_example_workers_in_the_manual_and_the_readmes_handle_a_change(
+    unlinked, drivers, tmp_path
+):
+    """These examples are the first code that a new user copies."""
     manual = (_ROOT / "docs" / "workers.md").read_text()
     unlinked.insert(["old"])
     for language in drivers:
@@ -372,7 +390,7 @@ def test_the_workers_of_the_manual_and_the_readmes_run(unlinked, drivers, tmp_pa
         assert output.read_text().startswith(f"insert {language} ")
 
 
-def test_stop_iteration_in_a_blocking_handler_is_a_failure(unlinked):
+def test_stop_iteration_raised_by_a_synchronous_handler_counts_as_a_failure(unlinked):
     async def main():
         async with asyncio.timeout(TIMEOUT_S), await nats.connect(unlinked.nats.url) as client:
             await work(

@@ -1,4 +1,4 @@
-"""What commands make nats-server read from an aged stream: nothing of other collections' data."""
+"""Commands don't make nats-server scan other collections' events in a large, old stream."""
 
 import json
 from contextlib import contextmanager
@@ -29,7 +29,7 @@ def _change(aged, collection, document_id):
 
 @contextmanager
 def _stream(mongod, folder):
-    """Give a stream with changes before, inside and after 200 MB, and two dead letters."""
+    """Yield a stream with two dead letters, and changes before, amid and after 200 MB of data."""
     with aged_stream(mongod, folder, markers=Markers.KEPT_UP, size_bytes=10**7) as aged:
         _add_dead_letter(aged, BUSY)
         for _ in range(2):
@@ -50,13 +50,13 @@ def aged(mongods, tmp_path_factory):
 
 @pytest.fixture
 def own_aged(mongod, tmp_path):
-    """Give a stream that the test may change."""
+    """Yield a stream that the test may modify."""
     with _stream(mongod, tmp_path) as aged:
         yield aged
 
 
 def _run(aged, *command):
-    """Run a command on cold caches; return its lines of JSON, and what nats-server has read."""
+    """Run a command on cold caches; return its JSON lines and the bytes that nats-server read."""
     with aged.cold_caches() as reads:
         done = aged.deployment.run(*command, "--json")
     assert done.returncode == 0, done.stderr
@@ -84,15 +84,15 @@ _FIRST = "insert:0 insert:1 insert:2"
         ("--id 3", "insert:3 insert:3"),
     ],
 )
-def test_tail_skips_the_events_of_other_collections(aged, options, expected):
-    """Otherwise a look at one document reads the whole stream, and nobody can publish meanwhile."""
+def test_tail_does_not_scan_the_events_of_other_collections(aged, options, expected):
+    """Otherwise looking up one document would read the whole stream and block publishing."""
     events, read_bytes = _run(aged, "tail", "--from", "start", "--until-now", *options.split())
     assert _shown(events) == expected
     assert read_bytes < _FEW_BLOCKS
 
 
-def test_tail_starts_in_the_middle_without_a_search(aged):
-    """A filtered consumer would first count its messages, in half of the stream."""
+def test_tail_starts_in_the_middle_of_a_large_stream_without_scanning_it(aged):
+    """For a filtered consumer, nats-server would first read half the stream to count matches."""
     middle = aged.state["last_seq"] - 25_000
     events, read_bytes = _run(aged, "tail", "--from", str(middle), "--count", "2")
     assert [it["seq"] for it in events] == [middle, middle + 1]
@@ -104,20 +104,22 @@ def test_tail_starts_in_the_middle_without_a_search(aged):
 
 
 @pytest.mark.parametrize(("collection", "documents"), [(QUIET, 3), (SPARSE, 4), (EMPTY, 0)])
-def test_verify_skips_the_events_of_other_collections(aged, tmp_path, collection, documents):
+def test_verify_does_not_scan_the_events_of_other_collections(
+    aged, tmp_path, collection, documents
+):
     (outcome,), read_bytes = _run(aged, "verify", collection, "--state-dir", str(tmp_path))
     assert (outcome["result"], outcome["documents"]) == ("equal", documents)
     assert read_bytes < _FEW_BLOCKS
 
 
-def test_check_reads_only_the_ends_of_the_stream(aged):
+def test_check_reads_only_a_few_storage_blocks_of_a_large_stream(aged):
     with aged.cold_caches() as reads:
         done = aged.deployment.run("check")
     assert done.returncode == 0, done.stdout
     assert reads.bytes < _FEW_BLOCKS
 
 
-def test_dead_letters_are_listed_and_discarded_without_a_search(own_aged):
+def test_dead_letters_are_listed_and_discarded_without_scanning_the_stream(own_aged):
     """A filter or a purge would stop all publishing while the server reads the stream."""
     aged = own_aged
     listed, read_bytes = _run(aged, "dead-letters")
@@ -138,8 +140,10 @@ def test_dead_letters_are_listed_and_discarded_without_a_search(own_aged):
     assert [it["config"]["filter_subjects"] for it in listing["consumers"]] == [[">"]]
 
 
-def test_the_oldest_event_is_found_without_a_search_after_others_expired(own_aged, tmp_path):
-    """The server's index still points to the expired update of the same document."""
+def test_the_oldest_remaining_event_is_found_without_a_scan_after_older_ones_are_removed(
+    own_aged, tmp_path
+):
+    """The server's subject index still points to a removed update of the same document."""
     aged, options = own_aged, ("--from", "start", "--until-now", "--collection", SPARSE)
     events, _ = _run(aged, "tail", *options)
     change_stream(aged.nats_server.url, aged.deployment.stream, discard="old")

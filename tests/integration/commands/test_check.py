@@ -1,4 +1,4 @@
-"""`mnc check` says how the servers stand, and what to do about it, and changes nothing."""
+"""`mnc check` reports the state of the servers, suggests fixes, and changes nothing."""
 
 import json
 from concurrent.futures import ThreadPoolExecutor
@@ -35,8 +35,8 @@ def _checkpoint_document(settings, collection, *, token):
 
 
 @pytest.mark.sample
-def test_good_servers_are_no_problem(settings):
-    """On fresh servers nothing is a problem, and what isn't there yet is said to come."""
+def test_check_passes_on_healthy_servers(settings):
+    """The stream doesn't exist yet, so the report notes that `mnc serve` will create it."""
     checked = run_check(settings, "--json")
     assert checked.code == 0, checked.stdout
     assert checked.stderr == ""
@@ -60,8 +60,8 @@ def test_good_servers_are_no_problem(settings):
 
 
 @pytest.mark.parametrize("count", [500, pytest.param(3000, marks=SOAK)])
-def test_thousands_of_collections_are_checked(settings, count):
-    """Neither server is taken for silent because there is much to ask, and a person can read it."""
+def test_check_handles_a_large_number_of_collections(settings, count):
+    """The many requests must not cause a timeout, and the report lists only ten of the names."""
     url, stream = settings["NATS_SERVER_URL"], settings["NATS_STREAM_NAME"]
     names = [f"c{number}" for number in range(count)]
     with MongoClient(settings["MONGO_URI"]) as client:
@@ -79,7 +79,7 @@ def test_thousands_of_collections_are_checked(settings, count):
 
 
 @pytest.mark.sample
-def test_check_changes_nothing(settings):
+def test_check_creates_no_stream_and_no_collection(settings):
     run_check(settings)
     names = ask_jetstream(settings["NATS_SERVER_URL"], "STREAM.NAMES")["streams"] or []
     assert settings["NATS_STREAM_NAME"] not in names
@@ -87,7 +87,7 @@ def test_check_changes_nothing(settings):
         assert client.get_default_database().list_collection_names() == []
 
 
-def test_a_pipe_gets_a_line_for_each_finding(settings):
+def test_piped_output_has_one_tab_separated_line_per_finding(settings):
     checked = run_check({**settings, "HTTP_PORTS": "3000"})
     rows = [line.split("\t") for line in checked.stdout.splitlines()]
     assert {"ok", "warning"} <= {row[0] for row in rows} <= {"ok", "warning", "unknown"}
@@ -97,7 +97,7 @@ def test_a_pipe_gets_a_line_for_each_finding(settings):
 
 @skipped_on_mongos("nothing says how far the oplogs of the shards reach back")
 @pytest.mark.sample
-def test_a_lost_position_is_a_problem(settings):
+def test_a_checkpoint_older_than_the_oplog_is_reported_as_a_problem(settings):
     assert "none yet" in run_check(settings, "--json").text("MongoDB", "positions")
     with MongoClient(settings["MONGO_URI"]) as client:
         database = client.get_default_database()
@@ -109,7 +109,7 @@ def test_a_lost_position_is_a_problem(settings):
     assert "no longer reaches back" in checked.text("MongoDB", "positions")
 
 
-def test_one_error_hides_no_other_finding(settings, mongo_client):
+def test_a_failing_mongodb_command_does_not_prevent_the_other_checks(settings, mongo_client):
     def checks(checked):
         return {(it["area"], it["check"]) for it in json.loads(checked.stdout)["findings"]}
 
@@ -130,8 +130,8 @@ def test_one_error_hides_no_other_finding(settings, mongo_client):
         assert checks(healthy) - checks(checked) <= {("MongoDB", "positions")}
 
 
-def test_a_limit_on_change_streams_is_a_warning(settings, mongo_client):
-    """Those of an instance that runs count, too, and it may have all that it needs."""
+def test_hitting_the_atlas_limit_on_change_streams_is_only_a_warning(settings, mongo_client):
+    """A running mnc instance counts towards the limit, and may have all the streams it needs."""
     settings |= {"MONGO_WATCH_COLLECTIONS": "users,crm.users,log.*"}
     with failing(mongo_client, "aggregate", code=_ATLAS_ERROR, app="mnc check"):
         checked = run_check(settings, "--json")
@@ -141,7 +141,7 @@ def test_a_limit_on_change_streams_is_a_warning(settings, mongo_client):
     assert "an M0 allows 5" in checked.text("MongoDB", "change stream")
 
 
-def test_missing_images_are_a_warning(settings):
+def test_check_warns_if_required_pre_and_post_images_are_not_enabled(settings):
     """Otherwise, a collection would stop at its first update, or publish less than expected."""
     settings |= {"MONGO_FULL_DOCUMENT": "required"}
     with MongoClient(settings["MONGO_URI"]) as client:
@@ -154,16 +154,16 @@ def test_missing_images_are_a_warning(settings):
     assert run_check(settings, "--json").level("MongoDB", "images") == "ok"
 
 
-def test_missing_servers_are_a_problem_each():
-    """One that can't be reached doesn't hide the other."""
+def test_check_reports_both_mongodb_and_nats_when_neither_is_reachable():
+    """The failure to reach one server must not hide the result for the other."""
     checked = run_check(_NOWHERE, "--json", "--timeout", "5")
     assert checked.code == 1
     assert "connection refused; start it" in checked.text("MongoDB", "reachable")
     assert "connection refused; start the server" in checked.text("NATS", "reachable")
 
 
-def test_both_servers_are_asked_at_the_same_time(settings, mongod, nats_server):
-    """Neither answers until both were asked, so two slow servers cost the time of one."""
+def test_mongodb_and_nats_are_checked_concurrently(settings, mongod, nats_server):
+    """Proxies hold back the replies until both servers have been contacted."""
     with threaded(mongod.port) as mongo, threaded(nats_server.port) as nats:
 
         def answer():
@@ -189,8 +189,10 @@ def test_both_servers_are_asked_at_the_same_time(settings, mongod, nats_server):
 
 
 @pytest.mark.own_topology
-def test_a_server_without_a_replica_set_is_told_what_it_needs(settings, tmp_path):
-    """One that has moved is told apart, because MongoDB would refuse to initiate it again."""
+def test_check_distinguishes_an_uninitiated_replica_set_from_a_member_whose_address_changed(
+    settings, tmp_path
+):
+    """Only the former needs `rs.initiate()`, which MongoDB would reject for the latter."""
 
     def find(options):
         uri = f"mongodb://127.0.0.1:{server.port}/{DATABASE}{options}"
@@ -213,8 +215,8 @@ def test_a_server_without_a_replica_set_is_told_what_it_needs(settings, tmp_path
         server.kill()
 
 
-def test_documentdb_is_told_from_mongodb(settings, mongod):
-    """It poses as a mongos, so people would look for the fault elsewhere."""
+def test_check_recognizes_documentdb_and_reports_that_it_has_no_change_streams(settings, mongod):
+    """DocumentDB presents itself as a mongos, so users would look for the cause elsewhere."""
     hello = {
         "isWritablePrimary": True,
         "msg": "isdbgrid",
@@ -238,8 +240,10 @@ def test_reduced_metrics_are_suggested_for_many_collections(settings):
     assert "HTTP_METRICS=problems" in checked.text("settings", "metrics")
 
 
-def test_subjects_are_estimated_for_the_collections_with_ids(settings, tmp_path):
-    """A section may take the id out of the subjects, and a view has no events."""
+def test_the_subject_count_estimate_covers_only_collections_with_ids_in_their_subjects(
+    settings, tmp_path
+):
+    """A collection's own `nats_subject` may omit the document id, and a view has no events."""
     with MongoClient(settings["MONGO_URI"]) as client:
         database = client.get_default_database()
         for name, count in {"users": 3, "orders_1": 20, "clicks": 100}.items():

@@ -1,4 +1,4 @@
-"""`mnc check` says how many instances of a cluster run, without taking part in it."""
+"""`mnc check` reports how many instances of a cluster are running, without joining it."""
 
 import pytest
 import trio
@@ -29,10 +29,10 @@ def _settings(uri, url, stream):
 
 
 @pytest.mark.parametrize("others", [1, 2])
-async def test_instances_that_look_for_others_are_counted(
+async def test_check_counts_the_instances_that_are_waiting_to_form_a_cluster(
     nats_server, stream_name, nursery, others
 ):
-    """Until they have formed a group, all are needed; those of another cluster don't count."""
+    """Forming a cluster needs all instances. An instance with another cluster size is ignored."""
     instances = [
         Instance(url=nats_server.url, cluster=stream_name, node=NodeId(f"n{number}"))
         for number in range(others)
@@ -59,8 +59,10 @@ async def test_instances_that_look_for_others_are_counted(
     assert f"when {SIZE} instances run" in finding.remedy
 
 
-def test_a_user_who_may_not_listen_is_told(mongod, database, start_own_nats):
-    """Instances that don't hear one another never begin."""
+def test_check_fails_if_the_nats_user_may_not_subscribe_to_the_cluster_subjects(
+    mongod, database, start_own_nats
+):
+    """Instances that can't receive each other's messages never form a cluster."""
     server = start_own_nats(extra_config=_DENYING)
     url = login(server.url, "mnc")
     checked = run_check(_settings(mongod.database_uri(database), url, database), "--json")

@@ -1,4 +1,4 @@
-"""`mnc check` says what a NATS server, an account or a stream lacks, and what to do about it."""
+"""`mnc check` reports what a NATS server, an account or a stream lacks, and how to fix it."""
 
 import json
 import re
@@ -10,7 +10,7 @@ from tests.support.jetstream import ask_jetstream
 from tests.support.servers import DENYING, OLD_SERVERS, login
 
 
-def test_a_server_without_jetstream_is_a_problem(settings, start_own_nats):
+def test_check_fails_on_a_server_without_jetstream(settings, start_own_nats):
     plain = start_own_nats(jetstream=False)
     checked = run_check({**settings, "NATS_SERVER_URL": plain.url}, "--json")
     assert checked.code == 1
@@ -18,8 +18,8 @@ def test_a_server_without_jetstream_is_a_problem(settings, start_own_nats):
     assert "--jetstream" in checked.text("NATS", "JetStream")
 
 
-def test_what_nats_refuses_is_a_problem(settings, start_own_nats):
-    """A wrong password, missing permissions and an account without JetStream are told apart."""
+def test_check_reports_why_nats_denies_access(settings, start_own_nats):
+    """A wrong password, missing permissions and disabled JetStream each get their own message."""
     server = start_own_nats(
         extra_config=f"""accounts {{
             A {{ jetstream: enabled, users: [
@@ -50,8 +50,10 @@ def test_what_nats_refuses_is_a_problem(settings, start_own_nats):
     assert "enable JetStream for the account" in other.text("NATS", "JetStream")
 
 
-def test_what_a_transform_moves_is_told(settings, nats_server):
-    """Events may go elsewhere; position markers would be lost there."""
+def test_check_reports_a_subject_transform_and_fails_if_it_applies_to_markers(
+    settings, nats_server
+):
+    """Events may be moved to other subjects, but mnc wouldn't find its position markers there."""
     stream = settings["NATS_STREAM_NAME"]
     transform = {"src": f"{stream}.>", "dest": "moved.>"}
     create_stream(nats_server.url, stream, subjects=[f"{stream}.>"], subject_transform=transform)
@@ -64,8 +66,8 @@ def test_what_a_transform_moves_is_told(settings, nats_server):
     assert "position markers" in checked.text("NATS", "stream")
 
 
-def test_a_stream_that_refuses_updates_is_a_problem(settings, nats_server):
-    """The collection would stop at the second update of a document; the remedy is accepted."""
+def test_check_fails_if_the_stream_rejects_a_second_message_on_a_subject(settings, nats_server):
+    """The collection would stop at a document's second update. The suggested fix must work."""
     url, stream = nats_server.url, settings["NATS_STREAM_NAME"]
     limits = {"discard": "new", "discard_new_per_subject": True, "max_msgs_per_subject": 1}
     made = create_stream(url, stream, subjects=[f"{stream}.>"], max_bytes=2**30, **limits)
@@ -78,8 +80,8 @@ def test_a_stream_that_refuses_updates_is_a_problem(settings, nats_server):
     assert run_check(settings, "--json").level("NATS", "limits") == "ok"
 
 
-def test_copies_of_the_stream_are_told(settings, nats_server):
-    """Those that collect position markers are a warning; a filter keeps them out."""
+def test_check_warns_about_a_mirror_that_also_replicates_position_markers(settings, nats_server):
+    """A stream that sources only the events, through a subject filter, causes no warning."""
     stream = settings["NATS_STREAM_NAME"]
     create_stream(nats_server.url, stream, subjects=[f"{stream}.>"])
     source = {"name": stream, "filter_subject": f"{stream}.>"}
@@ -93,8 +95,8 @@ def test_copies_of_the_stream_are_told(settings, nats_server):
 
 
 @pytest.mark.parametrize("version", [OLD_SERVERS[0], None])
-def test_publishing_without_batches_is_a_warning(settings, start_own_nats, version):
-    """Or a problem, with NATS_REQUIRE_FENCING. What would help is told."""
+def test_check_warns_if_atomic_batch_publishing_is_unavailable(settings, start_own_nats, version):
+    """The warning suggests a fix. With NATS_REQUIRE_FENCING, the check fails instead."""
     server = start_own_nats(version=version, extra_config=DENYING)
     stream = settings["NATS_STREAM_NAME"]
     create_stream(server.url, stream, subjects=[f"{stream}.>"])
@@ -110,7 +112,7 @@ def test_publishing_without_batches_is_a_warning(settings, start_own_nats, versi
     assert refused.level("NATS", "publishing") == "problem"
 
 
-def test_a_stream_in_the_way_is_a_problem(settings):
+def test_check_fails_if_another_stream_owns_a_subject_that_mnc_needs(settings):
     url, stream = settings["NATS_SERVER_URL"], settings["NATS_STREAM_NAME"]
     create_stream(url, "other", subjects=[f"{stream}_position.users"])
     try:
@@ -121,8 +123,8 @@ def test_a_stream_in_the_way_is_a_problem(settings):
     assert "stream other" in checked.text("NATS", "subjects")
 
 
-def test_a_stream_is_judged_by_its_settings(settings):
-    """What an operator chose for the stream, and what that means, is said; nothing is changed."""
+def test_check_warns_about_risky_settings_of_an_existing_stream_without_changing_them(settings):
+    """An operator has created the stream with interest retention and memory storage."""
     url, stream = settings["NATS_SERVER_URL"], settings["NATS_STREAM_NAME"]
     chosen = {"retention": "interest", "storage": "memory", "max_msg_size": 1000}
     made = create_stream(url, stream, subjects=[f"{stream}.>"], **chosen)
@@ -138,8 +140,10 @@ def test_a_stream_is_judged_by_its_settings(settings):
         assert said in checked.text("NATS", check)
 
 
-def test_a_demanded_size_is_asked_for_until_it_is_set(settings, start_own_nats):
-    """An account that demands a size is recognised, and the advice is enough as it stands."""
+def test_check_fails_if_the_account_requires_a_stream_size_limit_and_none_is_set(
+    settings, start_own_nats
+):
+    """Setting NATS_STREAM_MAX_BYTES within the account's quota, as suggested, fixes the check."""
     server = start_own_nats(
         extra_config="accounts: {A: {jetstream: {max_file: 15GB, max_bytes_required: true}, "
         "users: [{user: mnc, password: mnc}]}}\nno_auth_user: mnc"
@@ -156,8 +160,11 @@ def test_a_demanded_size_is_asked_for_until_it_is_set(settings, start_own_nats):
     assert fitting.level("NATS", "server storage") == "unknown"
 
 
-def test_changes_that_nats_would_reject_are_problems(settings, start_own_nats):
-    """The stream and its payload bucket exist, and each reserve 4 of the account's 10 MiB."""
+def test_check_reports_stream_setting_changes_that_nats_would_reject(settings, start_own_nats):
+    """The size, the replica count or the retention can't be applied to the existing stream.
+
+    The stream and its payload bucket each reserve 4 of the account's 10 MiB.
+    """
     server = start_own_nats(
         extra_config="""accounts: {A: {jetstream: {max_file: 10MB, max_bytes_required: true}
             users: [{user: operator, password: operator}, {user: mnc, password: mnc,
@@ -182,7 +189,7 @@ def test_changes_that_nats_would_reject_are_problems(settings, start_own_nats):
 
 
 @pytest.mark.parametrize(("oversize", "is_changed"), [("objectstore", True), ("stop", False)])
-def test_only_a_payload_bucket_in_use_follows_the_settings(
+def test_check_announces_a_retention_change_for_the_payload_bucket_only_if_it_is_in_use(
     settings, start_own_nats, oversize, is_changed
 ):
     """The check must not announce a change that `mnc serve` never makes."""
@@ -196,8 +203,8 @@ def test_only_a_payload_bucket_in_use_follows_the_settings(
     assert (f"stream {bucket} has no maximum age" in said) == is_changed
 
 
-def test_leaf_nodes_are_no_problem(settings, start_own_nats):
-    """At a leaf node and at its hub, the answers of the other one don't count."""
+def test_check_passes_on_both_a_leaf_node_and_its_hub(settings, start_own_nats):
+    """Both servers may reply to a request, and only the connected server's reply is relevant."""
     hub = start_own_nats(extra_config='leafnodes { listen: "127.0.0.1:-1" }')
     (port,) = re.findall(r"leafnode connections on 127.0.0.1:(\d+)", hub.log_text())
     leaf = start_own_nats(
@@ -209,15 +216,18 @@ def test_leaf_nodes_are_no_problem(settings, start_own_nats):
     leaf.wait_until(lambda: leaf.has_logged("Leafnode connection created"), timeout_s=10)
     for server in (hub, leaf):
         create_stream(server.url, settings["NATS_STREAM_NAME"], subjects=["events.>"])
-        for _ in range(3):  # whoever answers first
+        for _ in range(3):  # either server may reply first
             checked = run_check({**settings, "NATS_SERVER_URL": server.url}, "--json")
             assert checked.code == 0, checked.stdout
             assert checked.level("NATS", "permissions") == "ok"
             assert checked.level("NATS", "replicas") == "ok"
 
 
-def test_denied_answers_name_the_setting(settings, start_own_nats):
-    """A user who may subscribe to another prefix than the default needs NATS_INBOX_PREFIX."""
+def test_check_suggests_nats_inbox_prefix_if_the_default_inbox_is_denied(settings, start_own_nats):
+    """A NATS user who may only subscribe to a custom inbox gets no replies without the setting.
+
+    With the setting, the check passes.
+    """
     server = start_own_nats(
         extra_config=f"""authorization {{ users: [ {{ user: mnc, password: {SECRET},
             permissions: {{ publish: ">", subscribe: "_INBOX_mnc.>" }} }} ] }}"""
@@ -230,8 +240,8 @@ def test_denied_answers_name_the_setting(settings, start_own_nats):
     assert run_check({**settings, "NATS_INBOX_PREFIX": "_INBOX_mnc"}, "--json").code == 0
 
 
-def test_a_denied_bucket_is_a_warning(settings, start_own_nats):
-    """It matters once there is a large event, and only to those that go to the object store."""
+def test_a_missing_permission_for_the_payload_bucket_is_only_a_warning(settings, start_own_nats):
+    """The permission is needed only for oversized events that go to the object store."""
     server = start_own_nats(
         extra_config=f"""authorization {{ users: [ {{ user: mnc, password: {SECRET},
             permissions: {{ publish: {{ deny: "$O.>" }} }} }} ] }}"""
@@ -244,8 +254,8 @@ def test_a_denied_bucket_is_a_warning(settings, start_own_nats):
     assert other.level("NATS", "permissions") == "ok"
 
 
-def test_a_context_connects_and_is_named(settings, tmp_path):
-    """The finding says which settings come from it, and from which file."""
+def test_check_connects_with_a_nats_cli_context_and_reports_it(settings, tmp_path):
+    """The finding names the context's file and the settings that were taken from it."""
     url = settings.pop("NATS_SERVER_URL")
     folder = tmp_path / "nats" / "context"
     folder.mkdir(parents=True)

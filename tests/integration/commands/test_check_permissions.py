@@ -56,13 +56,15 @@ def check(settings, server):
     return run
 
 
-def test_the_permissions_of_the_last_release_cause_no_warning(check):
+def test_permissions_that_sufficed_for_the_last_mnc_release_cause_no_warning(check):
     code, said = check(without=[_ADVISORY], **_FEATURES)
     assert (code, [*said]) == (0, ["ok"])
     assert f"may not subscribe to {_ADVISORY}" in said["ok"]
 
 
-def test_a_denial_is_a_warning_if_its_feature_is_in_use(check, server):
+def test_a_missing_permission_is_a_warning_only_if_the_feature_that_needs_it_is_in_use(
+    check, server
+):
     denied = ["cs_notices.*.*", "$KV.users.>", "$JS.API.STREAM.CREATE.cs_notices"]
     for_consumers = ["cs_freshness", "$JS.API.CONSUMER.LIST.cs"]
     assert [*check(without=denied + for_consumers)[1]] == ["ok"]
@@ -78,22 +80,25 @@ def test_a_denial_is_a_warning_if_its_feature_is_in_use(check, server):
     assert all(it in said["warning"] for it in for_consumers)
 
 
-def test_a_problem_does_not_hide_other_denials(check):
+def test_a_missing_essential_permission_does_not_hide_warnings_about_other_permissions(check):
     code, said = check(without=["cs_position.*", "cs_deadletter.*"])
     assert code == 1
     assert "cs_position.users" in said["problem"]
     assert "cs_deadletter.users" in said["warning"]
 
 
-def test_subjects_are_checked_before_a_glob_has_found_a_collection(check):
+def test_publish_permissions_are_checked_even_if_a_glob_matches_no_collection_yet(check):
     code, said = check(without=["cs.*.*.*"], MONGO_WATCH_COLLECTIONS="tenant_*")
     assert code == 0
     assert "cs.*.*.*" in said["warning"]
 
 
 @pytest.mark.soak
-def test_each_subject_is_named_if_it_alone_is_denied(check):
-    """Only a previous stream and a leaf node are left out, which this deployment lacks."""
+def test_check_names_each_documented_publish_permission_when_only_that_one_is_missing(check):
+    """The permissions for a previous stream and a leaf node are skipped: this setup has neither.
+
+    Every other permission is removed in turn.
+    """
     for subject in sorted(_documented("publish")):
         if subject.endswith((".old", "NEXT.OBJ_cs_payloads.*")):
             continue

@@ -1,4 +1,4 @@
-"""`mnc dead-letters discard` makes no consumer skip events."""
+"""`mnc dead-letters discard` never causes a consumer to skip events."""
 
 import pytest
 from tests.support.forked import run_mnc
@@ -48,7 +48,9 @@ def _left(url):
 @pytest.mark.parametrize(
     ("filters", "options"), [(["cs.>", "cs_deadletter.*"], ()), (_BOTH, ("--collection", "users"))]
 )
-def test_a_consumer_with_two_filters_keeps_its_events(start_own_nats, version, filters, options):
+def test_discarding_dead_letters_keeps_the_pending_events_of_a_consumer_with_two_filters(
+    start_own_nats, version, filters, options
+):
     url = _fill(start_own_nats(version=version), filters)
     assert _discard(url, "--all", *options).stdout == "removed 2 dead letters\n"
     assert _left(url) == (2, 2)
@@ -63,9 +65,10 @@ def test_a_consumer_with_two_filters_keeps_its_events(start_own_nats, version, f
         (None, [], 2, False),
     ],
 )
-def test_a_stream_with_deny_delete_is_purged_only_if_that_is_safe(
+def test_dead_letters_are_purged_from_a_deny_delete_stream_only_if_that_is_safe_for_consumers(
     start_own_nats, version, filters, delivered, is_safe
 ):
+    """Such a stream only allows a purge, which can move a consumer past unhandled events."""
     url = _fill(start_own_nats(version=version), filters, delivered=delivered)
     change_stream(url, "cs", deny_delete=True)
     done = _discard(url, "--all")
@@ -73,7 +76,10 @@ def test_a_stream_with_deny_delete_is_purged_only_if_that_is_safe(
     assert is_safe or "consumer audit skip events" in done.stderr
 
 
-def test_a_user_who_may_only_purge_endangers_no_unseen_consumer(start_own_nats):
+def test_discard_refuses_to_purge_if_the_stream_has_consumers_that_the_user_cannot_list(
+    start_own_nats,
+):
+    """The command can't rule out that the purge would make those consumers skip events."""
     url = _fill(start_own_nats(version=OLD_SERVERS[-1], extra_config=_USERS), _BOTH)
     purger, options = login(url, "purger"), ("--all", "--timeout", "3")
     assert "$JS.API.CONSUMER.LIST.cs" in _discard(purger, *options).stderr
@@ -82,7 +88,8 @@ def test_a_user_who_may_only_purge_endangers_no_unseen_consumer(start_own_nats):
     assert _discard(purger, *options).stdout == "removed 2 dead letters\n"
 
 
-def test_a_dead_letter_stays_while_its_removal_would_acknowledge_events(start_own_nats):
+def test_a_dead_letter_is_kept_if_removing_it_would_acknowledge_earlier_events(start_own_nats):
+    """With the ack policy `all`, removing a delivered message acknowledges all before it."""
     url = _fill(start_own_nats(), [], ack_policy="all", delivered=2)
     for argument in ("--all", "2"):
         done = _discard(url, argument)
@@ -92,8 +99,8 @@ def test_a_dead_letter_stays_while_its_removal_would_acknowledge_events(start_ow
     assert _left(url) == (3, 3)
 
 
-def test_a_misspelt_collection_is_pointed_out(start_own_nats):
-    """It is no error, because a collection that is no longer watched may have dead letters."""
+def test_discard_warns_about_a_misspelt_collection_name(start_own_nats):
+    """The command still succeeds, because a formerly watched collection may have dead letters."""
     url = _fill(start_own_nats(), [])
 
     def discard(collection):

@@ -17,8 +17,8 @@ def _wait_for_inserts(deployment, *ids):
     assert inserted() == ids
 
 
-def test_a_paused_collection_starts_over_after_confirmation(deploy):
-    """The command says what is lost first, and without a confirmation nothing happens."""
+def test_forget_resets_a_paused_collection_only_after_confirmation(deploy):
+    """Without `--yes`, the command only explains what would be lost, and changes nothing."""
     deployment = deploy(collections=["users"])
     deployment.start_ready()
     deployment.db.users.insert_one({"_id": "published"})
@@ -38,8 +38,11 @@ def test_a_paused_collection_starts_over_after_confirmation(deploy):
     _wait_for_inserts(deployment, "published", "new")
 
 
-def test_a_position_in_the_future_is_given_up_for_good(deploy):
-    """After MongoDB was restored, the stream's last event is ahead of it, and stays there."""
+def test_forget_permanently_discards_a_position_that_is_in_the_future(deploy):
+    """After a MongoDB restore, the stream's last event can be newer than the oplog.
+
+    That event stays in the stream, and must not block the collection again after a restart.
+    """
     deployment = deploy(collections=["users"])
     connector = deployment.start_ready()
     assert connector.terminate() == 0
@@ -59,8 +62,11 @@ def test_a_position_in_the_future_is_given_up_for_good(deploy):
     _wait_for_inserts(deployment, "future", "new")
 
 
-def test_a_removed_collection_starts_over_when_it_is_watched_again(deploy):
-    """Otherwise it would publish all changes since it was removed, or stop at the oplog's end."""
+def test_forget_on_an_unwatched_collection_takes_effect_when_it_is_watched_again(deploy):
+    """The collection starts from now, and skips the changes made while it was unwatched.
+
+    Without `mnc forget`, mnc would publish those changes, or stop if they have left the oplog.
+    """
     deployment = deploy(collections=["users"])
     assert deployment.start_ready().terminate() == 0
     deployment.settings["MONGO_WATCH_COLLECTIONS"] = "movies"
@@ -72,8 +78,8 @@ def test_a_removed_collection_starts_over_when_it_is_watched_again(deploy):
 
 
 @pytest.mark.short_timers("requests")
-def test_globs_select_the_watched_collections_but_no_outbox(deploy, tmp_path):
-    """A gap affects all tenants at once, and its repair must not send old messages again."""
+def test_forget_and_snapshot_accept_globs_and_a_snapshot_by_glob_skips_an_outbox(deploy, tmp_path):
+    """Operators repair many collections at once, which must not resend old outbox messages."""
     path = tmp_path / "mnc.toml"
     path.write_text('[[collections]]\nmatch = ["outbox"]\nmongo_watch_operations = ["insert"]')
     deployment = deploy(collections=("t_1", "t_2", "outbox"), MNC_CONFIG=str(path))

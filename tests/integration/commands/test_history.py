@@ -1,4 +1,4 @@
-"""Commands find a collection's events under the subjects that it had before."""
+"""Commands still find a collection's older events after its subjects have changed."""
 
 import json
 from functools import partial
@@ -27,7 +27,9 @@ def _publish(deployment, subject, write):
         ("{stream}.{database}.{collection}.{partition:8}.{operation}.{id}", "event"),
     ],
 )
-def test_a_document_keeps_its_history(deploy, later, payload):
+def test_tail_finds_all_events_of_a_document_after_the_subject_layout_has_changed(
+    deploy, later, payload
+):
     """Otherwise `mnc tail --id` would show a part of the history as if it were all of it."""
     deployment = deploy(collections=["users"], make_stream=False, NATS_PAYLOAD=payload)
     users = deployment.db.users
@@ -39,8 +41,8 @@ def test_a_document_keeps_its_history(deploy, later, payload):
         assert shown == [["users", "insert", "ada"], ["users", "update", "ada"]]
 
 
-def test_a_document_keeps_its_history_after_placeholders_were_swapped_back(deploy):
-    """The oldest and the newest event have the same form, so only the marker shows the change."""
+def test_tail_finds_all_events_of_a_document_after_a_subject_layout_change_was_reverted(deploy):
+    """The oldest and newest events have the same layout, so only the marker shows the change."""
     deployment = deploy(collections=["users"], make_stream=False)
     write = partial(deployment.db.users.update_one, {"_id": "ada"}, {"$inc": {"n": 1}}, upsert=True)
     for subject in (_DEFAULT, "{stream}.{collection}.{id}.{operation}", _DEFAULT, _DEFAULT):
@@ -49,8 +51,8 @@ def test_a_document_keeps_its_history_after_placeholders_were_swapped_back(deplo
     assert [line.split("\t")[2] for line in done.stdout.splitlines()] == ["insert", *["update"] * 3]
 
 
-def test_a_dead_letter_is_outdated_by_a_delete_with_an_earlier_subject(deploy):
-    """The dead letter would stay, with the advice to delete what consumers have deleted already."""
+def test_retry_removes_the_dead_letter_of_a_document_deleted_under_an_old_subject_layout(deploy):
+    """Consumers have already received the delete event, so the dead letter is obsolete."""
     deployment = deploy(collections=["users"], make_stream=False, NATS_OVERSIZE="deadletter")
     users = deployment.db.users
     _publish(deployment, _DEFAULT, lambda: users.insert_one({"_id": 1, "text": "x" * 2_000_000}))
@@ -63,7 +65,7 @@ def test_a_dead_letter_is_outdated_by_a_delete_with_an_earlier_subject(deploy):
 
 
 def _make_default(deployment, database, *watched):
-    """Name another database in MONGO_URI."""
+    """Change the default database in MONGO_URI, and the watched collections."""
     host, _, options = deployment.mongo_uri.partition("/?")
     deployment.settings["MONGO_URI"] = f"{host}/{database}?{options}"
     deployment.settings["MONGO_WATCH_COLLECTIONS"] = ",".join(watched)
@@ -90,8 +92,10 @@ def _listed(deployment, *options):
 
 
 @pytest.mark.parametrize("is_key_reused", [False, True])
-def test_a_dead_letter_is_retried_in_its_own_database(deploy, tmp_path, is_key_reused):
-    """After MONGO_URI has changed, `users` in its subject is another database's collection."""
+def test_a_dead_letter_is_retried_in_its_original_database_after_the_default_has_changed(
+    deploy, tmp_path, is_key_reused
+):
+    """The subject only contains `users`, which now means a collection in another database."""
     deployment = deploy(collections=["users"], make_stream=False, NATS_OVERSIZE="deadletter")
     shop, crm = deployment.database, f"{deployment.database}_crm"
     _dead_letter(deployment, shop, 1)
@@ -113,7 +117,7 @@ def test_a_dead_letter_is_retried_in_its_own_database(deploy, tmp_path, is_key_r
 
 
 def test_a_dead_letter_is_retried_after_its_database_became_the_default(deploy):
-    """Its subject has `shop.users`, and the collection is now called `users`."""
+    """The dead letter's subject contains `shop.users`, but the collection is now just `users`."""
     deployment = deploy(
         collections=["users"],
         make_stream=False,
@@ -133,8 +137,8 @@ def test_a_dead_letter_is_retried_after_its_database_became_the_default(deploy):
     deployment.client.drop_database(crm)
 
 
-def test_an_ambiguous_name_discards_nothing_without_mongo_uri(deploy):
-    """Two databases have dead letters on the subject of `users`."""
+def test_discard_rejects_an_ambiguous_collection_name_if_mongo_uri_is_not_set(deploy):
+    """Two databases each have a `users` collection with dead letters on the same subject."""
     deployment = deploy(collections=["users"], make_stream=False, NATS_OVERSIZE="deadletter")
     shop, crm = deployment.database, f"{deployment.database}_crm"
     _dead_letter(deployment, shop, 1)

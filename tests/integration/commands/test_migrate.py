@@ -1,4 +1,4 @@
-"""`mnc migrate` takes over where an earlier connector stopped: nothing lost, nothing repeated."""
+"""`mnc migrate` takes over where an earlier connector stopped, without gaps or duplicates."""
 
 import json
 from collections.abc import Sequence
@@ -22,7 +22,7 @@ _HISTORY_LOST = 286
 class Migrated:
     code: int
     decisions: dict[str, Sequence[str]]
-    """The lines by their collections: what is done, what was found, and what to do."""
+    """Each collection's output line: the action, the finding and the remedy."""
     stderr: str
 
 
@@ -78,8 +78,8 @@ def earlier(deployment):
     )
 
 
-def test_database_level_tokens_are_taken_over_exactly(deployment, earlier):
-    """An event that was published without its token isn't repeated, one after it isn't lost."""
+def test_migration_from_database_level_resume_tokens_has_no_gaps_or_duplicates(deployment, earlier):
+    """The old connector has published its last event without saving that event's resume token."""
     write(deployment, "users", "movies", "users", "users")
     earlier.publish(4, unsaved=1)
     write(deployment, "movies", "quiet", "users", "quiet")
@@ -90,8 +90,8 @@ def test_database_level_tokens_are_taken_over_exactly(deployment, earlier):
     deployment.finish(10)
 
 
-def test_collection_level_tokens_are_taken_over_exactly(deploy):
-    """Each collection goes on after its own token, into a stream that had nothing of it."""
+def test_migration_from_collection_level_resume_tokens_has_no_gaps_or_duplicates(deploy):
+    """Each collection resumes where its old connector stopped, and publishes to a new stream."""
     deployment = deploy(collections=_COLLECTIONS[:2], make_stream=False)
     tokens = deployment.client[f"{deployment.database}_tokens"]
     streams = {name: f"{deployment.stream}-{name.upper()}" for name in deployment.collections}
@@ -121,8 +121,8 @@ def test_collection_level_tokens_are_taken_over_exactly(deploy):
     assert (report.is_exact, report.expected) == (True, 10), report
 
 
-def test_what_is_applied_is_what_was_said(deployment, earlier):
-    """And only once. Where tokens are ahead of the stream, its last event counts."""
+def test_migrate_apply_does_what_the_dry_run_showed_and_is_idempotent(deployment, earlier):
+    """If a saved token is ahead of the stream, the stream's last event takes precedence."""
     write(deployment, "users", "movies", "movies", "users")
     earlier.publish(2, unpublished=2)
     before = state(deployment)
@@ -141,8 +141,10 @@ def test_what_is_applied_is_what_was_said(deployment, earlier):
     assert state(deployment) == after
 
 
-def test_refusal_of_one_collection_changes_none(deployment, earlier):
-    """A position that MongoDB can't resume from is said now, and ends the command with 2."""
+def test_migrate_changes_nothing_if_mongodb_cannot_resume_from_the_old_positions(
+    deployment, earlier
+):
+    """The command reports each affected collection, and exits with 2."""
     write(deployment, "users")
     earlier.publish(1)
     before = state(deployment)

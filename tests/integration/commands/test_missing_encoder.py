@@ -1,4 +1,4 @@
-"""An installation without the compiled encoder works, and says why it needs more CPU."""
+"""An installation without the compiled encoder works, and reports why it needs more CPU."""
 
 import shutil
 
@@ -8,7 +8,9 @@ import mnc
 
 
 @pytest.mark.parametrize("is_missing", [True, False])
-def test_the_check_and_the_log_name_a_missing_encoder(deploy, tmp_path, is_missing):
+def test_mnc_check_and_the_log_warn_if_the_compiled_encoder_is_missing(
+    deploy, tmp_path, is_missing
+):
     deployment = deploy(RAFT_CLUSTER_SIZE="1")
     if is_missing:
         shutil.copytree(

@@ -21,7 +21,7 @@ def users(mongod, database):
 
 @pytest.fixture
 def settings(mongod, nats_server, database):
-    """Leave out a field and misspell another."""
+    """Exclude one field that exists, and one whose name is misspelt."""
     return {
         "MONGO_URI": mongod.database_uri(database),
         "MONGO_WATCH_COLLECTIONS": "user*",
@@ -32,8 +32,8 @@ def settings(mongod, nats_server, database):
     }
 
 
-def test_documents_are_shown_as_messages(settings, users, database):
-    """They have the subject, the headers and the payload that consumers would get."""
+def test_preview_shows_documents_as_messages_without_publishing_them(settings, users, database):
+    """Each message has the subject, the headers and the payload that consumers would receive."""
     found = run_mnc("preview", "--json", "--count", "2", env=settings)
     assert found.returncode == 0, found.stderr
     lines = [json.loads(line) for line in found.stdout.splitlines()]
@@ -47,8 +47,8 @@ def test_documents_are_shown_as_messages(settings, users, database):
 
 
 @pytest.mark.parametrize(("value", "shown"), [("Zoë: {", "Zoë: {"), (b"\xff", "\ufffd")])
-def test_a_payload_needs_no_json(settings, users, value, shown):
-    """It can be the value of a field, which is shown as text."""
+def test_preview_shows_a_payload_that_is_not_json_as_text(settings, users, value, shown):
+    """With `NATS_PAYLOAD=field:name`, the payload is a field's raw string or bytes."""
     users.update_one({"_id": 0}, {"$set": {"name": value}})
     own = {"NATS_PAYLOAD": "field:name"}
     found = run_mnc("preview", "users", "--json", "--count", "1", env=settings | own)
@@ -57,8 +57,8 @@ def test_a_payload_needs_no_json(settings, users, value, shown):
     assert shown in found.stdout
 
 
-def test_changes_are_shown_as_messages(settings, users, database):
-    """Also those of a collection that was dropped since."""
+def test_preview_with_ago_shows_recent_changes_as_messages(settings, users, database):
+    """The changes are shown even if their collection has since been dropped."""
     users.update_one({"_id": 3}, {"$set": {"name": "Bob"}})
     users.drop()
     operations = {"MONGO_WATCH_OPERATIONS": "update,drop"}
@@ -68,8 +68,8 @@ def test_changes_are_shown_as_messages(settings, users, database):
     assert subjects == [f"{database}.users.update.3", f"{database}.users.drop.k:null"]
 
 
-def test_a_check_warns_of_a_misspelt_field(settings, users):
-    """Otherwise personal data would be published."""
+def test_check_warns_about_a_misspelt_name_in_mongo_exclude_fields(settings, users):
+    """A typo in that setting would let personal data be published."""
     settings["MONGO_WATCH_COLLECTIONS"] = users.name
     checked = run_check(settings, "--json")
     assert checked.level("MongoDB", "hidden fields") == "warning"
@@ -78,8 +78,10 @@ def test_a_check_warns_of_a_misspelt_field(settings, users):
 
 @skipped_on_mongos("there is no set name")
 @pytest.mark.parametrize("command", [("preview", "users"), ("migrate",)], ids=" ".join)
-def test_a_wrong_set_name_is_told_at_once(command, settings, mongod):
-    """With the name that the server has, instead of after a minute."""
+def test_a_wrong_replica_set_name_is_reported_without_waiting_for_a_timeout(
+    command, settings, mongod
+):
+    """The error includes the replica set name that the server actually has."""
     settings["MONGO_URI"] = f"mongodb://127.0.0.1:{mongod.port}/shop?replicaSet=other"
     settings["MONGO_WATCH_COLLECTIONS"] = "users"
     found = run_mnc(*command, env=settings, timeout_s=30)

@@ -1,4 +1,4 @@
-"""`mnc pause`, `mnc resume` and `mnc rewind`: what they say, and what they refuse."""
+"""The commands that send requests to a connector: pause, resume, snapshot, rewind and retry."""
 
 import json
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +12,7 @@ from tests.support.servers import failing
 from tests.support.waiting import wait_until
 
 _REQUESTED = [{name: {"$exists": True}} for name in ("paused", "snapshotRequestedAt", "rewindTo")]
-"""What the checkpoint of a collection has after a request."""
+"""Filters that match a checkpoint in which a request is stored."""
 
 
 def _stored(deployment):
@@ -21,14 +21,14 @@ def _stored(deployment):
 
 
 def _names(deployment):
-    """Return the subjects of the events without what they have in common."""
+    """Return the events' subjects without the stream and collection prefix."""
     return [message.subject.split(".", 2)[2] for message in _stored(deployment)]
 
 
 @pytest.mark.sample
 @pytest.mark.short_timers("requests")
-def test_a_pause_outlives_the_connector(deploy, tmp_path):
-    """It is no failure, and the changes come when it is lifted."""
+def test_a_collection_stays_paused_after_the_connector_restarts(deploy, tmp_path):
+    """The connector is still ready, and publishes the pending changes after `mnc resume`."""
     deployment = deploy()
     connector = deployment.start_ready()
     done = deployment.run("pause", "users", "--json")
@@ -57,8 +57,10 @@ def test_a_pause_outlives_the_connector(deploy, tmp_path):
 
 
 @pytest.mark.short_timers("requests")
-def test_a_pause_returns_with_its_collection_to_an_earlier_stream(deploy, start_own_nats):
-    """That stream already has a checkpoint, which was saved before the pause."""
+def test_a_collection_stays_paused_when_mnc_switches_back_to_a_previous_stream(
+    deploy, start_own_nats
+):
+    """The previous stream has its own checkpoint, which was saved before the pause."""
     deployment = deploy(collections=["users"], nats_server=start_own_nats(), make_stream=False)
     assert deployment.start_ready().terminate() == 0
     deployment.settings["NATS_STREAM_NAME"] = "moved"
@@ -81,8 +83,8 @@ def test_a_pause_returns_with_its_collection_to_an_earlier_stream(deploy, start_
 
 
 @pytest.mark.short_timers("retries")
-def test_a_rewind_publishes_what_the_removal_of_a_damaged_checkpoint_skips(deploy):
-    """This is the remedy that the error gives."""
+def test_a_rewind_publishes_the_changes_skipped_by_deleting_a_damaged_checkpoint(deploy):
+    """The error message for a damaged checkpoint recommends this procedure."""
     deployment = deploy(collections=["users"])
     assert deployment.start_ready().terminate() == 0
     tokens, own = deployment.db[TOKENS], {"_id.collection": "users"}
@@ -99,8 +101,8 @@ def test_a_rewind_publishes_what_the_removal_of_a_damaged_checkpoint_skips(deplo
     wait_until(lambda: "insert.skipped" in _names(deployment), what="the skipped change")
 
 
-def test_a_snapshot_can_be_watched_and_made_faster(deploy):
-    """Changes go on meanwhile, and the command can wait for the end, and then has a number."""
+def test_a_running_snapshot_reports_its_progress_and_its_rate_limit_can_be_lifted(deploy):
+    """Changes are still published meanwhile, and `--wait` prints the final document count."""
     deployment = deploy(MONGO_PIPELINE='[{"$match": {"fullDocument.draft": {"$ne": true}}}]')
     deployment.db["users"].insert_many({"_id": number} for number in range(500))
     deployment.db["users"].insert_one({"_id": -1, "draft": True})
@@ -137,8 +139,8 @@ def test_a_snapshot_can_be_watched_and_made_faster(deploy):
 
 
 @pytest.mark.short_timers("requests")
-def test_commands_accept_names_that_contain_wildcards(deploy, tmp_path):
-    """MongoDB allows ? and * in a name. Most commands reject a glob that is no such name."""
+def test_commands_accept_collection_names_that_contain_wildcard_characters(deploy, tmp_path):
+    """MongoDB allows `?` and `*` in collection names. Most commands still reject a real glob."""
     deployment = deploy(MONGO_WATCH_COLLECTIONS="faq?,a*", NATS_OVERSIZE="deadletter")
     faq = deployment.db.create_collection("faq?")
     deployment.db["a*b"].insert_one({"_id": 1})
@@ -177,8 +179,8 @@ def test_a_rewind_to_1970_publishes_the_whole_oplog(deploy, start_own_mongod):
         assert sum("Mnc-Rewind" in it.headers for it in _stored(deployment)) == count
 
 
-def test_what_cannot_be_done_is_refused(deploy):
-    """With exit codes for scripts. If one collection can't follow, nothing is requested of any."""
+def test_invalid_pause_snapshot_and_rewind_requests_fail_with_a_reason_and_an_exit_code(deploy):
+    """If the request is invalid for one of several collections, it is made for none of them."""
     deployment = deploy(MONGO_WATCH_COLLECTIONS="users,movies,log_*")
     deployment.db["movies"].insert_many({"_id": number} for number in range(500))
     for arguments, code, reason in (
@@ -210,8 +212,11 @@ def test_what_cannot_be_done_is_refused(deploy):
         assert "movies has a snapshot or a rewind in progress" in done.stderr
 
 
-def test_a_rewind_says_that_a_rename_has_ended_it(deploy):
-    """Later changes don't lead to what the collection has, so a snapshot takes their place."""
+def test_a_rewind_ends_early_with_an_error_when_it_reaches_a_rename(deploy):
+    """Replaying changes can't rebuild a collection replaced by a rename, so a snapshot follows.
+
+    The command reports how many changes it had republished.
+    """
     deployment = deploy(MONGO_SNAPSHOT="when_needed", MONGO_WATCH_OPERATIONS="insert,rename")
     deployment.start_ready()
     since = datetime.now(UTC).isoformat()
@@ -222,7 +227,7 @@ def test_a_rewind_says_that_a_rename_has_ended_it(deploy):
     staging.rename("users", dropTarget=True)
     users.insert_one({"_id": 3})
     wait_until(lambda: "insert.3" in _names(deployment), timeout_s=30, what="the last change")
-    assert deployment.run("snapshot", "users", "--wait").returncode == 0  # none is left after that
+    assert deployment.run("snapshot", "users", "--wait").returncode == 0  # no snapshot is pending
     before = len(_stored(deployment))
     done = deployment.run("rewind", "users", "--to", since)
     assert (done.returncode, done.stdout) == (1, "users: requested\n")
@@ -230,8 +235,8 @@ def test_a_rewind_says_that_a_rename_has_ended_it(deploy):
     assert _names(deployment)[before:] == ["insert.1", "rename.k:null", "read.2", "read.3"]
 
 
-def test_what_was_done_before_mongodb_failed_is_told(deploy):
-    """The requests that MongoDB has stored are carried out."""
+def test_pause_reports_the_outcome_for_each_collection_if_mongodb_fails_midway(deploy):
+    """Requests that MongoDB has already stored take effect, so the user needs to know which."""
     collections = ("users", "movies", "orders")
     deployment = deploy(collections=collections)
     deployment.start_ready()
@@ -244,8 +249,8 @@ def test_what_was_done_before_mongodb_failed_is_told(deploy):
     assert done.stdout == "users: requested\nmovies: maybe requested\norders: not requested\n"
 
 
-def test_the_dead_letters_of_deleted_documents_are_no_lost_deletes(deploy):
-    """Consumers would keep the documents for ever, and nobody would know why."""
+def test_retry_keeps_the_dead_letters_of_a_document_whose_delete_was_never_published(deploy):
+    """Those dead letters are the only evidence that consumers still have a deleted document."""
     deployment = deploy(
         NATS_OVERSIZE="deadletter", MONGO_FULL_DOCUMENT_BEFORE_CHANGE="whenAvailable"
     )
@@ -288,8 +293,8 @@ def test_the_dead_letters_of_deleted_documents_are_no_lost_deletes(deploy):
     assert (done.returncode, done.stdout) == (0, "users: removed\n")
 
 
-def test_dead_letters_with_long_ids_are_published_again(deploy):
-    """Their ids don't fit into a single query."""
+def test_retry_republishes_dead_letters_with_long_document_ids(deploy):
+    """Together, the ids are too long for a single query."""
     deployment = deploy(NATS_OVERSIZE="deadletter")
     connector = deployment.start_ready()
     ids = [f"{number:é<400}" for number in range(9)]
@@ -303,8 +308,11 @@ def test_dead_letters_with_long_ids_are_published_again(deploy):
     )
 
 
-def test_thousands_of_dead_letters_take_a_single_request(deploy):
-    """Each request waits seconds for the owner. A dead letter that stays isn't purged."""
+def test_thousands_of_dead_letters_are_retried_with_a_single_snapshot_request(deploy):
+    """Each request takes seconds to reach the connector, so many requests would be slow.
+
+    The one dead letter that can't be retried must stay in the stream.
+    """
     deployment = deploy(NATS_OVERSIZE="deadletter")
     url, stream, users = deployment.nats_url, deployment.stream, deployment.db["users"]
     change_stream(url, stream, max_msg_size=4096)
@@ -323,8 +331,8 @@ def test_thousands_of_dead_letters_take_a_single_request(deploy):
     assert [it["documents"] for it in connector.log("snapshot.completed")] == [1999]
 
 
-def test_dead_letters_are_published_again(deploy, tmp_path):
-    """As the documents are now, if the cause is gone; then they are no dead letters any more."""
+def test_retry_publishes_the_current_version_of_dead_lettered_documents(deploy, tmp_path):
+    """A successful retry removes the dead letter. A document that is still too large fails."""
     deployment = deploy(NATS_OVERSIZE="deadletter")
     connector = deployment.start_ready()
     deployment.db["users"].insert_many({"_id": f"a {it}", "text": "x" * 2**21} for it in range(2))
@@ -344,7 +352,7 @@ def test_dead_letters_are_published_again(deploy, tmp_path):
     assert [it.subject.split(".")[2] for it in _stored(deployment)] == ["update", "read"]
     connector.kill()
     connector = deployment.start_ready(NATS_OVERSIZE="objectstore")
-    assert connector.counted("dead_letters") == 1  # of an earlier process
+    assert connector.counted("dead_letters") == 1  # stored by the previous process
     assert deployment.run("dead-letters", "retry", "--all").stdout == "users: published again\n"
     wait_until(lambda: connector.counted("dead_letters") == 0, what="none of them")
     assert deployment.run("dead-letters").stderr == "mnc: there are no dead letters\n"

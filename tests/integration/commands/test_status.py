@@ -1,4 +1,4 @@
-"""`mnc status` shows what an instance says, and says what to do when it can't be asked."""
+"""`mnc status` shows an instance's state, or explains why the instance can't be reached."""
 
 import json
 import socket
@@ -14,7 +14,10 @@ from mnc.cli import run
 
 @pytest.fixture
 def serve_bytes():
-    """Answer every connection with the same bytes, and leave it open; the URL."""
+    """Yield a function that starts a server with a fixed response, and returns its URL.
+
+    The server leaves its connections open.
+    """
     with ExitStack() as cleanup:
 
         def serve(answer):
@@ -38,8 +41,8 @@ def serve_bytes():
         yield serve
 
 
-def test_a_file_may_depend_on_variables_for_mongodb(tmp_path):
-    """Otherwise `mnc status`, and the health check of the image, would refuse a good file."""
+def test_status_accepts_a_config_file_that_relies_on_a_mongodb_environment_variable(tmp_path):
+    """Otherwise `mnc status` and the container's health check would reject a valid file."""
     config = tmp_path / "mnc.toml"
     config.write_text('mongo_mask_fields = ["email:hash"]\n')
     environ = {"MNC_CONFIG": str(config), "MONGO_MASK_KEY": "k" * 16, "HTTP_PORT": "1"}
@@ -57,8 +60,8 @@ def _http(body, status="200 OK", *, more=0):
 
 
 @pytest.mark.sample
-def test_a_running_instance_shows_itself(deploy, capfd):
-    """A ready instance is found by its port, shows its collections, and ends the command with 0."""
+def test_status_shows_a_ready_instance_with_its_collections_and_exits_with_0(deploy, capfd):
+    """The command finds the instance through either HTTP_PORT or `--url`."""
     deployment = deploy()
     connector = deployment.start_ready()
     port = connector.wait_for_log("service.started")[0]["http_port"]
@@ -73,8 +76,8 @@ def test_a_running_instance_shows_itself(deploy, capfd):
     assert json.loads(capfd.readouterr().out)["stream"] == deployment.stream
 
 
-def test_an_instance_that_is_not_ready_says_why(deploy, capfd):
-    """What keeps an instance from being ready is shown, and the exit code is 1."""
+def test_status_shows_why_an_instance_is_not_ready_and_exits_with_1(deploy, capfd):
+    """In this test, the instance can't reach NATS."""
     connector = deploy(make_stream=False).start(NATS_SERVER_URL="nats://127.0.0.1:1")
     port = connector.wait_for_log("service.started")[0]["http_port"]
     assert run(["status", "--url", f"http://127.0.0.1:{port}"]) == 1
@@ -82,8 +85,8 @@ def test_an_instance_that_is_not_ready_says_why(deploy, capfd):
     assert run(["status", "--json", "--url", f"http://127.0.0.1:{port}"]) == 1
 
 
-def test_a_terminal_shows_an_outage_of_nats(deploy, start_own_nats, capsys, monkeypatch):
-    """The collections don't count as capturing, although their change stream is still open."""
+def test_status_on_a_terminal_shows_a_nats_outage(deploy, start_own_nats, capsys, monkeypatch):
+    """The collections aren't shown as capturing, although their change stream is still open."""
     server = start_own_nats()
     connector = deploy(nats_server=server).start_ready()
     port = connector.wait_for_log("service.started")[0]["http_port"]
@@ -119,8 +122,10 @@ def test_a_terminal_shows_an_outage_of_nats(deploy, start_own_nats, capsys, monk
         (b"HTTP/1.1 200 OK\r\n\r\n" + b"x" * (33 * 1024 * 1024), "is larger than"),
     ],
 )
-def test_an_odd_answer_is_an_error(serve_bytes, capfd, answer, problem):
-    """Whoever answers there, and however, the command hangs up first, with a line and with 1."""
+def test_an_invalid_http_response_causes_a_one_line_error_and_exit_code_1(
+    serve_bytes, capfd, answer, problem
+):
+    """The command must not hang, even though the server keeps the connection open."""
     assert run(["status", "--timeout", "2", "--url", serve_bytes(answer)]) == 1
     out, err = capfd.readouterr()
     assert out == ""
@@ -129,8 +134,8 @@ def test_an_odd_answer_is_an_error(serve_bytes, capfd, answer, problem):
     assert "\x1b" not in err
 
 
-def test_nobody_there_is_said_with_a_cure(capfd, monkeypatch):
-    """Where nothing listens, the address is named, and the settings that say it; 1."""
+def test_a_refused_connection_is_reported_with_the_url_and_how_to_change_it(capfd, monkeypatch):
+    """The error mentions `--url` and HTTP_PORT, and the exit code is 1."""
     monkeypatch.setenv("HTTP_PORT", "1")
     assert run(["status"]) == 1
     error = capfd.readouterr().err
@@ -138,8 +143,8 @@ def test_nobody_there_is_said_with_a_cure(capfd, monkeypatch):
         assert word in error
 
 
-def test_proxies_of_the_environment_are_left_alone(serve_bytes, capfd, monkeypatch):
-    """An instance is asked itself, not the proxy that leads out of the network."""
+def test_status_ignores_the_http_proxy_environment_variable(serve_bytes, capfd, monkeypatch):
+    """The command connects directly, because such a proxy is meant for outbound traffic."""
     monkeypatch.setenv("http_proxy", serve_bytes(_http(b"{}", "407 Proxy")))
     assert run(["status", "--url", "http://127.0.0.1:1"]) == 1
     assert "Connection refused" in capfd.readouterr().err
@@ -149,7 +154,7 @@ def test_proxies_of_the_environment_are_left_alone(serve_bytes, capfd, monkeypat
     "url",
     ["", "localhost:3000", "ftp://a", "file:///etc/passwd", "http://", "http://a:x", "http://a b"],
 )
-def test_a_wrong_url_is_2(url, capfd):
-    """What is no address of HTTP is bad input, before anybody is asked."""
+def test_status_exits_with_2_for_an_invalid_url(url, capfd):
+    """Anything other than a well-formed HTTP URL is a usage error."""
     assert run(["status", "--url", url]) == 2
     assert "--url" in capfd.readouterr().err

@@ -1,4 +1,4 @@
-"""The commands that look for something in a stream, or remove it."""
+"""`mnc tail` and `mnc dead-letters` find messages in a stream, and the latter removes them."""
 
 import json
 import subprocess
@@ -65,15 +65,15 @@ def run(nats_server, stream_name, tmp_path):
     ask_jetstream(url, f"STREAM.DELETE.{stream}")
 
 
-def test_a_document_has_its_history(run):
-    """`mnc tail --id` ends by itself, and has every type that the id may be, and dead letters."""
+def test_tail_with_an_id_shows_the_events_and_dead_letters_of_matching_documents(run):
+    """`--id 42` matches both the number and the string, in every collection."""
     done = run("tail", "--from", "start", "--until-now", "--id", "42", "--json")
     found = [json.loads(line) for line in done.stdout.splitlines()]
     assert [(it["id"], it["collection"], "dead_letter" in it) for it in found] == [*_EVENTS]
     assert done.returncode == 0
 
 
-def test_a_wrong_name_or_id_is_no_silence(run, tmp_path):
+def test_tail_reports_that_a_collection_name_or_an_id_matches_no_events(run, tmp_path):
     """Otherwise, somebody would wait for events that never come."""
     quiet = ("--from", "start", "--until-now")
     assert "has no events of oders yet" in run("tail", *quiet, "--collection", "oders").stderr
@@ -86,7 +86,7 @@ def test_a_wrong_name_or_id_is_no_silence(run, tmp_path):
 
 
 def test_dead_letters_are_listed_and_removed(run):
-    """Each names its document and the cause; no other message can be removed by mistake."""
+    """The list shows each document id and cause. `discard` refuses to remove ordinary events."""
     listed = run("dead-letters", "--collection", "shop.users", "--json").stdout
     found = [json.loads(line) for line in listed.splitlines()]
     assert [(it["seq"], it["id"], it["cause"]) for it in found] == [
@@ -139,8 +139,14 @@ def _listed(run, *options):
 @pytest.mark.parametrize(
     ("collection", "ids"), [("users", [42, 43, 1, 4, 5]), ("crm.users", [2, 3])]
 )
-def test_a_collection_keeps_its_dead_letters_if_its_key_changes(run, collection, ids):
-    """42 and 43 don't name their database, so they belong to the collection that has their key."""
+def test_a_collections_dead_letters_are_found_after_the_default_database_has_changed(
+    run, collection, ids
+):
+    """The collection's name in subjects depends on the default: `users` or `shop.users`.
+
+    The dead letters of documents 42 and 43 don't record a database, so they belong to the
+    collection that is now called `users`.
+    """
     assert _listed(run, "--collection", collection) == [(collection, it) for it in ids]
 
     def tailed(*options):
@@ -154,16 +160,16 @@ def test_a_collection_keeps_its_dead_letters_if_its_key_changes(run, collection,
 
 
 @pytest.mark.usefixtures("three_defaults")
-def test_discarding_a_collection_keeps_the_dead_letters_of_others(run):
-    """Among them are those of another database's collection, on the same subject."""
+def test_discarding_the_dead_letters_of_one_collection_keeps_those_of_other_collections(run):
+    """A collection of the same name in another database may even share their subject."""
     done = run("dead-letters", "--collection", "users", "discard", "--all")
     assert done.stdout == "removed 5 dead letters\n"
     assert _listed(run) == [("crm.users", 2), ("crm.users", 3), ("movies", 6)]
 
 
 @pytest.mark.usefixtures("three_defaults")
-def test_a_dead_letter_is_discarded_by_number_if_the_named_collection_has_it(run):
-    """Scripts append `discard 7` to the command that lists a collection's dead letters."""
+def test_discard_by_sequence_number_rejects_dead_letters_outside_the_given_collection(run):
+    """A script may combine `--collection users` with `discard 7`, and both must then match."""
     listed = map(json.loads, run("dead-letters", "--json").stdout.splitlines())
     seq_of = {it["id"]: str(it["seq"]) for it in listed}
     for foreign in (2, 3, 6):
@@ -177,8 +183,8 @@ def test_a_dead_letter_is_discarded_by_number_if_the_named_collection_has_it(run
 
 
 @pytest.mark.usefixtures("three_defaults")
-def test_an_ambiguous_name_discards_nothing(run, tmp_path):
-    """Without MONGO_URI and without a marker, `users` may be in either database."""
+def test_discard_rejects_an_ambiguous_collection_name(run, tmp_path):
+    """Without MONGO_URI or a marker, `users` could mean either `crm.users` or `shop.users`."""
     (tmp_path / "mnc.toml").write_text("")
     done = run("dead-letters", "--collection", "users", "discard", "--all")
     assert done.returncode == 1

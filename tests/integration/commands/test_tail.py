@@ -1,4 +1,4 @@
-"""`mnc tail` and the follower under it, on a real JetStream."""
+"""`mnc tail` and `StreamFollower`, which reads the stream for it, on a real JetStream."""
 
 import json
 import os
@@ -76,8 +76,10 @@ async def in_thread(function, *arguments):
     await trio.to_thread.run_sync(lambda: function(*arguments))
 
 
-async def test_only_events_are_followed_in_order(nats_server, stream, follow):
-    """Neither position markers are shown, nor what the server leaves where messages are gone."""
+async def test_the_stream_follower_returns_only_events_and_keeps_their_order(
+    nats_server, stream, follow
+):
+    """The follower skips both mnc's position markers and JetStream's subject delete markers."""
     subjects = [f"{stream}.users.insert.{number}" for number in range(600)]
     await in_thread(publish, nats_server, [*subjects[:300], f"{stream}_position.users"])
     await in_thread(publish, nats_server, subjects, b"", _MARKER)
@@ -87,7 +89,9 @@ async def test_only_events_are_followed_in_order(nats_server, stream, follow):
     assert followed.subjects == subjects
 
 
-async def test_now_is_the_time_of_open(nats_server, stream, follow):
+async def test_a_stream_follower_without_a_start_returns_only_events_published_after_it_opens(
+    nats_server, stream, follow
+):
     await in_thread(publish, nats_server, [f"{stream}.users.insert.1"])
     followed = await follow(nats_server, stream, start=None)
     await followed.follower.open()
@@ -96,8 +100,8 @@ async def test_now_is_the_time_of_open(nats_server, stream, follow):
     assert followed.sequences == [2]
 
 
-async def test_stream_made_again_is_read_from_its_beginning(nats_server, stream, follow):
-    """A stream's successor of the same name has other messages under the same sequences."""
+async def test_a_recreated_stream_is_read_from_its_beginning(nats_server, stream, follow):
+    """The new stream reuses the same sequence numbers for different messages."""
     await in_thread(publish, nats_server, [f"{stream}.users.insert.1"] * 2)
     followed = await follow(nats_server, stream)
     await followed.read(2)
@@ -108,8 +112,10 @@ async def test_stream_made_again_is_read_from_its_beginning(nats_server, stream,
     assert followed.sequences == [1, 2, 1, 2, 3]
 
 
-async def test_later_creation_time_of_the_same_stream_repeats_nothing(start_own_nats, follow):
-    """nats-server before 2.14.6 reports one after a restart, an update and another restart."""
+async def test_a_changed_creation_time_of_the_same_stream_causes_no_duplicates(
+    start_own_nats, follow
+):
+    """Before 2.14.6, nats-server changes that time after a stream update between two restarts."""
 
     def restart(server):
         server.stop()
@@ -132,7 +138,7 @@ async def test_later_creation_time_of_the_same_stream_repeats_nothing(start_own_
     assert followed.sequences == [1, 2]
 
 
-async def test_cancelled_read_loses_nothing(nats_server, stream, follow):
+async def test_cancelling_a_read_loses_no_messages(nats_server, stream, follow):
     followed = await follow(nats_server, stream)
     for number in range(20):
         await in_thread(publish, nats_server, [f"{stream}.users.insert.{number}"])
@@ -142,8 +148,10 @@ async def test_cancelled_read_loses_nothing(nats_server, stream, follow):
     assert followed.sequences == list(range(1, 21))
 
 
-async def test_limits_for_consumers_are_kept(start_own_nats, follow):
-    """A follower asks for no more than the server and the stream allow, so one consumer does."""
+async def test_the_stream_follower_respects_the_consumer_limits_of_the_server_and_the_stream(
+    start_own_nats, follow
+):
+    """The follower stays within the limits, so it never has to replace its consumer."""
     server = start_own_nats(extra_config="jetstream { limits { max_request_batch: 7 } }")
     limits = {"max_ack_pending": 5, "inactive_threshold": 5 * 10**9}
     config = {"name": "cs", "subjects": ["cs.*.*.*"], "consumer_limits": limits}
@@ -155,8 +163,8 @@ async def test_limits_for_consumers_are_kept(start_own_nats, follow):
     assert info["state"]["consumer_count"] == 1
 
 
-async def test_broker_outage_leaves_no_gap(start_own_nats, follow):
-    """The stream is followed from where it was. A message over the batch's limit comes alone."""
+async def test_the_stream_follower_resumes_without_a_gap_after_a_nats_crash(start_own_nats, follow):
+    """The follower also receives a message that is larger than its batch size limit."""
     config = "max_payload: 16MB"
     server = start_own_nats(extra_config=config)
     await in_thread(create_stream, server.url, "cs")
@@ -193,8 +201,8 @@ def test_tail_prints_plain_lines_into_a_pipe(nats_server, stream):
     assert process.returncode == 0
 
 
-def test_tail_selects_a_collection_and_a_start(nats_server, stream):
-    """`--collection` and `--from SEQUENCE` narrow the output; `--json` is an object a line."""
+def test_tail_filters_by_collection_and_starts_at_a_given_sequence_number(nats_server, stream):
+    """With `--json`, the matching event is printed as one JSON object."""
     publish(
         nats_server, [f"{stream}.{name}.insert.1" for name in ("users", "movies", "my%2Eusers")]
     )
@@ -215,7 +223,7 @@ def test_tail_selects_a_collection_and_a_start(nats_server, stream):
 
 
 def test_tail_finds_the_events_from_before_the_subjects_changed(nats_server, stream_name):
-    """The collection's marker says where they are. Other collections' may be there, too."""
+    """The marker lists the old subject filters, which may also match other collections."""
     stream = stream_name
     config = {"name": stream, "subjects": [f"{stream}.>", f"{stream}_position.*"]}
     assert "error" not in ask_jetstream(nats_server.url, f"STREAM.CREATE.{stream}", config)
@@ -235,7 +243,7 @@ def test_tail_finds_the_events_from_before_the_subjects_changed(nats_server, str
 
 
 def test_tail_waits_for_the_server_and_the_stream(start_own_nats):
-    """What isn't there is waited for, with a line that says so."""
+    """While NATS is down or the stream is missing, the command prints what it is waiting for."""
     server = start_own_nats()
     server.kill()
     with tail(server, "cs", "--count", "1") as process:
@@ -249,8 +257,8 @@ def test_tail_waits_for_the_server_and_the_stream(start_own_nats):
     assert "\tinsert\t" in output
 
 
-def test_a_history_waits_for_the_markers(start_own_nats):
-    """Without them, it would omit the events under earlier subjects, and still exit with 0."""
+def test_tail_with_until_now_waits_for_nats_before_it_looks_up_a_documents_events(start_own_nats):
+    """The command needs the markers in NATS, or it would omit events under earlier subjects."""
     server = start_own_nats()
     create_stream(server.url, "cs")
     publish(server, ["cs.users.insert.1"])
@@ -263,8 +271,8 @@ def test_a_history_waits_for_the_markers(start_own_nats):
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
-def test_tail_ends_at_a_signal_without_a_traceback(nats_server, stream, number, code):
-    """Ctrl-C ends the command at once, with the exit code that shells give it."""
+def test_tail_exits_on_a_signal_without_a_traceback(nats_server, stream, number, code):
+    """The exit code follows the shell convention: 130 for SIGINT and 143 for SIGTERM."""
     publish(nats_server, [f"{stream}.users.insert.1"])
     with tail(nats_server, stream, "--from", "start") as process:
         process.stdout.readline()
@@ -273,8 +281,8 @@ def test_tail_ends_at_a_signal_without_a_traceback(nats_server, stream, number, 
         assert process.stderr.read() == ""
 
 
-def test_tail_ends_quietly_when_nobody_reads(nats_server, stream):
-    """`mnc tail | head -1` ends by itself, also when no further event comes."""
+def test_tail_exits_quietly_when_its_output_pipe_is_closed(nats_server, stream):
+    """`mnc tail | head -1` must exit even if no further event arrives."""
     publish(nats_server, [f"{stream}.users.insert.1"])
     with tail(nats_server, stream, "--from", "start") as process:
         process.stdout.readline()
@@ -283,7 +291,7 @@ def test_tail_ends_quietly_when_nobody_reads(nats_server, stream):
         assert process.stderr.read() == ""
 
 
-def test_a_second_signal_does_not_hold_tail_up(nats_server, stream):
+def test_repeated_signals_do_not_keep_tail_from_exiting(nats_server, stream):
     """An impatient user presses Ctrl-C again while the connection is being closed."""
     publish(nats_server, [f"{stream}.users.insert.1"])
     with tail(nats_server, stream, "--from", "start") as process:
@@ -294,8 +302,8 @@ def test_a_second_signal_does_not_hold_tail_up(nats_server, stream):
         assert process.returncode in {130, -signal.SIGINT}
 
 
-def test_tail_ends_while_its_reader_stalls(nats_server, stream):
-    """Ctrl-C works also when the pipe is full and nobody takes from it."""
+def test_tail_exits_on_ctrl_c_while_its_output_pipe_is_full(nats_server, stream):
+    """A blocked write to stdout must not keep the command from handling the signal."""
     publish(nats_server, [f"{stream}.users.insert.{number}" for number in range(200)], b"x" * 9000)
     with tail(nats_server, stream, "--from", "start", "--json") as process:
         process.stdout.readline()
@@ -303,14 +311,14 @@ def test_tail_ends_while_its_reader_stalls(nats_server, stream):
         assert process.wait(TIMEOUT_S) == 130
 
 
-def test_tail_refuses_a_wrong_start():
+def test_tail_rejects_an_invalid_from_option():
     process = run_mnc("tail", "--from", "yesterday", env={})
     assert process.returncode == 2
     assert "sequence of at least 1" in process.stderr
 
 
-def test_tail_needs_no_setting_of_mongodb(start_own_nats, tmp_path):
-    """NATS's settings are enough, and may stand in a file or in the TOML file as for the others."""
+def test_tail_needs_no_mongodb_settings(start_own_nats, tmp_path):
+    """The NATS settings suffice, and may come from a secret file or the TOML configuration."""
     server = start_own_nats(extra_config="authorization: {user: ann, password: secret}")
     secret_file = tmp_path / "url"
     secret_file.write_text(server.url.replace("nats://", "nats://ann:secret@"))

@@ -1,4 +1,4 @@
-"""`mnc verify` finds what consumers lack: tests remove messages from the stream."""
+"""`mnc verify` finds differences between a collection and its events in the stream."""
 
 import json
 import os
@@ -23,8 +23,10 @@ def _lose(deployment, subject):
 
 
 @pytest.mark.sample
-def test_lost_messages_are_found(deploy, tmp_path):
-    """Also extra and changed ones, and after a kill, but none of documents that are written to."""
+def test_verify_reports_missing_extra_and_changed_documents_after_messages_are_lost(
+    deploy, tmp_path
+):
+    """Concurrent writes cause no false differences, and a killed run resumes where it stopped."""
     deployment = deploy(collections=("users",))
     connector = deployment.start_ready()
     users, state = deployment.db["users"], tmp_path / "state"
@@ -70,8 +72,8 @@ def _kill_when_it_waits(deployment, command, errors):
     process.wait(10)
 
 
-def test_events_are_found_where_the_stream_moves_them(deploy):
-    """With a subject_transform, `mnc verify` and `mnc tail` need no other settings."""
+def test_verify_and_tail_find_events_that_a_subject_transform_has_moved(deploy):
+    """Neither command needs an additional setting for the stream's `subject_transform`."""
     deployment = deploy(collections=("users",), make_stream=False)
     stream = deployment.stream
     answer = ask_jetstream(
@@ -97,8 +99,8 @@ def test_events_are_found_where_the_stream_moves_them(deploy):
 
 
 @pytest.mark.parametrize("payload", ["event", "document"])
-def test_events_with_earlier_subjects_count(deploy, payload):
-    """Consumers that have read them have these documents, so none is missing."""
+def test_verify_includes_events_published_under_an_earlier_subject_layout(deploy, payload):
+    """Consumers have received those events, so their documents must not be reported missing."""
     deployment = deploy(collections=("users",), make_stream=False, NATS_PAYLOAD=payload)
     earlier = "{stream}.{partition:2}.{id}.{collection}.{operation}"
     connector = deployment.start_ready(NATS_SUBJECT=earlier)
@@ -114,8 +116,8 @@ def test_events_with_earlier_subjects_count(deploy, payload):
     assert (done.returncode, done.stdout) == (0, "users\tequal\t7 documents\n"), done.stderr
 
 
-def test_the_form_of_events_may_change(deploy):
-    """Consumers parse both forms of Extended JSON alike, so no document differs."""
+def test_verify_finds_no_differences_after_a_switch_to_canonical_extended_json(deploy):
+    """Consumers parse relaxed and canonical Extended JSON to the same values."""
     deployment = deploy(collections=("users",))
     connector = deployment.start_ready()
     users, large = deployment.db["users"], bson.Int64(2**60 + 1)
@@ -137,8 +139,8 @@ def test_the_form_of_events_may_change(deploy):
     assert all(0 <= it["lag_s"] < 60 for it in events)
 
 
-def test_of_many_differences_the_first_are_printed(deploy, tmp_path):
-    """The others are counted, and so are all documents; with --json, each has its line."""
+def test_verify_prints_the_first_ten_differences_and_counts_the_rest(deploy, tmp_path):
+    """With `--json`, every difference is printed on its own line."""
     deployment = deploy(collections=("users",))
     deployment.start_ready()
     deployment.db["users"].insert_many({"_id": f"u{number:02}"} for number in range(15))
@@ -180,8 +182,10 @@ def _let_expire(deployment, **limit):
 @pytest.mark.parametrize(
     "limit", [{"max_age": 10**9}, {"max_msgs": 1, "discard": "old"}], ids=["age", "count"]
 )
-def test_expired_events_make_no_difference(deploy, tmp_path, limit):
-    """What the stream still has is compared, and after a snapshot that is everything."""
+def test_documents_whose_events_have_expired_are_reported_as_unknown_instead_of_missing(
+    deploy, tmp_path, limit
+):
+    """The remaining events are still compared, and a snapshot makes all documents verifiable."""
     deployment = deploy(collections=("users",))
     connector = deployment.start_ready()
     users = deployment.db["users"]
@@ -200,8 +204,14 @@ def test_expired_events_make_no_difference(deploy, tmp_path, limit):
     assert _verified(deployment, tmp_path)[0] == 0
 
 
-def test_a_limit_that_has_removed_nothing_hides_no_difference(deploy, tmp_path):
-    """And a delete whose large payload has expired still counts as a delete."""
+def test_a_missing_document_is_reported_if_the_streams_size_limit_has_evicted_nothing(
+    deploy, tmp_path
+):
+    """A limit that was never reached can't explain why the document has no event.
+
+    The test also checks that a delete event still counts after its large payload has left the
+    object store.
+    """
     deployment = deploy(
         collections=("users",),
         MONGO_FULL_DOCUMENT_BEFORE_CHANGE="whenAvailable",
@@ -222,8 +232,8 @@ def test_a_limit_that_has_removed_nothing_hides_no_difference(deploy, tmp_path):
     assert list(summary["unknown"].values()) == [1]
 
 
-def test_a_bucket_is_compared_when_events_have_expired(deploy, tmp_path):
-    """It keeps every document, so nothing is unknown."""
+def test_verify_compares_with_the_key_value_bucket_when_events_have_expired(deploy, tmp_path):
+    """The bucket keeps every document, so all of them can still be verified."""
     bucket = {"NATS_PAYLOAD": "document", "MONGO_SNAPSHOT": "when_needed"}
     deployment = deploy(collections=("users",), NATS_KV_BUCKET="{collection}", **bucket)
     users = deployment.db["users"]

@@ -1,4 +1,4 @@
-"""`mnc workers` repairs real workers, and says beforehand what they will skip or repeat."""
+"""`mnc workers` repairs real workers, and first shows which changes they will skip or repeat."""
 
 import json
 from datetime import UTC, datetime
@@ -31,7 +31,9 @@ def _publish(deployment, connector, ids):
     [({}, {"concurrency": 4}), pytest.param(_partitions(3), {}, marks=pytest.mark.soak)],
     ids=["window", "partitions"],
 )
-def test_only_the_poison_change_is_skipped(deploy, subjects, options):
+def test_the_skip_command_skips_only_the_change_that_the_worker_is_stuck_on(
+    deploy, subjects, options
+):
     deployment = deploy(collections=("users",), **subjects)
     connector = deployment.start_ready()
     _publish(deployment, connector, ["before the worker"])
@@ -53,7 +55,7 @@ def test_only_the_poison_change_is_skipped(deploy, subjects, options):
         worker.wait_for(["bad", *range(9)])
 
 
-def test_a_worker_is_restarted_repartitioned_and_removed(deploy):
+def test_the_workers_command_can_restart_repartition_and_remove_a_worker(deploy):
     deployment = deploy(collections=("users",), **_partitions(2))
     connector = deployment.start_ready()
     _publish(deployment, connector, range(10))
@@ -84,7 +86,9 @@ def test_a_worker_is_restarted_repartitioned_and_removed(deploy):
     assert "mailer" not in str(left)
 
 
-def test_a_user_who_may_only_delete_consumers_loses_none(deploy, start_own_nats):
+def test_restarting_a_worker_keeps_its_consumer_if_the_nats_user_may_not_recreate_it(
+    deploy, start_own_nats
+):
     denied = 'permissions: {publish: {deny: "$JS.API.CONSUMER.CREATE.*.*"}}'
     users = f'{{user: mnc, password: "a-password", {denied}}}, {{user: test, password: test}}'
     server = start_own_nats(extra_config=f"authorization: {{users: [{users}]}}\nno_auth_user: test")

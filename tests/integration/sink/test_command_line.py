@@ -9,8 +9,12 @@ from tests.support.consumers import copy_clients, run_tool
 from tests.support.sinks import SINK
 
 
-def test_the_version_is_that_of_the_running_code(tmp_path):
-    """Installed, or in a checkout beside another release. It shows whether a rollout is done."""
+def test_the_version_option_prints_the_version_of_the_code_that_is_running(tmp_path):
+    """Operators use `--version` to confirm a rollout, so it must not report another copy.
+
+    The test puts an installed package and a checkout of another version on the path, in both
+    orders.
+    """
     site, checkout = tmp_path / "site", copy_clients(tmp_path) / "clients" / "python"
     project = checkout / "pyproject.toml"
     project.write_text(re.sub(r"(?m)^version = .*", 'version = "7.0.1"', project.read_text()))
@@ -22,7 +26,7 @@ def test_the_version_is_that_of_the_running_code(tmp_path):
         assert printed == f"mnc-postgres {version}\n"
 
 
-def test_new_options_leave_abbreviations_valid():
-    """Scripts may have them."""
+def test_option_abbreviations_from_earlier_versions_still_work():
+    """Scripts may use `--ver` and `--st`, which newer options would have made ambiguous."""
     options = parse(["users", "--ver", "--st", "other"], {})
     assert (options.verify, options.stream) == (True, "other")

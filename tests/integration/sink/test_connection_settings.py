@@ -48,7 +48,7 @@ _TABLE = {
     "a context with a proxy": (_PLAIN, {"socks_proxy": "127.0.0.1:1"}, "rejected"),
     "a missing authority": (_PLAIN | {"NATS_TLS_CA_FILE": "{ca}.missing"}, None, "rejected"),
 }
-"""The variables, the context, and the result."""
+"""For each case: the environment variables, the NATS CLI context, and the expected login."""
 
 
 @pytest.fixture(scope="module")
@@ -105,7 +105,9 @@ def _connect_sink(env, server):
 
 @pytest.mark.parametrize("connect", [_connect_mnc, _connect_sink], ids=["mnc", "sink"])
 @pytest.mark.parametrize("row", _TABLE)
-def test_both_programs_connect_alike(server, tmp_path, monkeypatch, connect, row):
+def test_mnc_and_the_sink_interpret_the_nats_connection_settings_in_the_same_way(
+    server, tmp_path, monkeypatch, connect, row
+):
     variables, context, expected = _TABLE[row]
     monkeypatch.setenv("SSL_CERT_FILE", str(server["ca"]))
     env = {name: value.format(**server) for name, value in variables.items()}

@@ -1,4 +1,4 @@
-"""A table says up to which time in MongoDB it is current, and never claims more."""
+"""The sink records up to which time in MongoDB a table is current, and never overstates it."""
 
 import math
 import re
@@ -39,8 +39,13 @@ def _is_stuck(world, table):
     return not _is_current(world, table, moment)
 
 
-def test_one_query_detects_a_pause_a_dead_sink_and_a_dead_connector_but_not_quiet(make_world):
-    """The maximum age makes a quiet table advance every four seconds."""
+def test_the_monitoring_query_detects_a_paused_collection_a_dead_sink_and_a_dead_connector(
+    make_world,
+):
+    """A collection that is merely idle must not be reported as stale.
+
+    The stream's short maximum age makes an idle table's freshness advance every four seconds.
+    """
     world = make_world(
         collections=["users", "movies", "orders"], NATS_STREAM_MAX_AGE="20s", make_stream=False
     )
@@ -75,8 +80,8 @@ def cluster(tmp_path_factory):
 
 
 @pytest.mark.own_topology
-def test_a_current_table_has_the_changes_of_every_shard(cluster, make_world):
-    """It also advances while its collection and one of the shards are quiet."""
+def test_a_table_reported_as_up_to_date_has_the_changes_from_every_shard(cluster, make_world):
+    """The table's freshness advances even while its collection and one of the shards are idle."""
     world = make_world(
         mongod=cluster,
         collections=["users", "orders"],
@@ -91,8 +96,8 @@ def test_a_current_table_has_the_changes_of_every_shard(cluster, make_world):
     assert world.query("select count(*) from users") == [(500,)]
 
 
-def test_a_dead_letter_keeps_a_table_from_being_current(make_world):
-    """The table lacks that change, and nothing among the collection's events says so."""
+def test_a_table_is_not_reported_as_up_to_date_while_its_collection_has_a_dead_letter(make_world):
+    """The table lacks the dead-lettered change, which the sink can't see from the events."""
     world = make_world(collections=["users", "orders"], NATS_OVERSIZE="deadletter")
     connector = world.deployment.start_ready()
     world.sink("users", "orders")
@@ -108,10 +113,10 @@ def test_a_dead_letter_keeps_a_table_from_being_current(make_world):
     assert not _is_current(world, "users", moment)
 
 
-def test_without_the_permissions_freshness_is_unknown_and_all_else_works(
+def test_a_missing_permission_for_the_freshness_subject_only_makes_freshness_unknown(
     make_world, start_own_nats
 ):
-    """Users who were set up for an earlier version lack them."""
+    """NATS users that were set up for an earlier version of mnc lack that permission."""
     deny = '{deny: "cs_freshness"}'
     user = f"{{user: old, password: x, permissions: {{publish: {deny}, subscribe: {deny}}}}}"
     nats = start_own_nats(extra_config=f"no_auth_user: old\nauthorization {{users: [{user}]}}")
@@ -142,8 +147,14 @@ def test_without_the_permissions_freshness_is_unknown_and_all_else_works(
         ("10@1", False, None),
     ],
 )
-def test_a_claim_holds_for_a_complete_table_that_has_reached_it(position, complete, expected_s):
-    """In the same stream, and however long the backlog is."""
+def test_a_tables_freshness_time_advances_only_after_it_has_applied_all_earlier_changes(
+    position, complete, expected_s
+):
+    """The connector announces the sequence number that covers all changes before a given time.
+
+    That time applies to a table that is complete and has reached that number in the same stream,
+    however long its backlog is.
+    """
     claims = Claims()
     for second in range(1, 501):
         claims.add(Claim(1, 10 * second, datetime.fromtimestamp(second, UTC)))
@@ -151,8 +162,8 @@ def test_a_claim_holds_for_a_complete_table_that_has_reached_it(position, comple
     assert (until and until.timestamp()) == expected_s
 
 
-def test_a_claim_outlasts_a_reload():
-    """After each `$out`, the first batch that reaches a claim makes the table incomplete."""
+def test_a_freshness_time_received_during_a_reload_applies_when_the_reload_finishes():
+    """A table is incomplete while it is reloaded after `$out`, so the sink defers the update."""
     claims, before = Claims(), datetime.fromtimestamp(1, UTC)
     claims.add(Claim(1, 10, before))
     claims.advance(Progress("11@1", complete=False))

@@ -1,4 +1,4 @@
-"""The sink gives up a dead connection, but not a slow one."""
+"""The sink closes a dead connection, but not a slow one."""
 
 import asyncio
 from contextlib import suppress
@@ -31,7 +31,7 @@ async def _fetch(url, statement, *values, settings=None):
         return await fetch(connection, statement, *values)
 
 
-def test_a_statement_may_wait_for_a_lock(postgres):
+def test_a_statement_that_waits_for_a_lock_is_not_mistaken_for_a_dead_connection(postgres):
     async def wait_for_lock():
         async with await connect(postgres.tenant_url()) as holder:
             await holder.execute("select pg_advisory_lock(91)")
@@ -48,14 +48,14 @@ def test_a_slow_statement_finishes_behind_a_pooler_in_transaction_mode(postgres)
         assert asyncio.run(_fetch(url, "select 1 from pg_sleep(2)")) == [(1,)]
 
 
-def test_a_command_finishes_although_it_cannot_ask_on_another_connection(postgres):
+def test_a_slow_statement_finishes_if_the_liveness_check_cannot_open_a_second_connection(postgres):
     role = f"lone_{uuid4().hex}"
     postgres.query(f"create role {role} login password 'secret' connection limit 1")
     url = postgres.url(f"{role}:secret")
     assert asyncio.run(_fetch(url, "select 1 from pg_sleep(2)")) == [(1,)]
 
 
-def test_a_large_statement_and_its_result_pass_a_slow_proxy(postgres):
+def test_a_large_statement_and_its_result_eventually_get_through_a_slow_proxy(postgres):
     text = "x" * 200_000
 
     async def attempts(url):
@@ -69,7 +69,7 @@ def test_a_large_statement_and_its_result_pass_a_slow_proxy(postgres):
         assert asyncio.run(attempts(_through(link, postgres))) == [(text,)]
 
 
-def test_a_dead_connection_is_named_and_its_locks_are_freed(postgres):
+def test_a_dead_postgres_connection_is_reported_with_its_port_and_its_locks_are_released(postgres):
     async def lock_and_wait(gateway):
         async with await connect(_through(gateway, postgres)) as connection:
             gateway.forget_next(lambda _: True)
@@ -82,7 +82,9 @@ def test_a_dead_connection_is_named_and_its_locks_are_freed(postgres):
         wait_until(lambda: postgres.query(is_free) == [(True,)], what="the lock")
 
 
-def test_a_large_message_from_nats_may_delay_the_pongs(nats_server, monkeypatch):
+def test_the_nats_connection_stays_open_while_a_large_message_delays_the_ping_replies(
+    nats_server, monkeypatch
+):
     monkeypatch.setattr(nats_connection, "_PING_S", 1)
 
     async def receive(link):

@@ -24,8 +24,11 @@ def _wait_for_state(sink, collection, state):
     )
 
 
-def test_one_table_never_stops_the_others(make_world):
-    """Whether it is somebody else's or locked. Each says why, and continues when it can."""
+def test_a_problem_with_one_table_does_not_stop_the_other_tables(make_world):
+    """One table has the wrong columns, and another is locked by a different session.
+
+    `/readyz` reports both tables, and each resumes once its problem is fixed.
+    """
     world = make_world(collections=["users", "movies", "orders"])
     for name in world.deployment.collections:
         world.deployment.db[name].insert_one({"_id": 1})
@@ -56,8 +59,11 @@ def test_one_table_never_stops_the_others(make_world):
     assert "waiting for Postgres" not in sink.said
 
 
-def test_a_quiet_table_shows_a_dead_sink_and_refills_after_a_truncate(make_world):
-    """The standby takes over from a frozen sink, whose machine still answers keepalives."""
+def test_an_idle_table_is_refilled_after_a_truncate_and_fails_over_from_a_frozen_sink(make_world):
+    """The standby sink takes over even though the frozen sink's host answers TCP keepalives.
+
+    The table's `current_until` timestamp stops advancing until then.
+    """
     world = make_world()
     world.users.insert_many({"_id": number} for number in range(3))
     world.deployment.start_ready()
@@ -82,8 +88,13 @@ def test_a_quiet_table_shows_a_dead_sink_and_refills_after_a_truncate(make_world
 
 
 @pytest.mark.parametrize("commit", RELEASES)
-def test_a_release_and_this_version_take_turns(make_world, commit):
-    """Each waits for the other, and continues its table. A sink in another schema doesn't."""
+def test_an_older_sink_release_and_the_current_version_can_take_over_each_others_table(
+    make_world, commit
+):
+    """Each sink waits for the other to exit, and then resumes from the saved position.
+
+    A sink that writes to another schema doesn't have to wait.
+    """
     world = make_world()
     world.users.insert_one({"_id": 0})
     world.deployment.start_ready()
@@ -105,8 +116,14 @@ def test_a_release_and_this_version_take_turns(make_world, commit):
 
 
 @pytest.mark.parametrize("commit", RELEASES)
-def test_a_release_and_this_version_finish_each_others_snapshots(make_world, commit):
-    """A lock on the last row holds the first sink up. A release knows no list of unchanged rows."""
+def test_an_older_sink_release_and_the_current_version_finish_each_others_snapshots(
+    make_world, commit
+):
+    """A row lock stalls one sink during a snapshot. That sink is killed, and the next resumes.
+
+    The current version lists unchanged rows instead of rewriting them, and older releases don't
+    know that list.
+    """
     world, old_env = make_world(), released_version(commit)
     world.users.insert_many({"_id": number} for number in range(2500))
     world.deployment.start_ready()
@@ -131,7 +148,10 @@ def test_a_release_and_this_version_finish_each_others_snapshots(make_world, com
 
 
 def test_a_sink_works_within_the_limits_of_a_hosted_database(make_world, tmp_path):
-    """A timeout, one connection and a publication. A trigger stands for the size of a table."""
+    """The database has a statement timeout, a one-connection limit and a logical publication.
+
+    A slow trigger simulates deleting from a large table.
+    """
     world = make_world()
     world.users.insert_many({"_id": number} for number in range(3))
     world.deployment.start_ready()
@@ -154,8 +174,8 @@ def test_a_sink_works_within_the_limits_of_a_hosted_database(make_world, tmp_pat
     assert "too many connections" not in sink.said
 
 
-def test_verify_fails_if_it_compares_nothing(make_world):
-    """With `--every-row`, it also fails if it compares only the rows that have changed lately."""
+def test_verify_fails_if_it_can_compare_no_rows(make_world):
+    """With `--every-row`, the command fails unless the stream has an event for every row."""
     world = make_world()
     world.users.insert_many({"_id": number} for number in range(3))
     world.deployment.start_ready()
@@ -170,8 +190,8 @@ def test_verify_fails_if_it_compares_nothing(make_world):
     assert world.verify("--every-row") == (0, ["the table matches the stream; rows compared: 4"])
 
 
-def test_verify_only_reports_a_change_that_stays_set_aside(make_world):
-    """With a foreign key between two tables, some change is usually waiting for a moment."""
+def test_verify_reports_a_change_that_postgres_rejects_only_if_the_rejection_persists(make_world):
+    """With a foreign key between two tables, brief rejections are normal."""
     world = make_world()
     world.deployment.start_ready()
     world.sink("users").wait_for("the table is complete")
@@ -191,8 +211,8 @@ def test_verify_only_reports_a_change_that_stays_set_aside(make_world):
 
 
 @pytest.mark.short_timers("releases")
-def test_a_glob_follows_collections_that_come_and_go(make_world):
-    """Including one that is dropped and released while the sink is down."""
+def test_a_sink_with_a_glob_follows_collections_as_they_are_created_and_dropped(make_world):
+    """The sink also empties the table of a collection that was dropped while it was down."""
     world = make_world(MONGO_WATCH_COLLECTIONS="*")
     deployment, long_name = world.deployment, "x" * 70
     for name in "users", "audit_1", "gone", "a.b", f"{deployment.database}_2Ea_2Eb", long_name:
@@ -228,8 +248,8 @@ def test_a_glob_follows_collections_that_come_and_go(make_world):
 
 
 @pytest.mark.short_timers("releases")
-def test_a_taken_name_affects_only_its_collection_and_only_while_that_exists(make_world):
-    """The other tables get their views, and their warnings about a cascading foreign key."""
+def test_a_table_name_conflict_affects_only_that_collection_and_ends_when_it_is_dropped(make_world):
+    """The other tables still get their views and their warnings about cascading foreign keys."""
     world = make_world(MONGO_WATCH_COLLECTIONS="*")
     world.query(
         "create table movies (title text primary key);"
@@ -252,10 +272,10 @@ def test_a_taken_name_affects_only_its_collection_and_only_while_that_exists(mak
 @pytest.mark.parametrize(
     ("encoding", "newline"), [("utf-8-sig", "\r\n"), ("utf-16", "\r\n"), ("utf-8", " \n")]
 )
-def test_a_creds_file_is_read_as_people_save_it(
+def test_a_nats_creds_file_may_have_a_bom_utf_16_crlf_or_trailing_spaces(
     start_own_nats, start_process, tmp_path, encoding, newline
 ):
-    """The server only says that the stream is missing after the login has succeeded."""
+    """The expected error about a missing stream proves that the login has succeeded."""
     operator, path = Operator(), tmp_path / "user.creds"
     nats = start_own_nats(extra_config=operator.server_config())
     env = {"NATS_SERVER_URL": nats.url, "NATS_CREDS_FILE": str(path)}
@@ -265,8 +285,11 @@ def test_a_creds_file_is_read_as_people_save_it(
         assert (sink.exit_code(), answer in sink.said) == (1, True), sink.said
 
 
-def test_a_stopped_table_is_not_complete_until_it_continues(make_world):
-    """An alert may read nothing but that column. The metric only says that a snapshot is needed."""
+def test_the_complete_column_is_null_while_an_error_stops_replication_to_a_table(make_world):
+    """An alert may read only that column of the progress table, so it must not stay true.
+
+    The metric `table_complete` stays 1, because it only shows whether a snapshot is needed.
+    """
     world = make_world()
     world.deployment.start_ready()
     sink = world.monitored_sink("users", "movies")
@@ -282,8 +305,11 @@ def test_a_stopped_table_is_not_complete_until_it_continues(make_world):
     assert world.query("select id from users") == [("1",)]
 
 
-def test_a_sink_leaves_the_table_of_another_collection_alone(make_world):
-    """Whether or not the owner's sink runs, and even if only the databases differ."""
+def test_a_sink_refuses_to_use_a_table_that_belongs_to_another_collection(make_world):
+    """The table is protected whether or not its own sink is running.
+
+    A collection of the same name in another database is rejected too.
+    """
     world, other = make_world(), make_world()
     world.users.insert_one({"_id": 1})
     for each in world, other:
@@ -307,8 +333,13 @@ def test_a_sink_leaves_the_table_of_another_collection_alone(make_world):
     world.wait_for_rows("table users", [])
 
 
-def test_a_position_shows_whose_table_it_is_if_the_progress_row_does_not(make_world):
-    """Whether the other collection's last event is older or newer than the table's."""
+def test_a_sink_uses_the_saved_position_to_detect_that_a_table_belongs_to_another_collection(
+    make_world,
+):
+    """Older releases didn't record which collection a table belongs to.
+
+    The wrong collection is rejected whether its last event is older or newer than the position.
+    """
     world = make_world(collections=["users", "movies", "orders"])
     world.deployment.start_ready()
     owner = world.sink("users", "--table=people", **released_version("5fb6efc2"))
@@ -331,7 +362,7 @@ def test_a_position_shows_whose_table_it_is_if_the_progress_row_does_not(make_wo
 def test_a_sink_reads_through_a_websocket_and_reconnects(
     make_world, start_own_nats, tmp_path, scheme
 ):
-    """With a list of URLs as mnc takes it."""
+    """NATS_SERVER_URL is written as a comma-separated list, in the format that mnc accepts."""
     port, tls, env = free_port(), "no_tls: true", {}
     if scheme == "wss":
         authority = Authority(tmp_path / "authority")

@@ -14,7 +14,7 @@ from tests.support.postgres import running_postgres
 
 @pytest.fixture
 def _short_idle_timeouts(monkeypatch):
-    """Let the timeouts that the sink sets expire 30 times as soon."""
+    """Divide the idle timeouts that the sink sets by 30."""
     for name, value in pool._FOR_WRITERS.items():
         if name.startswith("idle_"):
             milliseconds = int(value.removesuffix("s")) * 1000 // 30
@@ -24,7 +24,10 @@ def _short_idle_timeouts(monkeypatch):
 @pytest.mark.usefixtures("_short_idle_timeouts")
 @pytest.mark.parametrize("last_statement", ["select", "begin"])
 def test_a_frozen_sink_loses_its_lock_within_and_between_transactions(postgres, last_statement):
-    """Postgres has a separate timeout for each of the two."""
+    """Postgres has separate timeouts for a session that is idle inside or outside a transaction.
+
+    The sink has to set both.
+    """
     key = LockKey("public", uuid4().hex, "users")
 
     async def take_over():
@@ -53,8 +56,8 @@ async def _running_pool(postgres):
         await asyncio.wait([running])
 
 
-def test_a_running_sink_frees_the_lock_of_a_released_table(postgres):
-    """Another sink may be waiting for that table."""
+def test_a_running_sink_can_unlock_a_table_so_that_a_standby_can_lock_it(postgres):
+    """The standby must not have to wait until the first sink disconnects."""
     key = LockKey("public", uuid4().hex, "users")
 
     async def hand_over():
@@ -67,8 +70,8 @@ def test_a_running_sink_frees_the_lock_of_a_released_table(postgres):
     asyncio.run(hand_over())
 
 
-def test_a_standby_for_an_earlier_version_keeps_no_lock(postgres):
-    """An attempt takes two locks, and keeping the first would exclude every other standby."""
+def test_a_standby_holds_no_lock_while_an_older_sink_version_owns_the_table(postgres):
+    """Locking a table takes two advisory locks. Keeping the first would block other standbys."""
     key = LockKey("public", uuid4().hex, uuid4().hex)
 
     async def take_over(earlier):
@@ -105,8 +108,8 @@ async def _as_writer(url, query):
         return await pool.fetch(connection, query)
 
 
-def test_a_writer_skips_the_read_only_servers_of_its_url(postgres):
-    """After a switchover, the first one is the standby."""
+def test_the_sink_skips_read_only_servers_in_a_postgres_url_with_several_hosts(postgres):
+    """After a switchover, the first host in the URL is a read-only standby."""
     with running_postgres() as standby:
         standby.query("alter database postgres set default_transaction_read_only = on")
         url = postgres.tenant_url().replace("@", f"@127.0.0.1:{standby.port},")
@@ -114,8 +117,13 @@ def test_a_writer_skips_the_read_only_servers_of_its_url(postgres):
 
 
 @pytest.mark.parametrize("rotates", [0, 1])
-def test_a_transaction_pooler_is_named_and_its_sessions_stay_unchanged(postgres, rotates):
-    """They also serve the application. `--view` and `--verify` work through such a pooler."""
+def test_the_sink_refuses_to_write_through_a_transaction_pooler_and_changes_no_session(
+    postgres, rotates
+):
+    """The application shares the pooled sessions, so their settings must stay unchanged.
+
+    Read-only connections, as for `--view` and `--verify`, do work through such a pooler.
+    """
     changed = (
         "select name from pg_settings where source = 'session' and name ~ 'timeout'"
         " union select name from pg_prepared_statements"
@@ -136,6 +144,6 @@ def test_a_transaction_pooler_is_named_and_its_sessions_stay_unchanged(postgres,
 
 @pytest.mark.parametrize("size", [1, 5])
 def test_a_pooler_in_session_mode_works(postgres, size):
-    """Even if it has no session to spare for the check."""
+    """The sink connects even if the pooler has no spare session for detecting the pool mode."""
     with postgres.pooler(f"pool_mode = session\ndefault_pool_size = {size}") as url:
         assert asyncio.run(_as_writer(url, "show lock_timeout")) == [("2s",)]

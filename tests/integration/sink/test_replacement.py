@@ -1,4 +1,4 @@
-"""A replaced collection reaches its table, whichever sink finishes the work."""
+"""A table follows a collection that `$out` or a rename replaces, even across sink restarts."""
 
 from contextlib import contextmanager
 from uuid import uuid4
@@ -39,8 +39,11 @@ def _replace(world, edition, target="users"):
 
 
 @pytest.mark.parametrize("user", ["owner", "guest"])
-def test_readers_keep_the_old_rows_through_a_restart(make_world, user):
-    """The guest may only read and write the two tables."""
+def test_readers_see_the_old_rows_until_a_replaced_collection_is_fully_loaded(make_world, user):
+    """The old rows stay even if the sink restarts during the load.
+
+    In the `guest` case, the sink's role may only read and write the data and progress tables.
+    """
     (world, sink), env = _start(make_world), {}
     world.query("create unique index on users ((document ->> 'sku'))")
     if user == "guest":
@@ -66,7 +69,9 @@ def test_readers_keep_the_old_rows_through_a_restart(make_world, user):
     assert "WARNING" not in sink.said
 
 
-def test_changes_continue_if_no_snapshot_follows(make_world):
+def test_changes_are_still_applied_if_no_snapshot_follows_the_replacement_of_a_collection(
+    make_world,
+):
     world, _ = _start(make_world)
     with _serving(world, MONGO_SNAPSHOT="initial"):
         _replace(world, 1)
@@ -76,8 +81,8 @@ def test_changes_continue_if_no_snapshot_follows(make_world):
         world.wait_for_rows(_EDITIONS, [("1", _COUNT)])
 
 
-def test_each_release_finishes_a_replacement_after_a_rollback(make_world):
-    """The next upgrade discards what was staged."""
+def test_older_sink_releases_finish_loading_a_replaced_collection_after_a_downgrade(make_world):
+    """After the next upgrade, the sink discards the documents left in its staging table."""
     world, sink = _start(make_world)
     for edition, commit in enumerate(RELEASES, 1):
         with _serving(world, **_SLOWLY):

@@ -1,4 +1,4 @@
-"""`mnc-postgres` keeps tables equal to their collections, or says what is wrong."""
+"""`mnc-postgres` keeps tables equal to their collections, or reports what is wrong."""
 
 import os
 import re
@@ -26,8 +26,8 @@ from mnc.encode.document_id import encode_document_id, to_key
 _ROOT = Path(__file__).parents[3]
 
 
-def test_several_tables_equal_their_collections_without_ids_in_subjects(make_world):
-    """Ids that look alike in plain JSON are different rows, and a standby takes over."""
+def test_the_sink_replicates_several_collections_whose_subjects_have_no_document_id(make_world):
+    """Similar ids, such as 42 and "42", stay separate rows, even after a standby takes over."""
     world = make_world(NATS_SUBJECT="{stream}.{operation}.{collection}.all")
     object_id = ObjectId()
     world.users.insert_many({"_id": each} for each in (42, "42", object_id, str(object_id)))
@@ -64,7 +64,7 @@ def test_documents_that_jsonb_rejects_are_kept(make_world):
 
 
 def test_verify_lists_the_rows_that_differ(make_world):
-    """With change events as the payload; a snapshot repairs the rows."""
+    """The test edits, deletes and adds rows in Postgres, and a snapshot then repairs them."""
     world = make_world(NATS_PAYLOAD="event")
     world.users.insert_many({"_id": number, "text": "a\0b" * number} for number in range(4))
     world.deployment.start_ready()
@@ -83,8 +83,8 @@ def test_verify_lists_the_rows_that_differ(make_world):
     world.wait_until_equal()
 
 
-def test_a_sink_names_the_settings_that_mnc_lacks(make_world):
-    """Without drops or documents, the table would differ without an error."""
+def test_the_sink_exits_and_names_the_mnc_settings_that_it_requires(make_world):
+    """Without drop events or full documents, the table would silently diverge."""
     world = make_world()
     world.users.insert_one({"_id": 1})
     connector = world.deployment.start_ready(
@@ -103,8 +103,8 @@ def test_a_sink_names_the_settings_that_mnc_lacks(make_world):
     world.wait_until_equal()
 
 
-def test_a_table_is_incomplete_until_a_snapshot_follows_each_gap(make_world):
-    """Whether documents are older than the stream, or an event is gone from its middle or end."""
+def test_missing_events_mark_a_table_as_incomplete_until_the_next_snapshot(make_world):
+    """The test covers documents that predate the stream, and events removed before being read."""
     world = make_world(MONGO_SNAPSHOT="never")
     world.users.insert_many({"_id": number} for number in range(3))
     world.deployment.start_ready()
@@ -128,7 +128,7 @@ def test_a_table_is_incomplete_until_a_snapshot_follows_each_gap(make_world):
         world.wait_until_complete(True)
 
 
-def test_erasing_what_a_sink_has_read_is_no_loss(make_world):
+def test_erasing_events_that_the_sink_has_already_read_is_not_reported_as_a_loss(make_world):
     """The manual's recipe removes a document's events, including the collection's last one."""
     world = make_world()
     world.users.insert_many({"_id": number} for number in range(3))
@@ -147,8 +147,11 @@ def test_erasing_what_a_sink_has_read_is_no_loss(make_world):
     assert world.verify()[0] == 0
 
 
-def test_the_example_continues_a_table_of_its_earlier_version(make_world):
-    """That table has `json`, ids in the form of a bucket's keys, and a position of three parts."""
+def test_the_example_sink_resumes_a_table_created_by_its_earlier_version(make_world):
+    """That table has a `json` column, ids encoded as key-value keys, and a three-part position.
+
+    The example keeps using the existing row for the updated document.
+    """
     world = make_world(NATS_KV_BUCKET="{collection}")
     connector = world.deployment.start_ready()
     world.users.insert_one({"_id": "ann@example.com"})
@@ -183,8 +186,8 @@ def test_the_example_continues_a_table_of_its_earlier_version(make_world):
     assert connector.is_alive
 
 
-def test_mistakes_are_explained(make_world, postgres):
-    """None of them is a traceback, an endless wait or a changed table, and no password is shown."""
+def test_configuration_mistakes_make_the_sink_exit_with_an_explanation(make_world, postgres):
+    """Each mistake has its own message, and no message reveals a password."""
     world = make_world()
     database = world.deployment.database
     world.query(f"create table movies (id int); create role {database} login password 'hunter2'")
@@ -264,8 +267,10 @@ class _Shell:
 
 
 @pytest.mark.short_timers("freshness")
-def test_the_manual_leads_from_tables_to_a_report_and_a_nightly_check(make_world, start_process):
-    """An analyst can run the join and the query for monitoring, and can't read the tables."""
+def test_the_manuals_commands_for_reporting_monitoring_and_nightly_verification_work(
+    make_world, start_process
+):
+    """An analyst's role can run the join and the monitoring query, but can't read raw tables."""
     _, join, grants = _blocks("postgres.md", "Query the tables")
     (monitoring,) = _blocks("postgres.md", "Monitor the sink")
     _, rejected = _blocks("postgres.md", "Documents that Postgres rejects")
@@ -331,10 +336,14 @@ def _interrupt(users, postgres, kill):
     write()
 
 
-def test_the_manual_leads_to_a_verified_table_that_survives_every_kill(
+def test_a_sink_set_up_from_the_manual_stays_correct_when_each_component_crashes(
     deploy, start_own_nats, start_process, tmp_path
 ):
-    """With least-privilege users everywhere and a maximum age, under writes, and after expiry."""
+    """The sink, mnc, Postgres, NATS and MongoDB are killed in turn while writes continue.
+
+    All logins have the least privileges. At the end, the expiry of events that the sink has already
+    read must cause no error.
+    """
     publish, snapshot, role, install, check = _blocks("postgres.md", "Start the sink")
     nats = start_own_nats(tmp_path / "nats", extra_config=_users_of_nats())
     with (

@@ -1,4 +1,8 @@
-"""The sink's tables converge, whatever users add to them. These tests only need Postgres."""
+"""The sink's tables converge, whatever constraints, indexes or triggers users add to them.
+
+A change that Postgres rejects is *set aside* in a separate table and retried later. These tests
+only need Postgres.
+"""
 
 import asyncio
 import json
@@ -128,8 +132,10 @@ _RULES = {
 
 
 @pytest.mark.parametrize("culprit", _RULES)
-def test_a_rejected_document_is_set_aside_until_it_fits(writer, culprit):
-    """Its outdated version is removed, and the log names the rule but not the value."""
+def test_a_document_that_postgres_rejects_is_set_aside_and_retried_until_it_is_accepted(
+    writer, culprit
+):
+    """The outdated version is removed, and the log names the violated rule but not the value."""
     rule, remedy = _RULES[culprit]
     writer.write(("a", {"n": 1}))
     writer.query(rule)
@@ -149,8 +155,8 @@ def test_a_rejected_document_is_set_aside_until_it_fits(writer, culprit):
     ) == [(0, 0)]
 
 
-def test_a_value_that_is_too_long_for_an_index_is_no_outage(writer):
-    """Psycopg raises OperationalError for it."""
+def test_a_value_too_long_for_an_index_is_treated_as_a_rejected_document_not_an_outage(writer):
+    """Psycopg raises OperationalError for such a value, just as for a lost connection."""
     writer.query("create index rule on users ((document->>'n'))")
     writer.write(("a", {"n": Random(0).randbytes(4000).hex()}), ("b", {"n": "short"}))
     assert (writer.documents.keys(), writer.table.set_aside) == ({"b"}, 1)
@@ -164,8 +170,8 @@ _UNIQUE = {
 
 
 @pytest.mark.parametrize("rule", _UNIQUE)
-def test_unique_values_move_within_a_batch(writer, rule):
-    """In a swap and in a reimport, neither row fits while the other has its old value."""
+def test_a_unique_value_can_move_from_one_row_to_another_within_a_batch(writer, rule):
+    """In a swap or a reimport, a row violates the constraint until the other row is changed."""
     writer.query(_UNIQUE[rule])
     writer.write(*((key, {"n": key}) for key in "abcd"))
     writer.write(("a", {"n": "b"}), ("b", {"n": "a"}), ("e", {"n": "c"}), ("c", None))
@@ -178,8 +184,10 @@ def test_unique_values_move_within_a_batch(writer, rule):
 
 
 @pytest.mark.parametrize("batches", [1, 2])
-def test_unique_values_move_between_rows_that_can_be_neither_null_nor_deleted(writer, batches):
-    """A snapshot may bring the two halves of a swap in different batches."""
+def test_two_rows_can_swap_unique_values_despite_not_null_and_foreign_key_constraints(
+    writer, batches
+):
+    """Neither row can be nulled or deleted to make room, and the swap may span two batches."""
     writer.write(("a", {"n": 1}), ("b", {"n": 2}))
     writer.query(
         f"{_UNIQUE['not null']}; create table notes (id text references users);"
@@ -193,8 +201,8 @@ def test_unique_values_move_between_rows_that_can_be_neither_null_nor_deleted(wr
     assert (writer.documents, writer.table.set_aside) == (dict(swap), 0)
 
 
-def test_rules_that_change_or_hide_rows_get_a_warning(writer):
-    """They cause no error, so nothing else would reveal them."""
+def test_the_sink_warns_about_cascading_foreign_keys_and_row_level_security(writer):
+    """Both remove or hide rows without an error, so nothing else would reveal them."""
     writer.query("create table parents (id text primary key)")
     writer.query("alter table users add plain text references parents")
     assert writer.run(schema.hazards, writer.table.names) == []
@@ -207,7 +215,7 @@ def test_rules_that_change_or_hide_rows_get_a_warning(writer):
 
 @pytest.mark.parametrize("seed", range(3))
 def test_a_table_converges_on_a_collection_with_the_same_unique_index(writer, seed):
-    """Through missed changes, snapshots, drops, restarts, and documents that never fit."""
+    """A random workload mixes lost changes, snapshots, drops, restarts and rejected documents."""
     rng, collection, events = Random(seed), {}, []
     writer.query(list(_UNIQUE.values())[seed % len(_UNIQUE)])
     writer.query("alter table users add check (not document ? 'odd')")
@@ -258,8 +266,8 @@ def test_a_rejected_delete_is_retried(writer, removal):
     assert (writer.documents.keys(), writer.table.set_aside) == ({"c"}, 0)
 
 
-def test_setting_a_document_aside_deletes_nothing_in_other_tables(writer):
-    """Neither at once nor at the end of the snapshot."""
+def test_a_rejected_document_does_not_trigger_a_cascading_delete_in_other_tables(writer):
+    """The document's existing row must survive both the rejection and the end of the snapshot."""
     writer.write(("a", {"n": 1}))
     writer.query(
         f"{_UNIQUE['not null']}; create table notes (id text references users on delete cascade);"
@@ -281,16 +289,19 @@ def test_a_swap_of_unique_values_changes_nothing_in_other_tables(writer, action)
     assert (writer.query("table notes"), writer.table.set_aside) == ([("a",)], 2)
 
 
-def test_many_changes_that_were_set_aside_are_applied_in_pages(writer):
-    """So the sink's memory doesn't depend on how many there are."""
+def test_a_large_backlog_of_rejected_changes_is_retried_in_pages(writer):
+    """Paging keeps the sink's memory use independent of the size of the backlog."""
     writer.query(_RULES["the index rule"][0])
     writer.write(*((str(key), {"n": "x", "text": "x" * 3_000_000}) for key in range(4)))
     writer.query("drop index rule")
     assert (writer.run(writer.table.retry), writer.table.set_aside) == (True, 1)
 
 
-def test_a_snapshot_in_a_new_stream_discards_the_changes_that_were_set_aside(writer):
-    """Their sequence numbers may be higher, and a retry would bring back a deleted document."""
+def test_a_snapshot_in_a_recreated_stream_discards_rejected_changes_from_the_old_stream(writer):
+    """Old changes may have higher sequence numbers, so a retry could revive a deleted document.
+
+    The sequence numbers of a recreated stream start at 1 again.
+    """
     writer.query(_RULES["the index rule"][0])
     writer.seq = 100
     writer.write(("a", {"n": "x"}))
@@ -302,8 +313,8 @@ def test_a_snapshot_in_a_new_stream_discards_the_changes_that_were_set_aside(wri
     assert writer.documents == {"b": {}}
 
 
-def test_a_change_is_not_retried_after_an_earlier_version_has_written(writer):
-    """That version may have deleted the document, without knowing that it was set aside."""
+def test_a_rejected_change_is_not_retried_after_an_older_sink_version_wrote_to_the_table(writer):
+    """The older version doesn't know about pending retries, and may have deleted the document."""
     writer.query(_UNIQUE["not null"])
     writer.write("clear", ("a", {}))
     writer.query(f"{_DROP_COLUMN}; update users_progress set position = '9@1@1'")
@@ -313,7 +324,7 @@ def test_a_change_is_not_retried_after_an_earlier_version_has_written(writer):
 
 
 def test_a_truncated_table_is_noticed_even_after_a_restart(writer):
-    """A table that the collection's own deletes have emptied is in sync."""
+    """A table emptied by ordinary delete events must not be mistaken for a truncated one."""
     writer.write(("a", {}))
     writer.write(("a", None))
     writer.start()
@@ -327,8 +338,14 @@ def test_a_truncated_table_is_noticed_even_after_a_restart(writer):
         writer.start()
 
 
-def test_starting_over_only_rewrites_the_rows_that_a_new_stream_could_overtake(writer):
-    """A snapshot removes the rows with lower sequence numbers, and a new stream starts at 1."""
+def test_a_snapshot_removes_stale_rows_even_after_the_stream_was_recreated(
+    writer,
+):
+    """A row is stale if its sequence number is below the one at which the snapshot began.
+
+    A recreated stream counts from 1 again, so the sink first resets the rows with higher numbers to
+    0. The other rows aren't rewritten.
+    """
     writer.write(*((key, {}) for key in "abcd"))
     writer.run(writer.table.start_over)
     writer.seq = 2
@@ -344,7 +361,7 @@ def test_starting_over_only_rewrites_the_rows_that_a_new_stream_could_overtake(w
 def test_the_first_event_of_a_recreated_collection_empties_the_table(
     writer, link, began_empty, left
 ):
-    """The drop may have been purged after its collection was released, which no link reveals."""
+    """The drop event may have been purged, and the new events don't reveal that gap."""
     writer.write("clear", ("a", {}))
     message = Msg(None, subject="cs.users.insert.b", headers={"Mnc-Previous": link})
     batch = [Change("insert", "upsert", message, "b", b"{}", sequence=9)]
@@ -355,17 +372,20 @@ def test_the_first_event_of_a_recreated_collection_empties_the_table(
 
 
 @pytest.mark.parametrize(("last_event_seq", "is_complete"), [(0, True), (5, False)])
-def test_a_table_without_events_is_only_complete_if_its_collection_never_had_any(
+def test_a_table_that_has_received_no_events_is_complete_only_if_none_were_ever_published(
     last_event_seq, is_complete
 ):
-    """The events may have expired, and then the table's rows must stay."""
+    """If the collection had events that have since expired, the table's rows must stay."""
     publication = Publication("cs.users.>", last_event_seq, began_empty=True)
     plan = plan_batch([], Progress("9@1@1"), "users", publication)
     assert (plan.progress.complete, plan.remove_before > 0) == (is_complete, is_complete)
 
 
 def test_a_snapshot_with_an_unreadable_document_removes_no_rows(writer):
-    """Any row that the snapshot lacks may be that document's, so the table is incomplete."""
+    """The sink can't tell which row belongs to that document, so it marks the table incomplete.
+
+    Removing the rows that the snapshot lacks could remove a document that still exists.
+    """
     writer.write("clear", ("a", {}))
     writer.write("snapshot_begin", "unreadable", ("b", {}))
     writer.write("snapshot_end")
@@ -376,7 +396,7 @@ def test_a_snapshot_with_an_unreadable_document_removes_no_rows(writer):
 @pytest.mark.parametrize(
     ("collection", "is_complete"), [("staging", True), ("users", False), ("shop.users", False)]
 )
-def test_a_rename_leaves_the_table_of_its_target_incomplete(collection, is_complete):
+def test_a_rename_marks_the_table_of_the_target_collection_as_incomplete(collection, is_complete):
     """MongoDB emits no events for the documents of a renamed collection."""
     event = {"ns": {"db": "shop", "coll": "staging"}, "to": {"db": "shop", "coll": "users"}}
     rename = Change("rename", "clear", Msg(None, data=json.dumps(event).encode()), sequence=9)
@@ -384,8 +404,8 @@ def test_a_rename_leaves_the_table_of_its_target_incomplete(collection, is_compl
     assert (plan.progress.complete, plan.remove_before) == (is_complete, 9 if is_complete else 0)
 
 
-def test_a_writer_that_was_replaced_changes_nothing(writer):
-    """It may not have noticed yet that its lock is gone."""
+def test_a_sink_cannot_write_after_another_sink_has_taken_over_its_table(writer):
+    """The old sink may not have noticed yet that it has lost its lock."""
     writer.write(("b", {}))
     writer.query("update users_progress set position = '9@1@1'")
     with pytest.raises(MovedError):
@@ -405,8 +425,12 @@ def _as_guest(writer):
     return role
 
 
-def test_a_user_who_owns_nothing_writes_what_the_tables_can_hold(writer):
-    """A rejected document is kept in `original`. If even that fails, the table stops."""
+def test_a_rejected_document_is_kept_as_text_if_the_sink_may_not_create_a_retry_table(writer):
+    """The sink stores the document in the row's `original` column instead.
+
+    If Postgres rejects that row too, the sink fails, and the error has the SQL that fixes the
+    setup.
+    """
     role = _as_guest(writer)
     assert "add current_until timestamptz" in writer.warnings[0]
     writer.query(_RULES["the index rule"][0])
@@ -431,8 +455,8 @@ def test_a_user_who_owns_nothing_writes_what_the_tables_can_hold(writer):
         ("alter table users drop constraint users_pkey", "must be the table's primary key"),
     ],
 )
-def test_an_error_of_the_whole_table_is_neither_an_outage_nor_a_rejection(writer, mistake, text):
-    """It names its remedy."""
+def test_a_misconfigured_table_raises_an_error_that_explains_the_fix(writer, mistake, text):
+    """The sink must not treat the error as a transient outage or as one rejected document."""
     writer.query(mistake.format(role=_as_guest(writer)))
     with pytest.raises(psycopg.Error) as raised:
         writer.write(("a", {}))
@@ -440,8 +464,11 @@ def test_an_error_of_the_whole_table_is_neither_an_outage_nor_a_rejection(writer
     assert text in explain(raised.value, "cs")
 
 
-def test_the_progress_table_of_the_last_release_is_upgraded_unless_it_has_subscribers(writer):
-    """A new column would stop their replication. Without a replica identity, there are none."""
+def test_an_old_progress_table_gets_new_columns_unless_it_may_be_logically_replicated(writer):
+    """A new column would break replication to the subscribers.
+
+    A table without a replica identity can't have working subscribers, so it is upgraded.
+    """
     old = (
         "drop table users_progress; create table users_progress"
         " (position text not null, snapshot bigint not null, complete boolean);"
@@ -461,8 +488,8 @@ def test_the_progress_table_of_the_last_release_is_upgraded_unless_it_has_subscr
     assert "first on any subscribers" in writer.warnings[0]
 
 
-def test_a_table_later_in_the_search_path_is_only_used_if_the_user_writes_it(writer):
-    """It may be the application's, or another team's."""
+def test_a_table_later_in_the_search_path_is_used_only_if_the_sinks_role_may_write_to_it(writer):
+    """A table of the same name may belong to the application or to another team."""
     guest, other = _as_guest(writer), writer.new_role()
     writer.query(f"create schema authorization {guest}; create schema authorization {other}")
     for role in guest, other:
@@ -473,8 +500,8 @@ def test_a_table_later_in_the_search_path_is_only_used_if_the_user_writes_it(wri
 
 
 @pytest.mark.parametrize("moved", ["users", "users_progress", "users users_progress"])
-def test_tables_are_found_wherever_the_search_path_has_them(writer, moved):
-    """An administrator may have moved some of them to where the analysts look."""
+def test_the_sink_finds_its_tables_in_any_schema_on_the_search_path(writer, moved):
+    """An administrator may have moved some of the tables to the schema that analysts use."""
     writer.query(f"drop table users, users_progress; create schema authorization {TENANT}")
     writer.start()
     writer.query(f"alter table {TENANT}.users add check (not document ? 'odd')")
@@ -487,8 +514,13 @@ def test_tables_are_found_wherever_the_search_path_has_them(writer, moved):
 
 
 @pytest.mark.parametrize("kind", ["current", "guest", "json"])
-def test_complete_is_withheld_while_a_table_is_stopped_or_lacks_a_change(writer, kind):
-    """It returns without a snapshot, after a restart too, and also in earlier versions' tables."""
+def test_the_complete_column_is_null_while_a_table_is_stopped_or_has_a_rejected_change(
+    writer, kind
+):
+    """The column becomes true again without a snapshot, even after a restart of the sink.
+
+    The test also covers the table layouts of earlier versions.
+    """
     role, complete = None, "select complete from users_progress"
     if kind == "guest":
         role = _as_guest(writer)
@@ -511,8 +543,13 @@ def test_complete_is_withheld_while_a_table_is_stopped_or_lacks_a_change(writer,
 
 
 @pytest.mark.parametrize(("database", "meanwhile"), [("shop", "ab"), ("archive", "")])
-def test_a_replaced_collection_keeps_its_rows_until_its_snapshot_ends(writer, database, meanwhile):
-    """`$out` is atomic in MongoDB. A rename to the same name in another database is a drop."""
+def test_the_table_of_a_replaced_collection_keeps_its_old_rows_until_the_snapshot_ends(
+    writer, database, meanwhile
+):
+    """`$out` replaces a collection atomically, so readers must not see an empty table.
+
+    In contrast, moving the collection to another database empties the table, as a drop does.
+    """
     writer.write("clear", ("a", {}), ("b", {}))
     data = json.dumps({"to": {"db": database, "coll": "users"}}).encode()
     batch = [Change("rename", "clear", Msg(None, data=data), sequence=4)]
@@ -529,8 +566,10 @@ def _replacement(documents):
 
 @pytest.mark.parametrize("rule", _UNIQUE)
 @pytest.mark.parametrize("prefix", ["old", "new"])
-def test_a_replacement_takes_over_the_unique_values_at_once(writer, rule, prefix):
-    """With new ids, or with the same ids in a reversed ranking, and across several pages."""
+def test_replacing_a_collection_swaps_all_rows_atomically_without_unique_violations(
+    writer, rule, prefix
+):
+    """The 1,200 new documents reuse the old unique values, under new or reassigned ids."""
     old = {f"old{n}": {"n": n} for n in range(1200)}
     new = {f"{prefix}{n}": {"n": 1199 - n} for n in range(1200)}
     writer.query(_UNIQUE[rule])
@@ -544,8 +583,8 @@ def test_a_replacement_takes_over_the_unique_values_at_once(writer, rule, prefix
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_readers_only_see_whole_editions_of_a_collection(writer, seed):
-    """With changes, gaps, drops, further renames and restarts during the snapshots."""
+def test_readers_never_see_a_partly_loaded_table_while_its_collection_is_replaced(writer, seed):
+    """A random workload adds changes, gaps, drops, renames and restarts during the snapshots."""
     rng, visible, steps = Random(seed), {"kept": {}}, []
     writer.query(_UNIQUE["index"])
     writer.write(*visible.items())
@@ -574,7 +613,9 @@ def test_readers_only_see_whole_editions_of_a_collection(writer, seed):
 
 
 @pytest.mark.parametrize("batch_size", [1, 9])
-def test_changes_continue_after_a_cancelled_replacement(writer, batch_size):
+def test_changes_are_still_applied_after_the_snapshot_of_a_replaced_collection_is_cancelled(
+    writer, batch_size
+):
     writer.write(("old", {}), ("same", {}))
     events = ["rename", "snapshot_begin", ("same", {}), ("new", {}), "none", ("later", {})]
     for first in range(0, len(events), batch_size):
@@ -584,8 +625,8 @@ def test_changes_continue_after_a_cancelled_replacement(writer, batch_size):
     assert (writer.table.progress.seq, writer.table.progress.complete) == (writer.seq, False)
 
 
-def test_a_replacement_only_sets_aside_what_postgres_rejects(writer):
-    """And it leaves an unchanged row alone, to which other tables may refer."""
+def test_replacing_a_collection_applies_all_changes_except_those_that_postgres_rejects(writer):
+    """An unchanged row isn't rewritten, because other tables may refer to it."""
     writer.write(("same", {}), ("held", {}), ("old", {"n": 1}))
     writer.query(
         f"{_UNIQUE['index']}; alter table users add check (not document ? 'odd');"
@@ -599,8 +640,8 @@ def test_a_replacement_only_sets_aside_what_postgres_rejects(writer):
 
 
 @pytest.mark.parametrize("loss", ["truncate", "drop table"])
-def test_a_replacement_is_read_again_if_its_staged_documents_are_lost(writer, loss):
-    """A crash empties their table, which is unlogged so that no subscriber has to have it."""
+def test_the_sink_rereads_a_replaced_collection_if_its_staging_table_is_lost(writer, loss):
+    """A Postgres crash empties that table, which is unlogged to keep it out of replication."""
     writer.query("create publication everything for all tables")
     writer.write(("a", {}))
     writer.write("rename", "snapshot_begin", ("b", {}))
@@ -612,8 +653,11 @@ def test_a_replacement_is_read_again_if_its_staged_documents_are_lost(writer, lo
     assert (writer.table.progress.seq, writer.documents) == (1, {"a": {}})
 
 
-def test_a_user_who_may_create_no_table_at_all_removes_the_old_rows_first(writer):
-    """Until somebody runs the statement in the log."""
+def test_a_role_that_cannot_create_a_staging_table_replaces_a_collection_non_atomically(writer):
+    """The sink deletes the old rows first, and logs the SQL that creates the staging table.
+
+    Once an administrator has run that SQL, replacements are atomic.
+    """
     role = _as_guest(writer)
     writer.query(f"revoke temporary on database {writer._database} from public")
     writer.write(("a", {}))
@@ -629,8 +673,8 @@ def test_a_user_who_may_create_no_table_at_all_removes_the_old_rows_first(writer
 
 
 @pytest.mark.parametrize("name", ["excluded", "present", "guard", "it"])
-def test_no_name_of_a_table_or_a_column_breaks_a_statement(writer, name):
-    """The statements use these names themselves."""
+def test_table_and_column_names_do_not_clash_with_aliases_in_the_sinks_sql(writer, name):
+    """The sink's own statements use each of the tested names."""
     writer.start(table=name)
     for table in name, f"{name}_progress":
         writer.query(f"alter table {table} add {name} int")
@@ -641,7 +685,10 @@ def test_no_name_of_a_table_or_a_column_breaks_a_statement(writer, name):
 
 
 def test_an_unchanged_large_document_is_not_stored_again(writer):
-    """A nightly snapshot would double the table. But 1.0 in place of 1 is a change."""
+    """Otherwise a nightly snapshot would double the table's size.
+
+    A value that goes from 1 to 1.0 still counts as a change.
+    """
     document = {"n": 1, "text": Random(0).randbytes(20_000).hex() + "\0"}
     writer.write(("a", document))
     size = "select pg_relation_size(reltoastrelid) from pg_class where relname = 'users'"
@@ -655,7 +702,7 @@ def test_an_unchanged_large_document_is_not_stored_again(writer):
 @pytest.mark.parametrize("size", [1, 2, 3, 20])
 @pytest.mark.parametrize("kind", ["jsonb", "json"])
 def test_a_snapshot_only_writes_the_rows_that_differ(writer, size, kind):
-    """In batches of any size, through restarts, and even if its end is repeated."""
+    """Unchanged rows stay untouched with any batch size, restarts and a duplicate end event."""
     if kind == "json":
         writer.query("alter table users drop original, alter document type json")
         writer.start()
@@ -675,7 +722,7 @@ def test_a_snapshot_only_writes_the_rows_that_differ(writer, size, kind):
 
 @pytest.mark.parametrize("loss", ["truncate", "drop table"])
 def test_a_snapshot_is_applied_again_if_its_list_of_unchanged_rows_is_lost(writer, loss):
-    """A crash empties the list if it is unlogged, which keeps it out of a publication."""
+    """A Postgres crash empties that list, which is unlogged to keep it out of replication."""
     writer.query("create publication everything for all tables")
     writer.write(("a", {}), ("b", {}))
     writer.write("snapshot_begin", ("a", {}))
@@ -690,8 +737,12 @@ def test_a_snapshot_is_applied_again_if_its_list_of_unchanged_rows_is_lost(write
     assert writer.documents == {"a": {}}
 
 
-def test_a_cancelled_snapshot_does_not_hold_back_the_position_for_a_rollback(writer):
-    """If the snapshot was only paused, its end still keeps the right rows."""
+def test_the_saved_position_advances_again_when_a_snapshot_has_stalled_for_ten_minutes(writer):
+    """During a snapshot, the position stays at its start so that an older sink could replay it.
+
+    A cancelled snapshot must not hold the position back forever. If the snapshot was only paused,
+    its end still keeps the right rows.
+    """
     writer.write(("a", {}), ("b", {}))
     writer.write("snapshot_begin", ("a", {}))
     for at_s, position in (30, "3@1"), (600, "3@1"), (700, "4@1@700"):
@@ -701,7 +752,7 @@ def test_a_cancelled_snapshot_does_not_hold_back_the_position_for_a_rollback(wri
     assert writer.documents == {"a": {}}
 
 
-def test_a_writer_that_was_replaced_during_a_snapshot_changes_nothing(writer):
+def test_a_sink_cannot_write_after_another_sink_has_taken_over_during_a_snapshot(writer):
     writer.write(("a", {}))
     writer.write("snapshot_begin")
     writer.query("update users_progress set snapshot_position = '9@1@1'")
@@ -709,7 +760,8 @@ def test_a_writer_that_was_replaced_during_a_snapshot_changes_nothing(writer):
         writer.write(("b", {}))
 
 
-def test_a_user_who_may_not_create_the_list_rewrites_unchanged_rows_until_it_exists(writer):
+def test_a_snapshot_rewrites_unchanged_rows_if_the_role_cannot_create_a_table_to_track_them(writer):
+    """The sink logs the SQL that creates that table, and uses the table once it exists."""
     role = _as_guest(writer)
     writer.query(writer.warnings.pop().partition("subscribers: ")[2])
     writer.start(role)
@@ -723,7 +775,7 @@ def test_a_user_who_may_not_create_the_list_rewrites_unchanged_rows_until_it_exi
             writer.query(f"grant select, insert, delete on mnc_unchanged_users to {role}")
 
 
-def test_a_missing_schema_is_named_with_its_remedy(writer):
+def test_the_error_for_a_missing_schema_includes_the_sql_that_creates_it(writer):
     _as_guest(writer)
     create = partial(schema.create, warn=writer.warnings.append), schema.Names("X", "t"), "t"
     with pytest.raises(SetupError, match="no schema X; check --schema"):
@@ -734,7 +786,8 @@ def test_a_missing_schema_is_named_with_its_remedy(writer):
     assert writer.run(*create).columns
 
 
-def test_complete_is_withheld_if_only_the_earlier_columns_are_writable(writer):
+def test_the_complete_column_can_be_set_to_null_without_privileges_on_newer_columns(writer):
+    """A role set up for an earlier version may have UPDATE on only the old progress columns."""
     writer.write("clear")
     writer.query(f"revoke update on users_progress from {TENANT}")
     writer.query(f"grant update (position, snapshot, complete) on users_progress to {TENANT}")
@@ -743,8 +796,11 @@ def test_complete_is_withheld_if_only_the_earlier_columns_are_writable(writer):
 
 
 @pytest.mark.parametrize("kept", [0, 100])
-def test_batches_skip_the_deleted_rows_that_a_report_still_needs(writer, kept):
-    """Also in a queue, which is empty most of the time. One transaction keeps those rows here."""
+def test_writing_a_batch_does_not_scan_deleted_rows_that_postgres_cannot_vacuum_yet(writer, kept):
+    """A long transaction, such as a report, keeps dead rows in the table.
+
+    The test also covers a table that is usually empty, like a queue.
+    """
     keys = [f"{number:05}" for number in range(5000)]
     writer.write(*((key, {"text": "x" * 300}) for key in keys))
 
@@ -762,7 +818,7 @@ def test_batches_skip_the_deleted_rows_that_a_report_still_needs(writer, kept):
     assert rows_read() - before < 4000
 
 
-def test_a_snapshot_removes_a_stray_row_whatever_its_seq(writer):
+def test_a_snapshot_removes_a_stray_row_even_if_it_has_a_higher_sequence_number(writer):
     writer.start()
     writer.write(("a", {}))
     writer.query("insert into users values ('stray', '{}', 999999)")

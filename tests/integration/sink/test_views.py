@@ -64,8 +64,13 @@ def _rows(connection):
 
 
 @pytest.mark.parametrize("dialect", _DIALECTS)
-def test_each_field_has_its_type_and_later_values_of_other_types_are_null(view_of, dialect):
-    """In every time zone, and in an index, which only accepts immutable conversions."""
+def test_a_view_has_a_typed_column_per_field_and_shows_values_of_another_type_as_null(
+    view_of, dialect
+):
+    """The conversions don't depend on the time zone, and are immutable so indexes can use them.
+
+    The mismatched values are inserted after the view was created.
+    """
     key, uuid = ObjectId(), UUID(int=7)
     times = {
         "leap_day": datetime(2024, 2, 29, 12, 30, 0, 250_000, tzinfo=UTC),
@@ -95,8 +100,11 @@ def test_each_field_has_its_type_and_later_values_of_other_types_are_null(view_o
     assert "Index Cond" in str(plan)
 
 
-def test_no_text_makes_a_conversion_fail(view_of):
-    """A day is converted if and only if it exists."""
+def test_the_sql_conversion_functions_never_fail_on_malformed_text(view_of):
+    """A date string is converted only if that day exists in the calendar, and is null otherwise.
+
+    The test counts the converted days of four years.
+    """
     connection = view_of([])
     hostile = ["1e999999", "1E+9999", "٣", "0x10", " 1", "", "0000-01-01T00:00:00Z", "9" * 200]
     wrappers = "$date", "$numberLong", "$oid", "$binary"
@@ -114,8 +122,11 @@ def test_no_text_makes_a_conversion_fail(view_of):
     assert connection.execute(days).fetchone() == (365 + 366 + 365 + 366,)
 
 
-def test_field_names_stay_text(view_of):
-    """Also in a table of the earliest version, whose `json` can hold U+0000."""
+def test_unusual_field_names_are_safely_quoted_as_column_names(view_of):
+    """The names include SQL syntax, reserved words, overlong names and the empty string.
+
+    The table has the `json` column of the earliest version, which can also hold U+0000.
+    """
     names = ['a"; drop table users; --', "b'\\%s{}", "Name", "name", "select", "é\n", ""]
     names += ["long" * 20, "long" * 21, "(empty)", "xmin", "$mnc$", "value", "document"]
     document = {"_id": 1, "nul": "\0"} | {name: number for number, name in enumerate(names)}
@@ -128,22 +139,25 @@ def test_field_names_stay_text(view_of):
     assert [row[name] for name in names[:6]] == list(range(6))
 
 
-def test_a_view_avoids_the_table_of_another_collection(view_of):
-    """Such as `page_view` beside `page`."""
+def test_a_view_gets_a_different_name_if_a_table_already_has_its_default_name(view_of):
+    """For example, the view for `page` would clash with the table of a collection `page_view`."""
     connection = view_of(['{"_id": 1}'], prepare="create table users_view ()")
     assert connection.execute("table users_typed_view").fetchall() == [(1,)]
 
 
-def test_a_view_has_the_most_frequent_of_too_many_fields(view_of):
-    """Postgres would reject a view with a column for each."""
+def test_a_view_is_limited_to_the_1000_most_frequent_fields(view_of):
+    """Postgres would reject a view with a column for each of the 1,701 fields."""
     wide = {f"id{number}": 1 for number in range(1700)}
     first, _ = _rows(view_of([json.dumps(wide | {"zone": 1}), '{"zone": 2}']))
     assert (len(first), first["zone"]) == (1000, 1)
 
 
 @pytest.mark.parametrize("dialect", _DIALECTS)
-def test_a_type_keeps_every_value_or_the_command_counts_the_others(view_of, dialect):
-    """One imported document must not hide the values of the others, nor lose its own."""
+def test_a_field_with_mixed_types_gets_a_lossless_column_type_or_a_warning(view_of, dialect):
+    """One unusual document must not silently turn its own values, or anyone else's, into nulls.
+
+    If some values can't be converted, the command logs how many.
+    """
     usual = {"zip": "8001", "age": 3, "seen": datetime.now(UTC), "on": True, "tag": "a", "x": 1.5}
     odd = {"zip": 94110, "age": "n/a", "seen": "", "on": 0, "tag": ["a"], "x": Decimal128("Inf")}
     documents = [usual | {"_id": 1}, usual | {"_id": 2, "zip": "01001"}, odd | {"_id": "c"}]
@@ -158,8 +172,8 @@ def test_a_type_keeps_every_value_or_the_command_counts_the_others(view_of, dial
     assert "'left' is always null" in log
 
 
-def test_a_view_gains_fields_and_keeps_what_depends_on_it(view_of):
-    """So its columns keep their types, even if a field is gone or no longer fits."""
+def test_regenerating_a_view_adds_new_fields_without_breaking_dependent_views(view_of):
+    """Existing columns keep their types, even if their field is gone or has changed its type."""
     connection = view_of(['{"_id": 1, "gone": true, "n": 1}'])
     connection.execute("create view report as select n from users_view; delete from users")
     connection.execute("alter view users_view set (security_barrier)")
@@ -173,8 +187,8 @@ def test_a_view_gains_fields_and_keeps_what_depends_on_it(view_of):
 
 
 @pytest.mark.parametrize("ids", [[1, 2], [{"$oid": "1"}], [1, "a"], [{"a": 1}], []])
-def test_a_lookup_by_id_uses_an_index_and_calls_no_function(view_of, ids):
-    """A function that Postgres doesn't inline makes a report ten times as slow."""
+def test_a_lookup_by_id_in_a_view_uses_an_index_and_inlines_the_conversion_functions(view_of, ids):
+    """A function that Postgres doesn't inline makes a query ten times slower."""
     connection = view_of(json.dumps({"_id": it, "n": 1, "s": "a", "b": True}) for it in ids)
     _insert(connection, json.dumps({"_id": "".join(uuid4().hex for _ in range(500))}))
     connection.execute("set enable_seqscan = off")
@@ -184,8 +198,11 @@ def test_a_lookup_by_id_uses_an_index_and_calls_no_function(view_of, ids):
     assert plan.count("mnc_") == plan.count("mnc_id_")
 
 
-def test_the_functions_keep_the_results_that_existing_indexes_have(view_of):
-    """For each text that differs from a valid one in a character, bare and in each wrapper."""
+def test_the_sql_conversion_functions_return_the_same_results_as_in_an_earlier_release(view_of):
+    """Existing expression indexes store those results, so an upgrade must not change them.
+
+    The inputs differ from valid values by one character, with and without Extended JSON wrappers.
+    """
     valid = "2024-02-29T23:59:59.999Z", "1000-10-30T20:00:00Z", "-10.5E+3", "1" * 40 + ".5"
     texts = {
         text[:index] + other + text[index + 1 :]
@@ -212,8 +229,8 @@ def test_the_functions_keep_the_results_that_existing_indexes_have(view_of):
     assert "Index Cond" in str(plan)
 
 
-def test_a_view_reads_a_stored_conversion(view_of):
-    """Checking a date takes longer than the rest of a report."""
+def test_a_view_reads_an_existing_generated_column_instead_of_converting_the_field_again(view_of):
+    """Validating and converting dates would otherwise dominate the time of a query."""
     connection = view_of(['{"_id": 1, "born": "2000-01-01T00:00:00Z"}'])
     before, conversion = _rows(connection), "mnc_timestamptz(document -> 'born')"
     connection.execute(
@@ -234,8 +251,11 @@ def _converts(connection, columns="*"):
 
 
 @pytest.mark.parametrize("dialect", _DIALECTS)
-def test_dates_and_decimals_are_only_stored_on_request_and_then_stay_in_use(view_of, dialect):
-    """A new column would break `insert into archive select * from users`."""
+def test_generated_columns_for_dates_and_decimals_are_added_only_on_request(view_of, dialect):
+    """A new column would break `insert into archive select * from users`.
+
+    Once `--stored-columns` has added the columns, the view keeps using them without that option.
+    """
     connection = view_of(['{"_id": 1}'])
     connection.execute("alter view users_view set (security_barrier)")
     _insert(connection, _DIALECTS[dialect]({"a'\\%$mnc$": _DAY, "n": Decimal128("1.50")}))
@@ -263,7 +283,9 @@ def test_dates_and_decimals_are_only_stored_on_request_and_then_stay_in_use(view
         "alter table users replica identity full",
     ],
 )
-def test_a_view_keeps_converting_what_cannot_be_stored(view_of, postgres, obstacle):
+def test_a_view_converts_a_field_at_query_time_if_its_generated_column_cannot_be_added(
+    view_of, postgres, obstacle
+):
     connection, warnings = view_of([]), []
     _insert(connection, _DIALECTS["plain"]({"born": _DAY}))
     postgres.query(obstacle, connection.info.dbname)
@@ -275,8 +297,10 @@ def test_a_view_keeps_converting_what_cannot_be_stored(view_of, postgres, obstac
 
 @pytest.mark.parametrize("value", [1, [1], _DAY])
 @pytest.mark.parametrize("names", [("", "(empty)"), ("(empty)", "")])
-def test_a_column_keeps_its_field_when_another_field_wants_its_name(view_of, names, value):
-    """Also after both fields have been gone."""
+def test_a_view_column_keeps_its_field_when_a_new_field_maps_to_the_same_column_name(
+    view_of, names, value
+):
+    """The mapping survives even if the view is regenerated while no document has either field."""
     first = _DIALECTS["plain"]({names[0]: value, "long" * 20: value})
     connection = view_of([first], "--stored-columns")
     _insert(connection, json.dumps({names[1]: "x"}))
@@ -292,13 +316,14 @@ def test_a_column_keeps_its_field_when_another_field_wants_its_name(view_of, nam
 @pytest.mark.parametrize(
     ("ids", "expected"), [(["1.1", "1.10"], {"1.1", "1.10"}), ([str(2**60), 1], {2**60, 1})]
 )
-def test_different_ids_stay_different(view_of, ids, expected):
+def test_distinct_document_ids_stay_distinct_in_the_view(view_of, ids, expected):
+    """For example, the strings "1.1" and "1.10" would be equal if converted to numbers."""
     connection = view_of(json.dumps({"_id": it}) for it in ids)
     assert {it["_id"] for it in _rows(connection)} == expected
 
 
-def test_stored_columns_stay_in_use_if_another_is_not_added(view_of):
-    """Because the user hasn't asked for it, or because its name is taken."""
+def test_a_view_keeps_using_existing_generated_columns_when_a_new_field_gets_none(view_of):
+    """The new field gets no column without `--stored-columns`, or if the column name is taken."""
     connection = view_of([_DIALECTS["plain"]({"born": _DAY})], "--stored-columns")
     _insert(connection, _DIALECTS["plain"]({"seen": _DAY}))
     assert "reports on 'seen' would be faster" in _run_view(connection)
