@@ -1,4 +1,4 @@
-"""Imports point downwards, and the declared dependencies are the imported ones."""
+"""Imports follow the layers, and the declared dependencies match the imported packages."""
 
 import ast
 import subprocess
@@ -15,8 +15,8 @@ _EXTRAS = {"opentelemetry", "urllib3", "rattler"}
 
 
 def test_import_contracts_hold():
-    """The layers and the exclusive imports of pyproject.toml hold."""
-    # In a process of its own: import-linter switches off the loggers that are there already.
+    """The code obeys the import-linter contracts in pyproject.toml, such as the layer order."""
+    # A subprocess is needed because import-linter disables all existing loggers.
     program = "from importlinter.cli import lint_imports_command as run; run()"
     linted = subprocess.run(
         [sys.executable, "-c", program, "--no-cache", "--no-logo"],
@@ -28,10 +28,10 @@ def test_import_contracts_hold():
     assert linted.returncode == 0, linted.stdout + linted.stderr
 
 
-def test_dependencies_are_the_imported_ones():
-    """The package declares each distribution that it imports, and none that it does not.
+def test_declared_dependencies_match_the_imported_packages():
+    """pyproject.toml declares every third-party package that mnc imports, and no others.
 
-    Those of an extra are imported where they are optional.
+    The packages of optional extras are exempt.
     """
     project = tomllib.loads((_ROOT / "pyproject.toml").read_text())["project"]
     declared = {canonicalize_name(Requirement(line).name) for line in project["dependencies"]}

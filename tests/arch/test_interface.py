@@ -4,17 +4,18 @@ from tests.interface import declared, observed
 from tests.interface.record import Interface, assert_compatible, breaks, read_record
 
 
-def test_no_declaration_has_disappeared_or_changed_its_type():
-    """Options, settings, fields of `/status`, labels, log events and imports."""
+def test_no_item_of_the_public_interface_has_disappeared_or_changed_its_type():
+    """The check covers options, settings, `/status` fields, labels, log events and imports."""
     assert_compatible(declared.declared_interface(), *declared.PREFIXES)
 
 
-def test_every_recorded_item_is_compared():
+def test_every_recorded_interface_item_is_covered_by_a_compatibility_check():
+    """The checks select items by prefix, so an item with an unknown prefix would be skipped."""
     prefixes = (*declared.PREFIXES, *observed.PREFIXES)
     assert [item for item in read_record() if not item.startswith(prefixes)] == []
 
 
-def test_a_lost_field_and_a_changed_type_are_breaks_but_an_addition_is_not():
+def test_removing_or_retyping_a_json_field_is_a_breaking_change_but_adding_one_is_not():
     def fields(value):
         interface = Interface()
         interface.add_json("json", value)

@@ -1,4 +1,4 @@
-"""The manual says what the code does, and its links and commands work."""
+"""The manual matches the code, and its links and commands are valid."""
 
 import ast
 import re
@@ -20,13 +20,13 @@ _each = pytest.mark.parametrize("page", _PAGES, ids=lambda page: page.name)
 
 
 @_each
-def test_generated_parts_are_up_to_date(page):
-    """A page has what the code has now; if not, run `python -m generate`."""
+def test_generated_sections_of_the_manual_are_up_to_date(page):
+    """Regenerating a page from the code changes nothing. If it does, run `python -m generate`."""
     assert rewritten(page.read_text()) == page.read_text()
 
 
-def test_every_event_of_the_log_is_documented():
-    """The manual has each event that the code logs, with its levels, and no other."""
+def test_every_log_event_is_documented():
+    """The manual lists exactly the events that the code logs, with the correct log levels."""
     logged = {}
     for path in (_ROOT / "src").rglob("*.py"):
         for event, level in _logged(path):
@@ -43,14 +43,14 @@ def test_every_event_of_the_log_is_documented():
 
 
 @_each
-def test_links_lead_somewhere(page):
-    """A link to a page of the repository leads to a file, and to a heading that is in it."""
+def test_the_manual_has_no_broken_internal_links(page):
+    """Each relative link points to an existing file, and its anchor to an existing heading."""
     for target in re.findall(r"\]\((?!https?://)([^)\s]+)\)", _without_code(page.read_text())):
         _check_link(target, page)
 
 
-def test_other_files_link_to_the_manual_rightly():
-    """Pages and headings that the code, its scripts and its manifests name are there."""
+def test_links_from_the_code_to_the_manual_are_valid():
+    """The pages and headings that source files, scripts and manifests refer to exist."""
     listed = subprocess.run(
         ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
         cwd=_ROOT,
@@ -71,8 +71,11 @@ def test_other_files_link_to_the_manual_rightly():
     assert found > 10
 
 
-def test_links_that_were_ever_printed_still_work():
-    """They live on in pagers, tickets and installed clients. Add new ones, and remove none."""
+def test_manual_links_that_any_version_has_printed_still_work():
+    """Printed links survive in alerts, tickets and installed clients.
+
+    Add each new link to tests/interface/links.txt, and never remove one.
+    """
     recorded = (_ROOT / "tests" / "interface" / "links.txt").read_text().split()
     for target in recorded:
         _check_link(target, _ROOT / "README.md")
@@ -86,15 +89,15 @@ def test_links_that_were_ever_printed_still_work():
     assert printed - set(recorded) == set()
 
 
-def test_each_page_is_in_one_group_of_the_readme():
-    """The site's menu is made from these groups."""
+def test_the_readme_lists_each_manual_page_exactly_once():
+    """The menu of the documentation site is generated from the README's list."""
     manual = (_ROOT / "README.md").read_text().partition("\n## Manual\n")[2].partition("\n## ")[0]
     listed = re.findall(r"\]\(([\w/-]+\.md)\)", manual.partition("\n### ")[2])
     assert sorted(_ROOT / name for name in ("README.md", *listed)) == sorted(_PAGES)
 
 
 def test_troubleshooting_quotes_real_error_messages():
-    """Users search the page for what they see. A … stands for a value in the message."""
+    """Users search the page for the message that they see. A … in a quote stands for a value."""
     page = (FOLDER / "troubleshooting.md").read_text()
     section = page.partition("\n## Error messages\n")[2].partition("\n## ")[0]
     quoted = re.findall(r"^\| `(.+?)` \|", section, re.MULTILINE)
@@ -119,7 +122,7 @@ def _strings(node):
 
 
 @_each
-def test_what_a_page_names_exists(page):
+def test_paths_mentioned_in_the_manual_exist(page):
     """Scripts, manifests, modules and folders that a page names are in the repository."""
     text = page.read_text()
     for path in re.findall(r"(?<![\w/])\.(?:scripts|k8s|ci)/[\w./-]*\w", text):
@@ -138,16 +141,16 @@ _MAY_NAME_COMMITS = {"upgrading.md", "architecture.md", "releasing.md", "CONTRIB
 @pytest.mark.parametrize(
     "page", [it for it in _PAGES if it.name not in _MAY_NAME_COMMITS], ids=lambda page: page.name
 )
-def test_a_page_for_users_names_no_commit(page):
-    """Pages describe the present product. What concerns an old version is in upgrading.md."""
+def test_user_facing_pages_do_not_mention_git_commits(page):
+    """The manual describes the current product. Notes on old versions belong in upgrading.md."""
     text = page.read_text()
     assert _COMMIT.findall(text) == []
     assert re.findall(r"\b(?:earlier|older|previous) commits?\b", text, re.IGNORECASE) == []
 
 
 @_each
-def test_commands_have_the_options_that_a_page_gives_them(page):
-    """`mnc` takes each command and each option that the page has in a block for the shell."""
+def test_shell_examples_in_the_manual_use_only_existing_options(page):
+    """Every option that a shell example passes to an `mnc` command is one that it accepts."""
     for name, words in _commands(page):
         command = main.get_command(click.Context(main), name)
         if isinstance(command, click.Group) and words and words[0] in command.commands:
@@ -167,7 +170,7 @@ def _check_link(target, page):
 
 
 def _anchors(page):
-    """Return how GitHub names the headings of a page."""
+    """Return the anchors that GitHub generates for the headings of a page."""
     headings = re.findall(r"^#+ (.+)$", _without_blocks(page.read_text()), re.MULTILINE)
     plain = (re.sub(r"[^\w\- ]", "", heading.lower()) for heading in headings)
     return {heading.replace(" ", "-") for heading in plain}
@@ -182,7 +185,7 @@ def _without_code(text):
 
 
 def _commands(page):
-    """Yield each command of `mnc` in a block, with the words behind it up to the next program."""
+    """Yield the name and the arguments of each `mnc` command in a page's shell blocks."""
     names = "|".join(main.list_commands(click.Context(main)))
     for block in re.findall(r"^ *```sh\n(.*?)^ *```$", page.read_text(), re.MULTILINE | re.DOTALL):
         for name, words in re.findall(rf"\bmnc ({names})\b([^;&#|<>\n]*)", block):
@@ -195,7 +198,7 @@ _SHOWN = "(?:debug|info|warning|error|, )+"
 
 
 def _logged(path):
-    """Yield the events that a module logs, and a level of each."""
+    """Yield an (event, level) pair for each event that a module logs."""
     nodes = [*ast.walk(ast.parse(path.read_text()))]
     assignments = sorted(
         (node for node in nodes if isinstance(node, ast.Assign)), key=lambda node: node.lineno

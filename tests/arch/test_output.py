@@ -1,4 +1,4 @@
-"""A new message can't forget to escape a name, or to quote it in a suggested command."""
+"""Static checks that CLI output is escaped, and that values in suggested commands are quoted."""
 
 import ast
 import re
@@ -58,12 +58,12 @@ def _unquoted_arguments(source):
             before += "{}"
 
 
-def test_commands_print_only_through_functions_that_escape():
-    """Use `mnc.cli.output`, or `mnc.cli.console.EscapingConsole` for tables."""
+def test_cli_output_is_printed_only_through_the_escaping_helpers():
+    """Code must print with `mnc.cli.output`, or `mnc.cli.console.EscapingConsole` for tables."""
     assert [it for it in _findings(_raw_prints) if not it.startswith(_MAY_PRINT)] == []
 
 
-def test_values_in_suggested_commands_are_quoted():
+def test_values_in_shell_commands_that_mnc_suggests_are_quoted():
     """Use `collection_argument` or `shell_word` of `mnc.quoting`, or `:d` for a number."""
     assert _findings(_unquoted_arguments) == []
 
@@ -83,12 +83,12 @@ def test_values_in_suggested_commands_are_quoted():
         ('f"`mnc status` shows {name}"', False),
     ],
 )
-def test_an_unquoted_value_is_found(source, is_found):
-    """Values outside of the command need no quotes."""
+def test_the_quoting_check_detects_unquoted_values_in_suggested_commands(source, is_found):
+    """The check flags f-string values inside a shell command, but not in the text around it."""
     assert bool(list(_unquoted_arguments(source))) == is_found
 
 
 @pytest.mark.parametrize("call", ["click.echo(x)", "Console().print(x)", "sys.stdout.write(x)"])
-def test_a_raw_print_is_found(call):
-    """These are the usual ways to print."""
+def test_the_output_check_detects_calls_that_print_without_escaping(call):
+    """The check recognises `click.echo`, rich's `Console` and `sys.stdout.write`."""
     assert list(_raw_prints(call)) == [1]

@@ -12,7 +12,7 @@ _NOT_RUN = ("pytest.mark.skip", "pytest.mark.xfail", "pytest.mark.soak")
 
 
 def test_every_setting_has_a_test_on_real_servers():
-    """Otherwise a setting can break without anybody noticing."""
+    """A setting without an integration test or a fault test could break unnoticed."""
     paths = [*_TESTS.glob("integration/*/test_*.py"), *_TESTS.glob("faults/test_*.py")]
     declared = {name for path in paths for name in _declared(path.read_text())}
     settings = {row.name for row in setting_descriptions()}
@@ -20,7 +20,7 @@ def test_every_setting_has_a_test_on_real_servers():
     assert declared - settings == set(), "tests declare settings that don't exist"
 
 
-def test_only_tests_that_run_declare_settings():
+def test_skipped_tests_and_helpers_do_not_count_as_coverage_of_a_setting():
     source = """
 @pytest.mark.setting("A", "B")
 def test_runs(): ...

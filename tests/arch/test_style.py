@@ -1,4 +1,4 @@
-"""Rules that no linter knows."""
+"""Style rules that the linters don't check."""
 
 import ast
 import re
@@ -13,8 +13,8 @@ _ROOT = Path(__file__).parents[2]
 _PRIVATE_PATH = re.compile(r"(?<![\w.~}-])/(?:work|root|home|Users|opt)(?=/)")
 
 
-def test_no_private_path_is_named():
-    """What is committed works on any machine: no file names a folder of one of them."""
+def test_no_file_contains_a_machine_specific_path():
+    """The repository must work on any machine, so paths such as home directories are banned."""
     command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     listed = subprocess.run(command, cwd=_ROOT, capture_output=True, text=True, check=True)
     paths = [_ROOT / name for name in listed.stdout.split("\0") if name]
@@ -28,8 +28,8 @@ def test_no_private_path_is_named():
     assert found == []
 
 
-def test_a_protocol_has_two_implementations():
-    """Otherwise, the contract belongs to the class that keeps it, and callers name that class."""
+def test_every_protocol_class_has_at_least_two_implementations():
+    """A `Protocol` with one implementation is needless: callers can use that class directly."""
     sources = [path.read_text() for path in (_ROOT / "src").rglob("*.py")]
     assert _without_choice(sources) == []
 
@@ -43,8 +43,8 @@ def test_a_protocol_has_two_implementations():
         ("class Second:\n  def __init__(self): self.name = ''\n  def save(self): ...", []),
     ],
 )
-def test_a_protocol_with_one_implementation_is_found(others, found):
-    """One that lacks a member is none, and inherited members count."""
+def test_the_style_check_detects_a_protocol_with_only_one_implementation(others, found):
+    """A class implements a `Protocol` only if it defines or inherits all of its members."""
     port = "class Port(Protocol):\n  name: str\n  def save(self): ..."
     first = "class First:\n  name = ''\n  def save(self): ..."
     callback = "class Callback(Protocol):\n  def __call__(self): ..."
@@ -73,7 +73,7 @@ def _without_choice(sources):
 
 
 def _own_members(node):
-    """Return the names of a class's methods and fields, also of those that methods set."""
+    """Return the names of a class's methods and fields, including fields that methods set."""
     found = set()
     for each in ast.walk(node):
         match each:

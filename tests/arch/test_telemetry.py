@@ -33,13 +33,13 @@ def _reads(source):
     ]
 
 
-def test_the_service_only_reports_to_telemetry():
-    """Otherwise a change to a metric or a log event could change what is published."""
+def test_the_service_reports_to_telemetry_but_bases_no_decision_on_it():
+    """A change to a metric or a log event must not be able to change what is published."""
     paths = [it for it in _SOURCE.rglob("*.py") if "telemetry" not in it.relative_to(_SOURCE).parts]
     assert {path.name: reads for path in paths if (reads := _reads(path.read_text()))} == {}
 
 
-def test_a_decision_from_telemetry_is_found():
-    """The rule above would pass silently if it recognised nothing."""
+def test_the_static_check_detects_code_that_branches_on_telemetry():
+    """The check that forbids reading telemetry would pass silently if it matched nothing."""
     source = "if owned.telemetry.is_paused: route.observer.detached()"
     assert _reads(source) == ["owned.telemetry.is_paused"]

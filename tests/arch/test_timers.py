@@ -7,7 +7,7 @@ from tests.support.timers import TIMERS
 
 
 @pytest.mark.parametrize("group", TIMERS)
-def test_each_short_timer_replaces_a_constant(group):
-    """After a rename, tests would silently wait for the production value again."""
+def test_each_timer_that_tests_shorten_refers_to_an_existing_constant(group):
+    """If a constant were renamed, tests would silently wait for the production value again."""
     for path, value in TIMERS[group].items():
         assert resolve_name(f"mnc.{path}") != value

@@ -1,4 +1,4 @@
-"""Each release has its own versions, and everything that names them agrees."""
+"""Each release has new version numbers, and all files that mention them agree."""
 
 import re
 from pathlib import Path
@@ -21,19 +21,19 @@ def _version_in(path):
     "name",
     ["src/mnc/__init__.py", "clients/python/pyproject.toml", "clients/javascript/package.json"],
 )
-def test_a_version_is_higher_than_that_of_the_last_release(name):
-    """Otherwise pip ignores the new wheel, and nobody can see whether a rollout has finished."""
+def test_each_package_version_is_higher_than_in_the_last_release(name):
+    """Without a version bump, pip ignores the new wheel, and a rollout can't be tracked."""
     assert _version_in(_ROOT / name) > _version_in(released_checkout(LAST_RELEASE) / name)
 
 
-def test_the_newest_section_of_the_changelog_names_both_versions():
-    """It becomes the notes of the release."""
+def test_the_newest_changelog_section_states_the_mnc_and_client_versions():
+    """The newest section is published as the release notes."""
     _, _, section, *_ = (_ROOT / "CHANGELOG.md").read_text().split("\n## ")
     assert section.startswith(f"[{__version__}]")
     assert f"version {CLIENT_VERSION}." in section
 
 
-def test_install_commands_name_the_current_versions():
+def test_install_commands_in_the_manual_use_the_current_versions():
     pages = [*_ROOT.glob("docs/*.md"), *_ROOT.glob("clients/*/README.md")]
     text = "".join(it.read_text() for it in pages if it.name != "releasing.md")
     number = r"(\d+\.\d+\.\d+(?:rc\d+)?)"

@@ -16,7 +16,7 @@ def _event(number, *, stream, collection, type_bits):
     return encoded._replace(
         token=ResumeToken(encoded.token.data, type_bits),
         subject=f"{stream}.{collection}.insert.{number}",
-        message_id=f"{encoded.message_id}-{collection}",  # or one would hide another's event
+        message_id=f"{encoded.message_id}-{collection}",  # unique across collections
         payload=to_json({"_id": resume_token}),
     )
 

@@ -1,4 +1,4 @@
-"""The fakes and the real drivers, each as the same fixture."""
+"""Fixtures that run each contract test against both a fake and the real driver."""
 
 import shutil
 
@@ -26,7 +26,7 @@ from mnc.nats.connection.session import NatsSession
 _ACK_TIMEOUT_S = 5.0
 _TEST_TIMEOUT_S = 30.0
 _DENIED_S = 0.5
-"""How long an answer is waited for that doesn't come because the user may not ask."""
+"""The timeout for a user with limited permissions, whose denied requests get no reply."""
 
 
 @pytest.fixture
@@ -65,7 +65,7 @@ async def nats_session(nats_server, nursery):
 
 @pytest.fixture
 async def jetstream(nats_server, nats_session, stream_name):
-    """Give the driver, with a stream that isn't made yet."""
+    """Provide the real driver for a stream that doesn't exist yet."""
     port = OwnedStream(
         nats_session,
         subjects=StreamSubjects(stream_name),
@@ -130,12 +130,12 @@ async def _unchangeable(server, connect, name):
 
 _OLDEST, *_LATER = OLD_SERVERS
 OLD = (_OLDEST, *(pytest.param(version, marks=SOAK) for version in _LATER))
-"""One for the suite, the others for the soak: tests/faults/test_old_servers.py runs on each."""
+"""The oldest server, plus the others in soak runs. tests/faults/test_old_servers.py covers all."""
 
 
 @pytest.fixture(params=OLD)
 async def old(request, old_nats, connect, stream_name):
-    """Give the driver on servers without atomic batches, with a stream that isn't made yet."""
+    """Provide the driver on servers without atomic batches. The stream doesn't exist yet."""
     harness = await _old(old_nats(request.param), connect, stream_name)
     yield harness
     with trio.CancelScope(shield=True):
@@ -144,7 +144,7 @@ async def old(request, old_nats, connect, stream_name):
 
 @pytest.fixture
 async def unchangeable(denying_nats, connect, stream_name):
-    """Give the driver, with an operator's stream that takes all subjects and may not be changed."""
+    """Provide the driver for an operator's stream, which mnc has no permission to update."""
     harness = await _unchangeable(denying_nats, connect, stream_name)
     yield harness
     with trio.CancelScope(shield=True):
@@ -153,7 +153,7 @@ async def unchangeable(denying_nats, connect, stream_name):
 
 @pytest.fixture(params=[*OLD, None], ids=lambda version: version or "unchangeable")
 async def unready(request, old_nats, denying_nats, connect, stream_name):
-    """Give each driver in turn whose stream takes no atomic batches."""
+    """Provide, in turn, each driver whose stream doesn't support atomic batches."""
     if request.param is None:
         harness = await _unchangeable(denying_nats, connect, stream_name)
     else:
@@ -178,7 +178,7 @@ async def in_memory(jetstream):
 
 
 def either(fake, real, *, server, on_fake_server=False):
-    """Return a fixture that gives a fake, and then the fixture `real`, which needs `server`.
+    """Return a fixture that provides a fake, and then the fixture `real`, which needs `server`.
 
     With `on_fake_server`, the fixture `real` is repeated on the fake nats-server.
     """
@@ -197,7 +197,7 @@ def nats_transports(nats_server, nursery, deadline):
 
 
 harness = either(FakeStreamHarness, "in_memory", server="nats", on_fake_server=True)
-"""Streams. The fake one isn't made yet."""
+"""The fake and the real stream. The fake stream hasn't been created yet."""
 
 changes = either(FakeSourceHarness, "mongo", server="mongodb")
 discovery = either(FakeDiscoveryHarness, "mongo_discovery", server="mongodb")
@@ -216,7 +216,7 @@ async def mongo_connection(mongod, database):
 
 @pytest.fixture
 def no_table_scans(mongod):
-    """Let MongoDB refuse queries without an index, as some operators do."""
+    """Make MongoDB reject queries that use no index, as some operators do."""
     set_parameter(mongod, notablescan=True)
     yield
     set_parameter(mongod, notablescan=False)
@@ -224,7 +224,7 @@ def no_table_scans(mongod):
 
 @pytest.fixture
 def mongo_with(mongo_connection, mongo_client, database):
-    """Give the driver that reads change streams, with options."""
+    """Provide a function that creates a change stream driver with the given capture options."""
 
     def make(**options):
         source = MongoChangeSource(mongo_connection, options=CaptureOptions(**options))

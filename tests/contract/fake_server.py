@@ -70,7 +70,7 @@ class _Client(StreamRequestHandler):
                 self.subscriptions = {it: n for it, n in self.subscriptions.items() if n != sid}
 
     def _publish(self, request):
-        """Pass a message on, except for the consumer with which tests read a whole stream."""
+        """Forward a message, or emulate the consumer with which tests read a whole stream."""
         nats = self.server.nats
         match request.subject.split("."):
             case ["$JS", "API", "CONSUMER", "CREATE", stream]:

@@ -73,7 +73,7 @@ class MongoHarness:
         return len(list(self.client.admin.aggregate(stages)))
 
     def note_waits(self, patch):
-        """Note what MongoDB is asked for: its profiler leaves out change streams."""
+        """Record each `getMore`'s wait time here, since MongoDB's profiler omits change streams."""
         noted = []
         send = CursorConnection.get_more
 
@@ -98,11 +98,11 @@ async def opened(source, collections, start):
         yield stream
     finally:
         await stream.aclose()
-        await stream.aclose()  # which is harmless, also after it was invalidated
+        await stream.aclose()  # closing is idempotent, even after an invalidation
 
 
 async def read_after(source, collections, position, *, count, start=None, batch_size=100):
-    """Read like capture, behind the position, up to `count` events; for 0, to an empty reply."""
+    """Read events after `position` until there are `count`; for 0, until an empty reply."""
     found = []
     start = start or StartAt(position.cluster_time)
     async with opened(source, collections, start) as stream:
@@ -125,7 +125,7 @@ async def read_until_invalidated(source, collections, start):
 
 
 async def resume_exactly(source, collections, changes):
-    """Assert that reading can resume after each of `changes`, which are all events."""
+    """Assert that resuming after each of `changes` returns exactly the remaining ones."""
     tokens = [token_of(change) for change in changes]
     for index, token in enumerate(tokens[:-1]):
         rest = tokens[index + 1 :]

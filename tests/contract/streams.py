@@ -80,7 +80,7 @@ class JetStreamHarness:
         self.port = port
         self.url = url
         self.port_url = port_url or url
-        """Where the driver connects, as a user of its own when that isn't `url`."""
+        """The driver's URL, which differs from `url` if the driver logs in as another user."""
 
     async def ask(self, verb, body=None):
         return await trio.to_thread.run_sync(ask_jetstream, self.url, f"{verb}.{self.name}", body)

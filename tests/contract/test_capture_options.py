@@ -38,8 +38,10 @@ async def _changes(mongo, *, images):
         ("required", True, {"_id": 1, "n": 1}),
     ],
 )
-async def test_an_update_has_the_document_that_the_mode_says(mongo_with, mode, images, expected):
-    """A look-up can't find a deleted document, but an image still has it."""
+async def test_the_full_document_mode_determines_the_document_in_an_update_event(
+    mongo_with, mode, images, expected
+):
+    """The document has since been deleted: a lookup finds nothing, but a post-image has it."""
     mongo = mongo_with(full_document=mode)
     changes = await _changes(mongo, images=images)
     assert changes["update"].get("fullDocument", _ABSENT) == expected
@@ -61,8 +63,10 @@ async def test_an_update_has_the_document_that_the_mode_says(mongo_with, mode, i
         ("required", True, [{"_id": 1, "n": n} for n in range(3)]),
     ],
 )
-async def test_a_change_has_the_document_before_it(mongo_with, mode, images, expected):
-    """Updates, replacements and deletions have it if MongoDB keeps images."""
+async def test_the_before_change_mode_determines_whether_events_have_a_pre_image(
+    mongo_with, mode, images, expected
+):
+    """Updates, replacements and deletes have a pre-image if requested and stored by MongoDB."""
     mongo = mongo_with(before_change=mode)
     changes = await _changes(mongo, images=images)
     before = [
@@ -80,15 +84,17 @@ async def test_a_change_has_the_document_before_it(mongo_with, mode, images, exp
         ({"before_change": "required"}, "MONGO_FULL_DOCUMENT_BEFORE_CHANGE=required"),
     ],
 )
-async def test_a_missing_image_is_explained(mongo_with, options, setting):
-    """The error names the setting that requires it, and how to enable images in MongoDB."""
+async def test_a_missing_required_pre_or_post_image_raises_an_actionable_error(
+    mongo_with, options, setting
+):
+    """The error names the setting, and explains how to enable pre- and post-images."""
     with pytest.raises(ImageMissingError) as raised:
         await _changes(mongo_with(**options), images=False)
     assert setting in raised.value.message
     assert "changeStreamPreAndPostImages: {enabled: true}" in raised.value.remedy
 
 
-async def test_images_of_other_collections_are_not_required(mongo_with):
+async def test_requiring_pre_and_post_images_does_not_apply_to_unwatched_collections(mongo_with):
     mongo = mongo_with(full_document="required", before_change="required")
     start = await mongo.source.current_token()
 
@@ -106,8 +112,8 @@ async def test_images_of_other_collections_are_not_required(mongo_with):
 
 
 @pytest.mark.parametrize("expanded", [False, True])
-async def test_expanded_events_come_on_request(mongo_with, expanded):
-    """Without them, no event has their additional fields. The tokens are the same."""
+async def test_expanded_events_are_returned_only_when_enabled(mongo_with, expanded):
+    """The option adds DDL events and `collectionUUID`, but changes no event's resume token."""
     mongo = mongo_with(expanded_events=expanded)
     start = await mongo.source.current_token()
 
@@ -128,7 +134,7 @@ async def test_expanded_events_come_on_request(mongo_with, expanded):
 
 
 async def test_a_change_stream_watches_only_its_database(mongo_with):
-    """It ignores a collection of the same name in another database, also when that is dropped."""
+    """Another database has no effect, even if it has the same collection names or is dropped."""
     mongo = mongo_with()
     name = f"{mongo.database.name}_crm"
     other = mongo_with(database=name)

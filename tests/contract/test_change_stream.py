@@ -25,7 +25,7 @@ from mnc.mongo.read.change_stream import MongoChangeSource, StartAt
 from mnc.mongo.read.cursor import ChangeCursor
 
 _ON_BOTH = on_mongod(RELEASE, OLD_RELEASE)
-"""With tokens of either version."""
+"""Runs a test on two MongoDB releases, to cover both resume token versions."""
 
 _LARGE = 9 * 1024 * 1024
 
@@ -35,8 +35,8 @@ async def _insert(mongo, *documents):
 
 
 @_ON_BOTH
-async def test_any_number_as_an_id_resumes_exactly(mongo):
-    """Some numbers in a document's key need type bits in the token."""
+async def test_reading_resumes_exactly_after_a_document_id_of_any_numeric_type(mongo):
+    """For some numeric types of `_id`, the resume token has an additional `_typeBits` field."""
     plain = [2, "2"]
     typed = [
         *(Int64(3), 4.0, 2.5, float("nan"), -0.0, Decimal128("5"), Decimal128("2.75")),
@@ -52,8 +52,8 @@ async def test_any_number_as_an_id_resumes_exactly(mongo):
     await resume_exactly(mongo.source, ["users"], found)
 
 
-async def test_what_python_has_no_value_for_is_read(mongo):
-    """Dates beyond datetime, and text that is no UTF-8, whose invalid bytes are replaced."""
+async def test_out_of_range_dates_and_invalid_utf8_are_read(mongo):
+    """Dates beyond Python's `datetime` keep their value, and invalid bytes are replaced."""
     start = await mongo.source.current_token()
     usual, *beyond = datetime(2024, 1, 1), DatetimeMS(2**62), DatetimeMS(-(2**62))  # noqa: DTZ001
     spoilt = bson.encode({"_id": 9, "it": "aXXb"}).replace(b"XX", b"\xff\xfe")
@@ -64,8 +64,8 @@ async def test_what_python_has_no_value_for_is_read(mongo):
     assert values == [usual, *beyond, "a\N{REPLACEMENT CHARACTER}\N{REPLACEMENT CHARACTER}b", "ö"]
 
 
-async def test_a_large_reply_is_hidden_from_the_collector(mongo):
-    """Python doesn't search the values of a large document for garbage."""
+async def test_a_large_document_is_exempt_from_garbage_collector_scans(mongo):
+    """The garbage collector stays enabled, but skips the document's 100,000 decoded values."""
     start = await mongo.source.current_token()
     await _insert(mongo, {"text": "x" * _LARGE, "values": [[]] * 100_000})
     (change,) = await read_after(mongo.source, ["users"], start, count=1)
@@ -76,8 +76,8 @@ async def test_a_large_reply_is_hidden_from_the_collector(mongo):
     assert gc.isenabled()
 
 
-async def test_a_time_without_an_event_is_noticed(mongo):
-    """This recognises another cluster, with and without later events."""
+async def test_a_resume_token_is_rejected_if_mongodb_has_no_event_at_its_time(mongo):
+    """Such a token comes from another cluster. The check works with and without later events."""
     start = await mongo.source.current_token()
     between = ResumeToken.before(start.cluster_time.seconds - 1, 2**31)
     with pytest.raises(PositionLostError, match="another cluster"):
@@ -87,8 +87,8 @@ async def test_a_time_without_an_event_is_noticed(mongo):
         await mongo.source.check_event(between)
 
 
-async def test_a_change_of_another_collection_at_the_same_time_is_another(mongo):
-    """Two busy clusters often have changes at the same cluster time."""
+async def test_a_resume_token_with_a_matching_time_but_another_collection_uuid_is_rejected(mongo):
+    """The time alone doesn't identify a cluster: busy clusters often have events at one time."""
     start = await mongo.source.current_token()
     await mongo.insert("users", 1)
     (change,) = await read_after(mongo.source, ["users"], start, count=1)
@@ -99,8 +99,8 @@ async def test_a_change_of_another_collection_at_the_same_time_is_another(mongo)
         await mongo.source.check_event(ResumeToken(token.data.replace(uuid, "0" * 32)))
 
 
-async def test_many_current_tokens_need_few_streams(mongo):
-    """Many collections may start for the first time together."""
+async def test_concurrent_requests_for_the_current_resume_token_share_change_streams(mongo):
+    """Many collections may start at once, so 50 requests open at most two change streams."""
 
     async def opened():
         status = await trio.to_thread.run_sync(mongo.database.client.admin.command, "serverStatus")
@@ -119,8 +119,8 @@ async def test_many_current_tokens_need_few_streams(mongo):
 
 
 @_ON_BOTH
-async def test_an_id_of_any_length_has_a_token(mongo):
-    """Tokens have a bounded length, and reading can resume after each."""
+async def test_a_very_long_document_id_gives_a_bounded_token_that_can_be_resumed_from(mongo):
+    """The resume token for an `_id` of 100 kB is truncated, and resuming from it is exact."""
     start = await mongo.source.current_token()
     await _insert(mongo, {"_id": "a" * 100_000}, {"_id": 2})
     found = await read_after(mongo.source, ["users"], start, count=2)
@@ -128,8 +128,8 @@ async def test_an_id_of_any_length_has_a_token(mongo):
     await resume_exactly(mongo.source, ["users"], found)
 
 
-async def test_waits_do_not_grow_with_a_mongos(mongo, monkeypatch):
-    """The event of one shard has to wait for the replies of the others."""
+async def test_the_getmore_wait_time_does_not_back_off_on_a_sharded_cluster(mongo, monkeypatch):
+    """A longer wait would add latency: one shard's event waits for the other shards' replies."""
     monkeypatch.setattr(MongoConnection, "is_sharded", True)
     now = await mongo.source.current_token()
     async with opened(mongo.source, ["users"], StartAt(now.cluster_time)) as stream:
@@ -140,8 +140,8 @@ async def test_waits_do_not_grow_with_a_mongos(mongo, monkeypatch):
     assert waits_s == [0.5, 0.5, 0.5]
 
 
-async def test_stopping_does_not_wait_for_the_server(mongo, mongod):
-    """A read that waits for an answer is cancelled, and the stream closed, before there is one."""
+async def test_closing_a_change_stream_does_not_wait_for_an_unresponsive_server(mongo, mongod):
+    """While mongod is frozen, a pending read can be cancelled and the change stream closed."""
     now = await mongo.source.current_token()
     async with opened(mongo.source, ["users"], StartAt(now.cluster_time)) as stream:
         await stream.next_reply(batch_size=10)
@@ -155,15 +155,15 @@ async def test_stopping_does_not_wait_for_the_server(mongo, mongod):
     assert scope.cancelled_caught
 
 
-def test_two_threads_may_close_a_cursor(mongod, database, monkeypatch):
-    """The one that waits for MongoDB closes it, too, and pymongo allows only one for a session."""
+def test_two_threads_can_close_a_cursor_concurrently(mongod, database, monkeypatch):
+    """The reading thread also closes the cursor, and pymongo's sessions aren't thread-safe."""
     connection = MongoConnection(mongod.database_uri(database), app_name="test")
     cursor = ChangeCursor(connection, database=None)
     cursor.open([{"$changeStream": {}}])
     cursor.leave()
     with ThreadPoolExecutor(1) as another:
 
-        def in_transaction(_):  # what pymongo asks while it ends a session
+        def in_transaction(_):  # pymongo reads this while it ends a session
             monkeypatch.undo()
             another.submit(cursor.close).result()
             return False
@@ -174,8 +174,8 @@ def test_two_threads_may_close_a_cursor(mongod, database, monkeypatch):
 
 
 @pytest.mark.parametrize("compressor", ["snappy", "zlib", "zstd"])
-async def test_each_compressor_of_mongodb_works(mongod, database, compressor):
-    """Traffic between zones costs money, and an operator may have chosen any of them."""
+async def test_each_mongodb_wire_compressor_works(mongod, database, compressor):
+    """Traffic between zones costs money, so an operator may enable snappy, zlib or zstd."""
 
     def received_bytes():
         status = client.admin.command("serverStatus")

@@ -1,4 +1,4 @@
-"""A stream that was filled with one template of subjects goes on with another."""
+"""Publishing resumes correctly after the subject template of a stream has changed."""
 
 from dataclasses import replace
 from itertools import count, islice
@@ -30,15 +30,17 @@ def _events_of(harness, *numbers, tenant, collection="users"):
 
 
 async def _store_without_marker(port, batch):
-    """Store events as a chain does that broke off."""
+    """Store events without their marker, as an interrupted chain does."""
     for event in batch.events:
         answer = await port._api.store(event.subject, event.payload, {"Nats-Msg-Id": event.subject})
         assert "error" not in answer
 
 
 @pytest.mark.parametrize("later", [_COMMON, _BY_TENANT, _BY_OPERATION])
-async def test_the_last_event_is_found_by_the_marker_before_it(jetstream, connect, later):
-    """The marker names the form of the events after it, or some would be stored twice."""
+async def test_an_event_after_the_marker_is_found_even_if_the_subject_template_changed(
+    jetstream, connect, later
+):
+    """The marker records the subject filter in use. A missed event would be published twice."""
     port = await connect(jetstream.url, jetstream.name, template=_BY_TENANT)
     await port.ensure()
     fence = await port.publish(_events_of(jetstream, 1, 2, tenant="acme"))
@@ -56,7 +58,7 @@ async def test_the_last_event_is_found_by_the_marker_before_it(jetstream, connec
         pytest.param("{stream}.{collection}.all", id="no wildcards"),
     ],
 )
-async def test_a_marker_with_other_subjects_is_outdated_until_it_is_replaced(
+async def test_a_marker_from_another_subject_template_is_reported_as_outdated_until_replaced(
     jetstream, connect, later
 ):
     await jetstream.port.ensure()
@@ -69,8 +71,13 @@ async def test_a_marker_with_other_subjects_is_outdated_until_it_is_replaced(
         assert not (await port.read_position("users")).has_outdated_settings
 
 
-async def test_an_event_of_another_collection_is_no_position(jetstream, connect):
-    """A tenant may have the name of a collection, whose events would then be lost."""
+async def test_another_collections_event_on_a_matching_subject_does_not_move_the_position(
+    jetstream, connect
+):
+    """After a template change, events of a tenant `users` match the collection `users`.
+
+    If they advanced that collection's position, its own events would be skipped.
+    """
     await jetstream.port.ensure()
     fence = await jetstream.port.publish(batch_of(jetstream, 1))
     port = await connect(jetstream.url, jetstream.name, template=_BY_TENANT)
@@ -90,7 +97,10 @@ async def _store_others(port, harness, numbers):
 async def test_events_of_another_collection_do_not_hide_an_interrupted_batch(
     jetstream, connect, before, after
 ):
-    """They match this collection's previous filter, and the batch would be stored again."""
+    """After a template change, another collection's events may match the old subject filter.
+
+    The partly stored batch must still be found among them, or it would be published twice.
+    """
     old = jetstream.port
     await old.ensure()
     fence = await old.publish(batch_of(jetstream, 1))
@@ -104,10 +114,10 @@ async def test_events_of_another_collection_do_not_hide_an_interrupted_batch(
     assert (await new.read_position("users")).progress == reached_at(5, fence)
 
 
-async def test_an_interrupted_batch_is_found_before_the_marker_that_renewed_the_fence(
+async def test_a_partly_stored_batch_is_found_even_if_the_marker_was_rewritten_after_it(
     jetstream, connect
 ):
-    """The publisher wrote that marker before it knew how much of its batch was stored."""
+    """The publisher rewrites the marker before it knows how much of its batch was stored."""
     old = jetstream.port
     await old.ensure()
     fence = await old.publish(batch_of(jetstream, 1))
@@ -129,14 +139,14 @@ async def test_an_interrupted_batch_is_found_before_the_marker_that_renewed_the_
         pytest.param((300, "batch", 20, "marker", 300), id="in a rolling restart"),
     ],
 )
-async def test_an_interrupted_batch_is_found_around_a_marker_of_a24e598(
+async def test_a_partly_stored_batch_is_found_before_or_after_a_marker_of_an_old_release(
     jetstream, connect, messages
 ):
-    """That release's markers lack `covers`, so the batch may even precede the marker.
+    """Markers of release a24e598 lack `covers`, the field that limits the search for events.
 
-    After a broken chain, its publisher replaced the marker with an equal one, whose position stayed
-    before the batch until the collection's next change. A number in `messages` stands for that many
-    events of another collection.
+    After a partial write, that release rewrote the marker with the old position, so the batch may
+    even precede the marker. A number in `messages` stands for that many events of another
+    collection.
     """
     old = jetstream.port
     await old.ensure()
@@ -157,8 +167,13 @@ async def test_an_interrupted_batch_is_found_around_a_marker_of_a24e598(
     assert (await new.read_position("users")).progress == reached_at(5, fence)
 
 
-async def test_another_collections_event_of_a_dropped_database_is_no_position(jetstream, connect):
-    """All of them have the same token, so this one's own would be taken for stored."""
+async def test_another_collections_drop_database_event_does_not_move_the_position(
+    jetstream, connect
+):
+    """Every collection publishes its own `dropDatabase` event, all with the same resume token.
+
+    A collection that mistook another's event for its own would never publish its own.
+    """
     port = await connect(jetstream.url, jetstream.name, template=_BY_TENANT)
     await port.ensure()
     fence = await port.publish(_events_of(jetstream, 1, tenant="acme"))
@@ -173,15 +188,17 @@ async def test_another_collections_event_of_a_dropped_database_is_no_position(je
     assert (await other.read_position("users")).progress == reached_at(1, fence)
 
 
-async def test_without_markers_other_forms_are_refused(unready, connect):
-    """The last event is the position then, and has to be found after each change."""
+async def test_a_template_with_a_field_before_the_collection_is_rejected_without_atomic_batches(
+    unready, connect
+):
+    """Without atomic batches there are no markers, so the last event must be found by subject."""
     port = await connect(unready.port_url, unready.name, template=_BY_TENANT)
     with pytest.raises(NatsRefusedError, match=r"without atomic batches, NATS_SUBJECT must"):
         await port.ensure()
 
 
-async def test_a_marker_remembers_the_forms_of_earlier_subjects(jetstream, connect):
-    """So that `mnc verify` finds documents that haven't changed since."""
+async def test_a_marker_records_the_subject_filters_of_earlier_templates(jetstream, connect):
+    """`mnc verify` needs the filters to find documents last published under an old template."""
     await jetstream.port.ensure()
     fence = await jetstream.port.publish(batch_of(jetstream, 1))
     for template in (_BY_TENANT, _BY_OPERATION):

@@ -19,8 +19,8 @@ from mnc.position.requests import NO_REQUESTS
 _OTHER = Namespace(database="test", collection="movies")
 
 
-async def test_the_first_checkpoint_stays(stores):
-    """Other callers get the first one's checkpoint, even if their own is later."""
+async def test_creating_a_checkpoint_does_not_overwrite_an_existing_one(stores):
+    """Later calls of `create` return the existing checkpoint, even if theirs is further ahead."""
     first = checkpoint(5, stream_seq=0)
     for number in (5, 9, 1):
         created, requests = await stores.store().create(NAMESPACE, checkpoint(number, stream_seq=0))
@@ -28,7 +28,7 @@ async def test_the_first_checkpoint_stays(stores):
     assert (await stores.store().load(NAMESPACE)).progress == first
 
 
-async def test_racing_creators_agree(stores):
+async def test_concurrent_creators_all_get_the_same_checkpoint(stores):
     results = []
 
     async def create(number):
@@ -43,8 +43,8 @@ async def test_racing_creators_agree(stores):
     assert (await stores.store().load(NAMESPACE)).progress == results[0]
 
 
-async def test_a_checkpoint_goes_back_only_instead_of_a_certain_one(stores):
-    """So nothing that was stored meanwhile is lost, and nothing is created."""
+async def test_resetting_a_checkpoint_succeeds_only_if_it_still_has_the_expected_value(stores):
+    """A reset is a compare-and-swap: it ignores a checkpoint that has changed or is missing."""
     store, later = stores.store(), checkpoint(9, stream_seq=7)
     await store.reset(NAMESPACE, checkpoint(5, stream_seq=3), instead_of=saved(later))
     assert await store.load(NAMESPACE) is None
@@ -63,8 +63,8 @@ async def test_a_checkpoint_goes_back_only_instead_of_a_certain_one(stores):
 
 
 @pytest.mark.parametrize("order", [1, -1])
-async def test_a_previous_owner_does_not_hide_a_backfill(stores, order):
-    """Or `mnc snapshot --wait` would end early, and the snapshot's query would be lost."""
+async def test_a_former_owner_cannot_overwrite_the_checkpoint_of_a_running_snapshot(stores, order):
+    """An overwrite would end `mnc snapshot --wait` early, and lose the snapshot's query."""
     store, new = stores.store(), checkpoint(5, stream_seq=4, epoch=2)
     new = replace(new, position=new.position.begin(Snapshot(new.position.token, where="{}")))
     for each in [new, checkpoint(9, stream_seq=3, epoch=1)][::order]:
@@ -85,8 +85,11 @@ _SNAPSHOT = Snapshot(since=_TOKEN, documents=7, after="CgAAAA==")
     ],
     ids=["event", "quiet", "snapshot"],
 )
-async def test_a_checkpoint_reads_as_it_was_saved(stores, position):
-    """With the last event, which identifies this MongoDB even if the collection has been quiet."""
+async def test_a_checkpoint_is_loaded_exactly_as_it_was_saved(stores, position):
+    """The round trip keeps the resume token, snapshot progress and the last event's time.
+
+    That time identifies the MongoDB cluster even if the collection has been idle.
+    """
     progress = LaneProgress(position=position, stream_seq=StreamSeq(2**60))
     await stores.store("other").create(NAMESPACE, progress)
     assert (await stores.store("other").load(NAMESPACE)).progress == progress
@@ -98,8 +101,8 @@ async def test_a_checkpoint_reads_as_it_was_saved(stores, position):
     assert loaded.position.known_event == position.known_event
 
 
-async def test_large_numbers_of_a_checkpoint_document_fit_into_a_marker(mongo_store):
-    """MongoDB's driver returns them as objects of its own class."""
+async def test_64_bit_integers_loaded_from_a_checkpoint_can_be_encoded_in_a_marker(mongo_store):
+    """PyMongo returns large integers as its own `Int64` class rather than as plain `int`."""
     token = ResumeToken("82" + "0" * 16 + "2B")
     position = Position(token=token)
     position = position.begin(Snapshot(token, request=2**40))
@@ -119,8 +122,8 @@ async def _positions_elsewhere(store):
     return {it.stream: it.position for it in await store.other_checkpoints(NAMESPACE)}
 
 
-async def test_a_collection_is_found_in_all_other_streams(mongo_store):
-    """Relocation chooses among them, so the store must not."""
+async def test_the_store_returns_a_collections_checkpoints_for_all_other_streams(mongo_store):
+    """When a collection moves to a new stream, the caller chooses which one to resume from."""
     await mongo_store.store("cs").save(NAMESPACE, checkpoint(9, stream_seq=1))
     assert await _positions_elsewhere(mongo_store.store("cs")) == {}
     saved = {f"old{number}": checkpoint(number, stream_seq=1) for number in (3, 5, 4)}
@@ -130,10 +133,10 @@ async def test_a_collection_is_found_in_all_other_streams(mongo_store):
     assert found == {stream: it.position for stream, it in saved.items()}
 
 
-async def test_a_damaged_checkpoint_of_another_stream_raises_no_error(
+async def test_listing_the_checkpoints_of_other_streams_tolerates_damaged_ones(
     mongo_store, mongo_client, database
 ):
-    """Every start reads these checkpoints, and few need their positions."""
+    """Every start lists these checkpoints, but their positions are rarely needed."""
     tokens = mongo_client[database][TOKENS_COLLECTION]
     for field in ("token", "epoch"):
         await mongo_store.store(f"no_{field}").save(NAMESPACE, checkpoint(5, stream_seq=1))
@@ -144,15 +147,15 @@ async def test_a_damaged_checkpoint_of_another_stream_raises_no_error(
 
 
 @pytest.mark.parametrize("number", [1, 5])
-async def test_a_checkpoint_never_goes_back(stores, number):
-    """Saving an earlier or equal one changes nothing, and is no error."""
+async def test_saving_never_moves_a_checkpoint_backwards(stores, number):
+    """Saving an earlier or equal position changes nothing and raises no error."""
     later = checkpoint(5, stream_seq=7)
     await stores.store().save(NAMESPACE, later)
     await stores.store().save(NAMESPACE, checkpoint(number, stream_seq=99))
     assert (await stores.store().load(NAMESPACE)).progress == later
 
 
-async def test_racing_saves_keep_the_latest(stores):
+async def test_concurrent_saves_keep_the_checkpoint_that_is_furthest_ahead(stores):
     async with trio.open_nursery() as nursery:
         for number in (3, 8, 1, 5, 2, 7, 4, 6):
             store = stores.store()
@@ -160,8 +163,8 @@ async def test_racing_saves_keep_the_latest(stores):
     assert (await stores.store().load(NAMESPACE)).progress == checkpoint(8, stream_seq=8)
 
 
-async def test_collections_and_streams_are_kept_apart(stores):
-    """Each collection has a checkpoint of its own in each stream that it goes into."""
+async def test_checkpoints_are_separate_for_each_collection_and_stream(stores):
+    """Saving a checkpoint affects neither other collections nor other streams."""
     await stores.store().save(NAMESPACE, checkpoint(5, stream_seq=7))
     assert await stores.store().load(_OTHER) is None
     assert await stores.store("other").load(NAMESPACE) is None
@@ -170,7 +173,7 @@ async def test_collections_and_streams_are_kept_apart(stores):
 
 
 async def test_collections_with_a_checkpoint_can_be_listed(stores):
-    """The list has only those of one database and one stream."""
+    """The list is limited to the requested database and the store's own stream."""
     assert list(await stores.store().watched_since(NAMESPACE.database)) == []
     await stores.store().save(NAMESPACE, checkpoint(1, stream_seq=0))
     await stores.store().create(_OTHER, checkpoint(1, stream_seq=0))
@@ -181,8 +184,8 @@ async def test_collections_with_a_checkpoint_can_be_listed(stores):
 
 
 @pytest.mark.usefixtures("no_table_scans")
-async def test_collections_are_listed_by_an_index(mongo_store):
-    """Some servers refuse other queries, and then nobody would find what globs match."""
+async def test_listing_checkpoints_needs_no_collection_scan(mongo_store):
+    """Servers with `notablescan` reject scans, which would break watching collections by glob."""
     store = mongo_store.store()
     await store.save(NAMESPACE, checkpoint(1, stream_seq=0))
     assert list(await store.watched_since(NAMESPACE.database)) == [NAMESPACE]
@@ -191,8 +194,8 @@ async def test_collections_are_listed_by_an_index(mongo_store):
 
 
 @pytest.mark.parametrize("steps", range(4))
-async def test_an_abandoned_save_does_no_harm(stores, steps):
-    """A cancelled save may still happen, but never replaces a later one."""
+async def test_a_cancelled_save_does_not_interfere_with_a_later_save(stores, steps):
+    """A cancelled save may still be applied, but never replaces a later checkpoint."""
     async with run_and_cancelling(stores.store().save, NAMESPACE, checkpoint(1, stream_seq=1)):
         for _ in range(steps):
             await trio.lowlevel.checkpoint()
@@ -202,8 +205,8 @@ async def test_an_abandoned_save_does_no_harm(stores, steps):
     assert (await stores.store().load(NAMESPACE)).progress == checkpoint(2, stream_seq=2)
 
 
-async def test_a_call_cancelled_early_does_nothing(stores):
-    """The store stays usable."""
+async def test_a_call_that_is_cancelled_before_it_starts_writes_no_checkpoint(stores):
+    """The checkpoint store remains usable after the cancellation."""
     store = stores.store()
     for call in (
         partial(store.save, NAMESPACE, checkpoint(1, stream_seq=1)),
@@ -230,7 +233,7 @@ async def test_a_call_cancelled_early_does_nothing(stores):
     ],
     ids=str,
 )
-async def test_a_damaged_document_is_an_error_of_its_collection(
+async def test_loading_a_damaged_checkpoint_raises_a_checkpoint_error(
     mongo_store, mongo_client, database, damage
 ):
     store = mongo_store.store()
@@ -240,8 +243,8 @@ async def test_a_damaged_document_is_an_error_of_its_collection(
         await store.load(NAMESPACE)
 
 
-async def test_calls_at_the_same_time_share_commands(mongo_store, mongo_client):
-    """MongoDB gets few commands, even if many collections load, create or save."""
+async def test_concurrent_checkpoint_operations_are_batched(mongo_store, mongo_client):
+    """Loading, creating or saving 50 checkpoints at once takes fewer than 25 MongoDB commands."""
 
     async def commands():
         status = await trio.to_thread.run_sync(mongo_client.admin.command, "serverStatus")
@@ -265,7 +268,9 @@ async def test_calls_at_the_same_time_share_commands(mongo_store, mongo_client):
         assert (await store.load(name)).progress == checkpoint(5, stream_seq=7)
 
 
-async def test_a_save_that_is_refused_fails_alone(mongo_store, mongo_client, database):
+async def test_a_save_that_mongodb_rejects_does_not_fail_concurrent_saves(
+    mongo_store, mongo_client, database
+):
     allowed = {"_id.collection": {"$ne": _OTHER.collection}}
     await trio.to_thread.run_sync(
         lambda: mongo_client[database].create_collection(TOKENS_COLLECTION, validator=allowed)
@@ -290,7 +295,7 @@ async def test_a_save_that_is_refused_fails_alone(mongo_store, mongo_client, dat
     assert await store.load(_OTHER) is None
 
 
-async def test_a_cancelled_save_cancels_no_other(mongo_store):
+async def test_cancelling_one_save_does_not_cancel_a_concurrent_save(mongo_store):
     store = mongo_store.store()
     first = Namespace(database="test", collection="first")
     scope = trio.CancelScope()
@@ -309,7 +314,7 @@ async def test_a_cancelled_save_cancels_no_other(mongo_store):
 
 
 async def test_many_checkpoints_are_read_at_once(mongo_store, mongo_client, database):
-    """Only those of this stream are read, and a damaged one doesn't affect the others."""
+    """`load_all` ignores other streams, and a damaged checkpoint doesn't affect the rest."""
     stored, spoilt, elsewhere, missing = (
         Namespace(database="test", collection=name) for name in "abcd"
     )

@@ -1,4 +1,4 @@
-"""The backlog of durable consumers on a real stream, and what finding it costs."""
+"""Monitoring the backlog of durable consumers on a real stream, and the requests it takes."""
 
 import json
 from dataclasses import replace
@@ -35,7 +35,7 @@ class _Stream:
         assert b'"error"' not in (await self.api.session.request(verb, body, timeout_s=10)).data
 
     async def write(self, collection):
-        """Return when the event was stored."""
+        """Publish an event, and return the time at which it was stored."""
         reply = await self.api.store(f"{self.api.stream}.{collection}.insert.1", b"{}")
         return (await self.api.message(reply["seq"])).stored_at_s
 
@@ -46,7 +46,7 @@ class _Stream:
             await self.api.session.request(message.reply, b"", timeout_s=10)
 
     async def look(self, *, at_s=None, times=2):
-        """Return the problems that the watch finds if the broker's clock says `at_s`."""
+        """Return the problems that the monitor finds when the server's clock is at `at_s`."""
         await trio.sleep(0.2)  # the server updates a consumer's backlog in the background
         for _ in range(times):
             info = await self.api.info()
@@ -63,7 +63,8 @@ async def stream(jetstream, nats_session):
     return _Stream(StreamApi(nats_session, stream=jetstream.name))
 
 
-async def test_undelivered_and_unacknowledged_events_are_in_danger(stream):
+async def test_a_consumer_is_reported_when_its_unprocessed_events_are_about_to_expire(stream):
+    """Both undelivered and unacknowledged events count. After expiry, a loss is reported."""
     at_s = await stream.write("users")
     for name in ("stopped", "stuck", "done"):
         await stream.add(name, "users")
@@ -77,7 +78,9 @@ async def test_undelivered_and_unacknowledged_events_are_in_danger(stream):
     assert await stream.look(at_s=at_s + 11_000) == {"stuck": "consumer_lost_events"}
 
 
-async def test_a_consumer_that_works_at_the_edge_of_the_retention_is_losing_events(stream):
+async def test_a_consumer_that_keeps_lagging_by_the_whole_retention_is_reported_as_losing_events(
+    stream,
+):
     times_s = [await stream.write("users") for _ in range(4)]
     await stream.add("slow", "users")
     found = []
@@ -90,8 +93,13 @@ async def test_a_consumer_that_works_at_the_edge_of_the_retention_is_losing_even
 
 
 @pytest.mark.parametrize("is_large", [False, True])
-async def test_an_old_ack_floor_does_not_make_a_new_event_old(stream, monkeypatch, is_large):
-    """In a large stream, a search for the consumer's own events would block publishing."""
+async def test_consumer_lag_is_measured_from_the_oldest_unread_event_not_the_ack_floor(
+    stream, monkeypatch, is_large
+):
+    """A consumer of an idle collection has an old ack floor, but isn't behind on a new event.
+
+    In a large stream, mnc doesn't search by the consumer's filter, which would block publishing.
+    """
     await stream.write("movies")
     await stream.add("quiet", "movies")
     await stream.take("quiet")
@@ -108,7 +116,7 @@ async def test_an_old_ack_floor_does_not_make_a_new_event_old(stream, monkeypatc
 
 
 @pytest.mark.slow
-async def test_each_look_lists_one_page_and_the_endangered_consumer_is_shown_first(stream):
+async def test_each_poll_lists_one_page_of_consumers_and_a_lagging_consumer_is_shown_first(stream):
     at_s = await stream.write("users")
     for number in range(300):
         await stream.add(f"idle{number}", "movies")
@@ -120,7 +128,7 @@ async def test_each_look_lists_one_page_and_the_endangered_consumer_is_shown_fir
     assert (stream.watch.count, len(statuses), statuses[0]["name"]) == (301, 100, "last")
 
 
-async def test_the_removal_of_a_pending_event_is_not_taken_for_progress(stream):
+async def test_deleting_an_unacknowledged_event_is_reported_as_a_loss_for_its_consumer(stream):
     await stream.write("users")
     await stream.add("stuck", "users")
     await stream.take("stuck", acknowledges=False)
@@ -129,15 +137,19 @@ async def test_the_removal_of_a_pending_event_is_not_taken_for_progress(stream):
     assert await stream.look() == {"stuck": "consumer_lost_events"}
 
 
-async def test_the_consumer_of_a_lookup_causes_no_listing(stream, monkeypatch):
-    """A user without the optional permission would find violations in the server's log."""
+async def test_a_temporary_consumer_of_mnc_itself_does_not_trigger_a_consumer_listing(
+    stream, monkeypatch
+):
+    """The permission to list consumers is optional, and the server logs each denied attempt."""
     await stream.write("users")
     monkeypatch.delattr(ConsumerLister, "page")
     assert await MessageLookup(stream.api, prefers_consumers=True).first(f"{stream.api.stream}.>")
     assert await stream.look(times=1) == {}
 
 
-async def test_a_consumer_is_stuck_although_it_acknowledges_later_events(stream, jetstream):
+async def test_a_consumer_that_never_acks_one_event_is_reported_as_stuck_despite_later_acks(
+    stream, jetstream
+):
     await jetstream.amend({"max_age": 0})
     await stream.add("stuck", "users")
     await stream.add("nightly", "users")
@@ -152,7 +164,7 @@ async def test_a_consumer_is_stuck_although_it_acknowledges_later_events(stream,
     assert (await stream.look(at_s=at_s + 5 * 86_400))["nightly"] == "consumer_stopped"
 
 
-async def test_a_consumer_that_will_catch_up_in_time_is_not_behind(stream):
+async def test_a_consumer_that_will_catch_up_before_its_events_expire_is_not_reported(stream):
     at_s, *_ = [await stream.write("users") for _ in range(5)]
     await stream.add("new", "users")
     await stream.look(at_s=at_s + 10_000)
@@ -162,7 +174,9 @@ async def test_a_consumer_that_will_catch_up_in_time_is_not_behind(stream):
 
 
 @pytest.mark.parametrize(("taken", "found"), [(1, {"busy": "consumer_lost_events"}), (3, {})])
-async def test_a_purge_is_a_loss_for_a_busy_consumer_unless_it_was_done(stream, taken, found):
+async def test_a_purge_is_reported_as_a_loss_only_if_the_consumer_had_unread_events(
+    stream, taken, found
+):
     await stream.add("busy", "users")
     for _ in range(3):
         await stream.write("users")

@@ -1,4 +1,4 @@
-"""A cursor keeps its connection between replies, and loses nothing of what pymongo would do."""
+"""A cursor holds its connection between replies, and still handles errors as pymongo would."""
 
 import random
 import socket
@@ -27,7 +27,7 @@ from mnc.mongo.read.cursor import ChangeCursor
 
 
 class _Reading:
-    """An open cursor, whose client sends no heartbeat unless it is asked to."""
+    """An open cursor whose client sends heartbeats only when the test triggers one."""
 
     def __init__(self, connection, cursor, other):
         self.client, self.cursor, self.other = connection.client, cursor, other
@@ -70,7 +70,7 @@ def reading(mongod, database):
         yield reading
 
 
-def test_the_pool_is_asked_once_per_heartbeat(reading):
+def test_a_cursor_checks_out_a_connection_once_per_heartbeat_rather_than_per_read(reading):
     reading.heartbeat()
     with patch.object(reading.pool, "checkout", wraps=reading.pool.checkout) as checkout:
         for _ in range(5):
@@ -78,13 +78,13 @@ def test_the_pool_is_asked_once_per_heartbeat(reading):
     assert checkout.call_count == 1
 
 
-def test_a_closed_cursor_has_returned_its_connection(reading):
+def test_closing_a_cursor_returns_its_connection_to_the_pool(reading):
     assert reading.pool.active_sockets == 1
     reading.cursor.close()
     assert reading.pool.active_sockets == 0
 
 
-def test_a_command_in_flight_returns_the_connection_when_it_ends(reading):
+def test_closing_during_a_getmore_returns_the_connection_to_the_pool_afterwards(reading):
     kept = reading.cursor._kept
     with ThreadPoolExecutor(1) as thread:
         reply = thread.submit(reading.cursor.get_more, 1, await_ms=2000)
@@ -95,8 +95,8 @@ def test_a_command_in_flight_returns_the_connection_when_it_ends(reading):
     assert reading.pool.active_sockets == 0
 
 
-def test_the_client_knows_the_cluster_time_of_each_event(reading):
-    """A lagging member would otherwise reject a lookup of the event's document."""
+def test_reading_an_event_advances_the_cluster_time_of_the_client(reading):
+    """With a stale cluster time, a lagging secondary would reject the document's lookup."""
     event = reading.write_and_read()
     assert reading.client._topology.max_cluster_time()["clusterTime"] >= event["clusterTime"]
 
@@ -113,19 +113,19 @@ def test_a_connection_that_was_closed_during_backpressure_is_replaced(reading):
     [(391, []), (462, ["RetryableError", "SystemOverloadedError"])],
     ids=["an expired login", "overload"],
 )
-def test_a_command_that_did_not_run_is_repeated(reading, code, labels):
+def test_a_getmore_is_retried_after_an_expired_login_or_an_overload_error(reading, code, labels):
     with reading.failing_once(code, errorLabels=labels):
         reading.write_and_read()
 
 
-def test_an_error_keeps_its_code(reading):
+def test_a_failed_getmore_raises_the_servers_error_code_and_frees_the_connection(reading):
     with reading.failing_once(286), pytest.raises(OperationFailure) as raised:
         reading.cursor.get_more(1)
     assert raised.value.code == 286
     assert reading.pool.active_sockets == 0
 
 
-def test_pymongo_learns_of_a_broken_connection(reading):
+def test_a_broken_cursor_connection_makes_pymongo_reset_its_pool(reading):
     generation = reading.pool.gen.get_overall()
     with reading.failing_once(1, closeConnection=True), pytest.raises(AutoReconnect):
         reading.cursor.get_more(1)
@@ -136,15 +136,15 @@ def test_pymongo_learns_of_a_broken_connection(reading):
 # --- prefetching ---------------------------------------------------------------------------------
 
 
-def test_a_prefetched_reply_outlasts_a_heartbeat(reading):
-    """The cursor would otherwise change its connection, and skip the events of that reply."""
+def test_a_prefetched_reply_is_not_lost_when_a_server_heartbeat_occurs(reading):
+    """The cursor normally switches connections after a heartbeat, which would drop the reply."""
     reading.cursor.prefetch(9)
     reading.heartbeat()
     reading.write_and_read()
     assert not reading.cursor.has_prefetched
 
 
-def test_waiting_for_a_prefetched_reply_loses_none_of_it(reading):
+def test_waiting_repeatedly_for_a_prefetched_reply_leaves_the_reply_intact(reading):
     document = {"_id": "large", "text": "x" * 1_000_000}
     reading.other[reading.app].users.insert_one(document)
     reading.cursor.prefetch(9)
@@ -154,7 +154,7 @@ def test_waiting_for_a_prefetched_reply_loses_none_of_it(reading):
     assert event["fullDocument"] == document
 
 
-def test_nobody_else_gets_the_prefetched_reply_of_a_closed_cursor(reading):
+def test_a_connection_with_an_unread_prefetched_reply_is_closed_rather_than_reused(reading):
     reading.cursor.prefetch(9)
     kept = reading.cursor._kept
     (lease,) = kept._idle
@@ -165,7 +165,7 @@ def test_nobody_else_gets_the_prefetched_reply_of_a_closed_cursor(reading):
         kept.get_more(9, 1)  # another command would skip the events of the lost reply
 
 
-def test_opening_again_waits_for_the_prefetched_reply_and_discards_it(reading):
+def test_reopening_a_cursor_discards_its_prefetched_reply_and_keeps_the_connection(reading):
     reading.other[reading.app].users.insert_one({"_id": "before"})
     reading.cursor.prefetch(9)
     (lease,) = reading.cursor._kept._idle
@@ -174,14 +174,14 @@ def test_opening_again_waits_for_the_prefetched_reply_and_discards_it(reading):
     reading.write_and_read()
 
 
-def test_a_prefetched_command_that_did_not_run_is_repeated(reading):
+def test_a_prefetched_getmore_is_retried_after_an_expired_login(reading):
     with reading.failing_once(391):
         reading.cursor.prefetch(9)
         reading.write_and_read()
 
 
-def test_a_prefetched_reply_says_nothing_about_the_round_trip(reading):
-    """It is there at once, so a distant server would seem near, and get too small requests."""
+def test_a_prefetched_reply_is_not_used_to_measure_the_round_trip_time(reading):
+    """A prefetched reply seems instant, so mnc would choose batches too small for the link."""
     reading.cursor._quickest_s = 1000.0
     reading.cursor.prefetch(9)
     reading.cursor.get_more(9)
@@ -202,7 +202,7 @@ def test_replies_of_any_size_are_read_with_each_compressor(mongod, database, com
 
 
 def _answering(reading, pieces_of):
-    """Let the cursor receive its next reply as `pieces_of` changes it, one piece at a time."""
+    """Deliver the cursor's next reply in the pieces that `pieces_of` makes of it."""
     (lease,) = reading.cursor._kept._idle
     reading.cursor.prefetch(9)
     real = lease.connection.conn.get_conn
@@ -222,7 +222,7 @@ def _answering(reading, pieces_of):
 
 
 @pytest.mark.parametrize("first_bytes", [1, 15, 16, 17, 100])
-def test_a_reply_may_arrive_in_pieces(reading, first_bytes):
+def test_a_reply_that_is_split_across_socket_reads_is_reassembled(reading, first_bytes):
     with _answering(reading, lambda it: (it[:first_bytes], it[first_bytes:-1], it[-1:])):
         assert reading.cursor.get_more(9).token["_data"]
     reading.write_and_read()
@@ -240,21 +240,21 @@ def test_a_reply_may_arrive_in_pieces(reading, first_bytes):
     ],
     ids=["another request", "huge", "another operation", "too long", "cut off", "missing"],
 )
-def test_a_damaged_reply_is_an_error_and_ends_its_connection(reading, damage):
+def test_a_malformed_reply_raises_an_error_and_closes_the_connection(reading, damage):
     (lease,) = reading.cursor._kept._idle
     with _answering(reading, lambda it: [damage(it)]), pytest.raises(PyMongoError):
         reading.cursor.get_more(9)
     assert lease.connection.closed
 
 
-def test_the_socket_timeout_ends_the_wait(reading):
-    """Behind a load balancer, nothing else notices that a mongos has stopped answering."""
+def test_the_socket_timeout_interrupts_a_waiting_getmore(reading):
+    """Behind a load balancer, only this timeout detects a mongos that has stopped responding."""
     with patch.object(PoolOptions, "socket_timeout", 0.1), pytest.raises(NetworkTimeout):
         wait_until(lambda: not reading.cursor.get_more(9, await_ms=20_000), what="the timeout")
 
 
-def test_pymongo_can_interrupt_the_wait(reading):
-    """It does so when its monitor has lost the server."""
+def test_pymongo_can_cancel_a_waiting_getmore(reading):
+    """PyMongo cancels pending operations when its monitor loses contact with the server."""
     (lease,) = reading.cursor._kept._idle
     lease.connection.cancel_context.cancel()
     with pytest.raises(AutoReconnect, match="cancelled"):

@@ -1,4 +1,4 @@
-"""The server's delete markers are no events."""
+"""JetStream's subject delete markers are not mistaken for events or position markers."""
 
 import asyncio
 
@@ -26,7 +26,7 @@ _EXPIRING = {
     "duplicate_window": 2 * _NS,
     "subject_delete_marker_ttl": 60 * _NS,
 }
-"""Settings with which events become delete markers after two seconds, and those expire as late."""
+"""Events become delete markers after two seconds, and those expire after another two."""
 
 
 async def _leave_markers(harness, subjects, *, reason="MaxAge"):
@@ -43,14 +43,16 @@ async def _wait_for_markers(harness, count):
         payloads = [it.payload for it in await harness.stored() if "_position." not in it.subject]
         return payloads == [b""] * count
 
-    while not await are_there():  # noqa: ASYNC110 - the server tells nobody when messages expire
+    while not await are_there():  # noqa: ASYNC110 - the server doesn't announce expiry
         await trio.sleep(0.05)
     await harness.amend({"max_age": 0})
 
 
 @pytest.mark.parametrize("storage", ["file", "memory"])
-async def test_a_collection_continues_after_its_events_expired(jetstream, storage):
-    """Its position marker still has the position."""
+async def test_publishing_continues_after_expired_events_were_replaced_by_delete_markers(
+    jetstream, storage
+):
+    """The collection's position marker doesn't expire with the events."""
     port = jetstream.port
     await jetstream.ask("STREAM.CREATE", {"name": jetstream.name, "storage": storage, **_EXPIRING})
     await port.ensure()
@@ -60,8 +62,10 @@ async def test_a_collection_continues_after_its_events_expired(jetstream, storag
     await port.publish(batch_of(jetstream, 3, fence=fence))
 
 
-async def test_without_position_markers_nothing_is_left(old_nats, connect, stream_name):
-    """If a stream is written in chains, a collection without events has no position."""
+async def test_on_an_old_server_a_stream_has_no_position_once_its_events_have_expired(
+    old_nats, connect, stream_name
+):
+    """nats-server 2.11 gets no position markers, and delete markers don't count as events."""
     url = old_nats("2.11.11").url
     harness = JetStreamHarness(await connect(url, stream_name), url=url, name=stream_name)
     port = harness.port
@@ -77,7 +81,7 @@ async def test_without_position_markers_nothing_is_left(old_nats, connect, strea
 
 @pytest.mark.parametrize(("reason", "behind"), [("MaxAge", 1), ("Remove", 300)])
 async def test_the_last_event_is_found_among_delete_markers(unchangeable, reason, behind):
-    """It may be followed by any number of them, of any subject."""
+    """The search for a collection's position skips any number of JetStream delete markers."""
     port = unchangeable.port
     await port.ensure()
     await port.publish(batch_of(unchangeable, 1, 2))
@@ -87,8 +91,11 @@ async def test_the_last_event_is_found_among_delete_markers(unchangeable, reason
     assert (await port.read_position("users")).progress == reached_at(2, 2)
 
 
-async def test_a_delete_marker_in_the_place_of_a_position_marker_is_replaced(jetstream):
-    """The first marker is fenced by the delete marker."""
+async def test_a_new_position_marker_can_be_written_over_a_delete_marker(jetstream):
+    """A purge has replaced the position marker with a JetStream delete marker.
+
+    The old fence is rejected, and only the first attempt to write a new position marker succeeds.
+    """
     port = jetstream.port
     await port.ensure()
     fence = await port.publish(mark_of(reached_at(1, 0)))
@@ -103,8 +110,10 @@ async def test_a_delete_marker_in_the_place_of_a_position_marker_is_replaced(jet
         await port.publish(first)
 
 
-async def test_large_payloads_that_have_expired_are_gone(jetstream, nats_session):
-    """A delete marker in the bucket means that the object doesn't exist."""
+async def test_an_expired_large_payload_is_reported_as_not_found_and_can_be_stored_again(
+    jetstream, nats_session
+):
+    """A delete marker in the object store means that the object doesn't exist."""
     await jetstream.port.ensure()
     store = JetStreamPayloadStore(nats_session, stream=jetstream.name, ack_timeout_s=5.0)
     reference = await store.put("82AB", b"large")
@@ -131,8 +140,10 @@ async def test_large_payloads_that_have_expired_are_gone(jetstream, nats_session
     await trio.to_thread.run_sync(ask_jetstream, jetstream.url, f"STREAM.DELETE.{bucket.name}")
 
 
-async def test_an_earlier_connectors_stream_may_have_delete_markers(jetstream, nats_session):
-    """`mnc migrate` skips them."""
+async def test_migration_ignores_delete_markers_in_the_previous_connectors_stream(
+    jetstream, nats_session
+):
+    """`mnc migrate` must not mistake a delete marker for the last published event."""
     name = f"{jetstream.name}_earlier"
     earlier = JetStreamHarness(jetstream.port, url=jetstream.url, name=name)
     await earlier.ask(

@@ -24,8 +24,8 @@ async def _seen(source, known, since, *, count):
         await stream.aclose()
 
 
-async def test_existing_collections_are_listed(discovery):
-    """Only those that the selection matches are listed."""
+async def test_discovery_lists_the_existing_collections_that_match_its_globs(discovery):
+    """Collections that don't match, or that are excluded with `!`, are not listed."""
     for name in ("orders_1", "orders_2", "orders_old", "users"):
         await discovery.insert(name)
     source = discovery.source("orders_*", "!orders_old")
@@ -33,7 +33,7 @@ async def test_existing_collections_are_listed(discovery):
 
 
 async def test_the_collections_of_many_databases_are_listed(mongo_client, mongo_connection):
-    """They are asked for some databases at a time, and none is left out."""
+    """Discovery queries 40 databases a few at a time, and misses none."""
     home = mongo_connection.database.name
     names = {f"{home}_{number}" for number in range(40)}
     selection = Selection.of([f"{home}_*.orders"], database=ALL_DATABASES)
@@ -47,8 +47,8 @@ async def test_the_collections_of_many_databases_are_listed(mongo_client, mongo_
             await trio.to_thread.run_sync(mongo_client.drop_database, name)
 
 
-async def test_new_collections_are_found(discovery):
-    """The stream has the events of matching collections, without the known ones."""
+async def test_discovery_finds_new_collections_that_match_its_globs(discovery):
+    """The discovery change stream omits writes to collections that are already known."""
     source = discovery.source("orders_*", "!orders_old")
     await discovery.insert("orders_0")
     start = await source.current_token()
@@ -62,7 +62,7 @@ async def test_new_collections_are_found(discovery):
     assert await _seen(source, known, since, count=1) == ["orders_3"]
 
 
-async def test_of_many_known_collections_none_is_found_again(discovery):
+async def test_discovery_reports_only_the_new_collection_among_many_known_ones(discovery):
     names = [f"orders_{number}" for number in range(40)]
     source = discovery.source("orders_*")
     start = await source.current_token()
@@ -72,8 +72,8 @@ async def test_of_many_known_collections_none_is_found_again(discovery):
     assert await _seen(source, known, start.cluster_time, count=1) == ["orders_7"]
 
 
-async def test_a_rename_shows_both_names(mongo_discovery):
-    """The new name is found before anything is written to it."""
+async def test_discovery_sees_a_rename_to_a_name_that_matches_its_globs(mongo_discovery):
+    """The renamed collection is found before anything is written to it."""
     await mongo_discovery.insert("users")
     source = mongo_discovery.source("orders_*")
     start = await source.current_token()
@@ -84,8 +84,8 @@ async def test_a_rename_shows_both_names(mongo_discovery):
     assert await _seen(source, known, start.cluster_time, count=1) == ["orders_2"]
 
 
-async def test_the_end_of_a_known_collection_is_shown(mongo_discovery):
-    """Discovery releases a collection after its drop or rename."""
+async def test_discovery_sees_the_drop_or_rename_of_a_known_collection(mongo_discovery):
+    """Discovery needs these events to stop watching a collection that no longer exists."""
     names, database = ["orders_1", "orders_2", "orders_3"], mongo_discovery.changes.database
     known = mongo_discovery.namespaces(*names)
     source = mongo_discovery.source("orders_*")
@@ -99,8 +99,10 @@ async def test_the_end_of_a_known_collection_is_shown(mongo_discovery):
     assert await source.existing(among=among) == [Namespace(database.name, "orders_1")]
 
 
-async def test_a_dropped_database_ends_the_stream_once(discovery):
-    """Another stream that opens a tick later has the next events."""
+async def test_discovery_can_resume_after_a_dropped_database_invalidates_its_change_stream(
+    discovery,
+):
+    """A change stream that starts just after the invalidation returns the next events."""
     source = discovery.source("*")
     start = await source.current_token()
     await discovery.insert("orders_1")
@@ -116,16 +118,16 @@ async def test_a_dropped_database_ends_the_stream_once(discovery):
     assert await _seen(source, known, since, count=1) == ["orders_2"]
 
 
-async def test_a_time_in_the_future_is_refused(discovery):
-    """It may come from another cluster."""
+async def test_discovery_rejects_a_start_time_in_the_future(discovery):
+    """A future cluster time may come from another MongoDB cluster."""
     source = discovery.source("*")
     now = (await source.current_token()).cluster_time
     with pytest.raises(ForeignPositionError):
         await _seen(source, (), ClusterTime(now.seconds + 3600, 1), count=1)
 
 
-async def test_views_and_time_series_are_ignored(mongo_discovery):
-    """They have no change events."""
+async def test_discovery_ignores_views_and_time_series_collections(mongo_discovery):
+    """MongoDB emits no change events for the documents of views and time series."""
     source = mongo_discovery.source("*")
     start = await source.current_token()
 
@@ -148,7 +150,7 @@ async def test_views_and_time_series_are_ignored(mongo_discovery):
 
 
 async def test_thousands_of_globs_and_exclusions_are_applied(mongo_discovery):
-    """Together they exceed MongoDB's limit for one regular expression many times."""
+    """Together, the 4,000 patterns far exceed MongoDB's size limit for a regular expression."""
     numbers = [f"{number:06}" for number in range(2000)]
     entries = [*(f"import_{it}*" for it in numbers), *(f"!import_{it}_old" for it in numbers)]
     source = mongo_discovery.source(*entries)
@@ -159,8 +161,8 @@ async def test_thousands_of_globs_and_exclusions_are_applied(mongo_discovery):
     assert await _seen(source, (), start.cluster_time, count=2) == wanted
 
 
-async def test_a_glob_with_many_stars_does_not_backtrack(mongo_discovery):
-    """A name that almost matches would exceed MongoDB's limit, and stop all discovery."""
+async def test_a_glob_with_many_wildcards_causes_no_catastrophic_backtracking(mongo_discovery):
+    """Backtracking on a near match would exceed MongoDB's regex limit and stop discovery."""
     source = mongo_discovery.source("*a" * 12 + "*b")
     start = await source.current_token()
     for name in ("ba" * 50, "a" * 12 + "b"):
@@ -168,8 +170,8 @@ async def test_a_glob_with_many_stars_does_not_backtrack(mongo_discovery):
     assert await _seen(source, (), start.cluster_time, count=1) == ["a" * 12 + "b"]
 
 
-async def test_the_server_matches_as_python_does(mongo_discovery):
-    """Names may contain characters that mean something in globs or regular expressions."""
+async def test_globs_match_the_same_collection_names_in_mongodb_as_in_python(mongo_discovery):
+    """Names may contain characters that are special in globs or regular expressions."""
     entries = ["o*.?", "!*x*", "(a|b)*"]
     names = ["o.1", "oo.é", "o\n.\n", "o1", "ox.1", "o.12", "(a|b)", "(a|b)+", "a", "o.1\n"]
     source = mongo_discovery.source(*entries)

@@ -131,8 +131,8 @@ def _keys(documents):
     return [document.key for document in documents]
 
 
-async def test_each_document_is_read_once_in_order(changes, users):
-    """Reading can start after any document, and has everything committed before `since`."""
+async def test_a_snapshot_reads_each_document_once_in_id_order(changes, users):
+    """The result is the same for any chunk size, and reading can resume after a document."""
     if isinstance(changes, FakeSourceHarness):
         users = _Users(FakeDocuments(changes.source), "test")
     for number in (5, 3, 9, 1, 7):
@@ -150,8 +150,8 @@ async def test_each_document_is_read_once_in_order(changes, users):
 @pytest.mark.parametrize(
     ("options", "pipeline"), [({}, NO_PIPELINE), (_CLUSTERED, _ANY)], ids=["ordinary", "clustered"]
 )
-async def test_a_query_selects_documents(users, options, pipeline):
-    """Also across chunks."""
+async def test_a_snapshot_with_a_query_reads_only_the_matching_documents(users, options, pipeline):
+    """The matches span several chunks, in both ordinary and clustered collections."""
     users.create(**options)
     users.collection.insert_many({"_id": number, "even": number % 2 == 0} for number in range(20))
     where = '{"even": true, "_id": {"$gt": 5}}'
@@ -169,8 +169,8 @@ async def test_a_query_finds_more_ids_than_fit_into_a_reply(users):
     assert len(await users.source.ids(users.namespace, where="{}")) == len(ids)
 
 
-async def test_a_slow_query_advances_in_small_steps(users, monkeypatch):
-    """A single one over all documents would never come to an end."""
+async def test_a_slow_snapshot_query_is_split_into_smaller_searches(users, monkeypatch):
+    """A single search over all documents would exceed the time limit on every attempt."""
     monkeypatch.setattr("mnc.mongo.read.documents._SEARCH_S", 0.6)
     monkeypatch.setattr("mnc.mongo.read.documents._FIRST_WINDOW", 64)
     users.collection.insert_many({"_id": number} for number in range(40))
@@ -180,16 +180,16 @@ async def test_a_slow_query_advances_in_small_steps(users, monkeypatch):
     assert searches > 2
 
 
-async def test_a_pipeline_compares_texts_as_change_streams_do(users):
-    """Whatever the collation of the collection says."""
+async def test_a_snapshot_pipeline_ignores_the_collation_of_the_collection(users):
+    """Change streams compare strings without that collation, and snapshots must match them."""
     users.create(collation=Collation("en", strength=2))
     users.collection.insert_many([{"_id": "a", "status": "PAID"}, {"_id": "B", "status": "paid"}])
     found = await users.read_all(pipeline='[{"$match": {"fullDocument.status": "paid"}}]')
     assert _ids(found) == ["B"]
 
 
-async def test_dates_that_no_calendar_has_can_be_compared(users):
-    """A typing error or an import leaves them in documents, and a filter finds them."""
+async def test_snapshot_filters_can_compare_dates_outside_the_years_1_to_9999(users):
+    """A typo or an import can leave such dates in documents."""
     dates = {"early": -62_135_596_800_001, "fine": 0, "late": 253_402_300_800_000}
     users.collection.insert_many(
         {"_id": name, "until": DatetimeMS(date)} for name, date in dates.items()
@@ -205,11 +205,13 @@ async def test_dates_that_no_calendar_has_can_be_compared(users):
     [({}, None, 1, NO_PIPELINE), ({}, "cs", 3, _ANY), (_CLUSTERED, None, 3, _ANY)],
     ids=["ordinary", "collation", "clustered"],
 )
-async def test_reading_continues_after_ids_of_every_type(users, options, locale, limit, pipeline):
-    """MongoDB's order of types and strings counts, also of ids that Python can't write back."""
+async def test_a_snapshot_can_resume_after_an_id_of_any_bson_type(
+    users, options, locale, limit, pipeline
+):
+    """Chunks follow MongoDB's sort order, even for ids that Python can't re-encode."""
     users.create(collation=locale and Collation(locale, strength=2), **options)
     users.collection.insert_many({"_id": document_id} for document_id in _EVERY_TYPE)
-    raw_ids = _RAW_IDS if locale is None else ()  # a collation refuses two of them
+    raw_ids = _RAW_IDS if locale is None else ()  # a collation rejects two of them
     users.insert_raw(*raw_ids)
     whole = (await users.read(limit=1000)).documents
     assert len(whole) == len(_EVERY_TYPE) + len(raw_ids)
@@ -230,8 +232,8 @@ async def test_reading_continues_after_ids_of_every_type(users, options, locale,
 
 
 @pytest.mark.parametrize("options", [{}, _CLUSTERED], ids=["ordinary", "clustered"])
-async def test_reading_ends_at_the_key_that_was_the_last(users, options):
-    """Also if that document is gone, or has come back with an equal `_id` of another type."""
+async def test_a_snapshot_stops_at_the_id_that_was_highest_when_it_began(users, options):
+    """The bound holds even if `_id` 4, the highest, is deleted or reinserted as 4.0."""
     users.create(**options)
     empty = await users.source.last_key(users.namespace, since=users.now())
     users.collection.insert_many({"_id": number} for number in range(5))
@@ -258,8 +260,10 @@ async def test_reading_ends_at_the_key_that_was_the_last(users, options):
     ],
     ids=["int", "text", "ObjectId", "document"],
 )
-async def test_a_chunk_is_read_from_the_index(users, mongod, make_id, options, pipeline):
-    """The server examines few documents beside those that it returns."""
+async def test_a_snapshot_chunk_is_read_through_the_id_index(
+    users, mongod, make_id, options, pipeline
+):
+    """MongoDB examines barely more documents than it returns."""
     users.create(**options)
     users.collection.insert_many({"_id": make_id(number)} for number in range(1000))
     since = users.now()
@@ -275,8 +279,8 @@ async def test_a_chunk_is_read_from_the_index(users, mongod, make_id, options, p
 
 
 @pytest.mark.parametrize("pipeline", [NO_PIPELINE, _ANY], ids=["whole", "piped"])
-async def test_a_collection_that_is_dropped_meanwhile_is_at_its_end(users, pipeline):
-    """Documents in a new collection of the same name arrive as changes."""
+async def test_a_snapshot_ends_when_its_collection_is_dropped(users, pipeline):
+    """If the collection is recreated, its new documents arrive as change events instead."""
     users.collection.insert_one({"_id": 1})
     first = await users.read(pipeline=pipeline)
     users.collection.drop()
@@ -285,8 +289,8 @@ async def test_a_collection_that_is_dropped_meanwhile_is_at_its_end(users, pipel
 
 
 @pytest.mark.parametrize("limit", [4, 100])
-async def test_documents_go_through_a_pipeline(users, limit):
-    """They are filtered and changed like events, and the chunk still has the keys of all."""
+async def test_the_users_pipeline_applies_to_snapshot_documents(users, limit):
+    """Documents are filtered and transformed like events; filtered ones leave only their key."""
     users.collection.insert_many({"_id": n, "is_even": n % 2 == 0, "notes": "x"} for n in range(20))
     pipeline = """[
         {"$match": {"operationType": "read", "ns.coll": "users", "fullDocument.is_even": true}},
@@ -304,8 +308,10 @@ async def test_documents_go_through_a_pipeline(users, limit):
 
 
 @pytest.mark.parametrize("collation", [None, Collation("en")], ids=["ordinary", "collation"])
-async def test_documents_over_the_limit_of_a_reply_come_in_several(users, mongo_client, collation):
-    """The rest isn't taken for dropped by the pipeline, and no cursor stays open."""
+async def test_snapshot_documents_that_exceed_one_mongodb_reply_are_all_read(
+    users, mongo_client, collation
+):
+    """Documents that don't fit into a 16 MiB reply are read later, and no cursor is left open."""
 
     def open_cursors():
         status = mongo_client.admin.command("serverStatus")
@@ -316,17 +322,17 @@ async def test_documents_over_the_limit_of_a_reply_come_in_several(users, mongo_
     for number in range(3):
         users.collection.insert_one({"_id": number, "text": "x" * _LARGE})
     assert _ids(await users.read_all(pipeline=_ANY)) == [0, 1, 2]
-    assert open_cursors() <= before  # those of earlier tests may end meanwhile
+    assert open_cursors() <= before  # cursors of earlier tests may close meanwhile
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_search", [False, True], ids=["whole", "searched"])
 @pytest.mark.parametrize("pipeline", [NO_PIPELINE, _ANY], ids=["plain", "piped"])
 @pytest.mark.own_topology
-async def test_documents_of_two_shards_with_the_same_id_come_together(
+async def test_a_snapshot_reads_both_documents_if_two_shards_have_the_same_id(
     cluster, pipeline, *, is_search
 ):
-    """Wherever a chunk ends, because the next one begins after that `_id`."""
+    """Both documents must be in the same chunk, because the next one starts after that `_id`."""
     database = f"test_{uuid4().hex[:12]}"
     cluster.shard_collection(f"{database}.users", key="region", split=5)
     with MongoClient(cluster.uri) as client:
@@ -346,8 +352,8 @@ async def test_documents_of_two_shards_with_the_same_id_come_together(
 
 
 @pytest.mark.parametrize("pipeline", [NO_PIPELINE, _ANY], ids=["whole", "piped"])
-async def test_documents_have_defects(users, pipeline):
-    """Like those of change events, they don't stop the snapshot."""
+async def test_malformed_documents_are_flagged_and_do_not_stop_a_snapshot(users, pipeline):
+    """Duplicate field names and invalid UTF-8 are detected, as they are in change events."""
     users.insert_raw(
         raw_int(b"_id", 1) + raw_int(b"n", 1) + raw_int(b"n", 2),
         raw_int(b"_id", 2) + raw_string(b"name", b"Zo\xeb"),
@@ -362,8 +368,8 @@ async def test_documents_have_defects(users, pipeline):
     assert changes[2]["fullDocument"] == {"_id": 3, "data": Binary(b"abc", 2)}
 
 
-async def test_writes_between_two_queries_disturb_no_chunk(users):
-    """All documents that stay are read once, in order."""
+async def test_concurrent_writes_do_not_make_a_snapshot_skip_or_repeat_documents(users):
+    """Each matching document that exists throughout the snapshot is read once, in order."""
     collection, rng, is_read = users.collection, random.Random(5), trio.Event()
     collection.insert_many({"_id": n, "is_kept": n % 3 > 0} for n in range(0, 600, 2))
     since = users.now()
@@ -385,16 +391,16 @@ async def test_writes_between_two_queries_disturb_no_chunk(users):
     assert ids == sorted(set(ids))
 
 
-async def test_a_document_at_which_a_pipeline_fails_is_an_error(users):
-    """The document isn't skipped, and the error contains nothing of it."""
+async def test_a_pipeline_that_fails_on_a_snapshot_document_raises_an_error(users):
+    """The document isn't silently skipped, and the error doesn't reveal its content."""
     users.collection.insert_one({"n": "a-secret"})
     with pytest.raises(PipelineRefusedError) as caught:
         await users.read(pipeline='[{"$set": {"fullDocument.n": {"$toInt": "$fullDocument.n"}}}]')
     assert "a-secret" not in str(caught.value)
 
 
-async def test_an_id_that_is_too_large_for_a_position_is_refused(users):
-    """The stream would refuse such a position."""
+async def test_a_snapshot_rejects_an_id_that_is_too_large_to_record_as_its_progress(users):
+    """The last `_id` read is stored in NATS. The error gives the id's size, but not its value."""
     users.collection.insert_one({"_id": "x" * 100_000})
     with pytest.raises(SourceRefusedError) as caught:
         await users.read()
@@ -402,15 +408,15 @@ async def test_an_id_that_is_too_large_for_a_position_is_refused(users):
     assert "xx" not in str(caught.value)
 
 
-async def test_a_time_in_the_future_is_a_temporary_error(users):
-    """Documents from before `since` could be missing, so reading is repeated."""
-    users.collection.insert_one({})  # or a mongos would ask no shard
+async def test_a_snapshot_read_at_a_future_cluster_time_raises_a_transient_error(users):
+    """A server that hasn't reached that time may lack documents, so the read must be retried."""
+    users.collection.insert_one({})  # otherwise a mongos queries no shard
     with pytest.raises(SourceUnavailableError):
         await users.read(since=ClusterTime(users.now().seconds + 60, 1))
 
 
-async def test_views_and_time_series_have_no_snapshot(users):
-    """They have documents, but no change events after the snapshot."""
+async def test_snapshots_of_views_time_series_and_system_collections_are_rejected(users):
+    """These collections have documents, but no change events would follow the snapshot."""
     database, estimate = users.namespace.database, users.source.estimate
     users.collection.insert_one({"_id": 1})
     users.collection.database.create_collection("adults", viewOn="users", pipeline=[])
@@ -426,8 +432,8 @@ async def test_views_and_time_series_have_no_snapshot(users):
 
 
 @pytest.mark.parametrize("options", [{"viewOn": "former"}, {"timeseries": {"timeField": "at"}}])
-async def test_reading_ends_when_a_view_takes_the_name(users, options):
-    """The snapshot then completes as after a drop, without publishing the view's documents."""
+async def test_a_snapshot_ends_when_a_view_or_time_series_replaces_its_collection(users, options):
+    """The snapshot completes as after a drop, without publishing the view's documents."""
     users.collection.insert_many({"_id": number} for number in range(5))
     until = await users.source.last_key(users.namespace, since=users.now())
     after = (await users.read(limit=2, until=until)).documents[-1].key

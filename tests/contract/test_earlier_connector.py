@@ -14,8 +14,8 @@ from mnc.migration.takeover import last_published
 from mnc.mongo.checkpoints.other_connector_tokens import EarlierTokens, earlier_tokens
 
 
-async def test_the_newest_token_is_the_greatest(mongo_connection):
-    """The order of the documents doesn't matter, and mnc's own documents are ignored."""
+async def test_migration_picks_the_highest_resume_token_of_the_previous_connector(mongo_connection):
+    """The insertion order doesn't matter, and mnc's own checkpoints are ignored."""
     documents = [
         {"_id": ObjectId(), "value": token(2).data},
         {"_id": ObjectId(), "value": token(9).data},
@@ -29,8 +29,8 @@ async def test_the_newest_token_is_the_greatest(mongo_connection):
     )
 
 
-async def test_documents_without_a_token_are_counted(mongo_connection):
-    """They are no error."""
+async def test_migration_counts_unreadable_resume_tokens_instead_of_failing(mongo_connection):
+    """A valid token of the previous connector is still found among the invalid ones."""
     values = [None, 5, {"_data": token(1).data}, "", "82", "zz", "83" + "0" * 40, "82" + "x" * 40]
     documents = [{"value": value} for value in [*values, token(1).data]]
     database = mongo_connection.database
@@ -42,7 +42,9 @@ async def test_documents_without_a_token_are_counted(mongo_connection):
     assert (await earlier_tokens(mongo_connection, f"{database.name}.movies")).newest is None
 
 
-async def test_last_event_of_a_stream_is_the_collections_own(jetstream, nats_session):
+async def test_migration_finds_a_collections_last_event_in_the_previous_connectors_stream(
+    jetstream, nats_session
+):
     """Events of other collections and databases in the same stream are ignored."""
     stream = f"{jetstream.name}-USERS"
     last = partial(

@@ -1,4 +1,4 @@
-"""The owner with the highest epoch publishes a collection, on either stream."""
+"""Only the owner with the highest epoch can publish a collection, on fake and real streams."""
 
 import pytest
 import trio
@@ -73,8 +73,8 @@ async def _mark(harness, collection, reached):
     await harness.port.publish(batch)
 
 
-async def test_a_new_owner_fences_the_old_one_out_before_any_event(collection):
-    """It writes a marker with its epoch and the old position at once."""
+async def test_a_new_owner_fences_out_the_old_owner_before_publishing_any_event(collection):
+    """On takeover, the new owner immediately rewrites the marker with its own epoch."""
     old = await collection.owner(1)
     await old.publish([collection.event(1)])
     new = await collection.owner(2)
@@ -86,8 +86,8 @@ async def test_a_new_owner_fences_the_old_one_out_before_any_event(collection):
     assert await collection.stored() == 1
 
 
-async def test_an_old_owner_does_not_take_the_new_ones_batch_for_its_own(collection):
-    """Both send the same events, but only the new owner's are stored."""
+async def test_an_old_owner_does_not_mistake_the_new_owners_batch_for_its_own(collection):
+    """Both owners send the same event. The old owner must fail rather than continue after it."""
     old = await collection.owner(1)
     new = await collection.owner(2)
     await new.publish([collection.event(1)])
@@ -96,7 +96,7 @@ async def test_an_old_owner_does_not_take_the_new_ones_batch_for_its_own(collect
     assert await collection.stored() == 1
 
 
-async def test_an_old_owner_does_not_come_back(collection):
+async def test_an_owner_with_an_older_epoch_cannot_reacquire_a_collection(collection):
     await collection.owner(1)
     new = await collection.owner(2)
     for _ in range(3):
@@ -106,8 +106,8 @@ async def test_an_old_owner_does_not_come_back(collection):
     assert await collection.stored() == 1
 
 
-async def test_an_owner_that_starts_again_stores_no_marker(collection):
-    """The marker already has its epoch."""
+async def test_an_owner_that_restarts_with_the_same_epoch_writes_no_new_marker(collection):
+    """The existing marker already has the owner's epoch."""
     first = await collection.acquire(3)
     assert await collection.acquire(3) == first
     assert len(await collection.harness.stored()) == 1
@@ -115,7 +115,7 @@ async def test_an_owner_that_starts_again_stores_no_marker(collection):
 
 @pytest.mark.parametrize(("before", "after"), [(5, 0), (0, 1), (0, 5)])
 async def test_a_single_instance_and_a_cluster_take_over_from_each_other(collection, before, after):
-    """Epoch 0 fits every other, even if a new cluster counts from 1 again."""
+    """A single instance has epoch 0, which can both follow and precede any cluster epoch."""
     old = await collection.owner(before)
     await old.publish([collection.event(1)])
     new = await collection.owner(after)
@@ -126,8 +126,8 @@ async def test_a_single_instance_and_a_cluster_take_over_from_each_other(collect
     assert await collection.stored() == 2
 
 
-async def test_a_position_is_given_up_without_batches_too(unbatched):
-    """Without markers, the checkpoint is further on than the last event."""
+async def test_skipping_lost_oplog_history_also_works_without_atomic_batches(unbatched):
+    """A stream without atomic batches has no markers, so the checkpoint has the new position."""
     collection = _Collection(unbatched)
     owner = await collection.owner(0)
     await owner.publish([collection.event(1)])
@@ -140,8 +140,8 @@ async def test_a_position_is_given_up_without_batches_too(unbatched):
 
 
 @on_fake_server_too
-async def test_the_newest_epoch_of_a_stream_is_found(jetstream):
-    """It is the highest in all markers. Invalid markers are ignored."""
+async def test_the_newest_epoch_of_a_stream_is_the_highest_among_its_markers(jetstream):
+    """Invalid markers are ignored, and a missing or empty stream has epoch 0."""
     api = StreamApi(jetstream.port._session, stream=jetstream.name, timeout_s=5)
     assert await newest_epoch(api) == SINGLE_INSTANCE
     await jetstream.port.ensure()
@@ -154,8 +154,8 @@ async def test_the_newest_epoch_of_a_stream_is_found(jetstream):
 
 
 @on_fake_server_too
-async def test_collections_that_start_together_read_their_own_positions(jetstream):
-    """Their requests are sent together, and two that ask for the same get the same."""
+async def test_concurrent_position_reads_each_return_their_own_collections_position(jetstream):
+    """The reads are batched, so each result must be routed back to the right caller."""
     await jetstream.port.ensure()
     for number in range(1, 20):
         await _mark(jetstream, f"c{number}", checkpoint(number, stream_seq=0))

@@ -1,4 +1,4 @@
-"""One write extends the quiet intervals of many checkpoints, and only of those that it names."""
+"""An extension advances the checkpoints of many idle collections with a single write."""
 
 import random
 
@@ -24,7 +24,8 @@ async def _progress(stores, namespace=NAMESPACE):
     return (await stores.store().load(namespace)).progress
 
 
-async def test_every_way_of_reading_sees_the_extension(stores):
+async def test_every_read_method_returns_the_extended_position_of_a_checkpoint(stores):
+    """An extension is a separate record that advances the checkpoint of an idle collection."""
     await _extended(stores.store(), 9)
     store, wanted = stores.store(), idle(3, 9, stream_seq=7)
     assert (await store.load(NAMESPACE)).progress == wanted
@@ -33,14 +34,17 @@ async def test_every_way_of_reading_sees_the_extension(stores):
     assert (await store.create(NAMESPACE, checkpoint(20, stream_seq=0)))[0].progress == wanted
 
 
-async def test_relocation_sees_the_extension_of_a_checkpoint_for_another_stream(stores):
-    """The saved token may have left the oplog, or be older than that of a third stream."""
+async def test_checkpoints_of_other_streams_are_listed_with_their_extended_positions(stores):
+    """A collection that moves to a new stream needs the position that it reached while idle.
+
+    The token in the checkpoint itself may have left the oplog, or be older than a third stream's.
+    """
     await _extended(stores.store(), 9)
     (found,) = await stores.store("other").other_checkpoints(NAMESPACE)
     assert (found.token, found.position) == (token(9), idle(3, 9).position)
 
 
-async def test_each_checkpoint_gets_the_token_of_its_own_extension(stores):
+async def test_one_write_advances_many_idle_checkpoints_each_to_its_own_token(stores):
     store, rng = stores.store(), random.Random(1)
     wanted, new = {}, []
     for number in range(40):
@@ -54,8 +58,8 @@ async def test_each_checkpoint_gets_the_token_of_its_own_extension(stores):
     assert {name: it.position.token for name, it in found.items()} == wanted
 
 
-async def test_an_extension_stays_until_its_checkpoint_is_saved_again(stores):
-    """A lane that can't publish or save must not fall back to a token that has left the oplog."""
+async def test_an_idle_checkpoint_keeps_its_progress_when_later_writes_advance_only_others(stores):
+    """A stalled collection must not fall back to a resume token that has left the oplog."""
     store = stores.store()
     await _extended(store, 9)
     await _extended(store, 20, _OTHER)
@@ -65,7 +69,8 @@ async def test_an_extension_stays_until_its_checkpoint_is_saved_again(stores):
 
 
 @pytest.mark.parametrize("by", ["this process", "another process"])
-async def test_an_extension_does_not_apply_to_a_later_save(stores, by):
+async def test_an_extension_is_ignored_once_its_checkpoint_has_been_saved_again(stores, by):
+    """An extension advances an idle checkpoint, but only the version that it was made for."""
     store, event = stores.store(), checkpoint(5, stream_seq=9)
     serial = await _extended(store, 4)
     await (store if by == "this process" else stores.store()).save(NAMESPACE, event)
@@ -73,7 +78,8 @@ async def test_an_extension_does_not_apply_to_a_later_save(stores, by):
     assert await _progress(stores) == event
 
 
-async def test_a_save_that_lost_to_a_later_checkpoint_is_not_extended(stores):
+async def test_a_process_whose_save_was_stale_cannot_advance_the_newer_checkpoint(stores):
+    """An extension, which advances an idle checkpoint, applies only to a save that was stored."""
     later = checkpoint(5, stream_seq=9)
     await stores.store().save(NAMESPACE, later)
     store = stores.store()
@@ -82,8 +88,8 @@ async def test_a_save_that_lost_to_a_later_checkpoint_is_not_extended(stores):
     assert await _progress(stores) == later
 
 
-async def test_an_extended_checkpoint_can_be_moved_back(stores):
-    """The stream has lost the event at 3, so the extension must not skip it."""
+async def test_resetting_a_checkpoint_discards_the_progress_that_it_made_while_idle(stores):
+    """A reset follows a loss of messages, and the old progress would skip the lost events."""
     owner, store, restored = stores.store(), stores.store(), checkpoint(2, stream_seq=5)
     serial = await _extended(owner, 9)
     await store.reset(NAMESPACE, restored, instead_of=await store.load(NAMESPACE))
@@ -92,8 +98,10 @@ async def test_an_extended_checkpoint_can_be_moved_back(stores):
     assert await _progress(stores) == restored
 
 
-async def test_a_new_lane_saves_the_extended_position_in_full(stores):
-    """After its clean shutdown, a version without extensions finds that position."""
+async def test_saving_a_loaded_checkpoint_writes_its_idle_progress_into_the_checkpoint_itself(
+    stores,
+):
+    """Idle progress is kept in a separate record, which older versions of mnc don't read."""
     await _extended(stores.store(), 9)
     store = stores.store()
     loaded, _ = await store.load_with_requests(NAMESPACE)
@@ -102,7 +110,7 @@ async def test_a_new_lane_saves_the_extended_position_in_full(stores):
     assert (await store.load(NAMESPACE)).saved_token == token(9)
 
 
-async def test_commands_show_the_extended_position(stores):
-    """`mnc forget` says from when on changes will be lost."""
+async def test_cli_commands_see_the_progress_that_a_checkpoint_made_while_idle(stores):
+    """`mnc forget` uses this position to report the time from which changes will be lost."""
     await _extended(stores.store(), 9)
     assert (await stores.requests().state(NAMESPACE)).reached == token(9).cluster_time

@@ -1,4 +1,7 @@
-"""Fenced chains: all events are stored, or a prefix that the position shows."""
+"""A fenced chain is a batch sent as ordinary messages, each conditional on its predecessor.
+
+Either all of its events are stored, or a prefix, which the position then reflects.
+"""
 
 import random
 from contextlib import suppress
@@ -27,13 +30,13 @@ async def jetstream(jetstream):
 
 
 async def _batched(harness):
-    """Say of each message whether it came in an atomic batch."""
+    """Return, for each stored message, whether it was part of an atomic batch."""
     messages = await trio.to_thread.run_sync(read_messages, harness.url, harness.name)
     return ["Nats-Batch-Id" in message.headers for message in messages]
 
 
-async def test_events_need_no_atomic_batch(jetstream):
-    """Up to a megabyte is sent as a chain that ends with the marker; more in an atomic batch."""
+async def test_only_batches_over_a_megabyte_are_sent_as_atomic_batches(jetstream):
+    """A smaller batch is sent as a chain of ordinary messages that ends with the marker."""
     port = jetstream.port
     fence = await port.publish(batch_of(jetstream, *range(1, 1000)))
     assert fence == 1000
@@ -44,8 +47,8 @@ async def test_events_need_no_atomic_batch(jetstream):
     assert (await port.read_position("users")).progress == reached_at(1002, 1004)
 
 
-async def test_larger_events_need_no_atomic_batches_either(jetstream):
-    """A publisher sends as many at once as fit into a chain."""
+async def test_a_publisher_avoids_atomic_batches_by_sending_large_events_a_few_at_a_time(jetstream):
+    """Five events of 400 kB are split into batches small enough to send as ordinary messages."""
     publisher = publisher_of(jetstream.port)
     await publisher.publish(_padded(batch_of(jetstream, 1, 2, 3, 4, 5).events, to_bytes=400_000))
     assert not any(await _batched(jetstream))
@@ -56,8 +59,8 @@ def _padded(events, *, to_bytes):
     return [event._replace(payload=event.payload.ljust(to_bytes)) for event in events]
 
 
-async def test_a_chain_breaks_where_an_event_is_refused(jetstream):
-    """The events before it are stored. The next batch is atomic, and its error names the cause."""
+async def test_a_chain_of_messages_is_stored_up_to_the_first_rejected_event(jetstream):
+    """The stream is full. The retry uses an atomic batch, whose error names that cause."""
     port = jetstream.port
     await jetstream.limit(2)
     with pytest.raises(PartialWriteError):
@@ -68,8 +71,8 @@ async def test_a_chain_breaks_where_an_event_is_refused(jetstream):
         await port.publish(batch_of(jetstream, 3, 4))
 
 
-async def test_nothing_of_a_chain_is_stored_after_a_gap(jetstream):
-    """If an event in the middle is refused, those after it are refused, too."""
+async def test_a_rejected_event_leaves_no_gap_in_a_chain_of_messages(jetstream):
+    """Each message is conditional on its predecessor, so all later events are rejected too."""
     port = jetstream.port
     await jetstream.amend({"max_msgs_per_subject": 1, "discard_new_per_subject": True})
     batch = batch_of(jetstream, 1, 2, 3)
@@ -81,8 +84,8 @@ async def test_nothing_of_a_chain_is_stored_after_a_gap(jetstream):
     assert await numbers_of(jetstream) == [1]
 
 
-async def test_a_chain_with_a_stale_fence_stores_nothing(jetstream):
-    """It is enough that the marker was replaced by an equal one."""
+async def test_a_chain_of_messages_with_a_stale_fence_stores_nothing(jetstream):
+    """Rewriting the marker invalidates the fence, even if the position stays the same."""
     port = jetstream.port
     fence = await port.publish(batch_of(jetstream, 1))
     await port.publish(mark_of(reached_at(1, fence)))
@@ -91,8 +94,8 @@ async def test_a_chain_with_a_stale_fence_stores_nothing(jetstream):
     assert await numbers_of(jetstream) == [1]
 
 
-async def test_the_rest_of_a_late_chain_is_refused(jetstream):
-    """It has no fence, but names its predecessor, and a marker came after that."""
+async def test_a_delayed_message_of_a_chain_is_rejected_once_a_marker_was_written(jetstream):
+    """The message expects its predecessor to be last in the stream, but now the marker is."""
     port = jetstream.port
     before, late = batch_of(jetstream, 1, 2).events
     await port.publish(batch_of(jetstream, 1))
@@ -105,7 +108,7 @@ async def test_the_rest_of_a_late_chain_is_refused(jetstream):
     assert await numbers_of(jetstream) == [1]
 
 
-async def test_chains_continue_if_atomic_batches_are_disabled(jetstream):
+async def test_publishing_continues_if_atomic_batches_are_disabled_on_the_stream(jetstream):
     """Without `allow_atomic`, publishing becomes slower but doesn't stop."""
     await jetstream.amend({"allow_atomic": False})
     events = _padded(batch_of(jetstream, *range(1, 200)).events, to_bytes=20_000)
@@ -116,8 +119,11 @@ async def test_chains_continue_if_atomic_batches_are_disabled(jetstream):
 @pytest.mark.parametrize(
     ("seed", "at_once"), [(0, 8), *(pytest.param(*it, marks=SOAK) for it in ((1, 8), (2, 200)))]
 )
-async def test_racing_publishers_leave_each_event_once(jetstream, connect, seed, at_once):
-    """Two store the same, and a third one breaks their chains. Message ids are soon forgotten."""
+async def test_racing_publishers_store_each_event_exactly_once(jetstream, connect, seed, at_once):
+    """Two publishers send the same events, while a third interleaves another collection's.
+
+    The duplicate window is only 100 ms, so the result can't rely on JetStream's deduplication.
+    """
     rng = random.Random(seed)
     await jetstream.amend({"duplicate_window": 100 * 10**6})
     ports = [await connect(jetstream.url, jetstream.name) for _ in range(3)]
@@ -142,7 +148,7 @@ async def test_racing_publishers_leave_each_event_once(jetstream, connect, seed,
 
 
 async def _publish_all(port, events, rng, at_once):
-    """Publish what isn't stored yet, some at once, as one lane after the other would."""
+    """Publish the remaining events in random batches, restarting as a lane does after errors."""
     while True:
         reached = await port.read_position("users")
         publisher = publisher_of(port, reached=reached and reached.progress, rng=rng)

@@ -23,13 +23,13 @@ def _record(group, *, generation=1):
     )
 
 
-async def test_a_record_reads_as_it_was_stored(registers):
+async def test_a_raft_group_record_is_read_exactly_as_it_was_stored(registers):
     record = _record("first")
     assert await registers.register().store(record) == record
     assert await registers.register().read() == record
 
 
-async def test_a_later_generation_replaces_an_earlier_one(registers):
+async def test_a_raft_group_record_of_a_later_generation_replaces_an_earlier_one(registers):
     second = _record("second", generation=2)
     await registers.register().store(_record("first"))
     assert await registers.register().store(second) == second
@@ -37,8 +37,8 @@ async def test_a_later_generation_replaces_an_earlier_one(registers):
     assert await registers.register().read() == second
 
 
-async def test_records_stored_at_the_same_time_agree(registers):
-    """One instance wins, and all get its record."""
+async def test_instances_that_register_a_raft_group_concurrently_agree_on_one_record(registers):
+    """One write succeeds, and every instance gets that record back."""
     for generation in range(1, 13):
         results = []
 
@@ -54,7 +54,7 @@ async def test_records_stored_at_the_same_time_agree(registers):
         assert await registers.register().read() == results[0]
 
 
-async def test_clusters_and_streams_are_kept_apart(registers):
+async def test_raft_group_records_are_separate_for_each_cluster_and_stream(registers):
     await registers.register().store(_record("first"))
     assert await registers.register(cluster="other").read() is None
     assert await registers.register(stream="other").read() is None
@@ -64,8 +64,8 @@ async def test_clusters_and_streams_are_kept_apart(registers):
 
 
 @pytest.mark.parametrize("steps", range(4))
-async def test_a_cancelled_call_stores_the_record_or_not(registers, steps):
-    """The record that is read afterwards stays."""
+async def test_a_cancelled_write_leaves_the_raft_group_record_consistent(registers, steps):
+    """The cancelled write may or may not be applied, but the next write and read agree."""
     async with run_and_cancelling(registers.register().store, _record("first")):
         for _ in range(steps):
             await trio.lowlevel.checkpoint()
@@ -74,10 +74,10 @@ async def test_a_cancelled_call_stores_the_record_or_not(registers, steps):
     assert await registers.register().read() == stored
 
 
-async def test_a_record_is_stored_beside_the_checkpoint_collection(
+async def test_the_raft_group_record_and_checkpoints_coexist_in_one_collection(
     mongo_register, mongo_store, mongo_client, database
 ):
-    """They share a collection, and neither is taken for the other."""
+    """Neither kind of document is mistaken for the other."""
     await mongo_register.register().store(_record("first"))
     assert await mongo_store.store().load(NAMESPACE) is None
     await mongo_store.store().save(NAMESPACE, checkpoint(5, stream_seq=7))
@@ -89,8 +89,8 @@ async def test_a_record_is_stored_beside_the_checkpoint_collection(
     assert found == [{"stream": "cs", "database": "test", "collection": "users"}]
 
 
-async def test_the_newest_epoch_of_the_checkpoint_collection_is_found(mongo_register, mongo_store):
-    """The group record has no epoch, and the collection may be empty."""
+async def test_the_newest_epoch_is_the_highest_among_all_checkpoints(mongo_register, mongo_store):
+    """Without checkpoints, the result is epoch 0, even if a Raft group record exists."""
     register = mongo_register.register()
     assert await register.newest_epoch() == SINGLE_INSTANCE
     await register.store(_record("first"))
@@ -112,8 +112,10 @@ async def test_the_newest_epoch_of_the_checkpoint_collection_is_found(mongo_regi
     ],
     ids=str,
 )
-async def test_a_damaged_record_is_an_error(mongo_register, mongo_client, database, damage):
-    """It isn't taken for a missing one."""
+async def test_a_damaged_raft_group_record_raises_an_error(
+    mongo_register, mongo_client, database, damage
+):
+    """A damaged record must not be treated as missing and then overwritten."""
     register = mongo_register.register()
     await register.store(_record("first"))
     documents = mongo_client[database][TOKENS_COLLECTION]
@@ -124,9 +126,11 @@ async def test_a_damaged_record_is_an_error(mongo_register, mongo_client, databa
         await register.store(_record("second"))
 
 
-async def test_a_record_is_read_from_the_current_primary(mongo_register, mongod, database):
-    """A replaced primary that doesn't know it yet must not return an older record."""
-    await mongo_register.register().store(_record("first"))  # or a mongos would ask no shard
+async def test_the_raft_group_record_is_read_with_linearizable_read_concern(
+    mongo_register, mongod, database
+):
+    """A deposed primary that hasn't noticed the failover must not return a stale record."""
+    await mongo_register.register().store(_record("first"))  # otherwise a mongos queries no shard
     await trio.to_thread.run_sync(note_operations, mongod, database)
     await mongo_register.register().read()
     notes = await trio.to_thread.run_sync(noted_operations, mongod, database)
@@ -134,8 +138,8 @@ async def test_a_record_is_read_from_the_current_primary(mongo_register, mongod,
     assert seen["command"]["readConcern"]["level"] == "linearizable"
 
 
-async def test_unreachable_mongodb_is_an_error():
-    """The error says that it heals by itself."""
+async def test_the_group_register_raises_a_transient_error_if_mongodb_is_unreachable():
+    """Reads and writes both raise `CheckpointUnavailableError`, so the caller can retry."""
     connection = MongoConnection("mongodb://127.0.0.1:1/test", app_name="contract")
     register = MongoRegisterHarness(connection).register()
 

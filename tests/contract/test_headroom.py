@@ -27,7 +27,7 @@ no_auth_user: operator
 
 @pytest.fixture
 def limited(start_own_nats, connect):
-    """Give a driver whose stream has a maximum age, and so would get atomic batches."""
+    """Provide a driver whose stream has a maximum age, and so normally gets atomic batches."""
 
     async def make(limit="1MB", user="operator", **config):
         server = start_own_nats(extra_config=_ACCOUNT.format(limit=limit))
@@ -51,15 +51,18 @@ async def _headers(harness):
     [("1MB", "operator", False), ("100MB", "operator", True), ("1MB", "mnc", True)],
     ids=["little room", "enough room", "the limit can't be read"],
 )
-async def test_a_batch_is_atomic_unless_room_is_known_to_be_scarce(limited, limit, user, is_atomic):
+async def test_atomic_batches_are_used_unless_the_account_is_known_to_be_nearly_full(
+    limited, limit, user, is_atomic
+):
+    """nats-server may store only part of an atomic batch that reaches the storage limit."""
     harness = await limited(limit, user)
     fence = await harness.port.publish(batch_of(harness, 1, 2, 3))
     assert ["Nats-Batch-Id" in it for it in await _headers(harness)] == [is_atomic] * 4
     assert numbered(await harness.port.read_position("users")) == (3, fence)
 
 
-async def test_the_size_of_a_batch_counts_against_the_room(limited):
-    """Between two readings of the account, batches could otherwise fill the reserve unnoticed."""
+async def test_a_batch_that_would_nearly_fill_the_account_is_not_sent_atomically(limited):
+    """Storage usage is only polled, so mnc must add the size of the batches that it sends."""
     harness = await limited("9MB")  # 1 MB more than the reserve
     batch = batch_of(harness, 1, 2, 3)
     events = [it._replace(payload=it.payload.ljust(500_000)) for it in batch.events]
@@ -67,8 +70,8 @@ async def test_the_size_of_a_batch_counts_against_the_room(limited):
     assert ["Nats-Batch-Id" in it for it in await _headers(harness)] == [False] * 4
 
 
-async def test_lanes_share_no_batch_while_room_is_scarce(limited):
-    """If the batch broke at the limit, the server might store its markers without its events."""
+async def test_collections_do_not_share_a_batch_while_the_account_is_nearly_full(limited):
+    """If a shared batch hit the storage limit, the server might store markers without events."""
     harness = await limited()
     async with trio.open_nursery() as nursery:
         for number in range(5):
@@ -81,7 +84,8 @@ async def test_lanes_share_no_batch_while_room_is_scarce(limited):
     assert max(lengths.values(), default=0) <= 2  # a lone event and its marker
 
 
-async def test_single_messages_are_fenced_and_linked(limited):
+async def test_events_sent_singly_near_the_storage_limit_are_still_fenced_and_linked(limited):
+    """A stale fence is rejected, and each `Mnc-Previous` header points to the previous event."""
     harness = await limited()
     first = await harness.port.publish(batch_of(harness, 1, 2))
     await harness.port.publish(batch_of(harness, 3, 4, fence=first))
@@ -92,7 +96,7 @@ async def test_single_messages_are_fenced_and_linked(limited):
     assert links == [None, "1", "2", "4", None]
 
 
-async def test_single_messages_link_past_a_dead_letter(limited):
+async def test_the_previous_event_header_skips_a_dead_letter_when_events_are_sent_singly(limited):
     """Consumers of events don't receive the dead letter, and would report it as a lost event."""
     harness = await limited()
     batch, subject = batch_of(harness, 1, 2, 3), dead_letter_subject("cs", "users")
@@ -101,7 +105,7 @@ async def test_single_messages_link_past_a_dead_letter(limited):
     assert [it.get("Mnc-Previous") for it in await _headers(harness)] == [None, None, "1", None]
 
 
-async def test_nothing_follows_an_event_that_does_not_fit(limited):
+async def test_publishing_stops_at_the_first_event_that_exceeds_the_accounts_storage(limited):
     harness = await limited("100KB")
     fence = await harness.port.publish(mark_of(reached_at(0, 0)))
     batch = batch_of(harness, 1, 2, 3, fence=fence)
@@ -111,8 +115,8 @@ async def test_nothing_follows_an_event_that_does_not_fit(limited):
     assert numbered(await harness.port.recheck_position("users")) == (1, fence)
 
 
-async def test_a_work_queue_skips_the_events_that_it_has_had(limited):
-    """Consumers may have removed them, so the position doesn't show them."""
+async def test_events_resent_to_a_work_queue_near_the_storage_limit_are_deduplicated(limited):
+    """Consumers remove events from a work queue, so mnc may resend some that it has stored."""
     harness = await limited(retention="workqueue")
     fence = await harness.port.publish(batch_of(harness, 1, 2))
     await harness.port.publish(batch_of(harness, 2, 3, fence=fence))
@@ -120,8 +124,10 @@ async def test_a_work_queue_skips_the_events_that_it_has_had(limited):
     assert info["state"]["subjects"] == {f"cs.users.insert.{it}": 1 for it in (1, 2, 3)}
 
 
-async def test_a_transformed_event_is_never_sent_without_its_marker(limited):
-    """Its position couldn't be found."""
+async def test_a_stream_with_a_subject_transform_gets_one_event_per_batch_near_the_storage_limit(
+    limited,
+):
+    """Each event is sent atomically with its marker, since mnc can't find it by its subject."""
     transform = {
         "src": "cs.*.*.*",
         "dest": "events.{{wildcard(1)}}.{{wildcard(2)}}.{{wildcard(3)}}",

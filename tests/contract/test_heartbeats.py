@@ -11,7 +11,7 @@ from mnc.mongo.checkpoints.heartbeats import MongoHeartbeats, Usage
 async def test_reading_heartbeats_examines_no_other_document(
     mongo_connection, mongo_client, database
 ):
-    """Every instance reads them every four seconds, and there may be 20,000 checkpoints."""
+    """Every instance reads heartbeats every four seconds, among up to 20,000 checkpoints."""
     heartbeats = MongoHeartbeats(mongo_connection, collection=TOKENS_COLLECTION)
     db = mongo_client[database]
     others = [{"kind": "store"}, {"kind": "streams"}, {"stream": "cs"}, {"cluster": "a"}, 7, "z"]

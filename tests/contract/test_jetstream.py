@@ -1,4 +1,4 @@
-"""What only real streams have: an operator's settings, and other people's messages."""
+"""Cases that only real streams have: an operator's settings, and other publishers' messages."""
 
 import json
 
@@ -26,8 +26,11 @@ async def _config(jetstream):
     return (await jetstream.ask("STREAM.INFO"))["config"]
 
 
-async def test_an_operators_stream_keeps_its_settings(jetstream):
-    """`ensure` adds only what batches need, and says so once, in case the name is a mistake."""
+async def test_an_existing_stream_keeps_the_settings_that_its_operator_chose(jetstream):
+    """Setup adds only the subjects and flags that mnc needs.
+
+    The change is logged once, in case NATS_STREAM_NAME names the wrong stream.
+    """
     chosen = {"max_age": 3600 * 10**9, "max_bytes": 10**9, "description": "ours", "discard": "old"}
     await _create(jetstream, **chosen)
     before = await _config(jetstream)
@@ -56,15 +59,15 @@ async def test_an_operators_stream_keeps_its_settings(jetstream):
         ([PayloadTooLargeError("large")], True),
     ],
 )
-async def test_an_unchanged_stream_costs_no_request(jetstream, failures, is_asked):
-    """Only after a failure of the stream, `prepare` checks it again."""
+async def test_the_stream_is_checked_again_only_after_a_nats_failure(jetstream, failures, is_asked):
+    """After a MongoDB failure, or none, `prepare` doesn't check that the stream still exists."""
     await jetstream.port.prepare([])
     await jetstream.delete()
     await jetstream.port.prepare(failures)
     assert ("error" not in await jetstream.ask("STREAM.INFO")) == is_asked
 
 
-async def test_batches_that_were_switched_off_come_back(in_memory):
+async def test_mnc_reenables_atomic_batches_after_they_were_disabled_on_the_stream(in_memory):
     await in_memory.port.ensure()
     await in_memory.amend({"allow_atomic": False})
     with pytest.raises(StreamChangedError) as caught:
@@ -75,8 +78,8 @@ async def test_batches_that_were_switched_off_come_back(in_memory):
     await in_memory.port.publish(batch_of(in_memory, *range(1, 100)))
 
 
-async def test_subjects_of_another_stream_are_refused(jetstream):
-    """The error says how to solve the conflict."""
+async def test_stream_setup_fails_if_another_stream_owns_the_required_subjects(jetstream):
+    """The error explains how to resolve the conflict."""
     rival = JetStreamHarness(jetstream.port, url=jetstream.url, name=f"{jetstream.name}_rival")
     config = {"name": rival.name, "subjects": [f"{jetstream.name}_position.*"]}
     assert "error" not in await rival.ask("STREAM.CREATE", config)
@@ -89,8 +92,8 @@ async def test_subjects_of_another_stream_are_refused(jetstream):
 
 
 @pytest.mark.parametrize("setting", [{"no_ack": True}, {"deny_purge": True}], ids=str)
-async def test_a_stream_that_would_lose_events_is_refused(jetstream, setting):
-    """Its settings aren't changed."""
+async def test_a_stream_with_incompatible_settings_is_rejected(jetstream, setting):
+    """Setup fails if the stream has `no_ack` or `deny_purge`, and leaves its settings alone."""
     await _create(jetstream, **setting)
     before = await _config(jetstream)
     with pytest.raises(NatsRefusedError):
@@ -110,7 +113,9 @@ async def test_a_stream_that_would_lose_events_is_refused(jetstream, setting):
         b'{"token":1,"epoch":0}',
     ],
 )
-async def test_a_foreign_marker_is_refused(jetstream, nats_session, payload):
+async def test_an_invalid_message_on_the_marker_subject_raises_an_error_that_names_the_subject(
+    jetstream, nats_session, payload
+):
     await jetstream.port.ensure()
     subject = f"{jetstream.name}_position.users"
 
@@ -120,8 +125,8 @@ async def test_a_foreign_marker_is_refused(jetstream, nats_session, payload):
     assert subject in str(caught.value)
 
 
-async def test_a_markers_payload_is_json_that_others_can_read(jetstream):
-    """Its fields are documented."""
+async def test_a_marker_is_plain_json_with_the_documented_fields(jetstream):
+    """The marker format is public, so other programs may read it."""
     await jetstream.port.ensure()
     batch = batch_of(jetstream, 5)
     await jetstream.port.publish(batch)
@@ -134,8 +139,8 @@ async def test_a_markers_payload_is_json_that_others_can_read(jetstream):
     }
 
 
-async def test_a_forgotten_marker_is_noticed_after_it_was_replaced(jetstream):
-    """Or a lane that starts again would hide from quiet ones what the stream has lost."""
+async def test_the_loss_of_a_marker_is_detected_even_after_a_new_marker_was_written(jetstream):
+    """A collection that recovers first must not hide the data loss from idle collections."""
     port = jetstream.port
     await port.ensure()
     await port.publish(batch_of(jetstream, 1))
@@ -145,8 +150,8 @@ async def test_a_forgotten_marker_is_noticed_after_it_was_replaced(jetstream):
     assert [await port.has_lost_markers() for _ in range(2)] == [True, False]
 
 
-async def test_the_marker_of_a_closed_writer_may_disappear(jetstream):
-    """A released collection's marker expires, which must not make every lane check its own."""
+async def test_a_missing_marker_is_not_reported_as_data_loss_after_its_writer_was_closed(jetstream):
+    """A dropped collection's marker expires, which must not make all others recheck theirs."""
     port = jetstream.port
     await port.ensure()
     await port.publish(batch_of(jetstream, 1, collection="movies"))

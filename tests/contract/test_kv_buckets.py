@@ -1,4 +1,4 @@
-"""The bucket's driver on real servers, with events that a test publishes itself."""
+"""The key-value bucket driver on real servers, fed with events that the tests publish."""
 
 import shutil
 from dataclasses import replace
@@ -54,7 +54,7 @@ class _Server:
             await trio.sleep(0.05)
 
     def messages(self):
-        """Return the keys of the bucket, and whether they are deleted, or will be gone."""
+        """Return each message's key, with its TTL, or else its KV operation if it has one."""
         return [
             (
                 message.subject.removeprefix("$KV.users."),
@@ -96,12 +96,14 @@ async def _begin(server, nursery):
 
 
 @_ON_ALL
-async def test_documents_are_removed_at_a_boundary(version, start_own_nats, nursery):
-    """With all their history, and not if they are there again."""
+async def test_keys_written_before_a_collection_drop_are_purged_from_the_bucket(
+    version, start_own_nats, nursery
+):
+    """The purge includes each key's history, but spares keys that were reinserted afterwards."""
     it = await _begin(server := start_own_nats(version=version), nursery)
     await it.publish("insert", "early")
     assert await it.bucket.ensure(_FORM)
-    assert not await it.bucket.ensure(_FORM)  # or it would copy them again each time
+    assert not await it.bucket.ensure(_FORM)  # a repeated call must not copy the events again
     change_stream(server.url, "KV_users", max_msgs_per_subject=3)
     await it.publish("insert", 1, 2, 3)
     await it.publish("update", 1, 2, 3)
@@ -134,8 +136,8 @@ async def test_a_watcher_of_two_keys_misses_nothing_when_one_is_removed(
     assert request(server.url, "$JS.API.CONSUMER.MSG.NEXT.KV_users.watcher", b"1") == b'{"_id":1}'
 
 
-async def test_deletions_expire(start_own_nats, nursery):
-    """All but the newest, from which nats-server goes on after a restart."""
+async def test_tombstones_in_a_bucket_expire_except_for_the_newest(start_own_nats, nursery):
+    """nats-server needs the newest copied message to resume sourcing after a restart."""
     it = await _begin(server := start_own_nats(), nursery)
     await it.bucket.ensure(_FORM)
     assert await it.bucket.expire_deletions() == 0
@@ -159,10 +161,10 @@ async def test_deletions_expire(start_own_nats, nursery):
 
 
 @_ON_ALL
-async def test_a_source_that_was_made_again_is_copied_from_its_new_messages(
+async def test_a_bucket_follows_its_source_stream_after_that_stream_is_recreated(
     version, start_own_nats, nursery
 ):
-    """nats-server itself would wait until the stream has as many messages as before."""
+    """On its own, nats-server would wait until the new stream reached the old sequence number."""
     it = await _begin(server := start_own_nats(version=version), nursery)
     await it.bucket.ensure(_FORM)
     await it.publish("insert", *range(5))
@@ -178,8 +180,13 @@ async def test_a_source_that_was_made_again_is_copied_from_its_new_messages(
     await it.wait_for(expected)
 
 
-async def test_a_stream_that_forgot_messages_fills_the_bucket_again(start_own_nats, nursery):
-    """It gives their numbers to others, which nats-server takes for copied."""
+async def test_a_bucket_follows_its_source_stream_again_after_that_stream_lost_messages(
+    start_own_nats, nursery
+):
+    """A restored stream reuses sequence numbers, which nats-server skips as already copied.
+
+    The bucket receives new events again, and is marked as incomplete.
+    """
     it = await _begin(server := start_own_nats(), nursery)
     await it.publish("insert", 1)
     server.stop()
@@ -202,8 +209,13 @@ async def test_a_stream_that_forgot_messages_fills_the_bucket_again(start_own_na
     assert not (await it.bucket.boundaries()).is_complete
 
 
-async def test_a_source_that_a_backup_brings_back_is_no_other_connector(start_own_nats, nursery):
-    """Only on the same connection must somebody else have changed it."""
+async def test_a_changed_bucket_source_is_a_conflict_unless_the_server_has_restarted(
+    start_own_nats, nursery
+):
+    """After a restart, the change may come from a restored backup, so mnc repairs the source.
+
+    While mnc stays connected, the change is attributed to another connector.
+    """
     it = await _begin(server := start_own_nats(), nursery)
     await it.bucket.ensure(_FORM)
     change_stream(server.url, "KV_users", sources=[{"name": "earlier"}])
@@ -219,7 +231,7 @@ async def test_a_source_that_a_backup_brings_back_is_no_other_connector(start_ow
 
 
 async def test_a_full_bucket_is_reported(start_own_nats, nursery):
-    """nats-server itself says nothing, and the events wait."""
+    """nats-server stops copying events into a full bucket without reporting an error."""
     it = await _begin(server := start_own_nats(), nursery)
     await it.bucket.ensure(_FORM)
     change_stream(server.url, "KV_users", max_bytes=5000)
@@ -234,8 +246,8 @@ async def test_a_full_bucket_is_reported(start_own_nats, nursery):
         await ensure_until_full()
 
 
-async def test_a_full_bucket_still_says_how_far_it_has_copied(start_own_nats, nursery):
-    """By its newest message, or after a restart nobody would notice what has expired meanwhile."""
+async def test_a_full_bucket_still_reports_the_last_event_that_it_copied(start_own_nats, nursery):
+    """After a restart, mnc uses that event to detect whether uncopied events have expired."""
     it = await _begin(server := start_own_nats(), nursery)
     await it.bucket.ensure(_FORM)
     change_stream(server.url, "KV_users", max_bytes=5000)
@@ -248,8 +260,10 @@ async def test_a_full_bucket_still_says_how_far_it_has_copied(start_own_nats, nu
     assert await it.bucket.last_copied() == 3
 
 
-async def test_a_former_owner_does_not_refill_the_bucket(start_own_nats, nursery):
-    """Its generation has old versions of the documents, with fields that are now hidden."""
+async def test_a_former_owner_cannot_rebuild_the_bucket_with_outdated_settings(
+    start_own_nats, nursery
+):
+    """The rebuild would restore old versions of documents, with fields that are now hidden."""
     it = await _begin(server := start_own_nats(), nursery)
     await it.mark(_FORM)
     await it.bucket.ensure(_FORM, has_markers=True)
@@ -263,8 +277,10 @@ async def test_a_former_owner_does_not_refill_the_bucket(start_own_nats, nursery
     ] == "second"
 
 
-async def test_a_former_owner_does_not_take_the_bucket_back_to_its_stream(start_own_nats, nursery):
-    """After a long freeze it has a new connection. The present owner would then give up."""
+async def test_a_former_owner_does_not_point_a_moved_bucket_back_at_the_old_stream(
+    start_own_nats, nursery
+):
+    """The former owner reconnects, as after a long freeze, and must not displace the new one."""
     it = await _begin(server := start_own_nats(), nursery)
     await it.bucket.ensure(_FORM)
     await _ask(server, "STREAM.CREATE.moved", name="moved", subjects=["moved.>"])
@@ -277,8 +293,10 @@ async def test_a_former_owner_does_not_take_the_bucket_back_to_its_stream(start_
         await it.bucket.ensure(_FORM)
 
 
-async def test_the_boundary_of_a_deleted_bucket_removes_no_key(start_own_nats, nursery):
-    """The new bucket gives the same sequence numbers to documents that exist."""
+async def test_a_purge_planned_before_a_bucket_was_recreated_removes_no_keys(
+    start_own_nats, nursery
+):
+    """The recreated bucket reuses the same sequence numbers for documents that still exist."""
     it = await _begin(server := start_own_nats(), nursery)
     await it.bucket.ensure(_FORM)
     await it.publish("insert", 1, 2)

@@ -1,4 +1,4 @@
-"""An operator's limits don't stop a lane, or the error names them."""
+"""mnc adapts to the limits of a NATS server, or raises an error that names the limit."""
 
 from dataclasses import replace
 
@@ -14,7 +14,7 @@ from mnc.errors import OutcomeUnknownError, PartialWriteError, PayloadTooLargeEr
 
 
 def _account(max_payload):
-    """Return the configuration of a server with 1 MiB, and of an account with another limit."""
+    """Return a server configuration whose account has its own `max_payload`."""
     limits = f"limits: {{max_payload: {max_payload}}}"
     users = "users: [{user: mnc, password: mnc}]"
     return f"accounts: {{A: {{jetstream: enabled, {limits}, {users}}}}}"
@@ -29,8 +29,10 @@ def _large(harness, size=200_000):
     return replace(batch, events=[event._replace(payload=b"." * size)])
 
 
-async def test_batches_fit_into_what_an_operator_allows(start_own_nats, connect, stream_name):
-    """A server that allows 50 messages in a batch gets smaller ones."""
+async def test_batches_shrink_to_fit_the_servers_batch_size_limit(
+    start_own_nats, connect, stream_name
+):
+    """All 500 events are stored although the server allows only 50 messages per batch."""
     server = start_own_nats(extra_config=_BATCHES_OF_50)
     port = await connect(server.url, stream_name)
     harness = JetStreamHarness(port, url=server.url, name=stream_name)
@@ -42,10 +44,10 @@ async def test_batches_fit_into_what_an_operator_allows(start_own_nats, connect,
 
 
 @pytest.mark.parametrize("version", [*OLD, None])
-async def test_an_accounts_payload_limit_is_known_before_anything_is_sent(
+async def test_an_event_over_the_accounts_max_payload_is_rejected_before_it_is_sent(
     start_own_nats, connect, stream_name, version
 ):
-    """Otherwise the server would close the connection of all collections."""
+    """Sending the event would make the server close the connection that all collections share."""
     server = start_own_nats(extra_config=_account("100KB"), version=version)
     url = login(server.url, "mnc")
     harness = JetStreamHarness(await connect(url, stream_name), url=url, name=stream_name)
@@ -56,10 +58,10 @@ async def test_an_accounts_payload_limit_is_known_before_anything_is_sent(
     assert await numbers_of(harness) == [1]
 
 
-async def test_a_limit_that_was_lowered_ends_the_connection_once(
+async def test_a_max_payload_that_is_lowered_at_runtime_causes_only_one_disconnect(
     start_own_nats, connect, stream_name
 ):
-    """Servers tell new limits only to new connections."""
+    """The server announces the new limit on reconnecting, and mnc then enforces it locally."""
     server = start_own_nats(extra_config=_account("1MB"))
     url = login(server.url, "mnc")
     harness = JetStreamHarness(await connect(url, stream_name), url=url, name=stream_name)
@@ -72,10 +74,10 @@ async def test_a_limit_that_was_lowered_ends_the_connection_once(
         await harness.port.publish(_large(harness))
 
 
-async def test_an_event_that_no_disk_takes_is_refused_before_it_is_sent(
+async def test_an_event_over_the_file_storage_limit_is_rejected_before_it_is_sent(
     start_own_nats, connect, stream_name
 ):
-    """JetStream's limit for files is lower than what `max_payload` allows."""
+    """JetStream stores at most 32 MiB per message on disk, even if `max_payload` is higher."""
     server = start_own_nats(extra_config="max_payload: 64MB")
     harness = JetStreamHarness(
         await connect(server.url, stream_name), url=server.url, name=stream_name

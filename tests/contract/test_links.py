@@ -1,4 +1,4 @@
-"""The links in a stream form one chain for each collection, however its events were stored."""
+"""Each event links to its collection's previous event, so that consumers can detect a loss."""
 
 from contextlib import suppress
 from dataclasses import replace
@@ -26,8 +26,13 @@ async def _chain(harness):
 
 
 @on_fake_server_too
-async def test_links_lead_past_markers_other_collections_and_restarts(jetstream, connect):
-    """The marker keeps the link, so that a restart doesn't hide that the last event is gone."""
+async def test_each_event_links_to_the_previous_event_of_its_collection_even_after_a_restart(
+    jetstream, connect
+):
+    """Links skip markers and the events of other collections.
+
+    The marker stores the last link, so a restart doesn't hide that the last event was deleted.
+    """
     port = jetstream.port
     await port.ensure()
     await port.read_position("users")
@@ -48,10 +53,13 @@ async def test_links_lead_past_markers_other_collections_and_restarts(jetstream,
 
 @on_fake_server_too
 @pytest.mark.parametrize(("stored", "removed", "link"), [(0, 5, 5), (2, 5, 5), (2, 1, 2)])
-async def test_a_link_leads_to_the_later_of_a_stored_and_a_removed_event(
+async def test_an_event_links_to_its_predecessor_even_if_the_predecessor_has_expired(
     jetstream, stored, removed, link
 ):
-    """If only the checkpoint knows of an expired event, a link past it would hide its loss."""
+    """Linking to an older event that is still stored would hide the loss from consumers.
+
+    In this scenario, only the checkpoint has the expired event's sequence number.
+    """
     port, fence = jetstream.port, 0
     await port.ensure()
     await port.read_position("users")
@@ -66,8 +74,8 @@ async def test_a_link_leads_to_the_later_of_a_stored_and_a_removed_event(
 
 
 @on_fake_server_too
-async def test_links_continue_after_a_broken_chain(jetstream):
-    """A prefix was stored without a marker."""
+async def test_the_event_after_a_partly_stored_batch_links_to_the_last_stored_event(jetstream):
+    """The stream filled up during the batch, so two events were stored without their marker."""
     port = jetstream.port
     await port.ensure()
     await port.read_position("users")
@@ -81,8 +89,8 @@ async def test_links_continue_after_a_broken_chain(jetstream):
 
 
 @on_fake_server_too
-async def test_no_link_skips_the_prefix_of_a_broken_chain(jetstream):
-    """If the prefix is removed before the writer has seen it, a link must not hide that loss."""
+async def test_an_event_gets_no_predecessor_link_if_a_partly_stored_batch_was_purged(jetstream):
+    """The writer can't know what was stored, and a link to an older event would hide the loss."""
     port = jetstream.port
     await port.ensure()
     await port.read_position("users")
@@ -98,8 +106,10 @@ async def test_no_link_skips_the_prefix_of_a_broken_chain(jetstream):
     assert await _chain(jetstream) == [(5, None)]
 
 
-async def test_the_largest_accepted_event_fits_with_a_long_link(start_own_nats, connect):
-    """The server would close the connection at every attempt to publish it."""
+async def test_the_payload_size_check_leaves_room_for_a_long_previous_event_header(
+    start_own_nats, connect
+):
+    """If the header pushed an event over `max_payload`, every retry would cause a disconnect."""
     url = start_own_nats(extra_config="max_payload: 4096").url
     words = ".".join(["w" * 40] * 8)
     port = await connect(url, "cs", template=f"{{stream}}.{words}.{{collection}}.{{id}}")

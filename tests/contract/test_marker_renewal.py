@@ -1,4 +1,8 @@
-"""Markers stay near the end of a real stream, and superseded ones neither apply nor pile up."""
+"""Renewal copies an idle collection's marker to the end of a real stream.
+
+Superseded markers must neither take effect again nor accumulate. A marker is *far* if so much was
+stored after it that removing it with a rollup is expensive.
+"""
 
 from dataclasses import replace
 from functools import partial
@@ -29,7 +33,7 @@ _S = 10**9
 
 @pytest.fixture(autouse=True)
 def small_distances(monkeypatch):
-    """Let kilobytes count as megabytes do, and let no message be too young to be far."""
+    """Make a marker count as far from the stream's end after kilobytes, whatever its age."""
     monkeypatch.setattr(stream_gauge, "_FILE_BYTES", _NEAR_BYTES)
     monkeypatch.setattr(stream_gauge, "_YOUNG_S", 0)
 
@@ -60,8 +64,10 @@ async def _own(harness, port, nursery):
     return await port.publish(batch_of(harness, 1, 2))
 
 
-async def test_a_renewal_changes_neither_the_fence_nor_the_link(jetstream, connect, nursery):
-    """The lane's next batch is stored at the first attempt, and other instances agree."""
+async def test_renewing_a_marker_keeps_the_fence_and_the_link_to_the_last_event(
+    jetstream, connect, nursery
+):
+    """Renewal copies an idle marker to the stream's end, which must not disturb publishing."""
     port = jetstream.port
     fence = await _own(jetstream, port, nursery)
     await _grow(jetstream, 3 * _NEAR_BYTES)
@@ -79,7 +85,8 @@ async def test_a_renewal_changes_neither_the_fence_nor_the_link(jetstream, conne
         await other.publish(batch_of(jetstream, 4, fence=fence))
 
 
-async def test_a_marker_is_renewed_before_a_starting_server_would_remove_it(jetstream, nursery):
+async def test_an_idle_marker_is_renewed_repeatedly_in_a_stream_with_a_max_age(jetstream, nursery):
+    """On startup, nats-server removes all messages older than `max_age`, whatever their TTL."""
     await jetstream.port.ensure()
     await jetstream.amend({"max_age": 4 * _S, "duplicate_window": _S})
     fence = await _own(jetstream, jetstream.port, nursery)
@@ -88,8 +95,10 @@ async def test_a_marker_is_renewed_before_a_starting_server_would_remove_it(jets
     assert from_json(second.payload)["renews"] == fence
 
 
-async def test_a_former_owner_leaves_its_successors_marker_alone(jetstream, connect, nursery):
-    """`movies` is renewed in the same turn, which shows that the turn has happened."""
+async def test_a_former_owner_does_not_renew_a_marker_that_its_successor_has_replaced(
+    jetstream, connect, nursery
+):
+    """A second collection's marker is renewed meanwhile, which proves that renewal did run."""
     port = jetstream.port
     fence = await _own(jetstream, port, nursery)
     port.open("movies").keep_marker()
@@ -102,7 +111,9 @@ async def test_a_former_owner_leaves_its_successors_marker_alone(jetstream, conn
     assert (await _markers(jetstream))[-1].stream_seq == fence
 
 
-async def test_a_renewal_that_arrives_after_a_takeover_is_rejected(jetstream, connect, monkeypatch):
+async def test_a_marker_renewal_that_arrives_after_a_takeover_is_rejected(
+    jetstream, connect, monkeypatch
+):
     """An owner may freeze between reading its marker and storing the copy."""
     port, store, fences = jetstream.port, StreamApi.store, []
     await port.ensure()
@@ -145,10 +156,10 @@ async def _store_unmarked(harness, number):
 
 
 @pytest.mark.parametrize("sender", ["the owner", "the previous owner"])
-async def test_a_renewal_does_not_hide_an_event_without_a_marker(
+async def test_renewing_a_marker_does_not_hide_an_event_that_was_stored_after_it(
     jetstream, connect, monkeypatch, sender
 ):
-    """A broken chain leaves such an event, which would otherwise be published again."""
+    """A partly stored batch leaves such an event, which would be published twice if missed."""
     port = await _take_over(jetstream, connect)
     fence = await port.publish(batch_of(jetstream, 1, 2))
 
@@ -168,8 +179,10 @@ async def test_a_renewal_does_not_hide_an_event_without_a_marker(
         assert numbered(await jetstream.port.read_position("users")) == (3, fence)
 
 
-async def test_no_event_follows_the_copy_of_another_process(jetstream, connect):
-    """That process wouldn't search for the event before its next copy."""
+async def test_a_writer_must_rewrite_a_marker_that_another_process_renewed_before_publishing(
+    jetstream, connect
+):
+    """The other process assumes that no events follow its renewal, and could later hide them."""
     port = await _take_over(jetstream, connect)
     fence = await port.publish(batch_of(jetstream, 1, 2))
     await _renew_after_growth(jetstream, await _take_over(jetstream, connect))
@@ -181,10 +194,10 @@ async def test_no_event_follows_the_copy_of_another_process(jetstream, connect):
 
 
 @pytest.mark.parametrize(("has_restarted", "expected"), [(False, 0), (True, 1)])
-async def test_renewals_search_for_events_at_most_once(
+async def test_repeated_marker_renewals_search_the_stream_for_events_at_most_once(
     jetstream, connect, monkeypatch, has_restarted, expected
 ):
-    """JetStream counts a search without a result as an API error."""
+    """Needless searches are visible to operators: JetStream counts each miss as an API error."""
     port = await _take_over(jetstream, connect)
     await port.publish(batch_of(jetstream, 1, 2))
     port = await _take_over(jetstream, connect) if has_restarted else port
@@ -196,7 +209,7 @@ async def test_renewals_search_for_events_at_most_once(
 
 
 async def test_each_batch_replaces_the_marker_even_after_a_restart(jetstream, connect):
-    """The removal of several markers at once would make the server recount its consumers."""
+    """If markers piled up, removing them would make NATS recount every consumer's backlog."""
     fence = 0
     for numbers in (1, 2, 3), (4, 5):
         port = await _take_over(jetstream, connect)
@@ -205,7 +218,7 @@ async def test_each_batch_replaces_the_marker_even_after_a_restart(jetstream, co
             assert [it.stream_seq for it in await _markers(jetstream)] == [fence]
 
 
-async def test_far_markers_are_counted_across_restarts_and_removed_at_the_budget(
+async def test_superseded_markers_are_counted_across_restarts_and_removed_at_a_threshold(
     jetstream, connect, monkeypatch
 ):
     monkeypatch.setattr(marker_placement, "_MIN_BUDGET", 20)
@@ -218,8 +231,10 @@ async def test_far_markers_are_counted_across_restarts_and_removed_at_the_budget
         assert len(await _markers(jetstream)) == expected
 
 
-async def test_a_burst_after_a_far_marker_leaves_the_room_to_events(jetstream, connect):
-    """The stream would be full before the next renewal."""
+async def test_a_burst_of_batches_does_not_fill_a_small_stream_with_superseded_markers(
+    jetstream, connect
+):
+    """A batch removes the old markers, because the periodic cleanup would come too late."""
     port, fence = await _leave_behind(jetstream, connect, max_msgs=143)
     for number in range(3, 101):
         fence = await port.publish(batch_of(jetstream, number, fence=fence))
@@ -238,8 +253,10 @@ async def _leave_behind(harness, connect, **config):
     return port, fence
 
 
-async def test_a_far_marker_is_superseded_but_still_fences(jetstream, connect):
-    """Later markers aren't rolled up either, even by another process."""
+async def test_a_marker_far_back_in_the_stream_is_left_in_place_but_its_fence_becomes_stale(
+    jetstream, connect
+):
+    """Removing such a marker is expensive, so every process appends its new markers instead."""
     port, old = await _leave_behind(jetstream, connect)
     second = await port.publish(batch_of(jetstream, 3, fence=old))
     other = await connect(jetstream.url, jetstream.name)
@@ -250,7 +267,10 @@ async def test_a_far_marker_is_superseded_but_still_fences(jetstream, connect):
         await jetstream.port.publish(batch_of(jetstream, 4, fence=old))
 
 
-async def test_a_far_marker_is_copied_to_the_end_and_removed_once_that_is_cheap(jetstream, connect):
+async def test_a_marker_far_back_in_the_stream_is_copied_to_the_end_and_removed_later(
+    jetstream, connect
+):
+    """The original is removed when that is cheap: here, once the messages after it are purged."""
     port, old = await _leave_behind(jetstream, connect, max_age=3600 * _S)
     port.open("users").keep_marker()
     await port.renew_markers()
@@ -261,8 +281,10 @@ async def test_a_far_marker_is_copied_to_the_end_and_removed_once_that_is_cheap(
     assert len(await _markers(jetstream)) == 1
 
 
-async def test_an_expiring_marker_is_replaced_at_once(jetstream, connect):
-    """5e662fa2 appended such markers, whose expiry would uncover an older one."""
+async def test_a_marker_that_can_expire_is_immediately_superseded_by_a_permanent_copy(
+    jetstream, connect
+):
+    """Release 5e662fa2 wrote such markers. If one expired, an older marker would apply again."""
     await _leave_behind(jetstream, connect)
     (old,) = await _markers(jetstream)
     await trio.to_thread.run_sync(publish_message, jetstream.url, old.subject, old.payload)
@@ -271,15 +293,19 @@ async def test_an_expiring_marker_is_replaced_at_once(jetstream, connect):
     assert (last.headers["Nats-TTL"], last.headers.get("Nats-Rollup")) == ("never", None)
 
 
-async def test_a_limit_per_subject_gets_no_second_marker(jetstream, connect):
-    """The stream would reject it."""
+async def test_the_old_marker_is_always_replaced_if_the_stream_allows_one_message_per_subject(
+    jetstream, connect
+):
+    """Such a stream would reject a second marker that was appended on the same subject."""
     limit = {"max_msgs_per_subject": 1, "discard_new_per_subject": True}
     port, fence = await _leave_behind(jetstream, connect, **limit)
     fence = await port.publish(batch_of(jetstream, 3, fence=fence))
     assert [it.stream_seq for it in await _markers(jetstream)] == [fence]
 
 
-async def test_a_superseded_marker_does_not_apply_when_the_events_expire(jetstream, connect):
+async def test_the_newest_marker_still_determines_the_position_after_all_events_expire(
+    jetstream, connect
+):
     port, old = await _leave_behind(jetstream, connect)
     fence = await port.publish(batch_of(jetstream, 3, fence=old))
     has_removed = partial(port.has_removed, not_before_s=token(3).cluster_time.seconds)
@@ -293,7 +319,8 @@ async def test_a_superseded_marker_does_not_apply_when_the_events_expire(jetstre
     assert not await port.has_removed(fence, not_before_s=2**32)  # too young to have expired
 
 
-async def test_an_older_event_shows_that_retention_has_not_removed_a_message(jetstream):
+async def test_a_message_is_not_considered_expired_while_the_stream_has_an_older_event(jetstream):
+    """Retention removes the oldest messages first, which distinguishes expiry from data loss."""
     await jetstream.port.ensure()
     await jetstream.amend({"max_age": 3600 * _S})
     await jetstream.port.publish(replace(mark_of(reached_at(0, 0)), collection="movies"))
@@ -304,10 +331,10 @@ async def test_an_older_event_shows_that_retention_has_not_removed_a_message(jet
 
 
 @pytest.mark.parametrize("has_older_event", [False, True])
-async def test_a_marker_that_is_replaced_meanwhile_is_not_taken_for_an_older_event(
+async def test_the_check_for_expired_events_is_not_misled_by_a_concurrent_marker_update(
     jetstream, monkeypatch, has_older_event
 ):
-    """Lanes restart together. A wrong answer would make one publish its expired events again."""
+    """Collections restart together. Mistaking expiry for data loss would republish events."""
     port, find = jetstream.port, StreamApi.find
     await port.ensure()
     first = await port.publish(replace(mark_of(reached_at(0, 0)), collection="movies"))
@@ -324,8 +351,10 @@ async def test_a_marker_that_is_replaced_meanwhile_is_not_taken_for_an_older_eve
     assert await port.has_removed(fence - 1, not_before_s=None) != has_older_event
 
 
-async def test_releasing_a_far_marker_never_uncovers_it(jetstream, connect, nats_session):
-    """If the released marker expired, a stalled owner's fence would be valid again."""
+async def test_a_dropped_collections_marker_does_not_expire_while_an_older_marker_remains(
+    jetstream, connect, nats_session
+):
+    """Expiry would make the older marker current, and a stalled owner's fence valid again."""
     await _leave_behind(jetstream, connect)
     api = StreamApi(nats_session, stream=jetstream.name)
     assert await ReleasedMarkers(api, StreamSubjects(api.stream)).expire("users", before=token(9))
@@ -334,7 +363,10 @@ async def test_releasing_a_far_marker_never_uncovers_it(jetstream, connect, nats
 
 
 @pytest.mark.slow
-async def test_the_release_marker_is_renewed(jetstream, nats_session, nursery):
+async def test_the_marker_that_records_the_cleanup_of_dropped_collections_is_renewed(
+    jetstream, nats_session, nursery
+):
+    """This per-database marker must outlive the stream's `max_age`, as position markers do."""
     await jetstream.port.ensure()
     await jetstream.amend({"max_age": 4 * _S, "duplicate_window": _S})
     api = StreamApi(nats_session, stream=jetstream.name)

@@ -1,4 +1,8 @@
-"""Changing how a stream is published to loses no event and repeats none."""
+"""Switching the publishing mode neither loses nor duplicates events.
+
+Atomic mode stores the position in a marker. Chained mode, for streams without atomic batches, has
+no markers and uses the last event as the position.
+"""
 
 from contextlib import suppress
 from dataclasses import replace
@@ -23,7 +27,7 @@ async def _allow_batches(unchangeable):
     await unchangeable.amend({"subjects": subjects.stored, **dict.fromkeys(flags, True)})
 
 
-async def test_batches_begin_where_chains_ended(unchangeable):
+async def test_switching_from_chained_to_atomic_publishing_keeps_the_position(unchangeable):
     port = unchangeable.port
     await port.ensure()
     await port.publish(batch_of(unchangeable, 1, 2))
@@ -35,7 +39,7 @@ async def test_batches_begin_where_chains_ended(unchangeable):
     assert (await port.read_position("users")).progress == reached_at(3, 4)
 
 
-async def test_chains_begin_where_batches_ended(unchangeable):
+async def test_switching_from_atomic_to_chained_publishing_keeps_the_position(unchangeable):
     port = unchangeable.port
     await _allow_batches(unchangeable)
     await port.ensure()
@@ -48,7 +52,9 @@ async def test_chains_begin_where_batches_ended(unchangeable):
     assert (await port.read_position("users")).progress == reached_at(4, 5)
 
 
-async def test_a_chain_stops_where_batches_took_over(unchangeable, connect):
+async def test_a_writer_in_chained_mode_is_fenced_out_when_a_writer_in_atomic_mode_takes_over(
+    unchangeable, connect
+):
     await unchangeable.port.ensure()
     fence = await unchangeable.port.publish(batch_of(unchangeable, 1, 2))
     await _allow_batches(unchangeable)
@@ -60,8 +66,10 @@ async def test_a_chain_stops_where_batches_took_over(unchangeable, connect):
     assert await numbers_of(unchangeable) == [1, 2]
 
 
-async def test_taking_over_from_a_chain_misses_nothing(unchangeable, connect):
-    """After writing its marker, the new owner sees all events of the chain."""
+async def test_a_takeover_from_an_active_writer_in_chained_mode_misses_no_event(
+    unchangeable, connect
+):
+    """After writing its marker, the new owner sees every event stored before that marker."""
     await unchangeable.port.ensure()
     await _allow_batches(unchangeable)
     other = await connect(unchangeable.port_url, unchangeable.name)
@@ -94,8 +102,10 @@ async def test_taking_over_from_a_chain_misses_nothing(unchangeable, connect):
     assert await numbers_of(unchangeable) == list(range(1, len(events) + 1))
 
 
-async def test_a_copy_behind_the_marker_moves_no_position(unchangeable):
-    """An old event that a person publishes again doesn't change the position."""
+async def test_an_old_event_that_is_republished_after_the_marker_does_not_move_the_position(
+    unchangeable,
+):
+    """An operator may manually publish a copy of an old event."""
     port = unchangeable.port
     await _allow_batches(unchangeable)
     await port.ensure()
@@ -105,8 +115,8 @@ async def test_a_copy_behind_the_marker_moves_no_position(unchangeable):
     assert (await port.read_position("users")).progress == reached_at(2, fence)
 
 
-async def test_a_lane_restarts_if_the_mode_changes(unchangeable):
-    """Each mode has its own kind of fence."""
+async def test_a_writer_must_reread_its_position_after_the_publishing_mode_changes(unchangeable):
+    """Each mode has its own kind of fence, so publishing fails until the position is reread."""
     port = unchangeable.port
     await port.ensure()
     assert await port.read_position("users") is None
@@ -119,8 +129,10 @@ async def test_a_lane_restarts_if_the_mode_changes(unchangeable):
     assert await port.publish(batch_of(unchangeable, 1)) == 2
 
 
-async def test_a_lane_notices_that_batches_are_possible_now(unchangeable, monkeypatch):
-    """Somebody may have upgraded the servers, or changed the stream, while it runs."""
+async def test_a_running_writer_switches_to_atomic_batches_once_they_become_available(
+    unchangeable, monkeypatch
+):
+    """An operator may upgrade the servers or reconfigure the stream while mnc is running."""
     port = unchangeable.port
     await port.ensure()
     assert await port.read_position("users") is None
@@ -134,8 +146,8 @@ async def test_a_lane_notices_that_batches_are_possible_now(unchangeable, monkey
     assert port.mode is PublishingMode.ATOMIC
 
 
-async def test_batches_need_no_place_for_dead_letters(unchangeable):
-    """Only a dead letter raises an error if the stream has no subject for it."""
+async def test_atomic_mode_does_not_require_a_dead_letter_subject(unchangeable):
+    """The missing subject causes an error only when a dead letter is actually published."""
     subjects = StreamSubjects(unchangeable.name)
     flags = dict.fromkeys(("allow_atomic", "allow_rollup_hdrs", "allow_msg_ttl"), True)
     await unchangeable.amend({"subjects": subjects.stored[:-1], **flags})
@@ -151,8 +163,10 @@ async def test_batches_need_no_place_for_dead_letters(unchangeable):
     assert await unchangeable.stored() == []
 
 
-async def test_a_chain_does_not_go_on_behind_a_marker_that_took_over(unchangeable, connect):
-    """Batches are fenced by the marker alone, and would store what is behind it again."""
+async def test_a_writer_in_chained_mode_cannot_resume_after_a_new_owners_marker(
+    unchangeable, connect
+):
+    """The new owner checks only the marker, so it would duplicate events stored after it."""
     await unchangeable.port.ensure()
     fence = await unchangeable.port.publish(batch_of(unchangeable, 1, 2))
     await unchangeable.port.publish(batch_of(unchangeable, 3, fence=fence))
@@ -167,8 +181,8 @@ async def test_a_chain_does_not_go_on_behind_a_marker_that_took_over(unchangeabl
     assert await numbers_of(unchangeable) == [1, 2, 3]
 
 
-async def test_headers_of_a_batch_are_on_its_events(unchangeable):
-    """In every mode, each event has them, and they count towards the limit."""
+async def test_batch_headers_are_added_to_each_event_in_both_publishing_modes(unchangeable):
+    """Headers such as `traceparent` also count towards the payload limit."""
     port = unchangeable.port
     headers = {"traceparent": "00-1-2-01"}
     await port.ensure()
@@ -185,16 +199,16 @@ async def test_headers_of_a_batch_are_on_its_events(unchangeable):
         await port.publish(replace(batch, headers=too_long))
 
 
-async def test_a_single_event_is_a_batch_where_that_costs_little(in_memory):
-    """A stream that doesn't write atomic batches to files gets no chains."""
+async def test_an_in_memory_stream_gets_an_atomic_batch_even_for_a_single_event(in_memory):
+    """Atomic batches are cheap when the server doesn't have to write them to files."""
     await in_memory.port.ensure()
     await in_memory.port.publish(batch_of(in_memory, 1))
     messages = await trio.to_thread.run_sync(read_messages, in_memory.url, in_memory.name)
     assert all("Nats-Batch-Id" in message.headers for message in messages)
 
 
-async def test_events_that_a_transform_moves_come_in_batches(jetstream):
-    """A broken chain would leave events that can't be found; a position marker is enough."""
+async def test_a_stream_that_transforms_event_subjects_always_gets_atomic_batches(jetstream):
+    """After a partial write, mnc couldn't find the stored events under their new subjects."""
     transform = {"src": f"{jetstream.name}.>", "dest": "moved.>"}
     await jetstream.ask("STREAM.CREATE", {"name": jetstream.name, "subject_transform": transform})
     port = jetstream.port
@@ -206,8 +220,8 @@ async def test_events_that_a_transform_moves_come_in_batches(jetstream):
     assert (await port.read_position("users")).progress == reached_at(2, fence)
 
 
-async def test_position_markers_that_a_transform_moves_are_refused(jetstream):
-    """`mnc` couldn't find them. The error names the setting."""
+async def test_a_stream_that_transforms_marker_subjects_is_rejected(jetstream):
+    """The position markers couldn't be found again. The error names `subject_transform`."""
     transform = {"src": ">", "dest": "moved.>"}
     await jetstream.ask("STREAM.CREATE", {"name": jetstream.name, "subject_transform": transform})
     with pytest.raises(NatsRefusedError, match="position markers") as caught:
@@ -215,8 +229,10 @@ async def test_position_markers_that_a_transform_moves_are_refused(jetstream):
     assert "subject_transform" in caught.value.remedy
 
 
-async def test_moved_events_need_batches(old_nats, connect, stream_name):
-    """In chains, the last event is the position, and it has another subject."""
+async def test_a_subject_transform_is_rejected_on_a_server_without_atomic_batches(
+    old_nats, connect, stream_name
+):
+    """On such a server, mnc resumes from the last event, which it must find by subject."""
     url = old_nats("2.11.11").url
     harness = JetStreamHarness(await connect(url, stream_name), url=url, name=stream_name)
     transform = {"src": f"{stream_name}.>", "dest": "moved.>"}
@@ -226,8 +242,10 @@ async def test_moved_events_need_batches(old_nats, connect, stream_name):
     await harness.delete()
 
 
-async def test_markers_last_unless_retention_may_remove_them(jetstream):
-    """Only lasting markers allow a checkpoint to lag."""
+async def test_markers_are_considered_durable_unless_the_streams_retention_may_remove_them(
+    jetstream,
+):
+    """The checkpoint in MongoDB may lag only if the marker in the stream is durable."""
     await jetstream.port.ensure()
     for settings, is_lasting in (
         ({"max_age": 3600 * 10**9}, False),  # an outage of an hour would remove them
@@ -241,6 +259,8 @@ async def test_markers_last_unless_retention_may_remove_them(jetstream):
         assert jetstream.port.has_lasting_markers == is_lasting, settings
 
 
-async def test_a_stream_without_batches_has_no_lasting_markers(unchangeable):
+async def test_a_stream_without_atomic_batches_is_not_considered_to_have_durable_markers(
+    unchangeable,
+):
     await unchangeable.port.ensure()
     assert not unchangeable.port.has_lasting_markers

@@ -53,7 +53,7 @@ async def start_session(nursery):
 
 @pytest.fixture
 async def start_stream(start_session):
-    """Return what a newly started instance has of the stream."""
+    """Provide a function that connects to the stream as a newly started instance does."""
 
     async def start(url, domain=None, *, ack_timeout_s=10):
         template = SubjectTemplate("{stream}.{collection}.{operation}.{id}", home="shop")
@@ -100,10 +100,10 @@ async def _start_lane(stream, collection):
 
 
 @pytest.mark.parametrize(("version", "fetched"), [(None, 0), ("2.11.11", 2)])
-async def test_a_restart_fetches_no_large_events(
+async def test_a_restart_reads_positions_without_downloading_each_collections_large_event(
     nursery, start_own_nats, start_stream, version, fetched
 ):
-    """Without markers, the first answers show that events are large, and no others are fetched."""
+    """No event is downloaded if there are markers, and at most two on a server without them."""
     server = start_own_nats(version=version)
     numbers = {f"tenant{number}": number for number in range(1, 21)}
     stream = await start_stream(server.url)
@@ -123,10 +123,10 @@ async def test_a_restart_fetches_no_large_events(
         assert link.statistics().bytes_to_client < 300_000 + fetched * _LARGE_BYTES * 4 / 3
 
 
-async def test_a_marker_that_is_behind_its_events_covers_none_of_them(
+async def test_an_event_is_found_after_a_restart_even_if_a_later_marker_has_an_older_position(
     nursery, start_own_nats, start_stream
 ):
-    """A chain loses its marker, the fence is renewed at the old position, and mnc crashes."""
+    """An event is stored without its marker, the old marker is rewritten, and mnc crashes."""
     server = start_own_nats()
     link = Proxy(server.port)
     await nursery.start(link.run)
@@ -153,7 +153,9 @@ async def test_a_marker_that_is_behind_its_events_covers_none_of_them(
         pytest.param("", "2.11.11", id="an old hub, so no markers"),
     ],
 )
-async def test_a_leaf_node_keeps_its_hub(start_own_nats, start_stream, config, version):
+async def test_restarting_after_large_events_does_not_disconnect_a_leaf_node_from_its_hub(
+    start_own_nats, start_stream, config, version
+):
     def start(**options):
         return start_own_nats(**options, version=version if "jetstream" not in options else None)
 
@@ -195,8 +197,10 @@ async def hub_cluster(start_own_nats, start_session):
     return cluster, leaf, api
 
 
-async def test_a_lookup_behind_a_leaf_node_finds_the_newest_message_of_replicas(hub_cluster):
-    """Consumers run on any replica, and the stream allows fewer than the lookups need."""
+async def test_a_lookup_through_a_leaf_node_finds_the_newest_message_of_a_replicated_stream(
+    hub_cluster,
+):
+    """Lookups use temporary consumers, which may run on any replica and are limited to four."""
     cluster, leaf, api = hub_cluster
     change_stream(cluster.url, "cs", max_consumers=4)
     lookup, payload = MessageLookup(api, is_exclusive=True), b"x" * _LARGE_BYTES
@@ -208,10 +212,10 @@ async def test_a_lookup_behind_a_leaf_node_finds_the_newest_message_of_replicas(
     assert not leaf.has_logged("Leafnode connection closed")
 
 
-async def test_a_lookup_reads_only_headers_in_an_account_with_only_the_tier_r3(
+async def test_a_headers_only_lookup_works_in_an_account_that_requires_three_replicas(
     start_own_nats, nursery, tmp_path
 ):
-    """Such an account rejects a consumer with one replica."""
+    """The lookup needs a consumer, and an R3-only account rejects consumers with one replica."""
     operator, creds = Operator(), tmp_path / "user.creds"
     creds.write_text(operator.creds())
     config = operator.server_config({"R3": {"disk_storage": 2**30, "streams": 1, "consumer": 100}})
@@ -263,8 +267,10 @@ async def test_a_new_consumer_is_read_although_its_first_requests_are_dropped(
     assert sum(b".MSG.NEXT." in subject for subject in requests) == 2
 
 
-async def test_the_limit_of_a_hub_is_found_and_named(start_own_nats, start_stream):
-    """Smaller events still pass, and larger ones don't disconnect the leaf node again."""
+async def test_a_hubs_lower_max_payload_is_detected_through_a_leaf_node_and_named_in_the_error(
+    start_own_nats, start_stream
+):
+    """Once the limit is known, large events cause no more disconnects, and small ones pass."""
     leaf = LeafNode(start_own_nats, hub_max_payload=300_000)
     stream = await start_stream(leaf.url, "hub", ack_timeout_s=2)
     with pytest.raises(NatsError):
@@ -278,7 +284,7 @@ async def test_the_limit_of_a_hub_is_found_and_named(start_own_nats, start_strea
 
 @pytest.fixture
 def linked_leaf(start_own_nats):
-    """Give a leaf node, and the proxy between it and its hub."""
+    """Provide a leaf node, and the proxy between it and its hub."""
     links = []
     with ExitStack() as stack:
 
@@ -289,8 +295,10 @@ def linked_leaf(start_own_nats):
         yield LeafNode(start_own_nats, link=through_proxy), links[0]
 
 
-async def test_a_bad_link_to_the_hub_is_not_taken_for_a_limit(linked_leaf, start_stream):
-    """With NATS_OVERSIZE=deadletter, that would skip an event that the stream can store."""
+async def test_a_broken_or_slow_connection_to_the_hub_is_not_mistaken_for_a_payload_limit(
+    linked_leaf, start_stream
+):
+    """With NATS_OVERSIZE=deadletter, that mistake would dead-letter an event that fits."""
     leaf, link = linked_leaf
     stream = await start_stream(leaf.url, "hub", ack_timeout_s=2)
     await run_sync(link.inject, Cut(after_bytes=100_000))

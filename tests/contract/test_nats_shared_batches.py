@@ -1,4 +1,4 @@
-"""Batches of several collections on a real server: each collection fares as if it were alone."""
+"""Collections that share a batch on a real server succeed or fail independently."""
 
 from collections import defaultdict
 from dataclasses import replace
@@ -96,7 +96,7 @@ class _Lanes:
 
 @pytest.fixture(params=["jetstream", "in_memory"])
 def stream_harness(request, nats_server):
-    """Give a stream that gets chains from few lanes, and one that always gets atomic batches."""
+    """Provide in turn a stream on disk, which may get chains, and one with only atomic batches."""
     return request.getfixturevalue(request.param)
 
 
@@ -106,7 +106,9 @@ async def lanes(stream_harness):
 
 
 @on_fake_server_too
-async def test_each_collection_of_a_shared_batch_has_its_own_marker_fence_and_links(lanes, connect):
+async def test_each_collection_in_a_shared_batch_keeps_its_own_marker_fence_and_event_links(
+    lanes, connect
+):
     assert await lanes.publish(2, 3) == {}
     assert await lanes.publish(4) == {}
     shared = max(await lanes.shared(4), key=len)
@@ -126,8 +128,8 @@ async def test_each_collection_of_a_shared_batch_has_its_own_marker_fence_and_li
 
 
 @on_fake_server_too
-async def test_a_stale_fence_stops_only_its_own_collection(lanes, connect):
-    """Each fence of the batch is checked, not only the first."""
+async def test_a_stale_fence_in_a_shared_batch_stops_only_its_own_collection(lanes, connect):
+    """The fence of every collection in the batch is checked, not only the first."""
     rival = await connect(lanes.harness.url, lanes.harness.name)
     await rival.ensure()
     fence = lanes.publishers["c7"].reached.stream_seq
@@ -140,7 +142,9 @@ async def test_a_stale_fence_stops_only_its_own_collection(lanes, connect):
 
 
 @on_fake_server_too
-async def test_a_full_collection_stops_only_itself(in_memory):
+async def test_a_collection_at_the_per_subject_limit_does_not_stop_others_in_a_shared_batch(
+    in_memory,
+):
     lanes = await _Lanes(in_memory).start()
     await in_memory.amend({"max_msgs_per_subject": 2, "discard_new_per_subject": True})
     await in_memory.port.gauge.read(max_age_s=0)
@@ -181,7 +185,9 @@ def connect_patiently(nursery):
 
 
 @pytest.mark.parametrize("denied", ["cs.c7.>", "cs_position.c7"])
-async def test_a_denied_collection_stops_only_itself(start_own_nats, connect_patiently, denied):
+async def test_a_collection_without_publish_permission_does_not_stop_others_in_a_shared_batch(
+    start_own_nats, connect_patiently, denied
+):
     server = start_own_nats(extra_config=_users())
     harness = await connect_patiently(login(server.url, "mnc"), server_url=server.url)
     await harness.port.ensure()
@@ -194,7 +200,9 @@ async def test_a_denied_collection_stops_only_itself(start_own_nats, connect_pat
     await lanes.assert_stored(3, without=["c7"])
 
 
-async def test_shared_batches_fit_into_the_limits_of_an_operator(start_own_nats, connect_patiently):
+async def test_shared_batches_stay_within_the_servers_batch_limits(
+    start_own_nats, connect_patiently
+):
     limits = "jetstream {limits {batch {max_msgs: 30, max_inflight_per_stream: 1}}}"
     server = start_own_nats(extra_config=limits)
     lanes = await _Lanes(await connect_patiently(server.url, server_url=server.url)).start()
@@ -204,7 +212,7 @@ async def test_shared_batches_fit_into_the_limits_of_an_operator(start_own_nats,
     await lanes.assert_stored(6)
 
 
-async def test_one_collection_learns_the_limit_of_an_operator_for_all(
+async def test_a_batch_size_limit_that_one_collection_discovers_applies_to_all_collections(
     start_own_nats, connect_patiently
 ):
     server = start_own_nats(extra_config="jetstream {limits {batch {max_msgs: 30}}}")
@@ -224,10 +232,10 @@ def link(nats_server):
         yield proxy
 
 
-async def test_a_distant_server_gets_chains_longer_than_an_atomic_batch(
+async def test_batches_grow_beyond_the_atomic_batch_limit_on_a_high_latency_connection(
     jetstream, link, connect_patiently
 ):
-    """If such a chain breaks, the rest is stored in atomic batches."""
+    """Such a batch isn't atomic. If it fails midway, the rest is stored later, exactly once."""
     harness = await connect_patiently(
         nats_url(link.port), server_url=jetstream.url, name=jetstream.name
     )

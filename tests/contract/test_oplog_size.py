@@ -5,7 +5,9 @@ from tests.support.servers import is_sharded
 from mnc.mongo.read.oplog_growth import OplogSizeReader
 
 
-async def test_a_replica_set_reports_its_oplog(mongo_connection):
+async def test_the_oplog_size_is_available_on_a_replica_set_but_not_through_a_mongos(
+    mongo_connection,
+):
     size = await OplogSizeReader(mongo_connection).read(in_detail=True)
     if is_sharded():
         assert size is None

@@ -25,7 +25,7 @@ async def _probe(server):
 
 
 @pytest.mark.slow
-def test_an_oplog_has_a_window_once_it_is_truncated(start_own_mongod):
+def test_the_oplog_window_is_unlimited_until_the_oplog_is_first_truncated(start_own_mongod):
     server = start_own_mongod(oplog_size_mb=8, extra_args=("--syncdelay", "1"))
     before_s, start = trio.run(_probe, server)
     assert start.window_s(before_s) == math.inf

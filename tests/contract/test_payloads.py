@@ -25,10 +25,10 @@ from mnc.resolve import PayloadMismatchError, resolve
 _PAYLOAD = b'{"a":"%b"}' % (b"x" * 1_500_000)
 
 _MIN_AGE_S = 1
-"""Longer than a busy machine takes from a payload to its message."""
+"""Longer than a busy machine takes between storing a payload and publishing its message."""
 
 _PAUSE_S = 1.5
-"""After which a payload is older."""
+"""A pause after which a payload is older than `_MIN_AGE_S`."""
 
 
 class _Payloads:
@@ -105,7 +105,7 @@ async def real_store(payloads):
 store = either(FakePayloadStore, "real_store", server="nats")
 
 
-async def test_a_reference_describes_the_payload(store):
+async def test_storing_a_payload_returns_a_reference_with_its_name_size_and_digest(store):
     reference = await store.put("82AB", _PAYLOAD)
     assert reference.object.startswith("82AB")
     assert reference.bytes == len(_PAYLOAD)
@@ -114,7 +114,7 @@ async def test_a_reference_describes_the_payload(store):
 
 
 @pytest.mark.parametrize("key", ["", "$KV.users.a"])
-async def test_every_client_reads_what_was_put(payloads, key):
+async def test_a_standard_nats_client_can_read_a_stored_payload(payloads, key):
     """nats-py's object store returns the payload, and accepts its digest."""
     reference = await payloads.store.put("sha256:00ff", _PAYLOAD, key=key)
     assert await payloads.read(reference) == _PAYLOAD
@@ -139,10 +139,10 @@ def _before_request(monkeypatch, session, number, meanwhile):
 
 
 @pytest.mark.parametrize("frozen_before", [1, 2, 4, 5], ids=["check", "chunk", "meta", "purge"])
-async def test_a_former_owner_leaves_its_successors_payload_alone(
+async def test_a_former_owner_does_not_overwrite_its_successors_payload(
     payloads, monkeypatch, frozen_before
 ):
-    """It has looked up another version of the document, and may freeze before any request."""
+    """The former owner freezes while uploading another version of the event, and then resumes."""
     await payloads.store.put("82AB", b"of an earlier attempt")
     stored = []
 
@@ -154,8 +154,10 @@ async def test_a_former_owner_leaves_its_successors_payload_alone(
     assert await payloads.read(stored[0]) == b"of the successor"
 
 
-async def test_a_frozen_sweep_leaves_an_object_that_was_stored_again(payloads, monkeypatch):
-    """The sweep has found an orphan, and its event is then published after all."""
+async def test_a_stalled_cleanup_does_not_remove_a_payload_that_was_stored_again(
+    payloads, monkeypatch
+):
+    """The cleanup finds an orphaned payload, which is uploaded again just before the purge."""
     await payloads.store.put("82AB", b"orphan")
     send, stored = StreamApi.query, []
 
@@ -170,8 +172,10 @@ async def test_a_frozen_sweep_leaves_an_object_that_was_stored_again(payloads, m
     assert await payloads.read(stored[1]) == b"again"
 
 
-async def test_an_object_whose_acknowledgement_was_lost_stays_whole(payloads, monkeypatch):
-    """The next attempt finds the object and refers to it."""
+async def test_a_payload_stays_intact_if_the_acknowledgement_of_its_upload_is_lost(
+    payloads, monkeypatch
+):
+    """The retry finds the stored object and returns a reference to it."""
     store = StreamApi.store
 
     async def unanswered(api, subject, *args):
@@ -189,8 +193,8 @@ async def test_an_object_whose_acknowledgement_was_lost_stays_whole(payloads, mo
     assert await payloads.read(reference) == _PAYLOAD
 
 
-async def test_a_delayed_attempt_does_not_replace_the_retry(payloads, monkeypatch):
-    """A meta that timed out may still be on its way through another server."""
+async def test_a_delayed_upload_does_not_overwrite_the_payload_of_its_retry(payloads, monkeypatch):
+    """An object's metadata message may time out and still arrive later through another server."""
     await payloads.store.put("82AA", b"creates the bucket")
     stored = []
 
@@ -203,7 +207,7 @@ async def test_a_delayed_attempt_does_not_replace_the_retry(payloads, monkeypatc
     assert await payloads.read(stored[0]) == b"of the retry"
 
 
-async def test_a_payload_is_stored_once(payloads):
+async def test_storing_the_same_payload_twice_is_idempotent(payloads):
     """A retry changes nothing, unless it has another version of the document."""
     await payloads.store.put("82AB", _PAYLOAD)
     before = await payloads.ask("STREAM.INFO")
@@ -214,8 +218,8 @@ async def test_a_payload_is_stored_once(payloads):
     assert await payloads.chunks() == await payloads.objects() == 1
 
 
-async def test_a_payload_that_is_old_is_stored_again(payloads, monkeypatch):
-    """Otherwise a sweep might remove it before its message is stored."""
+async def test_a_retry_uploads_a_payload_again_if_the_stored_object_is_old(payloads, monkeypatch):
+    """The cleanup could remove an old object before the event that refers to it is published."""
     monkeypatch.setattr("mnc.nats.buckets.large_payloads.REUSED_FOR_S", 0)
     await payloads.store.put("82AB", _PAYLOAD)
     before = await payloads.ask("STREAM.INFO")
@@ -225,15 +229,15 @@ async def test_a_payload_that_is_old_is_stored_again(payloads, monkeypatch):
     assert await payloads.chunks() == await payloads.objects() == 1
 
 
-async def test_a_deleted_bucket_is_made_again(payloads):
-    """Only its old payloads are lost."""
+async def test_a_deleted_payload_bucket_is_recreated_on_the_next_upload(payloads):
+    """Deleting the bucket loses the old payloads, but doesn't prevent storing new ones."""
     await payloads.store.put("82AB", _PAYLOAD)
     await payloads.ask("STREAM.DELETE")
     await payloads.store.put("82AB", _PAYLOAD)
     assert await payloads.objects() == 1
 
 
-async def test_a_full_bucket_is_said_and_left_clean(payloads):
+async def test_a_full_payload_bucket_raises_an_error_and_keeps_no_partial_upload(payloads):
     """A payload that doesn't fit leaves no chunks."""
     await payloads.store.put("82AB", b"small")
     info = await payloads.ask("STREAM.INFO")
@@ -251,7 +255,7 @@ async def _publish_reference(payloads, *, fence=0):
     return referring
 
 
-async def test_a_message_gives_its_payload_wherever_it_is(payloads):
+async def test_the_client_resolves_both_inline_payloads_and_object_store_references(payloads):
     """Consumers call the same function for small and large events."""
     referring = await _publish_reference(payloads)
     small = event(2, stream=payloads.harness.name)
@@ -265,7 +269,7 @@ async def test_a_message_gives_its_payload_wherever_it_is(payloads):
     assert await payloads.consume(read) == [_PAYLOAD, small.payload]
 
 
-async def test_an_object_that_was_exchanged_is_noticed(payloads):
+async def test_the_client_rejects_a_stored_payload_that_does_not_match_its_reference(payloads):
     referring = await _publish_reference(payloads)
     altered = _PAYLOAD.replace(b"a", b"b")
     for other in (b"short", altered):
@@ -281,13 +285,13 @@ async def test_an_object_that_was_exchanged_is_noticed(payloads):
 
 
 async def _put_in_part(payloads, name):
-    """Leave chunks without a meta, like a crash."""
+    """Store a chunk without the object's metadata, as a crash during an upload would."""
     subject = payloads.bucket.chunks_subject(name, "torn")
     await trio.to_thread.run_sync(publish_message, payloads.harness.url, subject, b"chunk")
 
 
-async def test_a_sweep_removes_chunks_without_an_object(payloads):
-    """It also removes those of failed attempts, but none that are in use."""
+async def test_cleanup_removes_the_chunks_of_incomplete_uploads(payloads):
+    """The chunks are removed once they are old enough. Chunks of complete objects are kept."""
     referring = await _publish_reference(payloads)
     await _put_in_part(payloads, "82AB")
     await _put_in_part(payloads, referring.message_id)
@@ -298,16 +302,16 @@ async def test_a_sweep_removes_chunks_without_an_object(payloads):
     assert await payloads.objects() == await payloads.chunks() == 1
 
 
-async def test_a_sweep_keeps_a_payload_that_is_older_than_its_message(payloads):
-    """A payload is stored before its message, so the service's sweep needs a margin."""
+async def test_cleanup_keeps_a_payload_that_is_slightly_older_than_its_message(payloads):
+    """A payload is stored before its message, so the cleanup needs a safety margin."""
     await _publish_reference(payloads)
     await _put_in_part(payloads, "82AB")
     assert await payloads.store.sweep() == 0
     assert (await payloads.objects(), await payloads.chunks()) == (1, 2)
 
 
-async def test_a_sweep_keeps_what_a_message_refers_to(payloads):
-    """It removes only objects that are much older than the oldest message."""
+async def test_cleanup_keeps_payloads_whose_messages_are_still_in_the_stream(payloads):
+    """The cleanup removes only objects that are well older than the stream's oldest message."""
     await payloads.store.put("82AB", b"of a message that is gone")
     await trio.sleep(_PAUSE_S)
     await _publish_reference(payloads)
@@ -321,8 +325,8 @@ async def test_a_sweep_keeps_what_a_message_refers_to(payloads):
     assert await payloads.objects() == await payloads.chunks() == 0
 
 
-async def test_a_sweep_finds_messages_that_the_stream_has_moved(payloads):
-    """Only position markers are never about a payload, however old they are."""
+async def test_cleanup_keeps_the_payloads_of_messages_with_transformed_subjects(payloads):
+    """Any message other than a position marker may refer to a payload, whatever its subject."""
     name = payloads.harness.name
     await payloads.harness.amend({"subject_transform": {"src": f"{name}.>", "dest": "moved.>"}})
     fence = await payloads.harness.port.publish(mark_of(reached_at(1, 0)))
@@ -333,8 +337,8 @@ async def test_a_sweep_finds_messages_that_the_stream_has_moved(payloads):
     assert await payloads.objects() == await payloads.chunks() == 1
 
 
-async def test_a_sweep_keeps_the_documents_of_key_value_buckets(payloads):
-    """They outlive their events, until the key has another value or the bucket is gone."""
+async def test_cleanup_keeps_payloads_that_key_value_entries_refer_to(payloads):
+    """Such a payload outlives its event, until the key changes or the bucket is deleted."""
     name = payloads.harness.name
     values = StreamApi(payloads.session, stream=f"KV_{name}", timeout_s=5)
     for number, key in ((1, "a"), (2, "b"), (3, "missing")):
@@ -370,8 +374,10 @@ async def entries(payloads, monkeypatch):
     await values.query("STREAM.DELETE")
 
 
-async def test_sweeps_go_round_the_objects_of_key_value_buckets(payloads, entries, monkeypatch):
-    """An idle sweep neither reads nor lists all objects, and yet each orphan is found."""
+async def test_successive_cleanups_check_the_payloads_of_key_value_entries_a_few_at_a_time(
+    payloads, entries, monkeypatch
+):
+    """An idle cleanup doesn't read or list all objects, yet every orphan is eventually found."""
     values, keys = entries
     await payloads.store.sweep(0)
     with monkeypatch.context() as patch:
@@ -385,8 +391,8 @@ async def test_sweeps_go_round_the_objects_of_key_value_buckets(payloads, entrie
     assert await payloads.objects() == await payloads.chunks() == 17
 
 
-async def test_sweeps_keep_pace_with_new_payloads(payloads, entries):
-    """Otherwise the orphans of a busy key-value bucket would fill the payload bucket."""
+async def test_cleanup_checks_more_payloads_when_more_have_been_written(payloads, entries):
+    """At a fixed rate, the orphans of a busy key-value bucket would fill the payload bucket."""
     values, keys = entries
     await payloads.store.sweep(0)
     for number, key in enumerate(keys[::2]):
@@ -397,8 +403,8 @@ async def test_sweeps_keep_pace_with_new_payloads(payloads, entries):
     assert await payloads.objects() == await payloads.chunks() == 20
 
 
-async def test_a_sweep_returns_to_chunks_that_were_too_young(payloads):
-    """Although the bucket's subjects aren't listed again."""
+async def test_cleanup_later_removes_chunks_that_it_first_skipped_as_too_recent(payloads):
+    """The cleanup must remember the chunks, because it doesn't list the bucket again."""
     await _publish_reference(payloads)
     await _put_in_part(payloads, "82AB")
     assert await payloads.store.sweep() == 0
@@ -406,8 +412,8 @@ async def test_a_sweep_returns_to_chunks_that_were_too_young(payloads):
     assert await payloads.store.sweep(0) == 2
 
 
-async def test_a_sweep_without_a_bucket_does_nothing(payloads):
-    """Most streams have no large events."""
+async def test_cleanup_does_nothing_if_there_is_no_payload_bucket(payloads):
+    """Most streams have no large events, so the cleanup must not create the bucket."""
     assert await payloads.sweep(0) == 0
     assert "error" in await payloads.ask("STREAM.INFO")
 
@@ -422,8 +428,8 @@ async def _listed(payloads):
     return await payloads.consume(fetch)
 
 
-async def test_the_object_of_an_entry_is_listed_and_fetched_by_its_message_id(payloads):
-    """Under any other listed name, the sweeps of earlier releases would remove it."""
+async def test_the_payload_of_a_key_value_entry_is_listed_and_fetched_by_its_message_id(payloads):
+    """Earlier versions of mnc would remove an object with any other name as an orphan."""
     first = await payloads.store.put("82AB", b"first", key="$KV.users.a")
     assert await _listed(payloads) == {"82AB": b"first"}
     assert await payloads.other_store().put("82AB", b"first", key="$KV.users.a") == first
@@ -433,7 +439,7 @@ async def test_the_object_of_an_entry_is_listed_and_fetched_by_its_message_id(pa
 
 
 @pytest.mark.parametrize("frozen_before", [2, 3], ids=["chunk", "meta"])
-async def test_a_former_owner_leaves_the_object_of_an_entry_alone(
+async def test_a_former_owner_does_not_overwrite_the_payload_of_a_key_value_entry(
     payloads, monkeypatch, frozen_before
 ):
     await payloads.store.put("82AA", b"creates the bucket")
@@ -449,10 +455,10 @@ async def test_a_former_owner_leaves_the_object_of_an_entry_alone(
     assert await payloads.chunks() == 2
 
 
-async def test_a_sweep_lets_the_listed_name_of_an_earlier_releases_object_resolve(
+async def test_cleanup_makes_an_old_releases_payload_readable_under_its_listed_name(
     payloads, entries
 ):
-    """`5e662fa2` stored it only under the name with the writer's id."""
+    """Release 5e662fa2 listed an object by message id, but stored it under a per-writer name."""
     values, keys = entries
     reference = await payloads.store.put("820", b"of 5e662fa2", key=keys[0])
     await payloads.ask("STREAM.PURGE", {"filter": payloads.bucket.meta_subject("820")})

@@ -30,8 +30,8 @@ def piped(mongo_with):
     return lambda *stages, **options: mongo_with(pipeline=json.dumps(stages), **options)
 
 
-async def test_a_pipeline_filters_and_changes_events(piped):
-    """The order stays, and reading can resume after each event."""
+async def test_a_pipeline_filters_and_transforms_events(piped):
+    """The events keep their order, and reading can resume after each of them."""
     stages = [_PAID, {"$unset": "fullDocument.secret"}, {"$set": {"fullDocument.from": "$ns.coll"}}]
     mongo = piped(*stages)
     start = await mongo.source.current_token()
@@ -50,8 +50,8 @@ async def test_a_pipeline_filters_and_changes_events(piped):
     await resume_exactly(mongo.source, ["users"], found)
 
 
-async def test_images_show_which_documents_leave_a_filter(piped):
-    """A filter on the document before the change passes the update or deletion that ends it."""
+async def test_a_filter_on_pre_images_lets_consumers_see_a_document_stop_matching(piped):
+    """A filter for `status: paid` also passes the update or delete that ends that status."""
     before = {"fullDocumentBeforeChange.status": "paid"}
     images = dict.fromkeys(("full_document", "before_change"), "whenAvailable")
     mongo = piped({"$match": {"$or": [_PAID["$match"], before]}}, **images)
@@ -77,8 +77,8 @@ async def test_images_show_which_documents_leave_a_filter(piped):
     ]
 
 
-async def test_the_position_advances_past_dropped_events(piped):
-    """The position of a collection doesn't age if no event passes."""
+async def test_the_position_advances_past_events_that_the_pipeline_filters_out(piped):
+    """A collection's resume token must stay current even if no event passes the filter."""
     mongo = piped(_PAID)
     start = await mongo.source.current_token()
     await _write(mongo, lambda users: users.insert_many([{"n": n} for n in range(10)]))
@@ -91,8 +91,8 @@ async def test_the_position_advances_past_dropped_events(piped):
                 break
 
 
-async def test_a_filter_does_not_hide_the_end_of_the_stream(piped):
-    """After the database is dropped, reading continues with another stream."""
+async def test_a_filter_does_not_hide_the_invalidation_of_the_change_stream(piped):
+    """After the database is dropped, reading continues with a new change stream."""
     mongo = piped(_PAID)
     start = await mongo.source.current_token()
     paid = {"status": "paid"}
@@ -116,16 +116,16 @@ async def test_a_filter_does_not_hide_the_end_of_the_stream(piped):
         ({"$set": {"fullDocument.a": {"$toInt": "x"}}}, "Failed to parse number 'x'"),
     ],
 )
-async def test_a_refused_pipeline_is_explained_by_the_server(piped, stage, words):
-    """The error quotes the server and names the setting."""
+async def test_an_invalid_pipeline_is_reported_with_mongodbs_error_message(piped, stage, words):
+    """The error also names the setting MONGO_PIPELINE."""
     with pytest.raises(PipelineRefusedError) as caught:
         await piped(_PAID, stage).source.current_token()
     assert "MONGO_PIPELINE" in caught.value.message
     assert words in caught.value.message
 
 
-async def test_a_pipeline_that_fails_loses_no_earlier_event(piped):
-    """They are read first, and the error contains nothing of the document."""
+async def test_earlier_events_are_delivered_before_a_pipeline_fails_on_a_document(piped):
+    """The error names MongoDB's error code, but doesn't reveal the document's content."""
     mongo = piped({"$set": {"fullDocument.n": {"$toInt": "$fullDocument.n"}}})
     start = await mongo.source.current_token()
     values = ["1", "2", "a-secret", "4"]
@@ -142,8 +142,10 @@ async def test_a_pipeline_that_fails_loses_no_earlier_event(piped):
     assert "a-secret" not in str(caught.value)
 
 
-async def test_a_large_event_is_found_after_one_that_no_longer_matches(piped):
-    """Reading can resume after an event whose looked-up document has changed."""
+async def test_an_oversized_event_is_read_even_if_the_previous_event_no_longer_passes_the_filter(
+    piped,
+):
+    """Reading must resume after the previous event, whose looked-up document has changed."""
     mongo = piped(_PAID)
     start = await mongo.source.current_token()
 
@@ -187,10 +189,10 @@ _WITHOUT_RENAME = ["insert", "insert", "drop"]
         ([_PAID, {"$match": {"operationType": "insert"}}], True, _ALL),
     ],
 )
-async def test_a_filter_on_documents_passes_drops_and_renames(
+async def test_a_filter_on_document_fields_still_passes_drop_and_rename_events(
     piped, stages, passes_endings, expected
 ):
-    """Buckets and tables would keep the old documents."""
+    """Without these events, key-value buckets and sinks would keep the old documents."""
     mongo = piped(*stages, passes_endings=passes_endings)
     start = await mongo.source.current_token()
 
@@ -216,7 +218,9 @@ async def test_a_filter_on_documents_passes_drops_and_renames(
         ({"fullDocument.n": 1}, "off", "absent"),
     ],
 )
-async def test_set_invents_no_document(piped, fields, lookup, expected):
+async def test_a_set_stage_does_not_create_a_full_document_in_an_event_that_has_none(
+    piped, fields, lookup, expected
+):
     """Consumers would store a document that has only the added fields."""
     no_delete = {"$match": {"operationType": {"$ne": "delete"}}}
     mongo = piped(no_delete, {"$set": fields}, full_document=lookup)
@@ -283,8 +287,10 @@ async def _updates_without_documents(piped, stages, lookup):
 
 @pytest.mark.parametrize(("lookup", "document"), [("off", "absent"), ("updateLookup", None)])
 @pytest.mark.parametrize("name", _COMPUTED_FILTERS)
-async def test_a_filter_sees_computed_fields_of_an_absent_document(piped, name, lookup, document):
-    """A pipeline may not add top-level fields, so it keeps temporary values in a document."""
+async def test_a_filter_can_match_computed_fields_even_if_the_event_has_no_full_document(
+    piped, name, lookup, document
+):
+    """Pipelines may not add top-level fields, so they keep temporary values in `fullDocument`."""
     update, drop = await _updates_without_documents(piped, _COMPUTED_FILTERS[name], lookup)
     assert update["updateDescription"]["updatedFields"] == {"visits": 2, "city": "Oslo"}
     assert update.get("fullDocument", "absent") == document
@@ -292,8 +298,8 @@ async def test_a_filter_sees_computed_fields_of_an_absent_document(piped, name, 
     assert (drop["operationType"], "fullDocument" in drop) == ("drop", False)
 
 
-async def test_a_computed_field_does_not_fail_on_an_absent_document(piped):
-    """The update of a document that has since been deleted would stop its collection."""
+async def test_a_computed_field_does_not_fail_if_the_event_has_no_full_document(piped):
+    """A failure would stop the collection whenever an updated document has since been deleted."""
     gone = "$fullDocument.gone"
     empty, zero = {"$substrCP": [gone, 0, 4]}, {"$sum": gone}
     failing = [
@@ -345,7 +351,10 @@ _UNLESS_LAST_SEEN = """
 """
 
 
-async def test_the_recipe_of_version_0_1_ignores_only_updates_of_last_seen(piped):
+async def test_the_example_pipeline_from_version_0_1_still_filters_out_timestamp_only_updates(
+    piped,
+):
+    """The pipeline drops updates that change only `lastSeen`, and passes all other events."""
     mongo = piped(*json.loads(_UNLESS_LAST_SEEN))
     start = await mongo.source.current_token()
 

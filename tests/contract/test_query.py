@@ -1,4 +1,4 @@
-"""On a real MongoDB, a query chooses the documents that `find` returns, and removes the others."""
+"""MONGO_QUERY selects the same documents as `find`, and reports those that stop matching."""
 
 import json
 
@@ -49,7 +49,9 @@ _VALUES = [
     ],
     ids=json.dumps,
 )
-async def test_the_result_is_that_of_find(mongo_with, query):
+async def test_a_query_selects_the_same_documents_from_events_as_from_the_collection(
+    mongo_with, query
+):
     mongo = mongo_with(query=json.dumps(query))
     start, users = await mongo.source.current_token(), mongo.database["users"]
     users.insert_many([{"_id": -1}, *({"_id": n, "a": it} for n, it in enumerate(_VALUES))])
@@ -61,8 +63,13 @@ async def test_the_result_is_that_of_find(mongo_with, query):
 
 
 @pytest.mark.parametrize("before_change", ["off", "whenAvailable"])
-async def test_a_document_that_stops_matching_is_removed(mongo_with, before_change):
-    """No version that doesn't match is revealed. Pre-images also hide the ids of the others."""
+async def test_a_document_that_stops_matching_the_query_produces_a_removal_event(
+    mongo_with, before_change
+):
+    """No event reveals the content of a document version that doesn't match.
+
+    With pre-images, even the ids of documents that never matched stay hidden.
+    """
     mongo = mongo_with(query=_PAID, before_change=before_change)
 
     def write(users):
@@ -93,7 +100,9 @@ async def test_a_document_that_stops_matching_is_removed(mongo_with, before_chan
     await resume_exactly(mongo.source, ["users"], found)
 
 
-async def test_each_collection_has_its_collation_even_after_it_is_recreated(mongo_with):
+async def test_a_query_uses_each_collections_collation_even_after_the_collection_is_recreated(
+    mongo_with,
+):
     mongo = mongo_with(query=_PAID)
     start, database = await mongo.source.current_token(), mongo.database
     async with opened(mongo.source, ["users", "movies"], StartAt(start.cluster_time)) as stream:
@@ -112,7 +121,9 @@ async def test_each_collection_has_its_collation_even_after_it_is_recreated(mong
 
 
 @pytest.mark.slow
-async def test_a_reply_that_is_judged_in_parts_keeps_its_order(mongo_with):
+async def test_events_keep_their_order_when_the_query_is_applied_to_a_large_reply_in_parts(
+    mongo_with,
+):
     documents = [
         {"_id": it, "status": "paid" if it % 3 else "open", "text": "x" * 2**21} for it in range(6)
     ]
@@ -121,7 +132,7 @@ async def test_a_reply_that_is_judged_in_parts_keeps_its_order(mongo_with):
 
 
 @pytest.mark.slow
-async def test_events_over_mongodbs_limit_are_judged(mongo_with):
+async def test_the_query_is_applied_to_events_over_16_mib(mongo_with):
     query = '{"text": {"$regex": "^a"}, "status": "paid"}'
     mongo = mongo_with(query=query, full_document="required", before_change="required")
 
@@ -134,7 +145,7 @@ async def test_events_over_mongodbs_limit_are_judged(mongo_with):
     assert _summary(await _changes(mongo, write, count=2)) == [("update", 1), ("removal", 1)]
 
 
-async def test_a_deeply_nested_document_is_judged(mongo_with):
+async def test_the_query_is_applied_to_a_deeply_nested_document(mongo_with):
     nested = 1
     for _ in range(178):
         nested = {"a": nested}
@@ -143,7 +154,10 @@ async def test_a_deeply_nested_document_is_judged(mongo_with):
     assert _summary(found) == [("insert", 1)]
 
 
-async def test_a_pipeline_that_hides_changed_paths_loses_no_removal(mongo_with):
+async def test_a_document_that_stops_matching_is_detected_even_if_a_pipeline_hides_the_change(
+    mongo_with,
+):
+    """The update unsets the queried field, and the pipeline strips `removedFields`."""
     mongo = mongo_with(query=_PAID, pipeline='[{"$unset": "updateDescription.removedFields"}]')
 
     def write(users):
@@ -160,7 +174,9 @@ async def test_a_pipeline_that_hides_changed_paths_loses_no_removal(mongo_with):
         ('{"$expr": {"$toInt": "$a"}}', "MONGO_QUERY.*fails at a document"),
     ],
 )
-async def test_a_failing_query_is_named_without_quoting_a_document(mongo_with, query, message):
+async def test_a_query_error_names_the_setting_and_reveals_no_document_content(
+    mongo_with, query, message
+):
     with pytest.raises(PipelineRefusedError, match=message) as caught:
         await _changes(mongo_with(query=query), lambda it: it.insert_one({"a": "secret"}), count=1)
     assert "secret" not in str(caught.value)

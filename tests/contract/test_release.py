@@ -1,4 +1,7 @@
-"""The release of dropped collections relies on this behaviour of MongoDB and JetStream."""
+"""The release of dropped collections relies on this behaviour of MongoDB and JetStream.
+
+To release a collection is to stop watching it and clean up its checkpoint and marker.
+"""
 
 import time
 from dataclasses import replace
@@ -33,8 +36,10 @@ def _record(number):
     )
 
 
-async def test_discovery_cannot_advance_past_a_release_that_it_does_not_know(mongo_store):
-    """A stale leader would skip the first events of a collection that it still takes for known."""
+async def test_a_leader_that_missed_a_cleanup_of_dropped_collections_cannot_advance_discovery(
+    mongo_store,
+):
+    """The stale leader would treat a recreated collection as known, and skip its first events."""
     store, record = mongo_store.store(), _record(5)
     assert await store.save_discovery(_DISCOVERY, token(4), last=None)
     assert not await store.save_release(_DISCOVERY, _record(3), last=None)
@@ -46,8 +51,11 @@ async def test_discovery_cannot_advance_past_a_release_that_it_does_not_know(mon
     assert await store.load_release(_DISCOVERY) == record
 
 
-async def test_the_names_in_a_release_record_are_read_once(mongo_store):
-    """Each of 20,000 lanes that start needs the record, which lists all of them."""
+async def test_the_release_record_is_cached_until_it_changes(mongo_store):
+    """The record lists the collections that remain after dropped ones were cleaned up.
+
+    There may be 20,000 collections, and each of them needs the record when it starts.
+    """
     store, other, record = mongo_store.store(), mongo_store.store(), _record(5)
     await other.save_discovery(_DISCOVERY, token(4), last=None)
     assert await other.save_release(_DISCOVERY, record, last=None)
@@ -59,10 +67,13 @@ async def test_the_names_in_a_release_record_are_read_once(mongo_store):
 
 
 @pytest.mark.parametrize("end", ["advanced", "dropped", "recreated"])
-async def test_a_release_record_that_was_read_does_not_outlast_its_document(
+async def test_a_cached_release_record_is_discarded_when_its_document_changes_or_is_deleted(
     mongo_store, mongo_client, database, end
 ):
-    """An outdated record would stop collections that have been found since."""
+    """The record lists the collections that remain after dropped ones were cleaned up.
+
+    An outdated list would stop collections that have been discovered since.
+    """
     store, tokens = mongo_store.store(), mongo_client[database][TOKENS_COLLECTION]
 
     async def release(record):
@@ -81,7 +92,7 @@ async def test_a_release_record_that_was_read_does_not_outlast_its_document(
     assert await store.load_release(_DISCOVERY) == expected
 
 
-async def test_a_late_removal_spares_the_checkpoint_of_a_recreated_collection(mongo_store):
+async def test_a_delayed_cleanup_keeps_the_checkpoint_of_a_recreated_collection(mongo_store):
     store, record = mongo_store.store(), _record(5)
     await store.check_removal()
     await store.create_found(NAMESPACE, checkpoint(1, stream_seq=0), after=None)
@@ -96,8 +107,10 @@ async def test_a_late_removal_spares_the_checkpoint_of_a_recreated_collection(mo
     assert await store.load(NAMESPACE) is None
 
 
-async def test_a_late_removal_spares_a_collection_that_the_settings_list_by_now(mongo_store):
-    """Without its checkpoint, the next start would skip the changes up to then."""
+async def test_a_delayed_cleanup_keeps_the_checkpoint_of_a_collection_that_is_watched_again(
+    mongo_store,
+):
+    """Without the checkpoint, the next start would skip all changes made before that start."""
     store, outdated = mongo_store.store(), _record(5)
     await store.save_discovery(_DISCOVERY, token(4), last=None)
     assert await store.save_release(_DISCOVERY, outdated, last=None)
@@ -108,7 +121,9 @@ async def test_a_late_removal_spares_a_collection_that_the_settings_list_by_now(
     assert await store.load(NAMESPACE) is not None
 
 
-async def test_a_late_removal_spares_a_checkpoint_with_a_request(mongo_store, mongo_connection):
+async def test_the_cleanup_of_a_dropped_collection_keeps_a_checkpoint_with_a_pause_request(
+    mongo_store, mongo_connection
+):
     """The pause has been accepted, and has to hold if the collection is created again."""
     store, record = mongo_store.store(), _record(5)
     await store.create(NAMESPACE, checkpoint(1, stream_seq=0))
@@ -128,8 +143,10 @@ def _markers(session, stream):
 
 
 @on_fake_server_too
-async def test_only_a_marker_before_the_release_expires(jetstream, nats_session):
-    """The copy that expires fences the previous owner."""
+async def test_a_dropped_collections_marker_expires_only_if_its_position_precedes_the_cleanup(
+    jetstream, nats_session
+):
+    """The marker is replaced by an expiring copy, which also fences out the previous owner."""
     await jetstream.port.ensure()
     markers = _markers(nats_session, jetstream.name)
     fence = await jetstream.port.publish(batch_of(jetstream, 1, 2))
@@ -143,8 +160,10 @@ async def test_only_a_marker_before_the_release_expires(jetstream, nats_session)
 
 
 @on_fake_server_too
-async def test_a_marker_that_advances_during_its_release_stays(jetstream, nats_session):
-    """The caller must keep the checkpoint, or nothing would show that the marker is left over."""
+async def test_a_marker_that_advances_during_the_cleanup_of_its_collection_does_not_expire(
+    jetstream, nats_session
+):
+    """`expire` returns False, so that the caller keeps the collection's checkpoint too."""
     await jetstream.port.ensure()
     fence = await jetstream.port.publish(batch_of(jetstream, 1))
 
@@ -160,8 +179,10 @@ async def test_a_marker_that_advances_during_its_release_stays(jetstream, nats_s
 
 
 @on_fake_server_too
-async def test_a_released_marker_does_not_hide_an_event_without_a_marker(jetstream, nats_session):
-    """If the checkpoints are dropped, a lane starts here, and would publish the event again."""
+async def test_expiring_a_dropped_collections_marker_does_not_hide_an_event_beyond_its_position(
+    jetstream, nats_session
+):
+    """If the checkpoints are lost, mnc resumes from the stream, and would duplicate the event."""
     await jetstream.port.ensure()
     fence = await jetstream.port.publish(batch_of(jetstream, 1))
     (event,) = batch_of(jetstream, 2).events
@@ -172,8 +193,8 @@ async def test_a_released_marker_does_not_hide_an_event_without_a_marker(jetstre
 
 
 @on_fake_server_too
-async def test_a_purged_message_is_not_taken_for_lost(jetstream, nats_session):
-    """Only a loss delays the release, because purged events are never published again."""
+async def test_a_purged_message_is_not_mistaken_for_data_loss(jetstream, nats_session):
+    """Only data loss delays a dropped collection's cleanup: purged events aren't republished."""
     await jetstream.port.ensure()
     markers = _markers(nats_session, jetstream.name)
     seq = await jetstream.port.publish(batch_of(jetstream, 1, collection="orders"))
@@ -185,7 +206,9 @@ async def test_a_purged_message_is_not_taken_for_lost(jetstream, nats_session):
 
 
 @on_fake_server_too
-async def test_the_release_marker_never_goes_back(jetstream, nats_session):
+async def test_the_marker_that_records_the_cleanup_of_dropped_collections_never_moves_backwards(
+    jetstream, nats_session
+):
     await jetstream.port.ensure()
     for number in (5, 7, 6):
         marker = Marker(position=Position(token=token(number)), database=ALL_DATABASES)
@@ -199,8 +222,13 @@ async def test_the_release_marker_never_goes_back(jetstream, nats_session):
 
 
 @on_fake_server_too
-async def test_a_lane_finds_the_release_markers_that_may_cover_it(jetstream, nats_session):
-    """They are the only trace of a release by other checkpoints."""
+async def test_release_markers_are_looked_up_for_the_given_database_and_the_whole_deployment(
+    jetstream, nats_session
+):
+    """A release marker records in the stream that dropped collections were cleaned up.
+
+    If the cleanup used another checkpoint collection, the marker is its only trace.
+    """
     await jetstream.port.ensure()
     for database in ("shop", "north", ALL_DATABASES):
         marker = Marker(position=Position(token=token(5)), database=database)
@@ -210,8 +238,10 @@ async def test_a_lane_finds_the_release_markers_that_may_cover_it(jetstream, nat
 
 
 @on_fake_server_too
-async def test_markers_stay_in_a_work_queue(jetstream, nats_session):
-    """A stale owner would take a missing marker for one that a consumer has removed."""
+async def test_markers_of_dropped_collections_do_not_expire_in_a_work_queue(
+    jetstream, nats_session
+):
+    """A stale owner would assume that a consumer had removed the marker, and keep publishing."""
     config = {"name": jetstream.name, "subjects": [f"{jetstream.name}.>"], "retention": "workqueue"}
     await jetstream.ask("STREAM.CREATE", config)
     await jetstream.port.ensure()

@@ -1,7 +1,8 @@
-"""What commit 2947e3a has stored and said is read whole: format version 1.
+"""mnc still reads everything that commit 2947e3a stored or sent: format version 1.
 
-`released/` has it as real processes left it: three instances on mongod 6.0.5 and nats-server 2.15,
-killed, one of them within a snapshot. Kinds of messages that they didn't send are of its encoder.
+`released/` holds the data that three real instances left on mongod 6.0.5 and nats-server 2.15 when
+they were killed, one of them during a snapshot. Message types that they didn't send were generated
+with that commit's encoder.
 """
 
 import json
@@ -49,8 +50,8 @@ def _assert_same(position, stored):
         assert snapshot.after == stored["snapshot"]["after"]
 
 
-async def test_checkpoints_are_read(connection):
-    """Each collection goes on where its document says."""
+async def test_checkpoints_written_by_an_old_release_are_read(connection):
+    """After an upgrade, each collection resumes at the position in its old checkpoint."""
     store = MongoCheckpointStore(connection, collection=_TOKENS, stream_of=lambda _: "cs")
     for document in _DOCUMENTS:
         if "collection" not in document["_id"]:
@@ -62,8 +63,8 @@ async def test_checkpoints_are_read(connection):
         assert checkpoint.stream_seq == document["streamSeq"]
 
 
-async def test_the_founding_document_is_read(connection):
-    """A cluster that lost its disks goes on with the state of its last group."""
+async def test_the_raft_group_record_written_by_an_old_release_is_read(connection):
+    """A cluster that has lost its disks recovers its state from this record in MongoDB."""
     (document,) = [it for it in _DOCUMENTS if "cluster" in it["_id"]]
     register = MongoGroupRegister(
         connection, collection=_TOKENS, cluster=document["_id"]["cluster"], stream="cs"
@@ -74,8 +75,8 @@ async def test_the_founding_document_is_read(connection):
     assert decode_state(record.state).next_epoch == 1797616393084
 
 
-async def test_position_markers_are_read(jetstream):
-    """Each collection goes on where its marker says."""
+async def test_position_markers_written_by_an_old_release_are_read(jetstream):
+    """After an upgrade, each collection resumes at the position in its old marker."""
     await jetstream.port.ensure()
     for collection, marker in _MARKERS.items():
         subject = f"{jetstream.name}_position.{collection}"
@@ -85,8 +86,8 @@ async def test_position_markers_are_read(jetstream):
         _assert_same((await jetstream.port.read_position(collection)).position, marker)
 
 
-def test_a_raft_folder_is_read(tmp_path):
-    """A member goes on with its name, its term and all that its log has."""
+def test_a_raft_directory_written_by_an_old_release_is_read(tmp_path):
+    """After an upgrade, a member keeps its node id, its group and the state in its log."""
     shutil.copytree(_FOLDER / "raft", tmp_path / "raft")
     with closing(Storage.open(tmp_path / "raft")) as storage:
         persisted = storage.load()
@@ -101,18 +102,18 @@ def test_a_raft_folder_is_read(tmp_path):
 
 
 @pytest.mark.parametrize("message", _MESSAGES, ids=lambda message: message["kind"])
-def test_messages_between_instances_are_understood(message):
-    """In both directions: what it says is read, and said again in the same words."""
+def test_cluster_messages_are_wire_compatible_with_an_old_release(message):
+    """Each message recorded from the old release is decoded, and re-encoded to the same JSON."""
     stamp = Stamp(size=message["size"], scope=message["scope"])
     heard = decode(to_json(message), stamp=stamp)
     assert type(heard.message).__name__ == message["kind"]
     said = from_json(encode(heard.message, group=heard.group, stamp=stamp))
-    if message["kind"] == "Conflict":  # it ignores a field that it doesn't know
+    if message["kind"] == "Conflict":  # the old release ignores unknown fields
         assert said["message"].pop("snapshot_bytes") is None
     assert said == message
 
 
-def test_every_kind_of_message_is_among_them():
-    """So a change of any kind is noticed. It is never sent a chunk, as tests/raft shows."""
+def test_the_messages_recorded_from_an_old_release_cover_every_cluster_message_type():
+    """The exception is `SnapshotChunk`, which is never sent to that release (see tests/raft)."""
     kinds = {kind.__name__ for kind in get_args(ClusterMessage)}
     assert {message["kind"] for message in _MESSAGES} == kinds - {"SnapshotChunk"}

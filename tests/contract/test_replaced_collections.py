@@ -1,4 +1,4 @@
-"""A view or a time series that takes a collection's name holds up no change."""
+"""Reading continues when a view or a time series replaces a watched collection."""
 
 import json
 from contextlib import nullcontext
@@ -41,8 +41,13 @@ def _updates(name, count=1, *, has_document):
 
 @pytest.mark.parametrize("options", [_VIEW, _TIME_SERIES], ids=["view", "time series"])
 @pytest.mark.parametrize("is_bulk", [False, True], ids=["MongoDB's lookup", "bulk lookup"])
-async def test_only_the_replaced_collection_loses_its_documents(mongo, db, options, is_bulk):
-    """The events stay in order across replies, also within a transaction."""
+async def test_replacing_a_collection_with_a_view_affects_only_its_own_document_lookups(
+    mongo, db, options, is_bulk
+):
+    """Unread updates of the replaced collection have no `fullDocument`; other updates do.
+
+    The events stay in order across replies, even within a transaction.
+    """
     for name in _BOTH:
         db[name].insert_many([{"_id": n} for n in range(5)])
     start = await mongo.source.current_token()
@@ -72,8 +77,8 @@ async def test_only_the_replaced_collection_loses_its_documents(mongo, db, optio
     assert _summary(found) == expected
 
 
-async def test_the_pipeline_applies_to_all_events(mongo_with, db):
-    """It still sees the documents of other collections, and hides fields of the replaced one."""
+async def test_the_pipeline_still_applies_after_a_view_has_replaced_a_collection(mongo_with, db):
+    """The pipeline filters other collections by document, and strips fields from all events."""
     stages = [{"$match": {"fullDocument._id": {"$ne": 1}}}, {"$unset": "updateDescription"}]
     mongo = mongo_with(pipeline=json.dumps(stages))
     for name in _BOTH:
@@ -87,8 +92,8 @@ async def test_the_pipeline_applies_to_all_events(mongo_with, db):
     assert not any("updateDescription" in it for it in found)
 
 
-async def test_views_may_come_and_go_while_a_backlog_is_read(mongo, db):
-    """A collection that takes the name back has its documents again."""
+async def test_no_update_is_lost_if_views_replace_collections_while_a_backlog_is_read(mongo, db):
+    """Once a view is replaced by a collection again, new updates include their documents."""
     for name in _BOTH:
         db[name].insert_many([{"_id": n} for n in range(4)])
     start = await mongo.source.current_token()
@@ -117,8 +122,10 @@ async def test_views_may_come_and_go_while_a_backlog_is_read(mongo, db):
     assert mongo.open_cursors() == 0
 
 
-async def test_the_database_may_have_been_dropped_in_between(mongo, db):
-    """Each drop closes the change stream, and the next one begins after it."""
+async def test_a_backlog_with_database_drops_is_read_after_a_view_has_replaced_the_collection(
+    mongo, db
+):
+    """Each drop invalidates the change stream, and a new change stream resumes after the drop."""
     start = StartAt((await mongo.source.current_token()).cluster_time)
     for _ in range(2):
         db.users.insert_one({})
@@ -133,7 +140,9 @@ async def test_the_database_may_have_been_dropped_in_between(mongo, db):
         start = after_invalidate(reply)
 
 
-async def test_an_update_over_16_mib_is_read_too(mongo_with, db):
+async def test_an_update_over_16_mib_is_read_after_a_view_has_replaced_its_collection(
+    mongo_with, db
+):
     mongo, size = mongo_with(before_change="whenAvailable"), 9 * 1024 * 1024
     db.create_collection("users", changeStreamPreAndPostImages={"enabled": True})
     db.users.insert_many([{"_id": 1}, {"_id": 2, "text": "a" * size}])

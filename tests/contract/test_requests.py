@@ -48,8 +48,10 @@ async def users(store, database):
     return users
 
 
-async def test_a_request_stays_until_it_is_answered(store, requests, users):
-    """Checkpoints don't remove it, and the answer to an earlier one neither."""
+async def test_a_snapshot_request_stays_pending_until_the_owner_completes_it(
+    store, requests, users
+):
+    """Neither saving a checkpoint nor completing an earlier request removes the request."""
     assert await store.all_requests() == {}
     assert await requests.snapshot(users)
     _, first = await store.load_with_requests(users)
@@ -66,8 +68,10 @@ async def test_a_request_stays_until_it_is_answered(store, requests, users):
     assert await store.load_with_requests(users) == (found, NO_REQUESTS)
 
 
-async def test_commands_work_with_a_damaged_checkpoint(requests, users, mongo_client, database):
-    """The lane names the damage, and a command must not end with a traceback."""
+async def test_cli_commands_can_read_a_collections_state_from_a_damaged_checkpoint(
+    requests, users, mongo_client, database
+):
+    """The service reports the damage, and a command must not crash with a traceback."""
     documents = mongo_client[database][TOKENS_COLLECTION]
     await trio.to_thread.run_sync(documents.update_many, {}, {"$set": {"snapshot": False}})
     assert not (await requests.state(users)).is_copying
@@ -83,8 +87,10 @@ async def test_commands_work_with_a_damaged_checkpoint(requests, users, mongo_cl
     ],
     ids=str,
 )
-async def test_forget_replaces_a_damaged_request(store, requests, users, mongo_client, damage):
-    """Until then, the owner rejects the checkpoint, and commands see a pending request."""
+async def test_the_forget_command_replaces_a_damaged_request(
+    store, requests, users, mongo_client, damage
+):
+    """Before `mnc forget`, commands see the damaged request as pending, but it is never run."""
     documents = mongo_client[users.database][TOKENS_COLLECTION]
     await trio.to_thread.run_sync(documents.update_many, {}, {"$set": damage | {"token": 7}})
     state = await requests.state(users)
@@ -96,10 +102,10 @@ async def test_forget_replaces_a_damaged_request(store, requests, users, mongo_c
     assert (await store.all_requests())[users].forget is not None
 
 
-async def test_a_damaged_request_is_an_error_of_its_collection(
+async def test_a_damaged_request_causes_an_error_only_for_its_own_collection(
     store, requests, users, mongo_client, database
 ):
-    """Those of the others still count."""
+    """The requests for other collections are still returned."""
     orders = Namespace(database=database, collection="orders")
     await store.create(orders, checkpoint(1, stream_seq=0))
     for namespace in (users, orders):
@@ -112,8 +118,8 @@ async def test_a_damaged_request_is_an_error_of_its_collection(
         await store.load_with_requests(users)
 
 
-async def test_an_unwatched_collection_takes_no_request(store, requests, database):
-    """Nothing is written, because a token document needs a position."""
+async def test_requests_for_an_unwatched_collection_are_rejected(store, requests, database):
+    """Requests are stored in the checkpoint, which can't be created without a position."""
     others = Namespace(database=database, collection="others")
     assert not await requests.snapshot(others)
     assert not await requests.pause(others)
@@ -121,7 +127,7 @@ async def test_an_unwatched_collection_takes_no_request(store, requests, databas
     assert await store.load(others) is None
 
 
-async def test_each_collection_has_its_own_stream(
+async def test_checkpoints_and_requests_apply_only_to_the_stream_that_a_collection_is_routed_to(
     requests, users, mongo_connection, mongo_store, database
 ):
     orders = Namespace(database=database, collection="orders")
@@ -146,7 +152,7 @@ async def test_each_collection_has_its_own_stream(
     assert (await mongo_store.store("own").load(orders)).progress == checkpoint(2, stream_seq=0)
 
 
-async def test_requests_are_of_any_database(store, requests, database):
+async def test_requests_work_for_collections_in_any_database(store, requests, database):
     namespaces = {Namespace("crm", "users"), Namespace(database, "a.b"), Namespace("crm", "a.b")}
     for namespace in namespaces:
         await store.create(namespace, checkpoint(1, stream_seq=0))
@@ -154,8 +160,8 @@ async def test_requests_are_of_any_database(store, requests, database):
     assert set(await store.all_requests()) == namespaces
 
 
-async def test_a_pause_lasts_until_it_is_lifted(store, requests, users):
-    """Whoever asked hears when the collection has stopped, and when it runs again."""
+async def test_a_pause_lasts_until_the_collection_is_resumed(store, requests, users):
+    """Commands see the collection as paused or running only after the owner has confirmed it."""
     assert await requests.pause(users)
     assert await requests.pause(users)
     _, asked = await store.load_with_requests(users)
@@ -174,8 +180,8 @@ async def test_a_pause_lasts_until_it_is_lifted(store, requests, users):
     assert (await requests.state(users)).is_running
 
 
-async def test_a_pause_outlives_its_checkpoint_document(store, users):
-    """Which is made again after the database was dropped, perhaps by somebody else."""
+async def test_a_pause_can_be_restored_into_a_checkpoint_that_already_exists(store, users):
+    """After a database drop, another process may recreate the checkpoint without the pause."""
     for _ in range(2):
         await store.create(users, checkpoint(1, stream_seq=0), pause=Adoption())
     found, waiting = await store.load_with_requests(users)
@@ -186,8 +192,10 @@ async def test_a_pause_outlives_its_checkpoint_document(store, users):
 
 
 @pytest.mark.parametrize("was_paused", [False, True])
-async def test_a_pause_is_not_adopted_over_a_later_resume(store, requests, users, was_paused):
-    """An operator may resume the collection between the read and the write."""
+async def test_restoring_an_earlier_pause_does_not_override_a_later_resume(
+    store, requests, users, was_paused
+):
+    """An operator may run `mnc resume` after mnc has read the pause, but before it is stored."""
     if was_paused:
         await requests.pause(users)
     assert await requests.resume(users)
@@ -199,12 +207,12 @@ async def test_a_pause_is_not_adopted_over_a_later_resume(store, requests, users
 
 
 @pytest.mark.parametrize("writes_before", [0, 1])
-async def test_a_pause_that_is_adopted_during_a_resume_does_not_outlast_it(
+async def test_a_resume_takes_effect_even_if_an_earlier_pause_is_restored_concurrently(
     store, users, mongo_connection, writes_before
 ):
-    """A starting lane has read an earlier pause, and stores it between the writes of `mnc resume`.
+    """A starting collection stores an earlier pause between the writes of `mnc resume`.
 
-    The command would report no error, and the collection would stay paused.
+    If the pause survived, the command would report success and the collection would stay paused.
     """
     writes = count()
 
@@ -225,14 +233,14 @@ async def test_a_pause_that_is_adopted_during_a_resume_does_not_outlast_it(
 
 
 async def test_resuming_a_running_collection_leaves_no_request(store, requests, users):
-    """A request would keep the command waiting, and a dropped collection from being released."""
+    """A pending request would block the command, and the cleanup of a dropped collection."""
     assert await requests.resume(users)
     assert (await requests.state(users)).is_running
     assert (await store.inspect(users))[1].is_empty
 
 
 @pytest.mark.parametrize("end", [MongoRequests.resume, MongoRequests.forget])
-async def test_a_pause_in_another_stream_is_found_until_a_later_command(
+async def test_a_pause_follows_a_collection_to_a_new_stream_until_a_later_resume_or_forget(
     mongo_connection, database, end
 ):
     """The collection has been in three streams, and another connector's pause never applies."""
@@ -260,16 +268,16 @@ async def test_a_pause_in_another_stream_is_found_until_a_later_command(
     assert await inherited_pause() is None
 
 
-async def test_partial_snapshots_outlast_later_checkpoints(store, users):
-    """Their queries are needed after a restore of the stream, however much later that is."""
+async def test_saving_a_checkpoint_keeps_the_record_of_earlier_partial_snapshots(store, users):
+    """The snapshots' queries are needed if the stream is ever restored from a backup."""
     snapshots = (PartialSnapshot(token(2), 1_700_000_000_000, '{"a":{"$gt":1}}'),)
     await store.remember_snapshots(users, snapshots)
     await store.save(users, checkpoint(9, stream_seq=5))
     assert (await store.load(users)).partial_snapshots == snapshots
 
 
-async def test_a_rewind_is_requested_once(store, requests, users):
-    """Another one has to wait until it has ended, so that none is carried out twice."""
+async def test_a_second_rewind_is_rejected_while_one_is_pending_or_running(store, requests, users):
+    """Allowing only one rewind at a time ensures that none is carried out twice."""
     time = datetime.now(UTC) - timedelta(seconds=1)  # earlier tests may have filled the oplog
     assert await requests.rewind(users, to=time)
     _, asked = await store.load_with_requests(users)
@@ -289,8 +297,10 @@ async def test_a_rewind_is_requested_once(store, requests, users):
 
 
 @skipped_on_mongos("nothing says how far the oplogs of the shards reach back")
-async def test_a_rewind_needs_the_oplog(requests, users, monkeypatch):
-    """The refusal says since when there are changes."""
+async def test_a_rewind_to_a_time_before_the_start_of_the_oplog_is_rejected(
+    requests, users, monkeypatch
+):
+    """The error reports the time at which the oplog begins."""
 
     async def check_history(*_):
         raise PositionLostError("lost")
@@ -300,8 +310,10 @@ async def test_a_rewind_needs_the_oplog(requests, users, monkeypatch):
         await requests.rewind(users, to=datetime.now(UTC) - timedelta(seconds=1))
 
 
-async def test_a_snapshot_of_some_documents(store, requests, users):
-    """A wrong query is refused at once, because it would stop the collection."""
+async def test_a_snapshot_request_with_a_query_is_validated_stored_and_can_be_cancelled(
+    store, requests, users
+):
+    """An invalid query is rejected immediately, because it would later stop the collection."""
     with pytest.raises(CheckpointRefusedError, match=r"unknown.*\$near2"):
         await requests.snapshot(users, where='{"a": {"$near2": 1}}')
     with pytest.raises(CheckpointRefusedError, match="select fewer documents"):
@@ -319,17 +331,17 @@ async def test_a_snapshot_of_some_documents(store, requests, users):
 
 
 @pytest.mark.usefixtures("no_table_scans")
-async def test_requests_are_found_by_an_index(store, requests, users):
-    """Some servers refuse other queries."""
+async def test_finding_pending_requests_needs_no_collection_scan(store, requests, users):
+    """Servers with `notablescan` reject queries that use no index."""
     assert await requests.pause(users)
     assert await requests.snapshot(users, where='{"name": "Zoe"}')
     assert list(await store.all_requests()) == [users]
 
 
-async def test_an_older_checkpoint_that_is_inserted_meanwhile_is_replaced(
+async def test_saving_a_checkpoint_is_retried_after_a_duplicate_key_error(
     store, users, monkeypatch
 ):
-    """Two first writes may both try to insert, and then MongoDB refuses the one that is later."""
+    """Two concurrent upserts may both try to insert, and MongoDB then rejects the second."""
     duplicate = BulkWriteError({"writeErrors": [{"index": 0, "code": 11000, "errmsg": ""}]})
     answers = [duplicate]
     bulk_write = Collection.bulk_write
@@ -351,8 +363,10 @@ async def _later():
     await trio.sleep(0.002)  # commands are told apart by their time in milliseconds
 
 
-async def test_a_former_owner_does_not_answer_a_later_pause_or_resume(store, requests, users):
-    """`mnc pause` would return while the present owner is still publishing."""
+async def test_a_former_owner_cannot_confirm_a_later_pause_or_resume_request(
+    store, requests, users
+):
+    """A false confirmation would let `mnc pause` return while the new owner still publishes."""
     earlier = []
     for command in (requests.pause, requests.resume):
         await command(users)
@@ -365,8 +379,10 @@ async def test_a_former_owner_does_not_answer_a_later_pause_or_resume(store, req
         assert (await store.inspect(users))[1].pause == read.pause
 
 
-async def test_a_former_owner_does_not_touch_a_repeated_rewind(store, requests, users):
-    """The same target gives the same number, as when an operator repeats the command."""
+async def test_a_former_owner_cannot_complete_or_fail_a_repeated_rewind_request(
+    store, requests, users
+):
+    """Two rewinds to the same time have the same request number, but must not be confused."""
     to = datetime.now(UTC)
     await trio.sleep(0.002)
     assert await requests.rewind(users, to=to)
@@ -383,8 +399,8 @@ async def test_a_former_owner_does_not_touch_a_repeated_rewind(store, requests, 
     assert (await requests.state(users)).rewind_error == "lost"
 
 
-async def test_a_former_owner_does_not_erase_later_partial_snapshots(store, users):
-    """After a restore of the stream, their documents would be missing without a report."""
+async def test_a_former_owner_cannot_erase_the_record_of_later_partial_snapshots(store, users):
+    """Without the record, a restored stream could silently lack those snapshots' documents."""
     first, second = (PartialSnapshot(token(n), n, f'{{"a":{n}}}') for n in (2, 3))
     read = await store.load(users)
     await store.remember_snapshots(users, [first], instead_of=read)
@@ -394,8 +410,13 @@ async def test_a_former_owner_does_not_erase_later_partial_snapshots(store, user
     assert (await store.load(users)).partial_snapshots == (first, second)
 
 
-async def test_a_former_single_instance_does_not_hide_a_backfill(mongo_store, users):
-    """It has no epoch. The present owner ends the backfill, even if its fence has gone back."""
+async def test_a_replaced_single_instance_cannot_overwrite_the_checkpoint_of_a_running_snapshot(
+    mongo_store, users
+):
+    """Outside a cluster, no epoch distinguishes the old process from the current owner.
+
+    The current owner can still complete the snapshot, even with a lower stream sequence number.
+    """
     former, owner = mongo_store.store(), mongo_store.store()
     await former.save(users, checkpoint(2, stream_seq=3, epoch=0))
     begun = checkpoint(5, stream_seq=4, epoch=0)

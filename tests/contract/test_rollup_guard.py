@@ -1,4 +1,4 @@
-"""A rollup of markers waits until it can't cost a consumer any events."""
+"""A rollup of old markers is postponed while it could make a consumer miss events."""
 
 import json
 
@@ -21,7 +21,7 @@ _BATCHES = 25
 
 
 class _Stream:
-    """Has enough superseded markers for a rollup."""
+    """A stream with enough superseded markers for a rollup."""
 
     def __init__(self, harness, session):
         self.harness, self.session, self.name = harness, session, harness.name
@@ -83,12 +83,17 @@ def rested(monkeypatch):
         (("all", "*.users"), True),
     ],
 )
-async def test_only_an_exposed_consumer_makes_rollups_rest(stream, consumer, is_exposed):
+async def test_marker_rollups_are_throttled_only_for_a_consumer_that_must_acknowledge_markers(
+    stream, consumer, is_exposed
+):
+    """A rollup, which removes old markers, empties the redelivery queue of such a consumer."""
     await stream.add_consumer(*consumer)
     assert await stream.rolls_up() != is_exposed
 
 
-async def test_consumers_that_cannot_be_listed_get_their_rest(stream, monkeypatch):
+async def test_marker_rollups_are_throttled_if_consumers_cannot_be_listed(stream, monkeypatch):
+    """A rollup might disturb an unknown consumer, so it waits: here, until 300 MB are added."""
+
     async def deny(*_):
         raise NatsRefusedError("denied")
 
@@ -101,7 +106,10 @@ async def test_consumers_that_cannot_be_listed_get_their_rest(stream, monkeypatc
 
 @pytest.mark.usefixtures("rested")
 @pytest.mark.parametrize(("ack_policy", "needed"), [("all", 2 * _BATCHES), ("explicit", 1)])
-async def test_a_pending_marker_stays_while_it_would_acknowledge_events(stream, ack_policy, needed):
+async def test_a_marker_rollup_waits_while_it_would_implicitly_acknowledge_a_consumers_events(
+    stream, ack_policy, needed
+):
+    """NATS treats a removed pending marker as acknowledged, which can include earlier events."""
     await stream.add_consumer(ack_policy)
     messages = await stream.fetch()
     await stream.acknowledge(messages[: needed - 1])
@@ -111,7 +119,9 @@ async def test_a_pending_marker_stays_while_it_would_acknowledge_events(stream, 
 
 
 @pytest.mark.usefixtures("rested")
-async def test_an_abandoned_consumer_holds_markers_only_as_long_as_its_events(stream, monkeypatch):
+async def test_an_abandoned_consumer_blocks_marker_rollups_only_until_its_pending_events_are_gone(
+    stream, monkeypatch
+):
     monkeypatch.setattr(durable_consumers, "_ACTIVE_S", 0)
     await stream.add_consumer("all")
     await stream.fetch(4)
@@ -124,14 +134,20 @@ async def test_an_abandoned_consumer_holds_markers_only_as_long_as_its_events(st
 @pytest.mark.parametrize(
     ("version", "is_safe"), [((2, 14, 6), False), ((2, 14, 11), True), ((2, 15, 0), False)]
 )
-async def test_no_rollup_moves_a_consumer_with_two_filters(stream, monkeypatch, version, is_safe):
+async def test_a_marker_rollup_is_skipped_if_it_would_make_a_multi_filter_consumer_miss_events(
+    stream, monkeypatch, version, is_safe
+):
+    """On a rollup, some nats-server versions move such a consumer past its unread events."""
     monkeypatch.setattr(exposed_consumers, "versions_in", lambda _: [version])
     await stream.add_consumer("none", "cs.users.>", "cs_position.users")
     assert await stream.rolls_up() == is_safe
 
 
 @pytest.mark.parametrize(("is_pending", "rollup"), [(True, ""), (False, "sub")])
-async def test_a_release_acknowledges_no_events(stream, is_pending, rollup):
+async def test_the_cleanup_of_a_dropped_collection_does_not_roll_up_unacknowledged_markers(
+    stream, is_pending, rollup
+):
+    """With the ack policy `all`, removing a pending marker would acknowledge earlier events."""
     await stream.add_consumer("all")
     messages = await stream.fetch()
     await stream.acknowledge([] if is_pending else messages[-1:])
@@ -142,7 +158,8 @@ async def test_a_release_acknowledges_no_events(stream, is_pending, rollup):
 
 
 @pytest.mark.parametrize("discard", ["new", "old"])
-async def test_a_rest_ends_before_the_stream_would_reject_the_rollup(stream, discard):
+async def test_a_postponed_marker_rollup_runs_early_if_the_stream_is_nearly_full(stream, discard):
+    """With `discard: new`, a full stream would reject the message that performs the rollup."""
     await stream.harness.amend({"max_msgs": 2 * _BATCHES + 20, "discard": discard})
     await stream.add_consumer("explicit")
     await stream.acknowledge(await stream.fetch())
@@ -154,8 +171,10 @@ async def test_a_rest_ends_before_the_stream_would_reject_the_rollup(stream, dis
 
 
 @pytest.mark.usefixtures("rested")
-async def test_a_round_waits_for_a_consumer_that_is_about_to_acknowledge(stream, monkeypatch):
-    """A busy collection's last marker is pending at almost every first look."""
+async def test_a_marker_rollup_waits_for_a_consumer_that_is_about_to_acknowledge(
+    stream, monkeypatch
+):
+    """A busy collection's last marker is almost always unacknowledged at the first check."""
     await stream.add_consumer("all")
     look, messages = rollup_guard.RollupGuard.look, await stream.fetch()
 

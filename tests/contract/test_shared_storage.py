@@ -1,4 +1,4 @@
-"""A size limit that fits the storage once is enough for a stream and its large payloads."""
+"""A stream and its payload bucket share the storage if it can't hold the size limit twice."""
 
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -86,8 +86,10 @@ async def _connected(server):
         pytest.param(_VOLUME, OLD_SERVERS[0], id="old", marks=pytest.mark.slow),
     ],
 )
-async def test_the_bucket_takes_spare_storage_before_the_streams(start_own_nats, config, version):
-    """It never exceeds the setting, and the two limits never exceed the storage."""
+async def test_the_payload_bucket_uses_unreserved_storage_before_shrinking_the_streams_limit(
+    start_own_nats, config, version
+):
+    """The bucket stays within the configured limit, and both limits together fit the storage."""
     async with _connected(start_own_nats(extra_config=config, version=version)) as world:
         await world.start(14)
         await world.put(4)
@@ -100,8 +102,10 @@ async def test_the_bucket_takes_spare_storage_before_the_streams(start_own_nats,
 
 
 @pytest.mark.parametrize("limit_mib", [20, None])
-async def test_a_limit_may_be_the_whole_volume(start_own_nats, limit_mib):
-    """Also if the setting was removed again, or if the stream has to be created again."""
+async def test_the_stream_and_its_payload_bucket_can_share_a_limit_as_large_as_the_volume(
+    start_own_nats, limit_mib
+):
+    """Sharing still works after the setting is removed, or the stream is recreated."""
     async with _connected(start_own_nats(extra_config=_VOLUME)) as world:
         await world.start(20)
         await world.start(limit_mib)
@@ -112,8 +116,8 @@ async def test_a_limit_may_be_the_whole_volume(start_own_nats, limit_mib):
         assert sum(await world.limits_mib()) == 20
 
 
-async def test_the_bucket_takes_no_room_that_events_use(start_own_nats):
-    """A lower limit would delete events on an old server, and stall a new one."""
+async def test_the_payload_bucket_does_not_take_storage_that_events_already_occupy(start_own_nats):
+    """A stream limit below the usage would delete events on old servers, and stall new ones."""
     async with _connected(start_own_nats(extra_config=_VOLUME)) as world:
         await world.start(20)
         for number in range(28):
@@ -125,8 +129,10 @@ async def test_the_bucket_takes_no_room_that_events_use(start_own_nats):
 
 
 @pytest.mark.parametrize(("before_mib", "after_mib"), [(None, 14), (8, 14), (8, 20), (20, 8)])
-async def test_the_limit_can_be_changed_later(start_own_nats, before_mib, after_mib):
-    """The bucket that exists by then gives up the room that it doesn't use."""
+async def test_the_size_limit_can_be_changed_after_the_payload_bucket_was_created(
+    start_own_nats, before_mib, after_mib
+):
+    """The existing bucket gives up the reserved storage that it doesn't use."""
     async with _connected(start_own_nats(extra_config=_VOLUME)) as world:
         await world.start(before_mib)
         await world.put(2)
@@ -136,8 +142,10 @@ async def test_the_limit_can_be_changed_later(start_own_nats, before_mib, after_
         assert 0 < min(limits) <= max(limits) <= after_mib <= sum(limits)
 
 
-async def test_a_limit_that_does_not_fit_changes_nothing(start_own_nats):
-    """It is reported, and the bucket keeps its room."""
+async def test_a_size_limit_larger_than_the_storage_causes_a_warning_and_is_not_applied(
+    start_own_nats,
+):
+    """The stream keeps its previous limit, and the bucket still accepts payloads."""
     async with _connected(start_own_nats(extra_config=_VOLUME)) as world:
         await world.start(10)
         await world.put(1)
@@ -147,8 +155,8 @@ async def test_a_limit_that_does_not_fit_changes_nothing(start_own_nats):
         await world.put(5)
 
 
-async def test_a_declared_stream_keeps_its_limit(start_own_nats):
-    """The bucket gets what is left, even if that is less than its usual headroom."""
+async def test_a_stream_created_by_an_operator_is_not_shrunk_for_the_payload_bucket(start_own_nats):
+    """The bucket gets the remaining storage, even if that is less than its usual headroom."""
     async with _connected(start_own_nats(extra_config=_ACCOUNT)) as world:
         declared = {"name": "cs", "subjects": ["cs.>"], "max_bytes": 18 * _MIB}
         await world.stream.ask("STREAM.CREATE", declared)
@@ -168,8 +176,10 @@ async def _start_cluster(start_own_nats):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("replicas", [3, 1])
-async def test_replicas_share_their_storage_too(start_own_nats, replicas):
-    """With one replica, there is room for two full limits. With three, they have to share."""
+async def test_a_replicated_stream_shares_its_storage_with_the_payload_bucket(
+    start_own_nats, replicas
+):
+    """Three servers fit both full limits with one replica each, but not with three replicas."""
     async with _connected(await _start_cluster(start_own_nats)) as world:
         await world.start(20, replicas=replicas)
         await world.put(3)
@@ -179,7 +189,9 @@ async def test_replicas_share_their_storage_too(start_own_nats, replicas):
 
 
 @pytest.mark.slow
-async def test_the_bucket_can_grow_while_it_gets_replicas(start_own_nats, monkeypatch):
+async def test_the_payload_bucket_can_grow_while_replicas_are_being_added(
+    start_own_nats, monkeypatch
+):
     """A replica that is created with a rejected limit would block all updates on its server."""
     cluster = await _start_cluster(start_own_nats)
     update = StreamApi.update

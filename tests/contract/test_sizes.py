@@ -1,4 +1,4 @@
-"""Some accounts, such as hosted ones, demand a size for each stream."""
+"""Some NATS accounts, such as hosted ones, require a size limit for each stream."""
 
 import pytest
 import trio
@@ -56,8 +56,8 @@ async def world(start_own_nats, nursery):
     nursery.cancel_scope.cancel()
 
 
-async def test_the_advice_gives_the_stream_and_its_bucket_a_size(world):
-    """The setting in the error's remedy works for both."""
+async def test_the_max_bytes_setting_satisfies_an_account_that_requires_size_limits(world):
+    """Setup fails without NATS_STREAM_MAX_BYTES, which limits the stream and payload bucket."""
     with pytest.raises(NatsRefusedError, match="set NATS_STREAM_MAX_BYTES"):
         await world.stream().ensure()
     await world.stream(max_bytes=_SIZE).ensure()
@@ -66,8 +66,8 @@ async def test_the_advice_gives_the_stream_and_its_bucket_a_size(world):
     assert await world.size_of("OBJ_cs_payloads") == _SIZE
 
 
-async def test_a_bucket_is_as_large_as_an_operators_stream(world):
-    """Without the setting, the bucket gets the size of the stream."""
+async def test_the_payload_bucket_inherits_the_size_limit_of_an_existing_stream(world):
+    """The account requires a size limit, and NATS_STREAM_MAX_BYTES isn't set."""
     config = {"name": "cs", "subjects": ["cs.>"], "max_bytes": _SIZE}
     assert "error" not in await world.ask("STREAM.CREATE.cs", config)
     await world.payloads().put("object", b"payload")

@@ -1,4 +1,4 @@
-"""Snapshots on both kinds of stream: how far one is stands in a marker, or in its last event."""
+"""A snapshot's progress is stored in the marker or, without atomic batches, in its last event."""
 
 from collections import Counter
 
@@ -12,7 +12,7 @@ _AWAY = CheckpointUnavailableError("away")
 
 
 async def _world(harness):
-    """Return a world in which 200 documents are there already."""
+    """Return a `LaneWorld` whose collection already has 200 documents."""
     await harness.port.ensure()
     world = LaneWorld(port=harness.port, name=harness.name)
     world.source.insert("users", 200)
@@ -20,7 +20,7 @@ async def _world(harness):
 
 
 async def _goes_on(harness):
-    """Break a snapshot off, lose its checkpoint, and let it go on."""
+    """Interrupt a snapshot, delete its checkpoint, and check that it resumes correctly."""
     world = await _world(harness)
     world.documents.read_faults = Script(None, None, SourceUnavailableError("away"))
     with pytest.raises(SourceUnavailableError):
@@ -36,18 +36,22 @@ async def _goes_on(harness):
     assert len(reads) == reads.total() == 200
 
 
-async def test_a_snapshot_goes_on_behind_its_marker(jetstream):
-    """The stream alone says how far it is, and nothing is stored twice."""
+async def test_an_interrupted_snapshot_resumes_from_its_marker(jetstream):
+    """Even if the checkpoint is lost, each document is published exactly once."""
     await _goes_on(jetstream)
 
 
-async def test_a_snapshot_goes_on_behind_its_last_event(unbatched):
-    """So it is without batches, where a header of the last document says it."""
+async def test_without_atomic_batches_an_interrupted_snapshot_resumes_from_its_last_event(
+    unbatched,
+):
+    """The stream has no markers, so a header of the last event records the progress."""
     await _goes_on(unbatched)
 
 
-async def test_a_snapshot_may_end_twice_without_batches(unbatched):
-    """If the checkpoint can't be written, the next lane finds out that nothing is left."""
+async def test_without_atomic_batches_a_snapshot_completes_on_restart_if_its_checkpoint_failed(
+    unbatched,
+):
+    """The completion couldn't be saved, so the next run resumes and finds no documents left."""
     world = await _world(unbatched)
     reached = await world.acquire(snapshot_first=True)
     world.checkpoints.write_faults = lambda: _AWAY

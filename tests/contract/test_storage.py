@@ -1,4 +1,4 @@
-"""What every disk of a member of the Raft group does, fake or real."""
+"""Raft relies on this behaviour of its persistent storage, the fake and the real one."""
 
 from contextlib import closing
 
@@ -75,24 +75,24 @@ def disk(request, tmp_path):
     disk.close()
 
 
-def test_a_new_disk_is_empty(disk):
-    """A node that was never started has a name, no group, and nothing to start from."""
+def test_new_raft_storage_is_empty(disk):
+    """A node that has never run has an id, but no group, vote, snapshot or log entries."""
     storage = disk.open()
     assert storage.node
     assert storage.group is None
     assert storage.load() == Persisted()
 
 
-def test_the_node_belongs_to_the_disk(disk):
-    """A restart doesn't change who a node is, whatever it was doing."""
+def test_the_raft_node_id_survives_a_restart(disk):
+    """The id is stored on disk, and doesn't change when the node joins a group."""
     node = disk.open().node
     assert disk.open().node == node
     disk.open().enter(_GROUP, _STORED)
     assert disk.open().node == node
 
 
-def test_everything_of_a_group_survives(disk):
-    """Vote, snapshot and entries of every kind come back as they were, after a restart too."""
+def test_all_raft_state_survives_a_restart(disk):
+    """The vote, the snapshot and every kind of log entry are loaded as they were stored."""
     storage = disk.open()
     storage.enter(_GROUP, _STORED)
     assert (storage.group, storage.load()) == (_GROUP, _STORED)
@@ -100,7 +100,7 @@ def test_everything_of_a_group_survives(disk):
     assert (storage.group, storage.load()) == (_GROUP, _STORED)
 
 
-def test_entering_forgets_the_earlier_group(disk):
+def test_joining_a_raft_group_discards_the_state_of_the_previous_group(disk):
     disk.open().enter(_GROUP, _STORED)
     other = bootstrap(frozenset(map(NodeId, "ab")))
     disk.open().enter(GroupId("other"), other)
@@ -108,7 +108,7 @@ def test_entering_forgets_the_earlier_group(disk):
     assert (storage.group, storage.load()) == ("other", other)
 
 
-def test_a_vote_survives(disk):
+def test_a_raft_vote_survives_a_restart(disk):
     storage = disk.open()
     storage.enter(_GROUP, _STORED)
     storage.save(ready(vote=(4, "b")))
@@ -119,8 +119,8 @@ def test_a_vote_survives(disk):
     assert (stored.snapshot, stored.entries) == (_STORED.snapshot, _STORED.entries)
 
 
-def test_entries_replace_those_from_the_first_on(disk):
-    """Stored entries of another leader are gone, also those behind the new ones."""
+def test_saving_raft_entries_truncates_the_log_from_the_first_new_index(disk):
+    """A previous leader's entries are removed, including those after the last new entry."""
     storage = disk.open()
     storage.enter(_GROUP, _STORED)
     storage.save(ready(entry(7, 3), entry(8, 3)))
@@ -133,8 +133,8 @@ def test_entries_replace_those_from_the_first_on(disk):
     assert stored.hard_state.term == 4
 
 
-def test_a_leaders_snapshot_replaces_all_entries(disk):
-    """A snapshot from the leader leaves no entry, except those that come with it."""
+def test_a_raft_snapshot_from_the_leader_replaces_the_whole_log(disk):
+    """Only the entries that are saved together with the snapshot remain."""
     snapshot = Snapshot(index=5, term=4, configuration=_CONFIGURATION, data=b"newer")
     disk.open().enter(_GROUP, _STORED)
     disk.open().save(ready(snapshot=snapshot))
@@ -147,8 +147,8 @@ def test_a_leaders_snapshot_replaces_all_entries(disk):
     assert (stored.snapshot, stored.entries) == (newest, (entry(10, 4),))
 
 
-def test_compacting_keeps_the_entries_after_the_snapshot(disk):
-    """An own snapshot takes the place of the entries up to it, and the log goes on behind it."""
+def test_log_compaction_keeps_the_entries_after_the_snapshot(disk):
+    """The node's own snapshot replaces the entries that it covers, and new ones can follow."""
     snapshot = Snapshot(index=4, term=2, configuration=_CONFIGURATION, data=b"own")
     storage = disk.open()
     storage.enter(_GROUP, _STORED)
@@ -165,8 +165,8 @@ def test_compacting_keeps_the_entries_after_the_snapshot(disk):
     assert stored.hard_state == _STORED.hard_state
 
 
-def test_nothing_to_store_leaves_the_disk_alone(disk):
-    """Messages and committed entries cost no write."""
+def test_a_raft_step_without_new_persistent_state_causes_no_disk_write(disk):
+    """Committing entries that are already stored needs no write."""
     storage = disk.open()
     storage.enter(_GROUP, _STORED)
     before = disk.writes()
@@ -174,8 +174,8 @@ def test_nothing_to_store_leaves_the_disk_alone(disk):
     assert disk.writes() == before
 
 
-def test_nothing_is_stored_after_an_error(disk):
-    """A write that failed stores no part of it, and its process can't go on to vote."""
+def test_raft_storage_rejects_all_operations_after_a_failed_write(disk):
+    """The failed write stores nothing, and the node can't vote until the storage is reopened."""
     storage = disk.open()
     storage.enter(_GROUP, _STORED)
     disk.fail()
@@ -195,8 +195,8 @@ def test_nothing_is_stored_after_an_error(disk):
     assert disk.open().load() == _STORED
 
 
-def test_each_change_of_the_default_database_makes_a_new_node(tmp_path):
-    """A folder that hasn't recorded one belongs to the first that it is opened for."""
+def test_changing_the_default_database_resets_the_raft_state_and_the_node_id(tmp_path):
+    """A Raft directory that hasn't recorded a database yet adopts one without a reset."""
     with closing(Storage.open(tmp_path)) as unrecorded:
         unrecorded.enter(_GROUP, _STORED)
     nodes, stored = [unrecorded.node], []

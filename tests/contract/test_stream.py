@@ -26,20 +26,20 @@ _BROKER_MAX_PAYLOAD_BYTES = 1024 * 1024
 
 @pytest.fixture
 async def harness(harness):
-    """Give both streams in turn. They are made."""
+    """Provide the fake and the real stream in turn, already created."""
     await harness.port.ensure()
     return harness
 
 
-async def test_ensure_keeps_what_is_there(harness):
+async def test_repeating_the_stream_setup_keeps_the_stored_messages(harness):
     await harness.port.publish(batch_of(harness, 1, 2))
     before = await harness.stored()
     await harness.port.ensure()
     assert await harness.stored() == before
 
 
-async def test_a_deleted_stream_is_created_again(harness):
-    """It is empty, and its first batch has the fence 0."""
+async def test_stream_setup_recreates_a_deleted_stream(harness):
+    """The new stream is empty, so its first batch must expect no marker (fence 0)."""
     await harness.port.publish(batch_of(harness, 1))
     await harness.delete()
     with pytest.raises(StreamMissingError):
@@ -63,8 +63,8 @@ async def test_a_batch_is_stored_in_order_with_its_marker_last(harness):
     assert [it.stream_seq for it in [*events, marker]] == [1, 2, 3, seq]
 
 
-async def test_the_marker_keeps_the_last_event(harness):
-    """If the marker's token has no event, it also has the time of the last event."""
+async def test_a_marker_records_the_time_of_the_collections_last_event(harness):
+    """The time is stored separately if the marker's resume token doesn't belong to an event."""
     position = Position(token=high_water_mark(ClusterTime(9, 1)), last_event=ClusterTime(7, 2))
     seq = await harness.port.publish(
         mark_of(LaneProgress(position=position, stream_seq=StreamSeq(0)))
@@ -76,30 +76,30 @@ async def test_the_marker_keeps_the_last_event(harness):
     assert marker.position.known_event == token(10).cluster_time
 
 
-async def test_a_batch_without_events_puts_the_marker_there(harness):
-    """The first position is stored before any event."""
+async def test_a_batch_without_events_stores_only_the_marker(harness):
+    """A collection's initial position is stored this way, before its first event."""
     position = Position(token=ResumeToken(token(1).data, _TYPE_BITS), epoch=Epoch(7))
     first = mark_of(LaneProgress(position=position, stream_seq=StreamSeq(0)))
     seq = await harness.port.publish(first)
     assert [it.subject for it in await harness.stored()] == [marker_of(harness)]
     marker = await harness.port.read_position("users")
     assert marker.progress == LaneProgress(position=position, stream_seq=seq)
-    assert marker.position.token.type_bits == _TYPE_BITS  # which comparing tokens ignores
+    assert marker.position.token.type_bits == _TYPE_BITS  # token equality ignores type bits
     with pytest.raises(FenceLostError):
         await harness.port.publish(first)
     assert await harness.port.publish(batch_of(harness, 2, fence=seq)) == seq + 2
 
 
-async def test_a_batch_of_the_largest_size_is_stored(harness):
-    """The publisher sends no more events at once."""
+async def test_a_batch_with_the_maximum_number_of_events_is_stored(harness):
+    """The stream must accept an atomic batch of `MAX_BATCH_EVENTS` events plus the marker."""
     numbers = range(1, MAX_BATCH_EVENTS + 1)
     assert await harness.port.publish(batch_of(harness, *numbers)) == MAX_BATCH_EVENTS + 1
     assert await numbers_of(harness) == list(numbers)
 
 
 @pytest.mark.parametrize("fence", [0, 1, 4, 99])
-async def test_a_stale_fence_stores_nothing(harness, fence):
-    """Only the marker's sequence number is accepted."""
+async def test_a_batch_with_a_stale_fence_stores_nothing(harness, fence):
+    """A batch is accepted only if it expects the sequence number of the current marker."""
     await harness.port.publish(batch_of(harness, 1, 2))  # the marker has sequence 3
     with pytest.raises(FenceLostError):
         await harness.port.publish(batch_of(harness, 3, 4, fence=fence))
@@ -107,7 +107,7 @@ async def test_a_stale_fence_stores_nothing(harness, fence):
     assert await harness.port.publish(batch_of(harness, 3, 4, fence=3)) == 6
 
 
-async def test_of_racing_writers_one_wins(harness):
+async def test_exactly_one_of_several_concurrent_batches_with_the_same_fence_is_stored(harness):
     winners = []
 
     async def race(writer):
@@ -126,8 +126,8 @@ async def test_of_racing_writers_one_wins(harness):
     assert await numbers_of(harness) == list(numbers)
 
 
-async def test_a_purged_stream_wants_fence_zero(harness):
-    """Its markers are gone."""
+async def test_after_a_purge_only_a_batch_that_expects_no_marker_is_accepted(harness):
+    """The purge removes the marker, so the old fence is rejected and fence 0 succeeds."""
     fence = await harness.port.publish(batch_of(harness, 1))
     await harness.purge()
     assert await harness.port.read_position("users") is None
@@ -137,7 +137,7 @@ async def test_a_purged_stream_wants_fence_zero(harness):
 
 
 @pytest.mark.parametrize("numbers", [(2, 3, 4), (3, 2, 4), (3, 4, 2)])
-async def test_one_duplicate_keeps_the_whole_batch_out(harness, numbers):
+async def test_a_batch_that_contains_one_duplicate_event_is_rejected_entirely(harness, numbers):
     fence = await harness.port.publish(batch_of(harness, 1, 2))
     with pytest.raises(DuplicateInBatchError):
         await harness.port.publish(batch_of(harness, *numbers, fence=fence))
@@ -145,7 +145,7 @@ async def test_one_duplicate_keeps_the_whole_batch_out(harness, numbers):
     assert await harness.port.publish(batch_of(harness, 3, 4, fence=fence)) == 6
 
 
-async def test_a_full_stream_stores_nothing(harness):
+async def test_a_batch_that_exceeds_the_streams_message_limit_is_rejected_entirely(harness):
     fence = await harness.port.publish(batch_of(harness, 1, 2))
     await harness.limit(5)
     with pytest.raises(StreamFullError):
@@ -153,8 +153,8 @@ async def test_a_full_stream_stores_nothing(harness):
     assert await numbers_of(harness) == [1, 2]
 
 
-async def test_a_payload_over_the_limit_stores_nothing(harness):
-    """Its whole batch is refused before anything is sent."""
+async def test_a_batch_that_contains_an_oversized_payload_is_rejected_entirely(harness):
+    """Not even the events before the oversized one are stored."""
     batch = batch_of(harness, 1, 2)
     too_large = batch.events[1]._replace(payload=b"." * (_BROKER_MAX_PAYLOAD_BYTES + 1))
     with pytest.raises(PayloadTooLargeError):
@@ -164,7 +164,7 @@ async def test_a_payload_over_the_limit_stores_nothing(harness):
 
 @pytest.mark.parametrize("steps", range(6))
 async def test_a_cancelled_publish_is_stored_whole_or_not_at_all(harness, steps):
-    """The port stays usable, and the marker says what became of the batch."""
+    """After the cancellation, the writer can reread the marker and continue publishing."""
     with trio.CancelScope() as scope:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(harness.port.publish, batch_of(harness, 1, 2))
@@ -172,7 +172,7 @@ async def test_a_cancelled_publish_is_stored_whole_or_not_at_all(harness, steps)
                 await trio.lowlevel.checkpoint()
             scope.cancel()
     fence = None
-    while fence is None:  # it may land between the look and the next batch
+    while fence is None:  # the cancelled batch may be stored between the read and the publish
         marker = await harness.port.read_position("users")
         try:
             fence = await harness.port.publish(
@@ -186,7 +186,7 @@ async def test_a_cancelled_publish_is_stored_whole_or_not_at_all(harness, steps)
     )
 
 
-async def test_reading_and_making_can_be_cancelled(harness):
+async def test_a_stream_stays_usable_after_its_setup_or_a_position_read_is_cancelled(harness):
     with trio.CancelScope() as scope:
         scope.cancel()
         await harness.port.wait_connected()

@@ -9,7 +9,7 @@ from mnc.raft import NodeId
 _A, _B, _C = NodeId("a"), NodeId("b"), NodeId("c")
 _GROUP = GroupId("g1")
 _QUIET_S = 0.2
-"""For how long nothing may come when nothing should."""
+"""How long to wait before concluding that no message will arrive."""
 
 
 def _hello(sender):
@@ -44,29 +44,29 @@ async def _wait_unreachable(transport, *, sender, receiver):
             return
 
 
-async def test_message_reaches_its_receiver_alone(transports):
-    """It arrives with the sender's group."""
+async def test_a_cluster_message_reaches_only_the_node_that_it_is_addressed_to(transports):
+    """The message arrives with the id of the sender's Raft group."""
     a, b, c = [await transports.connect(node) for node in (_A, _B, _C)]
     await a.send([_proposal(1)], group=_GROUP)
     assert await b.arrivals.receive() == _heard(_proposal(1))
     assert [await _rest(each) for each in (a, b, c)] == [[], [], []]
 
 
-async def test_hello_reaches_everybody_else(transports):
+async def test_a_hello_message_is_broadcast_to_all_other_nodes(transports):
     a, b, c = [await transports.connect(node) for node in (_A, _B, _C)]
     await a.send([_hello(_A)], group=None)
     heard = _heard(_hello(_A), None)
     assert [await _rest(each) for each in (a, b, c)] == [[], [heard], [heard]]
 
 
-async def test_one_that_is_not_there_is_unreachable(transports):
-    """Only the sender learns it."""
+async def test_sending_to_a_node_that_never_connected_reports_it_as_unreachable(transports):
+    """Only the sender is notified."""
     a, b = await transports.connect(_A), await transports.connect(_B)
     await _wait_unreachable(a, sender=_A, receiver=_C)
     assert await _rest(b) == []
 
 
-async def test_one_that_has_gone_is_unreachable_until_it_is_back(transports):
+async def test_a_disconnected_node_is_reported_as_unreachable_until_it_reconnects(transports):
     a = await transports.connect(_A)
     await transports.connect(_B)
     await transports.disconnect(_B)
@@ -78,16 +78,16 @@ async def test_one_that_has_gone_is_unreachable_until_it_is_back(transports):
     assert await _rest(a) == []
 
 
-async def test_nobody_hears_the_disconnected(transports):
-    """Without a connection, messages are lost without an error."""
+async def test_messages_sent_by_a_disconnected_node_are_silently_dropped(transports):
+    """Sending without a connection raises no error, and nothing is delivered."""
     a, b = await transports.connect(_A), await transports.connect(_B)
     await transports.disconnect(_A)
     await a.send([_proposal(1), _hello(_A)], group=_GROUP)
     assert await _rest(b) == []
 
 
-async def test_what_does_not_fit_is_dropped(transports):
-    """A slow receiver keeps the first messages, and receives later ones again."""
+async def test_messages_are_dropped_while_the_receive_queue_is_full(transports):
+    """A slow receiver keeps the oldest messages in order, and gets new ones after catching up."""
     a, b = await transports.connect(_A), await transports.connect(_B)
     proposals = [_proposal(number) for number in range(1000)]
     await a.send(proposals, group=_GROUP)
@@ -95,15 +95,15 @@ async def test_what_does_not_fit_is_dropped(transports):
     arrived = await _rest(b)
     assert 1 <= len(arrived) < len(proposals)
     assert arrived[0] == _heard(proposals[0])
-    # Those that come while it reads find room again, behind the dropped ones.
+    # Messages that arrive while the queue is drained fit again, so the sequence may have gaps.
     sent = iter([_heard(each) for each in proposals])
     assert all(each in sent for each in arrived), "they are out of order"
     await a.send([_proposal(1)], group=_GROUP)
     assert await b.arrivals.receive() == _heard(_proposal(1))
 
 
-async def test_hellos_leave_room_for_members(transports):
-    """Many Hellos don't push out the messages of the group."""
+async def test_a_flood_of_hello_broadcasts_does_not_crowd_out_raft_messages(transports):
+    """A proposal still arrives after 1,000 unread Hello messages."""
     a, b = await transports.connect(_A), await transports.connect(_B)
     await a.send([_hello(_A)] * 1000, group=None)
     await _rest(a)

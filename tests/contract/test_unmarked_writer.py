@@ -26,8 +26,8 @@ from mnc.nats.setup.publishing_mode import PublishingMode
 _TYPE_BITS = b"\x82\xc0\x1e"
 
 
-async def test_an_old_server_is_published_to_in_chains(old):
-    """Its new stream has the subject for markers already, but no flags that an old server lacks."""
+async def test_a_server_without_atomic_batches_gets_the_chained_publishing_mode(old):
+    """The new stream already has the marker subject, but no flags that the old server lacks."""
     await old.port.ensure()
     assert old.port.mode is PublishingMode.CHAINED
     config = (await old.ask("STREAM.INFO"))["config"]
@@ -35,8 +35,8 @@ async def test_an_old_server_is_published_to_in_chains(old):
     assert not any(config.get(flag) for flag in BATCH_FLAGS)
 
 
-async def test_an_old_servers_stream_only_gets_subjects_and_a_note(old):
-    """What an operator chose stays, and it is changed only once."""
+async def test_setup_changes_only_the_subjects_and_metadata_of_a_stream_on_an_old_server(old):
+    """The operator's settings are kept, and a second setup changes nothing."""
     chosen = {"subjects": [f"{old.name}.>"], "max_age": 10**15, "metadata": {"team": "orders"}}
     await old.ask("STREAM.CREATE", {"name": old.name, **chosen})
     before = (await old.ask("STREAM.INFO"))["config"]
@@ -49,8 +49,8 @@ async def test_an_old_servers_stream_only_gets_subjects_and_a_note(old):
     assert await old.port.publish(batch_of(old, 1, 2)) == 2
 
 
-async def test_a_dead_letter_is_a_position_too(old):
-    """If it is the last event, a new owner continues after it."""
+async def test_a_dead_letter_advances_the_position_like_any_other_event(old):
+    """If a collection's last message is a dead letter, publishing resumes after it."""
     await old.port.ensure()
     await old.port.publish(batch_of(old, 1))
     poison = batch_of(old, 2, fence=1)
@@ -62,16 +62,18 @@ async def test_a_dead_letter_is_a_position_too(old):
     assert await old.port.publish(batch_of(old, 3, fence=2)) == 3
 
 
-async def test_a_stream_that_takes_no_events_is_refused(unchangeable):
-    """The error has the command that adds the subject."""
+async def test_a_stream_that_lacks_the_event_subjects_and_cannot_be_updated_is_rejected(
+    unchangeable,
+):
+    """The error includes the `nats stream edit` command that adds the subjects."""
     await unchangeable.amend({"subjects": ["other.>"]})
     with pytest.raises(NatsRefusedError) as caught:
         await unchangeable.port.ensure()
     assert f"nats stream edit {unchangeable.name} --subjects 'other.>," in caught.value.remedy
 
 
-async def test_fencing_can_be_required(unready, connect):
-    """With NATS_REQUIRE_FENCING, the error says how to enable atomic batches."""
+async def test_a_stream_without_atomic_batches_is_rejected_if_fencing_is_required(unready, connect):
+    """With NATS_REQUIRE_FENCING, the error explains how to enable atomic batches."""
     port = await connect(unready.port_url, unready.name, require_fencing=True)
     with pytest.raises(NatsRefusedError) as caught:
         await port.ensure()
@@ -80,13 +82,13 @@ async def test_fencing_can_be_required(unready, connect):
 
 
 async def test_events_are_stored_in_order_without_a_marker(unbatched):
-    """The last event is the position and the fence."""
+    """Without atomic batches, the last stored event provides both the position and the fence."""
     seq = await unbatched.port.publish(batch_of(unbatched, 1, 2, 3, type_bits=_TYPE_BITS))
     assert await numbers_of(unbatched) == [1, 2, 3]
     assert seq == len(await unbatched.stored()) == 3
     position = await unbatched.port.read_position("users")
     assert position.progress == reached_at(3, 3)
-    assert position.position.token.type_bits == _TYPE_BITS  # which comparing tokens ignores
+    assert position.position.token.type_bits == _TYPE_BITS  # token equality ignores type bits
     assert await unbatched.port.read_position("users") == position
 
 
@@ -98,16 +100,16 @@ async def test_a_batch_without_events_stores_nothing(unbatched):
 
 
 @pytest.mark.parametrize("fence", [0, 1, 3, 99])
-async def test_a_stale_fence_stores_nothing(unbatched, fence):
-    """Only the sequence number of the collection's last event is accepted."""
+async def test_a_batch_with_a_stale_fence_stores_nothing(unbatched, fence):
+    """A batch is accepted only if it expects the sequence of the collection's last event."""
     assert await unbatched.port.publish(batch_of(unbatched, 1, 2)) == 2
     with pytest.raises(FenceLostError):
         await unbatched.port.publish(batch_of(unbatched, 3, fence=fence))
     assert await numbers_of(unbatched) == [1, 2]
 
 
-async def test_a_writer_continues_behind_what_another_one_stored(unbatched, connect):
-    """If the first events of its batch are stored already, and after reading the position."""
+async def test_a_writer_continues_after_events_that_another_writer_has_stored(unbatched, connect):
+    """The writer either skips the stored events in its batch, or first rereads the position."""
     other = await connect(unbatched.port_url, unbatched.name)
     await other.ensure()
     fence = await unbatched.port.publish(batch_of(unbatched, 1, 2))
@@ -120,7 +122,9 @@ async def test_a_writer_continues_behind_what_another_one_stored(unbatched, conn
     assert await numbers_of(unbatched) == [1, 2, 3, 4, 5, 6, 7]
 
 
-async def test_collections_have_fences_of_their_own(unbatched, connect):
+async def test_publishing_one_collection_does_not_invalidate_the_fence_of_another(
+    unbatched, connect
+):
     other = await connect(unbatched.port_url, unbatched.name)
     await other.ensure()
     users = await unbatched.port.publish(batch_of(unbatched, 1))
@@ -131,7 +135,7 @@ async def test_collections_have_fences_of_their_own(unbatched, connect):
 
 
 async def test_racing_writers_store_events_in_order(unbatched, connect):
-    """Each event is stored once, even if the stream soon forgets message ids."""
+    """Each event is stored exactly once, even with a duplicate window of only 100 ms."""
     await unbatched.amend({"duplicate_window": 10**8})
     last = 400
 
@@ -153,8 +157,8 @@ async def test_racing_writers_store_events_in_order(unbatched, connect):
     assert await numbers_of(unbatched) == list(range(1, last + 1))
 
 
-async def test_what_precedes_a_duplicate_is_stored(unbatched):
-    """The events after it are refused, and the position shows that."""
+async def test_a_non_atomic_batch_is_stored_up_to_its_first_duplicate_event(unbatched):
+    """Events after the duplicate are rejected, and the position is the last stored event."""
     fence = await unbatched.port.publish(batch_of(unbatched, 1, 2))
     with pytest.raises((DuplicateInBatchError, FenceLostError)):
         await unbatched.port.publish(batch_of(unbatched, 3, 2, 4, fence=fence))
@@ -163,8 +167,8 @@ async def test_what_precedes_a_duplicate_is_stored(unbatched):
     assert await unbatched.port.publish(batch_of(unbatched, 4, fence=3)) == 4
 
 
-async def test_a_refusal_within_a_batch_comes_to_light(old):
-    """The events before it are stored. The next error names the cause."""
+async def test_a_stream_that_fills_up_during_a_batch_is_reported_as_full_on_the_retry(old):
+    """The first attempt stores the events that fit, and fails without identifying the cause."""
     await old.port.ensure()
     await old.limit(3)
     with pytest.raises(FenceLostError):
@@ -178,14 +182,14 @@ async def test_a_refusal_within_a_batch_comes_to_light(old):
 
 @pytest.fixture
 async def sequential(unready):
-    """Give the writer for clusters, on single servers, which judge its messages in the same way."""
+    """Provide the writer for NATS clusters on single servers, which apply the same checks."""
     await unready.port.ensure()
     api = StreamApi(unready.port._session, stream=unready.name, timeout_s=5)
     return sequential_writer(MessageLookup(api, is_exclusive=True))
 
 
-async def test_single_messages_are_stored_in_order(unready, sequential):
-    """So are those of one document, which share a subject."""
+async def test_the_sequential_writer_stores_events_in_order(unready, sequential):
+    """The order also holds for events of the same document, which share a subject."""
     first = batch_of(unready, 1, 2, 3)
     same_subject = [event._replace(subject=first.events[0].subject) for event in first.events]
     assert await sequential.publish(replace(first, events=same_subject)) == 3
@@ -194,8 +198,10 @@ async def test_single_messages_are_stored_in_order(unready, sequential):
     assert [it.message_id for it in await unready.stored()] == [it.message_id for it in sent]
 
 
-async def test_a_message_is_stored_once_by_two_writers(unready, sequential):
-    """Even if the stream soon forgets message ids, the second writer notices the first."""
+async def test_the_sequential_writer_rejects_a_resent_event_after_the_duplicate_window(
+    unready, sequential
+):
+    """The stale fence reveals the duplicate even though JetStream's deduplication has expired."""
     await unready.amend({"duplicate_window": 10**8})
     await sequential.publish(batch_of(unready, 1, 2))
     await trio.sleep(0.3)
@@ -204,10 +210,10 @@ async def test_a_message_is_stored_once_by_two_writers(unready, sequential):
     assert await numbers_of(unready) == [1, 2]
 
 
-async def test_a_writer_that_stalls_after_its_check_stores_no_duplicate(
+async def test_a_writer_that_stalls_after_checking_its_fence_stores_no_duplicate(
     unready, sequential, monkeypatch
 ):
-    """A new owner stores the event meanwhile, and the stream forgets its message id."""
+    """During the stall, a new owner stores the event and the duplicate window expires."""
     await unready.amend({"duplicate_window": 10**8})
     store = StreamApi.store
 
@@ -219,7 +225,7 @@ async def test_a_writer_that_stalls_after_its_check_stores_no_duplicate(
         return await store(api, *message)
 
     async def is_remembered(api):
-        """Ask with a message that is refused either way; the reason differs."""
+        """Return whether the id is still deduplicated, using a probe that is never stored."""
         event = batch_of(unready, 1).events[0]
         headers = {"Nats-Msg-Id": event.message_id, "Nats-Expected-Last-Sequence": "99"}
         with suppress(FenceLostError):
@@ -235,7 +241,7 @@ async def test_a_writer_that_stalls_after_its_check_stores_no_duplicate(
 @pytest.mark.parametrize(
     "payload", [b"", b"hello", b"{}", b"[]", b'{"_id":1}', b'{"_id":{"_data":"8"}}']
 )
-async def test_a_foreign_message_is_passed_over(old, payload):
+async def test_messages_from_other_publishers_are_ignored_when_reading_the_position(old, payload):
     """An application's messages on the subjects of events neither move nor hide the position."""
     await old.port.ensure()
     await old.port.publish(batch_of(old, 1))
@@ -246,8 +252,8 @@ async def test_a_foreign_message_is_passed_over(old, payload):
     assert await old.port.publish(batch_of(old, 2, fence=1)) == 5
 
 
-async def test_a_damaged_event_is_reported_by_its_number(old):
-    """Its message id shows that it is mnc's own, so passing over it might publish it again."""
+async def test_a_damaged_last_event_raises_an_error_with_its_sequence_number(old):
+    """The message id shows that mnc published the event, so ignoring it could duplicate it."""
     await old.port.ensure()
     (event,) = (batch := batch_of(old, 1)).events
     damaged = event._replace(payload=b"{}", message_id=event.token.data)
@@ -257,8 +263,8 @@ async def test_a_damaged_event_is_reported_by_its_number(old):
 
 
 @pytest.mark.parametrize("steps", range(0, 30, 10))
-async def test_a_cancelled_publish_stores_a_prefix(old, steps):
-    """The stream can be used afterwards."""
+async def test_a_cancelled_publish_stores_at_most_a_prefix_of_its_batch(old, steps):
+    """The writer can reread the position and continue without gaps or duplicates."""
     await old.port.ensure()
     with trio.CancelScope() as scope:
         async with trio.open_nursery() as nursery:
@@ -266,7 +272,7 @@ async def test_a_cancelled_publish_stores_a_prefix(old, steps):
             for _ in range(steps):
                 await trio.lowlevel.checkpoint()
             scope.cancel()
-    while True:  # it may land between the look and the next batch
+    while True:  # the cancelled batch may be stored between the read and the publish
         position = await old.port.read_position("users")
         reached, fence = (0, 0) if position is None else numbered(position)
         try:

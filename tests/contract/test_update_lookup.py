@@ -1,4 +1,4 @@
-"""Documents that are looked up in bulk make the same events as MongoDB's own `updateLookup`."""
+"""mnc's bulk lookup of documents produces the same events as MongoDB's own `updateLookup`."""
 
 import itertools
 import json
@@ -63,8 +63,8 @@ def _copying(expression):
     return {"$set": {"updateDescription.updatedFields.copy": expression}}
 
 
-async def test_every_type_of_id_finds_its_document(db, compare):
-    """A third of the documents is gone by the time of the lookup, so their updates have null."""
+async def test_bulk_lookup_finds_documents_by_every_type_of_id(db, compare):
+    """A third of the documents are deleted before the lookup, so their `fullDocument` is null."""
     db.users.insert_many([{"_id": each, "n": n} for n, each in enumerate(IDS)])
     start = now(db)
     db.users.update_many({}, _TOUCH)
@@ -74,8 +74,8 @@ async def test_every_type_of_id_finds_its_document(db, compare):
     assert _documents(reading).count(None) == deleted
 
 
-async def test_documents_that_python_cannot_decode_stay_as_they_are(db, compare):
-    """Some also contain bytes that look like the fields of an event."""
+async def test_bulk_lookup_preserves_documents_that_python_cannot_decode(db, compare):
+    """The documents have invalid UTF-8, duplicate fields, or fields that mimic a change event."""
     lookalike = {"operationType": "update", "ns": {"db": db.name, "coll": "x"}, "documentKey": {}}
     raws = [
         bson.encode({"_id": 1, "text": "??"}).replace(b"??", b"\xff\xfe"),
@@ -97,7 +97,9 @@ async def test_documents_that_python_cannot_decode_stay_as_they_are(db, compare)
     [{}, {"before_change": "whenAvailable", "expanded_events": True}],
     ids=["default", "pre-images and expanded events"],
 )
-async def test_each_collection_gets_its_own_documents(db, compare, options):
+async def test_bulk_lookup_gives_each_update_the_document_from_its_own_collection(
+    db, compare, options
+):
     """The collections have the same ids, and a transaction mixes their changes."""
     names = ["users", "movies", "books"]
     for name in names:
@@ -143,8 +145,8 @@ async def test_no_update_gets_the_document_of_another_database(mongod, db, other
     assert reading.lookups == [BULK]
 
 
-async def test_a_collation_applies_only_to_its_own_collection(mongod, db, request):
-    """Each query uses the index of `_id`, which needs the collation of its collection."""
+async def test_bulk_lookup_uses_each_collections_own_collation(mongod, db, request):
+    """A query can use the `_id` index only with the collation of that collection."""
     db.create_collection("users", collation=_IGNORING_CASE)
     db.users.insert_many([{"_id": "ann"}, {"_id": "Bob"}])
     for name in ("movies", "books"):
@@ -175,8 +177,10 @@ async def test_a_collation_applies_only_to_its_own_collection(mongod, db, reques
     ],
     ids=str,
 )
-async def test_an_equal_id_in_another_spelling_is_noticed(db, compare, old, new, is_updated_again):
-    """Null would tell consumers that the document is gone."""
+async def test_bulk_lookup_falls_back_to_update_lookup_if_an_id_is_equal_but_not_identical(
+    db, compare, old, new, is_updated_again
+):
+    """A document with `_id` 1 may be reinserted as 1.0, and must not be reported as deleted."""
     db.create_collection("users", collation=_IGNORING_CASE)
     db.users.insert_one({"_id": old})
     start = now(db)
@@ -192,8 +196,10 @@ async def test_an_equal_id_in_another_spelling_is_noticed(db, compare, old, new,
 @pytest.mark.parametrize(
     ("ending", "is_recreated"), [("drop", False), ("drop", True), ("rename", True)]
 )
-async def test_a_collection_may_be_gone_or_recreated(db, compare, ending, is_recreated):
-    """MongoDB 6.0 follows the collection's UUID, and later versions follow its name."""
+async def test_bulk_lookup_matches_mongodbs_lookup_for_a_dropped_or_recreated_collection(
+    db, compare, ending, is_recreated
+):
+    """MongoDB 6.0 finds the collection by its UUID, and later versions by its name."""
     for name in ("users", "movies"):
         db[name].insert_one({"_id": 1})
     start = now(db)
@@ -209,8 +215,8 @@ async def test_a_collection_may_be_gone_or_recreated(db, compare, ending, is_rec
     await compare(["users", "movies"], start, count=3 + 2 * is_recreated)
 
 
-async def test_a_collection_may_be_recreated_after_its_first_lookup(mongo, db):
-    """What mnc remembers about the old collection doesn't change the result."""
+async def test_bulk_lookup_stays_correct_if_a_collection_is_recreated_between_lookups(mongo, db):
+    """Cached information about the old collection must not change the result."""
     for name in ("users", "movies"):
         db[name].insert_many([{"_id": n} for n in range(350)])
     token = await mongo.source.current_token()
@@ -232,7 +238,7 @@ async def test_a_collection_may_be_recreated_after_its_first_lookup(mongo, db):
     assert lookups.of_documents(found) == lookups.of_documents(expected)
 
 
-async def test_a_clustered_collection_is_left_to_the_server(db, compare):
+async def test_bulk_lookup_is_not_used_for_a_clustered_collection(db, compare):
     """A query for several ids would scan the collection."""
     db.create_collection("users", clusteredIndex={"key": {"_id": 1}, "unique": True})
     db.users.insert_many([{"_id": n} for n in range(3)])
@@ -242,10 +248,10 @@ async def test_a_clustered_collection_is_left_to_the_server(db, compare):
 
 
 @pytest.mark.parametrize(("documents", "updates"), [(24, 1), (1, 24)])
-async def test_small_updates_of_large_documents_make_no_larger_replies(
+async def test_bulk_lookup_keeps_replies_bounded_when_small_updates_touch_large_documents(
     db, compare, documents, updates
 ):
-    """The events alone have a few kilobytes, and 24 MB with their documents."""
+    """The documents total 24 MB for a few kilobytes of events, but no reply exceeds 17 MiB."""
     db.users.insert_many([{"_id": n, "text": "x" * 1_000_000} for n in range(documents)])
     start = now(db)
     for _ in range(updates):
@@ -256,8 +262,13 @@ async def test_small_updates_of_large_documents_make_no_larger_replies(
     assert len(reading.queries) <= len(reading.reply_bytes)
 
 
-async def test_a_document_on_the_second_page_of_a_query_is_not_missing(mongo, db, compare):
-    """The first page is within the memory limit, so only its cursor shows that there is more."""
+async def test_bulk_lookup_falls_back_to_update_lookup_if_its_result_needs_a_second_batch(
+    mongo, db, compare
+):
+    """A document in the second batch must not be reported as deleted.
+
+    The first batch is within the memory limit, so only the open cursor shows that there is more.
+    """
     db.users.insert_many([{"_id": n, "text": "x" * 9_000_000} for n in range(2)])
     start = now(db)
     with db.client.start_session() as session:  # so that one reply has both updates
@@ -267,8 +278,8 @@ async def test_a_document_on_the_second_page_of_a_query_is_not_missing(mongo, db
     assert mongo.open_cursors() == 0
 
 
-async def test_the_size_of_a_reply_includes_its_documents(db, compare):
-    """The byte budget relies on that size, so memory would otherwise grow without a limit."""
+async def test_the_reported_size_of_a_reply_includes_the_looked_up_documents(db, compare):
+    """Backpressure relies on the reported size to keep memory bounded."""
     db.users.insert_many([{"_id": n, "text": "x" * 100_000} for n in range(10)])
     start = now(db)
     db.users.update_many({}, _TOUCH)
@@ -277,7 +288,7 @@ async def test_the_size_of_a_reply_includes_its_documents(db, compare):
     assert sum(reading.reply_bytes) >= sum(map(len, reading.events))
 
 
-async def test_the_documents_of_many_collections_share_one_memory_limit(mongo_connection, db):
+async def test_bulk_lookup_applies_one_memory_limit_across_all_collections(mongo_connection, db):
     """With a limit for each query, one reply about 100 collections could load a gigabyte."""
     names = ["users", "movies"]
     for name in names:
@@ -291,8 +302,10 @@ async def test_the_documents_of_many_collections_share_one_memory_limit(mongo_co
         find(max_bytes=11_000)
 
 
-async def test_only_a_limited_number_of_collections_is_remembered(mongod, db, monkeypatch):
-    """Otherwise, memory would grow with every tenant that comes and goes."""
+async def test_bulk_lookup_caches_metadata_for_a_bounded_number_of_collections(
+    mongod, db, monkeypatch
+):
+    """An unbounded cache would grow with every tenant that comes and goes."""
     monkeypatch.setattr(document_lookup, "_MAX_KNOWN_COLLECTIONS", 1)
     names = ["users", "movies", "books"]
     for name in names:
@@ -305,8 +318,10 @@ async def test_only_a_limited_number_of_collections_is_remembered(mongod, db, mo
     assert asked.count({"$in": ["users"]}) == 2
 
 
-async def test_an_event_over_16_mib_ends_a_backlog_in_order(mongo_with, db):
-    """It is too large even without its document, because it has a pre-image."""
+async def test_an_event_over_16_mib_in_a_backlog_of_updates_is_delivered_whole_and_in_order(
+    mongo_with, db
+):
+    """The event's pre-image makes it too large even before its document is looked up."""
     mongo, size = mongo_with(before_change="whenAvailable"), 14 * 1024 * 1024
     db.create_collection("users", changeStreamPreAndPostImages={"enabled": True})
     db.users.insert_many([{"_id": n} for n in range(700)])
@@ -321,7 +336,9 @@ async def test_an_event_over_16_mib_ends_a_backlog_in_order(mongo_with, db):
     assert found[-2]["fullDocumentBeforeChange"]["text"] == "a" * size
 
 
-async def test_a_prefetched_reply_is_neither_skipped_nor_repeated(db, compare, monkeypatch):
+async def test_a_failed_bulk_lookup_neither_skips_nor_repeats_a_prefetched_reply(
+    db, compare, monkeypatch
+):
     """The lookup of the third reply fails, while the fourth reply is already on its way."""
     db.users.insert_many({"_id": number} for number in range(2000))
     start = now(db)
@@ -342,8 +359,8 @@ async def test_a_prefetched_reply_is_neither_skipped_nor_repeated(db, compare, m
     assert prefetch.called != db.client.is_mongos
 
 
-async def test_a_rejected_query_loses_nothing(db, compare):
-    """A proxy in front of MongoDB may not know an option of the query."""
+async def test_bulk_lookup_falls_back_to_update_lookup_if_its_query_is_rejected(db, compare):
+    """A proxy in front of MongoDB may not support one of the query's options."""
     db.users.insert_one({"_id": 1})
     start = now(db)
     db.users.update_one({}, _TOUCH)
@@ -371,10 +388,10 @@ async def test_a_rejected_query_loses_nothing(db, compare):
     ],
     ids=str,
 )
-async def test_a_backlog_is_looked_up_in_bulk_unless_the_pipeline_needs_it(
+async def test_a_backlog_uses_bulk_lookup_unless_the_pipeline_accesses_the_full_document(
     db, compare, stage, is_bulk
 ):
-    """No event is lost or repeated when the lookup changes in the middle of the backlog."""
+    """No event is lost or repeated when mnc switches to bulk lookup partway through a backlog."""
     db.users.insert_many([{"_id": n, "secret": 1} for n in range(700)])
     start = now(db)
     db.users.update_many({}, _TOUCH)
@@ -385,7 +402,7 @@ async def test_a_backlog_is_looked_up_in_bulk_unless_the_pipeline_needs_it(
 
 
 @pytest.mark.parametrize("mode", ["whenAvailable", "required"])
-async def test_a_backlog_keeps_its_post_images(mongod, db, mode):
+async def test_post_images_are_not_replaced_by_bulk_lookup_in_a_backlog(mongod, db, mode):
     """Users choose post-images to get each version, whereas a lookup finds only the latest."""
     db.create_collection("users", changeStreamPreAndPostImages={"enabled": True})
     db.users.insert_many([{"_id": n} for n in range(400)])
@@ -398,8 +415,8 @@ async def test_a_backlog_keeps_its_post_images(mongod, db, mode):
     assert Counter(it["version"] for it in _documents(reading)) == {1: 400, 2: 400, 3: 400}
 
 
-async def test_a_lone_update_after_a_backlog_needs_no_query(mongo, db):
-    """The query would add a round trip to its latency, so MongoDB looks up the document."""
+async def test_a_single_update_after_a_backlog_does_not_use_bulk_lookup(mongo, db):
+    """A separate query would add a round trip of latency, so MongoDB looks up the document."""
     db.users.insert_many([{"_id": n} for n in range(700)])
     start = await mongo.source.current_token()
     db.users.update_many({}, _TOUCH)

@@ -27,8 +27,8 @@ async def queue(jetstream):
     return jetstream
 
 
-async def test_publishing_goes_on_without_the_marker(queue):
-    """The writer remembers its position, and expects that there is no marker."""
+async def test_publishing_continues_after_a_consumer_has_removed_the_marker(queue):
+    """The writer keeps its position in memory, and accepts that a work queue has no marker."""
     fence = await queue.port.publish(batch_of(queue, 1, 2))
     await queue.purge()
     found = await queue.port.recheck_position("users")
@@ -38,8 +38,8 @@ async def test_publishing_goes_on_without_the_marker(queue):
     assert await _numbers_of(queue) == [3, 4]
 
 
-async def test_events_that_the_worker_had_are_not_repeated(queue):
-    """After a crash the checkpoint is behind, but JetStream knows the ids."""
+async def test_events_that_were_already_consumed_are_not_stored_again(queue):
+    """After a crash, mnc resends from a lagging checkpoint, and JetStream deduplicates by id."""
     await queue.port.publish(batch_of(queue, *range(1, 8)))
     await queue.purge()
     assert await queue.port.read_position("users") is None
@@ -49,10 +49,12 @@ async def test_events_that_the_worker_had_are_not_repeated(queue):
     assert found.position.token == token(11)
 
 
-async def test_an_event_that_is_left_shows_an_unanswered_batch(queue, connect):
-    """The worker has removed the marker, but not all events."""
+async def test_after_a_lost_acknowledgement_the_position_is_recovered_from_unconsumed_events(
+    queue, connect
+):
+    """A consumer has removed the batch's marker from the work queue, but not its events."""
     fence = await queue.port.publish(batch_of(queue, 1))
-    same = await connect(queue.url, queue.name)  # as if the answer to this one's batch were lost
+    same = await connect(queue.url, queue.name)  # simulates a batch whose ack was lost
     await same.ensure()
     await same.publish(batch_of(queue, 2, 3, fence=fence))
     await queue.ask("STREAM.PURGE", {"filter": marker_of(queue)})
@@ -60,8 +62,8 @@ async def test_an_event_that_is_left_shows_an_unanswered_batch(queue, connect):
     assert (found.position.token, found.stream_seq) == (token(3), fence)
 
 
-async def test_another_writers_marker_is_respected(queue, connect):
-    """If there is a marker, it is the fence, as in other streams."""
+async def test_another_writers_marker_fences_out_a_stale_writer_in_a_work_queue(queue, connect):
+    """As long as no consumer has removed the marker, fencing works as in any other stream."""
     fence = await queue.port.publish(batch_of(queue, 1))
     other = await connect(queue.url, queue.name)
     await other.ensure()
@@ -71,8 +73,10 @@ async def test_another_writers_marker_is_respected(queue, connect):
     assert await _numbers_of(queue) == [1, 2]
 
 
-async def test_a_writer_that_has_seen_another_writers_marker_gives_up(queue, connect, monkeypatch):
-    """A further attempt would succeed as soon as a worker has removed that marker."""
+async def test_a_writer_does_not_retry_after_seeing_another_writers_marker(
+    queue, connect, monkeypatch
+):
+    """A retry would wrongly succeed once a consumer had removed the marker from the queue."""
     fence = await queue.port.publish(batch_of(queue, 1))
     other = await connect(queue.url, queue.name)
     await other.ensure()

@@ -1,4 +1,4 @@
-"""Another writer, or a loss of messages, gets between two steps of a writer on a real server."""
+"""Races on a real server: another writer or a data loss interferes between a writer's steps."""
 
 import pytest
 import trio
@@ -22,16 +22,18 @@ async def jetstream(jetstream):
 
 
 async def _store_without_marker(harness, number):
-    """Store an event as a chain does that breaks before its marker."""
+    """Store an event without its marker, as an interrupted chain does."""
     (event,) = batch_of(harness, number).events
     await trio.to_thread.run_sync(publish_message, harness.url, event.subject, event.payload)
 
 
 @pytest.mark.parametrize("stale", _SHARING)
-async def test_a_shared_batch_is_fenced_in_each_of_its_parts(jetstream, nats_session, stale):
-    """A former owner would otherwise store old events after those of its successor.
+async def test_a_shared_batch_is_rejected_if_any_of_its_collections_has_a_stale_fence(
+    jetstream, nats_session, stale
+):
+    """An unchecked fence would let a former owner store old events after its successor's.
 
-    The test calls the sender directly, because group commit orders the parts at random.
+    The test calls the sender directly, because group commit orders the collections at random.
     """
     former = marked_sender(StreamApi(nats_session, stream=jetstream.name), chains=False)
     seqs = await former.publish_shared(
@@ -49,8 +51,8 @@ async def test_a_shared_batch_is_fenced_in_each_of_its_parts(jetstream, nats_ses
     assert await numbers_of(jetstream) == [1, 1, 1, 9]
 
 
-async def test_a_marker_does_not_hide_a_later_event_that_was_just_read(jetstream):
-    """A lane's check may find the event while its publisher is about to renew the fence."""
+async def test_rewriting_the_marker_at_an_old_position_does_not_hide_a_newer_event(jetstream):
+    """A position check may find the event just before the publisher rewrites the old marker."""
     port = jetstream.port
     fence = await port.publish(batch_of(jetstream, 1))
     await _store_without_marker(jetstream, 2)
@@ -59,8 +61,10 @@ async def test_a_marker_does_not_hide_a_later_event_that_was_just_read(jetstream
     assert numbered(await port.recheck_position("users")) == (2, fence)
 
 
-async def test_a_marker_does_not_hide_an_event_with_a_reused_sequence_number(jetstream):
-    """What the writer knew about the numbers is void once the stream has lost its messages."""
+async def test_an_event_beyond_the_markers_position_is_found_after_the_stream_was_recreated(
+    jetstream,
+):
+    """The new stream reuses sequence numbers, so the writer must discard those it has cached."""
     port = jetstream.port
     await port.publish(batch_of(jetstream, *range(1, 10)))
     await jetstream.delete()
@@ -72,10 +76,14 @@ async def test_a_marker_does_not_hide_an_event_with_a_reused_sequence_number(jet
     assert numbered(await port.recheck_position("users")) == (11, fence)
 
 
-async def test_a_sequential_writer_that_stalls_before_its_lookup_stores_no_duplicate(
+async def test_a_writer_that_stalls_before_reading_a_subjects_sequence_stores_no_duplicate(
     jetstream, nats_session
 ):
-    """The lookup finds the new owner's copy of the event, which would satisfy the expectation."""
+    """A new owner stores the same event during the stall.
+
+    The writer then reads an up-to-date sequence number, so JetStream alone would accept the
+    duplicate.
+    """
 
     class StallingLookup(MessageLookup):
         async def last_seqs(self, subjects):
