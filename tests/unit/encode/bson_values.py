@@ -1,4 +1,4 @@
-"""Strategies for BSON values, for damaged BSON, and MongoDB's idea of equality."""
+"""Hypothesis strategies for BSON values, builders for raw BSON, and MongoDB's equality rules."""
 
 import re
 import struct
@@ -15,12 +15,12 @@ DECODED_LIKE_CAPTURE = CodecOptions(datetime_conversion=DatetimeConversion.DATET
 
 
 def decoded(value):
-    """Return `value` after a way through BSON, as the type that capture sees."""
+    """Return `value` after a round trip through BSON, with the type that capture would see."""
     return bson.decode(bson.encode({"": value}), codec_options=DECODED_LIKE_CAPTURE)[""]
 
 
 def raw_document(*elements):
-    """Return a document of elements as they are, which PyMongo might not write."""
+    """Return a BSON document of raw elements, including ones that PyMongo wouldn't write."""
     body = b"".join(elements)
     return struct.pack("<i", len(body) + 5) + body + b"\x00"
 
@@ -110,12 +110,12 @@ documents = st.dictionaries(field_names, values, max_size=6)
 
 
 def mongo_key(value):
-    """Return a key that is equal for two ids exactly if MongoDB's `_id` index treats them so."""
+    """Return a key that is equal for two ids if and only if MongoDB considers them equal."""
     return bson.encode({"": _by_value(value)})
 
 
 def _by_value(value):
-    """Replace numbers by something that only their value decides, at any depth."""
+    """Replace numbers, at any depth, with a form that depends on their value but not their type."""
     if isinstance(value, Decimal128):
         return _exact(value.to_decimal())
     if isinstance(value, int | float) and not isinstance(value, bool):

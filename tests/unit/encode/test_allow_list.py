@@ -98,7 +98,7 @@ _paths = st.lists(st.sampled_from([*"aaabbbcc0", "$id"]), min_size=1, max_size=3
     st.randoms(use_true_random=True),
 )
 def test_no_value_outside_the_allow_list_is_in_any_output(included, treatments, names, random):
-    """Outputs are payloads, short payloads, subjects, headers and dead letters."""
+    """The check covers full and shortened payloads, subjects, headers and dead letters."""
     places = {}
     document = _filled({name: _shape(random, names, 3) for name in names}, (), places)
     listed = [path.split(".") for path in ("_id", *included)]
@@ -121,7 +121,7 @@ def test_no_value_outside_the_allow_list_is_in_any_output(included, treatments, 
     assert _leaves(_encode(events[0], HiddenFields.of({}, included=included))) == allowed
 
 
-def test_the_compiled_encoder_applies_an_allow_list_with_masks():
+def test_the_c_encoder_combines_an_allow_list_with_redacted_and_excluded_fields():
     included = ["email", "address.city", "items.price", "profile"]
     treatments = {"email": Redact(), "ssn": Redact(), "profile.pin": Exclude()}
     event = _event(
@@ -149,7 +149,7 @@ def test_the_compiled_encoder_applies_an_allow_list_with_masks():
 @pytest.mark.parametrize(
     "setting", [{"NATS_SUBJECT": "{stream}.{collection}.{field:a}"}, {"NATS_PAYLOAD": "field:b"}]
 )
-def test_a_subject_or_a_payload_needs_its_field_in_the_allow_list(setting):
+def test_a_field_used_as_subject_or_payload_must_be_in_the_allow_list(setting):
     environ = setting | {
         "MONGO_URI": "mongodb://127.0.0.1/test",
         "MONGO_WATCH_COLLECTIONS": "users",

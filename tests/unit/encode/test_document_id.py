@@ -1,4 +1,4 @@
-"""The tokens and keys of document ids are readable, valid, and different for different ids."""
+"""Document ids become subject tokens and key-value keys that are readable, valid and unique."""
 
 import hashlib
 import math
@@ -90,20 +90,20 @@ EXAMPLES = [
 
 
 @pytest.mark.parametrize(("document_id", "token"), EXAMPLES)
-def test_every_type_has_its_form(document_id, token):
-    """Each BSON type is written in its documented form, and that form decodes to the same key."""
+def test_an_id_of_each_bson_type_encodes_to_its_documented_subject_token(document_id, token):
+    """Each token also decodes to a value that MongoDB considers equal to the original id."""
     assert encode_document_id(document_id) == token
     assert mongo_key(decode_document_id(token)) == mongo_key(document_id)
 
 
-def test_equal_numbers_come_back_as_an_int_where_one_fits():
-    """An integral number decodes to an int, whichever type it had in MongoDB."""
+def test_a_whole_number_id_decodes_to_an_int():
+    """The id 42 decodes to an int whether MongoDB stored an int32, int64, double or decimal."""
     for number in (42, Int64(42), 42.0, Decimal128("42.0")):
         assert type(decode_document_id(encode_document_id(number))) is int
 
 
-def test_an_id_at_the_bound_is_kept_and_one_over_it_becomes_a_digest():
-    """The limit is SUBJECT_TOKEN_LIMIT characters."""
+def test_an_id_longer_than_the_subject_token_limit_becomes_a_sha256_digest():
+    """An id of exactly SUBJECT_TOKEN_LIMIT characters is still encoded reversibly."""
     longest = "x" * SUBJECT_TOKEN_LIMIT
     assert decode_document_id(encode_document_id(longest)) == longest
     token = encode_document_id(longest + "x")
@@ -112,16 +112,16 @@ def test_an_id_at_the_bound_is_kept_and_one_over_it_becomes_a_digest():
     assert decode_document_id(token) == Digest(sha256)
 
 
-def test_the_deepest_id_that_mongodb_stores_has_a_part():
-    """Nesting up to MongoDB's limit of 180 levels is no error."""
+def test_an_id_at_mongodbs_maximum_nesting_depth_is_encoded_as_a_digest():
+    """An id with 180 levels of nesting must not cause a recursion error."""
     deep = {}
     for _ in range(180):
         deep = {"v": deep}
     assert isinstance(decode_document_id(encode_document_id(deep)), Digest)
 
 
-def test_a_string_that_looks_like_a_digest_is_not_one():
-    """A string can't pass for the digest of something else."""
+def test_a_string_id_that_looks_like_a_digest_decodes_as_a_string():
+    """Long ids are replaced by digests, and a string id must not be mistaken for one of those."""
     forged = encode_document_id("x" * 201)
     assert decode_document_id(encode_document_id(forged)) == forged
 
@@ -156,15 +156,15 @@ def test_a_string_that_looks_like_a_digest_is_not_one():
         "a:((1)",
     ],
 )
-def test_other_tokens_are_refused(token):
-    """Decoding accepts nothing that encoding doesn't produce, and fails with ValueError only."""
-    with pytest.raises(ValueError):  # noqa: PT011 - which one of Python's own doesn't matter
+def test_malformed_or_non_canonical_id_tokens_are_rejected(token):
+    """Decoding raises ValueError for a subject token that the encoder would never produce."""
+    with pytest.raises(ValueError):  # noqa: PT011 - the message doesn't matter
         decode_document_id(token)
 
 
 @given(values)
-def test_any_id_is_reversible_and_valid(document_id):
-    """Any BSON value gives a token that NATS takes literally, and that decodes to the same key."""
+def test_any_id_encodes_to_a_valid_subject_token_and_round_trips(document_id):
+    """The token has no dots or wildcards. Only the digest of a long id is irreversible."""
     token = encode_document_id(document_id)
     assert re.fullmatch(r"[A-Za-z0-9_:@%(),=-]{1,200}", token)
     back = decode_document_id(token)
@@ -172,21 +172,21 @@ def test_any_id_is_reversible_and_valid(document_id):
 
 
 @given(values)
-def test_no_string_shares_a_part_with_another_type(document_id):
-    """A string that looks like another id's token has a token of its own."""
+def test_a_string_id_never_has_the_same_subject_token_as_an_id_of_another_type(document_id):
+    """For example, the string "42" is escaped so that it differs from the number 42."""
     token = encode_document_id(document_id)
     assert encode_document_id(token) != token or document_id == token
 
 
 @given(numbers, numbers)
-def test_numbers_share_a_part_exactly_when_they_are_one_key(one, other):
+def test_numeric_ids_share_a_subject_token_only_if_they_are_equal_in_mongodb(one, other):
     """Two numbers have the same token if and only if MongoDB compares them as equal."""
     same_part = encode_document_id(one) == encode_document_id(other)
     assert same_part == (mongo_key(one) == mongo_key(other))
 
 
-def test_the_forms_in_the_documentation_are_true():
-    """Each form that docs/messages.md shows is one that encoding produces."""
+def test_the_id_tokens_shown_in_the_documentation_are_valid():
+    """Each example in docs/messages.md decodes, and then encodes to the same token again."""
     guide = Path(__file__).parents[3] / "docs" / "messages.md"
     _, _, section = guide.read_text(encoding="utf-8").partition("### Document ids")
     rows = [line.split(" | ") for line in section.partition("###")[0].splitlines()]
@@ -206,15 +206,15 @@ def test_the_forms_in_the_documentation_are_true():
         ({"a": "="}, "d=3A=28a=3Ds=3A==3D=29"),
     ],
 )
-def test_keys(document_id, key):
-    """Most ids are their own keys."""
+def test_ids_encode_to_the_expected_kv_keys(document_id, key):
+    """Simple ids stay as they are. Characters that a key can't contain are escaped with `=`."""
     assert to_key(encode_document_id(document_id)) == key
     assert decode_document_id(key) == document_id
 
 
 @given(values)
-def test_every_key_is_legal_and_leads_back(value):
-    """A reader of the bucket can decode it like the token of a subject."""
+def test_any_id_encodes_to_a_valid_kv_key_that_converts_back_to_its_subject_token(value):
+    """A reader of the key-value bucket can therefore decode keys in the same way as subjects."""
     value = bson.decode(bson.encode({"a": value}), codec_options=DECODED_LIKE_CAPTURE)["a"]
     token = encode_document_id(value)
     key = to_key(token)
@@ -241,8 +241,8 @@ _UUID = "550e8400-e29b-41d4-a716-446655440000"
         ("", {"s:"}),
     ],
 )
-def test_every_type_that_a_text_may_be_is_found(text, tokens):
-    """A number is also a string, and so is an ObjectId without its type."""
+def test_an_id_typed_by_a_user_matches_every_bson_type_it_could_represent(text, tokens):
+    """`42` matches the number and the string; 24 hex digits match an ObjectId and a string."""
     assert ids_written_as(text).keys() == tokens
 
 
@@ -259,12 +259,12 @@ def test_every_type_that_a_text_may_be_is_found(text, tokens):
         ("s:ann@example%2Ecom", "s:ann@example%2Ecom"),
     ],
 )
-def test_a_type_can_be_told(text, token):
-    """The shell's notation, Extended JSON, and what `mnc tail` shows can be pasted."""
+def test_an_id_typed_by_a_user_can_specify_its_bson_type(text, token):
+    """Users can paste mongosh notation, Extended JSON, or the token that `mnc tail` shows."""
     assert token in ids_written_as(text)
 
 
 @given(st.text())
-def test_any_text_may_be_written(text):
-    """Nothing that a person types raises an error."""
+def test_parsing_an_id_typed_by_a_user_never_raises(text):
+    """Arbitrary text is accepted, because any string can be a document id."""
     ids_written_as(text)

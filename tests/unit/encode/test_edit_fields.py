@@ -1,4 +1,4 @@
-"""The compiled `edit_fields` and its Python fallback turn an event into the same removal."""
+"""The C function `edit_fields` and its Python fallback edit raw BSON in the same way."""
 
 from unittest.mock import patch
 
@@ -19,13 +19,13 @@ _DOCUMENTS = st.dictionaries(
 
 
 @given(_DOCUMENTS, _DOCUMENTS)
-def test_both_make_the_same_edits(document, edits):
+def test_c_and_python_apply_the_same_field_edits_to_a_bson_document(document, edits):
     with patch.object(query_filter, "edit_fields", lambda *_: b""):
         assert edit_fields(document, edits) == query_filter.edited_fields(document, edits)
 
 
 @given(st.randoms(use_true_random=False), _DOCUMENTS)
-def test_a_damaged_document_is_copied_whole_or_declined(rng, document):
-    """Under the sanitizers, this also shows that nothing outside of the document is read."""
+def test_the_c_field_editor_copies_a_corrupt_document_unchanged_or_declines_it(rng, document):
+    """Under the sanitizers, this test also detects reads outside the document's buffer."""
     raw = damaged(document, rng)
     assert edit_fields(raw, bson.encode({})) in {b"", raw[4:-1]}

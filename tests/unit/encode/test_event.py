@@ -37,7 +37,7 @@ ENCODER = Encoder(stream="cs")
 
 
 def change_event(operation="insert", **fields):
-    """Return a change event as capture decodes it; None takes a field away."""
+    """Return a change event as capture decodes it. Passing None for a field removes it."""
     event = {
         "_id": {"_data": DATA},
         "operationType": operation,
@@ -55,8 +55,8 @@ def encode(change, collection="users"):
     return ENCODER.encode(change, collection)
 
 
-def test_an_insert_becomes_a_message():
-    """Token, subject, message id, time and payload are those of the event."""
+def test_an_insert_event_is_encoded_as_a_nats_message():
+    """The resume token, subject, message id, commit time and payload all come from the event."""
     event = encode(change_event())
     assert event.token == ResumeToken(DATA)
     assert event.operation == "insert"
@@ -74,8 +74,8 @@ def test_an_insert_becomes_a_message():
     }
 
 
-def test_an_id_that_is_null_or_missing_has_a_subject():
-    """MongoDB allows a null `_id`, and its index holds a missing one for the same."""
+def test_a_null_or_missing_document_id_is_encoded_as_null_in_the_subject():
+    """MongoDB allows a null `_id`, and its index treats a missing `_id` as null."""
     for key in ({"_id": None}, {"shard": 1}):
         event = encode(change_event(documentKey=key))
         assert event.subject == "cs.users.insert.k:null"
@@ -85,18 +85,15 @@ def test_an_id_that_is_null_or_missing_has_a_subject():
     "operation",
     sorted({*get_args(Operation)} - DOCUMENT_OPERATIONS - {"snapshotBegin", "snapshotEnd"}),
 )
-def test_an_event_without_a_document_has_a_subject(operation):
-    """Events of a collection or a database have the same subject as a null `_id`."""
+def test_collection_and_database_events_have_a_null_id_in_their_subject(operation):
+    """An event such as `drop` concerns no document, so its subject ends in `k:null`."""
     event = encode(change_event(operation, documentKey=None, fullDocument=None))
     assert event.subject == f"cs.users.{operation}.k:null"
     assert (event.operation, event.message_id) == (operation, DATA)
 
 
-def test_an_event_of_several_collections_is_a_message_for_each():
-    """A rename's target, and the collections of a dropped database, have message ids of their own.
-
-    One id for all would have the stream take the second for a repetition of the first.
-    """
+def test_an_event_that_affects_several_collections_gets_a_distinct_message_id_for_each():
+    """With one id, JetStream would discard further copies of a rename or a drop as duplicates."""
     rename = change_event("rename", documentKey=None, to={"db": "test", "coll": "people.old"})
     assert encode(rename, "users").message_id == DATA
     target = encode(rename, "test.people.old")
@@ -108,8 +105,8 @@ def test_an_event_of_several_collections_is_a_message_for_each():
     assert encode(change_event("invalidate", ns=None), "users").message_id == f"{DATA}:users"
 
 
-def test_what_a_rename_says_of_two_keys_that_look_alike_is_two_messages():
-    """A collection may have the name of another one's key."""
+def test_both_sides_of_a_rename_get_distinct_message_ids_even_if_their_names_are_ambiguous():
+    """In database `crm`, a collection named `crm.users` must not be confused with `users`."""
     names = {"ns": {"db": "crm", "coll": "crm.users"}, "to": {"db": "crm", "coll": "users"}}
     rename = change_event("rename", documentKey=None, **names)
     assert encode(rename, "crm.crm.users").message_id == DATA
@@ -117,8 +114,11 @@ def test_what_a_rename_says_of_two_keys_that_look_alike_is_two_messages():
 
 
 @pytest.mark.parametrize("exists", [True, False, None])
-def test_a_snapshot_follows_a_drop_that_the_collection_has_outlived(exists):
-    """The driver only says that of a sharded cluster, and the message doesn't repeat it."""
+def test_a_drop_event_triggers_a_snapshot_if_the_collection_still_exists(exists):
+    """On a sharded cluster, a collection can outlive a `drop` event.
+
+    The internal `collectionExists` flag that reports this isn't published.
+    """
     known = {} if exists is None else {EXISTS: exists}
     drop = change_event("drop", documentKey=None, **known)
     event = Encoder(stream="cs", has_needed_snapshots=True).encode(drop, "users")
@@ -127,14 +127,14 @@ def test_a_snapshot_follows_a_drop_that_the_collection_has_outlived(exists):
     assert encode(drop).backfill is None
 
 
-def test_type_bits_are_part_of_the_token():
-    """MongoDB accepts the complete token again."""
+def test_a_resume_token_keeps_its_type_bits():
+    """MongoDB gets the complete token back on resume, including the optional `_typeBits` field."""
     token = token_of(change_event(_id={"_data": DATA, "_typeBits": b"@"}))
     assert (token.data, token.type_bits) == (DATA, b"@")
 
 
-def test_a_token_over_the_bound_gives_a_digest_as_message_id():
-    """A message id is never longer than TOKEN_LIMIT, and says when it is a digest."""
+def test_an_overlong_resume_token_is_hashed_to_form_the_message_id():
+    """A token longer than TOKEN_LIMIT gives a message id of the form `sha256:<digest>`."""
     longest = DATA.ljust(TOKEN_LIMIT, "0")
     assert encode(change_event(_id={"_data": longest})).message_id == longest
     event = encode(change_event(_id={"_data": longest + "0"}))
@@ -142,13 +142,13 @@ def test_a_token_over_the_bound_gives_a_digest_as_message_id():
     assert event.token == ResumeToken(longest + "0")
 
 
-def test_without_its_wall_time_an_event_has_the_clusters():
-    """A pipeline may have removed it."""
+def test_the_commit_time_falls_back_to_cluster_time_if_wall_time_is_missing():
+    """A user's pipeline may have removed `wallTime` from the event."""
     assert encode(change_event(wallTime=None)).committed_at_s == 1709296200
 
 
 def scoped_code(levels):
-    """Return code in the scope of code, over and over: deeper than MongoDB would store."""
+    """Return a BSON Code value whose scopes are nested `levels` deep."""
     code = Code("f")
     for _ in range(levels):
         code = Code("f", {"f": code})
@@ -171,8 +171,8 @@ def scoped_code(levels):
         change_event() | {"documentKey": {"_id": "secret\ud800"}},
     ],
 )
-def test_what_cannot_be_encoded_waits_for_a_person(change):
-    """The error names the operation and the reason, holds no content, and loses no event."""
+def test_an_unencodable_event_raises_an_error_that_needs_an_operator(change):
+    """The error names the event's operation, but reveals nothing of the document."""
     with pytest.raises(EventUnencodableError) as caught:
         encode(change)
     error = caught.value
@@ -190,8 +190,8 @@ def test_any_document_and_id_can_be_encoded(document_id, value):
     json.loads(encode(change).payload)
 
 
-def test_a_form_counts_for_what_can_be_encoded_and_for_what_remains():
-    """Subjects have the form's fixed words, also for events that can't be encoded."""
+def test_the_subject_template_applies_to_both_full_and_shortened_events():
+    """A shortened event, without its documents, stands in for an event that can't be encoded."""
     encoder = Encoder(stream="cs", subject=SubjectTemplate("{stream}.{collection}.{operation}.all"))
     assert encoder.encode(change_event(), "users").subject == "cs.users.insert.all"
     assert encoder.encode_shortened(change_event(), "users").subject == "cs.users.insert.all"
@@ -237,15 +237,15 @@ def in_form(change, *, form="document"):
     ],
     ids=repr,
 )
-def test_each_type_has_one_plain_form(value, written):
-    """Nothing is rounded, even by a reader that has only doubles."""
+def test_each_bson_type_has_the_expected_plain_json_form(value, written):
+    """Integers beyond 2**53 become strings, so a parser that uses doubles doesn't round them."""
     decoded = bson.decode(bson.encode({"a": value}), codec_options=DECODED_LIKE_CAPTURE)
     assert json.loads(to_plain_json(decoded)) == {"a": written}
 
 
 @given(st.integers(-(2**63), 2**63 - 1))
-def test_dates_of_any_year_are_exact(ms):
-    """JavaScript writes them in the same way."""
+def test_dates_of_any_year_are_formatted_without_losing_precision(ms):
+    """Years outside 0 to 9999 get a sign and extra digits, as in JavaScript."""
     date = bson.decode(bson.encode({"a": DatetimeMS(ms)}), codec_options=DECODED_LIKE_CAPTURE)["a"]
     text = rfc3339(date)
     signed_year, rest = text[:-20], text[-20:]
@@ -255,8 +255,8 @@ def test_dates_of_any_year_are_exact(ms):
     assert past + (cycles - 5) * 146_097 * 86_400_000 == ms
 
 
-def test_a_document_is_the_message():
-    """What happened to it is in the headers."""
+def test_the_document_payload_format_publishes_the_plain_document():
+    """The operation, time and other event metadata are in CloudEvents headers."""
     event, headers = in_form(change_event("update"))
     assert json.loads(event.payload) == {"_id": str(ID), "name": "Ann"}
     assert headers == {
@@ -271,16 +271,16 @@ def test_a_document_is_the_message():
 
 
 @given(st.integers(0, 2**32 * 1000))
-def test_the_time_in_the_headers_has_the_millisecond_of_the_event(ms):
-    """The encoder passes the time on as a float, which is often just below that millisecond."""
+def test_the_cloudevents_time_header_is_exact_to_the_millisecond(ms):
+    """The encoder holds the time as a float, which is often just below the true millisecond."""
     wall_time = from_millis(ms)
     _, headers = in_form(change_event(wallTime=wall_time))
     assert headers["ce-time"] == rfc3339(wall_time)
 
 
 @pytest.mark.parametrize("operation", ["delete", "update"])
-def test_a_document_that_is_gone_has_no_payload(operation):
-    """MongoDB finds no document for an update if it was deleted since."""
+def test_a_deleted_document_is_published_as_an_empty_kv_tombstone(operation):
+    """An update is treated the same way if its document was deleted before MongoDB looked it up."""
     change = change_event(operation) | {"fullDocument": None}
     event, headers = in_form(change)
     assert event.payload == b""
@@ -288,8 +288,8 @@ def test_a_document_that_is_gone_has_no_payload(operation):
     assert "content-type" not in headers
 
 
-def test_a_missing_document_is_no_deletion():
-    """A pipeline may have removed it."""
+def test_an_update_without_a_full_document_field_is_an_error_and_not_a_deletion():
+    """A user's pipeline may have removed `fullDocument` although the document still exists."""
     with pytest.raises(EventUnencodableError, match="no document"):
         in_form(change_event("update", fullDocument=None))
 
@@ -304,21 +304,21 @@ def test_a_missing_document_is_no_deletion():
         ("x" * 513, None),
     ],
 )
-def test_the_subject_of_a_cloud_event_is_the_id(document_id, subject):
-    """It is percent-encoded as the binding says, and left out if it is very long."""
+def test_the_cloudevents_subject_header_is_the_document_id(document_id, subject):
+    """The id is percent-encoded as CloudEvents requires. A very long id gets no such header."""
     _, headers = in_form(change_event(documentKey={"_id": document_id}))
     assert headers.get("ce-subject") == subject
 
 
-def test_an_event_without_a_document_is_written_itself():
-    """Otherwise the new name of a collection would be missing."""
+def test_a_rename_is_published_as_a_whole_event_in_the_document_payload_format():
+    """A rename has no document, and consumers need the event to learn the collection's new name."""
     change = change_event("rename", documentKey=None, fullDocument=None)
     event, headers = in_form(change | {"to": {"db": "test", "coll": "people"}})
     assert json.loads(event.payload)["to"] == {"db": "test", "coll": "people"}
     assert headers["ce-type"] == "mongodb.rename"
 
 
-def test_canonical_events_keep_the_types_of_numbers():
+def test_the_canonical_payload_format_preserves_number_types():
     """JavaScript would round large integers that are written as numbers."""
     document = {
         "_id": 1,
@@ -335,8 +335,8 @@ def test_canonical_events_keep_the_types_of_numbers():
     }
 
 
-def test_debezium_envelope():
-    """Documents are strings, in the form that Debezium's consumers parse."""
+def test_an_update_in_debezium_format_has_the_debezium_envelope():
+    """`before` and `after` are JSON strings, in the form that Debezium's consumers parse."""
     document = {"_id": Int64(7), "at": datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC), "b": b"\x00"}
     event, _ = in_form(
         change_event(
@@ -371,8 +371,8 @@ def test_debezium_envelope():
 @pytest.mark.parametrize(
     ("operation", "code"), [("insert", "c"), ("replace", "u"), ("delete", "d"), ("read", "r")]
 )
-def test_debezium_codes(operation, code):
-    """Documents of a snapshot have no cluster time."""
+def test_operations_map_to_debezium_op_codes(operation, code):
+    """A snapshot read, which has no cluster time, also sets `source.snapshot` to "true"."""
     change = change_event(operation, **({"clusterTime": None} if operation == "read" else {}))
     envelope = json.loads(in_form(change, form="debezium")[0].payload)
     assert envelope["op"] == code
@@ -390,16 +390,19 @@ def test_debezium_codes(operation, code):
         (None, b""),
     ],
 )
-def test_a_value_can_be_the_payload(value, payload):
-    """So an application chooses its messages byte by byte."""
+def test_a_single_document_field_can_be_published_as_the_payload(value, payload):
+    """Strings and binaries are sent raw, and other values as JSON.
+
+    A null or missing field gives an empty payload.
+    """
     change = change_event(fullDocument={"_id": 1, "to": {"send": value}})
     assert in_form(change, form="field:to.send")[0].payload == payload
     assert in_form(change, form="field:to.other")[0].payload == b""
 
 
 @pytest.mark.parametrize("form", ["document", "field:a"])
-def test_the_events_of_a_transaction_have_a_header_in_common(form):
-    """These payloads don't say it, unlike the others."""
+def test_only_events_in_a_transaction_have_a_transaction_header(form):
+    """Document and field payloads omit the session and transaction number, so a header has them."""
     session = {"id": Binary(UUID_BYTES, 4), "uid": b""}
     _, headers = in_form(change_event(lsid=session, txnNumber=Int64(3)), form=form)
     assert headers["ce-transaction"] == "550e8400-e29b-41d4-a716-446655440000:3"
@@ -407,15 +410,15 @@ def test_the_events_of_a_transaction_have_a_header_in_common(form):
     assert "ce-transaction" not in headers
 
 
-def test_a_long_id_leaves_the_token_in_the_headers():
-    """Instances read the position of a collection there."""
+def test_an_overlong_resume_token_is_truncated_and_not_hashed_in_the_ce_id_header():
+    """Instances recover a collection's position from that header, which a hash wouldn't allow."""
     _, headers = in_form(change_event(_id={"_data": DATA + "A" * 600}))
     assert headers["ce-id"] == (DATA + "A" * 600)[:512] + "G"
 
 
 @pytest.mark.parametrize("operation", ["read", "snapshotBegin", "snapshotEnd"])
-def test_collections_that_begin_a_snapshot_together_have_ids_of_their_own(operation):
-    """Their tokens are equal, and a stream refuses a second message with the same id."""
+def test_simultaneous_snapshots_of_two_collections_have_distinct_message_ids(operation):
+    """The snapshots have equal tokens, and JetStream rejects a second message with the same id."""
     ids = set()
     for collection in ("users", "movies"):
         change = change_event(operation, ns={"db": "test", "coll": collection})
@@ -427,8 +430,8 @@ _REFERENCE = PayloadReference(bucket="cs_payloads", object="82AB", bytes=5, sha2
 _LARGE = {"_id": 1, "large": "x" * SHORTENED_FROM_BYTES}
 
 
-def test_a_large_event_has_a_short_payload():
-    """It names the document and the operation like the payload, without the document itself."""
+def test_a_large_event_also_gets_a_short_payload_without_the_document():
+    """The short payload is published in place of the full one if that is too large for NATS."""
     encoded = encode(change_event(fullDocument=_LARGE))
     payload, short_payload = json.loads(encoded.payload), json.loads(encoded.short_payload)
     del payload["fullDocument"]
@@ -436,8 +439,8 @@ def test_a_large_event_has_a_short_payload():
     assert encode(change_event()).short_payload == b""
 
 
-def test_a_short_payload_is_small_whatever_the_id():
-    """A key of megabytes is left out, and the token is cut."""
+def test_the_shortened_payload_of_a_large_event_stays_small_with_a_huge_document_id():
+    """The oversized `documentKey` is omitted, and the resume token is truncated."""
     long_token = DATA.ljust(100_000, "0")
     change = change_event(
         _id={"_data": long_token}, documentKey={"_id": "k" * 100_000}, fullDocument=_LARGE
@@ -448,8 +451,8 @@ def test_a_short_payload_is_small_whatever_the_id():
     assert short_payload["ns"] == change["ns"]
 
 
-def test_a_reference_is_read_as_it_was_written():
-    """It has the short payload's fields and the reference, and keeps subject and message id."""
+def test_a_reference_to_a_payload_in_the_object_store_round_trips():
+    """The referring message keeps the event's subject, message id and metadata fields."""
     original = encode(change_event(fullDocument=_LARGE))
     referring = with_reference(original, _REFERENCE)
     assert read_reference(decode_headers(referring.headers), referring.payload) == _REFERENCE
@@ -466,15 +469,15 @@ def test_a_reference_is_read_as_it_was_written():
 
 
 @pytest.mark.parametrize("payload", [b"", b"{}", b'{"payload":1}', b"[]"])
-def test_a_message_that_only_claims_to_refer_is_an_error(payload):
-    """It is told from a message with its own payload, which needs no reading at all."""
+def test_a_message_with_the_object_store_header_but_no_valid_reference_is_an_error(payload):
+    """Without that header, the message carries its own payload and isn't parsed as a reference."""
     with pytest.raises(ValueError, match=r".+"):
         read_reference({PAYLOAD_HEADER: "object-store"}, payload)
     assert read_reference({}, payload) is None
 
 
-def test_a_dead_letter_says_why_in_its_headers():
-    """They have the error's kind, its message and the usual subject, each as a line of ASCII."""
+def test_dead_letter_headers_contain_the_error_and_the_original_subject():
+    """The error message is reduced to a single ASCII line of at most 500 characters."""
     error = NatsRefusedError("refused:\r\n é" + "x" * 1000)
     letter = dead_letter(event(1, payload=b'{"a":1}'), error, subject="cs_deadletter.users")
     headers = decode_headers(letter.headers)
@@ -497,8 +500,8 @@ def test_a_dead_letter_says_why_in_its_headers():
         (change_event(wallTime=None, clusterTime=None), "65f0c0ffee65f0c0ffee65f0"),
     ],
 )
-def test_what_cannot_be_encoded_becomes_a_dead_letter(change, subject):
-    """It has the event's token, message id and short payload, and no content."""
+def test_an_unencodable_event_becomes_a_dead_letter(change, subject):
+    """The dead letter keeps the event's resume token and message id, but none of the document."""
     letter = ENCODER.encode_or_dead_letter(change, "users")
     assert letter.token == token_of(change)
     assert letter.message_id == DATA
@@ -511,15 +514,15 @@ def test_what_cannot_be_encoded_becomes_a_dead_letter(change, subject):
 
 
 @pytest.mark.parametrize("change", [change_event("unheardOf"), change_event(_id=None)])
-def test_what_is_no_change_event_is_an_error(change):
-    """Without an operation or a token, there is nothing that a dead letter could say."""
+def test_an_event_without_a_known_operation_or_a_resume_token_cannot_become_a_dead_letter(change):
+    """A dead letter needs both values, so the encoder raises an error instead."""
     with pytest.raises(EventUnencodableError):
         ENCODER.encode_or_dead_letter(change, "users")
 
 
 @pytest.mark.parametrize("error", [OverflowError, ValueError, KeyError, RecursionError, TypeError])
-def test_any_error_about_data_is_one_of_encoding(error):
-    """Data that nobody thought of ends as a dead letter, and not the process."""
+def test_unexpected_data_errors_during_encoding_are_wrapped_as_unencodable_events(error):
+    """Unforeseen data can then become a dead letter instead of crashing the process."""
 
     def fail(_):
         raise error("a surprise")
@@ -528,7 +531,7 @@ def test_any_error_about_data_is_one_of_encoding(error):
         Encoder(stream="cs", write=PayloadWriter(fail, frames=None)).encode(change_event(), "users")
 
 
-def test_a_document_with_the_fields_of_a_dbref_is_published():
+def test_a_document_that_looks_like_a_dbref_is_published_in_full():
     """An empty payload would delete the document from key-value buckets and sinks."""
     document = {"_id": 1, "$ref": "users", "$id": 2}
     change = {

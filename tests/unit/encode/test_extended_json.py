@@ -90,21 +90,21 @@ EXAMPLES = [
 
 
 @pytest.mark.parametrize(("value", "written"), EXAMPLES)
-def test_every_type_has_its_form(value, written):
-    """Each BSON type is written as relaxed Extended JSON v2 has it."""
+def test_each_bson_type_has_the_expected_extended_json_form(value, written):
+    """The expected texts follow the relaxed mode of Extended JSON v2."""
     assert to_extended_json({"v": value}).decode() == f'{{"v":{written}}}'
 
 
-def test_the_deepest_document_that_mongodb_stores_is_written():
-    """Nesting up to MongoDB's limit of 180 levels is no error, within an event's own levels."""
+def test_a_document_at_mongodbs_maximum_nesting_depth_can_be_encoded():
+    """MongoDB allows 180 levels, and the change event adds its own levels around the document."""
     deep = {"v": math.nan}
     for _ in range(182):
         deep = {"v": deep}
     assert b"NaN" in to_extended_json(deep)
 
 
-def test_large_numbers_are_written_as_in_go():
-    """A payload has the same bytes whoever writes it."""
+def test_very_large_and_small_doubles_are_formatted_as_in_go():
+    """The notation of exponents is fixed, so that every encoder produces the same bytes."""
     document = {"a": 1e21, "b": -2.5e300, "c": 1e15, "d": 1e-7}
     assert (
         to_extended_json(document) == b'{"a":1e+21,"b":-2.5e+300,"c":1000000000000000.0,"d":1e-7}'
@@ -112,16 +112,16 @@ def test_large_numbers_are_written_as_in_go():
 
 
 @given(documents)
-def test_a_payload_says_what_json_util_says(document):
-    """PyMongo's own writer in relaxed mode gives the same text, apart from zeros in dates."""
+def test_extended_json_output_matches_pymongos_json_util(document):
+    """In relaxed mode, PyMongo produces the same JSON, apart from trailing zeros in dates."""
     theirs = json_util.dumps(document, json_options=RELAXED)
     shortened = re.sub(r'(\.\d+?)0+Z"', r'\1Z"', theirs)
     assert json.loads(to_extended_json(document)) == json.loads(shortened)
 
 
 @pytest.mark.parametrize("text_bytes", [1000, 100_000])
-def test_a_payload_takes_what_it_weighs(text_bytes):
-    """Not the buffer that it was written to, which may be much larger."""
+def test_a_payload_holds_little_more_memory_than_its_length(text_bytes):
+    """The payload must not keep the serialiser's buffer alive, which may be much larger."""
     document = {"text": "x" * text_bytes}
     tracemalloc.start()
     try:
@@ -132,8 +132,8 @@ def test_a_payload_takes_what_it_weighs(text_bytes):
     assert len(payload) <= held_bytes < len(payload) + 1000
 
 
-def test_the_largest_payloads_are_not_copied(monkeypatch):
-    """A copy would double their memory, and the unused part of their buffer takes none."""
+def test_very_large_payloads_are_not_copied_out_of_their_buffer(monkeypatch):
+    """A copy would double the memory use, while the unused pages of a large buffer cost nothing."""
     written = []
 
     def noting(value):
@@ -149,6 +149,6 @@ def test_the_largest_payloads_are_not_copied(monkeypatch):
 @example(Decimal128("-0.000001"))
 @example(Decimal128("0.0000001"))
 @example(Decimal128("-Infinity"))
-def test_a_decimal_is_written_like_by_bson(value):
-    """Whatever its bits are."""
+def test_a_decimal128_is_formatted_as_in_pymongo(value):
+    """The text matches `str(Decimal128)` for ordinary values and for arbitrary bit patterns."""
     assert decimal_text(value) == str(value)

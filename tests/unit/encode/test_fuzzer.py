@@ -14,13 +14,13 @@ from tests.support.missing import require_compiled_encoder
 require_compiled_encoder()
 
 
-def test_the_c_encoder_writes_every_seed_in_all_settings():
-    """There is nothing to compare for an input that the C encoder declines."""
+def test_the_c_encoder_accepts_every_fuzzer_seed_and_the_seeds_cover_all_settings():
+    """An input that the C encoder declines can't be compared with Python's output."""
     assert {data[0] for data in seed_corpus() if compare(data)} == set(range(len(SETTINGS)))
     assert all(map(compare, seed_corpus()))
 
 
-def test_most_mutated_inputs_are_still_written():
+def test_the_c_encoder_accepts_most_mutated_fuzzer_inputs():
     """With invalid BSON, the fuzzer would spend its time on the first checks of the C encoder."""
     rng = Random(0)
     mutated = [mutate(data, rng, lambda raw: raw[1:] + b"a") for data in seed_corpus()]
@@ -28,7 +28,7 @@ def test_most_mutated_inputs_are_still_written():
     assert sum(compare(data) > 0 for data in new) > len(mutated) / 2
 
 
-def test_a_difference_is_reported():
-    """Here, Python writes ObjectIds and dates as strings, which the C encoder doesn't."""
+def test_the_fuzzer_detects_a_difference_between_the_c_and_python_encoders():
+    """The test patches the Python encoder to write ObjectIds and dates as plain strings."""
     with patch("mnc.encode.bson_json.convert", str), pytest.raises(AssertionError, match="differ"):
         compare(next(seed_corpus()))

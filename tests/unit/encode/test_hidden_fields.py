@@ -27,8 +27,8 @@ def _document(document, **treatments):
     return hidden_fields.apply({"fullDocument": document})["fullDocument"]
 
 
-def test_an_excluded_field_is_gone():
-    """At any depth, in every element of an array, and nothing else with it."""
+def test_an_excluded_field_is_removed_from_the_document():
+    """The field is removed from nested documents and array elements, and other fields are kept."""
     document = {"a": 1, "b": {"c": 2, "d": 3}, "e": [{"c": 4, "d": 5}, [{"c": 6}], 7]}
     assert _document(document, a=Exclude(), b__c=Exclude(), e__c=Exclude()) == {
         "b": {"d": 3},
@@ -37,8 +37,8 @@ def test_an_excluded_field_is_gone():
     assert _document(document, b=Exclude(), e=Exclude()) == {"a": 1}
 
 
-def test_a_redacted_value_is_a_word():
-    """Any value is replaced, but the field itself stays visible."""
+def test_a_redacted_value_is_replaced_with_a_placeholder():
+    """The field's name stays visible, and an array gets one placeholder for each element."""
     document = {"a": None, "b": {"c": {"d": 1}}, "e": [1, 2], "f": 3}
     assert _document(document, a=Redact(), b__c=Redact(), e=Redact()) == {
         "a": REDACTED,
@@ -48,8 +48,8 @@ def test_a_redacted_value_is_a_word():
     }
 
 
-def test_a_hash_tells_equal_values_and_nothing_else():
-    """With the same key, equal values have the same hash in every field."""
+def test_hashed_fields_are_equal_only_for_the_same_value_and_key():
+    """Equal values have the same HMAC in every field. A value that can't be hashed is redacted."""
     document = {"a": "Ann", "b": "Ann", "c": "Bob", "d": {"x": 1, "y": [2]}}
     hidden = _document(document, a=_KEY, b=_KEY, c=_KEY, d=_KEY)
     assert hidden["a"] == hidden["b"] != hidden["c"]
@@ -59,13 +59,13 @@ def test_a_hash_tells_equal_values_and_nothing_else():
     assert _document({"a": 1j}, a=_KEY) == {"a": REDACTED}
 
 
-def test_the_key_is_not_shown():
-    """Nobody finds it in a traceback."""
+def test_the_hash_key_does_not_appear_in_repr():
+    """The secret key must not leak through a traceback."""
     assert "0123456789" not in repr(HiddenFields.of({"a": _KEY}))
 
 
-def test_an_updates_description_is_hidden_by_its_paths():
-    """A path may go through elements, and end above or below a hidden field."""
+def test_hidden_fields_are_removed_or_masked_in_an_update_description():
+    """An updated path may contain array indexes, or be a parent or child of the hidden field."""
     hidden_fields = HiddenFields.of({"a.b": Exclude(), "items.price": Redact(), "gone": Exclude()})
     change = {
         "updateDescription": {
@@ -99,15 +99,15 @@ def test_an_updates_description_is_hidden_by_its_paths():
     }
 
 
-def test_a_place_in_a_path_is_hidden_in_whole_documents_too():
-    """Not only in an update that names the place; the other elements keep theirs."""
+def test_a_hidden_path_with_an_array_index_hides_only_that_element():
+    """An excluded element becomes null, so the other elements keep their indexes."""
     document = {"items": [{"price": 1, "n": 2}, {"price": 3}], "tags": ["a", "b", "c"]}
     hidden = _document(document, items__0__price=Exclude(), tags__1=Exclude(), tags__2=Redact())
     assert hidden == {"items": [{"n": 2}, {"price": 3}], "tags": ["a", None, REDACTED]}
 
 
-def test_a_dot_in_a_name_hides_no_less():
-    """MongoDB takes `a.b` for a field's name, and then an update's path can't be told from it."""
+def test_a_hidden_path_also_hides_fields_with_literal_dots_in_their_names():
+    """MongoDB allows a field named `a.b`, which looks just like a nested path in an update."""
     documents = [{"a.b": _SECRET}, {"a": {"b": _SECRET}}, {"a.b.c": _SECRET}, {"a": {"b.c": [1]}}]
     for document in documents:
         assert _document({"n": 1, **document}, a__b=Exclude()) in ({"n": 1}, {"n": 1, "a": {}})
@@ -139,16 +139,16 @@ _FILTER = {"email": {"$gt": _SECRET}}
     ],
     ids=["create", "view", "createIndexes", "reshardCollection", "modify"],
 )
-def test_definitions_show_no_values_where_something_is_hidden(definition):
-    """Conditions name values, and no path says of which fields; without hidden fields they stay."""
+def test_ddl_events_omit_filter_values_if_any_field_is_hidden(definition):
+    """Validators, views, partial indexes and shard zones may quote the values of hidden fields."""
     hidden = HiddenFields.of({"phone": Redact()}).apply(definition)
     assert _SECRET not in repr(hidden)
     assert hidden["operationDescription"].keys() == definition["operationDescription"].keys()  # type: ignore[attr-defined]
     assert HiddenFields().apply(definition) == definition
 
 
-def test_an_events_message_has_nothing_hidden():
-    """Neither the payload, nor the short one of a large event, nor a dead letter."""
+def test_a_redacted_value_appears_in_no_encoded_payload():
+    """The check covers a large event's full and shortened payloads, and a dead letter."""
     encoder = Encoder(stream="cs", hidden_fields=HiddenFields.of({"a": Redact()}))
     document = {"_id": 1, "a": _SECRET, "b": "x" * 5000}
     change = change_event(fullDocument=document, documentKey={"_id": 1, "a": _SECRET})
@@ -163,7 +163,7 @@ def test_an_events_message_has_nothing_hidden():
 
 @pytest.mark.parametrize("form", ["event", "canonical", "debezium"])
 @pytest.mark.parametrize("operation", ["update", "replace", "delete"])
-def test_a_pre_image_hides_its_fields(form, operation):
+def test_hidden_fields_are_also_hidden_in_pre_images(form, operation):
     """The document before a change has the same secrets as the one after it."""
     hidden_fields = HiddenFields.of({"a": Exclude(), "b.c": Redact()})
     before = {"_id": 1, "a": _SECRET, "b": [{"c": _SECRET, "d": "visible"}]}
@@ -193,8 +193,13 @@ def _token(operation, description, *, increment=1):
         ("reshardCollection", "zones"),
     ],
 )
-def test_a_resume_token_shows_no_values_of_a_definition(operation, option, padding):
-    """The token repeats the definition in hexadecimal. It has to keep its place in the order."""
+def test_filter_values_are_cut_from_the_resume_token_of_a_ddl_event_if_fields_are_hidden(
+    operation, option, padding
+):
+    """The token embeds an index filter or validator, which may quote hidden values.
+
+    The truncated token must still sort in event order.
+    """
     data = _token(operation, f"<name\0<{'x' * padding}\0F{option}\0F<ssn\0<{_SECRET}\0")
     change = change_event(operation, _id={"_data": data})
     plain = Encoder(stream="cs", has_cloud_event_headers=True)
@@ -216,7 +221,7 @@ def test_a_resume_token_shows_no_values_of_a_definition(operation, option, paddi
     ],
     ids=["plain index", "rename", "an id that looks like a definition"],
 )
-def test_other_resume_tokens_stay_whole(data):
+def test_resume_tokens_without_filter_values_are_not_truncated(data):
     """MongoDB can resume only after a whole token, and ids of documents must stay distinct."""
     assert without_conditions(data) == data
 
@@ -238,8 +243,8 @@ def _nested(names, rng):
 
 
 @given(_PATHS, st.sampled_from([Exclude(), Redact(), _KEY]), st.lists(_PATHS), st.data())
-def test_nothing_at_or_below_a_hidden_path_is_seen(path, treatment, others, data):
-    """This holds for any document, and for any path in an update."""
+def test_no_value_at_or_below_a_hidden_path_remains_in_an_event(path, treatment, others, data):
+    """The test uses random documents and update paths, and checks that the input isn't modified."""
     treatments = {".".join(path): treatment}
     for other in others:
         with_other = {**treatments, ".".join(other): Redact()}
@@ -265,7 +270,7 @@ def test_nothing_at_or_below_a_hidden_path_is_seen(path, treatment, others, data
 
 
 @pytest.mark.parametrize("paths", [("a", "a.b"), ("a.b", "a"), ("a.b.c", "a.b")])
-def test_overlapping_paths_are_refused(paths):
-    """The treatment of the lower one would be unclear."""
+def test_overlapping_hidden_paths_are_rejected(paths):
+    """With rules for both `a` and `a.b`, it would be unclear which rule applies to `a.b`."""
     with pytest.raises(ValueError, match="another path"):
         HiddenFields.of(dict.fromkeys(paths, Redact()))

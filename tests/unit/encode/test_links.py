@@ -24,8 +24,8 @@ def _events(kinds):
         ("dd", 7, [None, None], 7),
     ],
 )
-def test_links_skip_dead_letters(kinds, previous, of_events, of_marker):
-    """Otherwise a consumer would report a loss after every dead letter."""
+def test_the_link_to_the_previous_event_skips_dead_letters(kinds, previous, of_events, of_marker):
+    """Consumers detect gaps by the `Mnc-Previous` header, but don't receive dead letters."""
     lines = ["" if link is None else f"Mnc-Previous: {link}\r\n" for link in of_events]
     assert links.headers_of(_events(kinds), previous, "") == lines
     assert links.after(_events(kinds), previous) == of_marker
@@ -40,6 +40,11 @@ def test_links_skip_dead_letters(kinds, previous, of_events, of_marker):
         ("cs.users", "cs.users"),
     ],
 )
-def test_a_link_names_its_filter_unless_the_collection_comes_first(events, scope):
-    """A consumer with a narrower filter doesn't receive the event that a link refers to."""
+def test_the_previous_event_header_includes_a_subject_filter_for_custom_subject_layouts(
+    events, scope
+):
+    """The filter lets a consumer check whether it should have received the previous event.
+
+    The filter is omitted for the usual layout, `cs.<collection>.>`.
+    """
     assert links.scope_of(events, "users") == scope

@@ -102,7 +102,7 @@ def _reply(*events):
 
 
 def _outcomes(reply, encoder):
-    """Return what becomes of each event; a text for an error."""
+    """Return each event's message and defects, or the error text if it can't be encoded."""
     found = []
     try:
         for change in decode_reply(reply).events:
@@ -129,7 +129,7 @@ def _assert_same(reply, encoder=_ENCODERS[0]):
 
 
 def _is_written(event, encoder=_ENCODERS[0]):
-    """Return whether an event is encoded without decoding it."""
+    """Return whether the C encoder handles an event, without falling back to Python."""
     (change,) = decode_reply(_reply(event)).events
     if type(change) is not RawEvent:
         return False
@@ -156,8 +156,8 @@ _usual = st.recursive(
     st.one_of(values, scalars),
     st.sampled_from(_PARTLY),
 )
-def test_messages_are_those_of_python(found, document_id, encoder):
-    """A consumer can't tell how an event was written, whatever the document and the settings."""
+def test_c_and_python_encoders_produce_identical_messages(found, document_id, encoder):
+    """The comparison uses random documents and ids, with all payload formats and hidden fields."""
     _assert_same(_reply(*(_event({"_id": document_id} | it) for it in found)), encoder)
 
 
@@ -182,7 +182,7 @@ def _by_namespace(encoder):
 
 
 def _split(events, encoder, **changed):
-    """Return the outcome for two collections, with a text for an error."""
+    """Demultiplex events into two collections, and return the results with errors as text."""
     found = demultiplex(
         decode_reply(_reply(*events)).events,
         frontiers={ns("orders"): ResumeToken.before(0, 0), ns("users"): ResumeToken.before(0, 4)},
@@ -193,8 +193,8 @@ def _split(events, encoder, **changed):
 
 
 @pytest.mark.parametrize("encoder", [*_ENCODERS[:9:4], _ENCODERS[1], _BY_FIELD, _WITH_INDEX])
-def test_whole_runs_give_the_same_as_single_events(encoder):
-    """Whatever is in between: other collections, events from before, and those that end a lane."""
+def test_encoding_events_in_bulk_gives_the_same_result_as_one_by_one(encoder):
+    """The input mixes several collections, already published events, drops and invalid events."""
     rng, encoder = Random(0), replace(encoder, has_needed_snapshots=True)
     for _ in range(150):
         events = [
@@ -209,8 +209,8 @@ def test_whole_runs_give_the_same_as_single_events(encoder):
             assert _split(events, encoder) == _split(events, encoder, encode_run=None)
 
 
-def test_everyday_events_are_encoded_in_whole_runs():
-    """Otherwise, they would take longer, and nobody would notice."""
+def test_ordinary_events_are_encoded_in_bulk():
+    """A silent fallback to encoding events one by one would reduce throughput."""
     found = _split([_event({}), _event({}, operationType="delete")], _ENCODERS[0], encode=None)
     assert [event.operation for event in found["orders"].events] == ["insert", "delete"]
 
@@ -218,8 +218,8 @@ def test_everyday_events_are_encoded_in_whole_runs():
 @pytest.mark.parametrize("encoder", _ENCODERS[:8:2])
 @given(st.lists(st.one_of(st.floats(), st.floats(1e-6, 1e17), st.floats(0, 100)), max_size=20))
 @example([sign * 1.5 * 10.0**power for power in range(-8, 18) for sign in (1, -1)] + [1e-5, 1e-4])
-def test_doubles_are_those_of_python(encoder, doubles):
-    """Each is written with the fewest digits that read as the same number."""
+def test_c_and_python_encoders_format_random_doubles_identically(encoder, doubles):
+    """Each double is written with the fewest digits that parse back to the same number."""
     exact = [round(double, places) for double in doubles for places in (1, 2, 5, 15, 16, 17)]
     halves = [double // 1 / 8 for double in doubles]  # often in the middle between two numbers
     _assert_same(_reply(*(_event({"a": it}) for it in [*doubles, *exact, *halves])), encoder)
@@ -231,8 +231,8 @@ def _assert_written_like_python(event, encoders=_ENCODERS):
         _assert_same(_reply(event), encoder)
 
 
-def test_doubles_of_every_magnitude_are_those_of_python():
-    """Each exponent has its own power of ten, and a power of two has a nearer lower neighbour."""
+def test_c_and_python_encoders_agree_on_doubles_of_every_magnitude():
+    """Each exponent uses a different scaling factor, and powers of two are a rounding edge case."""
     rng = Random(0)
     fractions = [0, 1, 2, 2**52 - 1, *[rng.getrandbits(52) for _ in range(4)]]
     bits = [exponent << 52 | fraction for exponent in range(2048) for fraction in fractions]
@@ -241,7 +241,7 @@ def test_doubles_of_every_magnitude_are_those_of_python():
     _assert_written_like_python(_event({"a": [*doubles, *round_ones]}), _ENCODERS[:4:2])
 
 
-def test_decimals_of_every_length_and_magnitude_are_those_of_python():
+def test_c_and_python_encoders_agree_on_decimals_of_every_length_and_magnitude():
     rng = Random(0)
     decimals = [
         Decimal128(f"{rng.choice('+-')}{rng.randrange(10**digits)}E{exponent}")
@@ -251,8 +251,8 @@ def test_decimals_of_every_length_and_magnitude_are_those_of_python():
     _assert_written_like_python(_event({"a": decimals}), _ENCODERS[:1])
 
 
-def test_dates_of_every_era_are_those_of_python():
-    """Plain JSON has another form for years before 1 and after 9999."""
+def test_c_and_python_encoders_agree_on_dates_across_the_whole_bson_range():
+    """Plain JSON uses a different format for years before 1 and after 9999."""
     rng = Random(0)
     limits = [-(2**63) + 1, -62_167_219_200_000, -62_135_596_800_000, 0, 253_402_300_800_000]
     near_limits = [limit + offset for limit in limits for offset in (-1, 0, 1)]
@@ -268,8 +268,8 @@ _reference_fields = st.dictionaries(
 
 
 @given(_reference_fields, st.sampled_from(["a", "b", "d", "_id", None]), st.sampled_from(_PARTLY))
-def test_documents_that_resemble_a_dbref_are_those_of_python(fields, name, encoder):
-    """Python reorders the fields of a DBRef, and doesn't follow the path of a field into one."""
+def test_c_and_python_encoders_agree_on_documents_that_resemble_a_dbref(fields, name, encoder):
+    """Python reorders the fields of a DBRef, and doesn't resolve field paths inside a DBRef."""
     _assert_same(_reply(_event({name: fields} if name else fields)), encoder)
 
 
@@ -278,7 +278,7 @@ def test_documents_that_resemble_a_dbref_are_those_of_python(fields, name, encod
 @example("a" * 200)
 @example("a" * 201)
 @example([2.0**63, -(2.0**63), -0.0, 1e-7])
-def test_ids_and_fields_in_subjects_and_headers_are_those_of_python(value):
+def test_c_and_python_encoders_agree_on_ids_and_fields_in_subjects_and_headers(value):
     event = _event({"_id": value, "a": value, "b": {"a": value}})
     deleted = event | {"fullDocument": None, "fullDocumentBeforeChange": event["fullDocument"]}
     _assert_same(_reply(event, deleted), replace(_BY_FIELD, has_cloud_event_headers=True))
@@ -295,8 +295,8 @@ _paths = st.lists(st.sampled_from(["a", "b", "c", "d", "e", "0", ""]), min_size=
     st.lists(st.fixed_dictionaries({"field": _paths, "newSize": st.just(1)}), max_size=1),
     st.sampled_from(_PARTLY),
 )
-def test_updates_are_those_of_python(updated, removed, truncated, encoder):
-    """Their descriptions have paths, which may lead to hidden fields in several ways."""
+def test_c_and_python_encoders_agree_on_update_events(updated, removed, truncated, encoder):
+    """The dotted paths in an update description can reach hidden fields in several ways."""
     description = {
         "updatedFields": updated,
         "removedFields": removed,
@@ -314,14 +314,14 @@ def test_updates_are_those_of_python(updated, removed, truncated, encoder):
     st.dictionaries(st.sampled_from("abcdef"), _usual),
     st.sampled_from(_PARTLY),
 )
-def test_damaged_events_are_refused_like_by_python(rng, document, encoder):
-    """Whatever the bytes are, nothing is read beyond them, and nothing else is made of them."""
+def test_c_and_python_encoders_treat_corrupt_bson_identically(rng, document, encoder):
+    """For a randomly corrupted reply, both produce the same messages or the same errors."""
     _assert_same(damaged(_reply(_event(document), _event(document)), rng), encoder)
 
 
 @given(st.text('ab#]ä"\\', max_size=200))
-def test_quoted_documents_are_those_of_python(text):
-    """Whatever the lengths are, because a document is quoted in blocks."""
+def test_c_and_python_encoders_escape_debezium_document_strings_identically(text):
+    """The C encoder escapes text in blocks, so the test varies the text's length."""
     encoder = Encoder(stream="cs", write=payload_writer("debezium", stream="cs"))
     assert _is_written(_event({"a": text}), encoder)
     _assert_same(_reply(_event({"a": text})), encoder)
@@ -331,7 +331,7 @@ def test_quoted_documents_are_those_of_python(text):
     "element",
     [b"\x05\x00" + bytes(5), b"\x02\x00\x63\0\0\0" + bytes(99), b"\x0b\0\0\0", b"\xff\0"],
 )
-def test_there_is_room_for_values_that_grow_most(element):
+def test_the_c_encoders_buffer_fits_the_bson_values_that_expand_most_in_json(element):
     array = b"\x04a\x00" + raw_document(*[element] * 30_000)
     event = bson.encode(_event({"_id": 1}) | {"fullDocument": RawBSONDocument(raw_document(array))})
     assert _is_written(event)
@@ -339,8 +339,8 @@ def test_there_is_room_for_values_that_grow_most(element):
 
 
 @given(st.text("ab", max_size=200), st.binary(min_size=1, max_size=100))
-def test_hashes_are_those_of_python(text, key):
-    """Whatever the lengths are, because a hash is computed in blocks."""
+def test_c_and_python_encoders_hash_hidden_fields_identically(text, key):
+    """The hash is computed in blocks, so the test varies the lengths of the value and the key."""
     encoder = Encoder(stream="cs", hidden_fields=HiddenFields.of({"a": Hash(key)}))
     assert _is_written(_event({"a": text}), encoder)
     _assert_same(_reply(_event({"a": text})), encoder)
@@ -375,8 +375,8 @@ def _deep(levels):
     ],
     ids=lambda value: repr(value)[:20],
 )
-def test_everyday_values_need_no_decoding(value):
-    """Otherwise, they would be as slow as in Python, and nobody would notice."""
+def test_the_c_encoder_handles_ordinary_values_without_falling_back_to_python(value):
+    """A fallback would produce the same output, so the slowdown would otherwise go unnoticed."""
     _assert_written_like_python(_event({"_id": value, "a": value, "value": value}))
 
 
@@ -389,7 +389,7 @@ def test_everyday_values_need_no_decoding(value):
         b"\x0ba\0pattern\0zxii\0",
     ],
 )
-def test_deprecated_types_need_no_decoding(element):
+def test_the_c_encoder_handles_deprecated_bson_types(element):
     """PyMongo can't write undefined, symbols and DBPointers, but old databases contain them."""
     event = _event({"_id": 1}) | {"fullDocument": RawBSONDocument(raw_document(element))}
     _assert_written_like_python(event, _ENCODERS[:8:2])
@@ -401,7 +401,7 @@ def test_deprecated_types_need_no_decoding(element):
     "value",
     ["CH", "Zürich 1", "", 7, 7.0, 0.5, True, None, Binary(bytes(16), 4), {"x": 1, "y": ["z"]}],
 )
-def test_fields_in_subjects_need_no_decoding(value):
+def test_the_c_encoder_handles_subjects_that_contain_document_fields(value):
     _assert_written_like_python(_event({"a": value, "b": [{"a": 1}]}), [_BY_FIELD])
 
 
@@ -423,19 +423,19 @@ _TRUNCATED = [{"field": "a", "newSize": 1}, {"field": "e", "newSize": 0}]
     ],
     ids=["deleted document", "expired pre-image", "truncated arrays", "transaction", "long token"],
 )
-def test_everyday_events_need_no_decoding(fields):
+def test_the_c_encoder_handles_common_event_variants_without_falling_back_to_python(fields):
     _assert_written_like_python(_event({"a": 1}) | fields, [*_ENCODERS, _BY_FIELD])
 
 
-def test_an_event_needs_no_decoding_if_a_pipeline_has_removed_its_wall_time():
+def test_the_c_encoder_handles_an_event_whose_wall_time_was_removed_by_a_pipeline():
     event = _event({"a": 1})
     del event["wallTime"]
     _assert_written_like_python(event)
 
 
 @pytest.mark.parametrize("operation", ["insert", "update", "replace", "delete"])
-def test_every_change_of_a_document_needs_no_decoding(operation):
-    """That includes the event of a sharded collection, whose key has more fields."""
+def test_the_c_encoder_handles_inserts_updates_replaces_and_deletes(operation):
+    """The events come from a sharded collection, so `documentKey` also contains the shard key."""
     event = _event({}, operationType=operation, documentKey={"country": "CH", "_id": Int64(7)})
     event["_id"] = _TOKEN | {"_typeBits": b"\x82"}
     if operation == "update":
@@ -459,8 +459,8 @@ def test_every_change_of_a_document_needs_no_decoding(operation):
         _event({}, documentKey={}),
     ],
 )
-def test_unusual_events_are_left_to_python(event):
-    """The result is the same in the middle of others, which are written all the same."""
+def test_unusual_events_fall_back_to_the_python_encoder(event):
+    """The neighbouring events stay on the C fast path, and the output matches pure Python's."""
     assert not _is_written(event)
     usual = _event({"a": 1})
     reply = _reply(usual, event, usual)
@@ -495,28 +495,28 @@ def _update(**parts):
         ),
     ],
 )
-def test_events_that_a_pipeline_has_reshaped_are_those_of_python(fields):
+def test_c_and_python_encoders_agree_on_events_reshaped_by_a_pipeline(fields):
     """MongoDB never writes these forms, but `$set` can give any field of an event any value."""
     for encoder in _ENCODERS:
         _assert_same(_reply(_event({"a": 1}) | fields), encoder)
 
 
-def test_a_string_in_truncated_arrays_is_treated_as_a_path():
-    """A pipeline may reduce each item to its path, which must not stop the collection."""
+def test_a_string_in_an_updates_truncated_arrays_list_is_accepted_as_a_field_path():
+    """A user's pipeline may reduce each entry to its path, which must not make encoding fail."""
     event = _event({}) | _update(truncatedArrays=["e", "f"])
     _assert_written_like_python(event, [Encoder(stream="cs", hidden_fields=_HIDDEN)])
 
 
-def test_a_document_with_only_excluded_fields_has_the_subject_of_python():
-    """Nothing is left of the document, so the subject has the field of the pre-image."""
+def test_c_and_python_encoders_agree_on_the_subject_if_all_document_fields_are_excluded():
+    """The document is then empty, so the field in the subject is taken from the pre-image."""
     event = _event({"e": 1}, fullDocumentBeforeChange={"f": "CH"})
     subject = SubjectTemplate("{stream}.{collection}.{field:f}")
     _assert_same(_reply(event), Encoder(stream="cs", subject=subject, hidden_fields=_HIDDEN))
 
 
 @pytest.mark.parametrize("odd", [{"fullDocument": {"$date": 1}}, {"operationType": "drop"}])
-def test_an_unusual_event_costs_only_itself(odd):
-    """Otherwise, one such event in a hundred would double the CPU time of a backlog."""
+def test_only_the_unusual_event_in_a_batch_falls_back_to_python(odd):
+    """If the whole batch fell back, one such event in a hundred would double the CPU time."""
     events = [_event({"a": 1})] * 5
     events = [*events, _event({}) | odd, *events]
     encoder, in_python = _ENCODERS[0], []
@@ -544,8 +544,8 @@ def test_an_unusual_event_costs_only_itself(odd):
         *[([raw_int(name.encode(), 1)], "reads_as_type") for name in sorted(TYPE_NAMES)],
     ],
 )
-def test_defects_are_found(elements, defect):
-    """An operator is told of a document that JSON can't show as it is."""
+def test_duplicate_fields_invalid_utf8_and_reserved_field_names_are_detected(elements, defect):
+    """JSON can't represent such documents faithfully, so they are reported to the operator."""
     before, _, after = bson.encode(_event({"x": 1}))[4:-1].partition(
         b"\x03fullDocument\x00" + bson.encode({"x": 1})
     )
@@ -554,8 +554,11 @@ def test_defects_are_found(elements, defect):
     assert Counter(found.reason for found in find_defects(change)) == {defect: 1}
 
 
-def test_a_large_document_of_a_small_event_has_a_short_payload():
-    """Numbers that a double can't hold are longer in plain JSON."""
+def test_c_and_python_encoders_agree_on_an_event_that_is_large_only_in_plain_json():
+    """Big integers are quoted in plain JSON, which here takes the payload past 4096 bytes.
+
+    From that size on, the encoder also has to produce a shortened payload.
+    """
     reply = _reply(_event({"_id": 1, "": [2**53 + 1] * 215}))
     (change,) = decode_reply(reply).events
     event, document = (encoder.encode(change, "orders") for encoder in _ENCODERS[:4:2])
@@ -563,8 +566,8 @@ def test_a_large_document_of_a_small_event_has_a_short_payload():
     _assert_same(reply, _ENCODERS[2])
 
 
-def test_a_large_event_has_the_same_short_payload():
-    """It is what the stream gets if the payload is too large; a large key isn't in it."""
+def test_c_and_python_encoders_agree_on_the_shortened_payload_of_a_large_event():
+    """The sizes straddle the thresholds for shortening a payload and for omitting a large id."""
     for size in (3000, 4000, 5000):
         for id_size in (900, 1005, 1015, 1025, 2000):
             event = _event({"_id": "x" * id_size, "text": "x" * size}, to={"db": "a"})
@@ -578,8 +581,8 @@ def test_a_large_event_has_the_same_short_payload():
     st.sampled_from(_PARTLY),
     st.sampled_from(["82", "82" * 300]),
 )
-def test_documents_of_a_snapshot_are_those_of_python(found, document_id, encoder, since):
-    """That holds for a whole chunk, and for single documents as `mnc verify` encodes them."""
+def test_c_and_python_encoders_agree_on_snapshot_documents(found, document_id, encoder, since):
+    """The documents are encoded both as a whole chunk and one by one, as `mnc verify` does."""
     raws = [bson.encode({"_id": document_id, **document}) for document in [*found, {}]]
     snapshot = Snapshot(since=ResumeToken(since), documents=5, after="a")
 
@@ -611,8 +614,8 @@ def _as_events(raws):
 
 
 @given(st.lists(values, max_size=4))
-def test_the_keys_of_documents_are_those_of_python(ids):
-    """They are stored in positions, from which a snapshot continues."""
+def test_c_and_python_derive_the_same_snapshot_keys_from_document_ids(ids):
+    """The last document's key is stored in the position, and a snapshot resumes from that key."""
     raws = [bson.encode({"_id": document_id, "a": 1}) for document_id in ids]
     array, span = _array(raws)
     with _without_compiled_encoder():
@@ -620,8 +623,8 @@ def test_the_keys_of_documents_are_those_of_python(ids):
 
 
 @pytest.mark.parametrize("first", [1, 0xFFFF_FF80, 16**12 - 300, 16**12 - 299])
-def test_the_tokens_of_a_backfill_are_those_of_python(first):
-    """They are stored and become message ids. The texts end at every place in SHA-256's blocks."""
+def test_c_and_python_generate_the_same_tokens_for_snapshot_and_rewind_events(first):
+    """The tokens contain a hash, so the input lengths cover every offset in a SHA-256 block."""
     since, text = ResumeToken(_TOKEN["_data"]), "".join(map(chr, range(32, 332)))
     lasts = [text[:length] for length in range(150)] + ["8" * length for length in range(150)]
     assert backfill_tokens(since, first, lasts) == [
@@ -639,8 +642,8 @@ def _encode_chunk(changes, encoder, snapshot):
     ).events
 
 
-def test_only_the_unusual_documents_of_a_snapshot_are_decoded():
-    """That holds for a chunk of any size; otherwise a snapshot would take several times as long."""
+def test_only_the_unusual_documents_of_a_snapshot_fall_back_to_python():
+    """Decoding the whole chunk in Python would make a snapshot take several times as long."""
     raws = [bson.encode({"_id": number, "text": "x" * 100_000}) for number in range(60)]
     raws[7] = bson.encode({"_id": 7, "a": {"$date": 1}})
     with patch.object(decoding, "decode_documents", wraps=decoding.decode_documents) as decode:
@@ -649,8 +652,8 @@ def test_only_the_unusual_documents_of_a_snapshot_are_decoded():
     assert [call.args[0] for call in decode.call_args_list] == [[raws[7]]]
 
 
-def test_a_chunk_of_several_runs_is_that_of_python():
-    """A document that is too large for the compiled encoder takes its place among the others."""
+def test_c_and_python_encoders_agree_on_a_snapshot_chunk_of_several_megabytes():
+    """One document is too large for the C encoder, and must still keep its place in the order."""
     sizes = [300_000] * 4 + [5_000_000] + [10] * 3
     raws = [bson.encode({"_id": number, "a": "x" * size}) for number, size in enumerate(sizes)]
     snapshot = Snapshot(ResumeToken("82"))
@@ -661,8 +664,8 @@ def test_a_chunk_of_several_runs_is_that_of_python():
 
 
 @pytest.mark.parametrize("added", [{}, {"tenant": 1}, {"fullDocument": None}])
-def test_documents_that_passed_a_pipeline_need_no_decoding(added):
-    """MongoDB wraps them in events itself, which have no token yet."""
+def test_the_c_encoder_handles_snapshot_documents_that_passed_through_a_pipeline(added):
+    """With a pipeline, MongoDB wraps the documents in events that have no resume token."""
     reply = _reply(as_change_event(_NAMESPACE, {"_id": 1, "a": "x" * 5000}) | added)
     snapshot = Snapshot(ResumeToken("82"))
     for encoder in _ENCODERS:
@@ -672,8 +675,8 @@ def test_documents_that_passed_a_pipeline_need_no_decoding(added):
             assert _encode_chunk(decode_reply(reply).events, encoder, snapshot) == expected
 
 
-def test_fields_can_still_be_read():
-    """Code that knows nothing of this sees a mapping like that of any other event."""
+def test_an_undecoded_event_can_be_read_like_a_dict():
+    """Code that is unaware of the C fast path sees the same fields as in a decoded event."""
     event = _event({"a": 1})
     (change,) = decode_reply(_reply(event)).events
     assert dict(change) == bson.decode(bson.encode(event))

@@ -15,7 +15,8 @@ def _header(backfill):
     return f"Mnc-Rewind: {to_json(write_backfill(backfill, with_query=False)).decode()}\r\n"
 
 
-def test_changes_up_to_the_end_of_the_rewind_get_its_progress():
+def test_replayed_events_get_a_new_token_a_new_message_id_and_a_progress_header():
+    """Events after the end of the rewind are left out."""
     steps = [_REWIND._replace(replayed=token(number), events=6 + number) for number in (2, 3, 4)]
     assert rewound(events(2, 6), _REWIND) == [
         change._replace(
@@ -28,7 +29,7 @@ def test_changes_up_to_the_end_of_the_rewind_get_its_progress():
     ]
 
 
-def test_an_event_that_begins_a_snapshot_ends_the_rewind():
+def test_a_replayed_event_that_triggers_a_snapshot_ends_the_rewind():
     """The snapshot must begin after the rewind's position, not at the old event."""
     rename = with_progress(event(2)._replace(headers="a: b\r\n"), Snapshot(token(2)))
     (message,) = rewound([rename], _REWIND)

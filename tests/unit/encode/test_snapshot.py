@@ -32,7 +32,7 @@ def _encode(keys):
     )
 
 
-def test_dropped_documents_count_as_progress():
+def test_documents_that_the_pipeline_filters_out_still_advance_the_snapshot():
     encoded = _encode("aBcD")
     assert [event.backfill for event in encoded.events] == [
         _SNAPSHOT._replace(documents=11, after="a"),
@@ -41,15 +41,15 @@ def test_dropped_documents_count_as_progress():
     assert encoded.snapshot == _SNAPSHOT._replace(documents=14, after="D", skipped=2)
 
 
-def test_a_restart_reads_all_documents_with_the_same_id_again():
-    """They are on different shards, and a query for the ids after one would skip the others."""
+def test_snapshot_progress_passes_an_id_only_after_the_last_document_with_that_id():
+    """Shards can hold documents with the same `_id`, and resuming after that id would skip some."""
     encoded = _encode("aabbb")
     assert [event.backfill.after for event in encoded.events] == ["0", "a", "a", "a", "b"]
     assert encoded.defects == {Defect("", "same_id"): 3}
 
 
-def test_the_header_and_the_token_agree_with_the_progress():
-    """In a stream without markers, the position is read from them."""
+def test_the_header_and_token_of_a_snapshot_message_match_the_snapshots_progress():
+    """In a stream without markers, mnc recovers its position from the header and the token."""
     for event in _encode("aBcDEff").events:
         stored = to_json(write_backfill(event.backfill, with_query=False)).decode()
         assert decode_headers(event.headers) == {SNAPSHOT_HEADER: stored}
@@ -57,6 +57,6 @@ def test_the_header_and_the_token_agree_with_the_progress():
         assert event.token == event.backfill.token
 
 
-def test_the_time_has_the_precision_of_a_bson_date():
+def test_the_wall_time_of_a_snapshot_event_is_truncated_to_milliseconds():
     (event,) = _encode("a").events
     assert from_json(event.payload)["wallTime"] == {"$date": "2026-01-02T03:04:05.678Z"}

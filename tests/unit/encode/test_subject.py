@@ -1,4 +1,4 @@
-"""Subjects: what templates make of events, and collections' names in them."""
+"""How subject templates are rendered and parsed, and how collection names are escaped."""
 
 import hashlib
 import re
@@ -35,14 +35,14 @@ EXAMPLES = [
 
 
 @pytest.mark.parametrize(("name", "token"), EXAMPLES)
-def test_a_name_is_readable_and_escaped(name, token):
-    """A plain name stays as it is; all other characters are escaped and come back."""
+def test_special_characters_in_a_collection_name_are_escaped_reversibly(name, token):
+    """Everything except ASCII letters, digits, `_` and `-` is percent-encoded."""
     assert encode_name(name) == token
     assert decode_name(token) == name
 
 
-def test_a_name_too_long_when_escaped_becomes_a_digest():
-    """MongoDB's names have up to 255 bytes. Their digests are short, and differ."""
+def test_a_collection_name_that_is_too_long_when_escaped_becomes_a_digest():
+    """MongoDB allows names of up to 255 bytes, and percent-encoding can triple that length."""
     name = "é" * 127
     token = encode_name(name)
     assert token == f"h:{hashlib.sha256(b'%C3%A9' * 127).hexdigest()}"
@@ -51,9 +51,9 @@ def test_a_name_too_long_when_escaped_becomes_a_digest():
 
 
 @pytest.mark.parametrize("token", ["", "a.b", "a:b", "s:a", "%2a", "%61", "%FF", "h:0"])
-def test_other_tokens_are_refused(token):
-    """Decoding accepts nothing that encoding doesn't produce."""
-    with pytest.raises(ValueError):  # noqa: PT011 - which one of Python's own doesn't matter
+def test_malformed_or_non_canonical_collection_tokens_are_rejected(token):
+    """Decoding raises ValueError for a subject token that the encoder would never produce."""
+    with pytest.raises(ValueError):  # noqa: PT011 - the message doesn't matter
         decode_name(token)
 
 
@@ -68,16 +68,16 @@ def _write(template, collection="users", operation="insert", document_id=7, **ch
 
 
 @given(names, values)
-def test_any_event_subject_is_four_parts_of_bounded_length(collection, document_id):
-    """A subject matches its stream's first wildcard, is ASCII without white space, and bounded."""
+def test_a_default_event_subject_always_has_four_tokens_of_bounded_length(collection, document_id):
+    """For any collection and id, the subject is printable ASCII without spaces or wildcards."""
     subject = _write(SubjectTemplate(), collection, document_id=document_id)
     assert re.fullmatch(r"cs\.[^.*>\s]{1,200}\.insert\.[^.*>\s]{1,200}", subject)
     assert subject.isascii()
     assert subject.isprintable()
 
 
-def test_the_subjects_of_a_stream_have_three_forms():
-    """Events, markers and dead letters have subjects that the stream's three wildcards match."""
+def test_events_markers_and_dead_letters_each_have_their_own_subject_prefix():
+    """The stream is configured with one wildcard subject for each of the three kinds of message."""
     assert _write(SubjectTemplate(), "a.b", document_id="x y") == "cs.a%2Eb.insert.s:x%20y"
     assert marker_subject("cs", "a.b") == "cs_position.a%2Eb"
     assert dead_letter_subject("cs", "a.b") == "cs_deadletter.a%2Eb"
@@ -98,8 +98,8 @@ def test_the_subjects_of_a_stream_have_three_forms():
         ("{stream}.{collection}.{field:address.street.no}", "cs.shop%2Eorders.k:null"),
     ],
 )
-def test_a_template_says_what_subjects_contain(template, subject):
-    """Consumers and permissions of NATS can select by each part."""
+def test_a_subject_template_renders_the_expected_subject_and_parses_it_back(template, subject):
+    """Each placeholder becomes one token, on which consumers and NATS permissions can filter."""
     document = {"tenant": "a b", "address": {"country": "CH", "street": "Main"}}
     template = SubjectTemplate(template, home="test")
     assert _write(template, "shop.orders", fullDocument=document) == subject
@@ -109,15 +109,15 @@ def test_a_template_says_what_subjects_contain(template, subject):
     assert known.document_id in {None, "7"}
 
 
-def test_an_event_without_a_document_after_it_has_the_values_before_it():
-    """A delete goes to the same consumers as the changes before it."""
+def test_subject_fields_come_from_the_pre_image_if_the_event_has_no_full_document():
+    """A delete then reaches the same consumers as the document's earlier changes."""
     template = SubjectTemplate("{stream}.{field:tenant}.{collection}")
     assert _write(template, fullDocumentBeforeChange={"tenant": "acme"}) == "cs.acme.users"
     assert _write(template, operation="drop") == "cs.k:null.users"
 
 
 def test_a_document_is_always_in_the_same_partition():
-    """The numbers are spread evenly, and the manual says how to compute them."""
+    """The partition doesn't depend on the operation, and ids are spread evenly over partitions."""
     template = SubjectTemplate("{stream}.{collection}.{partition:4}.{operation}.{id}")
     found = Counter(_write(template, document_id=number).split(".")[2] for number in range(4000))
     assert set(found) == {"0", "1", "2", "3"}
@@ -143,14 +143,14 @@ def test_a_document_is_always_in_the_same_partition():
         ("{stream}.{collection}" + ".x" * 10, "more than 10 tokens"),
     ],
 )
-def test_other_templates_are_refused(template, problem):
-    """The error says what is wrong."""
+def test_invalid_subject_templates_are_rejected(template, problem):
+    """The error describes the problem, such as a missing, repeated or unknown placeholder."""
     with pytest.raises(ValueError, match=re.escape(problem)):
         SubjectTemplate(template)
 
 
-def test_a_filter_finds_the_events_of_a_collection_and_no_others():
-    """What a filter can't know is a wildcard."""
+def test_a_subject_template_yields_a_filter_for_a_collection_or_operation():
+    """Each placeholder without a given value becomes the wildcard `*`."""
     template = SubjectTemplate(
         "{stream}.{partition:8}.{database}.{collection}.{operation}.{id}", home="test"
     )
@@ -159,8 +159,8 @@ def test_a_filter_finds_the_events_of_a_collection_and_no_others():
     assert template.matching("cs", "shop.users", operation="drop") == "cs.*.shop.users.drop.*"
 
 
-def test_subjects_of_earlier_settings_can_still_be_read():
-    """The stream keeps them after NATS_SUBJECT has changed."""
+def test_default_subjects_can_still_be_parsed_after_switching_to_a_custom_template():
+    """The stream still holds events with the old subjects after NATS_SUBJECT has changed."""
     template = SubjectTemplate("{stream}.{collection}.{partition:8}.{operation}.{id}")
     subjects = StreamSubjects("cs", [template], lambda _: template)
     assert subjects.read("cs.users.3.insert.7") == ("users", "insert", "7")

@@ -1,4 +1,4 @@
-"""What is made of a stream's answers."""
+"""How JetStream's replies are interpreted by health checks, publishers and stream readers."""
 
 import json
 from contextlib import asynccontextmanager, suppress
@@ -35,14 +35,14 @@ def _stream(answer):
     return JetStream(_Session(answer), subjects=StreamSubjects("cs"), ack_timeout_s=1)
 
 
-async def test_a_stream_without_a_leader_is_down():
-    """Its server still answers, but the stream stores nothing."""
+async def test_the_health_check_fails_for_a_stream_without_a_leader():
+    """The server still replies to requests, but the stream can't store messages."""
     with pytest.raises(NatsUnavailableError, match="no leader"):
         await _stream(reply_with(cluster={"replicas": []})).check()
 
 
-async def test_a_stream_that_is_led_or_does_not_exist_is_up():
-    """A single server names no cluster, and a missing stream will be created."""
+async def test_the_health_check_passes_for_a_stream_that_has_a_leader_or_does_not_exist_yet():
+    """A standalone server reports no leader and also passes. A missing stream will be created."""
     answers = (
         reply_with(cluster={"leader": "n1"}),
         reply_with(),
@@ -53,7 +53,7 @@ async def test_a_stream_that_is_led_or_does_not_exist_is_up():
 
 
 class _Dropping:
-    """A session with a stream that drops what it should store, and answers everything else."""
+    """A session whose stream silently drops published messages, but replies to other requests."""
 
     def __init__(self):
         self.cluster = {"name": "c", "leader": "n1"}
@@ -70,8 +70,10 @@ class _Dropping:
         return Msg(Client(), subject=subject, data=json.dumps(answer).encode())
 
 
-async def test_only_a_server_that_stores_nothing_has_a_bad_disk(autojump_clock):
-    """A message may also be lost while the stream moves, or its server restarts."""
+async def test_a_full_disk_is_diagnosed_only_after_repeated_timeouts_with_nothing_stored(
+    autojump_clock,
+):
+    """One publish timeout isn't enough, because a moving stream or a restart can also cause it."""
     session = _Dropping()
     api = StreamApi(session, stream="cs", timeout_s=5)
 
@@ -96,8 +98,8 @@ async def test_only_a_server_that_stores_nothing_has_a_bad_disk(autojump_clock):
     assert autojump_clock.autojump_threshold == 0
 
 
-async def test_messages_that_were_sent_together_prove_nothing(autojump_clock):
-    """Several collections may each lose one at the same moment."""
+async def test_concurrent_publish_timeouts_are_not_diagnosed_as_a_full_disk(autojump_clock):
+    """One brief fault can make several collections each lose a message at the same moment."""
     api = StreamApi(_Dropping(), stream="cs", timeout_s=5)
     errors = []
 
@@ -149,22 +151,26 @@ class _Refusing:
 
 
 @pytest.mark.parametrize("refusal", ["Exceeded MaxRequestExpires of 1ms", "Consumer Deleted", ""])
-async def test_a_refused_follower_creates_few_consumers(autojump_clock, refusal):
-    """Others would find no room: each consumer stays for half a minute."""
+async def test_a_stream_reader_backs_off_from_creating_consumers_if_its_pulls_are_rejected(
+    autojump_clock, refusal
+):
+    """An abandoned consumer lingers for 30 s, so fast retries could hit the consumer limit."""
     session = _Refusing(refusal)
     follower = StreamFollower(session, stream="cs", subject_filters=["cs.>"], start=StreamSeq(1))
     begin = trio.current_time()
     while trio.current_time() < begin + 600:
         called_at = trio.current_time()
         assert await follower.next_batch() == []
-        assert trio.current_time() - called_at < 2  # so that its user can end
+        assert trio.current_time() - called_at < 2  # so that the caller can stop promptly
     assert 20 < session.consumers < 40
     assert autojump_clock.autojump_threshold == 0
 
 
 @pytest.mark.parametrize("options", [{"waits": False}, {"until_now": True}])
-async def test_a_follower_that_never_reaches_the_end_keeps_saying_so(autojump_clock, options):
-    """Commands read until the end, and only an unbroken series of errors makes them give up."""
+async def test_a_stream_reader_whose_consumers_keep_being_deleted_fails_on_every_call(
+    autojump_clock, options
+):
+    """CLI commands read to the end of the stream, and give up only after consecutive errors."""
     follower = StreamFollower(
         _Refusing("Consumer Deleted"),
         stream="cs",

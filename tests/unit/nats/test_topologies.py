@@ -1,4 +1,4 @@
-"""What follows from the servers and streams around mnc's stream."""
+"""How gateways, leaf nodes and republishing affect mnc's stream."""
 
 import pytest
 from tests.fakes.stream_info import config_with
@@ -8,7 +8,7 @@ from mnc.nats.setup.publishing_mode import Server, possible_holders
 from mnc.nats.setup.republishing import destination_of
 
 
-def test_a_stream_can_move_through_gateways_but_not_to_leaf_nodes():
+def test_servers_behind_gateways_are_possible_hosts_of_a_stream_but_leaf_nodes_are_not():
     def server(name, cluster, *, domain=None, has_leaf=False):
         return Server(name, (2, 11, 0), cluster, domain, has_leaf)
 
@@ -39,11 +39,14 @@ def test_a_stream_can_move_through_gateways_but_not_to_leaf_nodes():
         ("cs_position.*", "positions.$1", None),
     ],
 )
-def test_the_destination_of_republished_events_becomes_a_filter(source, destination, expected):
+def test_the_republish_destination_of_a_stream_is_converted_to_a_subject_filter(
+    source, destination, expected
+):
     config = {"name": "cs", "republish": {"src": source, "dest": destination}}
     assert destination_of(config_with(**config)) == expected
 
 
-def test_probes_include_the_usual_limits_and_end_with_the_failed_size():
+def test_probes_for_a_message_size_limit_grow_in_steps_up_to_the_size_that_failed():
+    """The steps include powers of two such as 512 KiB, because those are the usual limits."""
     sizes = list(probe_sizes(300_000, 700_000))
     assert sizes == [320 * 1024, 384 * 1024, 448 * 1024, 512 * 1024, 640 * 1024, 700_000]

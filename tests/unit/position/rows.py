@@ -1,4 +1,4 @@
-"""Rows for the tables that test the two phases of a start, and the records in those rows."""
+"""Builders for the table-driven tests of `plan_relocation` and `plan_start`."""
 
 from typing import NamedTuple
 
@@ -66,7 +66,7 @@ class Row(NamedTuple):
 
 
 def planned(planner, row, known):
-    """Return the steps and the outcome as in a row, and the questions beyond those `known`."""
+    """Run a planner. Return its plan as in `Row.plan`, and its questions not in `known`."""
     policy, answers = Policy(namespace=NAMESPACE, **row.policy), {}
     while isinstance(plan := decide(planner, row.stored, policy, known | answers), Question):
         answers[plan] = row.answers[plan]

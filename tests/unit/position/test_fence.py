@@ -1,4 +1,4 @@
-"""What the stream says of events whose outcome isn't known."""
+"""After a lost acknowledgement, the stream's position shows how much of a batch was stored."""
 
 from dataclasses import replace
 
@@ -19,42 +19,44 @@ _BATCH = events(11, 14)
         (checkpoint(10, stream_seq=7), checkpoint(10, stream_seq=7), 0),
         # The same after idle progress, which moves the position and not the marker.
         (checkpoint(10, stream_seq=7), checkpoint(3, stream_seq=7), 0),
-        # It names one of the events: those up to it are stored.
+        # The marker is at one of the batch's events, so the events up to that one are stored.
         (checkpoint(10, stream_seq=7), checkpoint(14, stream_seq=12), 4),
         (checkpoint(10, stream_seq=7), checkpoint(12, stream_seq=10), 2),
         (checkpoint(10, stream_seq=7), checkpoint(11, stream_seq=9), 1),
         (checkpoint(10, stream_seq=0), checkpoint(14, stream_seq=5), 4),
-        # The same after idle progress.
+        # The marker is within the batch, and has this owner's epoch.
         (
             checkpoint(10, stream_seq=7, epoch=1),
             checkpoint(13, stream_seq=12, epoch=1),
             3,
         ),
-        # The position is an event's, which says no epoch.
+        # The position comes from an event, and events have no epoch.
         (checkpoint(10, stream_seq=7, epoch=1), checkpoint(14, stream_seq=12), 4),
         # A later owner has stored the same events, or none yet.
         (checkpoint(10, stream_seq=7, epoch=1), checkpoint(13, stream_seq=12, epoch=2), None),
         (checkpoint(10, stream_seq=7, epoch=1), checkpoint(10, stream_seq=8, epoch=2), None),
-        # The marker is gone: the stream was purged or made anew.
+        # The marker is gone: the stream was purged or recreated.
         (checkpoint(10, stream_seq=7), None, None),
         # Only an event is left, because the collection was released and its marker has expired.
         (checkpoint(10, stream_seq=7), checkpoint(14, stream_seq=0), None),
-        # It has our sequence and a position that we never gave it: a stream made anew.
+        # The marker has the expected number but an unknown position: the stream was recreated.
         (checkpoint(10, stream_seq=7), checkpoint(20, stream_seq=7), None),
-        # Events are stored behind the marker, which doesn't cover them.
+        # Events are stored after the marker, which doesn't cover them.
         (checkpoint(10, stream_seq=7), checkpoint(11, stream_seq=7), 1),
-        # The marker was replaced by one that says the same.
+        # The marker was replaced by one with the same position.
         (checkpoint(10, stream_seq=7), checkpoint(10, stream_seq=9), 0),
         # ... by a single instance that has taken over from a cluster.
         (checkpoint(10, stream_seq=7, epoch=5), checkpoint(10, stream_seq=9), None),
-        # Another writer went beyond the batch, stands between its events, or wrote it all again.
+        # Another writer went beyond the batch, or wrote a marker with an earlier position.
         (checkpoint(10, stream_seq=7), checkpoint(15, stream_seq=13), None),
         (checkpoint(10, stream_seq=0), checkpoint(20, stream_seq=5), None),
         (checkpoint(10, stream_seq=7), checkpoint(9, stream_seq=9), None),
     ],
 )
-def test_the_position_says_what_was_stored(reached, found, expected):
-    """Every case has one verdict."""
+def test_the_marker_shows_how_many_events_of_an_unacknowledged_batch_were_stored(
+    reached, found, expected
+):
+    """The count is None if another writer has taken over, or the stream has lost the marker."""
     assert count_stored(reached, _BATCH, found and marked(found)) == expected
 
 
@@ -68,14 +70,16 @@ def test_the_position_says_what_was_stored(reached, found, expected):
         (checkpoint(10, stream_seq=7), 0),
     ],
 )
-def test_a_publisher_does_not_continue_after_another_instances_pause(paused_at, expected):
-    """`mnc pause` has told the operator that nothing more is published."""
+def test_publishing_stops_if_another_instance_has_marked_the_collection_as_paused(
+    paused_at, expected
+):
+    """`mnc pause` has already confirmed to the operator that nothing more will be published."""
     found = marked(paused_at)
     found = replace(found, marker=replace(found.marker, is_paused=True))
     assert count_stored(checkpoint(10, stream_seq=7), _BATCH, found) == expected
 
 
-def test_an_event_after_the_marker_keeps_the_markers_epoch():
+def test_a_position_read_from_an_event_inherits_the_ownership_epoch_of_the_last_marker():
     """Events have no epoch, so a former owner could otherwise take the collection back."""
     marker, event = checkpoint(3, stream_seq=7, epoch=4), checkpoint(5, stream_seq=9)
     found = fenced_by_marker(marked(marker), marked(event))

@@ -1,4 +1,4 @@
-"""The stored bytes, which the last release reads and writes, too."""
+"""The stored format of markers and checkpoints, which the last release of mnc also uses."""
 
 from dataclasses import fields, replace
 
@@ -66,21 +66,21 @@ _SNAPSHOT = Snapshot(_AT_9, 3, "k", UNKNOWN_QUERY, 50, 100, 1, "z")
     ],
     ids=["event", "quiet", "snapshot"],
 )
-def test_a_marker_keeps_its_bytes(marker, payload):
-    """Other versions and the clients read them."""
+def test_the_serialised_format_of_a_marker_is_stable(marker, payload):
+    """Other versions of mnc and the client libraries read these exact bytes."""
     assert to_json(write_marker(marker)) == payload
     assert read_marker(from_json(payload)) == marker
 
 
-def test_a_long_end_of_a_snapshot_is_left_out_rather_than_shortened():
-    """A shortened `_id` would sort earlier, so the snapshot would miss its last documents."""
+def test_an_oversized_upper_id_bound_of_a_snapshot_is_omitted_rather_than_truncated():
+    """A truncated `_id` would sort earlier, so the snapshot would miss its last documents."""
     snapshot = _SNAPSHOT._replace(until="z" * 100_000)
     stored = write_marker(Marker(position=Position(token=snapshot.token, backfill=snapshot)))
     assert read_marker(stored).position.backfill == snapshot._replace(until="")
 
 
-def test_a_checkpoint_keeps_its_bytes():
-    """After a rollback, the last release continues from it."""
+def test_the_serialised_format_of_a_checkpoint_is_stable():
+    """After a downgrade, the previous version of mnc must be able to resume from the checkpoint."""
     position = {
         "token": _AT_9.data,
         "typeBits": None,
@@ -108,42 +108,42 @@ def test_a_checkpoint_keeps_its_bytes():
     )
 
 
-def test_a_record_that_an_earlier_release_left_behind_is_ignored():
-    """Its quiet interval would hide the changes that the release has published since."""
+def test_stale_checkpoint_fields_are_ignored_after_an_older_mnc_has_advanced_the_token():
+    """Older versions don't update `record`, which would wrongly claim that nothing has changed."""
     document = write_checkpoint(_PROGRESS, Timestamp) | {"token": _EVENT.data, "lastEvent": None}
     assert read_checkpoint(document, None) == CheckpointWithoutRecord(
         position=Position(token=_EVENT, epoch=4), stream_seq=8
     )
 
 
-def test_the_connector_of_an_earlier_pause_is_read():
-    """The pause would be lost in a move to another stream."""
+def test_the_connector_name_is_read_from_the_legacy_paused_by_field_of_a_marker():
+    """Without the name, the pause would be lost when the collection moves to another stream."""
     stored = write_marker(Marker(position=_QUIET)) | {"pausedBy": "eu@shop.tokens"}
     assert read_marker(stored).connector == "eu"
 
 
 @pytest.mark.parametrize("name", ["first", "copied", "rewound", "foundAfter"])
 @pytest.mark.parametrize("value", ["yes", True, 7, {"by": "ann"}])
-def test_a_foreign_value_in_an_optional_field_is_ignored(name, value):
-    """As a token, "yes" sorts last, so it would look like a snapshot that the stream has lost."""
+def test_an_invalid_value_in_an_optional_checkpoint_field_is_ignored(name, value):
+    """Read as a token, "yes" would sort last and look like a snapshot that the stream has lost."""
     document = write_checkpoint(_PROGRESS, Timestamp)
     assert read_checkpoint(document | {name: value}, "a1") == read_checkpoint(document, "a1")
 
 
 @pytest.mark.parametrize("kind", [Position, LaneProgress, Marker, StreamPosition, SavedCheckpoint])
-def test_equality_ignores_no_field(kind):
-    """A comparison that ignored a pause or a generation would skip the write that stores it."""
+def test_positions_markers_and_checkpoints_compare_all_their_fields(kind):
+    """If equality ignored a field such as the pause flag, a change to it would never be written."""
     assert all(field.compare for field in fields(kind))
 
 
-def test_a_moved_marker_keeps_every_other_field():
+def test_changing_the_position_of_a_marker_keeps_all_its_other_fields():
     """Otherwise the next batch would erase a field that was added to markers."""
     marker = Marker(**{field.name: object() for field in fields(Marker)})
     assert marker.moved_to(_QUIET) == replace(marker, position=_QUIET)
 
 
-def test_positions_with_the_same_meaning_are_equal():
-    """A marker leaves out what its token implies, and a checkpoint doesn't."""
+def test_a_position_is_equal_whether_its_implied_fields_are_explicit_or_omitted():
+    """A marker omits the fields that its resume token implies, while a checkpoint stores them."""
     explicit = Position(token=_EVENT, quiet_since=_EVENT, last_event=_EVENT.cluster_time)
     assert explicit == Position(token=_EVENT)
     assert Position(token=_AT_9, epoch=4) != _QUIET

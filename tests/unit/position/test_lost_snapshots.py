@@ -1,4 +1,7 @@
-"""The queries that a checkpoint keeps; `test_start.py` has the plans after a loss."""
+"""A checkpoint keeps recent snapshot queries, to repeat snapshots that the stream has lost.
+
+`test_start.py` covers the plans that follow such a loss.
+"""
 
 import pytest
 from tests.fakes.values import token
@@ -19,15 +22,15 @@ def _remembered(queries):
     return known
 
 
-def test_the_oldest_queries_are_replaced_by_one_entry():
+def test_a_checkpoint_collapses_its_oldest_snapshot_queries_into_one_entry():
     """Otherwise the checkpoint would grow with each `mnc snapshot --where`."""
     omitted, *kept = _remembered([f'{{"_id":{number}}}' for number in range(1, 41)])
     assert (omitted.request, omitted.where) == (24, UNKNOWN_QUERY)
     assert [it.request for it in kept] == list(range(25, 41))
 
 
-def test_a_large_query_does_not_displace_the_others():
-    """`mnc dead-letters retry` lists thousands of ids."""
+def test_an_oversized_snapshot_query_does_not_evict_other_queries_from_the_checkpoint():
+    """Such a query, as from `mnc dead-letters retry` with thousands of ids, is saved as unknown."""
     known = _remembered(["{}", "x" * 100_000, '{"a":1}'])
     assert [it.where for it in known] == ["{}", UNKNOWN_QUERY, '{"a":1}']
 
@@ -35,8 +38,11 @@ def test_a_large_query_does_not_displace_the_others():
 @pytest.mark.parametrize(
     "backfill", [Snapshot(token(0), documents=3), Rewind(token(0), token(0), events=3)]
 )
-def test_an_interrupted_backfill_of_all_documents_is_not_narrowed(backfill):
-    """The lost query alone would leave the other documents missing or outdated."""
+def test_repeating_a_lost_filtered_snapshot_does_not_narrow_an_unfinished_full_backfill(backfill):
+    """A restored stream ends within a full snapshot or rewind, and lacks a later filtered one.
+
+    The new snapshot must cover all documents, or those outside the filter would stay outdated.
+    """
     checkpoint = SavedCheckpoint(
         position=Position(token=token(9)), stream_seq=5, partial_snapshots=_remembered(['{"a":1}'])
     )
@@ -44,8 +50,8 @@ def test_an_interrupted_backfill_of_all_documents_is_not_narrowed(backfill):
     assert repeated == Snapshot(backfill.end, request=1)
 
 
-def test_a_lost_snapshot_begins_again_at_its_first_document():
-    """The stream lacks the documents up to the checkpoint's progress as well."""
+def test_a_snapshot_that_the_stream_has_lost_restarts_from_its_first_document():
+    """The checkpoint's progress is discarded, because the documents published so far are gone."""
     lost = Snapshot(token(7), 30, "key", '{"a":1}', request=1, skipped=4, until="last")
     checkpoint = SavedCheckpoint(position=_within(lost), stream_seq=5)
     repeated = repeat_lost_snapshots(Position(token=token(3)), checkpoint).backfill

@@ -1,4 +1,4 @@
-"""Which checkpoints a release record makes obsolete."""
+"""Which checkpoints are obsolete after mnc has released (stopped tracking) dropped collections."""
 
 from dataclasses import replace
 
@@ -29,12 +29,14 @@ _RECORD = ReleaseRecord(
         pytest.param("crm.tenant_2", None, False, id="in another database"),
     ],
 )
-def test_only_the_checkpoint_of_a_released_collection_is_obsolete(name, found_after, is_obsolete):
-    """A collection that the globs left out continues from its checkpoint when it is added again."""
+def test_a_checkpoint_is_obsolete_only_if_its_collection_was_dropped_and_released(
+    name, found_after, is_obsolete
+):
+    """A collection that the globs merely exclude keeps its checkpoint, so it can resume later."""
     assert _RECORD.is_obsolete(ns(name), found_after) == is_obsolete
 
 
-def test_a_record_of_all_databases_tells_collections_of_the_same_name_apart():
+def test_releasing_a_dropped_collection_does_not_affect_its_namesakes_in_other_databases():
     """One tenant's `users` may be released while another's is still watched."""
     record = replace(
         _RECORD,
@@ -46,7 +48,7 @@ def test_a_record_of_all_databases_tells_collections_of_the_same_name_apart():
     assert [name for name in names if record.covers(ns(name))] == ["t_2.users"]
 
 
-def test_a_record_lists_only_the_latest_released_collections_each_once():
+def test_the_list_of_released_collections_keeps_the_latest_thousand_without_duplicates():
     names = [Namespace("shop", f"tenant_{number:04}") for number in range(1001)]
     last = replace(_RECORD, recent=tuple(names[:1000]))
     assert recent_after(last, {names[0], names[1000]}) == (*names[2:1000], names[0], names[1000])

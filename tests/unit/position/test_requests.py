@@ -1,4 +1,4 @@
-"""What a request makes of a position, and that it is carried out once."""
+"""How snapshot, rewind, cancel and pause requests change a position, each exactly once."""
 
 import pytest
 from tests.fakes.values import token
@@ -27,8 +27,8 @@ _EARLIER = ClusterTime(1_600_000_000, 0)
         Requests(rewind=RewindRequest(7, _EARLIER)),
     ],
 )
-def test_a_request_that_was_carried_out_before_a_crash_is_only_answered(asked):
-    """Its number is stored with the backfill, so it isn't done again."""
+def test_a_snapshot_or_rewind_request_is_not_applied_again_after_a_crash(asked):
+    """The position stores the request's number, so a repeated request is only acknowledged."""
     begun, answered = carry_out(_QUIET, asked)
     assert answered == asked
     assert begun.backfill.request == 7
@@ -37,7 +37,10 @@ def test_a_request_that_was_carried_out_before_a_crash_is_only_answered(asked):
 
 
 def test_a_cancelled_rewind_is_followed_by_a_snapshot():
-    """That corrects the old versions; the same request doesn't end it, but a later one does."""
+    """The snapshot replaces the outdated document versions that the rewind has published.
+
+    Repeating the same cancel request leaves the snapshot running, but a new request cancels it.
+    """
     under_way = _QUIET.begin(Rewind(token(5), token(1), 3, request=6))
     corrected, answered = carry_out(under_way, Requests(cancel=7))
     assert corrected.backfill == Snapshot(under_way.backfill.end, request=7)
@@ -48,27 +51,27 @@ def test_a_cancelled_rewind_is_followed_by_a_snapshot():
     assert ended.backfill is None
 
 
-def test_a_rewind_that_is_cancelled_before_its_first_change_just_ends():
-    """There is nothing to correct."""
+def test_a_rewind_cancelled_before_its_first_event_ends_without_a_snapshot():
+    """The rewind has published no outdated document versions that a snapshot would need to fix."""
     ended, _ = carry_out(_QUIET.begin(Rewind(token(5), token(1), request=6)), Requests(cancel=7))
     assert ended.backfill is None
 
 
-def test_a_rewind_to_the_future_has_nothing_to_publish():
-    """An earlier version accepted it from a machine with a fast clock."""
+def test_a_rewind_to_a_future_time_is_acknowledged_without_changing_the_position():
+    """An earlier version of mnc accepted such requests from machines whose clocks were ahead."""
     asked = Requests(rewind=RewindRequest(7, ClusterTime(1_900_000_000, 0)))
     assert carry_out(_QUIET, asked) == (_QUIET, asked)
 
 
-def test_a_pause_is_no_effect_but_its_end_is():
-    """Only a start can confirm that the collection runs again."""
+def test_a_pause_leaves_the_position_unchanged_and_a_resume_requires_a_lane_restart():
+    """Only starting the collection's lane can confirm that the collection is running again."""
     for pause in ("pause", "paused"):
         assert carry_out(_QUIET, Requests(pause=pause)) == (_QUIET, NO_REQUESTS)
     assert has_effect(_QUIET, Requests(pause="resume"))
 
 
-def test_a_snapshot_never_continues_with_the_query_of_its_predecessor():
-    """After a crash, the checkpoint may still show the previous snapshot, of other documents."""
+def test_a_resumed_snapshot_uses_its_own_query_and_not_the_previous_snapshots():
+    """After a crash, the checkpoint may still describe the previous snapshot and its query."""
     previous = _QUIET.begin(Snapshot(token(5), where='{"a":1}', request=6))
     marked = _QUIET.begin(Snapshot(token(6), where=UNKNOWN_QUERY, request=7))
     asked = Requests(snapshot=SnapshotRequest(7, where='{"b":2}'))

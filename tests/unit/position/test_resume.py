@@ -1,4 +1,4 @@
-"""Where a lane starts."""
+"""Where a collection resumes, given its position in the stream and its checkpoint."""
 
 from dataclasses import replace
 
@@ -25,12 +25,12 @@ _checkpoints = st.builds(
         # The stream has nothing of the collection.
         (None, checkpoint(3, stream_seq=0), checkpoint(3, stream_seq=0)),
         (None, idle(2, 3, stream_seq=9), idle(2, 3, stream_seq=0)),
-        # The stream alone.
+        # There is no checkpoint.
         (checkpoint(3, stream_seq=9), None, checkpoint(3, stream_seq=9)),
-        # The copy lags, or says the same.
+        # The checkpoint lags behind the marker, or equals it.
         (checkpoint(3, stream_seq=9), checkpoint(2, stream_seq=7), checkpoint(3, stream_seq=9)),
         (checkpoint(3, stream_seq=9), checkpoint(3, stream_seq=9), checkpoint(3, stream_seq=9)),
-        # Nothing has changed since, whatever numbers the stream has: it may be a restored one.
+        # Nothing has changed since the marker. Sequence numbers may differ after a restore.
         (checkpoint(3, stream_seq=9), idle(3, 5, stream_seq=9), idle(3, 5, stream_seq=9)),
         (checkpoint(3, stream_seq=9), idle(2, 5, stream_seq=7), idle(2, 5, stream_seq=9)),
         (checkpoint(3, stream_seq=0), idle(3, 5, stream_seq=9), idle(3, 5, stream_seq=0)),
@@ -40,35 +40,41 @@ _checkpoints = st.builds(
         (checkpoint(3, stream_seq=0), checkpoint(5, stream_seq=9), checkpoint(3, stream_seq=0)),
     ],
 )
-def test_a_copy_counts_if_the_stream_has_the_last_change_before_it(reached, copy, expected):
-    """Otherwise, changes that the stream has forgotten would never come back."""
+def test_a_checkpoint_ahead_of_the_marker_is_used_only_if_no_change_lies_between_them(
+    reached, copy, expected
+):
+    """Otherwise, changes that the stream has lost would never be published again."""
     assert resume_from(reached and marked(reached), copy and saved(copy)) == expected
 
 
 @pytest.mark.parametrize(("stream_seq", "expected"), [(9, 5), (7, 3)])
-def test_a_copy_of_an_earlier_version_counts_for_the_marker_that_it_names(stream_seq, expected):
-    """It doesn't say since when there are no changes."""
+def test_a_legacy_checkpoint_is_used_only_if_it_has_the_markers_sequence_number(
+    stream_seq, expected
+):
+    """Older versions of mnc didn't record since when a collection had been without changes."""
     copy = CheckpointWithoutRecord(position=Position(token=token(5)), stream_seq=stream_seq)
     reached = resume_from(marked(checkpoint(3, stream_seq=9)), copy)
     assert reached == checkpoint(expected, stream_seq=9)
 
 
-def test_an_event_that_consumers_have_left_over_may_not_be_the_last():
-    """They have removed later ones, which must not come again."""
+def test_the_checkpoint_takes_precedence_over_an_older_event_left_in_a_work_queue():
+    """Consumers may have removed later events, and those must not be published again."""
     left_over = LowerBound(position=Position(token=token(3)), stream_seq=0)
     assert resume_from(left_over, saved(checkpoint(5, stream_seq=9))) == checkpoint(5, stream_seq=0)
 
 
-def test_a_snapshot_in_progress_goes_on():
-    """A second connector with the same checkpoints may have completed its own."""
+def test_a_snapshot_in_progress_continues_even_if_the_checkpoint_is_further_ahead():
+    """A second connector that shares the checkpoints may have completed its own snapshot."""
     begun = checkpoint(3, stream_seq=9)
     begun = replace(begun, position=begun.position.begin(Snapshot(token(3))))
     assert resume_from(marked(begun), saved(idle(3, 5))) == begun
 
 
 @given(_checkpoints, st.none() | _checkpoints)
-def test_the_fence_is_the_markers(marker, stored):
-    """Where there is a marker, its sequence is the fence, and no event before it is read again."""
+def test_resuming_uses_the_markers_sequence_number_and_never_starts_before_the_marker(
+    marker, stored
+):
+    """Whatever the checkpoint contains, the marker sets the fence and no event is read twice."""
     reached = resume_from(marked(marker), stored and saved(stored))
     assert reached.stream_seq == marker.stream_seq
     assert reached.position.token >= marker.position.token
@@ -79,18 +85,23 @@ def test_the_fence_is_the_markers(marker, stored):
     [
         (None, "now", None),
         (None, "snapshot", Snapshot(token(5))),
-        # What a snapshot has read stays, unless all documents are wanted again.
+        # A snapshot keeps its progress, unless the policy requires a new snapshot.
         (Snapshot(token(3), 70, "key"), "now", Snapshot(token(5), 70, "key")),
         (Snapshot(token(3), 70, "key"), "snapshot", Snapshot(token(5))),
         # Documents that were inserted during the gap have no event, so the snapshot includes them.
         (Snapshot(token(3), 70, "key", until="last"), "now", Snapshot(token(5), 70, "key")),
-        # What a rewind has published may be old versions of documents.
+        # A rewind may have published outdated versions of documents.
         (Rewind(token(3), token(1)), "now", None),
         (Rewind(token(3), token(1), events=7), "now", Snapshot(token(5))),
     ],
 )
-def test_a_lost_position_goes_on_from_now_or_with_a_snapshot(under_way, policy, after):
-    """Its token is the fresh one; owner and fence aren't the position's to change."""
+def test_a_position_lost_from_the_oplog_restarts_from_now_with_a_snapshot_if_needed(
+    under_way, policy, after
+):
+    """A snapshot is taken if the policy requires one, or a snapshot or rewind was under way.
+
+    A rewind that hadn't published anything needs no snapshot. The ownership epoch never changes.
+    """
     lost = checkpoint(3, stream_seq=9, epoch=2).position
     fresh = replace(lost, token=token(5), quiet_since=token(3))
     if under_way:

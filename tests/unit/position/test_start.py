@@ -1,4 +1,4 @@
-"""Every row of `plan_start`: what is stored, what the servers answer, and the resulting plan."""
+"""Table-driven tests of `plan_start`: the stored state, the servers' replies, and the plan."""
 
 import doctest
 from dataclasses import replace
@@ -767,15 +767,15 @@ _ROWS = {
 
 
 @pytest.mark.parametrize("row", _ROWS.values(), ids=_ROWS)
-def test_each_situation_has_its_plan(row):
+def test_each_combination_of_marker_and_checkpoint_yields_the_expected_startup_steps(row):
     """A missing step, or two in the wrong order, would lose or duplicate events after a crash."""
     usual = {} if _HAS_REMOVED in row.answers else {_HAS_REMOVED: False}
     assert planned(plan_start, row, usual) == (row.plan, list(row.answers))
 
 
 @pytest.mark.parametrize("position", [at(5), _COPYING, _REWINDING])
-def test_changed_filters_are_stored_with_a_snapshot_from_the_first_document(position):
-    """A snapshot in progress has chosen its first documents by the old query."""
+def test_changing_the_filters_starts_a_snapshot_from_the_first_document(position):
+    """Even a snapshot in progress restarts, because it selected documents with the old filter."""
     policy = {"filter_digest": "filter:new", "lost_history": "when_needed"}
     row = Row(Stored(stream_at(position), saved_at(position)), (), _NEW_GENERATION, policy)
     (_, run), _ = planned(plan_start, row, {})
@@ -784,6 +784,6 @@ def test_changed_filters_are_stored_with_a_snapshot_from_the_first_document(posi
     assert run.marker.position.token > position.token
 
 
-def test_the_example_works_as_written():
-    """Its output is what the theory of operation shows."""
+def test_the_doctest_of_the_position_package_passes():
+    """The example in the docstring of `mnc.position` produces the output shown there."""
     assert doctest.testmod(mnc.position).failed == 0

@@ -1,4 +1,4 @@
-"""A replaced stream is a loss, retention is none, and only a crash can have caused duplicates."""
+"""Whether events were lost or may be duplicated when a collection's messages have vanished."""
 
 import math
 from dataclasses import replace
@@ -29,7 +29,10 @@ _PURGED = StreamHistory(created_s=10, last_seq=90, expired_until_s=-math.inf, id
         pytest.param({"last_seq": 0, "expired_until_s": 2000}, False, None, id="all had expired"),
     ],
 )
-def test_the_cause_decides(stream, is_lost, until_s):
+def test_a_replaced_stream_counts_as_data_loss_but_a_purge_or_expiry_does_not(
+    stream, is_lost, until_s
+):
+    """A purge can instead cause duplicates, if messages were stored after the last checkpoint."""
     history = _PURGED._replace(**stream)
     assert has_lost_events(_SAVED, history) == is_lost
     assert repeats_until_s(_SAVED, history) == until_s

@@ -1,4 +1,8 @@
-"""The document of extensions stays small, and survives late writes and damage."""
+"""The extensions document stays small, and tolerates delayed writes and corruption.
+
+An extension advances an idle collection's checkpoint. One document holds all extensions, so a
+single write advances many checkpoints.
+"""
 
 import random
 
@@ -37,7 +41,9 @@ class _Document:
 
 
 @pytest.mark.parametrize(("saves", "max_bytes"), [(20_000, 600), (1_000_000, 32_000)])
-def test_twenty_thousand_collections_take_little_room(saves, max_bytes):
+def test_one_small_document_advances_the_checkpoints_of_twenty_thousand_idle_collections(
+    saves, max_bytes
+):
     document, writer = _Document(), ExtensionWriter()
     process = writer.new_serial().partition(":")[0]
     serials = [f"{process}:{it}" for it in random.Random(1).sample(range(saves), 20_000)]
@@ -46,7 +52,7 @@ def test_twenty_thousand_collections_take_little_room(saves, max_bytes):
     assert {document.until(it) for it in serials[::100]} == {token(9)}
 
 
-def test_a_late_write_moves_nothing_back():
+def test_a_delayed_write_does_not_move_an_idle_collections_checkpoint_backwards():
     document, writer = _Document(), ExtensionWriter()
     serial = writer.new_serial()
     late = document.plan(writer, [serial], 5)
@@ -55,7 +61,11 @@ def test_a_late_write_moves_nothing_back():
     assert document.until(serial) == token(9)
 
 
-def test_what_no_checkpoint_needs_is_removed():
+def test_obsolete_checkpoint_extensions_are_removed():
+    """An extension records that a collection has been idle since its checkpoint was saved.
+
+    The extension is obsolete once that checkpoint has been overwritten.
+    """
     document, crashed, writer = _Document(), ExtensionWriter(), ExtensionWriter()
     obsolete = [crashed.new_serial(), writer.new_serial()]
     document.write(document.plan(crashed, obsolete[:1], 5))
@@ -66,7 +76,8 @@ def test_what_no_checkpoint_needs_is_removed():
     assert len(Extensions(document.fields).versions) == 1
 
 
-def test_a_late_removal_spares_an_entry_that_was_written_since():
+def test_a_delayed_cleanup_keeps_checkpoint_progress_that_was_written_in_the_meantime():
+    """One process plans to delete an obsolete entry and freezes; the owner then updates it."""
     document, owner, frozen = _Document(), ExtensionWriter(), ExtensionWriter()
     document.write(document.plan(owner, [owner.new_serial()], 5))
     late = document.plan(frozen, [frozen.new_serial()], 5)
@@ -86,6 +97,7 @@ def test_a_late_removal_spares_an_entry_that_was_written_since():
         {"a": {"until": [{"token": token(9).data, "typeBits": None, "numbers": b"not zlib"}]}},
     ],
 )
-def test_damage_leaves_the_checkpoint_as_it_was_saved(entries):
+def test_a_corrupt_checkpoint_extension_is_ignored(entries):
+    """An extension only advances an idle checkpoint, so the saved checkpoint is a safe fallback."""
     checkpoint = {"record": {"serial": "a:1"}}
     assert Extensions({"extensionsByProcess": entries}).apply(checkpoint) == checkpoint

@@ -1,4 +1,4 @@
-"""The connection to MongoDB, and what its members say every second."""
+"""Connection options for MongoDB, and what mnc concludes from the servers' heartbeats."""
 
 from datetime import UTC, datetime
 from types import SimpleNamespace
@@ -23,8 +23,8 @@ async def reason(connection):
     return str(caught.value)
 
 
-async def test_hosts_are_looked_up_until_dns_knows_them(monkeypatch):
-    """Each call asks DNS again until it answers, and the start doesn't need it."""
+async def test_a_failed_srv_lookup_is_retried_on_each_health_check(monkeypatch):
+    """Creating the connection needs no DNS, and each check reports the current DNS error."""
     answers = [dns.resolver.NoNameservers, dns.resolver.LifetimeTimeout, dns.resolver.NXDOMAIN]
 
     def resolve(*_, **__):
@@ -41,8 +41,8 @@ async def test_hosts_are_looked_up_until_dns_knows_them(monkeypatch):
         await connection.close()
 
 
-def test_members_may_be_found_while_connections_are_renewed(monkeypatch):
-    """Those of a new member are new, too."""
+def test_resetting_connection_pools_tolerates_a_member_discovered_at_the_same_time(monkeypatch):
+    """The new member's pool is skipped, because it has no old connections."""
     connection = MongoConnection("mongodb://a/shop", app_name="test")
     renewed, servers = [], {}
 
@@ -61,7 +61,7 @@ def test_members_may_be_found_while_connections_are_renewed(monkeypatch):
 
 
 def test_an_unknown_compressor_is_logged_and_ignored():
-    """Without the compressor, mnc only needs more bandwidth, so the setting isn't wrong."""
+    """A missing compressor only costs bandwidth, so it is not a configuration error."""
     with capture_logs() as logs:
         MongoConnection("mongodb://h/shop?compressors=lz4,zlib", app_name="test")
     (line,) = logs
@@ -80,7 +80,7 @@ def test_an_unknown_compressor_is_logged_and_ignored():
         ("", "appname", "test"),
     ],
 )
-def test_options_of_the_uri_win_except_for_socket_timeouts(options, name, value):
+def test_uri_options_override_defaults_except_for_the_socket_timeout(options, name, value):
     """A socket timeout would interrupt a long search through the oplog."""
     connection = MongoConnection(f"mongodb://h/shop{options}", app_name="test")
     pool = connection.client.options.pool_options
@@ -97,8 +97,8 @@ def test_options_of_the_uri_win_except_for_socket_timeouts(options, name, value)
         "minPoolSize=200",
     ],
 )
-def test_options_for_applications_are_ignored(options):
-    """Mnc asks for majorities itself, and has a connection for each change stream."""
+def test_uri_options_for_read_concern_pool_size_and_operation_timeouts_are_ignored(options):
+    """The connector picks its own read concerns, and needs a connection for each change stream."""
     client = MongoConnection(f"mongodb://h/shop?{options}", app_name="test").client
     assert client.read_concern.level == "local"
     assert client.options.pool_options.max_pool_size == 0  # no limit
@@ -113,14 +113,14 @@ def test_options_for_applications_are_ignored(options):
         ("readPreferenceTags=use:analytics", "primary cannot be combined with tags"),
     ],
 )
-def test_a_read_preference_that_cannot_be_followed_is_a_wrong_setting(options, said):
-    """Otherwise, the primary would be read, or none, and nobody would know why."""
+def test_an_invalid_read_preference_is_a_config_error(options, said):
+    """Otherwise mnc would read from the primary, or from no member, without any explanation."""
     with pytest.raises(ConfigError, match=said):
         MongoConnection(f"mongodb://h/shop?{options}", app_name="test")
 
 
 def test_all_calls_go_to_the_same_mongos():
-    """If it is no longer available, they go to another one."""
+    """Another mongos is selected only when the preferred one is unavailable."""
     choose = MongoConnection("mongodb://a,b/shop", app_name="test").client.options.server_selector
     a, b, c = (ServerDescription((name, 27017)) for name in "abc")
     assert choose([c, a, b]) == choose([b, c, a]) == [a]
@@ -133,7 +133,7 @@ _GHOST = {"isreplicaset": True, "info": "Does not have a valid replica set confi
 
 
 def _hello(now, last, majority):
-    """Return what a primary says whose last write, and the majority's, are of these seconds."""
+    """Return a primary's `hello` reply with these times for its last and last majority write."""
     return {
         "localTime": datetime.fromtimestamp(now, UTC),
         "lastWrite": {
@@ -159,8 +159,8 @@ def _hello(now, last, majority):
     ],
     ids=["idle", "no-ops", "slow", "busy", "one-write", "first-reply", "old", "healthy"],
 )
-def test_a_majority_is_stuck_if_it_gets_no_later_write(writes, stuck_s):
-    """One that is slow, or has nothing to get, isn't. The primary is asked every second."""
+def test_the_majority_commit_point_is_stuck_if_it_stalls_while_writes_are_pending(writes, stuck_s):
+    """A replica set that is idle, or that lags but keeps advancing, is not considered stuck."""
     point = None
     for now, (last, majority) in enumerate(writes, 1000):
         point = commit_point(_hello(now, last, majority), point, now=now)
@@ -179,16 +179,16 @@ def test_a_majority_is_stuck_if_it_gets_no_later_write(writes, stuck_s):
     ],
     ids=["idle", "no-ops", "healthy", "slow", "waiting", "over"],
 )
-def test_a_slow_majority_is_told_by_how_long_it_needs(writes, late_s):
-    """The age of what it has says nothing, because the primary may not have written since."""
+def test_replication_lag_is_the_time_that_a_write_waits_for_majority_commit(writes, late_s):
+    """The age of the last committed write would be misleading, because the primary may be idle."""
     wait = None
     for now, (last, majority) in enumerate(writes, 1000):
         wait = majority_wait(_hello(now, last, majority), wait, now=now)
     assert max(wait.waited_s, wait.previous_s) == late_s
 
 
-def test_a_server_that_says_nothing_of_a_majority_is_not_judged():
-    """A mongos doesn't, nor do servers that only speak MongoDB's protocol."""
+def test_replication_lag_is_unknown_if_hello_has_no_majority_write_time():
+    """A mongos doesn't report that time, and neither do MongoDB-compatible servers."""
     for hello in ({"msg": "isdbgrid"}, {"lastWrite": {"lastWriteDate": datetime.now(UTC)}}):
         assert commit_point(hello, None, now=0) is None
         assert majority_wait(hello, None, now=0) is None
@@ -198,8 +198,8 @@ def _say(replica_set, address, hello):
     replica_set.succeeded(ServerHeartbeatSucceededEvent(0.0, Hello(hello), address))
 
 
-def test_a_server_that_is_no_member_is_told_apart():
-    """That counts only while no other server of the set answers."""
+def test_a_server_without_a_valid_replica_set_config_gets_a_suggested_fix():
+    """The hint is `rs.initiate()` or `rs.reconfig()`, and appears only if no real member is up."""
     found = ReplicaSet(restarted=None)
     assert found.why_no_primary() is None
     _say(found, _ADDRESS, {**_GHOST, "topologyVersion": {"counter": 0}})
@@ -215,8 +215,8 @@ def test_a_server_that_is_no_member_is_told_apart():
     assert found.why_no_primary() == reason
 
 
-def test_a_member_of_another_set_is_named():
-    """With the name of its set, which is what MONGO_URI should say."""
+def test_a_wrong_replica_set_name_is_reported_with_the_correct_name():
+    """The error suggests the `replicaSet` option that MONGO_URI should have."""
     found = ReplicaSet(restarted=None)
     _say(found, _ADDRESS, {"setName": "mnc", "secondary": True})
     assert found.why_no_primary("mnc") is None
@@ -237,8 +237,8 @@ def _answer(address, process):
     [([1, 1, 1], 0), ([1, 2, 2], 1), ([1, 2, 1], 2), ([None, None], 0), ([None, 1], 0)],
     ids=["none", "one", "back", "not-said", "said-later"],
 )
-def test_another_process_is_a_restart(processes, restarts):
-    """Being out of reach for a while isn't one."""
+def test_a_changed_process_id_in_heartbeats_is_detected_as_a_server_restart(processes, restarts):
+    """A failed heartbeat alone doesn't count as a restart."""
     noticed = []
     heartbeats = ReplicaSet(restarted=noticed.append)
     heartbeats.succeeded(_answer(_THERE, 9))

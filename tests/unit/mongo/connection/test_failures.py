@@ -60,7 +60,7 @@ def _failure(code, name="SomeName"):
 
 
 def _raw(error):
-    """Return an error as a command raises it whose reply was asked for in raw BSON."""
+    """Return `error` with its details in raw BSON, as a command with a raw reply raises it."""
     details = RawBSONDocument(bson.encode(error.details or {}))
     return OperationFailure(str(error), error.code, details)
 
@@ -75,8 +75,8 @@ def _raw(error):
         ([*_UNAUTHORIZED, 40573, 291], SourceRefusedError),
     ],
 )
-def test_each_lasting_error_of_capture_has_its_kind_and_a_remedy(codes, kind):
-    """The type of the error says what heals it, and the remedy tells a person what to do."""
+def test_permanent_change_stream_errors_map_to_an_error_type_and_a_suggested_fix(codes, kind):
+    """Reconnecting doesn't fix these errors, so each one explains what the operator should do."""
     for code in codes:
         error = source_error(_failure(code))
         assert (type(error), error.code) == (kind, code)
@@ -85,15 +85,15 @@ def test_each_lasting_error_of_capture_has_its_kind_and_a_remedy(codes, kind):
 
 
 @pytest.mark.parametrize("code", [*_UNAUTHORIZED, 121, 166])
-def test_a_refused_checkpoint_waits_for_a_person(code):
-    """It isn't taken for an outage."""
+def test_a_rejected_checkpoint_write_is_not_treated_as_an_outage(code):
+    """An operator has to fix a missing privilege or a validator, so the error suggests a remedy."""
     error = checkpoint_error(_failure(code))
     assert (type(error), error.code) == (CheckpointRefusedError, code)
     assert error.remedy
 
 
-def test_two_documents_with_one_id_are_no_lost_position():
-    """MongoDB has the code of a dead token for them, and quotes both in its text."""
+def test_a_duplicate_id_error_is_not_mistaken_for_a_lost_resume_position():
+    """MongoDB uses code 280 for both errors. The documents that it quotes must not be shown."""
     text = f"found more than one document matching {{ _id: 1 }} [{_SECRET}, {_SECRET}]"
     error = source_error(OperationFailure(text, 280, {"codeName": "ChangeStreamFatalError"}))
     assert type(error) is SourceRefusedError
@@ -111,8 +111,8 @@ def test_two_documents_with_one_id_are_no_lost_position():
         ],
     ],
 )
-def test_a_removed_shard_is_a_lost_position(refused):
-    """The message names the cause, and no larger oplog would have helped."""
+def test_a_removed_shard_error_is_reported_as_a_lost_resume_position(refused):
+    """The message names the cause and doesn't suggest a larger oplog, which wouldn't help."""
     error = source_error(_raw(refused))
     assert type(error) is PositionLostError
     assert "a shard was removed" in error.message
@@ -122,8 +122,8 @@ def test_a_removed_shard_is_a_lost_position(refused):
 
 @pytest.mark.parametrize("meaning", [source_error, checkpoint_error])
 @pytest.mark.parametrize(("reply", "backoff_s"), [({}, 0.8), ({"baseBackoffMS": 500}, 4.0)])
-def test_an_overloaded_server_says_how_long_to_wait(meaning, reply, backoff_s):
-    """The delay continues after those of the driver's own attempts."""
+def test_a_server_overload_error_sets_the_retry_backoff(meaning, reply, backoff_s):
+    """The backoff continues from the driver's own retries, and honours `baseBackoffMS`."""
     labels = ["SystemOverloadedError", "RetryableError"]
     refused = OperationFailure(_SECRET, 462, {"errorLabels": labels, **reply})
     assert meaning(refused).backoff_s == backoff_s
@@ -148,7 +148,7 @@ def test_an_overloaded_server_says_how_long_to_wait(meaning, reply, backoff_s):
         ("already using 527 collections of 500", SourceLimitError, "tier"),
     ],
 )
-def test_refusals_of_atlas_are_told_apart_by_their_text(words, kind, said):
+def test_atlas_errors_are_classified_by_their_message(words, kind, said):
     """Atlas has a single code for a wrong login, a missing privilege and a limit."""
     failure = OperationFailure(words, 8000, {"code": 8000, "codeName": "AtlasError"})
     errors = source_error(failure), checkpoint_error(failure)
@@ -161,8 +161,8 @@ def test_refusals_of_atlas_are_told_apart_by_their_text(words, kind, said):
 
 
 @pytest.mark.parametrize(("code", "name"), _PASSING.items())
-def test_temporary_errors_have_the_servers_name(code, name):
-    """The message contains MongoDB's name for the code."""
+def test_transient_errors_cause_a_reconnect_and_include_mongodbs_code_name(code, name):
+    """A name such as `PrimarySteppedDown` appears in both change stream and checkpoint errors."""
     for failure in (_failure(code, name), _raw(_failure(code, name))):
         errors = source_error(failure), checkpoint_error(failure)
         assert [type(it) for it in errors] == [SourceUnavailableError, CheckpointUnavailableError]
@@ -171,14 +171,14 @@ def test_temporary_errors_have_the_servers_name(code, name):
             assert name in error.message
 
 
-def test_an_error_without_details_has_its_code():
+def test_an_error_without_a_code_name_is_reported_by_its_numeric_code():
     """The name may be missing in the reply, and pymongo may not pass on the reply at all."""
     for failure in (OperationFailure(_SECRET, 5), WriteConcernError(_SECRET, 5, {})):
         assert "code 5" in source_error(failure).message
 
 
-def test_broken_connections_and_missing_majorities_are_outages():
-    """They heal by themselves, and a write is repeated."""
+def test_connection_errors_and_write_concern_errors_are_treated_as_outages():
+    """These failures are transient, so the read or the checkpoint write can be retried."""
     for error in _CONNECTION_ERRORS:
         assert type(source_error(error)) is SourceUnavailableError
     unconfirmed = WTimeoutError(_SECRET, 64, {}), WriteConcernError(_SECRET, 91, None)
@@ -191,8 +191,8 @@ def test_broken_connections_and_missing_majorities_are_outages():
     [*_CONNECTION_ERRORS, *[_failure(code) for code in (9, 13, 43, 286, 10334, 40573)]],
     ids=lambda error: f"{type(error).__name__}{getattr(error, 'code', '')}",
 )
-def test_no_error_quotes_the_servers_text(error):
-    """Pymongo's texts may contain addresses, documents and credentials."""
+def test_translated_errors_omit_the_original_error_message(error):
+    """PyMongo's messages may contain addresses, documents and credentials."""
     for translated in (source_error(error), checkpoint_error(error)):
         assert "secret" not in str(translated)
         assert "host" not in str(translated).lower()
@@ -209,8 +209,8 @@ def test_no_error_quotes_the_servers_text(error):
         (17124, "Location17124"),
     ],
 )
-def test_errors_of_a_pipeline_quote_the_server_only_at_the_opening(code, name):
-    """They name the setting. After the opening, the server's text may contain documents."""
+def test_pipeline_errors_quote_the_server_only_when_the_change_stream_is_being_opened(code, name):
+    """Later server messages may contain documents. In both cases the error names MONGO_PIPELINE."""
     words = "Invalid $set :: caused by :: unknown operator"
     error = _raw(OperationFailure(_SECRET, code, {"codeName": name, "errmsg": words}))
     refused = pipeline_error(error, opening=True)
@@ -226,8 +226,8 @@ def test_errors_of_a_pipeline_quote_the_server_only_at_the_opening(code, name):
     assert ("unknown operator" in str(refused), "unknown operator" in str(failed)) == (True, False)
 
 
-def test_other_errors_are_not_blamed_on_the_pipeline():
-    """An outage, a lost position and a missing privilege have other causes."""
+def test_unrelated_errors_are_not_blamed_on_the_users_pipeline():
+    """MONGO_PIPELINE doesn't cause outages, lost resume positions or missing privileges."""
     failures = [_failure(code) for code in (286, 280, 260, 10334, 47, *_UNAUTHORIZED)]
     failures += [_failure(code, name) for code, name in _PASSING.items()]
     for error in (*_CONNECTION_ERRORS, *failures, _failure(40573, "Location40573")):
@@ -284,10 +284,13 @@ _UNTRUSTED = f"{_TLS}[SSL: CERTIFICATE_VERIFY_FAILED] certificate verify failed:
         ("No servers found yet", "no MongoDB server", ""),
     ],
 )
-def test_each_cause_is_told_apart(reason, found, remedy):
-    """A person reads the reason and what to do, but not pymongo's text.
+def test_each_cause_of_a_connection_failure_has_its_own_message_and_suggested_fix(
+    reason, found, remedy
+):
+    """The operator sees the cause, such as DNS or TLS, instead of PyMongo's raw message.
 
-    Pymongo calls an outage of DNS, and an old server, a wrong configuration.
+    PyMongo raises ConfigurationError for a DNS outage or an old server, so that type is retried
+    too.
     """
     for error in (_unreachable(reason), ConfigurationError(f"{reason} {_SECRET}")):
         for translated in (source_error(error), checkpoint_error(error)):
@@ -306,8 +309,10 @@ def test_each_cause_is_told_apart(reason, found, remedy):
         (OperationFailure("command aggregate requires authentication", 13, {}), "requires a login"),
     ],
 )
-def test_a_refused_login_waits_for_a_person(error, found):
-    """Pymongo reports a wrong password in several ways. It isn't a missing privilege."""
+def test_authentication_failures_are_reported_as_login_problems_for_an_operator_to_fix(
+    error, found
+):
+    """PyMongo reports a failed login in several ways; none may look like a missing privilege."""
     for translated in (source_error(error), checkpoint_error(error)):
         assert translated.recovery is Recovery.WAIT
         assert found in translated.message

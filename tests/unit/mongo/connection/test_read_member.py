@@ -1,4 +1,4 @@
-"""Which member of a replica set is read, as its members change."""
+"""Which replica set member mnc reads from, and when it switches to another."""
 
 from datetime import datetime, timedelta
 from functools import partial
@@ -58,22 +58,22 @@ PRIMARY = member("a", is_primary=True)
     ],
     ids=str,
 )
-def test_the_nearest_matching_member_is_read(preference, name):
-    """An operator decides which members bear the load, as in an application."""
+def test_the_nearest_member_that_matches_the_read_preference_is_chosen(preference, name):
+    """The read preference lets an operator decide which replica set members carry the load."""
     tagged = member("b", rtt_s=0.04, tags={"use": "analytics"})
     topology = known(member("a", is_primary=True, rtt_s=0.03), tagged, member("c"))
     assert chosen(ReadMember(preference), topology) == name
 
 
-def test_all_read_the_same_of_several_near_members():
-    """A snapshot would have to wait if its member were behind that of the change stream."""
+def test_all_readers_choose_the_same_member_when_latencies_are_similar():
+    """A snapshot would have to wait if its member lagged behind the change stream's member."""
     for ways_s in ((0.001, 0.002), (0.002, 0.001)):
         near = [member(name, rtt_s=rtt_s) for name, rtt_s in zip("bc", ways_s, strict=True)]
         assert chosen(ReadMember(Secondary()), known(PRIMARY, *near)) == "b"
 
 
-def test_a_cursor_stays_on_its_member():
-    """It exists nowhere else, and another member may be nearer at any moment."""
+def test_a_reader_keeps_its_member_when_another_member_becomes_nearer():
+    """A cursor exists only on the member that opened it, and latencies fluctuate constantly."""
     read = ReadMember(Secondary())
     assert chosen(read, known(PRIMARY, member("b"), member("c", rtt_s=0.1))) == "b"
     nearer = known(PRIMARY, member("b", rtt_s=0.1), member("c"))
@@ -90,8 +90,8 @@ def test_a_cursor_stays_on_its_member():
     ],
     ids=["gone", "primary", "late"],
 )
-def test_a_member_is_left_for_a_better_one(members):
-    """Events go on, and the new primary is spared."""
+def test_a_reader_leaves_a_secondary_that_disappears_lags_or_becomes_primary(members):
+    """Switching to another secondary keeps events flowing and keeps the load off the primary."""
     read = ReadMember(Secondary())
     assert chosen(read, known(PRIMARY, member("b"))) == "b"
     topology = known(*members)
@@ -109,15 +109,17 @@ def test_a_member_is_left_for_a_better_one(members):
     ],
     ids=["no primary", "no secondary"],
 )
-def test_a_member_is_left_if_none_matches(preference, chosen_from, left):
-    """Otherwise nobody would learn that the replica set has lost its majority."""
+def test_a_member_that_stops_matching_the_read_preference_is_dropped_even_if_no_other_matches(
+    preference, chosen_from, left
+):
+    """If mnc kept reading a former primary, the loss of the majority would go unnoticed."""
     read = ReadMember(preference)
     chosen(read, chosen_from)
     assert read.has_better(left)
 
 
-def test_a_late_member_is_read_if_no_other_matches():
-    """Late events are better than none, and `mnc status` says why they are late."""
+def test_a_lagging_member_is_used_if_no_other_matches_the_read_preference():
+    """Late events are better than none, and `mnc status` reports the member's lag."""
     read = ReadMember(Secondary())
     topology = known(PRIMARY, member("b", behind_s=40))
     assert chosen(read, topology) == "b"
@@ -126,13 +128,13 @@ def test_a_late_member_is_read_if_no_other_matches():
 
 
 @pytest.mark.parametrize("preference", [Primary(), Secondary(), Nearest()], ids=str)
-def test_members_that_seem_late_while_nothing_is_written_are_not(preference):
-    """An idle primary writes every ten seconds."""
+def test_a_member_ten_seconds_behind_the_primary_is_not_reported_as_lagging(preference):
+    """An idle primary writes only every ten seconds, so a healthy member can seem that far back."""
     assert why_late(known(PRIMARY, member("b", behind_s=10)), preference) is None
 
 
-def test_the_only_member_is_read_whatever_the_preference():
-    """The URI may be that of an application which runs on larger sets, too."""
+def test_a_single_member_replica_set_is_read_regardless_of_the_read_preference():
+    """The URI may come from an application that also runs against larger replica sets."""
     hello = {
         "ok": 1,
         "setName": "rs",
@@ -145,8 +147,8 @@ def test_the_only_member_is_read_whatever_the_preference():
     assert chosen(ReadMember(Secondary(max_staleness=90)), known(only)) == "a"
 
 
-def test_a_late_secondary_is_no_better_than_the_primary():
-    """With secondaryPreferred, events needn't wait until a locked member goes on."""
+def test_secondary_preferred_falls_back_to_the_primary_while_the_secondary_lags():
+    """Events don't wait for a stalled secondary, which is preferred again once it catches up."""
     read = ReadMember(SecondaryPreferred(tag_sets=[{"use": "analytics"}]))
     tagged = partial(member, "b", tags={"use": "analytics"})
     assert chosen(read, known(PRIMARY, tagged(), member("c"))) == "b"
@@ -158,8 +160,8 @@ def test_a_late_secondary_is_no_better_than_the_primary():
 
 
 @pytest.mark.parametrize(("preference", "names"), [(Primary(), "abc"), (Secondary(), "bca")])
-def test_all_members_are_asked_for_what_one_lacks(preference, names):
-    """The oplog of a member that has just joined is short, also if it is the primary."""
+def test_every_member_is_tried_when_the_preferred_member_lacks_oplog_history(preference, names):
+    """A member that has just joined has a short oplog, even if it is the primary."""
     read = ReadMember(preference)
     topology = known(PRIMARY, member("b"), member("c"))
     first, second, third = names
@@ -173,8 +175,8 @@ def test_all_members_are_asked_for_what_one_lacks(preference, names):
     assert read.has_better(topology)
 
 
-def test_the_member_that_lacks_least_is_read():
-    """Where all lack images, most may have been removed everywhere."""
+def test_the_member_that_is_missing_the_fewest_changes_is_chosen():
+    """Every member may lack some pre- and post-images, so the reader tries all and picks one."""
     read = ReadMember(Primary())
     topology = known(PRIMARY, member("b"), member("c"))
     assert chosen(read, topology) == "a"
@@ -184,8 +186,8 @@ def test_the_member_that_lacks_least_is_read():
     assert not read.leave(topology, missing=0.5)
 
 
-def test_a_mongos_asks_the_other_members_of_shards():
-    """It passes the read preference on."""
+def test_missing_history_on_a_sharded_cluster_is_retried_with_secondary_preferred():
+    """A mongos forwards the read preference, so the retry reaches other members of the shards."""
     hello = {"ok": 1, "msg": "isdbgrid", "maxWireVersion": 21}
     router = ServerDescription(("a", 1), Hello(hello), 0.001)
     settings = TopologySettings()

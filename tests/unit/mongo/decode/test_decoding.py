@@ -1,4 +1,8 @@
-"""BSON is decoded later, a few events or runs at a time, with the same result and its defects."""
+"""Lazy, chunked BSON decoding gives the same result as `bson`, and reports defective documents.
+
+A chunk that is decoded in one call is a *run*. A *defect* is something that JSON can't represent
+faithfully, such as a duplicate field name or invalid UTF-8.
+"""
 
 import math
 import random
@@ -37,8 +41,8 @@ def _reply(events):
 
 
 @given(st.lists(documents, max_size=5))
-def test_events_equal_those_of_the_reply(events):
-    """They have the same order and values as if bson decoded the reply at once."""
+def test_lazily_decoded_events_equal_eagerly_decoded_events(events):
+    """The events have the same order and values as when the whole reply is decoded at once."""
     raw = _reply(events)
     reply = decode_reply(raw)
     assert reply.fields == decode(_reply([]))
@@ -50,7 +54,7 @@ def test_events_equal_those_of_the_reply(events):
 
 @pytest.mark.parametrize("before", [{}, {"ok": 1.0}])
 @pytest.mark.parametrize("in_cursor", [{}, {"id": 7}, {"otherBatch": [{"a": 1}]}])
-def test_the_batch_may_be_anywhere_in_a_reply(before, in_cursor):
+def test_the_event_batch_is_found_regardless_of_the_field_order_in_a_reply(before, in_cursor):
     def reply(events):
         return {**before, "cursor": {**in_cursor, "nextBatch": events, "ns": "a.b"}, "last": 1}
 
@@ -62,7 +66,7 @@ def test_the_batch_may_be_anywhere_in_a_reply(before, in_cursor):
     ("count", "text_bytes", "runs"), [(1, 3 * RUN_BYTES, 1), (100, 100_000, 3), (3000, 300, 1)]
 )
 def test_events_are_decoded_a_few_at_a_time(count, text_bytes, runs):
-    """Iterating needs little memory beside the reply, and the last event not even the reply."""
+    """Iterating over a reply's events needs little memory in addition to the raw reply."""
     raw = _reply([{"_id": number, "text": "x" * text_bytes} for number in range(count)])
     size_bytes = len(raw)
     tracemalloc.start()
@@ -94,8 +98,8 @@ _GOOD = _insert(raw_int(b"size", 1))
 _TWICE = _insert(raw_int(b"size", 1), raw_int(b"size", 2))
 
 
-def test_only_the_beginning_of_a_long_reply_is_checked(monkeypatch):
-    """If there is a defect in it, the rest is checked, too."""
+def test_only_the_start_of_a_long_reply_is_checked_for_duplicate_fields(monkeypatch):
+    """If the first events do have a duplicate field name, the rest of the reply is checked too."""
     encoded = []
     encode = bson.encode
 
@@ -110,8 +114,8 @@ def test_only_the_beginning_of_a_long_reply_is_checked(monkeypatch):
     assert sum(map(bool, found)) == 2
 
 
-def test_an_old_binary_is_no_error():
-    """MongoDB accepts some that bson refuses to decode."""
+def test_an_event_with_a_malformed_subtype_2_binary_is_decoded():
+    """MongoDB stores such legacy binary values, although PyMongo's decoder rejects them."""
     old = _insert(raw_old_binary(b"data", b"abc"))
     events = list(decode_reply(_of(_GOOD, old, _GOOD)).events)
     assert [event["fullDocument"].get("data") for event in events] == [
@@ -122,8 +126,8 @@ def test_an_old_binary_is_no_error():
     assert not any(map(find_defects, events))
 
 
-def test_documents_have_their_own_defects():
-    """A snapshot decodes documents one by one."""
+def test_duplicate_fields_and_invalid_utf8_are_reported_per_document():
+    """A snapshot decodes several documents together, but flags only the defective ones."""
     raws = [
         raw_document(raw_int(b"a", 1)),
         raw_document(raw_int(b"a", 1), raw_int(b"a", 2)),
@@ -154,7 +158,7 @@ _LARGE = {
     },
     "scope": lambda: {"code": Code("f", {"a": {"b": list(range(_MANY))}, "c": None})},
 }
-"""Functions, because making all of them takes a second."""
+"""The values are factories, because building all these documents takes a second."""
 
 
 def _decode(raw, run_bytes=RUN_BYTES):
@@ -177,8 +181,8 @@ def decoded_sizes(monkeypatch):
 
 @pytest.mark.parametrize("name", _LARGE)
 @pytest.mark.slow
-def test_a_large_document_is_decoded_run_by_run(name, decoded_sizes):
-    """Bson gets at most a run and an element at once, and the order stays."""
+def test_a_large_document_is_decoded_in_chunks(name, decoded_sizes):
+    """Each call to `bson.decode` gets about RUN_BYTES at most, and the field order is preserved."""
     raw = bson.encode(_LARGE[name]())
     assert len(raw) > 2 * RUN_BYTES
     assert bson.encode(_decode(raw)) == raw
@@ -187,8 +191,8 @@ def test_a_large_document_is_decoded_run_by_run(name, decoded_sizes):
 
 @pytest.mark.parametrize("name", ["numbers of two sizes", "documents"])
 @pytest.mark.slow
-def test_the_elements_of_a_long_array_are_not_visited(name):
-    """The time in Python doesn't grow with their number, because it delays other collections."""
+def test_decoding_a_long_array_makes_no_python_call_per_element(name):
+    """Looping over every element in Python would delay other collections."""
     raw, steps = bson.encode(_LARGE[name]()), 0
 
     def count(*_):
@@ -203,8 +207,8 @@ def test_the_elements_of_a_long_array_are_not_visited(name):
     assert steps < 10_000
 
 
-def test_a_usual_reply_is_decoded_at_once(decoded_sizes):
-    """Nothing is split if it isn't larger than a run."""
+def test_a_document_within_the_chunk_size_is_decoded_in_one_call(decoded_sizes):
+    """A document of exactly RUN_BYTES, the chunk size, is not split."""
     raw = bson.encode({"text": "x" * (RUN_BYTES - 16)})
     assert len(raw) == RUN_BYTES
     _decode(raw)
@@ -212,8 +216,8 @@ def test_a_usual_reply_is_decoded_at_once(decoded_sizes):
 
 
 @given(documents)
-def test_runs_of_any_size_give_the_same_result(document):
-    """The result equals that of bson, with every type of BSON."""
+def test_chunked_decoding_gives_the_same_result_for_any_chunk_size(document):
+    """The result equals that of `bson.decode` for random documents with all BSON types."""
     raw = bson.encode(document)
     expected = bson.decode(raw, DECODED_LIKE_CAPTURE)
     for run_bytes in (0, 1, 30):
@@ -261,8 +265,8 @@ _REFERENCE = (raw_int(b"n", 1), raw_string(b"$ref", b"users"), raw_int(b"$id", 7
         "decimals",
     ],
 )
-def test_unusual_bson_gives_the_same_result(raw):
-    """Other drivers write it, and a payload must not depend on the size of its event."""
+def test_chunked_decoding_matches_pymongo_for_unusual_bson(raw):
+    """Other drivers write such BSON, and a payload must not depend on whether it was chunked."""
     expected = bson.decode(raw, DECODED_LIKE_CAPTURE)
     for run_bytes in (0, 1, 20):
         decoded = _decode(raw, run_bytes)
@@ -271,8 +275,8 @@ def test_unusual_bson_gives_the_same_result(raw):
 
 
 @pytest.mark.parametrize("run_bytes", [0, 1, RUN_BYTES])
-def test_text_that_is_not_unicode_is_replaced_and_reported(run_bytes):
-    """MongoDB stores any bytes for a string, a name or a pattern."""
+def test_invalid_utf8_is_replaced_and_counted(run_bytes):
+    """MongoDB accepts arbitrary bytes in strings, field names and regular expressions."""
     scope = raw_document(raw_string(b"t", b"\xff"))
     code = struct.pack("<i", 2) + b"f\x00" + scope
     raw = raw_document(
@@ -294,8 +298,8 @@ def test_text_that_is_not_unicode_is_replaced_and_reported(run_bytes):
 
 
 @pytest.mark.parametrize("data", [b"", b"abc", b"\x09\x00\x00\x00abc"])
-def test_an_old_binary_keeps_its_bytes(data):
-    """Subtype 2 has a second length, which MongoDB doesn't check; bson refuses a wrong one."""
+def test_a_malformed_subtype_2_binary_keeps_its_bytes(data):
+    """Subtype 2 has an inner length. MongoDB doesn't check it, but PyMongo rejects a wrong one."""
     binary = raw_old_binary(b"b", data)
     raw = raw_document(b"\x03a\x00" + raw_document(binary), b"\x04l\x00" + raw_document(binary))
     with pytest.raises(BSONError):
@@ -304,8 +308,8 @@ def test_an_old_binary_keeps_its_bytes(data):
     assert _decode(raw) == {"a": {"b": kept}, "l": [kept]}
 
 
-def test_decoding_each_value_finds_all_defects():
-    """They are found at any depth. The names in an array don't matter."""
+def test_duplicate_and_reserved_field_names_are_detected_in_nested_documents():
+    """A reserved name such as `$date` would be read as a type. A real DBRef is not flagged."""
     twice = raw_document(raw_int(b"a", 1), raw_int(b"a", 2))
     inner = {
         "document": b"\x03d\x00" + twice,
@@ -329,8 +333,8 @@ def test_decoding_each_value_finds_all_defects():
     assert not decoder.defects
 
 
-def test_the_deepest_document_of_mongodb_can_be_decoded():
-    """200 levels fit into the interpreter's stack, also if each value is decoded on its own."""
+def test_a_document_at_mongodbs_maximum_nesting_depth_can_be_decoded():
+    """200 levels fit within Python's recursion limit, even if each value is decoded separately."""
     deep = {"v": 1}
     for _ in range(200):
         deep = {"v": deep}
@@ -338,8 +342,8 @@ def test_the_deepest_document_of_mongodb_can_be_decoded():
     assert _decode(raw, 0) == deep
 
 
-def test_damage_is_an_error_of_bson():
-    """Other data raises BSONError and nothing else, and never blocks the thread."""
+def test_corrupt_bson_raises_only_bson_error():
+    """Randomly corrupted input either decodes or raises BSONError, and never hangs the decoder."""
     document = {"a": {"b": [1, "x", b"y", None, {"c": math.pi}]}, "d": bson.Regex("e", "i")}
     raw = bson.encode(document | {"f": Code("g", {"h": "i"}), "j": Binary(b"k", 2)})
     reply = _reply([{"a": number, "b": "text"} for number in range(20)])

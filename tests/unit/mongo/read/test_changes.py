@@ -1,4 +1,4 @@
-"""Changes that MongoDB repeats, splits or misses, and checkpoints that it refuses one by one."""
+"""Oversized events, duplicate and misleading events from shards, and bulk checkpoint errors."""
 
 from contextlib import nullcontext
 from itertools import count
@@ -63,8 +63,8 @@ def _update(token, **fields):
     return {"_id": {"_data": token}, "operationType": "update", **fields}
 
 
-def test_fields_of_other_events_are_not_mixed_in():
-    """Another event may match the user's filter meanwhile, and come first."""
+def test_an_oversized_event_read_field_by_field_gets_no_fields_from_other_events():
+    """Between the reads, an earlier event may start to match the user's filter and come first."""
     event = _update("2", fullDocument={"n": 2}, updateDescription={"n": 2})
     server = _Oplog([event], [_update("1", fullDocument={"n": 1}), event])
     reply = read_large_event(server.cursor, [])
@@ -72,8 +72,8 @@ def test_fields_of_other_events_are_not_mixed_in():
     assert server.open_cursors == 0
 
 
-def test_an_event_that_no_longer_matches_is_an_error():
-    """Half an event is never returned."""
+def test_reading_an_oversized_event_fails_if_it_stops_matching_the_filter_midway():
+    """The event is read field by field, and a partially read event must never be returned."""
     event = _update("1", fullDocument={"n": 1})
     server = _Oplog([event], [_update("2", fullDocument={"n": 2})])
     with pytest.raises(NetworkTimeout):
@@ -103,8 +103,10 @@ _INDEX = {"operationDescription": {"indexes": [{"name": "name_1"}]}}
         ([], False),
     ],
 )
-def test_only_the_last_event_is_repeated(before, is_repeated):
-    """What comes later doesn't matter."""
+def test_an_index_event_is_a_duplicate_only_if_it_equals_the_event_just_before_it(
+    before, is_repeated
+):
+    """Each shard reports the same index operation. Later events don't affect the comparison."""
     events = [
         *before,
         _index_event(3, "createIndexes", **_INDEX),
@@ -114,11 +116,11 @@ def test_only_the_last_event_is_repeated(before, is_repeated):
 
 
 _SECONDS = count(1)
-"""The times of all events."""
+"""Gives each event a later cluster time than the one before."""
 
 
 class _Server:
-    """Has documents by their `_id`. It is the connection, the client and the database."""
+    """A fake connection, client and database in one, which finds documents by `_id`."""
 
     def __init__(self, *ids, is_sharded=True, text="x"):
         self._ids = ids
@@ -190,8 +192,11 @@ def _read(server, *events, is_raw=True):
 
 
 @pytest.mark.parametrize("is_raw", [True, False])
-def test_only_what_is_gone_was_deleted(is_raw):
-    """Also in the reply for an event that was too large for others."""
+def test_a_delete_on_a_sharded_cluster_becomes_a_replace_if_the_document_still_exists(is_raw):
+    """The document has only moved to another shard. Updates get the moved document as well.
+
+    The correction applies both to raw replies and to the decoded replies for oversized events.
+    """
     delete, gone = _event(1, "delete"), _event(2, "delete")
     update, late = _event(1, "update", fullDocument=None), _event(2, "update", fullDocument=None)
     found, _ = _read(_Server(1), delete, gone, update, late, is_raw=is_raw)
@@ -204,31 +209,31 @@ def test_only_what_is_gone_was_deleted(is_raw):
     ]
 
 
-def test_the_lookup_waits_for_the_last_move_of_a_reply():
-    """Otherwise, a server that lacks the moved document would make consumers delete it."""
+def test_the_lookup_of_documents_moved_between_shards_waits_for_the_latest_events_time():
+    """A lagging server would not find a moved document, and consumers would then delete it."""
     first, last = _event(1, "delete"), _event(2, "delete")
     server = _LaggingServer(2, since=ResumeToken(last["_id"]["_data"]).cluster_time)
     found, _ = _read(server, first, last)
     assert found == [("delete", None), ("replace", {"_id": 2, "text": "x"})]
 
 
-def test_a_document_that_moved_before_a_resharding_is_not_deleted():
-    """Only its event still shows the former shard key, which the other event's document lacked."""
+def test_a_document_that_changed_shards_before_a_resharding_is_not_published_as_deleted():
+    """The shard key is now `_id`, so only the event's old key shows that a move was possible."""
     without_key = _event(2, "delete", documentKey={"_id": 2})
     found, _ = _read(_ReshardedServer(1), _event(1, "delete"), without_key)
     assert found == [("replace", {"_id": 1, "text": "x"}), ("delete", None)]
 
 
-def test_a_moved_document_may_have_almost_16_mib():
-    """Its reply can't be split any further, and would hold up all later events."""
+def test_a_document_of_almost_16_mib_is_looked_up_after_moving_between_shards():
+    """The lookup of a single document can't be split, so retrying would block all later events."""
     text = "x" * (16 * 1024 * 1024 - 1000)
     ((operation, document),), _ = _read(_Server(1, text=text), _event(1, "delete"))
     assert (operation, len(document["text"])) == ("replace", len(text))
 
 
 @pytest.mark.parametrize("size_bytes", [4000, 100_000])
-def test_ids_and_documents_may_have_many_kilobytes(size_bytes):
-    """From 4 KB on, pymongo gives raw BSON in another form."""
+def test_the_lookup_of_documents_moved_between_shards_handles_large_ids_and_documents(size_bytes):
+    """PyMongo represents raw BSON differently once it reaches 4 KB."""
     key, text = size_bytes * "k", size_bytes * "x"
     found, _ = _read(_Server(key, 1, text=text), _event(key, "delete"), _event(1, "delete"))
     assert found == [("replace", {"_id": each, "text": text}) for each in (key, 1)]
@@ -245,16 +250,18 @@ def test_ids_and_documents_may_have_many_kilobytes(size_bytes):
     ids=["late", "early", "nested", "text"],
 )
 @pytest.mark.parametrize("place", ["shard key", "field of a pipeline"])
-def test_a_value_that_python_cannot_hold_stops_nothing(value, place):
-    """MongoDB stores it, and a replica set's events with it are published, too."""
+def test_out_of_range_dates_and_invalid_utf8_do_not_break_events_from_a_sharded_cluster(
+    value, place
+):
+    """MongoDB stores such values, and mnc also publishes them when they come from a replica set."""
     fields = {"documentKey": {"key": value, "_id": 1}} if place == "shard key" else {"own": value}
     raw = bson.encode(_event(1, "delete", **fields)).replace(b": ??", b": \xff\xfe")
     found, _ = _read(_Server(1), RawBSONDocument(raw))
     assert found == [("replace", {"_id": 1, "text": "x"})]
 
 
-def test_documents_that_are_too_large_together_come_in_parts():
-    """Each part ends at its last event, so that reading can continue there."""
+def test_a_reply_is_split_if_its_looked_up_documents_are_too_large_together():
+    """Each part has the resume token of its last event, so reading can continue from there."""
     events = [_event(number, "delete") for number in range(5)]
     insert = _event(5, "insert", is_marked=False, fullDocument={"_id": 5})
     text = "x" * 4_000_000
@@ -265,8 +272,8 @@ def test_documents_that_are_too_large_together_come_in_parts():
     assert set(tokens[:-1]) < {event["_id"]["_data"] for event in events}
 
 
-def test_a_replica_set_gets_the_pipeline_as_it_is():
-    """Its documents can't move, so nothing is marked."""
+def test_the_pipeline_gets_no_sharding_stages_on_a_replica_set():
+    """Without shards, documents can't move, so no events need to be flagged for a lookup."""
     stages = [{"$match": {"operationType": "insert"}}]
     sharded = ShardedEvents(_Server(is_sharded=False), CaptureOptions())
     assert sharded.marking(stages, is_looked_up=True) is stages
@@ -279,8 +286,8 @@ def _failure(index, code):
     return {"index": index, "code": code, "errmsg": f"error {code}"}
 
 
-def test_a_newer_checkpoint_is_no_failure():
-    """A write that finds one has nothing to do. Each of the others has its own error."""
+def test_a_duplicate_key_error_in_a_bulk_checkpoint_write_is_not_a_failure():
+    """A duplicate key means that a newer checkpoint exists. Other errors fail only one write."""
     error = BulkWriteError({"writeErrors": [_failure(0, 11000), _failure(2, 121)]})
     first, second, third = _errors(error, count=3)
     assert (first, second) == (None, None)
@@ -289,8 +296,8 @@ def test_a_newer_checkpoint_is_no_failure():
 
 
 @pytest.mark.parametrize("failures", [[], [_failure(1, 11000)]])
-def test_writes_without_a_majority_have_failed(failures):
-    """MongoDB may lose them again, so all writes of the command have to be repeated."""
+def test_a_write_concern_error_fails_every_checkpoint_in_a_bulk_write(failures):
+    """MongoDB may roll back writes that lack a majority, so all of them must be retried."""
     error = BulkWriteError({"writeErrors": failures, "writeConcernErrors": [_UNCONFIRMED]})
     errors = _errors(error, count=3)
     assert [each and getattr(each, "code", None) for each in errors] == [64, 64, 64]

@@ -20,15 +20,15 @@ def _namespaces(count):
     return [Namespace(database="shop", collection=f"c{number}") for number in range(count)]
 
 
-async def test_a_misspelt_field_of_the_last_of_many_collections_is_reported():
-    """Its values would be published in the clear."""
+async def test_a_misspelt_hidden_field_is_detected_even_in_the_last_of_many_collections():
+    """If the typo went unnoticed, the field that was meant to be hidden would be published."""
     *others, last = _namespaces(100)
     fields = dict.fromkeys(others, ("email",)) | {last: ("email", "pasword")}
     assert await find_fields(_Collections("email"), fields) == {"email": True, "pasword": False}
 
 
-async def test_the_search_for_a_field_is_bounded():
-    """With thousands of tenants, `mnc check` would otherwise sample each of them."""
+async def test_checking_whether_a_hidden_field_exists_takes_a_bounded_number_of_queries():
+    """With thousands of collections, `mnc check` would otherwise sample every one of them."""
     collections = _Collections()
     await find_fields(collections, dict.fromkeys(_namespaces(1000), ("pasword",)))
     assert collections.queries == 40

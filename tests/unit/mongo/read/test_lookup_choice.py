@@ -31,14 +31,20 @@ def _choices(choice, workloads):
         (_BACKLOG._replace(collections=50, commands=50, round_trip_s=0.002), False),
     ],
 )
-def test_a_steady_workload_gets_the_quicker_lookup(workload, is_bulk):
-    """Whichever lookup was chosen before."""
+def test_a_steady_workload_settles_on_the_faster_way_to_look_up_updated_documents(
+    workload, is_bulk
+):
+    """The connector picks bulk lookups or MongoDB's `updateLookup`, whichever is faster.
+
+    The result doesn't depend on which of the two was in use before.
+    """
     assert _choices(LookupChoice(), 200 * [workload])[-1] == is_bulk
     if workload.updates:
         assert _choices(LookupChoice(), [_BACKLOG, *200 * [workload]])[-1] == is_bulk
 
 
-def test_small_bursts_reopen_no_cursor():
+def test_small_bursts_of_updates_do_not_switch_to_bulk_lookups():
+    """Switching requires reopening the cursor, which costs more than a small burst would save."""
     assert not any(_choices(LookupChoice(), 20 * [Workload(events=50, updates=50), *20 * [_LONE]]))
 
 
@@ -47,7 +53,8 @@ def test_inserts_and_short_lulls_do_not_end_bulk_lookups():
     assert all(_choices(LookupChoice(), 3 * backlog))
 
 
-def test_an_idle_stream_is_ready_for_a_lone_event():
+def test_an_idle_change_stream_switches_bulk_lookups_off():
+    """For a single update, MongoDB's own document lookup has lower latency."""
     choice = LookupChoice()
     choice.note(_BACKLOG)
     choice.note_idle()
@@ -55,8 +62,8 @@ def test_an_idle_stream_is_ready_for_a_lone_event():
     assert _choices(choice, [_LONE]) == [False]
 
 
-def test_a_lookup_that_keeps_failing_is_rarely_tried_but_never_given_up():
-    """Each attempt reads a reply twice."""
+def test_failing_bulk_lookups_are_retried_rarely_but_never_abandoned():
+    """Each failed attempt is expensive, because the events have to be read a second time."""
     choice, attempts = LookupChoice(), []
     for number in range(2000):
         if choice.is_bulk:
@@ -67,14 +74,19 @@ def test_a_lookup_that_keeps_failing_is_rarely_tried_but_never_given_up():
     assert attempts[-1] > 1750
 
 
-def test_many_round_trips_are_worse_than_reading_again():
+def test_a_bulk_lookup_that_needs_many_slow_round_trips_is_considered_too_expensive():
+    """Reading the events again with MongoDB's own document lookup is faster in that case."""
     assert Workload(events=500, updates=500, commands=50, round_trip_s=0.05).is_prohibitive
     assert not _LONE._replace(round_trip_s=0.05).is_prohibitive
 
 
 @pytest.mark.parametrize("is_sharded", [False, True])
-def test_a_reply_is_only_skipped_if_it_changes_nothing(is_sharded):
-    """Lone updates have to end bulk lookups, and cost nothing afterwards."""
+def test_cost_tracking_is_skipped_only_for_replies_that_cannot_affect_the_lookup_choice(is_sharded):
+    """The connector tracks costs to choose between bulk lookups and `updateLookup`.
+
+    Single updates must be tracked while bulk lookups are on, so that they can switch them off.
+    After that, tracking single updates would only waste time.
+    """
     choice, lone = LookupChoice(), _LONE._replace(is_sharded=is_sharded, round_trip_s=0.0005)
     skipped = []
     for workload in [lone, _BACKLOG, *200 * [lone]]:

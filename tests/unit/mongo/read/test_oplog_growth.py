@@ -1,4 +1,4 @@
-"""The forecast for a young oplog counts only what was written after a position."""
+"""The forecast of the oplog window, for an oplog that isn't full yet."""
 
 import math
 
@@ -21,7 +21,10 @@ from mnc.mongo.read.oplog_growth import OplogGrowth, OplogSize
         pytest.param({0: 800, 180: 450, 200: 500}, {}, 400, id="failover"),
     ],
 )
-def test_the_window_ends_when_later_entries_fill_the_oplog(used_by_time, details, window_s):
+def test_the_oplog_window_is_forecast_from_the_write_rate_after_the_resume_position(
+    used_by_time, details, window_s
+):
+    """A position leaves the oplog once later entries fill it, so earlier writes don't matter."""
     growth = OplogGrowth()
     for now_s, used_bytes in used_by_time.items():
         growth.add(OplogSize(used_bytes, 1000, **details), now_s)

@@ -17,7 +17,7 @@ def _at(seconds):
 
 @pytest.fixture
 def removals_with(monkeypatch):
-    """Return a function that makes a watcher, which gets these answers when it lists the shards."""
+    """Return a factory for a `ShardRemovals` that receives the given shard listings in order."""
     monkeypatch.setattr(shard_removals, "_POLL_S", 0)
 
     def make(*listings):
@@ -28,8 +28,8 @@ def removals_with(monkeypatch):
     return make
 
 
-def test_a_shard_that_was_added_and_removed_between_two_switches_is_noticed(removals_with):
-    """The first and the last listing are equal, but the third shard may have unread events."""
+def test_polling_detects_a_shard_that_was_added_and_then_removed_again(removals_with):
+    """The shard may have unread events, so the cursor isn't reopened before the removal's time."""
     removals = removals_with(("ab", 10), ("abc", 20), ("ab", 30), ("ab", 40))
     assert removals.may_reopen_at(_at(10))
     removals.poll()
@@ -38,8 +38,8 @@ def test_a_shard_that_was_added_and_removed_between_two_switches_is_noticed(remo
     assert removals.may_reopen_at(_at(30))
 
 
-def test_a_failed_listing_neither_allows_reopening_nor_ends_the_watch(removals_with):
-    """One timeout at the start must not turn the protection off for good."""
+def test_a_failed_shard_listing_blocks_reopening_the_cursor_until_a_listing_succeeds(removals_with):
+    """One timeout at startup must not permanently disable the detection of removed shards."""
     removals = removals_with(None, ("ab", 20), ("a", 30))
     assert not removals.may_reopen_at(_at(10))
     assert not removals.has_removal_after(_at(10))
@@ -47,6 +47,6 @@ def test_a_failed_listing_neither_allows_reopening_nor_ends_the_watch(removals_w
     assert not removals.may_reopen_at(_at(10))
 
 
-def test_giving_up_the_cursor_of_a_removed_shard_is_a_lost_position():
+def test_losing_a_cursor_that_still_reads_a_removed_shard_is_reported_as_a_lost_position():
     """A retry would silently omit that shard's events on MongoDB 6.0 and 7.0."""
     assert isinstance(failures.source_error(failures.RemovedShardError()), PositionLostError)

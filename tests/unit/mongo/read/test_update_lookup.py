@@ -60,8 +60,8 @@ _EVENTS = st.builds(
 
 
 @given(st.lists(_EVENTS, max_size=6))
-def test_the_same_updates_are_found(raws):
-    """Neighbours may differ in only their database, their collection or its UUID."""
+def test_c_and_python_find_the_same_updates_that_need_a_document_lookup(raws):
+    """Adjacent events may differ only in their database, collection name or collection UUID."""
     events = Events.of(raws)
     assert _compiled(events) == search_updates(events, _FIELD)
 
@@ -77,27 +77,28 @@ def test_the_same_updates_are_found(raws):
         {"documentKey": None},
     ],
 )
-def test_an_update_with_an_unknown_layout_is_left_to_the_server(fields):
+def test_an_update_event_with_an_unknown_layout_is_rejected_for_bulk_lookup(fields):
+    """Both C and Python decline the event, which leaves the document lookup to MongoDB."""
     events = Events.of([_update(), _update(**fields)])
     assert _compiled(events) is None
     with pytest.raises(CannotLookUpError):
         search_updates(events, _FIELD)
 
 
-def test_a_token_that_ends_within_its_uuid_is_declined():
+def test_the_c_scanner_declines_a_resume_token_truncated_within_its_collection_uuid():
     assert _compiled(Events.of([_update(_id={"_data": _token()["_data"][:50]})])) is None
 
 
 @given(st.randoms(use_true_random=False), _EVENTS)
-def test_damage_never_moves_a_placeholder(rng, raw):
-    """Under the sanitizers, this also shows that nothing outside of the reply is read."""
+def test_the_c_scanner_returns_no_wrong_field_offsets_for_corrupt_events(rng, raw):
+    """Under the sanitizers, this test also detects reads outside the reply's buffer."""
     array = b"\x030\x00" + damaged(raw, rng)
     for begin, at, end, *_ in find_updates(array, 0, len(array), _FIELD) or ():
         assert array[begin:end].startswith(_FIELD, at - begin)
 
 
 @given(st.dictionaries(st.sampled_from(["a", "_id", "_idx", "z"]), st.sampled_from(IDS)))
-def test_the_same_id_is_found(document):
+def test_c_and_python_extract_the_same_id_from_a_document(document):
     raw = bson.encode({"": document})[6:-1]  # at the top level, bson would move `_id` first
     with patch.object(document_lookup, "read_id", lambda _: b""):
         assert read_id(raw) == id_of(raw)

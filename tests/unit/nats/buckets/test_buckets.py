@@ -1,4 +1,4 @@
-"""Which buckets a connector fills, and what they contain."""
+"""How key-value buckets and payload buckets are configured, named and kept up to date."""
 
 import json
 import re
@@ -33,18 +33,18 @@ def _events(**config):
 
 
 def _generation(begin):
-    """Return the generation of the events from a message on, as an earlier version had it, too."""
+    """Return a bucket generation that starts at message `begin` and suits legacy buckets too."""
     return BucketGeneration("same", begin - 1, "same")
 
 
 def _created(**changes):
-    """Return a bucket that was created as planned, and copied nine messages."""
+    """Return a bucket that was created as planned and has sourced nine messages."""
     config = plan_bucket(_WANTED, None, _EVENTS, generation=_generation(5)).config
     return info_with(config.fields | changes, {"messages": 9, "last_seq": 9})
 
 
 def _of_earlier_version(**changes):
-    """Return a bucket of a version that wrote no metadata, and copied all events."""
+    """Return a bucket from a version of mnc that wrote no metadata and sourced all events."""
     found = _created(**changes)
     [source] = found.config.fields["sources"]
     config = {**found.config.fields, "sources": [{**source, "opt_start_seq": None}]}
@@ -52,8 +52,8 @@ def _of_earlier_version(**changes):
     return replace(found, config=config_with(**config))
 
 
-def test_a_new_bucket_is_as_safe_as_its_stream_and_needs_no_change():
-    """It copies what came since the process started."""
+def test_a_new_kv_bucket_has_the_replica_count_of_its_stream_and_needs_no_update():
+    """The bucket sources the stream from the given sequence number; replanning changes nothing."""
     found = _created()
     assert found.config.fields["num_replicas"] == 3
     assert copied_from(found) == 5
@@ -73,8 +73,8 @@ def test_a_new_bucket_is_as_safe_as_its_stream_and_needs_no_change():
     ],
     ids=["another stream", "made again", "cut off", "of an earlier version", "made by hand"],
 )
-def test_a_bucket_gets_another_source(found, events, wanted):
-    """It differs from each earlier one, or nats-server would go on where that one was."""
+def test_a_kv_bucket_with_a_wrong_or_missing_source_gets_a_new_source_config(found, events, wanted):
+    """The config must differ from all earlier ones, or nats-server would resume an old source."""
     events = replace(events, config=events.config.with_fields(name=wanted.stream))
     sources = [found.config.fields.get("sources")]
     for _ in range(3):
@@ -91,8 +91,8 @@ def test_a_bucket_gets_another_source(found, events, wanted):
     assert plan_bucket(wanted, found, events, generation=_generation(99)).config is None
 
 
-def test_a_bucket_of_an_earlier_version_works_as_it_is():
-    """What it lacks is added if that is allowed. Large documents have to be stored again."""
+def test_updating_a_kv_bucket_from_an_earlier_mnc_version_is_optional():
+    """The update enables message TTLs, and replaces the source only if there are large payloads."""
     found = _of_earlier_version()
     plan = plan_bucket(_WANTED, found, _EVENTS, generation=_generation(71))
     assert not plan.is_needed
@@ -106,16 +106,16 @@ def test_a_bucket_of_an_earlier_version_works_as_it_is():
 @pytest.mark.parametrize(
     "limits", [{"max_age": 5}, {"max_msgs": 10}, {"max_msg_size": 100}, {"discard": "old"}]
 )
-def test_a_bucket_loses_no_documents(limits):
-    """Its limits are corrected, and its source stays."""
+def test_limits_that_could_drop_documents_are_removed_from_a_kv_bucket(limits):
+    """Settings such as `max_age` and `max_msgs` are reset, and the bucket keeps its source."""
     found = _created(**limits)
     plan = plan_bucket(_WANTED, found, _EVENTS, generation=_generation(71))
     assert plan.is_needed
     assert plan.config == _created().config
 
 
-def test_operators_choose_the_rest():
-    """The history, for example, and how it is stored."""
+def test_an_operators_storage_settings_on_a_kv_bucket_are_preserved():
+    """Operators may change the history depth, size limit, replica count and storage type."""
     found = _created(max_msgs_per_subject=5, max_bytes=10**9, num_replicas=1, storage="memory")
     assert plan_bucket(_WANTED, found, _EVENTS, generation=_generation(71)).config is None
 
@@ -132,15 +132,15 @@ def test_operators_choose_the_rest():
         (info_with({"sources": [{"name": "orders"}]}), "is filled from stream orders"),
     ],
 )
-def test_a_bucket_of_others_is_left_alone(found, reason):
-    """Its keys may be all that somebody has."""
+def test_a_kv_bucket_that_holds_unrelated_data_is_not_modified(found, reason):
+    """The bucket may be the only copy of that data, so mnc reports the conflict instead."""
     plan = plan_bucket(_WANTED, found, _EVENTS, generation=_generation(71))
     assert plan.config is None
     assert reason in plan.refusal.message
 
 
-def test_two_connectors_do_not_fight_for_a_bucket():
-    """Only when it starts does one give a bucket its own stream."""
+def test_a_running_connector_does_not_take_a_kv_bucket_back_from_another_connector():
+    """A connector points a bucket at its own stream only at startup, so two never fight over it."""
     found = _created()
     wanted = replace(_WANTED, stream="other")
     events = _events(name="other")
@@ -159,8 +159,8 @@ def test_two_connectors_do_not_fight_for_a_bucket():
     ],
 )
 @pytest.mark.parametrize("found", [_created(), _of_earlier_version()])
-def test_a_stream_that_spoils_buckets_is_cut_off(found, config):
-    """The bucket keeps its documents, and gets another source when the stream is right again."""
+def test_a_kv_bucket_is_detached_from_a_stream_with_incompatible_settings(found, config):
+    """Work-queue retention is one such setting. Once it is fixed, the bucket is attached again."""
     events = _events(**config)
     plan = plan_bucket(_WANTED, None, events, generation=_generation(1))
     assert plan.config is None
@@ -175,8 +175,8 @@ def test_a_stream_that_spoils_buckets_is_cut_off(found, config):
     ).config.fields["sources"]
 
 
-def test_a_full_bucket_is_noticed():
-    """It copies nothing, though events wait and there is no room for a large one."""
+def test_a_full_kv_bucket_is_detected_as_stuck():
+    """A bucket is stuck if events are pending, it stores none, and a large event wouldn't fit."""
 
     def bucket(max_bytes=1000, last_seq=9, lag=3):
         state, source = {"bytes": 950, "last_seq": last_seq}, {"lag": lag, "active": 0}
@@ -188,8 +188,8 @@ def test_a_full_bucket_is_noticed():
     assert not is_stuck(bucket(max_bytes=-1), bucket(), largest_bytes=100)
 
 
-def test_names_of_buckets_are_legal_and_unique():
-    """A digest tells those apart that would be the same."""
+def test_kv_bucket_names_are_valid_and_unique_per_collection():
+    """A digest distinguishes names such as `a.b` and `a b`, which would collide once sanitised."""
     assert bucket_name("mongo_{collection}", "users") == "mongo_users"
     names = {bucket_name("{collection}", name) for name in ("a.b", "a-b", "a b", "x" * 300)}
     assert len(names) == 4
@@ -248,14 +248,20 @@ def _last(seq, copied=0, *, key="1", payload=b"", **headers):
         "a snapshot that began before the source",
     ],
 )
-def test_boundaries(gone, begin, end, oldest, is_complete):
-    """The source began after message 10."""
+def test_drop_and_snapshot_events_determine_whether_a_kv_bucket_is_complete(
+    gone, begin, end, oldest, is_complete
+):
+    """A bucket mirrors its whole collection after a full snapshot, or a drop that empties it.
+
+    Entries from before that snapshot or drop are obsolete. The bucket's current source began after
+    message 10, so earlier events can't prove that the bucket is complete.
+    """
     found = Boundaries.of(gone, begin, end, since=10)
     assert (found.oldest, found.is_complete) == (oldest, is_complete)
 
 
-def test_how_far_boundaries_are_copied():
-    """Those of an earlier source have numbers of another stream, and people write none."""
+def test_sourcing_progress_counts_only_events_from_the_buckets_current_source():
+    """An earlier source has unrelated sequence numbers, and a directly written message has none."""
     found = Boundaries.of(
         _boundary(5, copied=900), _boundary(11, copied=7), _boundary(12), since=10
     )
@@ -263,8 +269,11 @@ def test_how_far_boundaries_are_copied():
 
 
 @pytest.mark.parametrize("payload", [b"", b"hello", b"[1]", b'{"_id": 7}'])
-def test_people_cannot_empty_a_bucket(payload):
-    """They may publish a drop, but it isn't one. A change event is, whatever its headers."""
+def test_only_a_real_drop_event_empties_a_kv_bucket(payload):
+    """Anyone can publish on the subject for drops, so a message without a token is ignored.
+
+    A change event with a resume token in its payload is accepted, even without headers.
+    """
     found = Boundaries.of(_last(15, copied=7, payload=payload), None, None, since=10)
     assert (found.oldest, found.is_complete, found.copied) == (0, False, 7)
     event = _last(15, copied=7, payload=_value(_id={"_data": _TOKEN}, operationType="drop"))
@@ -272,7 +281,7 @@ def test_people_cannot_empty_a_bucket(payload):
 
 
 def _messages(*specs):
-    """Return messages with numbers from 1 on; each is copied unless it begins with a minus."""
+    """Return messages numbered from 1. Each is sourced unless its spec begins with a minus."""
     kinds = {"document": {}, "deleted": _DELETION, "expiring": {**_DELETION, "Nats-TTL": "1h"}}
     messages = []
     for seq, spec in enumerate(specs, 1):
@@ -300,8 +309,8 @@ def _messages(*specs):
     ],
     ids=["others follow", "the newest stays", "the newest copied one stays", "no documents"],
 )
-def test_deletions_expire(specs, expected, note):
-    """After a restart, nats-server goes on after the newest message that it has copied."""
+def test_kv_tombstones_get_a_ttl_except_for_the_newest_sourced_message(specs, expected, note):
+    """After a restart, nats-server needs the newest sourced message to know where to resume."""
     messages = _messages(*specs)
     state, found = Expiring(), []
     for message in messages:  # as if each was a batch
@@ -316,13 +325,13 @@ def test_deletions_expire(specs, expected, note):
 
 
 @pytest.mark.parametrize("note", [None, _last(5), _last(5, Mnc_Expiring="1 x")])
-def test_a_note_may_be_missing_or_damaged(note):
-    """Then everything is read again."""
+def test_tombstone_expiry_starts_over_if_its_saved_progress_is_missing_or_corrupt(note):
+    """Without usable progress, mnc scans the key-value bucket again from the first message."""
     assert Expiring.of(note, since=0) == Expiring()
 
 
-def test_a_note_outlives_the_source():
-    """The bucket's own numbers go on, and those of the stream don't."""
+def test_tombstone_expiry_keeps_its_place_in_a_kv_bucket_when_the_source_changes():
+    """The bucket's sequence number stays valid, but the old source stream's number is reset."""
     note = _last(5, Mnc_Expiring="4 900")
     assert Expiring.of(note, since=8) == Expiring(read=4, copied=0)
 
@@ -341,13 +350,16 @@ def _value(**fields):
     ],
     ids=["a document", "a deletion by mnc", "a delete marker", "ahead of the stream"],
 )
-def test_the_stream_has_what_the_bucket_has_copied(newest, expected):
-    """Otherwise it has forgotten messages, or isn't the one that the bucket has copied."""
+def test_a_kv_bucket_that_is_ahead_of_its_stream_is_inconsistent(newest, expected):
+    """The bucket can only be ahead if the stream has lost messages or was recreated.
+
+    A bucket whose newest message is a `MaxAge` delete marker from nats-server is inconsistent too.
+    """
     assert is_sound(newest, None, last_event=50) == expected
 
 
-def test_a_stream_that_forgot_messages_is_noticed():
-    """It has given their numbers to others."""
+def test_a_kv_bucket_is_inconsistent_if_its_stream_has_reused_a_sequence_number():
+    """A different message id at the same sequence number shows that the stream lost messages."""
     newest = _last(9, 50, payload=_value(_id=1), Nats_Msg_Id="82AA")
     assert not is_sound(newest, _last(50, Nats_Msg_Id="82BB"), last_event=90)
 
@@ -357,41 +369,41 @@ _DIGEST = "sha256:" + "0" * 64
 
 
 @given(st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=255))
-def test_any_stream_has_a_bucket_with_a_legal_name(stream):
-    """It has only legal characters, and isn't too long."""
+def test_every_stream_name_yields_a_valid_payload_bucket_name(stream):
+    """The bucket's name has only legal characters and fits NATS's limit of 255 characters."""
     bucket = Bucket.of_stream(stream)
     assert re.fullmatch(r"[A-Za-z0-9_-]+_payloads", bucket.name)
     assert len(bucket.stream) <= 255
 
 
 @given(st.sets(st.text(st.sampled_from("a-_é.x"), min_size=1, max_size=8), min_size=2))
-def test_no_two_streams_share_a_bucket(streams):
-    """Otherwise a sweep would remove payloads of another stream."""
+def test_different_streams_get_different_payload_buckets(streams):
+    """In a shared bucket, the cleanup for one stream would delete the payloads of the other."""
     assert len({Bucket.of_stream(stream).name for stream in streams}) == len(streams)
 
 
-def test_a_plain_name_stays_readable():
-    """People find the bucket by the stream's name."""
+def test_a_payload_bucket_is_named_after_its_stream():
+    """Operators can recognise the bucket, even if some characters had to be replaced."""
     assert Bucket.of_stream("cs").name == "cs_payloads"
     assert Bucket.of_stream("événement").name.startswith("-v-nement-")
 
 
-def test_a_bucket_is_as_safe_as_its_stream():
-    """It has as many replicas and the same age limit, and never drops old payloads."""
+def test_a_payload_bucket_has_the_replica_count_and_max_age_of_its_stream():
+    """The bucket is stored on disk, and rejects new payloads when full instead of evicting any."""
     config = _BUCKET.config(config_with(num_replicas=3, max_age=7)).fields
     assert (config["num_replicas"], config["max_age"]) == (3, 7)
     assert (config["storage"], config["discard"]) == ("file", "new")
 
 
 @pytest.mark.parametrize("name", ["82AB", _DIGEST])
-def test_chunks_tell_their_object(name):
-    """Their subject contains its name."""
+def test_the_subject_of_a_payload_chunk_identifies_the_object_it_belongs_to(name):
+    """The subject contains the object's name, so the object's metadata subject can be derived."""
     subject = _BUCKET.chunks_subject(name, "Nuid1")
     assert _BUCKET.owner_of_chunks(subject) == _BUCKET.meta_subject(name)
 
 
-def test_chunks_are_in_doubt_without_an_object_or_with_rivals():
-    """Chunks of other programs are left alone."""
+def test_payload_chunks_may_be_orphans_if_they_lack_metadata_or_were_uploaded_twice():
+    """Chunks of a complete object, and chunks from other programs, are not cleanup candidates."""
     whole, torn, again, other = (
         _BUCKET.chunks_subject("AA", "n1"),
         _BUCKET.chunks_subject("BB", "n2"),

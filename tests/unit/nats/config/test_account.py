@@ -1,4 +1,4 @@
-"""What an account with or without tiers has room for."""
+"""Whether streams fit the JetStream limits of a NATS account, with or without tiers."""
 
 import pytest
 from tests.fakes.stream_info import config_with
@@ -29,8 +29,8 @@ def _tiers(**tiers):
         (_tiers(R3=_usage(5)), 3),
     ],
 )
-def test_three_replicas_are_chosen_where_they_fit(account, replicas):
-    """For a stream of 10 bytes and its payload bucket."""
+def test_three_replicas_are_chosen_if_the_account_limits_allow_them(account, replicas):
+    """The account must fit a stream and its payload bucket; the fallback is one replica."""
     new = [NewStream("cs", 3, 10), NewStream("OBJ_cs_payloads", 3, 10, shares=True)]
     assert choose_replicas(account, new) == replicas
 
@@ -45,20 +45,20 @@ def test_three_replicas_are_chosen_where_they_fit(account, replicas):
         (_usage(max_streams=2, streams=2), 10, "may have 2 streams and has 2"),
     ],
 )
-def test_each_limit_is_named(account, max_bytes, said):
-    """The top-level limits of an account with tiers, which are 0, never are."""
+def test_the_error_names_the_account_limit_that_a_new_stream_would_exceed(account, max_bytes, said):
+    """For a tiered account, the error names the tier, because the top-level limits are all 0."""
     (shortage,) = shortages(account, [NewStream("cs", 1, max_bytes)])
     assert said in shortage.reason
 
 
-def test_replicas_share_the_room_of_an_account_without_tiers():
-    """The stream is full when its three copies have used it up."""
+def test_free_storage_of_an_account_without_tiers_is_divided_by_the_replica_count():
+    """With 90 bytes free, a stream with three replicas can grow by 30 bytes."""
     assert Quota.of(_usage(100, storage=10), 3).room_bytes == 30
     assert Quota.of(_usage(), 3).room_bytes is None
 
 
-def test_a_tier_limits_one_replica_but_reports_all():
-    """A stream of 30 bytes isn't close to a limit of 100."""
+def test_the_usage_of_an_account_tier_is_divided_by_its_replica_count():
+    """NATS sums a tier's usage over all replicas, but applies its limit to one replica."""
     quota = Quota.of(_tiers(R3=_usage(100, storage=90)), 3)
     assert (quota.stored_bytes, quota.room_bytes) == (30, 70)
 
@@ -76,7 +76,7 @@ def test_a_tier_limits_one_replica_but_reports_all():
         (_tiers(R1=_usage(19), R3=_usage(100, reserved=20)), NewStream("jobs", 1, 20), False),
     ],
 )
-def test_existing_streams_count_as_nats_admits_them(account, new, fits):
-    """An updated stream replaces its own reservation."""
+def test_storage_reserved_by_existing_streams_counts_against_the_account_limit(account, new, fits):
+    """An updated stream's new reservation replaces its old one instead of adding to it."""
     jobs = config_with(name="jobs", num_replicas=3, max_bytes=20, storage="file")
     assert (not list(shortages(account, [new], [jobs]))) == fits

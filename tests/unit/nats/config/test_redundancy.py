@@ -22,7 +22,7 @@ def _lost(*followers, wanted=3, leader="leader"):
 
 
 @pytest.mark.parametrize("down", [_STOPPED, {"active": 20 * 10**9}, {"active": 0}])
-def test_a_server_that_is_down_is_named(down):
+def test_the_lost_redundancy_warning_names_the_offline_server(down):
     assert "2 of 3 replicas (offline: n1), so publishing stops" in _lost(_UP, down)
     assert _lost(_UP, down, _UP, _UP, wanted=5).endswith("4 of 5 replicas (offline: n1)")
 
@@ -32,5 +32,5 @@ def test_a_removed_replica_is_missing_until_it_is_replaced():
     assert _lost(_UP, _CATCHING_UP) is None
 
 
-def test_the_view_of_a_follower_is_ignored():
+def test_replica_health_is_ignored_if_a_follower_reports_it_instead_of_the_leader():
     assert _lost(_UP, {"active": 0}, leader="n0") is None

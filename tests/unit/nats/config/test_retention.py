@@ -15,20 +15,20 @@ def _info(stored_bytes=0, **changes):
     return info_with(new_config("cs", []).fields | limits | changes, {"bytes": stored_bytes})
 
 
-def test_unset_settings_change_nothing():
-    """Whatever an operator has given the stream."""
+def test_unset_retention_settings_leave_an_existing_stream_unchanged():
+    """The stream keeps the age limit, size limit and replica count that an operator gave it."""
     info = _info(max_age=5 * _NS, max_bytes=1000, num_replicas=5)
     assert list(differences(info, Retention())) == []
 
 
-def test_zero_removes_a_limit():
-    """However much the stream holds."""
+def test_a_retention_setting_of_zero_removes_the_streams_limit():
+    """Zero means unlimited for both age and size, and is applied even to a nearly full stream."""
     config = applied(_info(999, max_age=_NS, max_bytes=1000), Retention(max_age_s=0, max_bytes=0))
     assert (config.fields["max_age"], config.fields["max_bytes"]) == (0, -1)
 
 
-def test_a_short_age_shortens_the_duplicate_window():
-    """JetStream would reject the change otherwise."""
+def test_a_short_max_age_shortens_the_duplicate_window():
+    """JetStream rejects a stream whose duplicate window is longer than its `max_age`."""
     assert applied(_info(), Retention(max_age_s=5)).fields["duplicate_window"] == 5 * _NS
     assert applied(_info(), Retention(max_age_s=500)).fields["duplicate_window"] == 120 * _NS
 
@@ -37,30 +37,35 @@ def test_a_short_age_shortens_the_duplicate_window():
     ("stored_bytes", "before", "after"),
     [(900, -1, 1000), (901, -1, -1), (901, 5000, 5000), (950, 950, 1000)],
 )
-def test_a_size_limit_needs_room_unless_it_is_raised(stored_bytes, before, after):
-    """Raising the limit is the remedy for a full stream."""
+def test_a_tighter_size_limit_is_applied_only_if_it_leaves_ten_percent_free(
+    stored_bytes, before, after
+):
+    """A higher limit is always applied, because raising the limit is how a full stream is fixed."""
     info = _info(stored_bytes, max_bytes=before)
     assert applied(info, Retention(max_bytes=1000)).fields["max_bytes"] == after
 
 
-def test_a_share_of_the_size_limit_is_no_difference():
-    """Unless the setting or the stream's limit has changed since."""
+def test_a_size_limit_reduced_to_share_storage_is_not_treated_as_config_drift():
+    """A stream may get only part of the configured size, leaving the rest to its payload bucket.
+
+    The reduced limit no longer applies once the setting or the stream's limit is changed.
+    """
     share = with_share(_info().config, 900, of=1000)
     assert not list(differences(_info(**share.fields), Retention(max_bytes=1000)))
     assert applied(_info(**share.fields), Retention(max_bytes=2000)).fields["max_bytes"] == 2000
     assert not has_share(share.with_fields(max_bytes=800))
 
 
-def test_a_declared_stream_is_only_reported():
-    """Each difference comes with its command."""
+def test_retention_of_an_operator_managed_stream_is_reported_but_not_changed():
+    """Each difference from mnc's settings comes with the `nats` command that would apply it."""
     info, wanted = _info(description="ours"), Retention(max_age_s=60, max_bytes=9, replicas=3)
     assert applied(info, wanted) == info.config
     options = [it.obstacle.remedy.split()[-1] for it in differences(info, wanted)]
     assert options == ["--max-age=60s", "--max-bytes=9", "--replicas=3"]
 
 
-def test_a_bucket_follows_what_the_stream_really_has():
-    """Large payloads don't expire by the setting while a declared stream keeps their events."""
+def test_a_bucket_takes_its_max_age_and_replica_count_from_the_stream_not_the_settings():
+    """If the stream keeps events longer than configured, their large payloads must last as long."""
     events = _info(max_age=900 * _NS, num_replicas=5).config
     wanted = Retention(max_age_s=60, max_bytes=9, replicas=3)
     assert of_bucket(wanted, events, expires=True) == Retention(

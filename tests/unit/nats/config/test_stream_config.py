@@ -1,4 +1,4 @@
-"""What a stream needs, how it is published to, and where it puts its messages."""
+"""Required stream settings, the choice of publishing mode, and subject transforms."""
 
 from datetime import UTC, datetime, timedelta
 from itertools import product
@@ -35,7 +35,7 @@ _patterns = st.builds(
 
 
 def _matches(pattern, subject):
-    """Say whether a pattern matches a subject, as defined in NATS's documentation."""
+    """Return whether a pattern matches a subject, as defined in NATS's documentation."""
     match pattern, subject:
         case [], []:
             return True
@@ -50,7 +50,7 @@ def _matches(pattern, subject):
 _ALL_SUBJECTS = [
     list(tokens) for length in range(1, _LONGEST + 1) for tokens in product("abc", repeat=length)
 ]
-"""Longer than any pattern, and with a token that no pattern names: a sample that decides."""
+"""Enough to compare any two patterns: includes longer subjects, and a token that no pattern has."""
 
 
 def _reach(pattern):
@@ -59,8 +59,8 @@ def _reach(pattern):
 
 
 @given(_patterns, _patterns)
-def test_a_pattern_covers_another_when_it_matches_all_of_it(wide, narrow):
-    """`covers` agrees with trying all subjects."""
+def test_a_subject_pattern_covers_another_if_it_matches_all_of_the_others_subjects(wide, narrow):
+    """`covers` agrees with a brute-force comparison of the subjects that each pattern matches."""
     assert covers(wide, narrow) == (_reach(narrow) <= _reach(wide))
 
 
@@ -75,11 +75,10 @@ def test_a_pattern_covers_another_when_it_matches_all_of_it(wide, narrow):
     st.dictionaries(st.sampled_from(["max_age", "max_bytes", "num_replicas"]), st.integers()),
     st.dictionaries(st.sampled_from(["discard", "description", "unknown"]), st.text()),
 )
-def test_an_amendment_adds_what_is_missing_and_keeps_the_rest(subjects, flags, numbers, texts):
-    """An amended stream has all it needs, loses no subject, and keeps every other setting.
-
-    Amending it once more changes nothing.
-    """
+def test_amending_a_stream_config_adds_required_subjects_and_flags_and_keeps_the_rest(
+    subjects, flags, numbers, texts
+):
+    """No existing subject or unrelated setting is lost, and a second amendment changes nothing."""
     chosen = numbers | texts
     config = config_with(subjects=subjects, **flags, **chosen)
     amended = amended_config(config, _SUBJECTS) or config
@@ -102,8 +101,10 @@ def test_an_amendment_adds_what_is_missing_and_keeps_the_rest(subjects, flags, n
         (["other", "cs.*.*.*"], ["other", "cs.*.*.*", *_BESIDE]),
     ],
 )
-def test_a_wider_subject_replaces_what_it_covers(held, expected):
-    """Subjects of a stream must not overlap."""
+def test_a_wildcard_subject_added_to_a_stream_replaces_the_narrower_subjects_it_covers(
+    held, expected
+):
+    """JetStream doesn't allow the subjects of a stream to overlap."""
     config = config_with(subjects=held).with_flags(BATCH_FLAGS)
     assert (amended_config(config, _SUBJECTS) or config).subjects == expected
 
@@ -121,8 +122,8 @@ def test_a_wider_subject_replaces_what_it_covers(held, expected):
         ({"subject_transform": {"src": "cs_position.users", "dest": "x"}}, "cs_position.>"),
     ],
 )
-def test_a_stream_that_would_lose_events_is_an_obstacle(chosen, said):
-    """There is a remedy for each such setting."""
+def test_unusable_stream_settings_are_reported(chosen, said):
+    """For a mirror, a sealed stream, `no_ack` and the like, the report names the cause or fix."""
     found = obstacle(new_config("cs", ["cs.*.*.*"]).with_fields(**chosen))
     assert said in "; ".join(found)
 
@@ -137,8 +138,8 @@ def test_a_stream_that_would_lose_events_is_an_obstacle(chosen, said):
         ("other.>", False),
     ],
 )
-def test_a_transform_moves_what_it_begins_with(source, expected):
-    """Both subjects may have wildcards."""
+def test_a_subject_transform_affects_events_if_its_source_overlaps_their_subjects(source, expected):
+    """Both the transform's source and the event subjects may contain wildcards."""
     config = config_with(subject_transform={"src": source, "dest": "x"})
     assert moves(config, ["cs.*.*.*", "cs_deadletter.*"]) is expected
 
@@ -153,8 +154,13 @@ def test_a_transform_moves_what_it_begins_with(source, expected):
     ],
     ids=str,
 )
-def test_chains_are_for_streams_that_keep_batches_on_a_disk(setting, expected):
-    """In a NATS cluster, in memory, or where events are removed, each is an atomic batch."""
+def test_non_atomic_batches_are_used_only_on_a_single_server_with_durable_storage(
+    setting, expected
+):
+    """A NATS cluster, memory storage, work-queue retention or `max_age` requires atomic batches.
+
+    The non-atomic alternative, in which each message depends on the one before, is called a chain.
+    """
     config = config_with(storage="file", retention="limits")
     assert takes_chains(config.with_fields(**setting), in_cluster=False) is expected
     assert not takes_chains(config, in_cluster=True)
@@ -183,14 +189,17 @@ def _plan(versions, *, note=None, now=_NOW, is_urgent=False, **config):
         ([_OLD, None], {}, "2.11.11 has no atomic batches"),
     ],
 )
-def test_batches_need_every_server_that_can_hold_the_stream(versions, config, said):
-    """A server that doesn't know a flag of the stream can't read it; an unknown one may be old."""
+def test_atomic_batches_are_enabled_only_if_every_server_supports_them(versions, config, said):
+    """An old server can't load a stream with the batch flags, and an unknown version may be old.
+
+    If the stream already has the flags, a server with an unknown version is accepted.
+    """
     refusal = _plan(versions, **config).refusal
     assert (refusal is None) if said is None else (said in str(refusal))
 
 
-def test_a_stream_can_go_back_for_a_day_after_an_upgrade():
-    """Its new flags would be in the way. Whoever can't wait finds the command in the error."""
+def test_atomic_batches_are_postponed_for_a_day_after_a_nats_upgrade():
+    """The batch flags would prevent a downgrade. The error shows how to enable them sooner."""
     before = _plan([_NEW, _OLD])
     after = _plan([_NEW, _NEW], note=before.note)
     assert "--allow-batch" in after.refusal.remedy
@@ -201,8 +210,8 @@ def test_a_stream_can_go_back_for_a_day_after_an_upgrade():
     assert _plan([_NEW, _OLD], note=after.note, now=a_day_later).note == before.note
 
 
-def test_nothing_is_published_meanwhile_so_batches_come_at_once():
-    """With NATS_REQUIRE_FENCING, for example, an old server took no events."""
+def test_atomic_batches_are_enabled_right_after_an_upgrade_if_publishing_needs_them():
+    """With NATS_REQUIRE_FENCING, for example, the usual one-day wait would block all events."""
     before = _plan([_OLD])
     assert _plan([_NEW], note=before.note, is_urgent=True) == BatchPlan()
     waiting = _plan([_NEW], note=before.note)
@@ -225,8 +234,10 @@ def test_nothing_is_published_meanwhile_so_batches_come_at_once():
         ("cs.>", "events.>", "cs_deadletter.users", "cs_deadletter.users"),
     ],
 )
-def test_a_moved_event_tells_where_it_was_sent(source, destination, sent_to, stored_at):
-    """So it is read like any other. What the transform doesn't match stays where it is."""
+def test_the_original_subject_of_an_event_is_recovered_from_its_transformed_subject(
+    source, destination, sent_to, stored_at
+):
+    """Readers parse the original subject. Subjects outside the transform are unchanged."""
     transform = SubjectTransform.of(
         config_with(subject_transform={"src": source, "dest": destination}), ["cs.>"]
     )
@@ -248,10 +259,10 @@ def test_a_moved_event_tells_where_it_was_sent(source, destination, sent_to, sto
         ("cs.users.>", "cs.people.>", ["cs.>"], ["cs.>"]),
     ],
 )
-def test_filters_find_events_from_before_and_after_the_transform(
+def test_consumer_filters_cover_both_original_and_transformed_subjects(
     source, destination, filters, expected
 ):
-    """Filters of a consumer must not overlap."""
+    """A filter that another one covers is omitted, because NATS rejects overlapping filters."""
     assert set(SubjectTransform(source, destination).stored_at(filters)) == set(expected)
 
 
@@ -263,16 +274,18 @@ def test_filters_find_events_from_before_and_after_the_transform(
         ("cs.*.>", "x.{{split(1,-)}}.>"),
     ],
 )
-def test_a_transform_may_hide_where_events_were_sent(source, destination):
-    """Then an error says so."""
+def test_a_subject_transform_that_drops_splits_or_partitions_tokens_is_not_reversible(
+    source, destination
+):
+    """With such a transform, mnc can't recover the subject on which an event was published."""
     assert not SubjectTransform(source, destination).is_reversible
 
 
 @pytest.mark.parametrize(
     "transform", [{}, {"src": "other.>", "dest": "x.>"}, {"src": "cs.>", "dest": "cs.>"}]
 )
-def test_most_streams_move_nothing(transform):
-    """Their messages are returned as they are."""
+def test_a_subject_transform_that_changes_no_event_subject_is_ignored(transform):
+    """The transform may be empty, apply to other subjects, or map each subject to itself."""
     assert SubjectTransform.of(config_with(subject_transform=transform), ["cs.>"]) is None
 
 
@@ -287,8 +300,8 @@ def test_most_streams_move_nothing(transform):
         ("cs.users.insert.1", "cs.users.insert.1"),
     ],
 )
-def test_only_the_api_and_keys_move(subject, sent):
-    """As nats-server maps them, and as every client sends them."""
+def test_a_jetstream_domain_prefix_applies_only_to_api_and_kv_subjects(subject, sent):
+    """Event, object-store and flow-control subjects are sent unchanged."""
     there = ApiSubjects("$JS.hub.API")
     assert there.sent(subject) == sent
     assert there.meant(sent) == subject
@@ -305,6 +318,6 @@ def test_only_the_api_and_keys_move(subject, sent):
         (["cs.>", "cs.users.*"], ["cs.>"]),
     ],
 )
-def test_filters_of_a_consumer_do_not_overlap(filters, expected):
-    """Or nats-server refuses it. What is selected in addition has to be left out later."""
+def test_overlapping_consumer_filters_are_merged(filters, expected):
+    """NATS rejects overlapping filters. The merged filter may match more than the originals did."""
     assert disjoint(filters) == expected

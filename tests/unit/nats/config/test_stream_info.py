@@ -19,7 +19,7 @@ _LIMITS = {
 
 
 @pytest.mark.parametrize(("field", "attribute"), _LIMITS.items())
-def test_no_limit_is_zero_however_the_server_writes_it(field, attribute):
+def test_a_stream_limit_that_is_absent_zero_or_minus_one_is_parsed_as_zero(field, attribute):
     configs = [config_with(), *(config_with(**{field: it}) for it in (-1, 0, 7))]
     assert [getattr(it, attribute) for it in configs] == [0, 0, 0, 7]
 
@@ -37,7 +37,7 @@ def test_a_flag_that_an_old_server_omits_is_false(flag):
 @pytest.mark.parametrize(
     "fields", [{}, dict.fromkeys(["metadata", "subjects", "sources", "mirror", "consumer_limits"])]
 )
-def test_omitted_and_null_fields_are_empty(fields):
+def test_omitted_and_null_stream_info_fields_are_parsed_as_empty(fields):
     info = info_with(fields)
     config, state = info.config, info.state
     assert (config.metadata, config.subjects, config.sources, config.mirror) == ({}, [], [], None)
@@ -45,8 +45,8 @@ def test_omitted_and_null_fields_are_empty(fields):
     assert (state.subjects, state.num_subjects, info.matching_subjects) == ({}, 0, 0)
 
 
-def test_a_change_keeps_unknown_fields_and_adds_no_defaults():
-    """An update would reset what a newer server has, and an older one may reject what it lacks."""
+def test_editing_a_stream_config_keeps_unknown_fields_and_adds_no_defaults():
+    """Omitting a newer server's field would reset it, and an old server may reject added fields."""
     fields = {"name": "cs", "max_msgs": -1, "new": [1], "sources": [{"name": "a", "new": True}]}
     found = info_with(fields).config
     changed = found.with_fields(max_age=_NS // 2)
@@ -56,20 +56,20 @@ def test_a_change_keeps_unknown_fields_and_adds_no_defaults():
     assert found != found.with_fields(new=[2])
 
 
-def test_a_source_without_a_filter_takes_everything_from_the_start():
+def test_a_stream_source_defaults_to_all_subjects_from_the_first_message():
     source = Source.of({"name": "cs", "subject_transforms": [{"dest": "x.>"}]})
     assert (source.start_seq, source.filter_subject, source.is_external) == (1, ">", False)
     assert source.subject_transforms == [(">", "x.>")]
 
 
-def test_a_source_with_an_error_lags_but_is_not_silent():
+def test_a_failed_stream_source_counts_towards_lag_but_not_towards_idle_time():
     failed = {"lag": 4, "active": 90 * _NS, "error": {"code": 500}}
     info = info_with(sources=[{"lag": 3, "active": 2 * _NS}, failed])
     assert (info.source_lag, info.source_silent_s) == (7, 2)
 
 
-def test_times_are_seconds_and_the_creation_time_stays_exact():
-    """Buckets and checkpoints store it, to recognise their stream."""
+def test_stream_timestamps_are_parsed_to_seconds_and_the_creation_time_is_kept_verbatim():
+    """Buckets and checkpoints store the exact creation time to recognise their stream."""
     created = "1970-01-01T00:00:10.500000001Z"
     state = {"messages": 2, "first_ts": "1970-01-01T00:00:20Z", "last_ts": "1970-01-01T00:00:30Z"}
     info = info_with(state=state, created=created, ts="1970-01-01T00:01:00Z")
@@ -78,13 +78,13 @@ def test_times_are_seconds_and_the_creation_time_stays_exact():
     assert info.age_s == 49.5
 
 
-def test_an_empty_stream_is_as_old_as_its_creation():
-    """The server dates its first message to the year 1."""
+def test_the_age_of_an_empty_stream_is_measured_from_its_creation():
+    """For an empty stream, the server reports the year 1 as the time of the first message."""
     assert info_with(created="2025-01-01T00:00:00Z", ts="2025-01-01T00:01:00Z").age_s == 60
 
 
-def test_the_last_sequence_number_has_no_default():
-    """A zero would look like a stream that has lost its messages."""
+def test_stream_info_without_a_last_sequence_number_is_an_error():
+    """Defaulting to zero would make the stream appear to have lost its messages."""
     reply = reply_with()
     del reply["state"]["last_seq"]
     with pytest.raises(KeyError):
@@ -116,6 +116,8 @@ def test_a_desired_replica_is_pending_until_it_is_assigned(cluster, pending):
         ({"cluster": {}}, True, True),
     ],
 )
-def test_the_cluster_shows_who_has_answered(reply, is_leaderless, is_from_leader):
+def test_cluster_info_shows_whether_there_is_a_leader_and_whether_it_sent_the_reply(
+    reply, is_leaderless, is_from_leader
+):
     cluster = ClusterInfo.in_reply(reply)
     assert (cluster.is_leaderless, cluster.is_from_leader) == (is_leaderless, is_from_leader)

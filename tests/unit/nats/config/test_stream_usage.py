@@ -38,13 +38,15 @@ def _at_once(events, oldest_days, **others):
         (_info(9.999, limit=10, age_days=7), 7, 0),  # full, which is why it doesn't grow
     ],
 )
-def test_one_reading_extrapolates_the_streams_own_history(events, oldest_days, days):
-    """That is all that `mnc check` has, and `mnc serve` at its start."""
+def test_time_until_full_is_forecast_from_a_single_reading_of_size_and_age(
+    events, oldest_days, days
+):
+    """`mnc check` takes only one reading, and `mnc serve` has only one at startup."""
     assert _days(_at_once(events, oldest_days)) == days
 
 
-def test_the_earliest_limit_is_reported():
-    """Large payloads count towards the size, and their bucket or the account may fill up first."""
+def test_the_forecast_uses_the_limit_that_will_be_reached_first():
+    """The payload bucket or the account's storage quota may fill up before the stream does."""
     events, payloads = _info(1, limit=10), _info(5, limit=10)
     usage = _at_once(events, 1, payloads=payloads)
     assert (usage["bytes"], usage["payload_bytes"], _days(usage)) == (6 * _GB, 5 * _GB, 1)
@@ -52,8 +54,8 @@ def test_the_earliest_limit_is_reported():
     assert _days(_at_once(events, 1, payloads=payloads, quota=quota)) == 0.5
 
 
-def test_a_bucket_that_can_grow_is_not_full():
-    """It shares the storage with its stream, so only their sum matters."""
+def test_a_payload_bucket_at_its_limit_is_not_full_if_it_shares_storage_with_the_stream():
+    """The bucket's share can be raised, so the forecast uses the combined size of both."""
     payloads = _info(1, **with_share(_info(1).config, _GB, of=9 * _GB).fields)
     assert _days(_at_once(_info(1, limit=9), 1, payloads=payloads)) == 4
 
@@ -67,16 +69,16 @@ def _after(hours, *, gigabytes_a_day, start, oldest_days, **limits):
     return usage
 
 
-def test_the_forecast_follows_the_current_rate():
-    """A stream that was quiet for a year is warned about within an hour of getting busy."""
+def test_the_forecast_follows_the_current_growth_rate():
+    """A stream that was quiet for a year triggers a warning within an hour of getting busy."""
     busy = _after(1, gigabytes_a_day=24, start=1, oldest_days=365, limit=50)
     assert _days(busy) == 2
     assert "full in 2 days at the current rate" in filling_up(busy)
     assert filling_up(_after(1, gigabytes_a_day=0, start=40, oldest_days=1, limit=50)) is None
 
 
-def test_expiry_delays_a_stream_that_has_got_busier():
-    """It gains 10 GB in the day until events expire, and 9 GB a day from then on."""
+def test_the_forecast_accounts_for_old_events_that_will_expire():
+    """The stream grows by 10 GB a day until events start to expire, and then by 9 GB a day."""
     usage = _after(1, gigabytes_a_day=10, start=5.6, oldest_days=6, limit=34, age_days=7)
     assert _days(usage) == 3
 
@@ -91,9 +93,11 @@ def _warnings(gigabytes_at, *, hours, age_s):
 
 @pytest.mark.parametrize("age_s", [0, 5 * _DAY_S])
 @pytest.mark.parametrize(("percent", "takes_s"), [(2, 1), (8, 600)])
-def test_an_import_is_not_taken_for_the_rate(percent, takes_s, age_s):
+def test_a_one_off_import_does_not_trigger_a_warning_that_the_stream_is_filling_up(
+    percent, takes_s, age_s
+):
     assert not [*_warnings(lambda at_s: percent * min(at_s / takes_s, 1), hours=2, age_s=age_s)]
 
 
-def test_hourly_imports_that_fill_the_stream_in_two_days_are_reported_on_the_first():
+def test_hourly_imports_that_would_fill_the_stream_in_two_days_cause_a_warning_on_day_one():
     assert any(_warnings(lambda at_s: 2 * (at_s // _HOUR_S), hours=15, age_s=0))

@@ -1,4 +1,4 @@
-"""The client reconnects with one task at a time, and gives messages to their receivers."""
+"""The NATS client reconnects without leaking tasks, and delivers messages to subscribers."""
 
 import asyncio
 import gc
@@ -28,7 +28,7 @@ _RNG = random.Random(5)
 
 
 class _Connection(asyncio.Protocol):
-    """Answers some pings, and breaks."""
+    """A fake server connection that answers up to three pings and then aborts."""
 
     def connection_made(self, transport):
         self._transport = transport
@@ -69,8 +69,8 @@ async def _live(url):
 
 
 @pytest.mark.slow
-def test_connections_that_break_at_any_moment_leave_no_task():
-    """Nor does a task end with an error, which would end the session."""
+def test_randomly_dropped_connections_leak_no_asyncio_tasks():
+    """Reconnecting must also raise no unhandled error, which would terminate the session."""
     errors = []
 
     async def main():
@@ -87,8 +87,8 @@ def test_connections_that_break_at_any_moment_leave_no_task():
     assert errors == []
 
 
-def test_closing_after_a_refused_login_leaves_no_connection():
-    """nats-py marks the client as closed before it closes the connection, and may be cancelled."""
+def test_closing_the_client_after_a_rejected_login_closes_its_socket():
+    """nats-py can be cancelled between marking the client closed and closing the socket."""
     has_gone = asyncio.Event()
 
     async def refuse(reader, writer):
@@ -118,11 +118,11 @@ def test_closing_after_a_refused_login_leaves_no_connection():
 
 _HEADERS = b"NATS/1.0\r\nKind: x\r\n\r\n"
 _OTHERS = [b"+OK\r\n", b"PONG\r\n", b"MSG s 77 1\r\nx\r\n"]
-"""What isn't a message, and a message for nobody."""
+"""Control lines, and a message for an unknown subscription."""
 
 
 class _Client(PatchedClient):
-    """A client without a connection, which notes what nats-py has to parse."""
+    """A client without a connection, which records the bytes left to nats-py's parser."""
 
     def __init__(self):
         super().__init__()
@@ -166,7 +166,7 @@ def _written(number, payload, reply, has_headers):
 @example(parts=[(b"MSG s 1 3\r\nabc\r\n", b"", False)], cuts=[len(b"MSG s.0 1 16\r\n")])
 @given(parts=st.lists(_MESSAGES | st.sampled_from(_OTHERS)), cuts=st.lists(st.integers(0, 400)))
 def test_every_message_arrives_once_and_in_order(parts, cuts):
-    """Also with headers, and between other things, which only nats-py understands."""
+    """The input is split at random points, and mixes messages with control lines such as PONG."""
     data, wanted = b"", []
     for number, part in enumerate(parts):
         if isinstance(part, bytes):
@@ -183,8 +183,8 @@ def test_every_message_arrives_once_and_in_order(parts, cuts):
     assert came == wanted
 
 
-def test_nats_py_parses_no_message_for_a_receiver():
-    """It would take longer than waking the receiver."""
+def test_subscription_messages_bypass_the_parser_of_nats_py():
+    """nats-py's parser is slow, so mnc parses messages itself, even if split across reads."""
     messages = _written(1, b"a", b"", has_headers=False) + _written(2, b"b", b"", has_headers=True)
     for cut in range(len(messages)):
         came, parsed = run_asyncio(_received([messages + messages[:cut], messages[cut:] + b"PI"]))
@@ -192,16 +192,16 @@ def test_nats_py_parses_no_message_for_a_receiver():
         assert parsed == b"PI"
 
 
-def test_nats_py_makes_a_header_of_a_status():
-    """It says why there is no message."""
+def test_the_status_line_of_a_message_is_delivered_as_headers():
+    """A status such as `404 No Messages` becomes the headers `Status` and `Description`."""
     status = b"NATS/1.0 404 No Messages\r\n\r\n"
     line = b"HMSG s 1 %d %d\r\n" % (len(status), len(status))
     came, _ = run_asyncio(_received([line + status + b"\r\n"]))
     assert came == [("s", "", b"", {"Status": "404", "Description": "No Messages"})]
 
 
-def test_a_receiver_that_fails_does_not_stop_reading():
-    """The error is reported, and the next message arrives."""
+def test_an_exception_in_a_subscription_callback_does_not_stop_reading():
+    """The exception goes to the event loop's handler, and the next message is still delivered."""
     errors, came = [], []
 
     def receive(message):
@@ -221,7 +221,7 @@ def test_a_receiver_that_fails_does_not_stop_reading():
 
 
 async def _read_after_asyncio():
-    """Return what arrives of two messages, of which asyncio has read the first one."""
+    """Receive two messages, the first of which is already in asyncio's buffer."""
     is_paused = asyncio.Event()
 
     async def serve(_, writer):
@@ -249,8 +249,8 @@ async def _read_after_asyncio():
     return [each.data for each in came]
 
 
-def test_reading_goes_on_after_what_asyncio_has_read():
-    """From then on asyncio reads nothing, so waiting for it would never end."""
+def test_the_transport_drains_asyncios_buffer_and_then_reads_the_socket_directly():
+    """Once mnc takes over the socket, asyncio stops reading, so waiting for asyncio would hang."""
     assert trio_asyncio.run(trio_asyncio.aio_as_trio(_read_after_asyncio)) == [b"a", b"b"]
 
 
@@ -263,7 +263,7 @@ async def _send_to_slow_reader(batches):
     with theirs:
         for pieces in batches:
             transport.write(b"".join(transport.send_some(pieces)))
-            came += theirs.recv(50_000)  # so there is room, while asyncio still has a rest
+            came += theirs.recv(50_000)  # frees space while asyncio still has unsent data
         transport.close()
         while data := await asyncio.to_thread(theirs.recv, 50_000):
             came += data
@@ -271,7 +271,7 @@ async def _send_to_slow_reader(batches):
 
 
 @pytest.mark.parametrize(("count", "size_bytes"), [(3, 9), (3, 300_000), (2000, 9), (2000, 999)])
-def test_pieces_arrive_whole_and_in_order_whatever_the_socket_takes(count, size_bytes):
+def test_sent_data_arrives_complete_and_in_order_despite_partial_socket_writes(count, size_bytes):
     rng = random.Random(1)
     batches = [[rng.randbytes(size_bytes) for _ in range(count)] for _ in range(3)]
     assert run_asyncio(_send_to_slow_reader(batches)) == b"".join(map(b"".join, batches))

@@ -1,4 +1,4 @@
-"""Errors of NATS and JetStream say what heals them, and show no addresses or ids."""
+"""NATS and JetStream errors are classified, suggest a fix, and reveal no addresses or ids."""
 
 import nats.errors
 import pytest
@@ -35,8 +35,8 @@ def _error(code, status=400):
     return caught.value
 
 
-def test_only_what_no_server_would_store_can_become_a_dead_letter():
-    """These are events over the stream's max_msg_size, or with more than 64 KiB of headers."""
+def test_only_jetstream_errors_about_message_size_can_cause_a_dead_letter():
+    """The two such errors are an event over `max_msg_size`, and headers larger than 64 KiB."""
     kinds = (EventRefusedError, PayloadTooLargeError)
     refused = [code for code in range(10_000, 10_300) if isinstance(_error(code), kinds)]
     assert refused == [10054, 10097]
@@ -45,19 +45,19 @@ def test_only_what_no_server_would_store_can_become_a_dead_letter():
 @pytest.mark.parametrize(
     ("codes", "kind", "remedy"),
     [
-        # The stream changes its leader, and is back after seconds, whatever the status says.
+        # The stream changes its leader, and is back after seconds, regardless of the status.
         ([10007, 10009, 10041, 10118], NatsUnavailableError, ""),
         # The account or the server is full, so a larger stream wouldn't help.
         ([10002, 10023], StreamFullError, "raise the limits of the account or the server"),
-        # The server still removes the files of a deleted stream. A full disk has the same code.
+        # The server is still removing the files of a deleted stream. A full disk has the same code.
         ([10049], NatsUnavailableError, "the log of nats-server"),
-        # The stream may have no further consumer, or is offline after a step back of nats-server.
+        # The stream has reached its consumer limit, or is offline after a downgrade of nats-server.
         ([10026], NatsRefusedError, "nats stream edit cs --max-consumers=-1"),
         ([10194], NatsRefusedError, "stream edit cs --no-allow-batch"),
     ],
 )
-def test_a_code_says_what_heals_it(codes, kind, remedy):
-    """A person gets the command to run."""
+def test_jetstream_error_codes_map_to_an_error_type_and_a_suggested_fix(codes, kind, remedy):
+    """Where an operator has to act, the error gives the command to run or the place to look."""
     for code in codes:
         error = _error(code, 500)
         assert isinstance(error, kind)
@@ -73,8 +73,8 @@ def test_a_code_says_what_heals_it(codes, kind, remedy):
         (503, NatsUnavailableError),
     ],
 )
-def test_a_code_of_a_newer_server_means_what_its_status_says(status, kind):
-    """An unknown code never makes an event a dead letter."""
+def test_an_unknown_jetstream_error_code_is_classified_by_its_status(status, kind):
+    """Statuses 429 and 503 are transient, and 400 and 500 are rejections. None is a dead letter."""
     assert type(_error(99999, status)) is kind
 
 
@@ -89,16 +89,16 @@ def test_a_code_of_a_newer_server_means_what_its_status_says(status, kind):
         ("store is closed", NatsUnavailableError, ""),
     ],
 )
-def test_a_store_that_fails_says_why(words, kind, remedy):
-    """One code can mean a full disk, a huge event, or a stream that is closing."""
+def test_a_jetstream_storage_error_is_classified_by_its_description(words, kind, remedy):
+    """Code 10077 can mean a full stream, an oversized event, or a stream that is closing."""
     with pytest.raises(kind) as caught:
         raise_error(_reply(10077, 503, words), stream="cs")
     assert remedy in caught.value.remedy
 
 
 @pytest.mark.parametrize("data", [b"", b"+ACK", b"{", b"[]", b"1", b"null", b'"text"', b"\xff"])
-def test_an_answer_that_is_no_object_leaves_the_outcome_open(data):
-    """The batch may be stored."""
+def test_a_reply_that_is_not_a_json_object_means_an_unknown_outcome(data):
+    """JetStream may have stored the batch even though its reply can't be parsed."""
     with pytest.raises(OutcomeUnknownError):
         parse_reply(data)
 
@@ -120,16 +120,16 @@ def test_an_answer_that_is_no_object_leaves_the_outcome_open(data):
         (TimeoutError(), "timed out"),
     ],
 )
-def test_an_error_is_named_without_what_it_quotes(error, described):
-    """Addresses and class names of nats-py don't appear."""
+def test_connection_errors_are_described_without_addresses_or_subjects(error, described):
+    """The raw errors of nats-py and the OS may quote both, so mnc uses its own wording."""
     text = describe(error, login="NATS_TOKEN")
     assert described in text
     assert "4222" not in text
 
 
 @pytest.mark.parametrize("error", [TimeoutError(), nats.errors.Error("nats: empty response from")])
-def test_a_silent_server_may_want_the_handshake_first(error):
-    """The text names NATS_TLS_HANDSHAKE_FIRST."""
+def test_a_missing_server_greeting_suggests_toggling_tls_handshake_first(error):
+    """The error advises setting NATS_TLS_HANDSHAKE_FIRST, or unsetting it if it is already set."""
     text = describe(error, greeting=True)
     assert "set NATS_TLS_HANDSHAKE_FIRST=true" in text
     text = describe(error, greeting=True, handshake_first=True)
@@ -148,8 +148,8 @@ def test_a_silent_server_may_want_the_handshake_first(error):
         (OSError(5, "Input/output error"), OutcomeUnknownError),
     ],
 )
-def test_a_failed_call_is_an_error_of_the_sink(error, kind):
-    """If it may have had an effect, its outcome is unknown."""
+def test_nats_py_exceptions_are_translated_to_mnc_errors(error, kind):
+    """If the failed call may have taken effect, as after a timeout, its outcome is unknown."""
     assert type(translated(error)) is kind
 
 
@@ -177,8 +177,10 @@ def _denied(action, subject):
         ("$JS.API.CONSUMER.MSG.NEXT.cs.xK2", "$JS.API.CONSUMER.MSG.NEXT.cs.>"),
     ],
 )
-def test_a_denied_subject_explains_a_failure_once(violations, subject, shown):
-    """The error names the subject, but no document's id and no consumer's random name."""
+def test_a_publish_permission_violation_is_reported_once_for_the_matching_request(
+    violations, subject, shown
+):
+    """The error names the denied subject, without document ids or random consumer names."""
     denied = violations.subject_of(_denied("Publish", subject))
     assert denied == shown
     assert violations.add(denied, now_s=0.0)
@@ -190,19 +192,19 @@ def test_a_denied_subject_explains_a_failure_once(violations, subject, shown):
     assert violations.take([subject]) is None
 
 
-def test_a_denied_subject_is_shown_as_it_was_sent():
-    """In another domain, the user needs the permission for that."""
+def test_a_denied_api_subject_is_reported_with_its_jetstream_domain_prefix():
+    """The prefixed subject is the one for which the NATS user needs a permission."""
     violations = PermissionViolations("_INBOX", ApiSubjects("$JS.hub.API"), {})
     denied = violations.subject_of(_denied("Publish", "$JS.hub.API.CONSUMER.MSG.NEXT.cs.xK2"))
     assert denied == "$JS.hub.API.CONSUMER.MSG.NEXT.cs.>"
     violations.add(denied, now_s=0.0)
     assert denied in violations.take(["$JS.API.CONSUMER.MSG.NEXT.cs.xK2"]).message
-    own = "$JS.API.STREAM.NAMES"  # which mnc asks whether it has the events, too
+    own = "$JS.API.STREAM.NAMES"  # mnc also checks whether the local domain stores the events
     assert violations.subject_of(_denied("Publish", own)) == own
 
 
-def test_all_denied_subjects_are_named(violations):
-    """So that people need not permit them one by one, each after another failure."""
+def test_one_permission_error_lists_all_denied_subjects(violations):
+    """The operator can grant all the permissions at once, instead of one after each failure."""
     subjects = [f"cs.users.{operation}.1" for operation in ("update", "insert", "delete")]
     for subject in subjects[:2]:
         violations.add(violations.subject_of(_denied("Publish", subject)), now_s=0.0)
@@ -210,8 +212,8 @@ def test_all_denied_subjects_are_named(violations):
     assert refusal.message == "NATS denies publishing to cs.users.insert.>, cs.users.update.>"
 
 
-def test_denied_answers_explain_every_failure(violations):
-    """Without a subscription for answers, no request can succeed on the connection."""
+def test_a_denied_inbox_subscription_is_reported_for_every_failed_request(violations):
+    """Without a subscription for replies, no request can succeed on the connection."""
     denied = violations.subject_of(_denied("Subscription", "_INBOX.abc.*"))
     assert violations.add(denied, now_s=0.0)
     assert violations.includes_answers
@@ -227,15 +229,17 @@ def test_denied_answers_explain_every_failure(violations):
         ("{stream}.{field:name}.{collection}", "cs.ada.users", "cs.*.users"),
     ],
 )
-def test_a_denied_subject_has_no_value_wherever_the_template_puts_it(template, subject, shown):
-    """The error goes to the log and to `/readyz`, and still explains the failure of the event."""
+def test_ids_and_field_values_are_masked_in_a_denied_subject_with_a_custom_template(
+    template, subject, shown
+):
+    """The permission error appears in the log and in `/readyz`, so it must reveal no user data."""
     streams = {"cs": StreamSubjects("cs", [SubjectTemplate(template)])}
     violations = PermissionViolations("_INBOX", ApiSubjects(), streams)
     violations.add(violations.subject_of(_denied("Publish", subject)), now_s=0.0)
     assert violations.take([subject]).message == f"NATS denies publishing to {shown}"
 
 
-def test_a_wrong_last_message_id_is_not_quoted():
+def test_the_wrong_last_msg_id_error_omits_the_message_id():
     """A message id is a resume token, which contains the document's id in hexadecimal."""
     error = {"code": 400, "err_code": 10070, "description": "wrong last msg ID: 82616461"}
     with pytest.raises(OutcomeUnknownError, match=r"wrong last msg ID \(code 10070\)"):

@@ -1,4 +1,4 @@
-"""A connection is given up when it is dead, and only then."""
+"""A dead connection is closed quickly, and a merely slow one is kept."""
 
 import math
 
@@ -10,7 +10,7 @@ DOCUMENT_BYTES = 800_000
 
 
 class Connection:
-    """Plays a connection the way the session does, with a link that the test describes."""
+    """Drives `Liveness` as the session does, with simulated traffic."""
 
     def __init__(self, liveness=None):
         self.liveness = liveness or Liveness()
@@ -53,7 +53,7 @@ class Connection:
         pytest.param(lambda _: Traffic(0, 0, 9000, is_mid_message=True), id="half a message"),
     ],
 )
-def test_a_silent_connection_is_given_up_within_four_seconds(traffic_at):
+def test_an_unresponsive_connection_is_declared_dead_after_four_seconds(traffic_at):
     connection = Connection()
     connection.liveness.sent_bytes += 4_000_000
     assert connection.play(traffic_at) == 4
@@ -61,13 +61,13 @@ def test_a_silent_connection_is_given_up_within_four_seconds(traffic_at):
 
 @pytest.mark.parametrize("bytes_per_s", [4000, 125_000])
 @pytest.mark.parametrize("buffer_bytes", [0, 400_000])
-def test_a_slow_upload_keeps_its_connection(bytes_per_s, buffer_bytes):
+def test_a_slow_upload_is_not_mistaken_for_a_dead_connection(bytes_per_s, buffer_bytes):
     buffer_bytes = min(buffer_bytes, 20 * bytes_per_s)
     assert Connection().upload(bytes_per_s=bytes_per_s, buffer_bytes=buffer_bytes) is None
 
 
 @pytest.mark.parametrize(("bytes_per_s", "is_mid_message"), [(100, True), (50_000, False)])
-def test_a_slow_download_keeps_its_connection(bytes_per_s, is_mid_message):
+def test_a_slow_download_is_not_mistaken_for_a_dead_connection(bytes_per_s, is_mid_message):
     def traffic_at(now_s):
         return Traffic(received_bytes=int(bytes_per_s * now_s), is_mid_message=is_mid_message)
 
@@ -75,15 +75,16 @@ def test_a_slow_download_keeps_its_connection(bytes_per_s, is_mid_message):
 
 
 @pytest.mark.parametrize(("bytes_per_s", "lost"), [(125_000, 1), (8000, 3)])
-def test_a_proxy_that_hides_all_movement_costs_a_few_connections(bytes_per_s, lost):
+def test_a_slow_upload_through_a_buffering_proxy_succeeds_after_a_few_reconnects(bytes_per_s, lost):
+    """The proxy hides the upload's progress, so the connection looks dead until timeouts adapt."""
     liveness = Liveness()
     for _ in range(lost):
         assert Connection(liveness).upload(bytes_per_s=bytes_per_s, buffer_bytes=2**20)
     assert Connection(liveness).upload(bytes_per_s=bytes_per_s, buffer_bytes=2**20) is None
 
 
-def test_a_second_failover_is_as_quick_as_the_first():
-    """The data that was stuck is confirmed at once by the next server, so the link isn't slow."""
+def test_a_second_dead_connection_is_detected_as_quickly_as_the_first():
+    """A fast reply after reconnecting shows that the link isn't slow, so the timeout stays 4 s."""
     liveness = Liveness()
     assert Connection(liveness).upload(bytes_per_s=0) == 4
     second = Connection(liveness)
@@ -92,7 +93,7 @@ def test_a_second_failover_is_as_quick_as_the_first():
     assert second.upload(bytes_per_s=0) == 4
 
 
-def test_a_request_is_delayed_only_while_data_moves():
+def test_a_request_timeout_is_extended_only_while_the_upload_makes_progress():
     connection = Connection()
     liveness = connection.liveness
     liveness.sent_bytes = offset = DOCUMENT_BYTES

@@ -1,4 +1,4 @@
-"""The settings become options of nats-py, and files are checked first."""
+"""TLS and login settings become nats-py options, and their files are validated first."""
 
 import pytest
 from cryptography.hazmat.primitives import serialization
@@ -28,8 +28,8 @@ def _error(security):
     return caught.value
 
 
-def test_credentials_of_a_url_are_options_of_their_own():
-    """nats-py might quote the URL, so it gets one without credentials."""
+def test_credentials_in_a_server_url_are_passed_to_nats_py_as_separate_options():
+    """nats-py might quote the URL in an error, so the URL must not contain credentials."""
     assert connect_options(["nats://u:p%40@h", "nats://i"], NatsSecurity()) == {
         "servers": ["nats://h", "nats://i"], "user": "u", "password": "p@",
     }  # fmt: skip
@@ -52,8 +52,8 @@ def test_credentials_of_a_url_are_options_of_their_own():
         (["nats://h"], NatsSecurity(nats_tls_handshake_first=True), True),
     ],
 )
-def test_any_sign_of_tls_demands_it(servers, security, demanded):
-    """Each TLS setting excludes connections without TLS."""
+def test_any_tls_setting_or_tls_url_makes_tls_mandatory(servers, security, demanded):
+    """A user name and password alone still allow an unencrypted connection."""
     assert demands_tls(servers, security) is demanded
 
 
@@ -69,8 +69,10 @@ def test_any_sign_of_tls_demands_it(servers, security, demanded):
         (lambda paths: _cut(paths.key), "NATS_TLS_KEY_FILE", "can't be used"),
     ],
 )
-def test_an_unusable_certificate_is_named(authority, spoil, setting, problem):
-    """The error names the setting and the file, but contains nothing of the key."""
+def test_an_unusable_client_certificate_or_key_is_a_config_error(
+    authority, spoil, setting, problem
+):
+    """The error names the setting and the file, but doesn't reveal the private key."""
     paths = authority.issue("mnc@mnc.test")
     secret = paths.key.read_text().splitlines()[1]
     spoil(paths)
@@ -81,8 +83,8 @@ def test_an_unusable_certificate_is_named(authority, spoil, setting, problem):
     assert secret not in str(error)
 
 
-def test_a_foreign_key_is_refused(authority):
-    """The key must belong to the certificate."""
+def test_a_private_key_that_does_not_match_the_certificate_is_rejected(authority):
+    """The error names NATS_TLS_KEY_FILE and explains the mismatch."""
     one, other = authority.issue("one@mnc.test"), authority.issue("other@mnc.test")
     error = _error(_with_certificate(Certificates(cert=one.cert, key=other.key)))
     assert error.setting == "NATS_TLS_KEY_FILE"
@@ -90,8 +92,8 @@ def test_a_foreign_key_is_refused(authority):
 
 
 @pytest.mark.parametrize("content", ["", "-----BEGIN CERTIFICATE-----\nx\n"])
-def test_an_unusable_authority_is_named(tmp_path, content):
-    """The file may be missing or contain no certificates."""
+def test_an_unusable_ca_file_is_a_config_error(tmp_path, content):
+    """The error distinguishes a missing file from a file without valid certificates."""
     path = tmp_path / "ca.pem"
     error = _error(NatsSecurity(nats_tls_ca_file=str(path)))
     assert "can't read the file" in str(error)
@@ -101,8 +103,8 @@ def test_an_unusable_authority_is_named(tmp_path, content):
     assert "no certificates" in str(error)
 
 
-def test_an_unusable_creds_file_is_named(tmp_path):
-    """The error contains nothing of its content."""
+def test_a_creds_file_without_a_seed_section_is_a_config_error(tmp_path):
+    """The error names the setting and the missing section, but doesn't reveal the credentials."""
     path = tmp_path / "user.creds"
     creds = Operator().creds()
     path.write_text(creds.replace("USER NKEY SEED", "X"))
@@ -112,8 +114,8 @@ def test_an_unusable_creds_file_is_named(tmp_path):
     assert not {line for line in creds.splitlines() if len(line) > 40} & set(str(error).split())
 
 
-def test_the_content_of_a_creds_file_in_place_of_its_path_is_not_shown():
-    """A secret that is set by mistake stays secret."""
+def test_credentials_given_instead_of_a_file_path_are_not_shown_in_the_error():
+    """An operator may set NATS_CREDS_FILE to the file's content by mistake."""
     creds = Operator().creds()
     error = _error(NatsSecurity(nats_creds_file=creds))
     assert str(error) == "NATS_CREDS_FILE: can't read the file that it names: File name too long"

@@ -1,4 +1,4 @@
-"""Requests of a session end with an answer or an error, and are written like nats-py's."""
+"""A session's requests end in a reply or an error, and have the same wire format as nats-py's."""
 
 import asyncio
 import itertools
@@ -56,7 +56,7 @@ class _Client(PatchedClient):
 
 
 class ConnectedSession(NatsSession):
-    """A session that has sent `client.sent`."""
+    """A session without a server, which records outgoing messages in `client.sent`."""
 
     def __init__(self):
         super().__init__(["nats://127.0.0.1:4222"], name="test")
@@ -94,8 +94,8 @@ async def _while_a_request_waits(session, act):
     raise failure
 
 
-async def test_a_request_gets_its_answer():
-    """Answers to earlier requests are ignored."""
+async def test_each_request_receives_its_own_reply():
+    """A late duplicate reply to an earlier request is ignored."""
     session = _Session()
     early = []
     with trio.move_on_after(0):
@@ -108,16 +108,21 @@ async def test_a_request_gets_its_answer():
     assert answer is early[1]
 
 
-async def test_a_request_fails_with_its_connection():
-    """It doesn't wait for its time-out."""
+async def test_a_pending_request_fails_when_the_connection_is_lost():
+    """The request raises OutcomeUnknownError without waiting for its timeout."""
     session = _Session()
     with pytest.raises(OutcomeUnknownError):
         await _while_a_request_waits(session, session.lose)
 
 
 @pytest.mark.parametrize("comes_meanwhile", [False, True])
-async def test_a_late_answer_is_explained(autojump_clock, nursery, comes_meanwhile):
-    """The explanation is raised early, unless the answer comes after all."""
+async def test_an_overdue_request_fails_early_with_the_diagnosed_cause(
+    autojump_clock, nursery, comes_meanwhile
+):
+    """When a reply is 2 s late, the session looks for the cause, such as a full disk.
+
+    If the reply arrives during that diagnosis, the request succeeds after all.
+    """
     session = _Session()
     nursery.start_soon(session._pending.run_timer)
 
@@ -135,15 +140,15 @@ async def test_a_late_answer_is_explained(autojump_clock, nursery, comes_meanwhi
     assert autojump_clock.autojump_threshold == 0
 
 
-async def test_a_request_to_nobody_may_be_sent_again():
-    """If there are no responders, it had no effect."""
+async def test_a_request_without_responders_raises_a_retryable_error():
+    """No subscriber received the request, so sending it again is safe."""
     session = _Session()
     with pytest.raises(NatsUnavailableError):
         await _while_a_request_waits(session, lambda: session.answer(status="503"))
 
 
-async def test_a_request_over_the_limit_is_not_sent():
-    """The server would close the connection."""
+async def test_a_request_larger_than_max_payload_is_not_sent():
+    """The server would close the connection if it received the oversized message."""
     session = _Session()
     with pytest.raises(PayloadTooLargeError):
         await session.request("a", b"x" * (MAX_PAYLOAD_BYTES + 1), timeout_s=60)
@@ -188,22 +193,22 @@ async def _send_chained(api):
 
 
 @pytest.mark.parametrize("send", [_send_atomic, _send_chained])
-async def test_other_tasks_have_turns_while_a_batch_is_sent(send):
-    """At most 512 messages, and the last, are sent at once."""
+async def test_sending_a_large_batch_yields_to_other_tasks(send):
+    """Between two yields, at most 512 messages are sent, plus the batch's final message."""
     sent = await _sent_by_step(send)
     assert sent[-1] == len(EVENTS) + (send is _send_atomic)  # with the marker
     assert max(after - before for before, after in itertools.pairwise(sent)) <= 513
 
 
-async def test_other_tasks_have_turns_while_a_chain_is_encoded():
-    """It is sent at once, so that nothing comes between its messages."""
+async def test_a_non_atomic_batch_yields_while_encoding_but_is_sent_in_one_step():
+    """Such a batch (a chain) is written at once, so that no other message is interleaved."""
     short, long = [await _sent_by_step(partial(_send_chain, count=count)) for count in (512, 999)]
     assert set(short) == {0, 513}
     assert set(long) == {0, 1000}
     assert long.count(0) == short.count(0) + 1
 
 
-async def test_chains_are_long_only_while_the_link_is_quick(autojump_clock):
+async def test_the_batch_size_limit_grows_on_a_fast_link_and_shrinks_on_a_slow_one(autojump_clock):
     async def store(*_, **__):
         await trio.sleep(takes_s)
         return {"seq": 1, "count": 2}  # a batch over the limit is atomic, and doesn't raise it
@@ -226,16 +231,16 @@ async def _sent_by_step(send):
     return steps.sent
 
 
-def test_large_messages_are_written_a_few_at_once():
-    """Only half a megabyte, or one message, is in memory twice."""
+def test_large_messages_are_encoded_in_small_groups():
+    """Encoding copies the data, so a group is limited to half a megabyte or a single message."""
     for size, counts in {600: [512, 488], 100_000: [5, 5, 2], 1_000_000: [1, 1]}.items():
         events = [EVENTS[0]._replace(payload=b"x" * size)] * sum(counts)
         groups = encode_events(events, [""] * len(events))
         assert [b"".join(group).count(b"HPUB ") for group in groups] == counts
 
 
-def test_a_message_is_written_as_nats_py_writes_it():
-    """The bytes are the same for all headers and payloads."""
+def test_an_event_has_the_same_wire_format_as_in_nats_py():
+    """The bytes match for empty payloads, extra headers, line breaks and non-ASCII text."""
     extra = {"Nats-Batch-Id": "abc", "Nats-Batch-Sequence": "12"}
     plain, empty = EVENTS[0], EVENTS[0]._replace(payload=b"")
     dead = plain._replace(headers="Mnc-Error: too large: 3 MB\r\nMnc-Subject: cs.a.b.1\r\n")
@@ -249,8 +254,8 @@ def test_a_message_is_written_as_nats_py_writes_it():
         assert b"".join(pieces) == expected
 
 
-def test_a_request_is_written_as_nats_py_writes_it():
-    """With headers or without."""
+def test_a_request_has_the_same_wire_format_as_in_nats_py():
+    """The bytes match for requests both with and without headers."""
     for headers in ({"Nats-Rollup": "sub", "Nats-TTL": "never"}, None):
         expected = asyncio.run(_as_nats_py("cs_position.a", b"{}", headers, reply="_INBOX.1"))
         assert encode_request("cs_position.a", b"{}", headers, inbox="_INBOX.1") == expected
@@ -275,7 +280,7 @@ class _Connection(TcpTransport):
         self.taken += payload
 
 
-def test_messages_go_behind_what_was_to_be_sent_before():
+def test_messages_are_sent_after_commands_that_are_already_buffered():
     """A subscription must reach the server before the request that needs it."""
     client, connection = PatchedClient(), _Connection()
     client._status = Client.CONNECTED
@@ -288,7 +293,7 @@ def test_messages_go_behind_what_was_to_be_sent_before():
 
 @pytest.mark.parametrize("status", [Client.RECONNECTING, Client.CLOSED])
 def test_nothing_is_sent_without_a_connection(status):
-    """Messages fail at once, so they aren't sent late."""
+    """Sending fails immediately, so that no message is buffered and sent after a reconnect."""
     client, connection = PatchedClient(), _Connection()
     client._status = status
     client._transport = connection
@@ -304,8 +309,8 @@ async def _answer(pending, inboxes, *, every_s):
 
 
 @virtual_time
-async def test_large_answers_may_take_long_together():
-    """On a slow link, each one has the whole time-out; otherwise all would be asked for again."""
+async def test_the_timeout_for_a_group_of_requests_restarts_with_each_reply():
+    """On a slow link, a single shared timeout would expire and cause all requests to be retried."""
     pending = PendingRequests("_INBOX")
     inboxes = [pending.new_inbox() for _ in range(20)]
     async with trio.open_nursery() as nursery:
@@ -315,8 +320,8 @@ async def test_large_answers_may_take_long_together():
 
 
 @virtual_time
-async def test_a_missing_answer_ends_the_wait():
-    """After one time-out, however many answers were there before."""
+async def test_a_group_of_requests_times_out_if_one_reply_is_missing():
+    """The wait ends one timeout after the last reply, however many replies arrived before."""
     pending = PendingRequests("_INBOX")
     inboxes = [pending.new_inbox() for _ in range(20)]
     began_at = trio.current_time()
@@ -327,8 +332,8 @@ async def test_a_missing_answer_ends_the_wait():
     assert trio.current_time() - began_at == pytest.approx(19 * 0.1 + 5)
 
 
-async def test_a_request_that_nobody_answers_ends(autojump_clock, nursery):
-    """Its outcome is unknown."""
+async def test_an_unanswered_request_times_out_with_an_unknown_outcome(autojump_clock, nursery):
+    """The server may have processed the request even though no reply arrived."""
     session = _Session()
     nursery.start_soon(session._pending.run_timer)
     with pytest.raises(OutcomeUnknownError):
@@ -338,8 +343,8 @@ async def test_a_request_that_nobody_answers_ends(autojump_clock, nursery):
 
 
 @virtual_time
-async def test_each_request_ends_at_its_own_timeout():
-    """The requests share a timer, whose first deadline here belongs to an answered request."""
+async def test_concurrent_requests_each_time_out_at_their_own_deadline():
+    """The requests share one timer, which must keep working after one of them gets its reply."""
     pending, waited_s = PendingRequests("_INBOX"), {}
 
     async def wait(timeout_s):

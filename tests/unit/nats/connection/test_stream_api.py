@@ -1,4 +1,4 @@
-"""Only the leader's STREAM.INFO says where a replicated stream ends."""
+"""Only the leader's STREAM.INFO reply has a replicated stream's true last sequence number."""
 
 import json
 
@@ -29,11 +29,11 @@ def _info(last_seq, replicas, **leader):
     return Msg(Client(), data=json.dumps(info).encode())
 
 
-async def test_the_answers_of_replicas_are_passed_over():
+async def test_the_last_sequence_number_is_read_from_the_leader_and_not_from_followers():
     session = _Answering(_info(1, "abc"), _info(2, "ab", leader="a"), _info(9, "bc", leader="a"))
     assert await StreamApi(session, stream="cs").last_seq() == 9
 
 
-async def test_a_stream_without_a_leader_has_no_known_end():
+async def test_reading_the_last_sequence_number_fails_if_the_stream_has_no_leader():
     with pytest.raises(NatsUnavailableError, match="has no leader"):
         await StreamApi(_Answering(_info(1, "abc")), stream="cs").last_seq()

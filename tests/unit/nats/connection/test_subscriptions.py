@@ -22,14 +22,18 @@ async def _wait(*, delayed_until_s, answered_at_s):
     return done.is_set(), trio.current_time()
 
 
-async def test_a_delayed_request_leaves_the_server_time_to_answer(autojump_clock):
-    """The pong behind a large message arrives before JetStream has stored that message."""
+async def test_a_request_delayed_by_a_slow_upload_gets_extra_time_for_its_reply(autojump_clock):
+    """When the upload of a large message finishes, JetStream still needs time to store it."""
     assert await _wait(delayed_until_s=8, answered_at_s=8.25) == (True, 8.25)
 
 
-async def test_a_lost_request_times_out_soon_after_its_delay(autojump_clock):
+async def test_an_unanswered_request_times_out_two_seconds_after_a_slow_upload_finishes(
+    autojump_clock,
+):
     assert await _wait(delayed_until_s=8, answered_at_s=100) == (False, 10)
 
 
-async def test_a_request_without_a_delay_times_out_when_it_is_due(autojump_clock):
+async def test_an_unanswered_request_on_a_fast_link_times_out_at_its_normal_deadline(
+    autojump_clock,
+):
     assert await _wait(delayed_until_s=0, answered_at_s=100) == (False, 5)

@@ -1,4 +1,4 @@
-"""The bytes of a marker, which other releases and the clients read too."""
+"""The serialised form of a marker, which other mnc versions and the clients also read."""
 
 import pytest
 from tests.fakes.values import token
@@ -17,7 +17,7 @@ def _stored(payload, *, stream_seq=70):
     return StoredMarker.decode(StreamMessage("cs_position.users", stream_seq, 0.0, {}, payload))
 
 
-def test_a_marker_is_read_as_it_was_written():
+def test_a_marker_round_trips_through_its_json_encoding():
     content = MarkerContent(
         Marker(position=Position(token=token(1))),
         events="cs.*.users.>",
@@ -34,7 +34,11 @@ def test_a_marker_is_read_as_it_was_written():
     )
 
 
-def test_a_renewal_preserves_the_fence_the_link_and_unknown_fields():
+def test_a_rewritten_marker_keeps_the_sequence_numbers_and_unknown_fields_of_the_original():
+    """An idle collection's marker is copied to the stream's end, without changing its meaning.
+
+    In particular, the fence (the sequence number that the next batch expects) stays the same.
+    """
     original = _stored(to_json({**_POSITION, "previous": -1, **_UNKNOWN}))
     payload = original.encode_renewed(covers=80)
     assert payload == to_json({**_POSITION, "previous": 69, **_UNKNOWN, "renews": 70, "covers": 80})
@@ -42,21 +46,29 @@ def test_a_renewal_preserves_the_fence_the_link_and_unknown_fields():
     assert (second.fence, second.last_event_seq, second.covered_seq) == (70, 69, None)
 
 
-def test_a_release_changes_the_fence_and_preserves_unknown_fields():
+def test_the_final_marker_of_a_dropped_collection_gets_a_new_fence_and_keeps_unknown_fields():
+    """The fence is the marker sequence number that a batch must expect in order to be stored.
+
+    The final marker sets `released`, and omits `renews`, which would carry the old fence over.
+    """
     payload = _stored(to_json({**_POSITION, **_UNKNOWN, "renews": 5})).encode_released(covers=70)
     assert payload == to_json({**_POSITION, **_UNKNOWN, "released": True, "covers": 70})
 
 
-def test_a_release_by_a_version_without_renewals_changes_the_fence_too():
+def test_a_stale_sequence_number_in_the_final_marker_of_a_dropped_collection_is_ignored():
+    """Older versions of mnc copy the `renews` field into that marker without understanding it.
+
+    The fence, which a batch must match to be stored, is then the marker's own sequence number.
+    """
     assert _stored(to_json({**_POSITION, "renews": 5, "released": True})).fence == 70
 
 
-def test_a_damaged_number_is_unknown():
+def test_a_corrupt_sequence_number_in_a_marker_is_treated_as_absent():
     stored = _stored(to_json({**_POSITION, "renews": "5", "covers": [], "previous": "x"}))
     assert (stored.fence, stored.covered_seq, stored.last_event_seq) == (70, None, None)
 
 
 @pytest.mark.parametrize("damage", [{"earlier": 5}, {"earlier": [5]}, {"events": {}}])
-def test_a_marker_with_a_damaged_filter_is_reported_by_its_subject(damage):
+def test_a_corrupt_subject_filter_in_a_marker_raises_an_error_that_names_the_marker(damage):
     with pytest.raises(NatsRefusedError, match=r"cs_position\.users"):
         _stored(to_json({**_POSITION, **damage}))

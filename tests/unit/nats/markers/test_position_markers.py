@@ -18,8 +18,10 @@ _CHANGES = {
 @pytest.mark.parametrize("is_rewound", [False, True])
 @pytest.mark.parametrize("collection", ["users", "people"])
 @pytest.mark.parametrize("change", _CHANGES.values(), ids=_CHANGES)
-def test_a_shared_event_belongs_to_the_collection_that_stored_it(change, collection, is_rewound):
-    """Otherwise a collection misses its last event, or takes another's for its position."""
+def test_a_rename_or_database_drop_is_attributed_to_the_collection_that_published_it(
+    change, collection, is_rewound
+):
+    """Each affected collection publishes its own copy, and must resume only from that copy."""
     event = encode(change, collection)
     if is_rewound:
         (event,) = rewound([event], Rewind(since=event.token, replayed=event.token))

@@ -1,4 +1,8 @@
-"""When a marker is renewed, and when it is too far behind for a rollup."""
+"""When an idle collection's marker is rewritten, and whether the copy rolls up the old marker.
+
+A rollup scans everything stored since the old marker. So a marker is kept while it is near the end
+of the stream, renewed with a rollup once it falls behind, and appended if it is very far back.
+"""
 
 from datetime import UTC, datetime
 
@@ -70,22 +74,31 @@ class _Stream:
 
 
 @virtual_time
-async def test_a_found_marker_is_judged_by_the_messages_after_it():
+async def test_a_marker_is_rewritten_once_it_falls_far_behind_the_end_of_the_stream():
+    """The copy replaces the old marker with a JetStream rollup, unless that is very far back.
+
+    A rollup scans everything stored since the old marker, so a very distant marker is left in place
+    and the copy is only appended.
+    """
     stream = _Stream()
     verdicts = [stream.verdict(await stream.found(behind=it)) for it in (5000, 20_000, 50_000)]
     assert verdicts == ["keep", "renew", "append"]
 
 
 @virtual_time
-async def test_a_restart_during_a_backlog_appends_nothing():
-    """The server still has the recent files indexed."""
+async def test_a_recent_marker_is_rolled_up_even_if_many_messages_follow_it():
+    """The server still has its recent files indexed, so the rollup is cheap."""
     stream = _Stream()
     assert stream.verdict(await stream.found(behind=200_000, age_s=10)) == "renew"
 
 
 @virtual_time
-async def test_a_burst_leaves_time_for_the_renewal():
-    """A few large messages count by their bytes, not by the stream's average."""
+async def test_a_marker_can_still_be_rolled_up_one_minute_after_a_burst_of_large_messages():
+    """A JetStream rollup is cheap only while the server has the burst's files indexed.
+
+    After two minutes, the new marker is appended instead. The burst's size is measured in bytes,
+    not estimated from the stream's average message.
+    """
     stream = _Stream()
     marker = await stream.found()
     await stream.idle(300)
@@ -97,7 +110,8 @@ async def test_a_burst_leaves_time_for_the_renewal():
 
 
 @virtual_time
-async def test_growth_counts_while_as_much_expires():
+async def test_new_messages_make_a_marker_due_for_rewriting_even_if_the_stream_size_is_constant():
+    """Old messages expire as fast as new ones arrive, but the marker still falls behind."""
     stream = _Stream()
     by_others = await stream.found()
     await stream.grow(messages=10_000, size_bytes=10 * _MB, expired=True)
@@ -108,8 +122,8 @@ async def test_growth_counts_while_as_much_expires():
 
 
 @virtual_time
-async def test_renewals_cause_no_further_renewals():
-    """They take sequence numbers, which would count as messages of 100 KB here."""
+async def test_rewriting_markers_does_not_make_other_markers_due_for_rewriting():
+    """Rewrites use up sequence numbers, which must not be counted as events of average size."""
     stream = _Stream(markers=1000, messages=10_000)
     marker = await stream.found()
     await stream.grow(messages=1000, size_bytes=0, expired=True)
@@ -117,15 +131,15 @@ async def test_renewals_cause_no_further_renewals():
 
 
 @virtual_time
-async def test_twenty_thousand_markers_are_renewed_less_often():
+async def test_idle_markers_are_rewritten_less_often_in_a_stream_with_twenty_thousand_markers():
     stream = _Stream(markers=20_000, messages=10**7, size_bytes=10_000 * _MB)
     verdicts = [stream.verdict(await stream.found(behind=it)) for it in (300_000, 10**6, 2 * 10**6)]
     assert verdicts == ["keep", "renew", "append"]
 
 
 @virtual_time
-async def test_a_marker_is_renewed_after_a_quarter_of_the_maximum_age():
-    """Even one that is far behind, because a starting server would remove it."""
+async def test_a_marker_is_rewritten_after_a_quarter_of_the_streams_max_age():
+    """At startup, nats-server removes all messages older than `max_age`, including markers."""
     stream = _Stream(max_age_s=8 * _DAY_S)
     assert not needs_copy(await stream.found(age_s=_DAY_S), stream.gauge)
     assert needs_copy(await stream.found(age_s=3 * _DAY_S), stream.gauge)
@@ -137,9 +151,13 @@ async def test_a_marker_is_renewed_after_a_quarter_of_the_maximum_age():
     [(200, 60, False), (200, 4000, True), (20_000, 60, True), (500_000, _DAY_S, False)],
 )
 @virtual_time
-async def test_within_the_budget_superseded_markers_are_judged_by_the_oldest(
+async def test_cleanup_of_superseded_markers_depends_on_the_age_and_distance_of_the_oldest(
     behind, age_s, expected
 ):
+    """The cleanup runs before the oldest marker is so far back that removing it is expensive.
+
+    If the stream has more superseded markers than its budget allows, the cleanup always runs.
+    """
     stream = _Stream()
     oldest, last = await stream.found(behind=behind, age_s=age_s), await stream.found(age_s=0)
     marker = last._replace(superseded=Superseded(1, oldest.place))
@@ -159,7 +177,9 @@ async def test_within_the_budget_superseded_markers_are_judged_by_the_oldest(
     ],
 )
 @virtual_time
-async def test_the_budget_depends_on_the_size_and_the_room_of_a_stream(options, allowed, crowd):
+async def test_the_allowed_number_of_superseded_markers_depends_on_stream_size_and_free_space(
+    options, allowed, crowd
+):
     gauge = _Stream(**options).gauge
     await gauge.read()
     assert budget(gauge) == allowed

@@ -18,8 +18,10 @@ from mnc.nats.setup.publishing_mode import Server, all_have
         ((2, 15, 1), None, False),
     ],
 )
-async def test_purges_are_safe_if_each_server_has_the_fix(monkeypatch, leader, replica, is_safe):
-    """The fix was backported, so the oldest version doesn't decide."""
+async def test_purging_is_safe_only_if_every_nats_server_has_the_purge_bug_fix(
+    monkeypatch, leader, replica, is_safe
+):
+    """The fix is in 2.14.11 and 2.15.1 but not 2.15.0, so every server's version is checked."""
 
     async def check_servers(_session, _expected):
         versions = {"a": leader, "b": replica}

@@ -38,14 +38,16 @@ async def _raise_limit(fit, stream):
 
 @pytest.mark.parametrize(("stream_at", "bucket_at"), [(2, 0), (0, 2), (1, 2)])
 @virtual_time
-async def test_the_bucket_waits_for_its_own_replicas_and_the_streams(stream_at, bucket_at):
+async def test_resizing_the_payload_bucket_waits_for_pending_replicas_of_bucket_and_stream(
+    stream_at, bucket_at
+):
     stream, bucket = _Stream("cs", assigned_at=stream_at), _Stream("OBJ", assigned_at=bucket_at)
     await _raise_limit(SharedStorage(stream=stream, bucket=bucket).fit_bucket, bucket)
     assert 2 <= bucket.updated_at < 2.5
 
 
 @virtual_time
-async def test_a_replica_that_stays_pending_is_an_error():
+async def test_resizing_a_stream_fails_if_a_new_replica_stays_pending():
     stream = _Stream("cs", assigned_at=3600)
     with pytest.raises(NatsUnavailableError, match="waiting for its new replicas"):
         await _raise_limit(SharedStorage(stream=stream, bucket=_Stream("OBJ")).fit_stream, stream)
@@ -53,7 +55,7 @@ async def test_a_replica_that_stays_pending_is_an_error():
 
 
 @virtual_time
-async def test_the_replicas_of_a_stream_without_a_limit_delay_nothing():
+async def test_resizing_the_payload_bucket_does_not_wait_for_replicas_of_an_unlimited_stream():
     stream, bucket = _Stream("cs", assigned_at=3600, max_bytes=-1), _Stream("OBJ")
     await _raise_limit(SharedStorage(stream=stream, bucket=bucket).fit_bucket, bucket)
     assert bucket.updated_at == 0

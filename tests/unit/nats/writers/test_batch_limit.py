@@ -1,4 +1,4 @@
-"""The limit for atomic batches is shared, so only the server's verdict on a length lowers it."""
+"""All collections share the atomic batch limit, so only a "batch too long" error lowers it."""
 
 import trio
 from tests.fakes.virtual_time import virtual_time
@@ -11,15 +11,15 @@ _TOO_LONG = BatchRefusedError("too long", code=BATCH_TOO_LONG)
 
 
 @virtual_time
-async def test_a_batch_that_broke_for_another_reason_slows_nobody_down():
+async def test_a_batch_failure_caused_by_a_leader_change_does_not_lower_the_batch_limit():
     limit = BatchLimit()
     limit.note_failure(BatchRefusedError("the leader changed", code=BATCH_INCOMPLETE), messages=4)
     assert limit.max_messages == 1000
 
 
 @virtual_time
-async def test_only_time_raises_the_limit():
-    """The rejection of a longer batch may arrive later, because several batches are in flight."""
+async def test_a_lowered_batch_limit_recovers_only_with_time():
+    """With several batches in flight, a longer batch's late rejection must not raise the limit."""
     limit = BatchLimit()
     for messages in (40, 1000):
         limit.note_failure(_TOO_LONG, messages=messages)
@@ -31,7 +31,7 @@ async def test_only_time_raises_the_limit():
 
 
 @virtual_time
-async def test_the_limit_leaves_room_for_one_event():
+async def test_the_batch_limit_always_allows_one_event_and_its_marker():
     limit = BatchLimit()
     limit.note_failure(_TOO_LONG, messages=3)
     assert limit.max_messages == 2

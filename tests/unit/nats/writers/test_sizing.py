@@ -1,4 +1,4 @@
-"""Batches grow with the distance to NATS, and stay small on a link that is slow."""
+"""Batches grow with the latency to NATS, and stay small on a low-bandwidth link."""
 
 import pytest
 
@@ -8,7 +8,7 @@ _MIB = 2**20
 
 
 def _after_backlog(*, round_trip_s, bytes_per_s, event_bytes=1000, budget_bytes=32 * _MIB):
-    """Return a sizer that has sent full chains over such a link."""
+    """Return a sizer that has sent six full chains over a link with this latency and bandwidth."""
     sizer = BatchSizer(max_inflight_bytes=budget_bytes)
     sizer.note_stored(events=0, size_bytes=0, elapsed_s=round_trip_s, is_chain=True)
     for _ in range(6):
@@ -20,7 +20,7 @@ def _after_backlog(*, round_trip_s, bytes_per_s, event_bytes=1000, budget_bytes=
 
 
 @pytest.mark.parametrize("round_trip_s", [0.0002, 0.002])
-def test_a_nearby_server_gets_batches_of_the_usual_size(round_trip_s):
+def test_a_low_latency_link_keeps_the_default_batch_size(round_trip_s):
     sizer = _after_backlog(round_trip_s=round_trip_s, bytes_per_s=60e6)
     assert (sizer.max_chain_events, sizer.max_chain_bytes) == (999, 4 * _MIB)
     assert sizer.max_atomic_bytes == 4 * _MIB
@@ -28,14 +28,16 @@ def test_a_nearby_server_gets_batches_of_the_usual_size(round_trip_s):
 
 @pytest.mark.parametrize("event_bytes", [500, 1000, 100_000])
 @pytest.mark.parametrize("round_trip_s", [0.02, 0.05, 0.1])
-def test_a_long_link_is_busy_most_of_the_time(round_trip_s, event_bytes):
+def test_batches_grow_enough_to_keep_a_high_latency_link_busy_most_of_the_time(
+    round_trip_s, event_bytes
+):
     sizer = _after_backlog(round_trip_s=round_trip_s, bytes_per_s=20e6, event_bytes=event_bytes)
     transfer_s = min(sizer.max_chain_bytes, sizer.max_chain_events * event_bytes) / 20e6
     assert transfer_s / (transfer_s + round_trip_s) > 0.75
 
 
 @pytest.mark.parametrize(("budget_mib", "batch_mib"), [(32, 8), (64, 16), (128, 32), (4096, 32)])
-def test_a_larger_budget_allows_larger_batches_up_to_what_the_server_queues(budget_mib, batch_mib):
+def test_the_batch_size_grows_with_the_in_flight_byte_limit_up_to_32_mib(budget_mib, batch_mib):
     sizer = _after_backlog(
         round_trip_s=0.1, bytes_per_s=1e9, event_bytes=10_000, budget_bytes=budget_mib * _MIB
     )
@@ -45,13 +47,13 @@ def test_a_larger_budget_allows_larger_batches_up_to_what_the_server_queues(budg
 
 @pytest.mark.parametrize("bytes_per_s", [125_000, 2_000_000])
 @pytest.mark.parametrize("round_trip_s", [0.001, 0.05, 3])
-def test_a_slow_link_gets_short_chains(round_trip_s, bytes_per_s):
-    """Heartbeats wait behind a chain. A round trip of 3 s was measured behind other data."""
+def test_a_low_bandwidth_link_gets_small_batches_whatever_its_latency(round_trip_s, bytes_per_s):
+    """A large batch would delay heartbeats, and a long round trip may be due to queueing alone."""
     sizer = _after_backlog(round_trip_s=round_trip_s, bytes_per_s=bytes_per_s)
     assert (sizer.max_chain_events, sizer.max_chain_bytes) == (999, _MIB)
 
 
-def test_the_limits_shrink_when_the_link_slows_down_or_an_answer_is_missing():
+def test_batch_limits_shrink_when_the_link_slows_down_or_an_ack_is_missing():
     slowed, unanswered = (_after_backlog(round_trip_s=0.05, bytes_per_s=60e6) for _ in range(2))
     assert slowed.max_chain_bytes == 8 * _MIB
     slowed.note_stored(events=8000, size_bytes=8_000_000, elapsed_s=8, is_chain=True)
@@ -60,7 +62,7 @@ def test_the_limits_shrink_when_the_link_slows_down_or_an_answer_is_missing():
         assert (sizer.max_chain_events, sizer.max_chain_bytes) == (999, _MIB)
 
 
-def test_a_batch_too_small_to_measure_changes_no_limit():
+def test_a_batch_too_small_to_measure_throughput_leaves_the_size_limit_unchanged():
     sizer = _after_backlog(round_trip_s=0.05, bytes_per_s=60e6)
     sizer.note_stored(events=20, size_bytes=20_000, elapsed_s=0.05, is_chain=True)
     assert sizer.max_chain_bytes == 8 * _MIB

@@ -1,4 +1,4 @@
-"""Every row of `plan_relocation`: what is stored here and elsewhere, and the resulting plan."""
+"""Table-driven tests of `plan_relocation`: the state stored for each stream, and the plan."""
 
 import doctest
 from dataclasses import replace
@@ -467,29 +467,32 @@ _ROWS = _CHECKPOINTS | _OTHER_STREAMS | _RELEASES
 
 
 def _planned(planner, row):
-    """Unless the row says otherwise, there are no other checkpoints and no release markers."""
+    """Plan a row, by default with no other checkpoints and no markers of released collections."""
     usual = _others() | {_RELEASES_HERE: (), _ALL_RELEASES: ()}
     return planned(planner, row, {key: it for key, it in usual.items() if key not in row.answers})
 
 
 @pytest.mark.parametrize("row", _ROWS.values(), ids=_ROWS)
-def test_each_situation_has_its_plan(row):
-    """A wrong choice would skip changes, or publish a paused collection."""
+def test_new_and_moved_collections_get_the_expected_start_position_and_pause_state(row):
+    """Each row lists the stored checkpoints and markers, and the plan that must result from them.
+
+    A wrong plan would skip changes, or publish a paused collection.
+    """
     assert _planned(plan_relocation, row) == (row.plan, list(row.answers))
 
 
 @pytest.mark.parametrize("row", _CHECKPOINTS.values(), ids=_CHECKPOINTS)
-def test_the_checkpoint_is_the_same_without_an_owner(row):
-    """In a cluster, it is stored before any instance has the collection."""
+def test_the_same_checkpoint_is_planned_whether_or_not_the_collection_has_an_owner_yet(row):
+    """In a cluster, the checkpoint is stored before the collection is assigned to an instance."""
     assert _planned(plan_checkpoint, row) == (row.plan, list(row.answers))
 
 
-def test_requests_and_other_streams_are_left_to_the_owner():
-    """The stream may not exist yet, and only the owner may write a marker."""
+def test_checkpoint_planning_ignores_snapshot_requests_and_markers_in_other_streams():
+    """Only the instance that owns the collection handles those, as only it may write markers."""
     row = Row(_NEW._replace(requests=Requests(snapshot=SnapshotRequest(100))), _settles())
     assert _planned(plan_checkpoint, row) == (row.plan, [])
 
 
-def test_the_example_works_as_written():
-    """Its output is what the theory of operation shows."""
+def test_the_doctest_of_the_relocation_package_passes():
+    """The example in the docstring of `mnc.position.relocation` produces the output shown there."""
     assert doctest.testmod(mnc.position.relocation).failed == 0

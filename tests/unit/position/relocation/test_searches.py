@@ -29,14 +29,20 @@ _A_MINUTE_EARLIER = ResumeToken.before(token(5).cluster_time.seconds - 60)
         ({"is_released": True}, _DATABASE, None),
     ],
 )
-def test_only_markers_from_before_dropped_checkpoints_give_a_position(fields, database, expected):
-    """Before a release, discovery would find the released collections again."""
+def test_collection_discovery_resumes_from_old_markers_after_the_checkpoints_were_dropped(
+    fields, database, expected
+):
+    """The search for new collections resumes one minute before a marker from before the drop.
+
+    If the marker's collection was itself dropped and released, the search resumes exactly at the
+    marker, so that it doesn't find that collection again.
+    """
     markers = [marker_at(at(5), **fields)]
     assert before_markers(markers, database=database, checkpoints_id=ID) == expected
 
 
-def test_a_database_continues_after_the_latest_of_its_predecessors():
-    """Another connector's discovery may be ahead of collections that this one hasn't found."""
+def test_discovery_in_a_database_resumes_from_this_connectors_latest_checkpoint():
+    """Another connector's checkpoint may be past collections that this connector hasn't found."""
     moved = [
         OtherCheckpoint("old", "ours", token(5), at(5)),
         OtherCheckpoint("reports", "theirs", token(9), at(9)),
@@ -47,8 +53,8 @@ def test_a_database_continues_after_the_latest_of_its_predecessors():
     assert predecessor_in_database(moved=[[], []], wider=None, connector="ours") is None
 
 
-def test_a_glob_over_databases_prefers_the_discoveries_of_this_connector():
-    """Of other connectors' discoveries, only one over all databases can be its predecessor."""
+def test_discovery_across_databases_prefers_this_connectors_earlier_position():
+    """Another connector's position is a fallback, and only if it also covered all databases."""
     foreign = [
         Search(ALL_DATABASES, "theirs", False, token(7)),
         Search(_DATABASE, None, False, token(9)),
@@ -61,8 +67,8 @@ def test_a_glob_over_databases_prefers_the_discoveries_of_this_connector():
         assert predecessor_everywhere([*foreign, own], "ours") == token(5)
 
 
-def test_a_damaged_checkpoint_matters_only_if_it_is_the_predecessor():
-    """Beginning now instead would skip changes without a warning."""
+def test_a_corrupt_checkpoint_is_an_error_only_if_discovery_would_resume_from_it():
+    """Starting from the current time instead would skip changes without a warning."""
     damaged = Search(_DATABASE, "ours", False, CheckpointRefusedError("damaged"))
     assert predecessor_everywhere([damaged], "theirs") is None
     with pytest.raises(CheckpointRefusedError):

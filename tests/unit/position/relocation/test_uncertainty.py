@@ -1,4 +1,4 @@
-"""Which traces of other checkpoints make a discovery that begins now report a gap."""
+"""Which markers make discovery report a gap when it starts without a checkpoint."""
 
 import pytest
 from tests.fakes.values import NAMESPACE, token
@@ -24,8 +24,13 @@ _A_MINUTE_EARLIER = ResumeToken.before(token(5).cluster_time.seconds - 60)
         ({"is_released": True, "database": ALL_DATABASES}, "north", token(5)),
     ],
 )
-def test_only_this_connectors_markers_of_other_checkpoints_reveal_a_gap(fields, database, expected):
-    """A second connector's first start has nothing to report."""
+def test_collection_discovery_reports_a_gap_if_this_connector_ran_before_with_other_checkpoints(
+    fields, database, expected
+):
+    """Old markers reveal the earlier run, and collections created since may have been missed.
+
+    Other connectors' markers are ignored, so a second connector's first start reports nothing.
+    """
     marker = marker_at(at(5), **{"checkpoints_id": "earlier", "connector": "ours"} | fields)
     since = unsearched_since([marker], database=database, connector="ours", checkpoints_id=ID)
     assert since == expected
