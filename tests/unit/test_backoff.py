@@ -20,23 +20,23 @@ from mnc.errors import (
     [
         (FenceLostError("rival"), 0.1, 30),
         (UnexpectedError(KeyError()), 0.1, 30),
-        # A server that is away is asked every few seconds, however long the outage lasts.
+        # An unavailable server is retried every few seconds, however long the outage lasts.
         (NatsUnavailableError("away"), 0.1, 2),
-        # An overloaded one says for how long to leave it alone at first.
+        # An overloaded server sets the initial delay.
         (SourceUnavailableError("overloaded", backoff_s=3), 3, 10),
-        # What a person heals is retried slowly, and what would lose events stays down.
+        # Errors that need an operator are retried slowly, or never if a retry would lose events.
         (StreamFullError("full"), 30, 30),
         (PositionLostError("rolled over"), None, None),
     ],
 )
-def test_the_delay_depends_on_what_heals_the_error(error, first_s, last_s):
-    """It grows from the first attempt on."""
+def test_the_restart_delay_depends_on_the_type_of_error(error, first_s, last_s):
+    """Outages back off, a full stream is retried slowly, and lost oplog history isn't retried."""
     delays_s = [restart_delay_s(error, attempt=n, rng=Highest()) for n in (1, 1000)]
     assert delays_s == [first_s, last_s]
 
 
-def test_a_lost_position_that_may_be_given_up_is_tried_again():
-    """With permission the lane starts again; no other lasting error does."""
+def test_a_lost_position_is_retried_if_the_settings_allow_skipping_changes():
+    """MONGO_ON_HISTORY_LOST=now allows the restart, but not for a position in the future."""
     asked = {"attempt": 1, "rng": Highest(), "lost_history": "now"}
     assert restart_delay_s(PositionLostError("rolled over"), **asked) == 0.1
     assert restart_delay_s(ForeignPositionError("in the future"), **asked) is None
@@ -46,6 +46,6 @@ def test_a_lost_position_that_may_be_given_up_is_tried_again():
     ("previous", "ran_s", "attempt"),
     [(3, 3.9, 4), (3, 4.1, 1), (99, 59, 100), (99, 60, 1)],
 )
-def test_attempts_count_from_the_last_healthy_run(previous, ran_s, attempt):
-    """A failure is the first of its row after a minute, or ten times the delay before it."""
+def test_the_failure_count_resets_after_a_healthy_run(previous, ran_s, attempt):
+    """A run is healthy after a minute or ten times the previous backoff, whichever is shorter."""
     assert count_failures(FenceLostError("rival"), previous=previous, ran_s=ran_s) == attempt

@@ -1,4 +1,4 @@
-"""The arithmetic of the benches, and their help."""
+"""The calculations, workloads and help of the benchmarks."""
 
 import re
 from collections import Counter
@@ -20,36 +20,36 @@ _COMMANDS = {
 _STARTED_BY_OTHERS = {"naive", "naive_trio", "traced_serve"}
 
 
-def test_the_manual_cites_each_bench():
-    """Its figures can be measured again, and no bench measures what nobody reads."""
+def test_the_performance_page_cites_every_benchmark():
+    """Every cited benchmark exists, so figures can be reproduced, and no benchmark is unused."""
     cited = re.findall(r"`\.scripts/bench (\w+)", (_ROOT / "docs/performance.md").read_text())
     assert set(cited) == _COMMANDS - _STARTED_BY_OTHERS
 
 
 @pytest.mark.parametrize("name", sorted(_COMMANDS))
 @pytest.mark.slow
-def test_a_bench_has_help(name):
-    """It can be imported without further packages."""
+def test_each_benchmark_has_help(name):
+    """Running `--help` also shows that the benchmark can be imported without extra packages."""
     answer = CliRunner().invoke(import_module(f"bench.{name}").main, ["--help"])
     assert answer.exit_code == 0, answer.output
 
 
-def test_a_percentile_is_a_measured_value():
-    """It has the nearest rank."""
+def test_percentiles_use_the_nearest_rank_method():
+    """A percentile is always one of the measured values, never an interpolation."""
     ordered = range(1, 1001)
     found = [percentile(ordered, share) for share in (0, 0.5, 0.99, 0.999, 1)]
     assert found == [1, 500, 990, 999, 1000]
 
 
-def test_a_ratio_of_reads_ignores_how_full_the_last_block_is():
-    """A nearly empty block against a full one is no growth, but many blocks are."""
+def test_the_growth_ratio_of_bytes_read_ignores_differences_within_one_storage_block():
+    """A benchmark reads more if the stream's last block is full, which isn't real growth."""
     assert ratio(100_000, 8_000_000) == 1
     assert ratio(100_000, 40_000_000) > 2
     assert ratio(200_000_000, 2_000_000_000) == 10
 
 
-def test_latency_counts_from_the_due_time():
-    """A late writer doesn't shorten it, the warm-up doesn't count, and no document is missing."""
+def test_latency_is_measured_from_the_scheduled_write_time():
+    """A late writer can't hide latency. Warm-up is excluded, and a missing document is an error."""
     load = Load(per_s=2, seconds=1, warm_up_s=1, first=70)
     seen = [(70, 100.9), (71, 101.0), (72, 101.2), (73, 102.25)]
     assert load.latencies_s(seen, 100) == pytest.approx([0.2, 0.75])
@@ -57,14 +57,14 @@ def test_latency_counts_from_the_due_time():
         load.latencies_s(seen[1:], 100)
 
 
-def test_the_busiest_instance_limits_the_rate():
-    """All are done when the one with the most work is."""
+def test_the_speedup_of_a_cluster_is_limited_by_its_busiest_instance():
+    """The speedup is the total work divided by the work of the busiest instance."""
     owners = {"a": "x", "b": "x", "c": "y"}
     assert speed_up(owners, {"a": 1, "b": 1, "c": 2}) == pytest.approx(2)
     assert speed_up(owners, {"a": 2, "b": 1, "c": 1}) == pytest.approx(4 / 3)
 
 
-def test_the_realistic_workload_is_what_the_manual_says():
+def test_the_realistic_workload_has_the_documented_mix_of_writes():
     writes = [
         (write, request.is_transaction)
         for request in Workload().requests(10_000)
@@ -79,8 +79,8 @@ def test_the_realistic_workload_is_what_the_manual_says():
     assert max(collections.values()) == pytest.approx(2200, rel=0.1)
 
 
-def test_every_write_of_the_realistic_workload_finds_its_document():
-    """Otherwise it causes no event. Only the requests of one thread have a fixed order."""
+def test_every_update_and_delete_of_the_realistic_workload_targets_an_existing_document():
+    """A write that matches nothing emits no event. To keep order, each document has one thread."""
     workload = Workload()
     threads = {it.document: it.number % THREADS for it in workload.existing}
     for index, request in enumerate(workload.requests(10_000)):

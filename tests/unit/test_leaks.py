@@ -1,4 +1,4 @@
-"""The search for leaks, on which all tests with a connector rely, finds each kind."""
+"""The leak detector, which all connector tests rely on, finds secrets and documents in output."""
 
 import base64
 
@@ -17,18 +17,18 @@ _SETTINGS = {
 )
 @pytest.mark.parametrize("before", ["", "a", "ab"])
 @pytest.mark.parametrize("encode", [bytes, base64.b16encode, base64.b64encode])
-def test_a_value_is_found_in_any_encoding(value, before, encode):
-    """In base64, its characters depend on where it begins."""
+def test_the_leak_detector_finds_secrets_in_plain_text_hex_and_base64(value, before, encode):
+    """Each secret is tried at three offsets, because its base64 form depends on the alignment."""
     assert leaks_in(encode(f"{before}{value}z".encode()).decode(), _SETTINGS)
 
 
 @pytest.mark.parametrize("text", ["id 826B2F72EC000000172B042C0100296E", "notes\x1b]0;x\x07"])
-def test_resume_tokens_and_escape_sequences_are_found(text):
-    """A token contains the id of its document."""
+def test_the_leak_detector_finds_resume_tokens_and_terminal_escape_sequences(text):
+    """A resume token is sensitive because it contains a document id."""
     assert leaks_in(text, {})
 
 
-def test_what_may_be_shown_is_no_leak():
-    """`mnc tail` prints documents, and any output may have hosts, tabs and lines."""
+def test_the_leak_detector_accepts_legitimate_output():
+    """Masked URIs, tabs and line feeds are allowed, and `mnc tail` may print documents."""
     assert leaks_in("mongodb://***@h/shop\tok\n", _SETTINGS) == []
     assert leaks_in(CANARY, _SETTINGS, may_show_documents=True) == []

@@ -1,4 +1,4 @@
-"""Periodic jobs learn which lifecycles have changed, so that they needn't look at the others."""
+"""Periodic jobs poll for the collections whose state has changed, and can skip the others."""
 
 from types import SimpleNamespace
 
@@ -9,8 +9,8 @@ from mnc.lifecycle import Capturing, Lifecycles
 _USERS, _ORDERS, _MOVIES = map(ns, ["users", "orders", "movies"])
 
 
-def test_each_caller_gets_each_change_once():
-    """The first call returns everything, and a closed lifecycle is None."""
+def test_each_polling_job_sees_each_collection_state_change_once():
+    """A job's first poll returns all collections. A closed collection is returned as None."""
     lanes = Lifecycles()
     users, orders = lanes.open(_USERS), lanes.open(_ORDERS)
     assert lanes.changes("notices") == lanes.changes("kv") == {_USERS: users, _ORDERS: orders}
@@ -23,8 +23,8 @@ def test_each_caller_gets_each_change_once():
     assert lanes.changes("kv") == {_USERS: users, _ORDERS: None, _MOVIES: movies}
 
 
-def test_a_start_and_a_boundary_are_changes_but_an_insert_is_not():
-    """A key-value bucket is checked after the first, and reconciled after the second."""
+def test_polling_jobs_are_notified_of_a_collection_start_or_drop_but_not_of_an_insert():
+    """The key-value job checks its bucket after a start, and reconciles it after a drop."""
     lanes = Lifecycles()
     users = lanes.open(_USERS)
     users.enter(Capturing())

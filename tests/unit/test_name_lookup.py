@@ -1,4 +1,4 @@
-"""An earlier answer stands in for a late one, but never for a prompt one."""
+"""A cached address is used when DNS is slow, but never when DNS responds promptly."""
 
 import socket
 from queue import SimpleQueue
@@ -11,7 +11,7 @@ from mnc import name_lookup
 
 @pytest.fixture
 def look_up(monkeypatch):
-    """Return a function that looks one name up while DNS gives an answer, or none."""
+    """Return a function that resolves one name, given a fake DNS response or None for a timeout."""
     answers, host = SimpleQueue(), f"{uuid4().hex}.test"
 
     def system(*_, **__):
@@ -31,20 +31,20 @@ def look_up(monkeypatch):
     answers.put("")
 
 
-def test_a_changed_address_applies_at_once_and_bridges_a_late_answer(look_up):
+def test_a_new_dns_address_is_used_at_once_and_reused_when_dns_times_out(look_up):
     assert look_up("127.0.0.1") == "127.0.0.1"
     assert look_up("127.0.0.2") == "127.0.0.2"
     assert look_up() == "127.0.0.2"
 
 
-def test_an_old_address_is_not_used(look_up, monkeypatch):
+def test_an_expired_cached_address_is_not_used_when_dns_times_out(look_up, monkeypatch):
     monkeypatch.setattr(name_lookup, "_RECENT_S", 0)
     look_up("127.0.0.1")
     with pytest.raises(socket.gaierror, match="DNS doesn't answer"):
         look_up()
 
 
-def test_the_address_of_a_removed_name_is_not_used(look_up):
+def test_a_cached_address_is_discarded_once_dns_reports_the_name_as_unknown(look_up):
     look_up("127.0.0.1")
     with pytest.raises(socket.gaierror, match="unknown"):
         look_up(socket.gaierror(socket.EAI_NONAME, "unknown"))

@@ -1,4 +1,4 @@
-"""A name can neither control a terminal nor run in a shell."""
+"""Printed names are escaped, so they can't control a terminal or run commands in a shell."""
 
 import io
 import json
@@ -32,7 +32,7 @@ _CONTROLS = "\x1b]0;title\x07\x9b2J\r\x08\u202e"
 
 
 def _arguments(shell, words, folder):
-    """Return what a program gets if `words` are pasted behind its name."""
+    """Return the arguments that a program receives if `words` follow its name in a shell."""
     script = f"printf '%s\\0' {words}"
     done = subprocess.run([shell, "-c", script], cwd=folder, capture_output=True, check=False)
     return done.stdout.decode().split("\0")[:-1]
@@ -41,7 +41,7 @@ def _arguments(shell, words, folder):
 @pytest.mark.parametrize("shell", ["sh", "bash"])
 @pytest.mark.parametrize("name", _NAMES)
 def test_a_shell_reads_a_quoted_name_as_one_argument(shell, name, tmp_path):
-    """The word survives escaping, and doesn't end the backticks around a suggested command."""
+    """The quoted name is printable, and has no backtick to break up a suggested command."""
     word = shell_word(name)
     assert word.isprintable()
     assert "`" not in word
@@ -49,24 +49,24 @@ def test_a_shell_reads_a_quoted_name_as_one_argument(shell, name, tmp_path):
 
 
 @pytest.mark.parametrize("name", _NAMES)
-def test_a_command_that_is_copied_out_of_json_runs_no_part_of_the_name(name, tmp_path):
-    """People copy from the JSON log and from `curl /readyz`, backslashes included."""
+def test_a_quoted_name_copied_from_json_output_cannot_inject_shell_commands(name, tmp_path):
+    """Users copy suggested commands from the JSON log or `/readyz`, backslashes included."""
     _arguments("bash", json.dumps(shell_word(name))[1:-1], tmp_path)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_line_feeds_at_the_end_of_a_name_are_kept(tmp_path):
-    """Otherwise the command would name another collection."""
+def test_shell_quoting_keeps_trailing_line_feeds_of_a_name(tmp_path):
+    """If the line feeds were lost, a suggested command would refer to a different collection."""
     assert _arguments("bash", shell_word("users\n\n"), tmp_path) == ["users\n\n"]
 
 
-def test_an_ordinary_name_has_no_quotes_and_no_name_is_an_option():
-    """Scripts may parse the suggested commands."""
+def test_suggested_commands_leave_plain_names_unquoted_and_protect_leading_dashes():
+    """Scripts may parse these commands. A collection named `--cancel` is preceded by `--`."""
     assert collection_argument("shop.order_items-2") == "shop.order_items-2"
     assert collection_argument("--cancel") == "-- --cancel"
 
 
-def test_a_name_adds_neither_a_line_nor_a_column(capsys):
+def test_tabs_and_line_feeds_in_printed_names_are_escaped(capsys):
     """Scripts split the output at line feeds and tabs."""
     print_row(["größe\tb\nc", "ok"])
     print_line(f"a\n{_CONTROLS}")
@@ -75,8 +75,8 @@ def test_a_name_adds_neither_a_line_nor_a_column(capsys):
     assert line.isprintable()
 
 
-def test_escaped_json_has_the_same_value(capsys):
-    """JSON itself allows some of the control characters."""
+def test_json_output_escapes_control_characters_without_changing_the_value(capsys):
+    """JSON allows some control characters unescaped, but a terminal would interpret them."""
     print_json(json.dumps(f"größe{_CONTROLS}", ensure_ascii=False).encode())
     line = capsys.readouterr().out.removesuffix("\n")
     assert line.isprintable()
@@ -84,8 +84,8 @@ def test_escaped_json_has_the_same_value(capsys):
     assert json.loads(line) == f"größe{_CONTROLS}"
 
 
-def test_a_table_keeps_its_colors_but_not_the_controls_in_its_text():
-    """Rich passes escape sequences through."""
+def test_console_output_keeps_its_styles_but_escapes_control_characters_in_text():
+    """By default, the Rich library passes escape sequences through to the terminal."""
     screen = io.StringIO()
     console = EscapingConsole(file=screen, force_terminal=True, color_system="standard")
     console.print(Text(_CONTROLS, "bold"))
@@ -93,7 +93,7 @@ def test_a_table_keeps_its_colors_but_not_the_controls_in_its_text():
 
 
 @pytest.mark.parametrize("name", _NAMES)
-def test_the_console_log_shows_a_command_as_it_has_to_be_pasted(name):
+def test_the_console_log_prints_suggested_commands_ready_to_paste(name):
     """Python's `repr` would put backslashes before the quotes."""
     configure_logging("info", "console", log := io.StringIO())
     command = f"`mnc resume {collection_argument(name)}`"

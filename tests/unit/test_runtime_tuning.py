@@ -1,4 +1,4 @@
-"""How the interpreter is set up, and how calls share commands."""
+"""Tuning of the memory allocator, thread switching and the garbage collector."""
 
 import gc
 import subprocess
@@ -76,13 +76,13 @@ def _printed(work, how):
 
 @pytest.mark.parametrize("work", [_LARGE, _IN_THREADS], ids=["large", "in_threads"])
 @pytest.mark.slow
-def test_freed_payloads_do_not_stay(work):
-    """By default, tens of megabytes of freed memory would stay resident."""
+def test_the_tuned_allocator_keeps_less_freed_memory_resident(work):
+    """With glibc's defaults, tens of megabytes of freed memory would stay resident."""
     assert _printed(work, "bounded") < _printed(work, "left alone") / 1.5
 
 
-def test_a_reply_reuses_the_memory_of_the_last_one():
-    """A megabyte of new memory would cost 256 page faults each time."""
+def test_the_tuned_allocator_reuses_memory_for_repeated_1_mb_buffers():
+    """Mapping a new megabyte for each MongoDB reply would cost 256 page faults."""
     assert _printed(_AGAIN, "bounded") < 1000
 
 
@@ -113,10 +113,10 @@ ended.set()
 
 
 @pytest.mark.slow
-def test_a_busy_thread_does_not_hold_up_the_event_loop():
-    """It gets less than half as much done between two turns of the loop as by default.
+def test_a_shorter_switch_interval_makes_a_busy_thread_yield_the_gil_sooner():
+    """The busy thread does less than half the usual work before the main thread runs again.
 
-    Steps are counted, because times depend on the load of the machine.
+    The test counts steps, because timings depend on the machine's load.
     """
 
     def steps(how):
@@ -127,7 +127,7 @@ def test_a_busy_thread_does_not_hold_up_the_event_loop():
 
 
 class _Link:
-    """A cycle of one."""
+    """An object that refers to itself, so that only the garbage collector can free it."""
 
     def __init__(self):
         self.other = self
@@ -141,8 +141,8 @@ def _is_seen(found):
     return any(seen is found for seen in gc.get_objects())
 
 
-def test_many_new_objects_are_exempt_from_collection():
-    """Objects that are created later are collected as usual."""
+def test_objects_created_in_bulk_while_gc_is_paused_are_frozen():
+    """The garbage collector skips frozen objects, but collects later objects as usual."""
     with collector_paused():
         hidden = _many()
     gone = weakref.ref(_Link())
@@ -151,8 +151,8 @@ def test_many_new_objects_are_exempt_from_collection():
     assert not _is_seen(hidden[0])
 
 
-def test_exempt_objects_are_collected_later(monkeypatch):
-    """The first call after a minute collects cycles that were exempt."""
+def test_frozen_objects_are_eventually_garbage_collected(monkeypatch):
+    """The first `collector_paused()` after a minute also frees cycles among frozen objects."""
     link = _Link()
     gone = weakref.ref(link)
     with collector_paused():
@@ -166,8 +166,8 @@ def test_exempt_objects_are_collected_later(monkeypatch):
     assert gone() is None
 
 
-def test_the_objects_of_a_reply_are_collected_once():
-    """Nine thousand objects, as many as a reply creates, start one collection at most."""
+def test_allocating_9000_objects_triggers_at_most_one_garbage_collection():
+    """Decoding one MongoDB reply creates about 9,000 objects."""
     thresholds = gc.get_threshold()
     collections = 0
 
@@ -186,8 +186,8 @@ def test_the_objects_of_a_reply_are_collected_once():
     assert collections <= 1
 
 
-def test_there_is_no_collection_at_the_end():
-    """All remaining objects are exempt."""
+def test_garbage_collection_at_exit_skips_all_existing_objects():
+    """`skip_final_collection()` freezes the objects, so the garbage collector doesn't scan them."""
     held = [[]]
     assert _is_seen(held[0])
     try:

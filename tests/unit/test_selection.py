@@ -29,13 +29,15 @@ class _Item:
         ("faults/test_a.py", "start_own_mongod", "own_topology", "mongodb slow"),
     ],
 )
-def test_markers_follow_from_the_folder_and_the_fixtures(path, fixtures, declared, derived):
+def test_pytest_markers_are_derived_from_the_folder_and_fixtures_of_a_test(
+    path, fixtures, declared, derived
+):
     item = _Item(path, fixtures, declared)
     add_markers(item)
     assert item.markers == {*declared.split(), *derived.split()}
 
 
-def test_ordering_keeps_each_test_once():
+def test_scheduling_the_longest_tests_first_neither_drops_nor_duplicates_a_test():
     for files, per_file, short, workers in product([0, 1, 3, 11], [1, 7], [0, 1, 50], [1, 2, 5]):
         items = [_Item(f"faults/test_{it}.py") for it in [*range(files)] * per_file]
         items += [_Item("unit/test_a.py") for _ in range(short)]

@@ -1,4 +1,4 @@
-"""Errors that nobody foresaw end only their own part, and the pauses between attempts grow."""
+"""Unexpected errors are isolated and reported without data, and retries back off with jitter."""
 
 import random
 
@@ -21,16 +21,16 @@ def _raised(error, *, cause=None):
         return raised
 
 
-def test_an_expected_error_stays_as_it_is():
-    """Also if it comes from a nursery."""
+def test_error_isolation_captures_an_expected_error_unchanged():
+    """`isolated()` also unwraps the error from nested exception groups."""
     for error in (_AWAY, ExceptionGroup("", [ExceptionGroup("", [_AWAY])])):
         with isolated() as outcome:
             raise error
         assert outcome.error is _AWAY
 
 
-def test_an_unexpected_error_says_where_it_comes_from():
-    """People can report it, and see that it is tried again."""
+def test_an_unexpected_error_reports_its_type_and_source_location():
+    """The message and the traceback are enough for a bug report, but contain no data values."""
     data = "".join(("sec", "ret"))
     with isolated() as outcome:
         Backoff(first_s=data, max_s=1).longest_s(1)
@@ -44,15 +44,15 @@ def test_an_unexpected_error_says_where_it_comes_from():
     assert error.traceback.endswith("\nTypeError")
 
 
-def test_the_remedy_for_an_unexpected_error_loses_no_data():
-    """Removing a position skips events, which is no cure for a bug."""
+def test_the_remedy_for_an_unexpected_error_is_to_report_it():
+    """The remedy must not suggest resetting a position, which skips events and fixes no bug."""
     remedy = UnexpectedError(_raised(KeyError())).remedy
     assert "report" in remedy
     assert [it for it in ("remov", "position", "forget", "checkpoint") if it in remedy] == []
 
 
-def test_one_unexpected_error_counts_more_than_expected_ones():
-    """Otherwise, nobody would hear of the bug."""
+def test_an_unexpected_error_takes_precedence_in_an_exception_group():
+    """Otherwise an expected error, such as an outage, would hide the bug."""
     with isolated() as outcome:
         raise ExceptionGroup("", [_AWAY, KeyError("secret")])
     assert isinstance(outcome.error, UnexpectedError)
@@ -60,8 +60,8 @@ def test_one_unexpected_error_counts_more_than_expected_ones():
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), SystemExit(3)])
-def test_the_end_of_the_process_is_no_error(error):
-    """Also if something fails at the same time."""
+def test_error_isolation_lets_keyboard_interrupt_and_system_exit_propagate(error):
+    """`isolated()` re-raises both exceptions, even from a group with an ordinary error."""
     with pytest.raises(type(error)), isolated():
         raise error
     with pytest.raises(BaseExceptionGroup) as caught, isolated() as outcome:
@@ -70,8 +70,11 @@ def test_the_end_of_the_process_is_no_error(error):
     assert isinstance(outcome.error, UnexpectedError)
 
 
-async def test_cancellation_passes():
-    """A task that fails while it is cancelled doesn't go on."""
+async def test_error_isolation_lets_cancellation_propagate():
+    """If a task fails during cancellation, `isolated()` records the error and re-raises Cancelled.
+
+    The code after the block doesn't run.
+    """
     goes_on = False
     with trio.CancelScope() as scope:
         with isolated() as outcome:
@@ -92,8 +95,8 @@ async def _fail_at_once():
     raise KeyError
 
 
-def test_a_traceback_has_all_causes_without_their_texts():
-    """Each exception may have a document in its text, its notes or its arguments."""
+def test_a_traceback_lists_all_causes_but_omits_unexpected_exception_messages():
+    """An exception's message, notes or arguments may contain document data."""
     first = _raised(KeyError("secret"))
     first.add_note("secret")
     second = _raised(UnicodeDecodeError("utf-8", b"secret", 0, 1, "secret"), cause=first)
@@ -106,8 +109,8 @@ def test_a_traceback_has_all_causes_without_their_texts():
     assert shown.index("KeyError") < shown.index("UnicodeDecodeError") < shown.index("ValueError")
 
 
-def test_a_traceback_is_short():
-    """After endless recursion, or if hundreds of tasks fail, or an error is its own cause."""
+def test_the_length_of_a_traceback_is_bounded():
+    """The cases are infinite recursion, and a group of 500 errors that is its own cause."""
 
     def one(depth):
         return other(depth)
@@ -136,22 +139,22 @@ def _ceiling_s(backoff, attempt):
 
 
 @given(_backoffs, st.integers(1, 10**9), _seeds)
-def test_a_delay_is_in_the_upper_half_of_its_ceiling(backoff, attempt, seed):
-    """A delay is never over the maximum, never under half its ceiling, and never overflows."""
+def test_a_jittered_backoff_is_between_half_and_all_of_its_upper_bound(backoff, attempt, seed):
+    """The delay never exceeds the maximum, and doesn't overflow even after a billion attempts."""
     delay_s = backoff.delay_s(attempt, random.Random(seed))
     assert 0 < delay_s <= backoff.max_s
     assert _ceiling_s(backoff, attempt) / 2 <= delay_s <= _ceiling_s(backoff, attempt)
 
 
 @given(_backoffs, st.integers(1, 200))
-def test_ceilings_double_up_to_the_maximum(backoff, attempt):
-    """Each ceiling is twice the one before it, until the maximum is reached for good."""
+def test_the_upper_bound_of_the_backoff_doubles_up_to_the_maximum(backoff, attempt):
+    """The bound starts at `first_s`, doubles with each attempt, and then stays at `max_s`."""
     assert _ceiling_s(backoff, 1) == backoff.first_s
     doubled = min(2 * _ceiling_s(backoff, attempt), backoff.max_s)
     assert _ceiling_s(backoff, attempt + 1) == doubled
 
 
-def test_delays_differ():
+def test_backoff_delays_are_randomized():
     """Jitter keeps instances from retrying at the same time."""
     backoff = Backoff(first_s=1, max_s=1)
     rng = random.Random(1)

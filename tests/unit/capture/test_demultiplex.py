@@ -1,4 +1,4 @@
-"""Splitting a reply into its collections' events, with their defects, and when to ask for more."""
+"""Splitting a change stream reply by collection, finding defects, and sizing the next batch."""
 
 import pytest
 from hypothesis import given
@@ -32,7 +32,7 @@ def _change(number, collection, operation="insert"):
 
 
 def _demultiplex(changes, frontiers):
-    """Return the events of each collection, which is given by its key."""
+    """Return the events of each collection, by the collection's key."""
     found = demultiplex(
         changes,
         frontiers={ns(name): token(number) for name, number in frontiers.items()},
@@ -47,8 +47,8 @@ def _split(changes, frontiers):
     return {name: [it.token.cluster_time.increment for it in own.events] for name, own in found}
 
 
-def test_a_rename_concerns_both_its_collections():
-    """The old and the new name both get the event, if they are watched."""
+def test_a_rename_event_goes_to_both_the_old_and_the_new_collection():
+    """Each of the two collections gets the event if it is watched and hasn't received it yet."""
     change = {**_change(1, "a", "rename"), "to": {"db": "test", "coll": "b"}}
     assert _split([change], {"a": 0, "b": 0, "c": 0}) == {"a": [1], "b": [1]}
     assert _split([change], {"b": 0}) == {"b": [1]}
@@ -57,15 +57,15 @@ def test_a_rename_concerns_both_its_collections():
     assert _split([change, again], {"a": 0, "b": 0, "c": 0}) == {"a": [1, 2], "b": [1], "c": [2]}
 
 
-def test_reports_of_several_shards_are_one_event():
+def test_the_same_rename_from_several_shards_becomes_one_event():
     """Each shard reports the rename of a sharded collection, with the same token."""
     renames = [{**_change(2, "a", "rename"), "to": {"db": "test", "coll": "b"}}] * 2
     changes = [_change(1, "a"), *renames, _change(3, "b")]
     assert _split(changes, {"a": 0, "b": 0}) == {"a": [1, 2], "b": [2, 3]}
 
 
-def test_events_of_a_database_concern_all_its_collections():
-    """A `dropDatabase` has no collection, an `invalidate` not even a namespace."""
+def test_database_level_events_go_to_all_collections_of_the_database():
+    """A `dropDatabase` event names no collection, and an `invalidate` event has no namespace."""
     changes = [
         {**_id(1), "operationType": "dropDatabase", "ns": {"db": "test"}},
         {**_id(2), "operationType": "invalidate"},
@@ -73,14 +73,14 @@ def test_events_of_a_database_concern_all_its_collections():
     assert _split(changes, {"a": 0, "b": 1}) == {"a": [1, 2], "b": [2]}
 
 
-def test_a_dropped_database_concerns_no_other():
-    """A change stream of all databases has the events of each."""
+def test_a_drop_database_event_does_not_reach_collections_of_other_databases():
+    """A deployment-wide change stream mixes the events of all databases."""
     dropped = {**_id(1), "operationType": "dropDatabase", "ns": {"db": "crm"}}
     assert _split([dropped], {"a": 0, "crm.a": 0, "test.b.c": 0, "log.a": 0}) == {"crm.a": [1]}
 
 
-def test_collections_are_found_by_their_namespaces():
-    """A name with a dot isn't taken for a collection of another database."""
+def test_events_are_routed_by_database_and_collection_name():
+    """A collection name with a dot isn't mistaken for a collection of another database."""
     rename = {**_change(2, "b.c", "rename"), "to": {"db": "test", "coll": "d"}}
     assert _split([_change(1, "a"), rename], {"a": 0, "test.b.c": 0, "d": 0, "b.c": 0}) == {
         "a": [1],
@@ -96,8 +96,8 @@ def test_collections_are_found_by_their_namespaces():
     }
 
 
-def test_defects_are_counted():
-    """Events that were delivered before don't count."""
+def test_missing_full_documents_are_counted_per_collection():
+    """Events that were already delivered aren't counted again."""
     changes = [{**_change(n, "a", "update"), "fullDocument": None} for n in (1, 2, 3)]
     found = _demultiplex([*changes, _change(4, "b")], {"a": 1, "b": 0})
     assert found["a"].defects == {Defect("fullDocument", "missing"): 2}
@@ -108,8 +108,8 @@ def test_defects_are_counted():
     st.lists(st.tuples(st.sampled_from("abcd"), st.sampled_from(["insert", "delete"]))),
     st.dictionaries(st.sampled_from("abc"), st.integers(0, 20)),
 )
-def test_every_wanted_event_is_there_once(writes, frontiers):
-    """Each collection gets all its new events once, in order, for any reply."""
+def test_each_collection_gets_its_new_events_once_and_in_order(writes, frontiers):
+    """Random replies also contain unwatched and already delivered events, which are skipped."""
     changes = [
         _change(number, name, operation) for number, (name, operation) in enumerate(writes, 1)
     ]
@@ -127,8 +127,8 @@ def test_every_wanted_event_is_there_once(writes, frontiers):
 
 
 @given(st.integers(1, MAX_BATCH_SIZE))
-def test_an_empty_reply_changes_nothing(current):
-    """A reply without events says nothing of their size."""
+def test_an_empty_reply_leaves_the_batch_size_unchanged(current):
+    """A reply without events gives no information about the size of events."""
     assert next_batch_size(current, events=0, size_bytes=200) == current
 
 
@@ -145,8 +145,8 @@ def test_the_batch_size_converges_to_the_target(event_bytes):
         assert size == max(1, MAX_REPLY_BYTES // event_bytes)
 
 
-def test_drops_and_renames_that_are_left_out_are_counted():
-    """Each counts once, and only after the frontier."""
+def test_drops_that_are_not_published_are_counted():
+    """If `drop` isn't a watched operation, each distinct new drop event is counted once."""
     changes = [
         _change(1, "users", "drop"),
         _change(2, "users"),
@@ -175,13 +175,13 @@ def test_drops_and_renames_that_are_left_out_are_counted():
         ),
     ],
 )
-def test_a_missing_document_is_a_defect(fields, expected):
-    """MongoDB writes null for it. A field that wasn't asked for is absent, which is fine."""
+def test_a_null_pre_or_post_image_is_reported_as_missing(fields, expected):
+    """MongoDB sends null for an unavailable document, and omits a field that wasn't requested."""
     assert list(find_defects({"operationType": "update", **fields})) == expected
 
 
-def test_a_field_that_was_too_large_is_a_defect():
-    """The driver lists the fields that it left out."""
+def test_a_field_omitted_from_an_oversized_event_is_reported_as_too_large():
+    """The driver lists the omitted fields in the event's `truncated` field."""
     change = {"operationType": "update", "truncated": ["fullDocument", "updateDescription"]}
     assert list(find_defects(change)) == [
         Defect("fullDocument", "too_large"),
@@ -189,8 +189,8 @@ def test_a_field_that_was_too_large_is_a_defect():
     ]
 
 
-def test_defects_from_decoding_are_found():
-    """They come after the visible ones, and the event itself stays equal."""
+def test_decoding_defects_are_reported_without_changing_the_event():
+    """An event can carry flags such as invalid UTF-8, and still compare equal to the original."""
     change = {"operationType": "update", "fullDocument": None}
     defective = with_defects(change, {"not_utf8", "repeated_field"})
     assert defective == change
@@ -202,8 +202,8 @@ def test_defects_from_decoding_are_found():
     assert with_defects(change, set()) is change
 
 
-def test_merged_events_keep_their_defects():
-    """A large event is read field by field."""
+def test_merging_the_parts_of_an_event_keeps_their_decoding_defects():
+    """A large event is read field by field, and any part may have a defect such as bad UTF-8."""
     event = merge_fields(with_defects({"a": 1}, {"not_utf8"}), {"b": 2})
     event = merge_fields(event, with_defects({"c": 3}, {"repeated_field"}))
     assert event == {"a": 1, "b": 2, "c": 3}

@@ -1,4 +1,4 @@
-"""Replies grow with the round trip, but only into the free part of the byte budget."""
+"""Change stream replies grow with the round-trip time, up to the free part of the byte budget."""
 
 import pytest
 
@@ -31,54 +31,57 @@ def _in_backlog(*, each_bytes=1000, max_bytes=8 * _MIB, least_bytes=0, **costs):
     [(FIRST_BATCH_SIZE, 99, True), (20, 10_000, True), (20, 99, False), (1, 5_000_000, False)],
     ids=["a backlog", "a backlog behind a mongos", "a few events", "a very large event"],
 )
-def test_only_a_backlog_is_read_ahead(events, each_bytes, reads_ahead):
+def test_the_next_reply_is_prefetched_only_during_a_backlog(events, each_bytes, reads_ahead):
+    """A few small events, or a single very large event, don't trigger a prefetch."""
     pace = Pace()
     pace.note(_reply(events, each_bytes))
     assert pace.reads_ahead == reads_ahead
 
 
-def test_a_rewind_may_ask_for_larger_replies_within_the_budget():
+def test_a_minimum_reply_size_raises_the_batch_size_within_the_byte_budget():
+    """A rewind sets such a minimum to get larger change stream replies."""
     assert _in_backlog(least_bytes=900_000).batch_size == 900
     assert _in_backlog(least_bytes=900_000, max_bytes=700_000).batch_size == 700
 
 
-def test_replies_from_a_nearby_server_stay_small():
+def test_change_stream_replies_stay_small_when_latency_is_low():
     assert _in_backlog(round_trip_s=0.002).batch_size == REPLY_TARGET_BYTES // 1000
 
 
 @pytest.mark.parametrize("each_bytes", [100, 1000])
-def test_a_distant_server_sends_more_than_is_published_in_a_round_trip(each_bytes):
-    """About 1,000 events are published in 50 ms, and the server needs time for them, too."""
+def test_high_latency_to_mongodb_raises_the_batch_size_to_thousands_of_events(each_bytes):
+    """A reply must hold more than the roughly 1,000 events published during a 50 ms round trip."""
     pace = _in_backlog(each_bytes=each_bytes, round_trip_s=0.05)
     assert 3000 <= pace.batch_size <= 5000
     assert pace.reads_ahead
 
 
-def test_a_bulk_lookup_counts_as_another_round_trip():
+def test_document_lookup_time_raises_the_batch_size_like_network_latency():
+    """A bulk lookup that takes as long as the round trip doubles the batch size."""
     without = _in_backlog(round_trip_s=0.02).batch_size
     assert _in_backlog(round_trip_s=0.02, lookup_s=0.02).batch_size == 2 * without
 
 
-def test_small_updates_from_a_nearby_server_fill_exactly_one_batch():
-    """A remainder would cost a second round trip to NATS for each reply."""
+def test_a_low_latency_reply_of_small_updates_fills_exactly_one_nats_batch():
+    """Leftover events would cost a second round trip to NATS for each change stream reply."""
     assert _in_backlog(round_trip_s=0.0, lookup_s=0.0005).batch_size == MAX_BATCH_EVENTS
 
 
 @pytest.mark.parametrize("max_bytes", [_MIB, 4 * _MIB, 1000 * _MIB])
-def test_no_distance_makes_replies_exceed_their_limit(max_bytes):
+def test_replies_stay_within_their_byte_limit_even_at_very_high_latency(max_bytes):
     pace = _in_backlog(round_trip_s=1.0, max_bytes=max_bytes)
     assert pace.batch_size == min(max_bytes, 6 * _MIB) // 1000
     assert pace.reads_ahead
 
 
-def test_larger_events_shrink_the_next_reply_at_once():
+def test_the_batch_size_shrinks_immediately_when_events_get_larger():
     pace = _in_backlog(round_trip_s=0.05)
     pace.note(_reply(16, each_bytes=_MIB, round_trip_s=0.05), max_bytes=8 * _MIB)
     assert pace.batch_size == 4
     assert not pace.reads_ahead
 
 
-def test_change_streams_with_a_backlog_share_what_lanes_leave_free():
+def test_change_streams_with_a_backlog_share_the_free_byte_budget_evenly():
     budget = ByteBudget(32 * _MIB)
     first, second = ReplyShare(budget), ReplyShare(budget)
     assert second.max_reply_bytes(is_busy=False) == 8 * _MIB

@@ -8,7 +8,7 @@ from mnc.check.cluster import instance_finding
 @pytest.mark.parametrize(
     ("size", "heard", "has_group", "level", "said"),
     [
-        (3, 0, False, "warning", "1 of 3 instances"),  # the one that is being set up
+        (3, 0, False, "warning", "1 of 3 instances"),  # the instance being set up
         (3, 1, False, "warning", "1 of 3 instances"),
         (3, 2, False, "warning", "when 3 instances run"),
         (3, 3, False, "ok", "3 of 3 instances"),
@@ -17,10 +17,10 @@ from mnc.check.cluster import instance_finding
         (5, 3, True, "ok", "3 of 5 instances"),
     ],
 )
-def test_bootstrap_needs_all_instances_and_a_group_needs_a_majority(
+def test_a_new_cluster_needs_all_instances_and_an_existing_one_a_majority(
     *, size, heard, has_group, level, said
 ):
-    """Too few are only a warning, because more may start later."""
+    """`mnc check` only warns if too few instances are running, because more may start later."""
     finding = instance_finding(heard, size=size, has_group=has_group)
     assert finding.level == level
     assert said in f"{finding.found}; {finding.remedy}"

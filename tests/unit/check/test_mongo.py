@@ -1,4 +1,4 @@
-"""How `mnc check` tells a stalled majority from a write that is about to reach one."""
+"""`mnc check` distinguishes a stalled majority commit point from a write that is replicating."""
 
 from datetime import UTC, datetime
 
@@ -31,7 +31,10 @@ def _hello(*, last, majority):
     ],
     ids=["first write after a pause", "first of many writes", "stuck", "far behind"],
 )
-async def test_an_old_commit_point_is_a_lag_only_if_it_stays_behind(later, lag_s, autojump_clock):
+async def test_majority_commit_lag_is_reported_only_if_a_second_sample_confirms_it(
+    later, lag_s, autojump_clock
+):
+    """The first write after an idle period briefly makes the majority commit point look old."""
     first = _hello(last=120, majority=101)
 
     async def ask_again():

@@ -1,4 +1,4 @@
-"""Judge what MongoDB answers, and which change streams the settings need."""
+"""The findings of `mnc check` about MongoDB, and the number of change streams that mnc needs."""
 
 from dataclasses import replace
 
@@ -116,16 +116,16 @@ def _of_tokens(info, **settings):
         (findings.clock(3.0, round_trip_s=4.0), "ok", ""),
     ],
 )
-def test_each_answer_is_judged(finding, level, said):
-    """What is wrong has a remedy."""
+def test_each_mongodb_finding_has_the_expected_level_and_message(finding, level, said):
+    """Every warning and problem that `mnc check` reports also has a remedy."""
     assert finding.area == "MongoDB"
     assert finding.level == level
     assert said in f"{finding.found}; {finding.remedy}"
     assert bool(finding.remedy) == (level in {"warning", "problem"}) or level == "unknown"
 
 
-def test_each_error_of_a_change_stream_has_a_finding():
-    """It names all databases with this error."""
+def test_databases_with_the_same_change_stream_error_share_one_finding():
+    """`mnc check` reports each distinct error once and lists the affected databases."""
     refused = SourceRefusedError("not yours", remedy="ask for it")
     errors = {"shop": refused, "crm": refused, "log": SourceUnavailableError("away")}
     assert [finding.found for finding in _opened(errors)] == [
@@ -172,8 +172,13 @@ def _settings(*collections, **others):
         ),
     ],
 )
-def test_one_is_needed_for_each_database_and_kind(*, collections, found, others, at_rest, at_most):
-    """Each instance has its own, slow collections have another, and globs need one to search."""
+def test_the_number_of_change_streams_is_estimated_from_the_settings(
+    *, collections, found, others, at_rest, at_most
+):
+    """Each instance needs one change stream per database and set of capture options.
+
+    Slow collections may need additional change streams, and globs need one for discovery.
+    """
     settings = _settings(*collections, **others)
     needs = change_stream_needs(
         settings, [*settings.selections.names, *map(settings.namespace_of, found)]
@@ -181,8 +186,8 @@ def test_one_is_needed_for_each_database_and_kind(*, collections, found, others,
     assert (needs.total, needs.at_most) == (at_rest, at_most)
 
 
-def test_later_matches_of_globs_are_counted():
-    """Their change stream can be tried before the first collection exists."""
+def test_change_streams_are_counted_for_globs_that_match_no_collection_yet():
+    """`mnc check` can then test such a change stream before its first collection exists."""
     section = {"match": ["log_*"], "mongo_full_document": "off"}
     settings = _settings("*", collections=[section])
     needs = change_stream_needs(settings, [settings.namespace_of("users")])

@@ -1,4 +1,4 @@
-"""`mnc check` derives facts from nats-server's answers."""
+"""`mnc check` interprets NATS permissions and stream configurations."""
 
 import pytest
 from tests.fakes.stream_info import config_with
@@ -25,13 +25,13 @@ from mnc.nats.config.stream_config import lacking
         ({"allow": [">"], "deny": ["cs_position.*"]}, ["cs_position.users"]),
     ],
 )
-def test_what_is_denied_is_named(publish, denied):
-    """The user needs the whole subject, but has to permit no more than what is missing."""
+def test_subjects_without_publish_permission_are_listed(publish, denied):
+    """If a deny rule covers only part of a required subject, only that part is listed."""
     assert denied_subjects(publish, ["cs.users.*.*", "cs_position.users"]) == denied
 
 
-def test_what_a_stream_lacks_is_named():
-    """These are the subjects and flags that `mnc serve` would add."""
+def test_subjects_and_flags_missing_from_a_stream_are_listed():
+    """`mnc serve` would add these subjects and flags to the stream's configuration."""
     config = {"name": "cs", "subjects": ["cs.>"], "allow_rollup_hdrs": True, "allow_atomic": False}
     assert set(lacking(config_with(**config), StreamSubjects("cs").stored)) == {
         "subject cs_position.*",
@@ -59,7 +59,9 @@ def test_what_a_stream_lacks_is_named():
     ],
     ids=str,
 )
-def test_copies_say_whether_they_collect_position_markers(config, collects):
-    """They don't if they filter markers out, or allow rollups."""
+def test_mirrors_and_sourcing_streams_that_accumulate_position_markers_are_detected(
+    config, collects
+):
+    """A copy of the stream accumulates markers unless it filters them out or allows rollups."""
     expected = {} if collects is None else {"copy": collects}
     assert copies_of("cs", [config_with(name="copy", **config), config_with()]) == expected

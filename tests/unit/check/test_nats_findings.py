@@ -1,4 +1,4 @@
-"""Judge what NATS and the other instances answer, and report it."""
+"""The findings of `mnc check` about the NATS server, account and stream."""
 
 import pytest
 from tests.fakes.stream_info import config_with, info_with
@@ -48,7 +48,7 @@ def _payload_limits(events, payloads):
         (findings.publishing(None), "ok", ""),
         (findings.publishing(_OLD), "warning", "/status lists the guarantees"),
         (findings.publishing(_OLD, require_fencing=True), "problem", "NATS_REQUIRE_FENCING"),
-        # `mnc serve` would refuse the stream.
+        # `mnc serve` would reject the stream.
         (findings.publishing(_OLD, moved_to="x.>"), "problem", "run a newer one"),
         (findings.stream("cs", None, [], flags=[], may_add=True), "ok", "will create it"),
         (_stream(), "ok", "cs has 5 messages;"),
@@ -96,8 +96,8 @@ def _payload_limits(events, payloads):
         (next(findings.copies("cs", {"copy": True})), "warning", "the filter subject cs.>"),
     ],
 )
-def test_each_answer_is_judged(finding, level, said):
-    """What is wrong has a remedy."""
+def test_each_nats_finding_has_the_expected_level_and_message(finding, level, said):
+    """Every warning and problem that `mnc check` reports also has a remedy."""
     assert finding.area == "NATS"
     assert finding.level == level
     assert said in f"{finding.found}; {finding.remedy}"
@@ -112,8 +112,10 @@ def test_each_answer_is_judged(finding, level, said):
         ("stop", "warning", "stops its collection"),
     ],
 )
-def test_a_small_limit_is_judged_by_the_policy(oversize, level, said):
-    """With NATS_OVERSIZE=objectstore it needs no warning."""
+def test_a_small_message_size_limit_is_a_warning_unless_the_object_store_is_used(
+    oversize, level, said
+):
+    """Without NATS_OVERSIZE=objectstore, a large event is dead-lettered or stops its collection."""
     for finding, cure in (
         (findings.max_payload(_MIB, oversize), "max_payload: 64MB"),
         (findings.message_size(_config(max_msg_size=_MIB), oversize), "--max-msg-size=-1"),
@@ -123,8 +125,8 @@ def test_a_small_limit_is_judged_by_the_policy(oversize, level, said):
         assert (cure in finding.remedy) == (level == "warning")
 
 
-def test_a_limit_of_the_account_is_a_problem_if_it_keeps_events_from_flowing():
-    """A bucket that is only created for the first large payload makes it a warning."""
+def test_an_account_limit_that_blocks_the_event_stream_is_reported_as_a_problem():
+    """A limit that only blocks the object store for large payloads is just a warning."""
 
     def levels(needed, optional, *, existing=(), **limits):
         account = {"storage": 0, "streams": 1, "limits": {"max_storage": -1, **limits}}

@@ -1,4 +1,4 @@
-"""Judge whether each collection can continue from its position."""
+"""`mnc check` reports whether each collection can resume from its position."""
 
 import pytest
 from tests.fakes.values import checkpoint, saved
@@ -56,7 +56,7 @@ def _judge(stored=(), markers=(), oldest=_WEEK_AGO, forgotten=(), size=None, **e
             _WEEK_AGO,
             [("ok", "users: the oldest position is from 60 s"), ("ok", "movies: none yet")],
         ),
-        # The marker is the truth; the document may lag for as long as it likes.
+        # The marker takes precedence, so the checkpoint may lag by any amount.
         (
             {"users": _MONTH_S, "movies": 60},
             {"users": 60},
@@ -86,8 +86,10 @@ def _judge(stored=(), markers=(), oldest=_WEEK_AGO, forgotten=(), size=None, **e
         ),
     ],
 )
-def test_a_position_is_compared_with_the_oplog(stored, markers, oldest, expected):
-    """A collection is known, new, lost, or from another cluster."""
+def test_each_resume_position_is_checked_against_the_oplog_window(
+    stored, markers, oldest, expected
+):
+    """A position is reported as valid, not stored yet, older than the oplog, or in the future."""
     stored = {name: _at(age) for name, age in stored.items()}
     markers = {name: _marker(_at(age), "shop") for name, age in markers.items()}
     findings = _judge(stored, markers, oldest=oldest)
@@ -97,8 +99,8 @@ def test_a_position_is_compared_with_the_oplog(stored, markers, oldest, expected
         assert said in finding.found
 
 
-def test_other_positions_are_judged_if_one_is_unreadable():
-    """The unreadable one has a finding with its remedy."""
+def test_an_unreadable_position_does_not_prevent_checking_the_others():
+    """The unreadable position is reported as a problem, with a remedy."""
     spoilt = CheckpointRefusedError("spoilt", remedy="restore it")
     unreadable, known = _judge({"users": spoilt, "movies": _at(60)})
     assert unreadable.level == "problem"
@@ -110,16 +112,16 @@ def test_other_positions_are_judged_if_one_is_unreadable():
     assert unreadable.found == "the position of users can't be read, nor those of 1 more: no marker"
 
 
-def test_a_snapshot_of_a_known_collection_has_its_command():
-    """MONGO_SNAPSHOT is only for new collections."""
+def test_check_suggests_mnc_snapshot_for_a_collection_that_already_has_a_position():
+    """MONGO_SNAPSHOT=initial only takes snapshots of collections that have no position yet."""
     known, new = _judge({"users": _at(60)}, MONGO_SNAPSHOT="initial")
     assert "mnc snapshot users" in known.remedy
     assert not new.remedy
     assert not _judge({"users": _at(60)})[0].remedy
 
 
-def test_a_stream_with_another_databases_collection_is_a_problem():
-    """Before the start, as `mnc serve` says it later."""
+def test_a_position_marker_from_another_database_is_reported_as_a_problem():
+    """The stream already holds a collection with the same name from a different database."""
     north = _marker(checkpoint(1, stream_seq=7), "north")
     foreign, known = _judge({"users": _at(60), "movies": _at(60)}, {"users": north})
     assert foreign.level == "problem"
@@ -136,7 +138,8 @@ def test_a_stream_with_another_databases_collection_is_a_problem():
         ({"MONGO_SNAPSHOT": "when_needed"}, "take a snapshot"),
     ],
 )
-def test_a_setting_recovers_a_lost_position_but_not_a_future_one(environ, said):
+def test_automatic_recovery_makes_a_lost_position_only_a_warning(environ, said):
+    """A position in the future remains a problem, because the recovery settings don't cover it."""
     ahead, lost = _judge({"users": _at(_MONTH_S), "movies": _at(-3600)}, **environ)
     assert (lost.level, ahead.level) == ("warning", "problem")
     assert lost.found.endswith(said)
@@ -144,18 +147,21 @@ def test_a_setting_recovers_a_lost_position_but_not_a_future_one(environ, said):
 
 
 @pytest.mark.parametrize("age_s", [_MONTH_S, -3600])
-def test_a_position_that_will_be_forgotten_is_no_problem(age_s):
+def test_an_unusable_position_is_only_a_warning_after_mnc_forget(age_s):
+    """`mnc forget` has requested that the position be discarded, so mnc won't resume from it."""
     users, movies = _judge({"users": _at(age_s), "movies": _at(age_s)}, forgotten=["users"])
     assert (users.level, movies.level) == ("warning", "problem")
 
 
-def test_when_needed_does_not_take_over_the_marker_of_another_mongodb():
+def test_a_lost_position_from_another_mongodb_needs_an_explicit_recovery_setting():
+    """`mnc check` accepts MONGO_ON_HISTORY_LOST=snapshot, but not MONGO_SNAPSHOT=when_needed."""
     markers = {"users": _marker(_at(_MONTH_S), "shop", checkpoints_id="other")}
     assert _judge(markers=markers, MONGO_SNAPSHOT="when_needed")[0].level == "problem"
     assert _judge(markers=markers, MONGO_ON_HISTORY_LOST="snapshot")[0].level == "warning"
 
 
-def test_an_old_position_in_an_almost_full_young_oplog_is_a_warning():
+def test_check_warns_about_an_old_position_before_the_oplog_first_rolls_over():
+    """The oplog is 90% full after seven days, and the position is six days old."""
     size = OplogSize(900, 1000, began_s=_WEEK_AGO.seconds)
     users, movies = _judge({"users": _at(6 * 86400), "movies": _at(60)}, size=size)
     assert (users.level, users.code, movies.level) == ("warning", "oplog_ending", "ok")

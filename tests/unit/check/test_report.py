@@ -22,8 +22,8 @@ _FINDINGS = {
         (["problem", "problem", "warning"], "2 problems and 1 warning: fix the problems"),
     ],
 )
-def test_a_terminal_shows_remedies_and_a_conclusion(levels, conclusion):
-    """Text that looks like markup stays unchanged."""
+def test_the_terminal_report_shows_remedies_and_a_summary(levels, conclusion):
+    """Text that looks like Rich markup, such as `[red]`, is printed literally."""
     written = StringIO()
     Console(file=written, width=100).print(terminal_report([_FINDINGS[it] for it in levels]))
     area, found, remedy, *_, last = [line.rstrip() for line in written.getvalue().splitlines()]

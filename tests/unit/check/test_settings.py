@@ -11,7 +11,7 @@ from mnc.check.settings import metrics_findings
     ("scope", "collections", "levels"),
     [("all", 999, []), ("all", 1000, ["warning"]), ("problems", 20_000, [])],
 )
-def test_reduced_metrics_are_only_suggested_where_they_help(scope, collections, levels):
-    """The report stays short for a few collections, and for a user who took the advice."""
+def test_check_suggests_reduced_metrics_for_1000_or_more_collections(scope, collections, levels):
+    """There is no warning with fewer collections, or if HTTP_METRICS=problems is already set."""
     findings = metrics_findings(SimpleNamespace(http_metrics=scope), collections=collections)
     assert [it.level for it in findings] == levels

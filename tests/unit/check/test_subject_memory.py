@@ -19,8 +19,8 @@ def _estimate(counts, **settings):
     return estimate(_settings(**settings), [_USERS, _CLICKS], counts)
 
 
-def test_many_documents_get_a_warning_with_the_memory_and_a_remedy():
-    """Otherwise nats-server runs out of memory in the middle of the first snapshot."""
+def test_check_warns_about_the_memory_that_millions_of_subjects_need():
+    """With one subject per document, nats-server may run out of memory during a snapshot."""
     found = _estimate({"users": 1_000, "clicks": 50_000_000})
     assert found.level == "warning"
     assert "50,001,000 subjects, which take 11.18 GiB to 31.67 GiB" in found.found
@@ -28,7 +28,7 @@ def test_many_documents_get_a_warning_with_the_memory_and_a_remedy():
     assert _WITHOUT_ID in found.remedy
 
 
-def test_the_keys_of_a_bucket_are_subjects_too():
+def test_the_memory_estimate_counts_key_value_bucket_keys_as_subjects():
     counts = {"users": 1_000_000, "clicks": 0}
     assert _estimate(counts).level == "ok"
     bucket = {"nats_kv_bucket": "{collection}", "nats_payload": "document"}
@@ -37,7 +37,8 @@ def test_the_keys_of_a_bucket_are_subjects_too():
     assert "NATS_KV_BUCKET needs {id}" in found.remedy
 
 
-def test_a_collection_that_was_not_counted_is_not_taken_for_empty():
+def test_a_collection_whose_documents_could_not_be_counted_is_not_assumed_empty():
+    """The memory estimate is `unknown`, unless the other collections already justify a warning."""
     denied, late = _estimate({"users": 5, "clicks": None}), _estimate({"users": 5})
     assert (denied.level, late.level) == ("unknown", "unknown")
     assert "lacks the privilege to count clicks" in denied.found
@@ -45,5 +46,6 @@ def test_a_collection_that_was_not_counted_is_not_taken_for_empty():
     assert _estimate({"users": 10**7, "clicks": None}).level == "warning"
 
 
-def test_without_ids_in_subjects_nothing_has_to_be_counted():
+def test_the_memory_check_passes_if_subjects_contain_no_document_id():
+    """The number of subjects then doesn't depend on the number of documents."""
     assert SubjectMemory(_settings(nats_subject=_WITHOUT_ID), [_USERS]).finding().level == "ok"

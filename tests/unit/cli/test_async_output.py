@@ -20,15 +20,15 @@ def pipe():
             continue
 
 
-async def test_text_arrives_in_the_encoding_of_the_output(pipe):
-    """Characters that it lacks become question marks."""
+async def test_text_is_written_in_the_encoding_of_the_output(pipe):
+    """Characters that the encoding can't represent become question marks."""
     reader, writer = pipe
     await Output(writer, encoding="ascii").write("Zoë\n")
     assert os.read(reader, 100) == b"Zo?\n"
 
 
-async def test_large_text_arrives_completely(pipe):
-    """A text that the pipe takes in pieces arrives in order and complete."""
+async def test_text_larger_than_the_pipe_buffer_arrives_completely(pipe):
+    """The text needs several partial writes, which must stay in order."""
     reader, writer = pipe
     text = "".join(f"{number}\n" for number in range(50_000))
     received = b""

@@ -9,8 +9,10 @@ from mnc.cli import dead_letters as commands
 @pytest.mark.parametrize(
     "arguments", ["--collection users discard --all", "discard --all --collection users"]
 )
-def test_a_collection_limits_what_is_discarded_wherever_it_is_named(arguments, monkeypatch):
-    """Otherwise the command would remove the dead letters of every collection."""
+def test_the_collection_option_works_before_and_after_the_discard_subcommand(
+    arguments, monkeypatch
+):
+    """If `--collection` were ignored, `discard --all` would affect every collection."""
     discarded = []
 
     async def discard(settings, sequences, collection, timeout_s):

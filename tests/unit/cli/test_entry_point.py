@@ -35,8 +35,8 @@ def _raises(error):
     return callback
 
 
-def test_help_shows_the_first_steps(capsys):
-    """`mnc --help` also lists the commands and exit codes."""
+def test_help_lists_commands_exit_codes_and_how_to_get_started(capsys):
+    """`mnc --help` points new users to `mnc up --demo`."""
     assert run(["--help"]) == 0
     out = capsys.readouterr().out
     for word in (*_COMMANDS, "JetStream", "mnc up --demo", "Exit codes", "130"):
@@ -51,7 +51,7 @@ def test_help_shows_the_first_steps(capsys):
     ],
 )
 def test_commands_import_only_what_they_need(script, slow):
-    """`mnc --help` answers at once, and imports take half of the time of `mnc check`."""
+    """`mnc --help` must respond quickly, and imports take half the run time of `mnc check`."""
     script = f"import sys; {script}; assert not {set(slow.split())} & sys.modules.keys()"
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, check=False)
     assert done.stderr == b""
@@ -59,7 +59,7 @@ def test_commands_import_only_what_they_need(script, slow):
 
 @pytest.mark.parametrize("name", _COMMANDS)
 def test_every_command_has_help(name, capsys):
-    """Each name in the table is a command that can be imported and has help."""
+    """Each registered subcommand can be imported and responds to `--help`."""
     assert run([name, "--help"]) == 0
     assert f"mnc {name}" in capsys.readouterr().out
 
@@ -71,7 +71,7 @@ def test_version_is_the_package_version(capsys):
 
 
 @pytest.mark.parametrize("args", [["srve"], ["--bogus"], [], ["migrate", "--tokens", "x."]])
-def test_wrong_usage_is_2(args, capsys):
+def test_a_usage_error_exits_with_code_2(args, capsys):
     """An unknown command or option prints a hint on standard error."""
     assert run(args) == 2
     captured = capsys.readouterr()
@@ -101,8 +101,8 @@ def test_wrong_usage_is_2(args, capsys):
         (click.exceptions.Exit(3), 3, []),
     ],
 )
-def test_an_expected_error_is_one_line(serve, capsys, error, code, lines):
-    """Errors in groups have a line each, and decide the exit code."""
+def test_an_expected_error_is_printed_without_a_traceback(serve, capsys, error, code, lines):
+    """Each distinct error of an exception group gets a line. The error type sets the exit code."""
     serve(_raises(error))
     assert run(["serve"]) == code
     captured = capsys.readouterr()
@@ -118,8 +118,8 @@ def test_an_expected_error_is_one_line(serve, capsys, error, code, lines):
         BaseExceptionGroup("", [KeyboardInterrupt(), NatsUnavailableError("no NATS")]),
     ],
 )
-def test_an_interrupt_is_130(serve, capsys, error):
-    """Ctrl-C prints no traceback, even from within a nursery."""
+def test_an_interrupt_exits_with_code_130(serve, capsys, error):
+    """Ctrl-C prints no traceback, even if it arrives inside an exception group."""
     serve(_raises(error))
     assert run(["serve"]) == 130
     assert "Traceback" not in capsys.readouterr().err
@@ -129,8 +129,8 @@ def test_an_interrupt_is_130(serve, capsys, error):
     "error",
     [RuntimeError("secret"), ExceptionGroup("", [RuntimeError("secret"), ConfigError("A", "x")])],
 )
-def test_a_bug_shows_its_traceback(serve, capsys, error):
-    """Also beside expected errors. Its text may contain a document, and isn't shown."""
+def test_an_unexpected_exception_prints_its_traceback_but_not_its_message(serve, capsys, error):
+    """The message may contain document data. The exception may be grouped with expected errors."""
     serve(_raises(error))
     assert run(["serve"]) == 1
     shown = capsys.readouterr().err
@@ -148,7 +148,7 @@ def test_a_bug_shows_its_traceback(serve, capsys, error):
     ],
 )
 def test_a_closed_pipe_prints_no_error(ending):
-    """`mnc tail | head` ends when `head` does."""
+    """A pipeline such as `mnc tail | head` exits quietly when `head` does."""
     script = (
         "import sys, types, click; from mnc.cli import run\n"
         "def serve():\n"
@@ -171,7 +171,7 @@ def test_a_closed_pipe_prints_no_error(ending):
 
 
 def test_help_lists_every_setting(capsys):
-    """Each has its default."""
+    """`mnc serve --help` shows each setting with its default, or marks it as required."""
     command = SettingsCommand("serve", help="Run.")
     command.main(["--help"], standalone_mode=False)
     words = capsys.readouterr().out.split()
@@ -195,7 +195,7 @@ def only(monkeypatch):
 _ENOUGH = {"MONGO_URI": "mongodb://u:hush@h/shop", "MONGO_WATCH_COLLECTIONS": "users"}
 
 
-def test_config_shows_the_settings_in_force(only, capsys):
+def test_mnc_config_shows_the_effective_settings(only, capsys):
     """Secrets are masked, and misspelt variables are reported."""
     only(_ENOUGH | {"HTTP_PROT": "1"})
     assert run(["config"]) == 0
@@ -207,8 +207,8 @@ def test_config_shows_the_settings_in_force(only, capsys):
     assert "the variable HTTP_PROT isn't a setting; if you meant HTTP_PORT" in shown.err
 
 
-def test_config_shows_json(only, capsys):
-    """An unset value is null."""
+def test_mnc_config_can_print_json(only, capsys):
+    """With `--json`, the value of an unset setting is null."""
     only(_ENOUGH)
     assert run(["config", "--json"]) == 0
     settings = json.loads(capsys.readouterr().out)["settings"]
@@ -234,16 +234,18 @@ def test_config_shows_json(only, capsys):
         (["migrate"], "users,orders_*", "remove globs"),
     ],
 )
-def test_unsuitable_collections_are_refused(monkeypatch, capsys, command, watched, said):
-    """No server is asked."""
+def test_invalid_command_arguments_are_rejected_before_connecting(
+    monkeypatch, capsys, command, watched, said
+):
+    """Examples are an unwatched collection, a glob in place of a name, and a time before 1970."""
     monkeypatch.setenv("MONGO_URI", "mongodb://127.0.0.1:1/shop")
     monkeypatch.setenv("MONGO_WATCH_COLLECTIONS", watched)
     assert run(command) == 2
     assert said in capsys.readouterr().err
 
 
-def test_migrate_takes_one_stream_at_a_time(monkeypatch, capsys, tmp_path):
-    """The error explains how to migrate to several."""
+def test_migrate_rejects_a_configuration_with_several_streams(monkeypatch, capsys, tmp_path):
+    """The error advises running `mnc migrate` once for each stream."""
     path = tmp_path / "mnc.toml"
     path.write_text('[[collections]]\nmatch = "users"\nnats_stream_name = "own"\n')
     monkeypatch.setenv("MNC_CONFIG", str(path))
@@ -255,8 +257,8 @@ def test_migrate_takes_one_stream_at_a_time(monkeypatch, capsys, tmp_path):
     assert "for each stream without MNC_CONFIG" in said
 
 
-def test_the_service_does_not_load_rich():
-    """It would take 3 MB of each instance, only because structlog imports it if it can."""
+def test_mnc_serve_does_not_import_the_rich_library():
+    """By default, structlog imports Rich if it is installed, which costs 3 MB per instance."""
     script = (
         "import sys; from mnc.__main__ import main; sys.argv = ['mnc', 'serve', '--help']\n"
         "try: main()\n"

@@ -1,4 +1,4 @@
-"""SIGHUP ends a process whose terminal was closed; one without a terminal reads its file again."""
+"""SIGHUP either shuts the process down or makes it reload its configuration file."""
 
 import os
 import signal
@@ -14,8 +14,10 @@ from mnc.cli import signals
     ("has_terminal", "has_file", "ends"),
     [(False, True, False), (True, True, True), (False, False, True)],
 )
-async def test_a_hangup(monkeypatch, has_terminal, has_file, ends):
-    """A closed terminal must leave no connector behind."""
+async def test_sighup_requests_a_reload_only_with_a_config_file_and_no_terminal(
+    monkeypatch, has_terminal, has_file, ends
+):
+    """In all other cases SIGHUP shuts mnc down, so closing a terminal leaves no process behind."""
     monkeypatch.setattr(signals, "_has_terminal", lambda: has_terminal)
     shutdown, hangups = trio.Event(), AsyncValue(0)
     async with trio.open_nursery() as nursery:

@@ -1,4 +1,4 @@
-"""Show the answer of `/status` as tables and as lines."""
+"""`mnc status` renders the `/status` response as tables or as tab-separated lines."""
 
 import json
 from io import StringIO
@@ -73,8 +73,8 @@ def _shown(status, *, width=100, **options):
     return out.getvalue()
 
 
-def test_a_single_instance_has_no_cluster():
-    """There are only the instance, its streams and its collections."""
+def test_the_status_of_a_single_instance_has_no_cluster_section():
+    """The output lists only the instance, its streams and its collections."""
     others = {"payments": {"mode": "chained"}, "clicks": {"mode": None}}
     assert _lines({**_ALONE, "other_streams": others}) == [
         "instance\tready\tready",
@@ -89,8 +89,8 @@ def test_a_single_instance_has_no_cluster():
     ]
 
 
-def test_the_reasons_of_an_instance_that_is_not_ready_are_shown():
-    """Each reason has a line, right below, and names the collection as it is set."""
+def test_status_shows_why_an_instance_is_not_ready():
+    """Each reason gets its own line, with the collection's name written as in the settings."""
     lines = _lines(
         {**_ALONE, "ready": False}, ["shop.users is starting", "crm.a.b is", "shop.a.b is"]
     )
@@ -102,8 +102,8 @@ def test_the_reasons_of_an_instance_that_is_not_ready_are_shown():
     ]
 
 
-def test_an_instance_shows_its_whole_cluster():
-    """Members have names if they are known, and what keeps a collection from advancing is first."""
+def test_status_shows_the_members_and_collections_of_the_whole_cluster():
+    """Problems on other instances are listed first, and members are shown by name where known."""
     (users,) = _ALONE["collections"]
     reason = "shop.movies is in an unknown state"
     silent = {"collection": "shop.movies", "owner": "mnc-1", "state": "unknown", "reason": reason}
@@ -131,8 +131,8 @@ def test_an_instance_shows_its_whole_cluster():
     ]
 
 
-def test_an_instance_without_a_group_is_shown():
-    """Before the cluster is formed there are no members, but strangers may explain it."""
+def test_status_lists_mismatched_instances_before_the_cluster_has_formed():
+    """An instance with another cluster size may be the reason why there is no Raft group yet."""
     cluster = {"strangers": {"d": "another size"}, "node": _A, "group": None}
     assert [line for line in _lines({**_ALONE, "cluster": cluster}) if "cluster" in line] == [
         f"cluster\tnode\t{_A}",
@@ -141,8 +141,8 @@ def test_an_instance_without_a_group_is_shown():
     ]
 
 
-def test_what_many_collections_have_in_common_fills_no_page():
-    """Warnings are shown once, and the end of an instance may concern a thousand collections."""
+def test_status_summarizes_problems_that_many_collections_share():
+    """A shared warning appears once, and a list of 1,000 affected collections is cut to ten."""
     users = {**_ALONE["collections"][0], "dead_letters": 0, "checkpoint_error": "no primary"}
     untold = {**users, "untold": {"drop": 1, "remedy": "add drop"}}
     silent = {"collection": "shop.a", "owner": "mnc-1", "state": "unknown", "reason": "shop.a is"}
@@ -157,8 +157,8 @@ def test_what_many_collections_have_in_common_fills_no_page():
     assert troubles[-1].endswith("and 990 more collections")
 
 
-def test_a_terminal_gets_tables():
-    """Names come from another process, so markup and control characters are shown as text."""
+def test_status_prints_markup_and_control_characters_as_plain_text():
+    """The text comes from another process, and must not be able to control the terminal."""
     status = {
         **_ALONE,
         "stream": "a\x1b[2Jb\tc\nd",
@@ -177,8 +177,8 @@ def _words(status, **options):
     return [" ".join(line.split()) for line in _shown(status, width=140, **options).splitlines()]
 
 
-def test_a_terminal_leads_with_the_problems():
-    """Failing collections come first, whoever owns them, and a shared error appears once."""
+def test_terminal_output_lists_problems_first():
+    """Failing collections of any instance precede healthy ones, and a shared error appears once."""
     (users,) = _ALONE["collections"]
     trouble = {"level": "error", "state": "", "problem": "no primary", "remedy": "elect one"}
     failing = [
@@ -197,7 +197,7 @@ def test_a_terminal_leads_with_the_problems():
     assert "warning instance d can't join the cluster: another size" in lines
 
 
-def test_a_terminal_shows_raft_only_on_request():
+def test_terminal_output_shows_raft_details_only_on_request():
     """Without --raft, one line summarizes the cluster."""
     status = {**_ALONE, "cluster": _FORMED}
     details = {"term 3", "commit index 41", "Members", "Assignment"}
@@ -214,10 +214,8 @@ def test_a_terminal_shows_raft_only_on_request():
         (None, "shop.users can't publish", "stalled"),
     ],
 )
-def test_a_terminal_does_not_say_capturing_while_nothing_can_be_published(
-    nats_error, reason, state
-):
-    """The change stream stays open during an outage, also that of an idle collection."""
+def test_a_collection_that_cannot_publish_is_not_shown_as_capturing(nats_error, reason, state):
+    """The change stream is still open, but the terminal shows `waiting for NATS` or `stalled`."""
     users = {**_ALONE["collections"][0], "reason": reason, "lag_s": 0}
     shown = "\n".join(_words({**_ALONE, "nats_error": nats_error, "collections": [users]}))
     assert f"users {state} 1,300" in shown
@@ -237,8 +235,8 @@ def test_a_terminal_does_not_say_capturing_while_nothing_can_be_published(
         (b"[" * 100_000, ""),
     ],
 )
-def test_an_answer_of_another_program_is_an_error(answer, place):
-    """The error names the wrong field, but quotes nothing."""
+def test_a_malformed_status_response_is_an_error(answer, place):
+    """The error names the invalid field, but doesn't quote the response."""
     with pytest.raises(InstanceError) as caught:
         read_answer(Status, answer)
     assert place in caught.value.message
@@ -246,8 +244,8 @@ def test_an_answer_of_another_program_is_an_error(answer, place):
     assert caught.value.remedy
 
 
-def test_subjects_have_lines_of_their_own():
-    """Scripts rely on the columns of `streams`, and an older instance doesn't report subjects."""
+def test_subject_counts_are_printed_on_separate_lines():
+    """Scripts rely on the columns of the `streams` lines, and older instances report no count."""
     usage = {"bytes": 9, "payload_bytes": 0, "max_bytes": None, "max_age_s": None, "replicas": 3}
     usage |= {"oldest_event_age_s": None, "full_in_s": None}
     streams = [{"stream": "cs", "subjects": 1_200_000, **usage}, {"stream": "old", **usage}]
@@ -260,7 +258,7 @@ def test_subjects_have_lines_of_their_own():
     assert "1,200,000" in _shown(status)
 
 
-def test_the_problems_of_a_thousand_collections_stay_on_the_screen():
+def test_the_status_of_1000_collections_fits_on_one_screen_with_problems_first():
     (users,) = _ALONE["collections"]
     many = [{**users, "collection": f"shop.c{n}", "recent": {"per_s": 2}} for n in range(1000)]
     ending = Problem(Kind.OPLOG_ENDING, state="has about 3 h left")
@@ -277,7 +275,7 @@ def test_the_problems_of_a_thousand_collections_stay_on_the_screen():
     assert "time left in the oplog\tc999\t3 h" in _lines(status)
 
 
-def test_an_instance_without_collections_does_not_miss_the_stream():
+def test_a_stream_that_the_instance_has_not_used_yet_is_not_shown_as_missing():
     usage = {"bytes": 9, "payload_bytes": 0, "max_bytes": None, "max_age_s": None, "replicas": 3}
     usage |= {"stream": "cs", "oldest_event_age_s": None, "full_in_s": None}
     usage["consumers"] = [{"name": "mailer", "backlog": 1050, "time_left_s": 60}]

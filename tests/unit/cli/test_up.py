@@ -21,8 +21,8 @@ SETTINGS = load_settings({"MONGO_URI": "mongodb://127.0.0.1/mnc", "MONGO_WATCH_C
 ADDRESSES = addresses_of(SETTINGS, 3000, Path("/data/.mnc"))
 
 
-def test_the_demo_leads_to_a_page_that_signs_people_in():
-    """The token is in the part of the address that no server and no log sees."""
+def test_the_web_ui_link_carries_the_admin_token_in_its_fragment():
+    """Browsers don't send the URL fragment, so the token appears in no server log."""
     pages = [addresses_of(SETTINGS, 3000, Path(), it).by_name["HTTP"] for it in ("", "it")]
     assert pages == [f"http://127.0.0.1:3000/{it} in a browser" for it in ("", "#it")]
 
@@ -50,7 +50,7 @@ def rendered(view, *, width=100):
 
 
 def test_the_dashboard_shows_the_newest_events():
-    """It counts all of them."""
+    """Only the events that fit on the screen are listed, but the totals include all events."""
     events = [*(event(number) for number in range(1000)), event(1000, "delete")]
     counts = Counter(it.operation for it in events)
     lines = rendered(dashboard(ADDRESSES, counts, events, notice="", height=30, today=NOON))
@@ -63,8 +63,8 @@ def test_the_dashboard_shows_the_newest_events():
     assert sum("id-" in line for line in small) == 3
 
 
-def test_each_event_has_one_line():
-    """Long ids are cut, so that columns stay aligned."""
+def test_each_event_takes_one_line_of_the_table():
+    """Long document ids are truncated, so that the columns stay aligned."""
     table = event_table([event(1, document_id="[red]" + "x" * 300), event(2, at_s=0)], today=NOON)
     lines = rendered(table, width=80)
     assert len(lines) == 2
@@ -80,8 +80,8 @@ def drained(reader, writer):
         return pipe.read()
 
 
-async def test_the_live_view_is_drawn_a_few_times_a_second():
-    """A burst is drawn a few times a second, and once more when it is over."""
+async def test_the_live_view_is_not_redrawn_for_every_event():
+    """Redraws are throttled during a burst, and a final redraw shows the complete count."""
     reader, writer = os.pipe()
     batches = [[], *([event(number)] for number in range(6))]
 

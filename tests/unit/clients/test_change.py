@@ -1,4 +1,4 @@
-"""A unit test can build the changes that a handler gets."""
+"""`make_change` builds the changes that users pass to their handlers in unit tests."""
 
 from datetime import UTC, datetime
 
@@ -19,14 +19,16 @@ _IDS = [
 
 
 @pytest.mark.parametrize("document_id", _IDS, ids=repr)
-def test_an_id_keeps_its_type_in_a_key_and_in_a_made_change(document_id):
+def test_document_ids_round_trip_through_string_keys_and_the_make_change_helper(document_id):
+    """Ids of many BSON types are equal to the original after each round trip."""
     stored = bson.decode(bson.encode({"_id": document_id}))["_id"]
     assert to_bson(to_extended_json(encode_document_id(stored))) == document_id
     assert make_change("insert", {"_id": document_id}).bson_document == {"_id": document_id}
     assert make_change("delete", id=document_id).bson_id == document_id
 
 
-def test_a_made_change_has_the_action_of_a_real_one():
+def test_make_change_derives_the_action_from_the_operation():
+    """An update with a document is an `upsert`, one without is `none`, and a drop is `clear`."""
     update = make_change("update", {"_id": 1, "a": 2}, updated_fields={"a": 2}, collection="x.y")
     assert (update.action, update.key, update.updated_fields) == ("upsert", "1", {"a": 2})
     assert (update.database, update.collection) == ("x", "y")
@@ -35,6 +37,6 @@ def test_a_made_change_has_the_action_of_a_real_one():
 
 
 @pytest.mark.parametrize(("operation", "error"), [("isnert", "not an operation"), ("delete", "id")])
-def test_an_impossible_change_is_rejected(operation, error):
+def test_make_change_rejects_an_unknown_operation_or_a_missing_id(operation, error):
     with pytest.raises(ValueError, match=error):
         make_change(operation)

@@ -1,4 +1,4 @@
-"""A replica gives up on a change only if it has reason to trust its own handler."""
+"""A worker replica decides whether a failure is caused by the change or by its own handler."""
 
 from types import SimpleNamespace
 
@@ -11,15 +11,19 @@ def _delivery(seq, attempt=1, headers=()):
     )
 
 
-def test_a_replica_that_breaks_after_a_success_passes_its_change_on():
-    """In total order, it never gets to a second change that would show its own fault."""
+def test_a_worker_replica_hands_a_repeatedly_failing_change_to_a_standby():
+    """The replica may have broken since its last success, so it hands over after six failures.
+
+    With strict ordering, the replica never gets a second change that would reveal its own fault.
+    """
     health = Health()
     health.succeed()
     passes = [health.passes_on(health.fail(_delivery(1)), standbys=1) for _ in range(8)]
     assert passes == [False] * 5 + [True, True, False]
 
 
-def test_failing_changes_beside_successes_never_cause_a_handover():
+def test_failing_changes_are_not_handed_to_a_standby_if_another_change_succeeds():
+    """The success shows that this worker replica's handler works, so a handover wouldn't help."""
     health = Health()
     health.fail(_delivery(1))
     health.fail(_delivery(2))
@@ -27,7 +31,11 @@ def test_failing_changes_beside_successes_never_cause_a_handover():
     assert not any(health.passes_on(health.fail(_delivery(it)), 1) for it in [1, 2] * 10)
 
 
-def test_a_replica_without_a_success_waits_for_a_resting_one():
+def test_a_worker_replica_with_no_successes_lets_a_peer_try_before_giving_up():
+    """The replica's own handler may be broken, and a peer that is backing off may succeed.
+
+    The replica gives up on the change once a peer has tried it, or if no peer was seen for 70 s.
+    """
     health = Health()
     health.peer_seen_at_s = 0
     failures = health.fail(_delivery(1))

@@ -1,4 +1,4 @@
-"""The connection is the application's, so a client replaces it only if it is dead."""
+"""The application owns the NATS connection, so the client only reconnects if it is dead."""
 
 import asyncio
 from types import SimpleNamespace
@@ -24,7 +24,7 @@ class _Connection:
 
 
 @pytest.mark.parametrize(("link", "reconnects"), [("healthy", 0), ("congested", 0), ("dead", 1)])
-def test_a_silent_jetstream_alone_causes_no_reconnect(link, reconnects):
+def test_a_jetstream_timeout_forces_a_reconnect_only_if_the_connection_is_dead(link, reconnects):
     connection = _Connection(link)
     outage = Outage(SimpleNamespace(_nc=connection), "cs", is_stream_known=True)
     asyncio.run(outage.wait(SilenceError()))

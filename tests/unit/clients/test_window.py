@@ -1,4 +1,4 @@
-"""A worker's window keeps each document in order, whatever JetStream and the other replicas do."""
+"""A worker's window of in-flight changes keeps each document's changes in order despite faults."""
 
 import random
 from collections import Counter, defaultdict, deque
@@ -13,7 +13,7 @@ _CHANGES = 150
 
 
 class _Consumer:
-    """A durable consumer, as far as the order depends on it."""
+    """Simulates the parts of a durable JetStream consumer that affect ordering."""
 
     def __init__(self, keys, window):
         self.keys, self.window = keys, window
@@ -149,8 +149,14 @@ class _World:
 @pytest.mark.parametrize(
     ("window", "batch", "is_keyed"), [(1, 1, False), (12, 1, True), (12, 4, True), (12, 4, False)]
 )
-def test_no_change_overtakes_another_of_its_document_or_a_barrier(window, batch, is_keyed):
-    """And each document's last attempt is at its last change, so no copy ends up stale."""
+def test_workers_handle_the_changes_of_each_document_in_order_despite_random_faults(
+    window, batch, is_keyed
+):
+    """The simulation kills and freezes worker replicas, and loses messages.
+
+    No change overtakes a collection-wide event either. The last change handled for each document is
+    its newest, so no destination ends up stale.
+    """
     for seed in range(20):
         print(f"seed {seed}")  # noqa: T201 - pytest shows it with a failure
         world = _World(seed, window, batch, is_keyed)
@@ -173,7 +179,7 @@ def _holding_one_change():
     return replica, world.consumer
 
 
-def test_nothing_starts_after_a_delivery_was_lost_in_transit():
+def test_a_worker_starts_no_handler_after_a_delivery_was_lost_in_transit():
     replica, consumer = _holding_one_change()
     consumer.pull(replica)
     replica.pull()
@@ -181,8 +187,8 @@ def test_nothing_starts_after_a_delivery_was_lost_in_transit():
     assert not replica.window.next_batch(consumer.now_s)
 
 
-def test_nothing_starts_that_jetstream_has_queued_for_redelivery():
-    """After an outage, the consumer looks unchanged until another replica pulls."""
+def test_a_worker_does_not_handle_a_change_whose_ack_wait_has_expired():
+    """JetStream has queued the change for redelivery, although the consumer looks unchanged."""
     replica, consumer = _holding_one_change()
     consumer.now_s += _ACK_WAIT_S
     replica.sync()

@@ -1,4 +1,4 @@
-"""A leader notices silence, spreads the collections evenly, and replaces silent voters."""
+"""The leader detects failures, balances collections, and replaces unresponsive voters."""
 
 from collections import Counter
 from itertools import product
@@ -74,8 +74,8 @@ def _holders(state, live):
 
 
 @given(_states(), _wanted, _lives)
-def test_work_is_balanced(state, wanted, live):
-    """Each live member gets as many collections as the others, or one more."""
+def test_collections_are_spread_evenly_over_live_members(state, wanted, live):
+    """The numbers of collections of any two live members differ by at most one."""
     workers = live & state.members.keys()
     after = _placed(state, collections=wanted, live=live)
     if workers:
@@ -88,8 +88,8 @@ def test_work_is_balanced(state, wanted, live):
 
 
 @given(_states(), _wanted, _lives)
-def test_fewest_collections_move(state, wanted, live):
-    """No other balanced placement changes fewer holders."""
+def test_rebalancing_moves_as_few_collections_as_possible(state, wanted, live):
+    """A brute-force search finds no balanced assignment that moves fewer collections."""
     workers = sorted(live & state.members.keys())
     if not workers:
         return
@@ -111,8 +111,8 @@ def test_fewest_collections_move(state, wanted, live):
 
 
 @given(_states(), _wanted, _lives, _sole_owners)
-def test_dead_members_own_nothing(state, wanted, live, sole_owner):
-    """If any member lives, every collection has a live owner and no dead heir."""
+def test_rebalancing_takes_all_collections_away_from_dead_members(state, wanted, live, sole_owner):
+    """If a live member is eligible, no dead member remains an owner or the target of a handover."""
     after = _placed(state, collections=wanted, live=live, sole_owner=sole_owner)
     targets = live & state.members.keys()
     if sole_owner is not None:
@@ -163,14 +163,14 @@ _RENEWED = {"names": {_B: "pod-1", _C: "pod-2", _D: "pod-2"}}
         (_WELL, {}, {}, None),
         (_WELL, {_D: _ALIVE}, {}, None),
         (_WELL, {_D: _ALIVE}, {"names": dict.fromkeys(_MEMBERS, "pod")}, None),
-        # Who says hello becomes a learner, even if no voter is missing.
+        # A new instance becomes a learner, even if no voter is missing.
         (_WELL, {}, _HELLO, AddLearner(_D)),
         (_WELL, {_D: _BEHIND}, _HELLO, None),
-        # It becomes a voter if one is missing and it has the whole log.
+        # A learner that has caught up is promoted if a voter is missing.
         ({_B: _ALIVE}, {_D: _BEHIND}, {}, None),
         ({_B: _ALIVE}, {_D: _SILENT}, {}, None),
         ({_B: _ALIVE}, {_D: _ALIVE}, {}, Promote(_D)),
-        # It replaces a voter after ten seconds of silence, and the one that is silent for longest.
+        # A learner replaces the voter that has been silent longest, after at least ten seconds.
         ({_B: _ALIVE, _C: _SILENT}, {_D: _ALIVE}, {}, None),
         ({_B: _ALIVE, _C: _GONE}, {}, {}, None),
         ({_B: _ALIVE, _C: _GONE}, {_D: _BEHIND}, {}, None),
@@ -195,8 +195,10 @@ _RENEWED = {"names": {_B: "pod-1", _C: "pod-2", _D: "pod-2"}}
         ({**_WELL, _D: _ALIVE}, {}, {}, None),
     ],
 )
-def test_a_group_changes_by_one_member(voters, learners, others, change):
-    """Its leader keeps as many live voters as the cluster's size."""
+def test_the_leader_adds_promotes_or_removes_one_raft_member_at_a_time(
+    voters, learners, others, change
+):
+    """The goal is to have as many live voters as the configured cluster size."""
     assert _next(voters, learners, **others) == change
 
 
@@ -208,8 +210,8 @@ def _detector():
     return FailureDetector(silent_after=_SILENT_AFTER, answers_within=_ANSWERS_WITHIN)
 
 
-def test_a_member_whose_process_has_ended_is_silent_at_once():
-    """No time-out has to pass, and a new answer proves that the process runs again."""
+def test_a_member_whose_process_has_exited_is_considered_failed_without_a_timeout():
+    """A response that may predate the exit is ignored. A later response revives the member."""
     detector = _detector()
     detector.note_answer(_A, 5)
     detector.note_gone(_A, 5)
@@ -223,8 +225,8 @@ def test_a_member_whose_process_has_ended_is_silent_at_once():
     assert detector.silent_turns(_A, new) == 0
 
 
-def test_silence_adds_up_over_leaderships():
-    """A member that never answers is silent for longer with each leadership."""
+def test_the_time_a_member_is_unresponsive_accumulates_across_leader_terms():
+    """The total survives a re-election of the leader, and resets when the member responds."""
     detector = _detector()
     for began in (100, 200, 300):
         detector.begin_to_lead([_A, _B], began)
@@ -241,8 +243,8 @@ def test_silence_adds_up_over_leaderships():
 
 
 @pytest.mark.parametrize("timeout_s", [0.2, 0.5, 1.0, 2.0, 5.0])
-def test_followers_wait_for_as_long_as_the_setting_says(timeout_s):
-    """In RAFT_ELECTION_TIMEOUT_S come eight heartbeats, and one at least every 125 ms."""
+def test_raft_timing_is_derived_from_the_election_timeout_setting(timeout_s):
+    """RAFT_ELECTION_TIMEOUT_S spans at least eight heartbeats, and a tick is at most 125 ms."""
     timing = Timing.of(timeout_s)
     assert timing.tick_s * timing.raft.min_election_ticks == pytest.approx(timeout_s)
     assert timing.raft.min_election_ticks >= 8 * timing.raft.heartbeat_ticks
@@ -251,7 +253,7 @@ def test_followers_wait_for_as_long_as_the_setting_says(timeout_s):
 
 @given(_states(), _wanted, _lives, _lives, _sole_owners)
 def test_lagging_members_neither_gain_nor_lose_collections(state, wanted, live, slow, sole_owner):
-    """They might not learn of it, and the collection would then have no publisher."""
+    """A member whose Raft log lags might miss the move, leaving the collection unpublished."""
     lagging = live & slow
     command = rebalance(
         state, collections=wanted, live=live, lagging=lagging, sole_owner=sole_owner
@@ -267,8 +269,8 @@ def test_lagging_members_neither_gain_nor_lose_collections(state, wanted, live, 
 
 
 @pytest.mark.parametrize(("members", "portion"), [((_A, _B), 500), ((_B,), 3000)])
-def test_a_member_hands_over_a_portion_at_a_time_unless_it_has_left(members, portion):
-    """Ending thousands of lanes at once would make it miss its heartbeats."""
+def test_a_member_hands_over_500_collections_at_a_time_unless_it_has_left(members, portion):
+    """Stopping thousands of collections at once would make the member miss its heartbeats."""
     assignments = {f"c{number}": Assignment(owner=_A, epoch=Epoch(1)) for number in range(3000)}
     state = ClusterState(
         generation=1, next_epoch=2, members=dict.fromkeys(members, _MEMBER), assignments=assignments
@@ -279,8 +281,10 @@ def test_a_member_hands_over_a_portion_at_a_time_unless_it_has_left(members, por
 
 
 @given(_states(), _wanted, _lives, st.integers(110, 150))
-def test_the_parts_of_a_split_command_have_the_same_effect(state, wanted, live, max_bytes):
-    """Each part fits into a message. Only the order of the new epochs may differ."""
+def test_splitting_a_large_assignment_command_does_not_change_the_resulting_owners(
+    state, wanted, live, max_bytes
+):
+    """Each part fits the message size limit. Only the order of the new epochs may differ."""
     command = rebalance(state, collections=wanted, live=live)
     assume(command is not None)
     parts = list(split(command, max_bytes=max_bytes))
@@ -293,7 +297,7 @@ def test_the_parts_of_a_split_command_have_the_same_effect(state, wanted, live, 
     }
 
 
-def test_a_follower_is_stalled_while_it_is_behind_and_stores_nothing():
+def test_a_follower_is_stalled_if_its_log_is_behind_and_not_advancing():
     """A follower that is merely slow isn't stalled, even if it never catches up."""
     stalls = FollowerStallWatch()
     for turn in range(10):

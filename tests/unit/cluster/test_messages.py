@@ -1,4 +1,4 @@
-"""Foreign and damaged messages are refused. test_released.py has what every kind looks like."""
+"""Foreign and corrupt cluster messages are rejected. test_released.py pins their format."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -41,13 +41,13 @@ def _refusal(data):
     return caught.value
 
 
-def test_the_scope_stays():
-    """During an upgrade, instances of two versions agree on it."""
+def test_the_digest_of_database_and_stream_matches_the_released_version():
+    """Cluster messages carry this digest, so two versions must agree on it during an upgrade."""
     assert scope(database="test", stream="cs") == _STAMP.scope
 
 
-def test_scope_tells_names_apart():
-    """Each pair of a database and a stream has its own scope."""
+def test_different_database_and_stream_names_give_different_digests():
+    """The pairs ("a", "bc") and ("ab", "c") must not collide through concatenation."""
     pairs = [("a", "bc"), ("ab", "c"), ("abc", "")]
     assert len({scope(database=database, stream=stream) for database, stream in pairs}) == 3
 
@@ -64,21 +64,21 @@ def test_scope_tells_names_apart():
         ({"group": 1}, "not understood"),
     ],
 )
-def test_another_cluster_is_refused(change, reason):
-    """The error has the reason and the sender."""
+def test_a_message_from_an_incompatible_instance_is_rejected(change, reason):
+    """The error names the sender and the reason, such as another version or cluster size."""
     error = _refusal(to_json(_HELLO | change))
     assert (error.reason, error.sender) == (reason, _HELLO["sender"])
 
 
 @pytest.mark.parametrize("name", ["", "a.b", "a b", "*", ">", "a\r\nPUB x 0", "a" * 65, None])
-def test_a_sender_that_fits_no_subject_is_refused(name):
-    """An answer would have a malformed subject and end the connection."""
+def test_a_sender_name_that_is_not_a_valid_subject_token_is_rejected(name):
+    """A reply to that sender would have a malformed subject and close the NATS connection."""
     assert _refusal(to_json(_HELLO | {"sender": name})).sender is None
 
 
 @pytest.mark.parametrize("message", _MESSAGES, ids=lambda message: message["kind"])
-def test_nothing_may_be_missing(message):
-    """A message without one of its fields is refused."""
+def test_a_cluster_message_with_a_missing_field_is_rejected(message):
+    """Every field of the envelope and of the body is required."""
     body = message["message"]
     for name in message:
         rest = {key: value for key, value in message.items() if key != name}
@@ -91,14 +91,14 @@ def test_nothing_may_be_missing(message):
 
 @given(data=st.binary() | _json.map(to_json))
 @example(b"[" * 100_000)
-def test_garbage_is_refused(data):
-    """Arbitrary bytes only lead to a refusal."""
+def test_arbitrary_bytes_are_rejected_as_a_cluster_message(data):
+    """Decoding random bytes or random JSON raises ForeignMessageError and no other exception."""
     assert _refusal(data).reason == "not understood"
 
 
 @given(message=st.sampled_from(_MESSAGES), value=_json, draw=st.data())
-def test_damage_is_refused_or_harmless(message, value, draw):
-    """A message with one wrong value is refused or becomes another valid message."""
+def test_a_corrupt_field_does_not_crash_the_message_decoder(message, value, draw):
+    """A message with one random value either decodes or raises ForeignMessageError."""
     name = draw.draw(st.sampled_from(sorted(message["message"])))
     damaged = message | {"message": message["message"] | {name: value}}
     with suppress(ForeignMessageError):
@@ -117,8 +117,8 @@ _CONFIGURATION = b'\2{"voters":["a","b"],"learners":["c"]}'
         (Configuration(voters=frozenset("ba"), learners=frozenset("c")), _CONFIGURATION),
     ],
 )
-def test_the_encoding_of_payloads_stays(payload, data):
-    """Disks and messages have these bytes."""
+def test_the_encoding_of_raft_log_payloads_is_stable(payload, data):
+    """These exact bytes are stored on disk and sent between instances."""
     assert encode_payload(payload) == data
     assert decode_payload(data) == payload
 
@@ -136,13 +136,13 @@ def test_the_encoding_of_payloads_stays(payload, data):
         b'\2{"voters":[1],"learners":[]}',
     ],
 )
-def test_other_bytes_are_refused(data):
-    """Damaged bytes, or those of a later release, are an error."""
+def test_an_invalid_raft_log_payload_is_rejected(data):
+    """Corrupt bytes, or a payload type from a later version of mnc, raise ValueError."""
     with pytest.raises(ValueError, match=r"^found|truncated"):
         decode_payload(data)
 
 
-def test_a_command_is_not_a_configuration():
-    """A Raft snapshot with another payload in place of its members is damaged."""
+def test_a_command_payload_is_rejected_where_a_raft_configuration_is_expected():
+    """A Raft snapshot that has a command in place of its member list is corrupt."""
     with pytest.raises(ValueError, match="kind 01"):
         decode_configuration(b"\1{}")

@@ -1,4 +1,4 @@
-"""Instances form one group, and replace it if its majority is lost."""
+"""Instances form one Raft group, and replace it if it loses its majority."""
 
 from dataclasses import replace
 
@@ -56,8 +56,8 @@ def _with_work():
     return apply(joined, Assign(revision=1, grants={"users": _B}))
 
 
-def test_group_that_lost_its_majority_is_replaced():
-    """The member with the most complete log creates the next generation."""
+def test_a_raft_group_that_lost_its_majority_is_replaced():
+    """Only the member with the most up-to-date log creates the new group."""
     longest, shorter, empty = _lost(_B, (2, 7)), _lost(_A, (2, 6)), _lost(_D)
     assert _decide(longest, shorter, empty, record=_RECORD, state=_with_work()) == GroupRecord(
         group=_NEW,
@@ -69,23 +69,23 @@ def test_group_that_lost_its_majority_is_replaced():
     assert _decide(empty, longest, shorter, record=_RECORD) is None
 
 
-def test_the_latest_term_has_the_most_complete_log():
-    """Only within a term does the length decide, as in an election."""
+def test_the_member_with_the_latest_log_term_creates_the_replacement_group():
+    """As in a Raft election, log length only breaks ties within a term."""
     later, longer = _lost(_B, (3, 1)), _lost(_A, (2, 9))
     state = _with_work()
     assert _decide(later, longer, _lost(_D), record=_RECORD, state=state).group == _NEW
     assert _decide(longer, later, _lost(_D), record=_RECORD, state=state) is None
 
 
-def test_the_log_of_another_group_does_not_count():
+def test_a_log_from_an_older_raft_group_is_ignored_when_a_group_is_replaced():
     """Only the state of the newest group is carried over."""
     stranger = replace(_lost(_A, (9, 9)), group=GroupId("before"))
     assert _decide(_lost(_B, (1, 1)), stranger, _lost(_C), record=_RECORD).group == _NEW
 
 
 @pytest.mark.parametrize("known", [None, _with_work()], ids=["nothing left", "a log"])
-def test_epochs_continue_after_those_of_the_last_group(known):
-    """The clock of its creator may have been ahead of ours."""
+def test_ownership_epochs_do_not_go_backwards_when_a_raft_group_is_replaced(known):
+    """Epochs start from the clock, and the clock of the old group's creator may have been ahead."""
     ahead = replace(_RECORD, state=encode_state(ClusterState(generation=1, next_epoch=5000)))
     record = _decide(_lost(_B), _lost(_C), _lost(_D), record=ahead, state=known)
     state = decode_state(record.state)
@@ -95,8 +95,8 @@ def test_epochs_continue_after_those_of_the_last_group(known):
     )
 
 
-def test_epochs_continue_after_the_highest_stored_one():
-    """Epochs in the streams count as well, unless the group's own are higher."""
+def test_a_new_raft_group_starts_its_epochs_above_the_highest_one_in_the_streams():
+    """If the group's own ownership epochs are already higher, numbering continues from those."""
     record = replace(_RECORD, state=encode_state(_with_work()))
     for newest, first in {7000: 7001, 0: 2}.items():
         state = decode_state(with_epochs_after(Epoch(newest), record).state)
@@ -104,7 +104,7 @@ def test_epochs_continue_after_the_highest_stored_one():
         assert state.next_epoch == first + 1
 
 
-def test_a_group_is_not_replaced_while_an_instance_had_a_leader_lately():
+def test_a_raft_group_is_not_replaced_if_any_instance_recently_saw_a_leader():
     """A single such instance shows that the group may still work."""
     lately = _hello(_C, group=_OLD, leaderless_s=LOST_AFTER_S - 0.1)
     state = ClusterState(generation=1, next_epoch=1)

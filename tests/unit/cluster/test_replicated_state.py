@@ -86,8 +86,8 @@ _JOINED = tuple(Join(node=node, name=f"pod-{node}", incarnation="1") for node in
 
 
 @given(_histories())
-def test_each_epoch_has_one_owner_and_is_newer_than_all_before(history):
-    """So a stream can tell a stale writer, even if its collection had no owner in between."""
+def test_each_ownership_epoch_has_one_owner_and_exceeds_all_earlier_epochs(history):
+    """Increasing epochs identify a stale writer, even if a collection was unowned for a while."""
     granted = {}
     for before, after in pairwise(history):
         assert after.revision == before.revision + (after != before)
@@ -111,14 +111,14 @@ def test_a_snapshot_and_later_commands_give_the_same_state(before, after):
 
 
 @given(_histories(), _commands)
-def test_repeat_changes_nothing(history, command):
-    """A command that arrives twice in a row counts once."""
+def test_cluster_commands_are_idempotent(history, command):
+    """Applying a command twice in a row gives the same state as applying it once."""
     state = apply(history[-1], command)
     assert apply(state, command) == state
 
 
-def test_grant_counts_only_at_its_revision():
-    """A command for an older state has no effect at all."""
+def test_an_assignment_command_for_another_state_revision_is_ignored():
+    """The command applies only to the revision of the cluster state that it was computed from."""
     state = _state(*_JOINED, Assign(revision=3, grants={"users": _A}))
     assert state.assignments == {"users": Assignment(owner=_A, epoch=Epoch(_FIRST))}
     for revision in (2, 3, 5):
@@ -126,8 +126,8 @@ def test_grant_counts_only_at_its_revision():
 
 
 @pytest.mark.parametrize("heir", [None, _B], ids=["no heir", "an heir that has left"])
-def test_a_release_without_an_heir_leaves_no_owner(heir):
-    """The collection then waits for the next grant."""
+def test_a_collection_given_up_without_a_successor_has_no_owner(heir):
+    """The collection stays unassigned until the leader assigns it again."""
     handovers = {} if heir is None else {"users": heir}
     state = _state(
         *_JOINED,
@@ -140,8 +140,8 @@ def test_a_release_without_an_heir_leaves_no_owner(heir):
 
 
 @pytest.mark.parametrize(("node", "epoch"), [(_B, _FIRST + 1), (_A, _FIRST)])
-def test_stale_release_changes_nothing(node, epoch):
-    """Only the present owner can release, and only in its present epoch."""
+def test_a_stale_request_to_give_up_a_collection_is_ignored(node, epoch):
+    """Only the current owner can give up a collection, and only with the current epoch."""
     state = _state(
         *_JOINED,
         Assign(revision=3, grants={"users": _A}),
@@ -152,8 +152,8 @@ def test_stale_release_changes_nothing(node, epoch):
     assert apply(state, Release(collection="users", node=node, epoch=Epoch(epoch))) == state
 
 
-def test_leave_of_an_earlier_process_changes_nothing():
-    """A late Leave doesn't affect a process that has started since."""
+def test_a_leave_command_from_before_a_restart_is_ignored():
+    """A delayed Leave must not remove a member that has since restarted and rejoined."""
     state = _state(*_JOINED, Join(node=_A, name="pod-a", incarnation="2"))
     assert apply(state, Leave(node=_A, incarnation="1")) == state
     assert _A not in apply(state, Leave(node=_A, incarnation="2")).members
@@ -181,14 +181,14 @@ def test_leave_of_an_earlier_process_changes_nothing():
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_the_encoding_of_commands_stays(command, encoded):
-    """Logs on disks stay readable. A change needs a new version."""
+def test_the_encoding_of_cluster_commands_is_stable(command, encoded):
+    """Raft logs on disk must stay readable, so any change needs a new format version."""
     assert encode_command(command) == encoded
     assert decode_command(encoded) == command
 
 
-def test_the_encoding_of_states_stays():
-    """Snapshots on disks stay readable. A change needs a new version."""
+def test_the_encoding_of_the_cluster_state_is_stable():
+    """Raft snapshots on disk must stay readable, so any change needs a new format version."""
     state = ClusterState(
         generation=1,
         next_epoch=9,
@@ -220,8 +220,8 @@ def test_the_encoding_of_states_stays():
     ],
     ids=bytes.decode,
 )
-def test_data_of_a_later_version_is_refused(data):
-    """An unknown command or state stops the member."""
+def test_malformed_or_newer_commands_and_states_are_rejected(data):
+    """Decoding raises ClusterError, which stops the member."""
     with pytest.raises(ClusterError):
         decode_command(data)
     with pytest.raises(ClusterError):
@@ -241,24 +241,24 @@ def _owner_of(*names):
     return apply(state, Assign(revision=1, grants=dict.fromkeys(names, _A)))
 
 
-def test_a_command_is_repeated_until_it_has_an_effect():
-    """The message or the entry may get lost."""
+def test_a_command_is_proposed_again_until_it_is_applied():
+    """The message to the leader, or the Raft log entry, may get lost."""
     proposals, state = _proposals(), ClusterState(generation=1, next_epoch=1)
     due = [proposals.due(state, turn) for turn in range(9)]
     assert due == [[_JOIN], [], [], [], [_JOIN], [], [], [], [_JOIN]]
     assert proposals.due(apply(state, _JOIN), 12) == []
 
 
-def test_a_new_leader_gets_the_commands_at_once():
-    """Commands for the previous leader may be lost."""
+def test_pending_commands_are_resent_immediately_to_a_new_leader():
+    """Commands that were sent to the previous leader may have been lost."""
     proposals, state = _proposals(), ClusterState(generation=1, next_epoch=1)
     assert proposals.due(state, 0) == [_JOIN]
     proposals.repeat_all()
     assert proposals.due(state, 1) == [_JOIN]
 
 
-def test_many_releases_are_sent_in_portions():
-    """The next portion follows as soon as the last one has an effect."""
+def test_a_member_gives_up_collections_in_batches_of_64():
+    """The next batch of Release commands is proposed once the previous batch is applied."""
     names = [f"c{number:03}" for number in range(150)]
     proposals, state = _proposals(), _owner_of(*names)
     proposals.note_published(proposals.owned(state))

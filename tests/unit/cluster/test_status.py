@@ -33,8 +33,8 @@ _VIEW = ClusterView(
 )
 
 
-def test_the_status_names_members_and_owners():
-    """It shows which members vote, and who owns which collection."""
+def test_the_cluster_status_lists_members_and_collection_owners():
+    """The status also shows which members vote, and the Raft term, leader and commit index."""
     status = _VIEW.status()
     assert status["members"] == [
         {"node": "a", "name": "mnc-0", "joined": True, "votes": True, "silent_since": None},
@@ -55,14 +55,14 @@ def test_the_status_names_members_and_owners():
 
 
 @pytest.mark.parametrize(("node", "role"), [(_A, "follower"), (_C, "spare")])
-def test_a_member_without_a_vote_is_a_spare(node, role):
-    """Raft calls it a follower, but people want to know the difference."""
+def test_a_non_voting_member_is_reported_with_the_role_spare(node, role):
+    """Raft treats the member as a follower, but operators need to see that it doesn't vote."""
     view = replace(_VIEW, node=node)
     assert (view.status()["role"], view.role) == (role, role)
 
 
-def test_a_foreign_instance_is_new_once():
-    """The same sender is new again only with another reason."""
+def test_a_mismatched_instance_is_reported_again_only_if_the_reason_changes():
+    """Examples of reasons are a different cluster size and a different protocol version."""
     foreign = ForeignInstances()
     noted = [
         foreign.note("b", reason, now_s=0.0)
@@ -71,8 +71,8 @@ def test_a_foreign_instance_is_new_once():
     assert noted == [True, False, True]
 
 
-def test_a_foreign_instance_is_shown_for_half_a_minute():
-    """The time begins with its last message."""
+def test_a_mismatched_instance_is_listed_for_30_seconds_after_its_last_message():
+    """Each new message from the instance restarts the 30 seconds."""
     foreign = ForeignInstances()
     foreign.note("b", "other size: 5", now_s=0.0)
     foreign.note(None, "not understood", now_s=10.0)
@@ -82,8 +82,8 @@ def test_a_foreign_instance_is_shown_for_half_a_minute():
     assert foreign.heard_lately(55.0) == {}
 
 
-def test_the_memory_of_foreign_instances_is_bounded():
-    """Of a thousand, the last 64 are remembered."""
+def test_the_list_of_mismatched_instances_is_bounded():
+    """Of 1,000 mismatched instances, only the latest 64 are kept."""
     foreign = ForeignInstances()
     for number in range(1000):
         foreign.note(str(number), "other size: 5", now_s=0.0)
@@ -100,21 +100,21 @@ def telemetry(registry):
     return ClusterTelemetry(registry)
 
 
-def test_the_metrics_show_the_newest_view(registry, telemetry):
-    """Members have a label for their kind, and an instance without a group has neither."""
+def test_cluster_metrics_reflect_the_latest_cluster_state(registry, telemetry):
+    """Members are counted by kind, and the counts drop to 0 if the instance has no Raft group."""
     value = registry.get_sample_value
     telemetry.note(_VIEW)
     assert value("mnc_raft_term") == 4
     assert value("mnc_raft_commit_index") == 9
-    assert value("mnc_cluster_owned_collections") == 1  # one that is being handed over
+    assert value("mnc_cluster_owned_collections") == 1  # still owned during its handover
     kinds = ("voter", "spare", "joined")
     assert [value("mnc_cluster_members", {"kind": kind}) for kind in kinds] == [2, 1, 2]
     telemetry.note(None)
     assert [value("mnc_cluster_members", {"kind": kind}) for kind in kinds] == [0, 0, 0]
 
 
-def test_an_instance_has_one_role(registry, telemetry):
-    """Without a group it has none."""
+def test_the_role_metric_is_set_only_for_the_current_raft_role(registry, telemetry):
+    """An instance without a Raft group reports no role."""
     spare = replace(_VIEW, node=_C)
     shown = {role.value: _in_term(4, _A, role=role) for role in Role} | {SPARE: spare, None: None}
     for role, view in shown.items():
@@ -128,15 +128,15 @@ def test_an_instance_has_one_role(registry, telemetry):
         assert registry.get_sample_value("mnc_raft_is_leader") == (role == "leader")
 
 
-def test_new_leaders_are_counted(registry, telemetry):
-    """A leader counts once in its term, even if it was out of reach for a while."""
+def test_the_elections_metric_counts_each_term_with_a_leader_once(registry, telemetry):
+    """A leader that is briefly unreachable and returns in the same term isn't counted again."""
     for term, leader in [(3, None), (3, _B), (3, None), (3, _B), (4, None), (5, _B), (6, _A)]:
         telemetry.note(_in_term(term, leader))
     assert registry.get_sample_value("mnc_raft_elections_total") == 3
 
 
-def test_moves_are_counted(registry, telemetry):
-    """Gained and lost collections are counted separately. Leaving the group loses all."""
+def test_the_moves_metric_counts_gained_and_lost_collections(registry, telemetry):
+    """When an instance leaves its Raft group, all its collections are counted as lost."""
     for owned in [{"users"}, {"users", "movies"}, {"movies", "orders"}]:
         assignments = dict.fromkeys(owned, Assignment(owner=_A, epoch=Epoch(6)))
         telemetry.note(replace(_VIEW, state=replace(_VIEW.state, assignments=assignments)))

@@ -10,8 +10,8 @@ from tests.fakes.virtual_time import virtual_time
 from mnc.cluster.status_exchange import StatusExchange, in_parts
 
 
-def test_parts_are_as_large_as_they_may_be():
-    """No item is torn, and one that no message can hold doesn't end the connection."""
+def test_status_items_are_packed_into_messages_up_to_the_size_limit():
+    """Items are never split. An oversized item is dropped, as it would close the connection."""
     items = [b"11", b"2", b"3", b"4444444", b"5"]
     assert list(in_parts(items, max_bytes=6)) == [b"11,2,3", b"5"]
     assert list(in_parts([], max_bytes=4)) == []
@@ -48,8 +48,10 @@ class SlowReply:
     [(9, 0.25, True, 2.5), (1, 1.5, False, 1.0), (99, 0.25, False, 3.0)],
 )
 @virtual_time
-async def test_a_long_reply_is_awaited_while_it_continues(parts, pause_s, is_complete, waited_s):
-    """The collections of a busy instance aren't `unknown` just because there are thousands."""
+async def test_the_timeout_for_a_status_reply_is_extended_while_parts_keep_arriving(
+    parts, pause_s, is_complete, waited_s
+):
+    """An instance with thousands of collections gets up to 3 s to reply, instead of 1 s."""
     session = SlowReply(parts=parts, pause_s=pause_s)
     exchange = StatusExchange(session, subject="status", node="a", collections=list)
     began = trio.current_time()

@@ -9,7 +9,7 @@ from mnc.errors import CheckpointError
 
 
 class _Server:
-    """Doubles numbers, a second for each command."""
+    """A fake server that doubles numbers. Each command takes one second."""
 
     def __init__(self):
         self.commands = []
@@ -25,8 +25,8 @@ class _Server:
 
 
 @virtual_time
-async def test_calls_that_come_meanwhile_share_a_command():
-    """Each call gets its own answer, from few commands of a limited size."""
+async def test_concurrent_calls_are_batched_into_few_server_commands():
+    """Each call gets its own result, and a command holds at most 500 calls."""
     server, answers = _Server(), {}
     double = BatchedCalls(server.ask)
 
@@ -42,8 +42,8 @@ async def test_calls_that_come_meanwhile_share_a_command():
 
 
 @virtual_time
-async def test_a_command_that_fails_fails_its_calls_alone():
-    """The next call sends another command."""
+async def test_a_failed_batch_does_not_affect_later_calls():
+    """The caller gets the error, and the next call succeeds with a new server command."""
     server = _Server()
     server.failing = 1
     double = BatchedCalls(server.ask)
@@ -54,7 +54,7 @@ async def test_a_command_that_fails_fails_its_calls_alone():
 
 @virtual_time
 async def test_an_unexpected_error_fails_only_the_call_that_causes_it():
-    """The others get their answers, those that come later again with common commands."""
+    """The other calls of the batch get their results, and later calls are batched again."""
     server, answers = _Server(), {}
     double = BatchedCalls(server.ask)
 
@@ -75,8 +75,8 @@ async def test_an_unexpected_error_fails_only_the_call_that_causes_it():
 
 
 @virtual_time
-async def test_a_cancelled_call_cancels_no_other():
-    """The others repeat the command without it."""
+async def test_cancelling_one_call_does_not_cancel_the_rest_of_its_batch():
+    """The batch is sent again without the cancelled call."""
     server, answers = _Server(), []
     double = BatchedCalls(server.ask)
 

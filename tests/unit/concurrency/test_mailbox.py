@@ -16,7 +16,7 @@ async def test_items_from_a_thread_arrive_once_and_in_order():
             assert [await mailbox.get() for _ in range(300)] == list(range(300))
 
 
-async def test_a_cancelled_wait_takes_nothing():
+async def test_a_cancelled_get_leaves_the_item_in_the_mailbox():
     with closing(Mailbox()) as mailbox, trio.fail_after(10):
         mailbox.put("reply")
         with trio.move_on_after(0) as scope:
@@ -25,8 +25,8 @@ async def test_a_cancelled_wait_takes_nothing():
         assert await mailbox.get() == "reply"
 
 
-async def test_a_late_thread_writes_to_nobody_after_the_close():
-    """The next file or socket gets the number of the closed pipe."""
+async def test_put_after_close_does_not_write_to_a_reused_file_descriptor():
+    """The next file or socket that is opened reuses the descriptor of the mailbox's closed pipe."""
     mailbox = Mailbox()
     mailbox.close()
     readable, writable = os.pipe2(os.O_NONBLOCK)

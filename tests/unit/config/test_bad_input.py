@@ -43,14 +43,14 @@ def problem(tmp_path):
         "[[collections]]\nmatch = 'users'\nmongo_mask_fields = '''a:redact\nSECRET\n'''",
     ],
 )
-def test_a_secret_that_became_part_of_another_setting_is_not_quoted(problem, toml, secret):
-    """TOML puts every line below a table's header into that table."""
+def test_an_error_does_not_reveal_a_secret_that_is_nested_in_another_setting(problem, toml, secret):
+    """A secret is easily misplaced, as TOML puts every line below a table header into the table."""
     said = problem(toml.replace("SECRET", f'{secret} = "{_VALUE}"'))
     assert not [word for word in ("correct", "horse", "battery") if word in said]
 
 
-def test_a_misplaced_setting_is_named_with_its_remedy(problem):
-    """The keys are enough to find the mistake."""
+def test_the_error_for_a_setting_in_the_wrong_toml_table_helps_to_locate_it(problem):
+    """The error lists the table's keys, or advises moving the setting to the top level."""
     lines = f'match = "users"\nnats_password = "{_VALUE}"'
     assert "a table with the keys 'match', 'nats_password'" in problem(f"[collections]\n{lines}")
     assert "move it above the first [[collections]]" in problem(f"[[collections]]\n{lines}")
@@ -60,8 +60,8 @@ def test_a_misplaced_setting_is_named_with_its_remedy(problem):
     "value",
     ["3000 NATS_PASSWORD=horse", "mongodb://h/shop?tlsCertificateKeyFilePassword=horse"],
 )
-def test_a_secret_in_the_wrong_variable_is_not_quoted(problem, value):
-    """A line break is missing in a file of variables, or a URI was given to another setting."""
+def test_an_error_does_not_reveal_a_secret_in_the_wrong_variable(problem, value):
+    """An env file may lack a line break, or a URI may be assigned to the wrong setting."""
     assert "horse" not in problem(HTTP_PORT=value)
 
 
@@ -76,14 +76,14 @@ def test_a_secret_in_the_wrong_variable_is_not_quoted(problem, value):
     ],
     ids=["arrays", "inline tables", "dotted key", "pipeline"],
 )
-def test_absurdly_nested_toml_is_explained(problem, nest, depth):
-    """Python would raise a RecursionError, while it parses the file or later."""
+def test_too_deeply_nested_toml_gets_a_clear_error(problem, nest, depth):
+    """Without the depth limit, Python would raise RecursionError during or after parsing."""
     assert "nested more than 200 levels deep" in problem(nest(depth))
 
 
 @pytest.mark.parametrize("depth", [300, 900, 5000])
-def test_an_absurdly_nested_pipeline_is_explained(problem, depth):
-    """At some depths, the RecursionError would only come when the change stream is opened."""
+def test_a_too_deeply_nested_pipeline_gets_a_clear_error(problem, depth):
+    """Without the limit, a RecursionError might occur as late as when the change stream opens."""
     condition = '{"a":' * depth + "1" + "}" * depth
     assert "nested too deeply" in problem(MONGO_PIPELINE=f'[{{"$match":{condition}}}]')
 
@@ -91,14 +91,14 @@ def test_an_absurdly_nested_pipeline_is_explained(problem, depth):
 @pytest.mark.parametrize(
     ("setting", "suffix"), [("MONGO_EXCLUDE_FIELDS", ""), ("MONGO_MASK_FIELDS", ":redact")]
 )
-def test_an_absurdly_long_path_is_explained(problem, setting, suffix):
-    """The encoder would raise a RecursionError."""
+def test_a_field_path_with_too_many_levels_gets_a_clear_error(problem, setting, suffix):
+    """Without the limit, the event encoder would raise RecursionError."""
     assert "a path has 2,000 levels" in problem(**{setting: ".".join("a" * 2000) + suffix})
 
 
 @pytest.mark.parametrize("path", ["cards.$[].number", "cards.$.number", "cards.$[card].number"])
-def test_a_path_as_in_an_update_hides_the_field_in_all_elements(path):
-    """`mnc config` shows how it was understood."""
+def test_positional_operators_are_removed_from_excluded_and_masked_paths(path):
+    """`cards.$[].number` becomes `cards.number`, which hides the field in all array elements."""
     variables = {
         "MONGO_EXCLUDE_FIELDS": f"{path},cards.number,owner.$id",
         "MONGO_MASK_FIELDS": f"old.{path}:redact",

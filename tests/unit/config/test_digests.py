@@ -1,4 +1,4 @@
-"""Instances differ in exactly the settings that would change their messages."""
+"""Instances compare digests of exactly those settings that affect the published messages."""
 
 import pytest
 from tests.stage.single_instance import watching
@@ -29,14 +29,16 @@ _HIDES = {"match": ("u*",), "mongo_exclude_fields": ("ssn",)}
         ),
     ],
 )
-def test_the_differing_settings_are_named(one, other, expected):
+def test_only_settings_that_affect_messages_are_reported_as_differing_between_instances(
+    one, other, expected
+):
     digests = (setting_digests(watching("u*", **it), watched=["u*"]) for it in (one, other))
     assert differing(*digests) == expected
 
 
 @pytest.mark.parametrize(("paths", "expected"), [((), []), (("a",), ["MONGO_INCLUDE_FIELDS"])])
-def test_a_version_without_allow_lists_differs_if_one_is_set(paths, expected):
-    """That instance would publish all fields."""
+def test_a_field_allow_list_is_a_settings_mismatch_with_a_version_that_lacks_it(paths, expected):
+    """An instance that doesn't support MONGO_INCLUDE_FIELDS would publish all fields."""
     own = setting_digests(watching("u*", mongo_include_fields=paths), watched=["u*"])
     old = {name: it for name, it in own.items() if name != "MONGO_INCLUDE_FIELDS"}
     assert differing(own, old) == expected
@@ -46,7 +48,8 @@ def test_a_version_without_allow_lists_differs_if_one_is_set(paths, expected):
     ("name", "value"),
     [("MONGO_QUERY", {"a": 1}), ("MONGO_WATCH_UPDATES_OF", "a"), ("MONGO_IGNORE_UPDATES_OF", "a")],
 )
-def test_a_version_without_a_filter_differs_only_if_it_is_set(name, value):
+def test_a_filter_that_an_older_instance_lacks_is_a_settings_mismatch_only_if_set(name, value):
+    """For example, a version without MONGO_QUERY is compatible while MONGO_QUERY is unset."""
     unset = setting_digests(watching("u*"), watched=["u*"])
     own = setting_digests(watching("u*", **{name.lower(): value}), watched=["u*"])
     old = {key: it for key, it in unset.items() if key != name}

@@ -46,7 +46,8 @@ _MASK = {"mongo_mask_fields": "ssn:redact"}
         (_including(()), {}, "empty at the top level"),
     ],
 )
-def test_effective_settings_are_compared_with_the_written_ones(top_level, sections, problem):
+def test_a_warning_is_given_if_an_override_publishes_a_hidden_field(top_level, sections, problem):
+    """A `[[collections]]` section can override top-level exclusions or shadow a later section."""
     collections = [{"match": match, **own} for match, own in sections.items()]
     found = exposed_fields(watching("*", collections=collections, **top_level))
     assert [problem in it.message for it in found] == ([True] if problem else [])

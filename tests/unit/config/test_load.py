@@ -1,4 +1,4 @@
-"""Settings come from several sources in the forms that people write, and errors show no secrets."""
+"""Loading settings from the environment, files and NATS contexts, without revealing secrets."""
 
 import json
 import traceback
@@ -19,8 +19,8 @@ def _problem(**variables):
     return str(caught.value)
 
 
-def test_notices_need_a_stream_name_of_their_own(tmp_path):
-    """NATS would reject a longer name, and notices don't fit into a stream of events."""
+def test_the_name_of_the_notices_stream_must_be_valid_and_unused(tmp_path):
+    """`<stream>_notices` must fit NATS' limit of 255 bytes, and must not be a stream of events."""
     load_settings(_ENOUGH | {"NATS_NOTICES": "true", "NATS_STREAM_NAME": "x" * 247})
     assert "255 bytes" in _problem(NATS_NOTICES="true", NATS_STREAM_NAME="x" * 248)
     path = tmp_path / "mnc.toml"
@@ -28,8 +28,8 @@ def test_notices_need_a_stream_name_of_their_own(tmp_path):
     assert "the stream cs_notices" in _problem(NATS_NOTICES="true", MNC_CONFIG=str(path))
 
 
-def test_an_empty_variable_counts_as_unset():
-    """Compose files and manifests often leave empty ones."""
+def test_an_empty_variable_is_treated_as_unset():
+    """Compose files and Kubernetes manifests often define variables with empty values."""
     assert load_settings(_ENOUGH | {"HTTP_PORT": "", "NATS_STREAM_NAME": " "}).http_port == 3000
     with pytest.raises(ConfigError) as caught:
         load_settings(_ENOUGH | {"MONGO_URI": ""})
@@ -58,8 +58,8 @@ def test_an_empty_variable_counts_as_unset():
         ("LOG_FORMAT", "xml"),
     ],
 )
-def test_a_wrong_value_is_explained(setting, value):
-    """One line has the setting, the found value, its source, and what is allowed."""
+def test_an_invalid_value_gets_a_one_line_error(setting, value):
+    """The error names the setting, the value, its source, and the allowed values."""
     with pytest.raises(ConfigError) as caught:
         load_settings(_ENOUGH | {setting: value})
     assert caught.value.setting == setting
@@ -92,7 +92,7 @@ def test_a_mistake_in_toml_is_explained(tmp_path, text, problem):
 
 @pytest.mark.parametrize("variable", ["MNC_CONFIG", "NATS_SERVER_URL_FILE"])
 def test_an_unreadable_file_is_an_error(tmp_path, variable):
-    """The error names the variable."""
+    """The error names both the path and the environment variable that points to it."""
     binary = tmp_path / "binary"
     binary.write_bytes(b"\x80")
     for path in (tmp_path / "missing", tmp_path, binary):
@@ -108,8 +108,10 @@ def test_an_unreadable_file_is_an_error(tmp_path, variable):
         ("NATS_SERVER_URL_FILE", "\n", "is empty"),
     ],
 )
-def test_a_doubtful_secret_file_is_refused(tmp_path, variable, text, problem):
-    """It is a failed deployment, and not a default."""
+def test_a_secret_file_that_is_empty_or_conflicts_with_its_variable_is_rejected(
+    tmp_path, variable, text, problem
+):
+    """Either case indicates a broken deployment, so mnc doesn't guess a value."""
     path = tmp_path / "secret"
     path.write_text(text)
     assert problem in _problem(**{variable: str(path)})
@@ -144,8 +146,8 @@ _URIS_WITH_A_SECRET = [
 @pytest.mark.parametrize(
     "setting", ["MONGO_URI", "NATS_SERVER_URL", "MONGO_URI_FILE", "NATS_SERVER_URL_FILE"]
 )
-def test_no_error_contains_a_secret(tmp_path, setting):
-    """Neither the message nor the traceback quotes a wrong URI."""
+def test_the_error_for_an_invalid_uri_does_not_reveal_its_password(tmp_path, setting):
+    """The password appears in neither the message nor the traceback."""
     environ = dict(_ENOUGH)
     environ.pop(setting.removesuffix("_FILE"), None)
     path = tmp_path / "uri"
@@ -164,7 +166,7 @@ def test_no_error_contains_a_secret(tmp_path, setting):
     ["MONGO_WATCH_COLLECTIONS", "NATS_STREAM_NAME", "HTTP_PORT", "MNC_CONFIG", "MONGO_URI_FILE"],
 )
 def test_a_uri_in_the_wrong_variable_is_masked(setting):
-    """Its credentials aren't shown, although the variable is no secret."""
+    """The error hides the URI's password, although that variable normally holds no secret."""
     with pytest.raises(ConfigError) as caught:
         load_settings({setting: f"mongodb://u:hunter2{'x' * 99}@h/db$*"})
     assert caught.value.setting in (setting, "MONGO_URI")
@@ -175,8 +177,8 @@ def _in_force(environ):
     return {setting.name: setting for setting in settings_in_force(environ)}
 
 
-def test_the_nearest_source_counts_and_is_shown(tmp_path):
-    """The environment wins over a file of a secret, and that over the TOML file."""
+def test_variables_and_secret_files_take_precedence_over_the_toml_file(tmp_path):
+    """Each effective setting is reported together with its source."""
     toml, secret = tmp_path / "mnc.toml", tmp_path / "uri"
     toml.write_text(
         'mongo_uri = "mongodb://h/toml"\nmongo_watch_collections = ["users", "with, comma"]\n'
@@ -196,7 +198,7 @@ def test_the_nearest_source_counts_and_is_shown(tmp_path):
     assert shown["LOG_LEVEL"] == ("info", "default", None)
 
 
-def test_settings_in_force_are_shown_as_users_write_them():
+def test_effective_settings_are_shown_in_the_syntax_that_users_write():
     """Defaults look the same as in the manual."""
     found = _in_force(_ENOUGH | {"PUBLISH_MAX_INFLIGHT_BYTES": "64MB", "NATS_TOKEN": "hush://hush"})
     assert found.keys() == {row.name for row in setting_descriptions()}
@@ -208,8 +210,8 @@ def test_settings_in_force_are_shown_as_users_write_them():
 
 
 @pytest.mark.parametrize("watched", ["shop.tokens", "users,tokens", "crm.a,shop.tokens"])
-def test_the_token_collection_is_not_watched(watched):
-    """Otherwise each written token would be an event, whose token would be written."""
+def test_watching_the_checkpoint_collection_is_rejected(watched):
+    """Each checkpoint write would cause an event, and that event another checkpoint write."""
     environ = {
         "MONGO_URI": "mongodb://127.0.0.1/shop",
         "MONGO_WATCH_COLLECTIONS": watched,
@@ -221,8 +223,8 @@ def test_the_token_collection_is_not_watched(watched):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_files_may_have_a_byte_order_mark(tmp_path, encoding):
-    """Editors on Windows write it."""
+def test_config_and_secret_files_may_have_a_byte_order_mark(tmp_path, encoding):
+    """Editors on Windows often add a byte order mark."""
     toml, secret = tmp_path / "mnc.toml", tmp_path / "uri"
     toml.write_text('mongo_watch_collections = ["Kühe"]\r\n', encoding=encoding)
     secret.write_text("mongodb://h/db\r\n", encoding=encoding)
@@ -232,8 +234,8 @@ def test_files_may_have_a_byte_order_mark(tmp_path, encoding):
 
 
 @pytest.mark.parametrize("mark", ["'", '"'])
-def test_quotation_marks_around_a_value_are_removed(tmp_path, mark):
-    """`docker run --env-file` keeps them. In a password they may be meant."""
+def test_quotes_around_a_value_are_removed_except_from_passwords(tmp_path, mark):
+    """`docker run --env-file` passes quotes through, but a password may really contain them."""
     path = tmp_path / "uri"
     path.write_text("nats://h:4222")
     plain = {
@@ -264,14 +266,14 @@ def test_quotation_marks_around_a_value_are_removed(tmp_path, mark):
         '"users,movies"',
     ],
 )
-def test_lists_may_be_quoted_or_json(written):
-    """With quotation marks around all or each, and as JSON."""
+def test_a_list_setting_may_be_comma_separated_quoted_or_json(written):
+    """Quotes may surround either the whole list or each item."""
     settings = load_settings(_ENOUGH | {"MONGO_WATCH_COLLECTIONS": written})
     assert settings.mongo_watch_collections == ("users", "movies")
 
 
-def test_choices_ignore_case():
-    """Few people remember the capitals of MongoDB's names."""
+def test_enumerated_setting_values_are_case_insensitive():
+    """Few users remember the capitalization of names such as `updateLookup`."""
     settings = load_settings(
         _ENOUGH
         | {
@@ -288,7 +290,7 @@ def test_choices_ignore_case():
 
 
 def test_the_error_about_a_missing_setting_names_a_similar_variable():
-    """The error about it names the variable that was set instead."""
+    """Here the user has set MONGO_WATCH_COLLECTION, without the final S."""
     with pytest.raises(ConfigError, match="is not set, but MONGO_WATCH_COLLECTION is;"):
         load_settings({"MONGO_URI": "mongodb://h/db", "MONGO_WATCH_COLLECTION": "users"})
 
@@ -307,8 +309,8 @@ def test_the_error_about_a_missing_setting_names_a_similar_variable():
         ("NATS_TLS_CA", "NATS_TLS_CA_FILE"),
     ],
 )
-def test_variables_of_other_programs_are_noticed(variable, meant):
-    """Words count before letters: NATS_URL has more letters in common with NATS_USER."""
+def test_a_variable_name_from_another_tool_is_matched_to_the_intended_setting(variable, meant):
+    """Whole words outweigh letters, so NATS_URL suggests NATS_SERVER_URL and not NATS_USER."""
     assert unknown_variables({variable: "x"}) == {variable: meant}
 
 
@@ -324,12 +326,12 @@ def test_variables_of_other_programs_are_noticed(variable, meant):
     ],
 )
 def test_unrelated_variables_are_ignored(environ):
-    """Settings, and variables that only share a prefix are left alone."""
+    """Valid settings and variables such as HTTP_PROXY aren't reported as misspelt settings."""
     assert unknown_variables(environ) == {}
 
 
 _EMPTY = {"description": "", "url": "", "socks_proxy": "", "token": "", "creds": "", "nsc": ""}
-"""As the command writes what is unset."""
+"""The `nats` CLI writes unset options as empty strings."""
 _LOGIN = {"user": "u", "password": "p"}
 _SEED = "SUACSSL3UAHUDXKFSNVUZRF5UHPMWZ6BFDTJ7M6USDXIEDNPPQYYYCU3VY"
 
@@ -345,8 +347,8 @@ def save(tmp_path):
     return save
 
 
-def test_a_context_has_all_that_a_connection_needs(save, tmp_path):
-    """Each value is shown with the file that it comes from."""
+def test_connection_settings_are_read_from_a_nats_cli_context(save, tmp_path):
+    """The context's file is reported as the source of those settings."""
     environ = save(
         url="tls://h:4222,tls://i",
         creds="~/mnc.creds",
@@ -373,14 +375,14 @@ def test_a_context_has_all_that_a_connection_needs(save, tmp_path):
     assert shown["NATS_STREAM_NAME"].source == "default"
 
 
-def test_commands_without_mongodb_have_it_too(save):
-    """Such as `mnc tail`, which read fewer variables."""
+def test_commands_that_only_need_nats_also_use_the_nats_cli_context(save):
+    """Commands such as `mnc tail` load only a subset of the settings."""
     environ = save(url="nats://h")
     assert nats_settings(environ).nats_servers == ("nats://h",)
 
 
-def test_own_settings_win(save):
-    """An own login replaces the context's of any kind, in its URL as well."""
+def test_explicit_settings_take_precedence_over_the_nats_cli_context(save):
+    """Explicit credentials replace all credentials of the context, including those in its URL."""
     environ = save(url="nats://u:p@h", jetstream_api_prefix="JS.store.API")
     settings = load_settings({**environ, "NATS_CREDS_FILE": "/own.creds", "NATS_JS_DOMAIN": "hub"})
     assert settings.nats_servers == ("nats://h",)
@@ -395,8 +397,8 @@ def test_own_settings_win(save):
     assert settings.nats_login is None
 
 
-def test_a_seed_is_read_from_its_file_again(save, tmp_path):
-    """So it can be renewed without a restart."""
+def test_the_nkey_seed_file_of_a_nats_cli_context_is_reread(save, tmp_path):
+    """Rereading the file lets users rotate the seed without a restart."""
     (tmp_path / "user.nk").write_text(f"{_SEED}\n")
     environ = save(nkey=str(tmp_path / "user.nk"))
     settings = load_settings(environ)
@@ -416,8 +418,8 @@ def test_a_seed_is_read_from_its_file_again(save, tmp_path):
         {"windows_ca_certs_match": ["x"]},
     ],
 )
-def test_what_cannot_be_used_is_named(save, values):
-    """Otherwise, mnc would connect in another way than the command, or fail without the cause."""
+def test_an_unsupported_option_in_a_nats_cli_context_is_rejected_by_name(save, values):
+    """If mnc ignored the option, it would connect differently from the CLI, or fail obscurely."""
     *_, key = values
     with pytest.raises(ConfigError, match=f"NATS_CONTEXT.*{key!r}") as caught:
         load_settings(save(**values))
@@ -428,8 +430,8 @@ def test_what_cannot_be_used_is_named(save, values):
     ("name", "problem"),
     [("dev", "found: prod"), ("a" * 300, "no context"), ("../prod", "a slash"), ("broken", "JSON")],
 )
-def test_a_context_that_is_not_there_is_explained(save, tmp_path, name, problem):
-    """The error names the contexts that are there."""
+def test_a_missing_or_invalid_nats_cli_context_gets_a_clear_error(save, tmp_path, name, problem):
+    """If the context doesn't exist, the error lists the available contexts."""
     environ = save()
     if name == "broken":
         (tmp_path / "nats" / "context" / "broken.json").write_text("{")

@@ -31,8 +31,8 @@ _FILTER = '[{"$match": {"fullDocument.status": "paid"}}]'
     ],
     ids=json.dumps,
 )
-def test_a_pipeline_can_filter_events_and_change_documents(stage):
-    """What looks at events, and changes the documents in them alone, is accepted."""
+def test_stages_that_filter_events_or_modify_documents_are_accepted(stage):
+    """A stage may read any field of an event, but may modify only the document data."""
     text = json.dumps([stage])
     assert pipeline_stages(check_pipeline(text)) == [stage]
 
@@ -81,8 +81,8 @@ def test_a_pipeline_can_filter_events_and_change_documents(stage):
     ],
     ids=lambda text: text[:40],
 )
-def test_an_unsuitable_pipeline_is_refused(text, problem):
-    """Subjects, resume tokens and the order depend on the other fields."""
+def test_a_malformed_or_unsupported_pipeline_is_rejected(text, problem):
+    """Stages must not modify event metadata, which subjects, resuming and ordering depend on."""
     with pytest.raises(ConfigError) as caught:
         load_settings({**_ENOUGH, "MONGO_PIPELINE": text})
     assert caught.value.setting == "MONGO_PIPELINE"
@@ -93,8 +93,8 @@ def test_an_unsuitable_pipeline_is_refused(text, problem):
     )
 
 
-def test_equal_pipelines_have_the_same_text():
-    """Otherwise white space would cost another change stream."""
+def test_pipelines_that_differ_only_in_whitespace_are_normalized_to_the_same_text():
+    """Collections share a change stream only if the text of their pipelines is identical."""
     spacious = _FILTER.replace(" ", "\n    ")
     found = {check_pipeline(text) for text in (_FILTER, spacious)}
     assert found == {'[{"$match":{"fullDocument.status":"paid"}}]'}
@@ -104,7 +104,7 @@ def test_equal_pipelines_have_the_same_text():
 _END_OF_9999 = 253_402_300_800_000
 _START_OF_1 = -62_135_596_800_000
 _CONDITION = {"$regex": "^a", "$options": "i", "$ne": "ab"}
-"""As a value it would lose its other operators."""
+"""If this condition were parsed as a BSON regular expression, `$ne` would be lost."""
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ _CONDITION = {"$regex": "^a", "$options": "i", "$ne": "ab"}
         ({"$date": "9999-12-31T23:00:00-01:00"}, DatetimeMS(_END_OF_9999)),
         ({"$date": "0000-12-31T23:59:59.999Z"}, DatetimeMS(_START_OF_1 - 1)),
         ({"$date": "-000001-12-31T00:00Z"}, DatetimeMS(_START_OF_1 - 367 * 86_400_000)),
-        ({"$date": "2024-02-29"}, datetime(2024, 2, 29)),  # noqa: DTZ001 - as bson has it
+        ({"$date": "2024-02-29"}, datetime(2024, 2, 29)),  # noqa: DTZ001 - as bson decodes it
         ({"$oid": "0123456789abcdef01234567"}, ObjectId("0123456789abcdef01234567")),
         ({"$numberLong": "5"}, Int64(5)),
         (_CONDITION, _CONDITION),
@@ -127,8 +127,8 @@ _CONDITION = {"$regex": "^a", "$options": "i", "$ne": "ab"}
     ],
     ids=str,
 )
-def test_extended_json_is_read(written, value):
-    """It has types that JSON lacks, dates of any year, and rounds numbers of more than 64 bits."""
+def test_pipelines_and_queries_accept_extended_json(written, value):
+    """BSON types and dates of any year are parsed, and integers beyond 64 bits become doubles."""
     condition = {"fullDocument.a": {"$lt": written}}
     (stage,) = pipeline_stages(check_pipeline(json.dumps([{"$match": condition}])))
     read = {"fullDocument.a": {"$lt": value}}
@@ -142,8 +142,8 @@ def _from_toml(tmp_path, text):
     return load_settings(_ENOUGH | {"MNC_CONFIG": str(path)})
 
 
-def test_a_toml_array_equals_the_same_pipeline_in_json(tmp_path):
-    """Equal pipelines share a change stream, and changing the notation rebuilds no bucket."""
+def test_a_pipeline_in_toml_equals_the_same_pipeline_in_json(tmp_path):
+    """The notation must not cause an extra change stream or a rebuild of a key-value bucket."""
     text = """
         mongo_pipeline = [{"$match" = {"fullDocument.status" = "paid"}}]
         [[collections]]
@@ -166,8 +166,8 @@ def test_a_toml_array_equals_the_same_pipeline_in_json(tmp_path):
         ('"größer"', "größer"),
     ],
 )
-def test_values_in_a_toml_array_become_bson_values(tmp_path, written, meant):
-    """A TOML date is a date, in UTC unless it has an offset, and Extended JSON works, too."""
+def test_values_in_a_toml_pipeline_become_bson_values(tmp_path, written, meant):
+    """A TOML date without an offset is taken as UTC. Extended JSON such as `$oid` works too."""
     settings = _from_toml(tmp_path, f'[[mongo_pipeline]]\n"$match" = {{at = {written}}}')
     assert pipeline_stages(settings.mongo_pipeline) == [{"$match": {"at": meant}}]
 
@@ -180,6 +180,6 @@ def test_values_in_a_toml_array_become_bson_values(tmp_path, written, meant):
         ('{"$match" = {}}', "array of the stages"),
     ],
 )
-def test_a_toml_array_is_checked_like_json(tmp_path, written, problem):
+def test_a_pipeline_in_toml_is_validated_like_one_in_json(tmp_path, written, problem):
     with pytest.raises(ConfigError, match=f"MONGO_PIPELINE: .*{problem}"):
         _from_toml(tmp_path, f"mongo_pipeline = {written}")

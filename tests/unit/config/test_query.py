@@ -1,4 +1,4 @@
-"""A query that can't be followed correctly is rejected at the start."""
+"""A MONGO_QUERY that mnc can't evaluate correctly on changes is rejected at startup."""
 
 import json
 import re
@@ -24,13 +24,15 @@ from mnc.config.query import queried_paths
         ({"a.b": 1}, {"mongo_pipeline": [{"$unset": "fullDocument.a"}]}, "changes fullDocument.a"),
     ],
 )
-def test_what_is_unsupported_is_named(query, others, named):
+def test_an_unsupported_query_is_rejected_with_the_offending_operator_or_setting(
+    query, others, named
+):
     with pytest.raises(ValueError, match=re.escape(named)):
         watching("users", mongo_query=query, **others)
 
 
-def test_every_field_that_can_change_the_result_is_found():
-    """The update of an overlooked field wouldn't remove its document."""
+def test_all_fields_that_a_query_depends_on_are_extracted():
+    """An update to an overlooked field could make a document stop matching unnoticed."""
     query = {
         "$nor": [{"a.b": "$$NOW"}, {"c.0.x": {"$elemMatch": {"x": 1}}}],
         "$expr": {"$in": ["$d", ["$$ROOT.e", {"$getField": "f"}, {"$literal": "$x"}]]},

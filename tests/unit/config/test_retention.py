@@ -26,8 +26,8 @@ def _with_file(tmp_path, text):
         ("0", 0, "0"),
     ],
 )
-def test_an_age_is_written_with_units(text, age_s, shown):
-    """Also as Go and the `nats` command print it."""
+def test_the_max_age_setting_accepts_durations_with_units(text, age_s, shown):
+    """The format that Go and the `nats` CLI print, such as `168h0m0s`, is accepted too."""
     environ = {**_REQUIRED, "NATS_STREAM_MAX_AGE": text}
     assert load_settings(environ).retention_of("cs") == Retention(max_age_s=age_s)
     values = {it.name: it.value for it in settings_in_force(environ)}
@@ -35,21 +35,21 @@ def test_an_age_is_written_with_units(text, age_s, shown):
 
 
 @pytest.mark.parametrize("text", ["7", "6M", "3mo", "500ms", "1.5d", "-1d", "d", "101y"])
-def test_an_ambiguous_age_is_rejected(text):
-    """A guess that is too short would delete events."""
+def test_an_ambiguous_or_invalid_max_age_is_rejected(text):
+    """`6M` could mean minutes or months, and guessing too short an age would delete events."""
     with pytest.raises(ConfigError, match=r"NATS_STREAM_MAX_AGE.*such as 7d"):
         load_settings({**_REQUIRED, "NATS_STREAM_MAX_AGE": text})
 
 
 @pytest.mark.parametrize("text", ["1KiB", "9EiB", "-1"])
-def test_a_size_that_cannot_work_is_rejected(text):
-    """No batch would fit into the stream, or JetStream couldn't read the number."""
+def test_a_stream_size_limit_that_is_out_of_range_is_rejected(text):
+    """A tiny stream couldn't hold one batch, and JetStream couldn't parse a huge number."""
     with pytest.raises(ConfigError, match="NATS_STREAM_MAX_BYTES"):
         load_settings({**_REQUIRED, "NATS_STREAM_MAX_BYTES": text})
 
 
-def test_a_stream_has_the_retention_of_its_sections(tmp_path):
-    """One section may set it for all sections of the stream, and the rest is inherited."""
+def test_a_collections_section_can_set_the_retention_of_its_stream(tmp_path):
+    """The values apply to the whole stream. Unset values are inherited from the top level."""
     settings = _with_file(
         tmp_path,
         """
@@ -70,8 +70,8 @@ def test_a_stream_has_the_retention_of_its_sections(tmp_path):
 
 
 @pytest.mark.parametrize("stream", ["", 'nats_stream_name = "logs"'])
-def test_a_stream_cannot_have_two_retentions(tmp_path, stream):
-    """A short age for the clicks would delete the events of the other collections, too."""
+def test_conflicting_retention_settings_for_one_stream_are_rejected(tmp_path, stream):
+    """A short max age for one collection would also delete the events of the other collections."""
     text = f"""
         [[collections]]
         match = "logins"

@@ -27,8 +27,8 @@ _GOOD = {
 }
 
 
-def test_the_schema_is_valid():
-    """Every setting has a description."""
+def test_the_config_file_schema_is_valid_and_describes_every_setting():
+    """The schema follows JSON Schema 2020-12, and reuses each setting's description."""
     schema = toml_schema()
     Draft202012Validator.check_schema(schema)
     properties = schema["properties"]
@@ -38,8 +38,8 @@ def test_the_schema_is_valid():
         assert properties[row.field]["description"] == row.description
 
 
-def test_accepted_files_match_the_schema():
-    """A file that mnc accepts has nothing underlined, and one that says nothing neither."""
+def test_valid_config_files_match_the_json_schema():
+    """Editors must not flag a file that mnc accepts, or an empty file."""
     Settings.model_validate(_GOOD)
     Draft202012Validator(toml_schema()).validate(_GOOD)
     Draft202012Validator(toml_schema()).validate({})
@@ -61,8 +61,8 @@ def test_accepted_files_match_the_schema():
     ],
     ids=str,
 )
-def test_refused_files_do_not_match_the_schema(change):
-    """Editors underline misspelt keys and wrong values, also in sections."""
+def test_invalid_config_files_do_not_match_the_json_schema(change):
+    """Editors can then flag misspelt keys and wrong values, including in `[[collections]]`."""
     with pytest.raises(ValidationError):
         Draft202012Validator(toml_schema()).validate(_GOOD | change)
 
@@ -76,7 +76,7 @@ def test_config_prints_the_schema_without_settings(capsys, monkeypatch):
 
 
 @pytest.mark.parametrize("row", setting_descriptions(), ids=lambda row: row.name)
-def test_a_setting_lists_its_allowed_values(row):
+def test_the_documentation_of_a_setting_lists_all_its_allowed_values(row):
     """Users find every choice without reading the code."""
     missing = [
         value

@@ -1,4 +1,4 @@
-"""Sections of a TOML file set different settings for some collections, and all have to agree."""
+"""`[[collections]]` sections override settings per collection, and conflicts are rejected."""
 
 import pytest
 
@@ -52,8 +52,8 @@ def toml(tmp_path):
     return make
 
 
-def test_a_section_matches_collections_of_any_database(toml):
-    """The syntax is that of MONGO_WATCH_COLLECTIONS."""
+def test_a_config_section_can_match_collections_of_any_database(toml):
+    """The section's `match` key has the same syntax as MONGO_WATCH_COLLECTIONS."""
     section = '[[collections]]\nmatch = ["crm.*", "shop.orders", "a"]\nnats_oversize = "stop"'
     settings = load_settings(toml(section))
     keys = ("a", "orders", "crm.a", "crm.a.b", "users", "shop.a.b", "hr.a")
@@ -62,8 +62,8 @@ def test_a_section_matches_collections_of_any_database(toml):
     assert matched == namespaces[:4]
 
 
-def test_the_first_section_that_matches_counts(toml):
-    """A collection inherits what this section doesn't set, but nothing from other sections."""
+def test_only_the_first_matching_config_section_applies_to_a_collection(toml):
+    """Settings that the section omits come from the top level, never from other sections."""
     settings = load_settings(toml(_SECTIONS))
     plain = settings.for_collection(Namespace("shop", "users"))
     assert (plain.operations, plain.mongo_full_document) == ({"insert", "update"}, "off")
@@ -93,8 +93,8 @@ def test_the_first_section_that_matches_counts(toml):
     assert set(settings.for_sections) == {plain, first, second}
 
 
-def test_a_section_may_have_a_stream_of_its_own(toml):
-    """Other collections use NATS_STREAM_NAME."""
+def test_a_config_section_can_route_its_collections_to_another_stream(toml):
+    """Collections that match no section use NATS_STREAM_NAME."""
     sections = (
         '[[collections]]\nmatch = "payments"\nnats_stream_name = "cs"\n'
         '[[collections]]\nmatch = ["*", "crm.*"]\nnats_stream_name = "rest"\n'
@@ -105,12 +105,12 @@ def test_a_section_may_have_a_stream_of_its_own(toml):
         name: settings.stream_of(Namespace.of(name, home="shop"))
         for name in ("payments", "users", "crm.users", "hr.a", "")
     }
-    # What looks for collections has no collection's name.
+    # Discovery uses the empty collection name.
     assert found == {"payments": "cs", "users": "rest", "crm.users": "rest", "hr.a": "cs", "": "cs"}
 
 
-def test_a_section_may_name_the_default(toml):
-    """Then it inherits nothing there, and `mnc serve` notices if that changes."""
+def test_a_config_section_can_override_a_top_level_setting_with_the_default_value(toml):
+    """An explicit default differs from an omitted key, so `mnc serve` can detect such an edit."""
     text = 'nats_oversize = "stop"\n[[collections]]\nmatch = "users"\n'
     inherits = load_settings(toml(text))
     names = load_settings(toml(text + 'nats_oversize = "objectstore"'))
@@ -119,16 +119,16 @@ def test_a_section_may_name_the_default(toml):
     assert inherits.collections != names.collections
 
 
-def test_variables_do_not_override_sections(toml):
-    """They only override the file's settings for all collections."""
+def test_environment_variables_do_not_override_per_collection_sections(toml):
+    """Environment variables override only the top-level settings of the TOML file."""
     environ = toml(_SECTIONS) | {"MONGO_WATCH_OPERATIONS": "replace", "COLLECTIONS": "x"}
     settings = load_settings(environ)
     assert settings.for_collection(Namespace("shop", "users")).operations == {"replace"}
     assert settings.for_collection(Namespace("shop", "orders_1")).operations == {"insert", "delete"}
 
 
-def test_sections_are_among_the_settings_in_force(toml):
-    """They have their number, their key and the file."""
+def test_the_effective_settings_include_per_collection_sections(toml):
+    """Each value is listed under a name such as `collections[0].match`, with its source."""
     found = {each.name: each for each in settings_in_force(toml(_SECTIONS))}
     shown = {name: each.value for name, each in found.items() if name.startswith("collections[")}
     assert shown == {
@@ -176,7 +176,7 @@ def test_sections_are_among_the_settings_in_force(toml):
         ("mongo_pipeline = '[5]'", "", "found '[5]' in {path}: stage 1 must be an object"),
         ('mongo_exclude_fields = "a..b"', "", "found 'a..b' in {path}: 'a..b' contains"),
         ('mongo_mask_fields = ["a:hash"]', "", "found ['a:hash'] in {path}: hashing needs"),
-        # Inherited paths count, too.
+        # Inherited paths are checked for overlaps too.
         ('mongo_mask_fields = "ssn.last:redact"', "", "'ssn.last' is covered by 'ssn' already"),
         ('mongo_exclude_fields = "email"', "", "'email' is covered by 'email' already"),
         (
@@ -186,8 +186,8 @@ def test_sections_are_among_the_settings_in_force(toml):
         ),
     ],
 )
-def test_a_wrong_section_is_explained(toml, section, key, problem):
-    """The error has the section, its key, the file, the found value, and what is allowed."""
+def test_an_invalid_setting_in_a_config_section_gets_a_clear_error(toml, section, key, problem):
+    """The error names the section and the key, and describes what is wrong with the value."""
     environ = toml(
         'mongo_exclude_fields = "ssn"\nmongo_mask_fields = "email:redact"\n'
         f'[[collections]]\nmatch = "b"\n[[collections]]\nmatch = "a*"\n{section}\n'
@@ -215,8 +215,8 @@ def test_a_wrong_section_is_explained(toml, section, key, problem):
         ("[collections]", ": found {} in "),
     ],
 )
-def test_a_section_has_to_match_something(toml, text, problem):
-    """Otherwise it would have no effect."""
+def test_a_config_section_without_a_valid_match_key_is_rejected(toml, text, problem):
+    """A section that can't match any collection would have no effect."""
     with pytest.raises(ConfigError) as caught:
         load_settings(toml(text))
     assert str(caught.value).startswith(f"[[collections]]{problem}")
@@ -231,8 +231,10 @@ def test_a_section_has_to_match_something(toml, text, problem):
         ("NATS_KV_BUCKET", "users", "it lacks {collection}"),
     ],
 )
-def test_a_bucket_needs_all_documents(setting, value, problem):
-    """Otherwise it would differ from its collection without an error."""
+def test_settings_that_are_incompatible_with_a_key_value_bucket_are_rejected(
+    setting, value, problem
+):
+    """With these settings, the bucket would silently diverge from its collection."""
     environ = {
         "MONGO_URI": "mongodb://127.0.0.1/test",
         "MONGO_WATCH_COLLECTIONS": "users",
@@ -249,8 +251,8 @@ def test_a_bucket_needs_all_documents(setting, value, problem):
 _KEY = "0123456789abcdef"
 
 
-def test_paths_and_masks_are_read():
-    """Masks have their kind after the path."""
+def test_excluded_and_masked_fields_are_parsed():
+    """A mask is written as `path:hash` or `path:redact`. The mask key never appears in `repr`."""
     settings = load_settings(
         {
             **_ENOUGH,
@@ -283,8 +285,8 @@ def test_paths_and_masks_are_read():
         ({"MONGO_MASK_KEY": "guessable"}, "the value in the environment is invalid; allowed: 16"),
     ],
 )
-def test_a_useless_or_ambiguous_path_is_refused(variables, problem):
-    """Otherwise secrets might be published."""
+def test_invalid_or_overlapping_field_exclusions_and_masks_are_rejected(variables, problem):
+    """Ignoring such a mistake could publish a field that the user meant to hide."""
     with pytest.raises(ConfigError) as caught:
         load_settings(_ENOUGH | variables)
     assert problem in str(caught.value)
@@ -318,23 +320,23 @@ _BY_TENANT = {
         ({"MONGO_MASK_FIELDS": "tenant.name:redact"}, "subjects would show tenant.name"),
     ],
 )
-def test_a_value_in_subjects_is_always_there_and_never_hidden(settings, problem):
-    """Otherwise consumers would miss changes, or everybody would see a hidden value."""
+def test_a_document_field_used_in_subjects_must_be_in_every_event_and_not_hidden(settings, problem):
+    """Otherwise consumers would miss changes, or the subject would reveal a hidden value."""
     assert load_settings(_BY_TENANT).nats_subject == _BY_TENANT["NATS_SUBJECT"]
     with pytest.raises(ConfigError, match=problem) as caught:
         load_settings(_BY_TENANT | settings)
     assert caught.value.setting == "NATS_SUBJECT"
 
 
-def test_commands_for_nats_know_what_subjects_depend_on():
-    """`mnc tail` would refuse the template, or look for the collections of another database."""
+def test_commands_that_only_need_nats_load_the_settings_that_subjects_depend_on():
+    """Otherwise `mnc tail` would reject the subject template, or assume the wrong database."""
     assert nats_settings(_BY_TENANT).mongo_database == "test"
     without_uri = {name: it for name, it in _BY_TENANT.items() if name != "MONGO_URI"}
     assert nats_settings(without_uri).nats_subject == _BY_TENANT["NATS_SUBJECT"]
 
 
-def test_a_collection_is_found_in_any_database_if_its_own_is_unknown():
-    """`mnc tail --collection users` needs no MONGO_URI."""
+def test_subject_filters_match_any_database_if_mongo_uri_is_unset():
+    """The wildcard lets `mnc tail --collection users` work without MONGO_URI."""
     environ = {"NATS_SUBJECT": "{stream}.{database}.{collection}.{operation}.{id}"}
     subjects = nats_settings(environ).subjects_of("cs")
     assert subjects.of("users")[0] == "cs.*.users.*.*"
@@ -343,8 +345,8 @@ def test_a_collection_is_found_in_any_database_if_its_own_is_unknown():
     assert read.collection == "shop.users"
 
 
-def test_all_subjects_of_a_stream_have_the_collection_at_the_same_place(tmp_path):
-    """Otherwise an event of one collection could look like one of another."""
+def test_all_subject_templates_of_a_stream_need_the_collection_at_the_same_position(tmp_path):
+    """Otherwise an event could be attributed to the wrong collection."""
     path = tmp_path / "mnc.toml"
     section = '[[collections]]\nmatch = "orders"\nnats_subject = "{stream}.{collection}.{id}"\n'
     path.write_text(section)
@@ -355,8 +357,8 @@ def test_all_subjects_of_a_stream_have_the_collection_at_the_same_place(tmp_path
     assert settings.subjects_of("orders").stored[0] == "orders.*.*"
 
 
-def test_commands_can_name_the_stream_of_a_section(tmp_path):
-    """Its collections may have subjects that no others of the stream could have."""
+def test_commands_can_read_a_stream_that_a_config_section_defines(tmp_path):
+    """If NATS_STREAM_NAME names that stream, subjects are parsed with the section's template."""
     file = tmp_path / "mnc.toml"
     file.write_text(
         '[[collections]]\nmatch = "payments"\nnats_stream_name = "payments"\n'

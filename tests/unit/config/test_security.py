@@ -38,8 +38,8 @@ _ANY_SEED = "SU" + "A" * 56
         ("mongodb://h/admin", ""),
     ],
 )
-def test_the_database_of_a_uri_is_found(uri, database):
-    """The database is found with several hosts, escaped credentials, and options."""
+def test_the_database_name_is_extracted_from_a_mongo_uri(uri, database):
+    """The URI may have several hosts, escaped credentials, and options."""
     assert mongo_database(uri) == database
 
 
@@ -61,7 +61,7 @@ def test_the_database_of_a_uri_is_found(uri, database):
         "mongodb+srv://a:27017/shop",
     ],
 )
-def test_an_unusable_mongo_uri_is_refused(uri):
+def test_an_invalid_mongo_uri_is_rejected(uri):
     """A URI without a scheme or hosts, or with an invalid database name, is rejected."""
     with pytest.raises(ValueError, match=r"."):
         mongo_database(uri)
@@ -105,8 +105,8 @@ def test_nats_urls_are_split(urls, servers):
         "nats://h h",
     ],
 )
-def test_an_unusable_nats_url_is_refused(urls):
-    """A list with anything but the URLs of servers, all with or without WebSockets, is refused."""
+def test_an_invalid_nats_url_is_rejected(urls):
+    """Each entry must be a server URL, and WebSocket URLs can't be mixed with plain NATS URLs."""
     with pytest.raises(ValueError, match="server"):
         nats_servers(urls)
 
@@ -125,7 +125,7 @@ def test_an_unusable_nats_url_is_refused(urls):
     ],
 )
 def test_only_credentials_are_masked(text, masked):
-    """Scheme, hosts and path stay readable, and so does text that is no URI."""
+    """A URI's scheme, hosts and path stay readable, and so does ordinary text."""
     assert mask_credentials(text) == masked
 
 
@@ -134,7 +134,7 @@ _PASSWORDS = st.text(st.characters(exclude_categories=["C", "Z"], exclude_charac
 
 @given(password=_PASSWORDS, before=st.text(), after=st.text())
 def test_no_password_survives_masking(password, before, after):
-    """Neither in plain text nor in JSON."""
+    """Random passwords in a URI are masked, both in plain text and inside JSON."""
     secret = f"<{password}>"
     text = f"{before} mongodb://user:{secret}@host/db {after}"
     if secret not in before + after:
@@ -143,10 +143,10 @@ def test_no_password_survives_masking(password, before, after):
 
 
 def test_masking_takes_linear_time():
-    """A malicious log line can't stop the process.
+    """A very long, pathological log line must not stall the process.
 
     Linear masking needs a fraction of a second for these lines, and quadratic masking needs hours.
-    The kernel ends the child at a limit of CPU time, which doesn't depend on the machine's load.
+    The child process has a limit on CPU time, which doesn't depend on the machine's load.
     """
     script = r"""
 import resource
@@ -171,7 +171,7 @@ for part in ("://", "://a", "\\", "\\://", "a", "@", '\\"', "://@", "SU"):
     ],
 )
 def test_only_hosts_and_path_of_a_uri_are_shown(uri, shown):
-    """Options may contain passwords."""
+    """Query options are masked along with the credentials, because they may contain passwords."""
     assert mask_uri(uri) == shown
 
 
@@ -199,7 +199,7 @@ def _problem(**variables):
 
 
 @pytest.mark.parametrize(("one", "other"), list(combinations(_LOGINS, 2)))
-def test_two_logins_are_refused(one, other):
+def test_configuring_two_nats_authentication_methods_is_rejected(one, other):
     """The error names both settings."""
     problem = _problem(**_LOGINS[one], **_LOGINS[other])
     assert one in problem
@@ -216,7 +216,7 @@ def test_two_logins_are_refused(one, other):
         ({"NATS_TLS_KEY_FILE": "/key.pem"}, "NATS_TLS_CERT_FILE"),
     ],
 )
-def test_half_of_a_pair_is_refused(given, missing):
+def test_incomplete_nats_credentials_are_rejected(given, missing):
     """A user needs a password, and a certificate needs its key."""
     problem = _problem(**given)
     assert missing in problem
@@ -237,8 +237,8 @@ def test_half_of_a_pair_is_refused(given, missing):
     ],
     ids=["short", "lower", "long", "last", "middle", "account", "public"],
 )
-def test_a_wrong_seed_is_refused(seed):
-    """The error doesn't show it."""
+def test_an_invalid_nkey_seed_is_rejected(seed):
+    """The error names the setting, but doesn't reveal the seed."""
     problem = _problem(NATS_NKEY_SEED=seed)
     assert problem.startswith("NATS_NKEY_SEED: ")
     assert seed not in problem or seed == "SU"
@@ -250,14 +250,14 @@ def test_a_wrong_seed_is_refused(seed):
 @pytest.mark.parametrize(
     "secret", [_SEED, "hunter2", f"x/\n{_SEED}"], ids=["seed", "password", "lines"]
 )
-def test_a_secret_in_place_of_its_file_is_not_shown(variable, secret):
-    """Somebody may put it into the variable for the file's name."""
+def test_a_secret_given_instead_of_a_file_path_is_not_revealed(variable, secret):
+    """A user may put the password itself into NATS_PASSWORD_FILE by mistake."""
     problem = _problem(**{variable: secret})
     assert problem.startswith(f"{variable}: can't read the file that it names")
     assert secret not in problem
 
 
-def test_settings_show_no_secret_as_text():
+def test_printing_the_settings_reveals_no_secret():
     """Neither `str` nor `repr` nor a dump of the settings has a password, a token or a seed."""
     for login in _LOGINS.values():
         settings = _load(**login)
@@ -274,8 +274,8 @@ _CREDS = Operator().creds()
     [_CREDS, _CREDS.replace("\n", "\r\n"), f"\n# mine\n{_CREDS}\n"],
     ids=["plain", "windows", "comment"],
 )
-def test_a_creds_file_has_a_jwt_and_a_seed(text):
-    """Other text and the line ends don't matter."""
+def test_the_jwt_and_the_seed_are_extracted_from_a_creds_file(text):
+    """Comments and Windows line endings are tolerated."""
     jwt, seed = split_creds(text)
     assert jwt in _CREDS.splitlines()
     assert seed in _CREDS.splitlines()
@@ -294,8 +294,8 @@ def test_a_creds_file_has_a_jwt_and_a_seed(text):
     ],
     ids=["empty", "path", "account", "no JWT", "cut JWT", "cut seed", "public key"],
 )
-def test_a_wrong_creds_file_is_refused(text, lacks):
-    """The error names the missing section, and quotes nothing."""
+def test_an_invalid_creds_file_is_rejected(text, lacks):
+    """The error names the missing section, and doesn't reveal the seed."""
     with pytest.raises(ValueError, match=lacks) as caught:
         split_creds(text)
     shown = "".join(traceback.format_exception(caught.value))
@@ -313,13 +313,13 @@ def test_a_wrong_creds_file_is_refused(text, lacks):
         (["nats://u:p@h", "nats://u:p@[::1]:2"], ["nats://h", "nats://[::1]:2"], ("u", "p")),
     ],
 )
-def test_urls_are_separated_from_their_credentials(servers, bare, login):
-    """Those of one URL count for all."""
+def test_credentials_are_extracted_from_nats_urls(servers, bare, login):
+    """Credentials in one URL apply to all servers in the list."""
     assert split_nats_login(servers) == (bare, login)
 
 
-def test_urls_with_different_credentials_are_refused():
-    """A connector logs in as one user, at any server of the cluster."""
+def test_nats_urls_with_different_credentials_are_rejected():
+    """The connector logs in as the same user on every server of the NATS cluster."""
     problem = _problem(NATS_SERVER_URL="nats://u:hunter2@h,nats://u:hunter3@i")
     assert problem.startswith("NATS_SERVER_URL: ")
     assert "different credentials" in problem

@@ -50,13 +50,13 @@ def _all(*entries):
     ],
 )
 def test_globs_never_match_internal_collections(name):
-    """Neither those of MongoDB nor the connector's own."""
+    """`*` skips MongoDB's system and temporary collections, and mnc's checkpoint collection."""
     assert not _select("*").wants(Namespace("shop", name))
 
 
 @pytest.mark.parametrize("entry", ["users", "u*", "*"])
-def test_a_selection_does_not_match_in_another_database(entry):
-    """Its globs are matched against the collection's name alone, which is the same there."""
+def test_a_name_or_glob_for_one_database_does_not_match_in_another(entry):
+    """`users`, `u*` and `*` for the database `shop` must not select `crm.users`."""
     assert _select(entry).wants(Namespace("shop", "users"))
     assert not _select(entry).wants(Namespace("crm", "users"))
 
@@ -65,8 +65,8 @@ def test_a_selection_does_not_match_in_another_database(entry):
     "entries",
     [["!a"], ["!*"], ["users", "!*"], ["users", "!u*"], ["crm.a", "!crm.*"], ["a", "!shop.a"]],
 )
-def test_exclusions_must_leave_something(entries):
-    """Entries that leave no name and have no glob are refused."""
+def test_a_watch_list_whose_exclusions_leave_no_collection_is_rejected(entries):
+    """Examples are `users,!u*` and a list that has only exclusions."""
     with pytest.raises(ValueError, match="its exclusions"):
         _all(*entries)
 
@@ -76,8 +76,8 @@ def test_exclusions_must_leave_something(entries):
     st.text("ab.*?é\n", min_size=1, max_size=4),
     st.text("ab.é\n", min_size=1, max_size=6),
 )
-def test_globs_work_like_those_of_a_shell(glob, left_out, name):
-    """The result equals that of `fnmatch`."""
+def test_collection_globs_match_like_shell_globs(glob, left_out, name):
+    """Random globs and exclusions select the same names as Python's `fnmatch`."""
     chosen = Selection.of([glob + "*", f"!{left_out}"], database="shop")
     expected = fnmatchcase(name, glob + "*") and not fnmatchcase(name, left_out)
     assert chosen.wants(Namespace("shop", name)) == expected
@@ -90,7 +90,7 @@ def test_globs_work_like_those_of_a_shell(glob, left_out, name):
         (["users", "movies", "!users"], ["movies"], ["users"]),
         (["orders_*", "!orders_1"], ["orders_", "orders_1x"], ["orders", "xorders_1", "orders_1"]),
         (["*"], ["a", "shop.a.b", "shop.shop.a"], ["crm.a", "shop.tokens"]),
-        # What only begins like something internal is the user's.
+        # Names that merely resemble internal collections are selected.
         (["*"], ["systems", "system", "token", "tokens2"], ["tokens"]),
         (["*"], ["shop.tmp.agg_output", "shop.tmp9vNA6.created"], ["shop.tmp9vNA6.create"]),
         (["crm.*"], ["crm.a", "crm.a.b", "crm.crm.a"], ["a", "shop.crm.a", "crm2.a"]),
@@ -125,27 +125,27 @@ def test_globs_work_like_those_of_a_shell(glob, left_out, name):
         (["t_*.users", "t_1.orders"], ["t_1.users", "t_1.orders"], ["t_2.orders"]),
     ],
 )
-def test_collections_of_several_databases_are_selected(entries, wanted, unwanted):
-    """The part before the first dot is the database."""
+def test_a_watch_list_can_select_collections_of_several_databases(entries, wanted, unwanted):
+    """The part of an entry before the first dot is the database. Entries may be in any order."""
     for chosen in (_all(*entries), _all(*reversed(entries))):
         assert [key for key in wanted if not chosen.wants(_ns(key))] == []
         assert [key for key in unwanted if chosen.wants(_ns(key))] == []
 
 
-def test_a_collection_has_one_identity():
-    """It may be written with or without the database in MONGO_URI."""
+def test_a_collection_listed_with_and_without_its_database_is_selected_once():
+    """With `shop` as the default database, `orders` means the same as `shop.orders`."""
     chosen = _all("orders", "shop.orders", "shop.users", "shop.a.b", "crm.users", "crm.*")
     assert chosen.names == tuple(map(_ns, ["orders", "users", "shop.a.b", "crm.users"]))
 
 
-def test_a_database_without_watched_collections_is_left_out():
-    """It needs no change stream."""
+def test_a_database_without_watched_collections_is_not_selected():
+    """Such a database needs no change stream."""
     assert set(_all("orders", "crm.users", "!crm.*", "!hr.x").databases) == {"shop"}
     assert set(_all("crm.users").databases) == {"crm"}
 
 
 def test_databases_that_a_glob_matches_share_a_change_stream():
-    """Others have one each."""
+    """A database that is listed by name gets its own change stream."""
     chosen = _all("orders", "crm.users", "crm.*", "t_*.users", "s*.a")
     assert chosen.named_databases == ("shop", "crm")
     assert {
@@ -182,8 +182,8 @@ def test_databases_that_a_glob_matches_share_a_change_stream():
         (f"crm.{'x' * 252}", "longer than 255 bytes together"),
     ],
 )
-def test_a_wrong_entry_is_explained(entry, problem):
-    """The error has a remedy."""
+def test_an_invalid_watch_list_entry_gets_a_clear_error(entry, problem):
+    """Examples are an empty name, an invalid database name, and a misplaced `!`."""
     with pytest.raises(ValueError, match=re.escape(problem)):
         check_entry(entry, home="shop")
 
@@ -196,7 +196,7 @@ def test_a_wrong_entry_is_explained(entry, problem):
         (check_stream, ["cs", "shop-1_b", "é", "x" * 255, "a:b", "a$b"]),
     ],
 )
-def test_names_that_the_servers_take_are_accepted(check, names):
+def test_unusual_names_that_mongodb_and_nats_allow_are_accepted(check, names):
     """Nobody has to rename a collection or a stream for mnc."""
     assert [check(name) for name in names] == names
 
@@ -213,7 +213,7 @@ _ILLEGAL = {
     ],
     check_stream: [
         *("", "a.b", "a b", "a*", ">", "a/b", "a\\b", "a\tb", "a\x7f", "x" * 256),
-        *("$JS", "_INBOX", "OBJ_a"),  # those of NATS
+        *("$JS", "_INBOX", "OBJ_a"),  # reserved by NATS
     ],
 }
 
@@ -221,8 +221,8 @@ _ILLEGAL = {
 @pytest.mark.parametrize(
     ("check", "name"), [(check, name) for check, names in _ILLEGAL.items() for name in names]
 )
-def test_other_names_are_refused(check, name):
-    """They would break subjects, or fail only when the first event comes."""
+def test_invalid_database_collection_and_stream_names_are_rejected(check, name):
+    """Such names would break subjects, or cause a failure only when the first event arrives."""
     with pytest.raises(ValueError, match=r"."):
         check(name)
 
@@ -247,19 +247,19 @@ def _remedies(*entries):
         ("fs.*", "write shop.fs.*"),
     ],
 )
-def test_the_remedy_shows_how_to_write_an_entry(entry, remedy):
-    """Examples are other separators, and names with a dot."""
+def test_a_miswritten_watch_list_entry_gets_a_suggested_fix(entry, remedy):
+    """Examples are a semicolon instead of a comma, and `fs.files` without its database."""
     assert _remedies("users", entry) == [remedy]
 
 
 @pytest.mark.parametrize("entry", ["movies", "my users", "my*", "crm.orders", "erp.orders", "s*"])
-def test_plausible_entries_are_not_suspicious(entry):
-    """The collection exists, or may be created later."""
+def test_plausible_watch_list_entries_cause_no_warning(entry):
+    """Each entry refers to a collection that exists or may be created later."""
     assert _remedies("users", entry) == []
 
 
-def test_a_suspicion_is_not_sure_without_a_matching_collection():
-    """The entry may be right, so nothing waits for a change."""
+def test_a_watch_list_entry_with_a_space_is_only_a_possible_mistake():
+    """`my orders` is a definite mistake only if a collection `my` or `orders` exists."""
     found = suspicious_entries(
         Selections.of(["my orders", "my users2"], home="shop"), _NAMES.__getitem__
     )
@@ -276,8 +276,8 @@ def _warnings(tmp_path, text, **environ):
     return [(it.kind, it.problem) for it in find_setting_warnings(environ, load_settings(environ))]
 
 
-def test_a_key_of_the_file_that_the_environment_overrides_is_named(tmp_path):
-    """A variable from an earlier try would win in silence."""
+def test_a_warning_names_a_toml_key_that_the_environment_overrides(tmp_path):
+    """A leftover environment variable would otherwise take precedence unnoticed."""
     text = 'mongo_watch_collections = "orders"\nnats_stream_name = "cs"\n'
     assert _warnings(tmp_path, text) == []
     (found,) = _warnings(tmp_path, text, MONGO_WATCH_COLLECTIONS="users")
@@ -286,8 +286,10 @@ def test_a_key_of_the_file_that_the_environment_overrides_is_named(tmp_path):
 
 
 @pytest.mark.parametrize(("match", "is_used"), [("users", False), ("tenant_*.users", True)])
-def test_a_section_that_matches_nothing_watched_is_named(tmp_path, match, is_used):
-    """It may hide a field, which would be published otherwise."""
+def test_a_config_section_that_matches_no_watched_collection_causes_a_warning(
+    tmp_path, match, is_used
+):
+    """The section may be meant to hide a field, which would then be published."""
     text = f'mongo_watch_collections = "tenant_*.users"\n[[collections]]\nmatch = "{match}"\n'
     assert [kind for kind, _ in _warnings(tmp_path, text)] == ([] if is_used else ["section"])
 
@@ -308,13 +310,13 @@ def test_a_section_that_matches_nothing_watched_is_named(tmp_path, match, is_use
     ],
 )
 def test_globs_overlap_if_a_collection_could_match_both(one, other, overlap):
-    """Even if there is none yet."""
+    """The result depends only on the patterns, not on which collections exist."""
     assert can_overlap([one], [other], home="shop") is overlap
     assert can_overlap([other], [one], home="shop") is overlap
 
 
-def test_each_collection_that_globs_match_has_one_discovery():
-    """With two, one would release a collection that the other still takes for known."""
+def test_a_collection_matching_two_globs_is_discovered_by_only_one_change_stream():
+    """A second discovery stream could report the collection as gone while the first tracks it."""
     selections = Selections.of(["a_*", "b_*", "b_named", "*.b_*"], home="shop")
     own, everywhere = selections.searched("shop"), selections.searched("")
     a_1, b_1 = _ns("a_1"), _ns("b_1")
@@ -324,8 +326,8 @@ def test_each_collection_that_globs_match_has_one_discovery():
     assert found == ["shop", "", "", None, None]
 
 
-def test_a_name_is_not_compared_with_each_listed_name():
-    """Discovery asks about every collection, and thousands may be listed beside a glob."""
+def test_matching_a_collection_does_not_scan_the_whole_watch_list():
+    """Discovery checks every collection, and the watch list may have thousands of names."""
     compared = []
 
     class Name(str):

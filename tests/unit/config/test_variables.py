@@ -1,4 +1,4 @@
-"""`${NAME}` in the TOML file is replaced, or else it is reported."""
+"""`${NAME}` in the TOML file is expanded from the environment, or reported if it can't be."""
 
 import os
 
@@ -14,7 +14,7 @@ _SECRET = "a-secret-of-16-characters"  # noqa: S105 - for tests
 
 @pytest.fixture
 def environ_with(tmp_path):
-    """Give the function that returns an environment whose TOML file has a text."""
+    """Return a function that writes a TOML file and returns an environment that points to it."""
 
     def environ(text, **variables):
         path = tmp_path / "mnc.toml"
@@ -29,7 +29,7 @@ def _warnings(environ):
     return [it.problem for it in find_setting_warnings(environ, load_settings(environ))]
 
 
-def test_variables_are_replaced_in_strings_arrays_and_sections(environ_with):
+def test_environment_variables_are_expanded_in_toml_strings_arrays_and_sections(environ_with):
     text = """
         mongo_uri = "mongodb://mnc:${PASSWORD}@${host}/shop"
         mongo_mask_key = "${KEY}"
@@ -48,8 +48,8 @@ def test_variables_are_replaced_in_strings_arrays_and_sections(environ_with):
     assert _warnings(environ) == []
 
 
-def test_a_pipeline_keeps_its_strings(environ_with):
-    """It may select documents that contain a template."""
+def test_variables_are_not_expanded_in_a_pipeline(environ_with):
+    """A pipeline may need to match documents that contain literal text such as `${USER}`."""
     environ = environ_with("""mongo_pipeline = '[{"$match":{"a":"${USER}"}}]'""", USER="ada")
     assert load_settings(environ).mongo_pipeline == '[{"$match":{"a":"${USER}"}}]'
     assert _warnings(environ) == []
@@ -57,8 +57,8 @@ def test_a_pipeline_keeps_its_strings(environ_with):
 
 @pytest.mark.parametrize("field", [row.field for row in setting_descriptions() if row.is_secret])
 @pytest.mark.parametrize("variables", [{}, {"SECRET_OF_THE_SHOP": " "}], ids=["unset", "empty"])
-def test_no_placeholder_silently_becomes_a_secret(environ_with, field, variables):
-    """Either the text is invalid for the setting, or there is a warning. Both name the variable."""
+def test_a_secret_that_refers_to_an_unset_variable_is_reported(environ_with, field, variables):
+    """An error or a warning names the variable, so `${NAME}` isn't silently used as the secret."""
     user = 'nats_user = "mnc"' if field == "nats_password" else ""
     environ = environ_with(f'{field} = "${{SECRET_OF_THE_SHOP}}"\n{user}', **variables)
     try:
@@ -70,8 +70,10 @@ def test_no_placeholder_silently_becomes_a_secret(environ_with, field, variables
 
 
 @pytest.mark.parametrize("text", ["${env:TOKEN}", "${TOKEN:-hunter2}", "$TOKEN", "a${hunter2}b"])
-def test_other_placeholders_stay_and_are_reported_without_their_text(environ_with, text):
-    """They may be a real password, which has to keep working and must not be printed."""
+def test_an_unsupported_placeholder_in_a_secret_is_kept_literally_with_a_warning(
+    environ_with, text
+):
+    """Text such as `$TOKEN` may be a real password, so it must keep working and not be printed."""
     environ = environ_with(f'nats_token = "{text}"', TOKEN=_SECRET)
     assert load_settings(environ).nats_token.get_secret_value() == text
     (warning,) = _warnings(environ)
@@ -79,20 +81,22 @@ def test_other_placeholders_stay_and_are_reported_without_their_text(environ_wit
     assert "hunter2" not in warning
 
 
-def test_a_placeholder_in_a_secret_variable_is_reported(environ_with):
-    """`docker run --env-file` and systemd's EnvironmentFile replace nothing."""
+def test_an_unexpanded_placeholder_in_a_secret_environment_variable_is_reported(environ_with):
+    """`docker run --env-file` and systemd's EnvironmentFile don't expand `${NAME}`."""
     (warning,) = _warnings(environ_with("", NATS_TOKEN="${TOKEN}"))  # noqa: S106
     assert warning.startswith("NATS_TOKEN in the environment is used literally")
 
 
-def test_every_command_warns(environ_with, monkeypatch, capsys):
-    """`mnc preview` and `mnc verify` hash with the key, too."""
+def test_cli_commands_warn_about_an_unexpanded_variable_in_the_mask_key(
+    environ_with, monkeypatch, capsys
+):
+    """`mnc preview` and `mnc verify` hash fields with that key, just as `mnc serve` does."""
     monkeypatch.setattr(os, "environ", environ_with('mongo_mask_key = "${SECRET_OF_THE_SHOP}"'))
     command_settings()
     assert "mongo_mask_key" in capsys.readouterr().err
 
 
-def test_commands_that_only_need_nats_see_the_variables(environ_with):
-    """They leave out wrong settings that they don't need, but no other variables."""
+def test_commands_that_only_need_nats_also_expand_variables(environ_with):
+    """These commands ignore an invalid setting that they don't use, but still expand `${TOKEN}`."""
     environ = environ_with('nats_token = "${TOKEN}"', TOKEN=_SECRET, HTTP_PORT="wrong")
     assert nats_settings(environ).nats_token.get_secret_value() == _SECRET

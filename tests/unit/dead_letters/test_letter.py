@@ -45,26 +45,26 @@ def _message(event):
 
 
 def _refused(event):
-    """Return the message of the dead letter in place of an event."""
+    """Return the dead letter that replaces an event that NATS has rejected."""
     return _message(dead_letter(event, NatsRefusedError(""), subject="cs_deadletter.users"))
 
 
 @pytest.mark.parametrize("operation", ["insert", "update", "replace", "delete", "read"])
 @pytest.mark.parametrize("form", ["event", "document", "debezium"])
-def test_a_large_event_names_its_document(operation, form):
-    """Whatever NATS_PAYLOAD is, its summary has the id, also if the subject has none."""
+def test_the_dead_letter_of_an_oversized_event_identifies_its_document(operation, form):
+    """The shortened payload has the document id in each format, even if the subject doesn't."""
     write = payload_writer(form, stream="cs")
     event = Encoder(stream="cs", write=write, has_cloud_event_headers=form != "event").encode(
         _change(operation, text="x" * 5000, fullDocumentBeforeChange={}), "users"
     )
     message = _refused(event._replace(payload=event.short_payload))
-    if message.payload:  # a plain document that was deleted has none, and is never too large
+    if message.payload:  # with NATS_PAYLOAD=document, a delete has no payload
         assert document_of(message, _READ_ALL) == ("users", _ID)
     assert document_of(message, _READ) == ("users", _ID)
 
 
-def test_a_document_is_not_taken_for_an_event():
-    """With NATS_PAYLOAD=document, it may have a field of any name."""
+def test_a_user_field_named_document_key_is_not_mistaken_for_the_document_id():
+    """With NATS_PAYLOAD=document, the payload is the user's document and may have any fields."""
     event = Encoder(
         stream="cs", write=payload_writer("document", stream="cs"), has_cloud_event_headers=True
     ).encode(_change(documentKey={"_id": "another"}), "users")
@@ -78,8 +78,8 @@ def test_a_document_is_not_taken_for_an_event():
         "{stream}.{operation}.{collection}.{id}",
     ],
 )
-def test_a_dead_letter_from_before_other_subjects_names_its_document(template):
-    """Its own subject has the collection, and the payload the id."""
+def test_a_dead_letter_still_identifies_its_document_after_the_subject_template_changes(template):
+    """The collection comes from the dead letter's own subject, and the id from its payload."""
     message = _refused(Encoder(stream="cs").encode(_change(), "users"))
     template = SubjectTemplate(template)
     read = StreamSubjects("cs", [template], lambda _: template).read
@@ -87,8 +87,8 @@ def test_a_dead_letter_from_before_other_subjects_names_its_document(template):
 
 
 @pytest.mark.parametrize("document_id", ["x" * 5000, object()])
-def test_an_unknown_id_is_told(document_id):
-    """The id is over a kilobyte, or can't be encoded. It is not taken for null."""
+def test_looking_up_the_document_of_a_dead_letter_without_an_id_raises_an_error(document_id):
+    """An id that is too long or can't be encoded is omitted, and must not be read as null."""
     encoder = Encoder(stream="cs")
     change = _change(document_id=document_id)
     event = encoder.encode_or_dead_letter(change, "users")
@@ -99,8 +99,8 @@ def test_an_unknown_id_is_told(document_id):
 
 
 @pytest.mark.parametrize("operation", ["drop", "rename", "dropDatabase", "snapshotEnd"])
-def test_an_event_of_a_collection_has_no_document(operation):
-    """It isn't taken for one of the document whose `_id` is null."""
+def test_the_dead_letter_of_a_collection_level_event_identifies_no_document(operation):
+    """A drop or rename must not be mistaken for a change to the document whose `_id` is null."""
     change = _change(operation, document_id=None)
     event = Encoder(stream="cs").encode(change, "users")
     with pytest.raises(ValueError, match=f"{operation} is not an event of a document"):

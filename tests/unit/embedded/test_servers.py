@@ -35,8 +35,8 @@ _OLD_PORT = _config("127.0.0.1:1", 1)
     ],
     ids=["new", "starting", "closing connections", "starting on another port"],
 )
-def test_a_server_is_asked_until_it_configure(answers):
-    """One that has just started may say that it has no configuration, although it has one."""
+def test_replica_set_configuration_is_retried_until_mongod_confirms_it(answers):
+    """A mongod that has just started may drop connections or wrongly report no configuration."""
     left = iter(answers)
     sent = []
 
@@ -55,7 +55,7 @@ def test_a_server_is_asked_until_it_configure(answers):
 
 
 def fill(folder):
-    """Leave data as servers do."""
+    """Create the files that mongod and nats-server would leave behind."""
     for data_dir in (folder.mongod_dir, folder.nats_dir):
         data_dir.mkdir()
         (data_dir / "data").touch()
@@ -63,7 +63,7 @@ def fill(folder):
 
 
 def test_reset_removes_the_data(tmp_path):
-    """`reset` removes the servers' data and the log, and without it they stay."""
+    """With `reset`, the servers' data and the log are deleted. Without it, the data is kept."""
     with open_data_folder(tmp_path, reset=False) as folder:
         fill(folder)
     with open_data_folder(tmp_path, reset=False) as folder:
@@ -76,8 +76,8 @@ def test_reset_removes_the_data(tmp_path):
 
 
 @pytest.mark.parametrize("reset", [False, True])
-def test_folder_with_other_files_is_refused(tmp_path, *, reset):
-    """Nothing in it is removed."""
+def test_a_non_empty_data_folder_that_mnc_did_not_create_is_rejected(tmp_path, *, reset):
+    """The folder's contents are left untouched, even with `reset`."""
     (tmp_path / "mongod").mkdir()
     with pytest.raises(ConfigError) as refused, open_data_folder(tmp_path, reset=reset):
         raise AssertionError
@@ -85,8 +85,8 @@ def test_folder_with_other_files_is_refused(tmp_path, *, reset):
     assert [path.name for path in tmp_path.iterdir()] == ["mongod"]
 
 
-def test_unusable_path_is_refused(tmp_path):
-    """A path that can't be a folder is told in a sentence."""
+def test_a_data_folder_path_that_is_a_file_is_rejected(tmp_path):
+    """The user gets a readable configuration error."""
     (tmp_path / "file").touch()
     with (
         pytest.raises(ConfigError, match="can't use"),
@@ -96,7 +96,7 @@ def test_unusable_path_is_refused(tmp_path):
 
 
 class _Collection:
-    """Knows which documents it has, and counts the changes."""
+    """A fake collection that stores documents and counts writes by operation."""
 
     def __init__(self):
         self.documents = {}
@@ -124,8 +124,8 @@ class _Collection:
         del self.documents[changed["_id"]]
 
 
-def test_a_demo_shows_every_operation_and_stays_small():
-    """It can run for days, and be repeated with the same seed."""
+def test_the_demo_workload_uses_every_operation_and_keeps_collections_small():
+    """The demo may run for days. The same seed produces the same documents."""
     runs = []
     for _ in range(2):
         database = {"users": _Collection(), "movies": _Collection()}

@@ -23,20 +23,23 @@ _ROOT = Path(__file__).parents[3]
 _PAGE = (_ROOT / RUNBOOKS).read_text()
 
 _OF_OTHERS = {"kube_deployment_spec_replicas", "kube_pod_status_ready", "up"}
-"""Metrics that alerts use and that kube-state-metrics and Prometheus have."""
+"""Metrics that alerts use from kube-state-metrics and from Prometheus itself."""
 
 _each = pytest.mark.parametrize("alert", ALERTS, ids=lambda alert: alert.name)
 
 
 @_each
-def test_an_alert_is_promql(alert):
+def test_each_alert_expression_is_valid_promql(alert):
     """One wrong rule would keep Prometheus from loading the file."""
     promql_parser.parse(alert.expr)
 
 
 @_each
 def test_an_alert_uses_existing_metrics(alert):
-    """Otherwise it would never fire. tests/deploy checks the metrics of a running sink."""
+    """An alert on an unknown metric would never fire.
+
+    The metrics of the Postgres sink are checked in tests/deploy.
+    """
     metrics = Metrics()
     ClusterTelemetry(metrics.registry)
     shown = exposed(metrics)
@@ -51,14 +54,14 @@ def test_an_alert_uses_existing_metrics(alert):
 
 @_each
 def test_an_alert_has_a_runbook(alert):
-    """It is a section of docs/operations.md with the alert's name and severity."""
+    """The runbook is a section of docs/operations.md with the alert's name and severity."""
     assert alert.summary
     assert alert.description.endswith(".")
     assert _section(alert.name).strip().startswith(f"*{alert.severity.capitalize()}.*")
 
 
-def test_there_are_no_other_runbooks():
-    """No name stands for two alerts, and no runbook is about one that is gone."""
+def test_runbooks_and_alerts_correspond_one_to_one():
+    """Alert names are unique, each alert links to its runbook, and no runbook is orphaned."""
     names = [alert.name for alert in ALERTS]
     assert re.findall(r"^### (Mnc\w+)$", _PAGE, re.MULTILINE) == names
     assert len(set(names)) == len(names)
@@ -79,7 +82,7 @@ def _series(labels, **values):
 
 
 def _late(within_300_s, **others):
-    """Return how late the events of a collection were, as cumulative counts."""
+    """Return a collection's lag histogram, as cumulative bucket counts."""
     counts = {"60.0": "0x100", "300.0": within_300_s, "+Inf": "0+9x100", **others}
     return {f'mnc_lag_seconds_bucket{{le="{le}", {_LANE}}}': it for le, it in counts.items()}
 
@@ -285,19 +288,19 @@ without a value, and a scrape comes every 15 seconds.
 
 
 @_each
-def test_an_alert_has_cases(alert):
-    """It fires in one and stays silent in another."""
+def test_each_alert_has_a_firing_and_a_non_firing_test_case(alert):
+    """A new alert can't be added without scenarios for promtool to evaluate."""
     assert {fires for fires, *_ in _CASES[alert.name]} == {True, False}
 
 
 def test_alerts_fire_when_they_should(tmp_path):
-    """Prometheus evaluates the cases."""
+    """`promtool` evaluates the rules against firing and non-firing scenarios for each alert."""
     cases = [_promtool_test(alert, *case) for alert, cases in _CASES.items() for case in cases]
     _evaluate(cases, tmp_path)
 
 
 def test_mnc_and_the_sink_do_not_fire_each_others_alerts(tmp_path):
-    """Users without a sink get none of its alerts, and a sink isn't taken for an instance."""
+    """Users without the Postgres sink get no sink alerts, and a failed sink fires no mnc alert."""
     of_mnc = "|".join(alert.name for alert in ALERTS if not alert.name.startswith("MncPostgres"))
     mnc = {f"up{{{_INSTANCE}}}": "1x400"}
     database = {_WANTED_SINKS % "mnc-postgres": "1x400", 'up{job="mnc-postgres"}': "0x400"}
@@ -388,7 +391,7 @@ _MINUTES = 28
 
 
 async def _scraped(behaviours, *, is_reduced):
-    """Run collections that behave as given by name; return the series for promtool."""
+    """Simulate each named collection with its behaviour; return the series for promtool."""
     instance, samples = Instance(is_reduced=is_reduced), {}
     lanes = {name: instance.open(name) for name in behaviours}
     for scrape in range(_MINUTES * 4 + 1):
@@ -422,7 +425,7 @@ def _firing_test(about, series, expected):
 
 
 def _expect(test, alert, minute, *, count):
-    """Add the claim that an alert fires `count` times at a minute, with or without a name."""
+    """Add the expectation that `count` instances of an alert are firing at a given minute."""
     test["promql_expr_test"] += [
         {
             "expr": f'count(ALERTS{{alertname="{alert}", alertstate="firing"}}) or vector(0)',
@@ -435,7 +438,7 @@ def _expect(test, alert, minute, *, count):
 @pytest.mark.parametrize("is_reduced", [False, True], ids=["all", "problems"])
 @virtual_time
 async def test_the_same_alerts_fire_with_full_and_reduced_metrics(is_reduced, tmp_path):
-    """Prometheus evaluates what an instance really exports. Totals cause no alerts of their own."""
+    """`promtool` evaluates an instance's real metrics. Aggregated series cause no extra alerts."""
     behaviours = {it.__name__: it for it in _BEHAVIOURS}
     expected = [(alert, it.__name__) for it, alert in _BEHAVIOURS.items() if alert]
     test = _firing_test("one of each", await _scraped(behaviours, is_reduced=is_reduced), expected)
@@ -453,10 +456,14 @@ async def test_the_same_alerts_fire_with_full_and_reduced_metrics(is_reduced, tm
 
 @pytest.mark.slow
 @virtual_time
-async def test_alerts_fire_if_more_collections_have_a_problem_than_can_be_named(
+async def test_alerts_still_fire_when_failing_collections_exceed_the_series_limit(
     monkeypatch, tmp_path
 ):
-    """Places aren't reassigned while alerts are pending, and harmless problems give way."""
+    """With reduced metrics, only a limited number of collections get their own series.
+
+    A collection keeps its series while an alert is pending, and serious problems displace minor
+    ones.
+    """
     monkeypatch.setattr("mnc.telemetry.reduced_metrics.MAX_NAMED", 2)
     tests = []
     for behave, alert in _BEHAVIOURS.items():
@@ -475,7 +482,7 @@ async def test_alerts_fire_if_more_collections_have_a_problem_than_can_be_named(
 
 @virtual_time
 async def test_the_dashboard_shows_the_totals_of_all_instances(tmp_path):
-    """With reduced metrics, the healthy collections are one line with a legend."""
+    """With reduced metrics, healthy collections are summed into one line labelled `all others`."""
     scraped = await _scraped({"a": _busy, "b": _busy, "c": _stopped}, is_reduced=True)
     series = {
         name.replace("{", f'{{pod="{pod}",'): values

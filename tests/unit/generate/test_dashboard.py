@@ -26,13 +26,13 @@ _VARIABLES = {"$__rate_interval": "5m", "$job": ".*", "$namespace": ".*", "$coll
 
 
 @pytest.mark.parametrize("path", files(), ids=lambda path: path.name)
-def test_generated_files_are_current(path):
-    """If not, run `python -m generate`."""
+def test_the_generated_monitoring_files_are_up_to_date(path):
+    """If this test fails, run `python -m generate`."""
     assert path.read_text() == files()[path]
 
 
 def test_every_metric_is_shown_or_left_out_with_a_reason(monkeypatch):
-    """A metric that nobody has decided on ends the making of the dashboard."""
+    """Generating the dashboard fails if a metric is neither in a panel nor explicitly omitted."""
     shown = {query.metric for row in ROWS.values() for panel in row for query in panel.queries}
     assert shown | set(LEFT_OUT) == set(families())
     assert not shown & set(LEFT_OUT)
@@ -43,8 +43,8 @@ def test_every_metric_is_shown_or_left_out_with_a_reason(monkeypatch):
         dashboard()
 
 
-def test_queries_are_promql():
-    """Prometheus understands each, once Grafana has filled in its variables."""
+def test_dashboard_queries_are_valid_promql():
+    """Each query is parsed after substituting Grafana's variables."""
     targets = [target for panel in _panels() for target in panel["targets"]]
     assert targets
     for target in targets:
@@ -55,8 +55,8 @@ def test_queries_are_promql():
         promql_parser.parse(asked)
 
 
-def test_variables_of_queries_are_on_the_dashboard():
-    """What queries and sources refer to is a variable that the dashboard has, or Grafana's."""
+def test_the_dashboard_defines_exactly_the_variables_that_it_uses():
+    """Grafana's built-in variables are the only exception."""
     text = json.dumps(dashboard())
     names = {variable["name"] for variable in json.loads(text)["templating"]["list"]}
     used = set(re.findall(r"\$\{?(\w+)", text))
@@ -64,7 +64,7 @@ def test_variables_of_queries_are_on_the_dashboard():
 
 
 def test_queries_group_by_existing_labels():
-    """Otherwise a graph would only have one line."""
+    """Grouping by a label that the metric lacks would collapse the graph into one line."""
     metrics = Metrics()
     ClusterTelemetry(metrics.registry)
     labels = {

@@ -26,7 +26,7 @@ def test_a_failing_generator_does_not_stop_the_others(tmp_path):
     assert (tmp_path / "templates" / "a.yaml").read_text() == "new"
 
 
-def test_a_generator_can_run_alone():
-    """A second run finds nothing to write."""
+def test_a_single_generator_can_be_run_by_name():
+    """The first run writes the file, and the second run reports that it is up to date."""
     assert CliRunner().invoke(command.main, ["chart"]).output == "chart: wrote a.yaml\n"
     assert CliRunner().invoke(command.main, ["chart"]).output == "chart: up to date\n"

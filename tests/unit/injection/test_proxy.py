@@ -1,4 +1,4 @@
-"""The proxy does to a connection what a fault says. Otherwise fault tests would prove nothing."""
+"""The fault injection proxy really applies each fault, which all fault tests rely on."""
 
 from contextlib import suppress
 
@@ -71,7 +71,7 @@ async def link(nursery):
 
 
 async def read_to_end(stream):
-    """Return what still comes, and how it ends."""
+    """Return the remaining bytes, and whether the stream ended with "eof" or "reset"."""
     content = b""
     with suppress(trio.BrokenResourceError):
         async for data in stream:
@@ -85,8 +85,8 @@ def other(direction):
 
 
 @EACH_WAY
-async def test_delay_and_throttle_make_bytes_late(link, direction):
-    """Each holds for its own direction."""
+async def test_the_delay_and_throttle_faults_slow_down_traffic(link, direction):
+    """Each fault is injected in one direction, and traffic still flows in the other."""
     pair = await link.connect()
     source, sink = pair.ends(direction)
     for fault, at_least_s in (
@@ -105,8 +105,10 @@ async def test_delay_and_throttle_make_bytes_late(link, direction):
 
 
 @EACH_WAY
-async def test_swallow_loses_bytes_and_heal_cuts_who_has_lost_some(link, direction):
-    """A connection never continues with a gap; one that has lost nothing does."""
+async def test_the_swallow_fault_drops_bytes_and_healing_resets_the_affected_connections(
+    link, direction
+):
+    """A connection must never continue after a gap. A connection that lost no bytes stays open."""
     pair, idle = await link.connect(), await link.connect()
     link.proxy.inject(faults.Swallow(directions=(direction,)))
     assert await pair.is_held(direction)
@@ -118,8 +120,8 @@ async def test_swallow_loses_bytes_and_heal_cuts_who_has_lost_some(link, directi
 
 
 @pytest.mark.parametrize("cut", [False, True])
-async def test_refuse_holds_for_new_connections(link, cut):
-    """Existing ones end only if the fault says so, and after healing the port is the same."""
+async def test_the_refuse_fault_rejects_new_connections_until_it_is_healed(link, cut):
+    """Existing connections are reset only with `cut=True`."""
     pair = await link.connect()
     link.proxy.inject(faults.Refuse(cut=cut))
     with pytest.raises(OSError, match="all attempts to connect"):

@@ -1,4 +1,4 @@
-"""The size of a snapshot's chunks follows the round trip, within the limits of memory."""
+"""The size of a snapshot's chunks adapts to the round-trip time, within the memory limit."""
 
 import pytest
 
@@ -22,41 +22,46 @@ def _limits(size, *, mongo_s=0.001, nats_s=0.001, each_s=8e-5, each_bytes=800, *
 
 @pytest.mark.parametrize("is_brief", [False, True])
 @pytest.mark.parametrize("distance", [{"mongo_s": 0.04}, {"nats_s": 0.04}])
-def test_round_trips_take_a_small_part_of_a_distant_snapshot(distance, is_brief):
+def test_snapshot_chunks_grow_to_amortize_network_latency(distance, is_brief):
+    """With 40 ms to MongoDB or NATS, round trips add less than 35% to the processing time."""
     limits = _limits(ChunkSize(), is_brief=is_brief, **distance)
     assert len(limits) * 0.04 < 0.35 * sum(limits) * 8e-5
 
 
 @pytest.mark.parametrize(("mongo_s", "longest_s"), [(0.001, 0.06), (0.3, 0.45)])
-def test_changes_do_not_wait_long_for_slow_documents(mongo_s, longest_s):
+def test_snapshot_chunks_are_limited_in_duration_so_that_live_changes_are_not_delayed(
+    mongo_s, longest_s
+):
     limits = _limits(ChunkSize(), mongo_s=mongo_s, each_s=0.001, is_brief=True)
     assert max(limits) * 0.001 < longest_s
 
 
 @pytest.mark.parametrize("each_bytes", [20, 800, 100_000, 1_000_000])
-def test_distance_does_not_grow_a_chunk_beyond_its_share_of_memory(each_bytes):
+def test_snapshot_chunks_stay_within_the_memory_limit_at_high_latency(each_bytes):
     limits = _limits(ChunkSize(), mongo_s=1, each_bytes=each_bytes)
     assert max(limits[1:]) * (each_bytes + 1000) <= _MAX_BYTES
 
 
-def test_chunks_from_nearby_servers_fill_a_batch():
-    """Each chunk has a fixed cost in CPU."""
+def test_snapshot_chunks_reach_a_full_batch_even_without_network_latency():
+    """Each chunk has a fixed CPU cost, so smaller chunks would be wasteful."""
     assert max(_limits(ChunkSize(), mongo_s=0, nats_s=0)) == MAX_BATCH_SIZE
 
 
-def test_a_larger_budget_allows_larger_chunks():
+def test_a_larger_memory_budget_allows_larger_snapshot_chunks():
     small, large = (_limits(ChunkSize(), mongo_s=0.2, max_bytes=it) for it in (2**21, 2**23))
     assert max(large) > 3 * max(small)
 
 
-def test_chunks_follow_a_failover_to_a_distant_member_and_back():
+def test_the_snapshot_chunk_size_adapts_when_latency_rises_and_falls():
+    """Latency can change after a failover to a distant replica set member."""
     size = ChunkSize()
     near = _limits(size, is_brief=True)[-1]
     assert _limits(size, mongo_s=0.04, is_brief=True)[-1] > 3 * near
     assert _limits(size, is_brief=True)[-1] == pytest.approx(near, rel=0.1)
 
 
-def test_chunks_grow_again_after_documents_that_fill_one_each():
+def test_snapshot_chunks_grow_again_after_a_run_of_huge_documents():
+    """Documents of 16 MB shrink the chunks to one document each."""
     size = ChunkSize()
     assert _limits(size, each_bytes=16_000_000, each_s=0.2)[-1] == 1
     assert _limits(size)[-1] > 400

@@ -1,4 +1,4 @@
-"""What the settings say of events and positions reaches those who act on it."""
+"""A lane applies the settings of its collection to events and positions."""
 
 import pytest
 from tests.fakes.tokens import event_token
@@ -17,7 +17,7 @@ _POISON = {
     "ns": {"db": "shop", "coll": "users"},
     "documentKey": {"_id": object()},
 }
-"""An event with an `_id` that no BSON has."""
+"""An event with an `_id` that can't be encoded."""
 
 _USERS = Namespace("shop", "users")
 
@@ -33,8 +33,8 @@ def _lane_settings(**variables):
 
 
 @pytest.mark.parametrize("value", ["deadletter", "stop"])
-def test_poison_is_handled_as_the_setting_says(value):
-    """PUBLISH_ON_POISON counts for what JetStream refuses and for what can't be encoded."""
+def test_a_poison_event_is_dead_lettered_or_raises_as_configured(value):
+    """PUBLISH_ON_POISON applies both to events that JetStream rejects and to unencodable events."""
     settings = _lane_settings(PUBLISH_ON_POISON=value)
     assert settings.remedies(_USERS).poison == value
     if value == "stop":
@@ -44,8 +44,8 @@ def test_poison_is_handled_as_the_setting_says(value):
         assert settings.encode(_POISON, _USERS).dead_letter is not None
 
 
-def test_events_go_to_the_stream_of_their_section(tmp_path):
-    """A collection's stream stands in its subjects, in those of dead letters too."""
+def test_a_collection_uses_the_stream_that_its_config_section_names(tmp_path):
+    """The collection's dead letter subject begins with the name of that stream too."""
     path = tmp_path / "mnc.toml"
     path.write_text('[[collections]]\nmatch = "users"\nnats_stream_name = "own"\n')
     settings = _lane_settings(MNC_CONFIG=str(path), MONGO_WATCH_COLLECTIONS="users,movies")
@@ -66,8 +66,10 @@ def test_events_go_to_the_stream_of_their_section(tmp_path):
         ("initial", "now", "now"),
     ],
 )
-def test_lost_history_is_handled_as_the_settings_say(snapshot, history, expected):
-    """MONGO_SNAPSHOT=when_needed replaces `stop`, and nothing else does."""
+def test_the_policy_for_lost_oplog_history_is_derived_from_two_settings(
+    snapshot, history, expected
+):
+    """MONGO_ON_HISTORY_LOST applies, except that MONGO_SNAPSHOT=when_needed overrides `stop`."""
     settings = _settings(MONGO_SNAPSHOT=snapshot, MONGO_ON_HISTORY_LOST=history)
     assert settings.for_collection(_USERS).lost_history == expected
 
@@ -76,8 +78,8 @@ def test_lost_history_is_handled_as_the_settings_say(snapshot, history, expected
     "other",
     [{"MONGO_MASK_KEY": "l" * 16}, {"MONGO_EXCLUDE_FIELDS": "ssn"}, {"MONGO_INCLUDE_FIELDS": "a"}],
 )
-def test_what_changes_documents_changes_their_form(other):
-    """A bucket is then filled again, or it would go on showing old hashes and hidden fields."""
+def test_changing_the_mask_key_or_field_filters_changes_the_settings_digest(other):
+    """A new digest rebuilds the key-value bucket, to remove old hashes and newly hidden fields."""
     usual = {"NATS_KV_BUCKET": "{collection}", "NATS_PAYLOAD": "document"}
     usual |= {"MONGO_SNAPSHOT": "when_needed", "MONGO_MASK_FIELDS": "a:hash"}
     usual |= {"MONGO_MASK_KEY": "k" * 16}
@@ -85,8 +87,8 @@ def test_what_changes_documents_changes_their_form(other):
     assert forms[0] == forms[1] != forms[2]
 
 
-def test_an_added_collection_waits_for_its_section():
-    """This process would publish the fields that the section hides."""
+def test_a_collection_added_with_a_new_config_section_requires_a_restart():
+    """The running process hasn't loaded the section, and would publish the fields that it hides."""
     before = _settings()
     after = Settings(
         mongo_uri=before.mongo_uri,

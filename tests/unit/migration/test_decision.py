@@ -1,4 +1,4 @@
-"""Decide where a collection continues after an earlier connector."""
+"""`mnc migrate` decides where each collection resumes after the previous connector."""
 
 import pytest
 from hypothesis import given
@@ -13,7 +13,7 @@ _numbers = st.none() | st.integers(1, 6)
 
 
 def known(*, newest=None, published=None, event=None, own=None, unreadable=0):
-    """Return where a collection stands, in the numbers of events."""
+    """Return a collection's known positions, each given as the number of an event."""
     return KnownPositions(
         collection="users",
         earlier=EarlierTokens(
@@ -41,23 +41,23 @@ def decided(found, *, oldest=0):
 @pytest.mark.parametrize(
     ("found", "oldest", "start"),
     [
-        # Nothing of it in the stream: the token counts.
+        # The stream has no event of the collection, so the stored token applies.
         (known(newest=3), 0, 3),
-        # It was published without its token.
+        # An event was published, but its token wasn't stored.
         (known(newest=3, event=4), 0, 4),
-        # The token was stored for what was never published, or is another collection's.
+        # The token belongs to an unpublished event, or to another collection.
         (known(newest=3, event=1), 0, 1),
-        # It was quiet for longer than the oplog lasts.
+        # The collection was idle for longer than the oplog window.
         (known(newest=3, event=1), 2, 3),
-        # In a stream of its own, an event may stand that has no token.
+        # The old connector's own stream may have an event whose token wasn't stored.
         (known(newest=3, published=4), 0, 4),
         (known(newest=3, published=2), 0, 3),
-        # mnc has begun after an event that the oplog has lost since.
+        # mnc started after an event that has since left the oplog.
         (known(newest=3, event=1, own=1), 2, 3),
     ],
 )
-def test_a_collection_continues_after_its_last_published_event(found, oldest, start):
-    """The newest token counts if the stream doesn't have this event."""
+def test_a_migrated_collection_resumes_after_its_last_published_event(found, oldest, start):
+    """If the stream or the oplog lacks that event, the old connector's newest token is used."""
     decision = decided(found, oldest=oldest)
     assert decision.token == token(start)
 
@@ -72,20 +72,20 @@ def test_a_collection_continues_after_its_last_published_event(found, oldest, st
         (known(newest=3), "gone"),
         (known(newest=3, event=1), "gone"),
         (known(newest=3, event=4, own=4), "gone"),
-        # mnc was started at "now" before the take-over: 4 and 5 are nowhere.
+        # mnc was started at "now" before the migration, so events 4 and 5 were never published.
         (known(newest=3, own=6), "mnc watches it already"),
     ],
 )
-def test_a_decision_that_would_lose_events_is_refused(found, words):
-    """A person has to decide, and gets a remedy."""
+def test_a_migration_that_could_lose_events_is_rejected(found, words):
+    """The operator has to decide, and is given the reason and a remedy."""
     decision = decided(found, oldest=5 if words == "gone" else 0)
     assert decision.word == "refuse"
     assert words in decision.found
     assert decision.remedy
 
 
-def test_a_position_in_the_future_is_not_moved_back():
-    """It belongs to another MongoDB, as the stream may, too."""
+def test_migration_is_rejected_if_the_existing_position_is_in_the_future():
+    """Such a position comes from another MongoDB deployment, and so may the stream."""
     found = known(newest=3, own=6)
     future = PositionLostError("in the future", remedy="check MONGO_URI")
     assert decide(found, {token(6): future}) == Decision(
@@ -103,8 +103,8 @@ def test_a_position_in_the_future_is_not_moved_back():
         known(newest=3, event=1, own=1),
     ],
 )
-def test_an_equally_good_position_of_mnc_is_kept(found):
-    """So a second run changes nothing."""
+def test_migration_keeps_an_existing_position_that_loses_no_events(found):
+    """Running `mnc migrate` a second time therefore changes nothing."""
     assert decided(found).word == "keep"
 
 
@@ -112,7 +112,7 @@ def test_an_equally_good_position_of_mnc_is_kept(found):
 def test_migration_starts_within_the_oplog_and_repeats_nothing(
     newest, published, event, own, oldest
 ):
-    """Whatever is found, a take-over begins within the oplog, and not before the last event."""
+    """For any known positions, the start is in the oplog and not before the stream's last event."""
     found = known(newest=newest, published=published, event=event, own=own)
     decision = decided(found, oldest=oldest)
     if decision.token is not None:
@@ -120,8 +120,8 @@ def test_migration_starts_within_the_oplog_and_repeats_nothing(
         assert event is None or decision.token >= token(event)
 
 
-def test_no_message_contains_a_token():
-    """Tokens contain the keys of documents."""
+def test_migration_messages_show_timestamps_instead_of_resume_tokens():
+    """Resume tokens contain document keys, which must not be printed."""
     for found in (known(newest=3), known(newest=3, event=4), known(newest=3, own=5)):
         decision = decided(found)
         assert token(1).data[:16] not in decision.found

@@ -1,4 +1,4 @@
-"""Which collections a leader assigns, what is known of all, and when a lane starts again."""
+"""Which collections the leader assigns, and how the statuses of other instances are merged."""
 
 import pytest
 
@@ -22,7 +22,7 @@ _KEYS = AssignedKeys(_settings("shop", "users"))
 
 
 class FakeDiscovery:
-    """Counts how often it lists or checks collections. It is given their keys."""
+    """A fake discovery, built from collection keys, that counts its listings and checks."""
 
     def __init__(self, known, released=(), selections=_SELECTIONS):
         self.selections = selections
@@ -40,15 +40,15 @@ class FakeDiscovery:
         return namespace.key(home=self.selections.home) in self._released
 
 
-def test_a_new_leader_keeps_collections_that_still_match():
-    """It hasn't found anything itself yet, so it relies on its predecessor."""
+def test_a_new_leader_keeps_assigned_collections_that_still_match_the_watch_list():
+    """The new leader hasn't discovered them yet, so it relies on its predecessor's assignments."""
     watched = WatchedCollections(FakeDiscovery({"users"}, released={"orders_2"}), _KEYS)
     shared = {"users", "orders_1", "orders_2", "orders_old", "movies"}
     assert watched.given(shared) == {"users", "orders_1"}
 
 
-def test_collections_are_only_listed_after_a_change():
-    """Listing 20,000 at each of the leader's polls would take 5 % of a core."""
+def test_the_leader_caches_the_list_of_collections_until_it_changes():
+    """Listing 20,000 collections on every poll would take 5% of a core."""
     discovery = FakeDiscovery({"users"})
     watched = WatchedCollections(discovery, _KEYS)
     assert watched.given(set()) == watched.given({"users"}) == {"users"}
@@ -58,8 +58,8 @@ def test_collections_are_only_listed_after_a_change():
     assert watched.given({"users"}) == {"users", "orders_1"}
 
 
-def test_thousands_of_undiscovered_collections_are_checked_in_portions():
-    """A failover doesn't wait for the checks, yet each released collection is found."""
+def test_a_new_leader_checks_inherited_collections_in_batches_of_1000():
+    """Failover doesn't wait for all checks, but every dropped collection is eventually found."""
     names = [f"orders_{number}" for number in range(5000)]
     discovery = FakeDiscovery(set(), released=set(names[::2]))
     watched = WatchedCollections(discovery, _KEYS)
@@ -70,8 +70,11 @@ def test_thousands_of_undiscovered_collections_are_checked_in_portions():
     assert shared == set(names[1::2])
 
 
-def test_a_key_from_before_a_change_of_the_default_database_gets_no_lane():
-    """The collection would have two owners, one for each of its keys."""
+def test_an_assignment_under_an_outdated_collection_name_is_ignored():
+    """Once `crm` is the default database, `crm.leads` is assigned under the name `leads`.
+
+    Honouring both names would give the collection two owners.
+    """
     keys = AssignedKeys(_settings("crm", "leads,crm.fs.files,shop.leads"))
     assert keys.owned({"crm.leads": Epoch(1)}) == {}
     epochs = {"leads": 2, "crm.leads": 1, "crm.fs.files": 3, "shop.leads": 4}
@@ -91,10 +94,10 @@ def test_a_key_from_before_a_change_of_the_default_database_gets_no_lane():
         pytest.param("*.leads", set(), set(), id="not yet discovered in all databases"),
     ],
 )
-def test_the_leader_withdraws_a_key_from_before_a_change_of_the_default_database(
+def test_the_leader_withdraws_an_assignment_under_an_outdated_collection_name(
     collections, known, wanted
 ):
-    """The settings still match the collection, which is assigned by its present key instead."""
+    """Once `crm` is the default database, `crm.leads` is assigned under the name `leads`."""
     settings = _settings("crm", collections)
     discovery = FakeDiscovery(known, selections=settings.selections)
     watched = WatchedCollections(discovery, AssignedKeys(settings))
@@ -133,8 +136,8 @@ def status(name, **other):
     return {"collection": name, "state": "capturing", "reason": None, "lag_s": 0.1, **other}
 
 
-def test_each_owner_speaks_for_its_collections():
-    """What another instance says of them is outdated, and one's own are left out."""
+def test_the_status_of_a_remote_collection_comes_from_its_current_owner():
+    """Reports from other instances are outdated and ignored. Local collections aren't included."""
     view = known_to_a(users=B, crm__users=C, orders=A)
     paused = status("crm.users", state="paused")
     answers = {B: [status("shop.users"), status("crm.users")], C: [paused]}
@@ -144,22 +147,22 @@ def test_each_owner_speaks_for_its_collections():
     }
 
 
-def test_a_silent_owner_is_named():
-    """Its collections aren't left out, because their state matters most then."""
+def test_collections_of_an_unresponsive_owner_are_listed_as_unknown():
+    """The status names the owner in a warning, instead of omitting its collections."""
     (found,) = merged(known_to_a(users=B), {C: []}).values()
     assert (found["state"], found["owner"]) == ("unknown", "mnc-1")
     assert "the owner, mnc-1, doesn't answer; if this persists" in found["reason"]
-    assert [it["level"] for it in found["troubles"]] == ["warning"]  # the collection may be well
+    assert [it["level"] for it in found["troubles"]] == ["warning"]  # it may still be healthy
 
 
-def test_a_new_owner_is_starting():
-    """It has answered before it heard of the collection."""
+def test_a_collection_that_its_owner_does_not_report_yet_is_shown_as_starting():
+    """The new owner replied to the status request before it learned of the assignment."""
     (found,) = merged(known_to_a(users=B), {B: []}).values()
     assert (found["state"], found["reason"]) == ("starting", "shop.users is starting")
 
 
-def test_a_key_from_before_a_change_of_the_default_database_is_not_listed():
-    """Its owner has no lane for it, and the collection would be listed twice."""
+def test_a_collection_is_listed_once_after_the_default_database_changes():
+    """The collection is assigned both as `crm.leads` and as `leads`. The old name is ignored."""
     view, keys = known_to_a(crm__leads=B, leads=C), AssignedKeys(_settings("crm", "leads"))
     found = other_collections(view, {B: [], C: [status("crm.leads")]}, keys)
     assert list(found) == [status("crm.leads", owner="c")]

@@ -18,15 +18,15 @@ def _of(written, **settings):
     return DocumentMessages(ids_written_as(written), subjects)
 
 
-def test_the_server_sends_little_else():
-    """It selects by the id in the subject; only dead letters don't have one."""
+def test_tail_filters_by_document_id_on_the_server():
+    """The subject filters contain the id, except for dead letters, whose subjects have none."""
     filters = _of("42").filters("users")
-    with_bucket = "cs.users.*.s=3A42"  # the collection may have had one
+    with_bucket = "cs.users.*.s=3A42"  # the collection may have had a key-value bucket
     assert filters == ["cs.users.*.42", "cs.users.*.s:42", with_bucket, "cs_deadletter.users"]
 
 
-def test_a_dead_letter_belongs_to_its_document():
-    """The subject that the event would have had names the document."""
+def test_the_id_filter_matches_dead_letters_of_the_document():
+    """The id is read from the event's original subject, in the `Mnc-Subject` header."""
     lost = {"Mnc_Subject": "cs.users.update.42"}
     assert _of("42").has(message("cs_deadletter.users", **lost))
     assert not _of("43").has(message("cs_deadletter.users", **lost))
@@ -39,8 +39,8 @@ def test_a_dead_letter_belongs_to_its_document():
         message("cs.users.delete.all", ce_subject="0a" * 12),
     ],
 )
-def test_subjects_may_have_no_id(found):
-    """With NATS_SUBJECT, the id is only in the payload or in a header."""
+def test_the_id_filter_works_if_subjects_contain_no_id(found):
+    """If NATS_SUBJECT omits `{id}`, the id is read from the payload or from a header."""
     subject = "{stream}.{collection}.{operation}.all"
     assert _of("0a" * 12, NATS_SUBJECT=subject).has(found)
     assert not _of("0b" * 12, NATS_SUBJECT=subject).has(found)

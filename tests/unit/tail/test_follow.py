@@ -1,4 +1,4 @@
-"""Following a stream outlasts an outage of NATS, and reports each reason once."""
+"""`mnc tail` survives a NATS outage, and reports each cause once."""
 
 import trio
 from tests.unit.tail.messages import READ_SUBJECT, message
@@ -25,7 +25,7 @@ class _Source:
 
 
 async def _notices(*answers, **options):
-    """Follow a stream with these answers, and return what the user is told."""
+    """Follow a stream that yields these events and errors; return the notices to the user."""
     notices, source = [], _Source(*answers)
 
     async def notice(sentence):
@@ -38,12 +38,12 @@ async def _notices(*answers, **options):
 
 
 async def test_a_short_outage_is_not_reported(autojump_clock):
-    """A broker that is back within two seconds is not worth a word."""
+    """`mnc tail` prints no notice if NATS is back within two seconds."""
     assert await _notices(*_DOWN * 10, _EVENT) == []
 
 
 async def test_a_long_outage_is_reported_once_for_each_reason(autojump_clock):
-    """A user who waits learns why, and not ten times a second."""
+    """`mnc tail` prints why it is waiting, but doesn't repeat the notice on every retry."""
     missing = [StreamMissingError("no stream")]
     notices = await _notices(*_DOWN * 60, *missing * 60, _EVENT, *_DOWN * 60, _EVENT)
     assert notices == [
@@ -53,8 +53,8 @@ async def test_a_long_outage_is_reported_once_for_each_reason(autojump_clock):
     ]
 
 
-async def test_a_reason_that_is_found_later_is_reported_too(autojump_clock):
-    """A connection fails long before it is known why."""
+async def test_an_outage_is_reported_again_when_its_cause_becomes_known(autojump_clock):
+    """The underlying connection error may only be available seconds after the first notice."""
     known_at = autojump_clock.current_time() + 3
 
     def last_error():

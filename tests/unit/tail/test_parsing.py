@@ -12,7 +12,7 @@ from mnc.tail.parsing import read_event
 
 
 def written(date):
-    """Make the payload of an event that MongoDB wrote at a time."""
+    """Return the payload of an event with the given `wallTime`."""
     return payload(wallTime={"$date": date})
 
 
@@ -21,8 +21,8 @@ def shown(subject, *args, **headers):
     return plain_line(read_event(message(subject, *args, **headers), READ_SUBJECT)).split("\t")[1:]
 
 
-def test_a_dead_letter_is_shown_as_its_event():
-    """Its cause follows the id. If another publisher has left out a header, there are dashes."""
+def test_a_dead_letter_is_shown_as_its_original_event_with_the_cause():
+    """If the dead letter's headers are missing, the unknown columns show dashes."""
     headers = {"Mnc_Dead_Letter": "sink_refused", "Mnc_Subject": "cs.users.insert.s:a%20b"}
     cells = ["users", "insert", "s:a b (dead letter: sink_refused)", "-"]
     assert shown("cs_deadletter.users", b"{}", **headers) == cells
@@ -31,8 +31,8 @@ def test_a_dead_letter_is_shown_as_its_event():
     assert shown("cs_deadletter.users") == ["users", "-", "-", "-"]
 
 
-def test_the_headers_of_a_document_tell_what_happened():
-    """Its own fields may have any names."""
+def test_the_operation_and_time_of_a_plain_document_come_from_cloudevents_headers():
+    """A user field named `operationType` must not be mistaken for event metadata."""
     headers = {"ce-type": "mongodb.update", "ce-time": "2023-11-14T22:13:20.002Z"}
     document = payload(operationType="surgery")
     assert shown("cs.users.update.1", document, **headers) == ["users", "update", "1", "10"]
@@ -57,8 +57,8 @@ def test_the_headers_of_a_document_tell_what_happened():
         (payload(wallTime=3), "-"),
     ],
 )
-def test_lag_counts_from_the_write_in_mongodb(content, lag_ms):
-    """It is known to the millisecond if the event has its wall time."""
+def test_lag_is_measured_from_the_write_in_mongodb(content, lag_ms):
+    """Lag is based on `wallTime`, or else on `clusterTime`. Without either, a dash is shown."""
     assert shown("cs.users.insert.1", content) == ["users", "insert", "1", lag_ms]
 
 
@@ -66,19 +66,19 @@ def test_lag_counts_from_the_write_in_mongodb(content, lag_ms):
     ("token", "text"),
     [("John%20Smith", "John Smith"), ("%FF", "%FF"), ("%zz", "%zz"), ("h:1", "h:1")],
 )
-def test_names_are_decoded(token, text):
-    """What can't be decoded comes from other publishers, and is shown unchanged."""
+def test_percent_encoded_collection_names_and_ids_are_decoded(token, text):
+    """Invalid escapes, which other publishers may send, are shown unchanged."""
     assert shown(f"cs.{token}.insert.{token}")[:3] == [text, "insert", text]
 
 
 @pytest.mark.parametrize("part", ["a%1B[2Jb", "a%0Ab", "a%E2%80%AEb", "a\x1bb"])
 def test_control_characters_are_escaped(part):
-    """A line remains one line."""
+    """A line feed or an escape sequence in a subject must not break up the output line."""
     assert "".join(shown(f"cs.{part}.{part}.{part}")).isprintable()
 
 
-def test_a_json_line_has_the_whole_event():
-    """The `_id` is in Extended JSON."""
+def test_json_output_contains_the_whole_event_on_one_line():
+    """The line has the payload, subject and sequence number, and the `_id` in Extended JSON."""
     key = ObjectId("65f0000000000000000000aa")
     change = {
         "_id": {"_data": "8265"},
@@ -100,7 +100,7 @@ def test_a_json_line_has_the_whole_event():
 
 
 def test_the_operation_comes_from_the_payload():
-    """NATS_SUBJECT may leave it out of the subject."""
+    """A custom NATS_SUBJECT may omit the operation from the subject."""
     event = b'{"operationType": "delete"}'
     assert shown("cs.users.any.all", event) == ["users", "delete", "all", "-"]
 
@@ -109,6 +109,6 @@ def test_the_operation_comes_from_the_payload():
     ("lag_s", "text"),
     [(None, "-"), (0.0042, "4 ms"), (9.99, "9,990 ms"), (75.2, "75 s"), (-0.003, "-3 ms")],
 )
-def test_a_lag_has_a_suitable_unit(lag_s, text):
-    """A lag is shown in the unit that a reader takes in at once."""
+def test_lag_is_formatted_in_milliseconds_or_seconds(lag_s, text):
+    """Short lags are shown in milliseconds, long lags in seconds, and an unknown lag as a dash."""
     assert format_lag(lag_s) == text

@@ -20,7 +20,7 @@ class _Clock:
 
 
 def _work(seconds):
-    """Keep the processor, as work does that awaits nothing."""
+    """Block the event loop with a busy wait."""
     end = time.perf_counter() + seconds
     while time.perf_counter() < end:
         pass
@@ -43,7 +43,7 @@ async def _watched(lateness):
     return watch
 
 
-async def test_a_long_step_is_attributed_to_its_task():
+async def test_a_stall_is_attributed_to_the_task_that_blocked_the_event_loop():
     """A task that computes without awaiting anything causes the longest stall."""
     lateness = []
     with trio.fail_after(10):
@@ -54,8 +54,8 @@ async def test_a_long_step_is_attributed_to_its_task():
     assert watch.status()["during"] == watch.longest.during
 
 
-def test_a_late_loop_is_no_tasks_fault():
-    """A thread that held the interpreter's lock may have delayed it."""
+def test_a_late_wakeup_from_io_is_not_attributed_to_any_task():
+    """Another thread that held the GIL may have delayed the event loop."""
     clock, lateness = _Clock(), []
     watch = EventLoopStallWatch(lateness.append, clock=clock)
     clock.now_s = 9
@@ -68,8 +68,8 @@ def test_a_late_loop_is_no_tasks_fault():
     assert lateness == [0, 5]
 
 
-def test_only_the_longest_stall_of_a_window_is_observed():
-    """However often the loop turns."""
+def test_only_the_longest_stall_of_each_time_window_is_recorded():
+    """A hundred iterations of the event loop in 0.1 s produce only two samples."""
     clock, lateness = _Clock(), []
     watch = EventLoopStallWatch(lateness.append, clock=clock)
     for turn in range(100):
@@ -79,11 +79,11 @@ def test_only_the_longest_stall_of_a_window_is_observed():
     assert 0.0019 < max(lateness) < 0.0021
 
 
-async def test_measuring_never_wakes_an_idle_process():
-    """It has no deadlines of its own."""
+async def test_stall_monitoring_never_wakes_an_idle_process():
+    """The monitor schedules no timers of its own."""
     watch = EventLoopStallWatch(lambda _: None)
     with trio.fail_after(10):
         async with run_and_cancelling(watch.run):
             await wait_all_tasks_blocked()
             deadlines = trio.lowlevel.current_statistics().seconds_to_next_deadline
-    assert deadlines > 5  # the test's own
+    assert deadlines > 5  # only the test's own timeout is pending

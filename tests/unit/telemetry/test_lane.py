@@ -1,4 +1,4 @@
-"""A lane shows whether it advances, why not, and what it has done."""
+"""The status, metrics and log events of a lane, which is one collection's pipeline."""
 
 import time
 import tracemalloc
@@ -80,8 +80,8 @@ _FULL = StreamFullError("stream cs is full", remedy="make room")
     ],
 )
 @virtual_time
-async def test_a_lane_says_why_it_does_not_advance(lane, lifecycle, state, shown, reason):
-    """The reason has the last error with its remedy, and counts down to the next try."""
+async def test_a_collection_reports_why_it_is_not_ready(lane, lifecycle, state, shown, reason):
+    """The reason includes the last error, its remedy, and the time until the next retry."""
     began_at = trio.current_time()
     if isinstance(state, Restarting):
         state = replace(state, retry_at=began_at + state.retry_at)
@@ -92,8 +92,8 @@ async def test_a_lane_says_why_it_does_not_advance(lane, lifecycle, state, shown
 
 
 @virtual_time
-async def test_a_lane_is_not_ready_if_publishing_keeps_failing(lane, lifecycle):
-    """Short failures don't matter. The time counts from the first of several retries."""
+async def test_a_collection_is_not_ready_if_publishing_keeps_failing(lane, lifecycle):
+    """Brief failures are tolerated. The duration is measured from the first failed attempt."""
     lifecycle.enter(Capturing())
     lifecycle.retrying(NatsUnavailableError("no connection"))
     await trio.sleep(STALLED_AFTER_S - 0.1)
@@ -105,7 +105,7 @@ async def test_a_lane_is_not_ready_if_publishing_keeps_failing(lane, lifecycle):
 
 @virtual_time
 async def test_lag_grows_while_publishing_fails(lane, lifecycle):
-    """The last good value would hide that events are waiting."""
+    """Reporting the lag of the last published event would hide that events are waiting."""
     lifecycle.enter(Capturing())
     assert lane.status()["lag_s"] is None
     lifecycle.retrying(StreamFullError("stream cs is full"))
@@ -126,10 +126,10 @@ async def test_lag_grows_while_publishing_fails(lane, lifecycle):
     ],
 )
 @virtual_time
-async def test_a_quiet_collection_has_caught_up_if_nothing_waits(
+async def test_an_idle_collection_reports_zero_lag_once_it_has_caught_up(
     lane, lifecycle, monkeypatch, read_s_ago, lag_s
 ):
-    """The lag of its last event, perhaps of last week, would look like trouble."""
+    """The lag of its last event, which may be a week old, would look like a current problem."""
     lifecycle.enter(Capturing())
     lane.published([event(1)._replace(committed_at_s=time.time() - 120)], ack_s=0.1)
     assert lane.status()["lag_s"] == pytest.approx(120, abs=60)
@@ -143,8 +143,8 @@ async def test_a_quiet_collection_has_caught_up_if_nothing_waits(
 
 
 @virtual_time
-async def test_what_is_published_again_is_not_late(lane, lifecycle):
-    """A rewind would raise the alert about late events."""
+async def test_events_replayed_by_a_rewind_do_not_affect_the_lag(lane, lifecycle):
+    """Replayed events are old, and would otherwise trigger the lag alert."""
     lifecycle.enter(Capturing())
     old = event(1)._replace(committed_at_s=time.time() - 300)
     lane.published([old._replace(backfill=Rewind(token(9), token(1)))], ack_s=0.1)
@@ -154,8 +154,8 @@ async def test_what_is_published_again_is_not_late(lane, lifecycle):
 
 
 @virtual_time
-async def test_each_error_is_logged_once(lane, lifecycle):
-    """A server that is down for a day doesn't fill the log."""
+async def test_a_repeated_error_is_logged_as_a_warning_only_once(lane, lifecycle):
+    """An outage must not flood the log. A new warning needs a different error or a recovery."""
     away, full = NatsUnavailableError("away"), StreamFullError("full")
     retry_at = trio.current_time()
     with capture_logs() as lines:
@@ -179,8 +179,8 @@ async def test_each_error_is_logged_once(lane, lifecycle):
 
 
 @virtual_time
-async def test_a_snapshot_shows_its_progress(lane, lifecycle):
-    """The log has its beginning, its end, and its progress every ten seconds."""
+async def test_a_snapshot_reports_its_progress_in_the_status_and_the_log(lane, lifecycle):
+    """The log records the snapshot's start, its end, and its progress every ten seconds."""
     snapshot = Snapshot(since=token(1))
     with capture_logs() as lines:
         lifecycle.backfill_began(snapshot, estimated=250)
@@ -202,8 +202,11 @@ async def test_a_snapshot_shows_its_progress(lane, lifecycle):
 
 
 @virtual_time
-async def test_inexact_values_are_logged_once_a_minute(lane):
-    """Each line has the events since the last one. Missing documents only have a metric."""
+async def test_lossy_decoding_is_logged_at_most_once_a_minute_per_cause(lane):
+    """Each warning counts the events with duplicate fields or bad UTF-8 since the last warning.
+
+    Missing documents aren't logged, and only have a metric.
+    """
     with capture_logs() as logs:
         for _ in range(100):
             lane.incomplete("", "repeated_field", 2)
@@ -219,8 +222,8 @@ async def test_inexact_values_are_logged_once_a_minute(lane):
 
 
 @virtual_time
-async def test_a_known_collection_shows_how_to_get_a_snapshot(lane):
-    """MONGO_SNAPSHOT only affects new collections."""
+async def test_the_log_suggests_mnc_snapshot_for_a_collection_that_already_has_a_position(lane):
+    """MONGO_SNAPSHOT only triggers an initial snapshot for new collections."""
     checkpoint = LaneProgress(position=Position(token=ResumeToken("82")), stream_seq=StreamSeq(1))
     with capture_logs() as logs:
         lane.acquired(checkpoint, takes_snapshots=True)
@@ -233,8 +236,8 @@ def _value(metrics, name):
     return exposed_value(metrics, name, database="test", collection="users")
 
 
-def test_gauges_go_and_counters_stay_for_an_hour():
-    """A counter continues if the collection comes back in time."""
+def test_a_closed_collection_loses_its_gauges_but_keeps_its_counters_for_an_hour():
+    """If the collection is reopened within that hour, its counters continue from their values."""
     now = 0.0
     metrics = Metrics(clock=lambda: now)
     lanes = LaneTelemetries(metrics)
@@ -263,8 +266,8 @@ def test_gauges_go_and_counters_stay_for_an_hour():
     assert _value(metrics, "mnc_events_captured_total") == 0
 
 
-def test_a_late_report_does_not_recreate_a_removed_series():
-    """A gauge that nothing removes again would report the collection as stopped for good."""
+def test_a_late_state_change_does_not_recreate_the_metrics_of_a_removed_collection():
+    """A recreated gauge would never be removed, and would report the collection as stopped."""
     lanes = LaneTelemetries(metrics := Metrics())
     lane = lanes.open(lifecycle := Lifecycle(NAMESPACE))
     lanes.close(NAMESPACE, is_released=True)
@@ -273,8 +276,8 @@ def test_a_late_report_does_not_recreate_a_removed_series():
     assert "collection=" not in exposed(metrics)
 
 
-def test_a_quiet_collection_takes_less_than_4_kb():
-    """An instance with 20,000 collections has 25 KB for each, most of it for the lane itself."""
+def test_the_telemetry_of_an_idle_collection_takes_less_than_4_kb():
+    """With 20,000 collections, each may use 25 KB, and its pipeline needs most of that."""
     lifecycles, lanes = Lifecycles(), LaneTelemetries(Metrics())
     with capture_logs() as lines:
         tracemalloc.start()
@@ -292,8 +295,8 @@ def test_a_quiet_collection_takes_less_than_4_kb():
     assert used_bytes / 500 < 4000
 
 
-def test_old_counters_are_removed_without_scrapes():
-    """Only those of the last hour remain."""
+def test_counters_of_closed_collections_expire_even_without_scrapes():
+    """Only the counters of collections that were closed in the last hour remain."""
     now = 0.0
     metrics = Metrics(clock=lambda: now)
     lanes = LaneTelemetries(metrics)
@@ -321,8 +324,8 @@ def _drop_untold(lifecycles, lanes, name):
 
 
 @virtual_time
-async def test_the_alarms_of_a_released_collection_stay_for_an_hour(lifecycles):
-    """A release follows within seconds, before Prometheus or an operator has seen them."""
+async def test_the_alerting_counters_of_a_dropped_collection_are_kept_for_an_hour(lifecycles):
+    """The collection is removed within seconds, before Prometheus could scrape those counters."""
     metrics = Metrics(clock=trio.current_time)
     lanes = LaneTelemetries(metrics)
     lane = lanes.open(lifecycles.open(NAMESPACE))
@@ -347,8 +350,8 @@ async def test_the_alarms_of_a_released_collection_stay_for_an_hour(lifecycles):
 
 
 @virtual_time
-async def test_a_recreated_collection_keeps_the_warning_about_its_drop(lifecycles):
-    """Consumers still have the documents of the dropped one."""
+async def test_a_recreated_collection_keeps_the_warning_about_its_unpublished_drop(lifecycles):
+    """Consumers never saw the drop, so they still hold the old collection's documents."""
     lanes = LaneTelemetries(Metrics())
     _drop_untold(lifecycles, lanes, "users")
     assert lanes.open(lifecycles.open(NAMESPACE)).status()["untold"]["drop"] == 1
@@ -356,7 +359,9 @@ async def test_a_recreated_collection_keeps_the_warning_about_its_drop(lifecycle
 
 
 @virtual_time
-async def test_only_the_latest_alarms_of_released_collections_are_kept(lifecycles, monkeypatch):
+async def test_warnings_are_kept_only_for_the_most_recently_dropped_collections(
+    lifecycles, monkeypatch
+):
     """Memory must stay bounded, however many tenants come and go within the hour."""
     monkeypatch.setattr("mnc.telemetry.metrics._MAX_KEPT", 120)
     lanes = LaneTelemetries(metrics := Metrics())
@@ -380,8 +385,8 @@ def _count(metrics, collection):
 
 
 @pytest.mark.parametrize("by", ["lane", "discovery"])
-def test_a_collection_with_skipped_changes_is_named(by):
-    """Lanes and discovery report it in the same way."""
+def test_skipping_lost_changes_is_logged_and_counted_per_collection(by):
+    """The report is the same whether the collection's pipeline or discovery detects the gap."""
     metrics, users = Metrics(), Namespace(database="shop", collection="users")
     with capture_logs() as lines:
         if by == "lane":
@@ -397,8 +402,8 @@ def test_a_collection_with_skipped_changes_is_named(by):
     assert _count(metrics, "users") == 1
 
 
-def test_discovery_reports_what_it_may_have_missed():
-    """Its position counts without a collection."""
+def test_a_gap_in_collection_discovery_is_logged_and_counted():
+    """The gap affects the whole database, so the metric's `collection` label is empty."""
     metrics = Metrics()
     discovery = DiscoveryTelemetry("shop", metrics)
     assert _count(metrics, "") == 0
@@ -411,8 +416,8 @@ def test_discovery_reports_what_it_may_have_missed():
     assert _count(metrics, "") == 1
 
 
-def test_events_are_counted_in_intervals():
-    """Each ten seconds have a count, and the rate follows the newest events."""
+def test_recent_events_are_counted_in_ten_second_intervals():
+    """The rate per second is computed from the newest intervals."""
     recent = RecentEvents()
     for second in range(1000, 1020):
         recent.add(3, second)
@@ -421,8 +426,8 @@ def test_events_are_counted_in_intervals():
     assert seen.per_s == 3
 
 
-def test_old_events_are_forgotten():
-    """After five quiet minutes the chart is empty, and a busy collection keeps little."""
+def test_recent_event_counts_expire_after_five_minutes():
+    """Memory stays bounded for a busy collection, and an idle collection's counts drop to zero."""
     recent = RecentEvents()
     for second in range(0, 100_000, 5):
         recent.add(1, second)
@@ -435,8 +440,8 @@ def test_old_events_are_forgotten():
     "state", [Paused(), Restarting(error=SourceRefusedError("no"), retry_at=0)]
 )
 @virtual_time
-async def test_lag_grows_while_a_collection_is_not_read(lane, lifecycle, state):
-    """The latency of its last event would look healthy."""
+async def test_lag_grows_while_a_collection_is_paused_or_restarting(lane, lifecycle, state):
+    """Reporting the latency of the last event would make the collection look healthy."""
     lane.published([event(1)._replace(committed_at_s=time.time())], ack_s=0.1)
     lifecycle.stays_at(ResumeToken.before(int(time.time()) - 15))
     lifecycle.enter(state)
@@ -444,7 +449,7 @@ async def test_lag_grows_while_a_collection_is_not_read(lane, lifecycle, state):
 
 
 @virtual_time
-async def test_a_failing_checkpoint_shows_its_latest_error(lane):
+async def test_the_status_shows_the_latest_checkpoint_error(lane):
     lane.lifecycle.checkpoint_failed(NatsUnavailableError("timed out"))
     lane.lifecycle.checkpoint_failed(SourceRefusedError("denied"))
     assert lane.status()["checkpoint_error"] == "denied"
@@ -452,7 +457,7 @@ async def test_a_failing_checkpoint_shows_its_latest_error(lane):
 
 @virtual_time
 async def test_lag_is_measured_by_the_clock_of_mongodb(lane, lifecycle):
-    """Otherwise, a skewed local clock would contradict the problem `lag_high`."""
+    """With a skewed local clock, the reported lag would contradict the `lag_high` health check."""
     lifecycle.stays_at(ResumeToken.before(1000))
     lifecycle.enter(Paused())
     assert lane.status(mongo_now_s=1090)["lag_s"] == pytest.approx(90, abs=1)

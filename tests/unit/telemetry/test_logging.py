@@ -61,7 +61,7 @@ def test_events_below_the_level_are_not_written(level, events):
 
 @pytest.mark.parametrize(("level", "events"), [("debug", ["w", "e"]), ("error", ["e"])])
 def test_libraries_only_log_warnings_and_errors(level, events):
-    """The client libraries' loggers are written in the same form, never below WARNING."""
+    """Library messages use mnc's log format, and are dropped below WARNING even at debug level."""
     stream = _configured(level)
     library = logging.getLogger("nats.aio.client")
     library.info("i")
@@ -73,8 +73,8 @@ def test_libraries_only_log_warnings_and_errors(level, events):
 
 
 @pytest.mark.parametrize("form", ["json", "console"])
-def test_no_credentials_are_written(form):
-    """Not even in tracebacks and messages of libraries."""
+def test_credentials_never_appear_in_the_log(form):
+    """A URI's password stays out of fields, tracebacks and the messages of libraries."""
     stream = _configured(form=form)
     uri = "mongodb://user:hunter2@host/db"
     log = structlog.get_logger()
@@ -91,8 +91,8 @@ def test_no_credentials_are_written(form):
 
 
 @pytest.mark.parametrize("form", ["json", "console"])
-def test_tracebacks_show_neither_variables_nor_texts(form):
-    """They may contain documents, those of libraries, too."""
+def test_logged_tracebacks_omit_local_variables_and_exception_messages(form):
+    """Variables and messages may contain document data, even when a library logs the exception."""
     stream = _configured(form=form)
     secret, variable = ("".join(("docu", each)) for each in ("ment", "mentation"))
     try:
@@ -107,8 +107,8 @@ def test_tracebacks_show_neither_variables_nor_texts(form):
     assert secret not in shown
 
 
-def test_errors_of_threads_and_finalizers_are_logged(monkeypatch):
-    """Python would print their texts, which may contain documents."""
+def test_exceptions_in_threads_and_finalizers_are_logged_without_their_messages(monkeypatch):
+    """Python's default hooks would print the messages, which may contain document data."""
     monkeypatch.setattr(threading, "excepthook", None)
     monkeypatch.setattr(sys, "unraisablehook", None)
     stream = _configured()
@@ -137,8 +137,8 @@ def test_errors_of_threads_and_finalizers_are_logged(monkeypatch):
         ("console", io.StringIO(), False),
     ],
 )
-def test_the_format_depends_on_the_stream_by_default(form, stream, is_json):
-    """It is readable on a terminal, and JSON elsewhere."""
+def test_the_default_log_format_is_text_on_a_terminal_and_json_elsewhere(form, stream, is_json):
+    """An explicit format takes precedence. Only text on a terminal is coloured."""
     _configured(form=form, stream=stream)
     structlog.get_logger().info("a", b=1)
     line = stream.getvalue()
@@ -146,8 +146,8 @@ def test_the_format_depends_on_the_stream_by_default(form, stream, is_json):
     assert ("\x1b[" in line) is (stream.isatty() and not is_json)
 
 
-def test_no_color_is_honoured(monkeypatch):
-    """See https://no-color.org."""
+def test_the_no_color_variable_disables_colors_in_the_log(monkeypatch):
+    """NO_COLOR follows the convention at https://no-color.org."""
     monkeypatch.setenv("NO_COLOR", "1")
     stream = _configured(form="auto", stream=_Terminal())
     structlog.get_logger().info("a", b=1)
@@ -164,8 +164,8 @@ def test_logs_go_to_standard_error(capsys):
     assert json.loads(captured.err)["event"] == "a"
 
 
-def test_logging_never_raises(capsys):
-    """A broken stream only loses lines."""
+def test_logging_to_a_closed_stream_does_not_raise(capsys):
+    """The log line is lost, and the failure is printed to standard error."""
     stream = _configured()
     stream.close()
     structlog.get_logger().info("a")
@@ -175,8 +175,8 @@ def test_logging_never_raises(capsys):
 _LINE = "x" * 100_000
 
 
-def test_a_reader_that_hangs_only_loses_lines():
-    """What fits into memory comes later, in order, and the log says how many lines are missing."""
+def test_a_stalled_log_reader_causes_dropped_lines_instead_of_blocking():
+    """Buffered lines arrive later and in order, followed by the number of dropped lines."""
     reading, writing = os.pipe()
     with open(writing, "w") as stream, written_in_thread(stream) as lines:  # noqa: PTH123
         configure_logging("info", "json", lines)
@@ -195,8 +195,8 @@ def test_a_reader_that_hangs_only_loses_lines():
     assert len(kept) + report["lines"] == 100
 
 
-def test_the_last_lines_are_written():
-    """The reason for the end of a process is in its last line."""
+def test_buffered_log_lines_are_flushed_on_exit():
+    """The last log line often explains why the process exited."""
     reading, writing = os.pipe()
     with open(writing, "w") as stream, written_in_thread(stream) as lines:  # noqa: PTH123
         lines.write("the end\n")
@@ -204,8 +204,8 @@ def test_the_last_lines_are_written():
         assert log_shipper.read() == "the end\n"
 
 
-def test_a_reader_that_is_gone_ends_nothing():
-    """The lines are lost, and the writing goes on."""
+def test_the_log_writer_thread_survives_a_closed_pipe():
+    """Lines are lost once the reader has gone, but writing them raises no error."""
     reading, writing = os.pipe()
     os.close(reading)
     with open(writing, "w") as stream, written_in_thread(stream) as lines:  # noqa: PTH123

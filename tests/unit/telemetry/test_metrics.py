@@ -89,7 +89,7 @@ def _batch():
 
 
 def _exercised():
-    """Return metrics in which every series with labels has come to be."""
+    """Return metrics in which every labelled metric has at least one series."""
     metrics = Metrics()
     metrics.watch_budget(lambda: 5.0, limit_bytes=100)
     metrics.publish_mode.labels("cs", "atomic").set_function(lambda: False)
@@ -116,8 +116,8 @@ def _exercised():
     return metrics
 
 
-def test_names_types_and_labels_are_an_interface():
-    """Users' dashboards and alerts rely on them."""
+def test_metric_names_types_and_labels_are_stable():
+    """Users' dashboards and alerts would break if these changed."""
     shown = {}
     for family in text_string_to_metric_families(exposed(_exercised())):
         if family.name.startswith("mnc_") and not family.name.endswith("_created"):
@@ -126,8 +126,8 @@ def test_names_types_and_labels_are_an_interface():
     assert shown == _INTERFACE
 
 
-def test_a_lane_counts_into_its_own_series():
-    """Its series have the labels of its database and collection."""
+def test_the_activity_of_a_collection_is_recorded_in_its_own_series():
+    """Each series is labelled with the database and the collection."""
     metrics = _exercised()
     lane = {"database": "test", "collection": "users"}
     lack = {"field": "fullDocument", "reason": "missing"}
@@ -153,8 +153,8 @@ def test_a_lane_counts_into_its_own_series():
         assert exposed_value(metrics, f"mnc_{name}", **labels, **lane) == count
 
 
-def test_the_publishing_mode_and_the_byte_budget_are_shown():
-    """The current mode is 1. Somebody can see that the budget is full, and raise it."""
+def test_the_publishing_mode_and_the_byte_budget_are_exported():
+    """The active mode's gauge is 1. In-flight bytes are exported together with their limit."""
     shown = exposed(_exercised())
     assert 'mnc_publish_mode{mode="chained",stream="cs"} 1.0' in shown
     assert 'mnc_publish_mode{mode="atomic",stream="cs"} 0.0' in shown
@@ -162,8 +162,8 @@ def test_the_publishing_mode_and_the_byte_budget_are_shown():
     assert "mnc_inflight_limit_bytes 100.0" in shown
 
 
-def test_a_scrape_has_no_long_step():
-    """With a thousand collections, other tasks can run every few hundred lines."""
+def test_a_large_scrape_is_rendered_in_small_pieces():
+    """With 1,000 collections, other tasks can still run after every 500 lines."""
     metrics = Metrics()
     lanes, telemetries = Lifecycles(), LaneTelemetries(metrics)
     for number in range(1000):
@@ -188,7 +188,7 @@ def _without_times(text):
     return re.sub(r"(_created\{.*\}) \S+", r"\1", text)
 
 
-def test_a_histogram_of_the_process_equals_that_of_the_prometheus_client():
+def test_the_custom_histogram_renders_the_same_text_as_prometheus_client():
     theirs, ours, bounds = CollectorRegistry(), CollectorRegistry(), (0.001, 1, 4**12)
     histogram = ProcessHistogram("mnc_a", "Spreads.", bounds)
     ours.register(histogram)
@@ -201,8 +201,8 @@ def test_a_histogram_of_the_process_equals_that_of_the_prometheus_client():
     assert texts[0] == texts[1]
 
 
-def test_the_text_equals_that_of_the_prometheus_client():
-    """Only the creation times differ."""
+def test_per_collection_metrics_render_the_same_text_as_prometheus_client():
+    """The output of mnc's own metric classes differs only in the `_created` timestamps."""
     registry = CollectorRegistry()
     labels, bounds = ("database", "collection"), (0.001, 0.1, 1, 7200)
     theirs = (

@@ -33,7 +33,7 @@ def _named(scrape):
 
 @virtual_time
 async def test_healthy_collections_only_appear_in_totals():
-    """A database for each customer must not add series either."""
+    """With HTTP_METRICS=problems, neither healthy collections nor their databases add series."""
     instance = Instance(is_reduced=True)
     for number in range(30):
         DiscoveryTelemetry(f"tenant_{number}", instance.metrics)
@@ -49,8 +49,8 @@ async def test_healthy_collections_only_appear_in_totals():
 
 
 @virtual_time
-async def test_a_collection_is_named_while_it_has_a_problem():
-    """Its counter begins at 0, because `rate` ignores the value with which a series appears."""
+async def test_a_collection_has_its_own_series_only_while_it_has_a_problem():
+    """A new counter is first exported as 0, because `rate()` ignores a series' initial value."""
     instance = Instance(is_reduced=True)
     late, paused, _ = map(instance.open, ["late", "paused", "healthy"])
     late.publish()
@@ -92,7 +92,9 @@ async def test_the_output_is_bounded_if_every_collection_has_every_problem(monke
 
 @pytest.mark.parametrize("is_scraped_first", [False, True])
 @virtual_time
-async def test_the_alarm_of_a_released_collection_stays_for_an_hour(is_scraped_first):
+async def test_the_dead_letter_counter_of_a_dropped_collection_is_kept_for_an_hour(
+    is_scraped_first,
+):
     """The alert needs the collection's name, although the collection is gone."""
     instance = Instance(is_reduced=True)
     lane = instance.open("users")
@@ -108,8 +110,8 @@ async def test_the_alarm_of_a_released_collection_stays_for_an_hour(is_scraped_f
 
 @pytest.mark.parametrize("seed", range(3))
 @virtual_time
-async def test_every_batch_increases_exactly_one_series(seed, monkeypatch):
-    """Reassignments, releases and abandoned scrapes neither lose counts nor repeat them."""
+async def test_every_published_batch_is_counted_in_exactly_one_series(seed, monkeypatch):
+    """Reassigned or dropped collections and aborted scrapes neither lose nor duplicate counts."""
     monkeypatch.setattr("mnc.telemetry.reduced_metrics.MAX_NAMED", 2)
     choose, instance = random.Random(seed), Instance(is_reduced=True)
     lanes, batches, increase, before = {}, 0, 0, {}

@@ -41,8 +41,8 @@ def opened(environ):
         },
     ],
 )
-def test_standard_variables_switch_traces_on(environ):
-    """An endpoint or an exporter is enough."""
+def test_standard_opentelemetry_variables_enable_tracing(environ):
+    """Setting either an OTLP endpoint or OTEL_TRACES_EXPORTER=otlp is enough."""
     tracing, reasons = opened(environ)
     assert isinstance(tracing, OpenTelemetryTracing)
     assert reasons == []
@@ -58,8 +58,8 @@ def test_standard_variables_switch_traces_on(environ):
         _ENDPOINT | {"OTEL_TRACES_EXPORTER": "none"},
     ],
 )
-def test_traces_are_off_by_default(environ):
-    """Without them there is no warning either."""
+def test_tracing_is_off_if_it_is_unconfigured_or_disabled(environ):
+    """No warning is logged in either case."""
     tracing, reasons = opened(environ)
     assert type(tracing) is Tracing
     assert reasons == []
@@ -72,15 +72,15 @@ def test_traces_are_off_by_default(environ):
         (_ENDPOINT | {"OTEL_EXPORTER_OTLP_PROTOCOL": "grpc"}, "grpc"),
     ],
 )
-def test_an_unsupported_value_is_a_warning(environ, word):
-    """Events are still published, because the variables may be meant for other programs."""
+def test_an_unsupported_exporter_or_protocol_disables_tracing_with_a_warning(environ, word):
+    """Startup doesn't fail, because the OTEL variables may be meant for other programs."""
     tracing, (reason,) = opened(environ)
     assert type(tracing) is Tracing
     assert word in reason
 
 
-def test_a_missing_extra_is_a_warning(monkeypatch):
-    """Events are still published."""
+def test_missing_opentelemetry_packages_disable_tracing_with_a_warning(monkeypatch):
+    """The packages are optional, so mnc keeps running without them."""
     monkeypatch.setitem(sys.modules, "mnc.telemetry.otel", None)
     tracing, (reason,) = opened(_ENDPOINT)
     assert type(tracing) is Tracing
@@ -88,7 +88,7 @@ def test_a_missing_extra_is_a_warning(monkeypatch):
 
 
 def test_opentelemetry_is_only_imported_if_it_is_used():
-    """The packages needn't be installed."""
+    """Without tracing, mnc must run even if the OpenTelemetry packages aren't installed."""
     script = (
         "import sys; from mnc.telemetry.tracing_setup import open_tracing;"
         "open_tracing({}); sys.exit('opentelemetry' in sys.modules)"
@@ -112,14 +112,14 @@ def lane(spans):
 
 
 def by_name(spans):
-    """Return the spans by their names, of which each has to be there once."""
+    """Return the finished spans by name, and assert that the names are unique."""
     found = {span.name: span for span in spans.get_finished_spans()}
     assert len(found) == len(spans.get_finished_spans())
     return found
 
 
-def test_publish_belongs_to_its_batch(lane, spans):
-    """The write of a checkpoint belongs to none, because it covers many batches."""
+def test_the_publish_span_is_a_child_of_the_batch_span(lane, spans):
+    """The checkpoint span has no parent, because one checkpoint covers many batches."""
     published = events(1, 3)
     with lane.batch(published), lane.publish(published):
         pass
@@ -139,8 +139,8 @@ def test_publish_belongs_to_its_batch(lane, spans):
         assert span.status.status_code is StatusCode.UNSET
 
 
-def test_an_error_has_its_kind_but_no_text_of_a_library(lane, spans):
-    """A library's message may quote a document."""
+def test_a_failed_span_records_the_error_type_but_no_library_message(lane, spans):
+    """A library's exception message may contain document data."""
     with pytest.raises(NatsRefusedError), lane.publish(events(1, 1)):
         raise NatsRefusedError("the stream refuses") from ValueError(_SECRET)
     with pytest.raises(ValueError, match=_SECRET), lane.checkpoint():
@@ -163,8 +163,8 @@ class _Collector(SpanExporter):
         self.is_shut_down = True
 
 
-def test_a_missing_collector_only_costs_traces(monkeypatch):
-    """The process ends in time, and logs one line."""
+def test_an_unreachable_trace_collector_does_not_block_shutdown(monkeypatch):
+    """Closing the tracer returns, and logs the failed export once."""
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1")
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "0.2")
     with capture_logs() as lines:
@@ -175,8 +175,8 @@ def test_a_missing_collector_only_costs_traces(monkeypatch):
     assert [line["event"] for line in lines] == ["tracing.export_failing"]
 
 
-def test_a_missing_collector_is_logged_once():
-    """Its return is logged, too."""
+def test_repeated_trace_export_failures_are_logged_once():
+    """The recovery is logged too, when an export succeeds again."""
     good, bad = SpanExportResult.SUCCESS, SpanExportResult.FAILURE
     collector = _Collector(good, bad, bad, bad, good, good)
     exporter = ReportingExporter(collector)

@@ -33,17 +33,21 @@ def _info(config, *, created="2025-01-01T00:00:00Z", first_ts="2025-01-01T11:30:
         ({"max_msgs_per_subject": 1}, 7, 0),
     ],
 )
-def test_only_limits_that_remove_messages_hide_differences(config, link, expected):
+def test_verify_assumes_expired_events_only_if_a_stream_limit_could_have_removed_them(
+    config, link, expected
+):
+    """For example, a size limit removes events with `discard: old`, but not with `discard: new`."""
     assert horizon(_info(config), has_id=True, first_seq=_OLDEST, link=link) == expected
 
 
-def test_a_restored_stream_is_as_old_as_its_messages():
+def test_the_age_of_a_restored_stream_is_taken_from_its_oldest_message():
+    """The stream's creation time is recent, but events may still have expired through `max_age`."""
     times = {"created": "2025-01-01T11:59:00Z", "first_ts": "2025-01-01T10:00:00Z"}
     info = _info({"max_age": _HOUR_NS}, **times)
     assert horizon(info, has_id=True, first_seq=_OLDEST, link=None) == _OLDEST
 
 
-def test_a_limit_for_shared_subjects_removes_events_anywhere():
-    """An update may be gone while the older insert of its document is still there."""
+def test_any_event_may_have_expired_if_documents_share_a_subject_with_a_message_limit():
+    """`max_msgs_per_subject` may remove an update while the document's older insert remains."""
     info = _info({"max_msgs_per_subject": 10})
     assert horizon(info, has_id=False, first_seq=_OLDEST, link=0) == math.inf

@@ -4,7 +4,8 @@ from mnc.config import CollectionSettings
 from mnc.verification.stale_fields import StaleFields
 
 
-def test_the_hash_of_a_document_with_a_stale_field_is_stale():
+def test_verify_skips_a_hashed_subdocument_that_contains_an_ignored_field():
+    """Updates to fields in MONGO_IGNORE_UPDATES_OF aren't published, so the hash may be stale."""
     own = CollectionSettings(mongo_ignore_updates_of="a.b.at", mongo_mask_fields="a.b:hash,c:hash")
     current = StaleFields(own).remove(b'{"a":[{"b":"hash","n":1}],"c":"hash"}')
     assert current == b'{"a":[{"n":1}],"c":"hash"}'

@@ -1,4 +1,4 @@
-"""What a message says about a document, and when the document differs from it."""
+"""How `mnc verify` reads a document from a message and compares it with MongoDB."""
 
 import json
 import math
@@ -38,7 +38,7 @@ _EACH_FORM = pytest.mark.parametrize(
 def _read(operation, settings, *, rewrite=lambda payload: payload, **fields):
     """Encode an event with these settings, and read its message.
 
-    `rewrite` makes another payload of it.
+    `rewrite` transforms the payload before it is read.
     """
     loaded = load_settings({**_ENVIRON, **settings})
     own = loaded.for_collection(NAMESPACE)
@@ -62,8 +62,8 @@ def _read(operation, settings, *, rewrite=lambda payload: payload, **fields):
 
 
 @_EACH_FORM
-def test_a_document_is_the_same_whatever_brought_it(settings):
-    """An insert, an update and a snapshot bring equal documents, and a delete takes them away."""
+def test_verify_reads_the_same_document_from_insert_update_and_snapshot_events(settings):
+    """The three events agree in every payload format, and a delete marks the document as gone."""
     ann = {"documentKey": {"_id": 1.0}, "fullDocument": {"_id": 1.0, "name": "Ann"}}
     read, updated, inserted = (_read(it, settings, **ann) for it in ("read", "update", "insert"))
     assert read.key == updated.key == inserted.key == "1"
@@ -74,8 +74,8 @@ def test_a_document_is_the_same_whatever_brought_it(settings):
     assert _read("delete", settings, documentKey={"_id": 1}) == ("delete", "1", GONE)
 
 
-def test_relaxed_and_canonical_json_bring_equal_documents():
-    """NATS_PAYLOAD may change between them, and earlier messages stay as they are."""
+def test_verify_treats_relaxed_and_canonical_json_as_equal():
+    """After NATS_PAYLOAD changes, the stream contains messages in both formats."""
     document = {
         "_id": 1,
         "numbers": [Int64(2**60), 1.0, 1e21, math.nan, Decimal128("0.10")],
@@ -87,8 +87,8 @@ def test_relaxed_and_canonical_json_bring_equal_documents():
     assert _read("insert", {"NATS_PAYLOAD": "canonical"}, **ann) == read
 
 
-def test_other_publishers_write_other_json():
-    """The earlier connector put spaces into its events, which a stream may still have."""
+def test_verify_ignores_differences_in_json_formatting():
+    """The stream may still hold events from the previous connector, whose JSON contains spaces."""
 
     def as_earlier(payload):
         return json.dumps(json.loads(payload)).encode()
@@ -103,14 +103,14 @@ def test_other_publishers_write_other_json():
 
 
 @_EACH_FORM
-def test_events_of_the_whole_collection_have_no_document(settings):
-    """A drop concerns no document, not even one whose `_id` is null."""
+def test_a_drop_event_refers_to_no_document(settings):
+    """A drop must not be mistaken for a change to the document whose `_id` is null."""
     version = _read("drop", settings)
     assert (version.operation, version.key) == ("drop", None)
 
 
-def test_what_is_not_known_is_no_document():
-    """Without a post-image, nobody can say what a document is."""
+def test_an_update_without_a_post_image_leaves_the_document_content_unknown():
+    """`mnc verify` records a reason in place of the content, and doesn't assume a delete."""
     key = {"documentKey": {"_id": 1}}
     assert isinstance(_read("update", {}, **key).content, str)
     required = {"MONGO_FULL_DOCUMENT": "whenAvailable"}
@@ -118,8 +118,8 @@ def test_what_is_not_known_is_no_document():
 
 
 @pytest.mark.parametrize("payload", [b"", b"hello", b"[1]", b"{}"])
-def test_a_foreign_message_is_no_document(payload):
-    """Whatever somebody publishes, the verification goes on."""
+def test_a_malformed_payload_leaves_the_document_content_unknown(payload):
+    """A message from another publisher must not abort `mnc verify`."""
     own = load_settings(_ENVIRON).for_collection(NAMESPACE)
     version = MessageReader(own, SubjectTemplate()).read("cs.users.insert.1", {}, payload)
     assert version.key == "1"
@@ -140,13 +140,15 @@ def test_a_foreign_message_is_no_document(payload):
         (GONE, "can't be encoded", "missing"),
     ],
 )
-def test_only_what_is_known_to_differ_is_a_difference(stored, content, result):
-    """A document that isn't known on a side still has to exist on both."""
+def test_verify_classifies_a_document_as_equal_changed_missing_extra_or_unknown(
+    stored, content, result
+):
+    """If the content is unknown in the stream or in MongoDB, existence is still compared."""
     assert judge(stored, content) == result
 
 
-def test_documents_match_by_their_content(tmp_path):
-    """Each one for itself, also if another one has the same id, and however many there are."""
+def test_verify_matches_documents_to_messages_by_id_and_content(tmp_path):
+    """Each of 1,301 documents is compared individually, including two that share an id."""
     with VerificationState.open(tmp_path / "state.db", identity="test") as state:
         versions = [
             (StreamSeq(number), Version("insert", str(number), b"%d" % number))
@@ -163,8 +165,8 @@ def test_documents_match_by_their_content(tmp_path):
         assert [suspect.key for suspect in state.suspects(after="", limit=10)] == equal[:1]
 
 
-def test_the_last_message_of_a_document_counts(tmp_path):
-    """Also if a batch has several, or an earlier one comes again."""
+def test_verify_compares_a_document_with_its_latest_message(tmp_path):
+    """The highest sequence number applies, even if an earlier message is read again later."""
     with VerificationState.open(tmp_path / "state.db", identity="test") as state:
         versions = [
             (StreamSeq(number), Version("update", "a", b"%d" % number)) for number in (1, 2, 3)

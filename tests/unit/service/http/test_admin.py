@@ -1,4 +1,4 @@
-"""Only those who know the token can change something, and only from the page."""
+"""Admin actions require the admin token, and must come from the web UI's own origin."""
 
 import pytest
 from starlette.exceptions import HTTPException
@@ -21,8 +21,8 @@ class Clock:
         return self.now
 
 
-def test_a_session_ends_by_itself():
-    """After twelve hours, one has to sign in again."""
+def test_an_admin_session_expires_after_twelve_hours():
+    """The session cookie is valid until its last second, and then the user must sign in again."""
     clock = Clock()
     login = Login(KEY, clock=clock)
     cookie = login.session(KEY, address="1")
@@ -33,28 +33,28 @@ def test_a_session_ends_by_itself():
     assert not login.is_valid(cookie)
 
 
-def test_instances_with_the_same_token_accept_a_session():
-    """A load balancer may choose any of them; another token ends all sessions."""
+def test_a_session_is_valid_on_all_instances_with_the_same_admin_token():
+    """A load balancer may pick any instance. Changing the token invalidates all sessions."""
     cookie = Login(KEY).session(KEY, address="1")
     assert Login(KEY).is_valid(cookie)
     assert not Login("another token than before").is_valid(cookie)
 
 
 @pytest.mark.parametrize("cookie", ["", ".", "é", "99999999999", "99999999999.", "x.y", "9" * 9999])
-def test_a_made_up_cookie_is_no_session(cookie):
-    """Whatever a client sends, it isn't signed."""
+def test_an_unsigned_or_malformed_session_cookie_is_rejected(cookie):
+    """Validation returns False for these cookies instead of raising an exception."""
     assert not Login(KEY).is_valid(cookie)
 
 
-def test_a_session_can_not_be_prolonged():
-    """Its end is signed, too."""
+def test_a_session_cookie_with_a_modified_expiry_time_is_rejected():
+    """The cookie's signature covers the expiry time."""
     login = Login(KEY)
     end, _, signature = login.session(KEY, address="1").partition(".")
     assert not login.is_valid(f"{int(end) + 1}.{signature}")
 
 
-def test_trying_tokens_takes_too_long():
-    """After five wrong tokens an address has to wait, and others don't."""
+def test_failed_logins_are_rate_limited_per_address():
+    """After five wrong tokens, an address is blocked for a minute. Other addresses still work."""
     clock = Clock()
     login = Login(KEY, clock=clock)
     for guess in ("", "é", KEY[:-1], KEY + " ", "x" * 4000):
@@ -67,8 +67,8 @@ def test_trying_tokens_takes_too_long():
     assert login.session(KEY, address="1")
 
 
-def test_addresses_are_forgotten():
-    """Many addresses with wrong tokens take little memory."""
+def test_failed_logins_are_tracked_for_at_most_1000_addresses():
+    """The limit bounds memory use when wrong tokens arrive from many addresses."""
     login = Login(KEY)
     for address in range(3000):
         with pytest.raises(HTTPException, match="doesn't match HTTP_ADMIN_TOKEN"):
@@ -90,6 +90,6 @@ def test_addresses_are_forgotten():
         ({}, False),
     ],
 )
-def test_only_the_page_may_ask(headers, is_own):
-    """Another site can't use the session of somebody who is signed in."""
+def test_only_same_origin_requests_pass_the_csrf_check(headers, is_own):
+    """Another site must not be able to use the session of a signed-in user."""
     assert is_same_origin({"host": "mnc:3000", **headers}) is is_own

@@ -1,4 +1,4 @@
-"""What the web UI shows first, and who gets it."""
+"""The web UI's overview of problems and collections, and which clients get HTML."""
 
 import pytest
 import trio
@@ -44,8 +44,8 @@ def look(*lanes, **instance):
 
 
 @virtual_time
-async def test_no_trouble_is_no_trouble():
-    """A snapshot is no trouble either."""
+async def test_the_overview_shows_no_problems_for_healthy_collections():
+    """A collection that is taking a snapshot is shown as busy, with its progress."""
     seen = look(lane(Capturing()), lane(Copying(documents=2, estimated=5), "orders"))
     assert seen["troubles"] == []
     assert [(it["collection"], it["level"]) for it in seen["collections"]] == [
@@ -56,8 +56,8 @@ async def test_no_trouble_is_no_trouble():
 
 
 @virtual_time
-async def test_what_people_asked_for_is_no_trouble():
-    """A paused collection is counted, so that nobody forgets it."""
+async def test_paused_and_rewinding_collections_are_not_shown_as_problems():
+    """The overview still counts paused collections, so that operators don't overlook them."""
     seen = look(lane(Paused()), lane(Rewinding(events=7), "orders"), lane(Capturing(), "a"))
     assert (seen["troubles"], seen["paused"]) == ([], 1)
     assert [it["state"] for it in seen["collections"]] == ["rewinding", "paused", "capturing"]
@@ -65,16 +65,16 @@ async def test_what_people_asked_for_is_no_trouble():
 
 
 @virtual_time
-async def test_the_reason_and_the_remedy_are_apart():
-    """What is wrong and what to do about it come from the error of the lane."""
+async def test_a_stopped_collection_shows_its_error_and_remedy_in_separate_fields():
+    """Both fields come from the error that stopped the collection."""
     (trouble,) = look(lane(Stopped(error=LOST)))["troubles"]
     assert (trouble["level"], trouble["state"]) == ("error", "is stopped")
     assert (trouble["problem"], trouble["remedy"]) == (LOST.message, LOST.remedy)
 
 
 @virtual_time
-async def test_a_common_trouble_is_shown_once():
-    """An outage of a server is one trouble, not a thousand."""
+async def test_an_error_shared_by_many_collections_is_shown_once():
+    """A NATS outage appears as one problem that names three collections and counts the rest."""
     down = NatsUnavailableError("NATS is away")
     failing = [
         lane(Restarting(error=down, retry_at=trio.current_time() + i), f"c{i:03}")
@@ -87,8 +87,8 @@ async def test_a_common_trouble_is_shown_once():
 
 
 @virtual_time
-async def test_the_worst_comes_first():
-    """Errors come before warnings, and both before what goes well."""
+async def test_the_overview_sorts_collections_by_severity():
+    """Collections with errors come first, then those with warnings, then healthy ones."""
     warned = lane(Capturing(), "b")
     warned.lifecycle.checkpoint_failed(CheckpointUnavailableError("no primary"))
     lettered = {**lane(Capturing(), "c").status(), "dead_letters": 1}
@@ -99,14 +99,14 @@ async def test_the_worst_comes_first():
     assert seen["collections"][2]["dead_letters"] == 1
 
 
-def test_a_new_collection_is_only_starting():
-    """The first second of an instance is no trouble."""
+def test_a_starting_collection_is_not_shown_as_an_error():
+    """The collection gets the level `starting`, so a normal startup doesn't look like a failure."""
     (trouble,) = look(collection("a.b", "starting", reason="a.b is starting"))["troubles"]
     assert trouble["level"] == "starting"
 
 
-def test_the_cluster_is_shown_with_its_owners():
-    """Its instances come with the number of their collections, and those with their owners."""
+def test_the_overview_shows_cluster_members_and_collection_owners():
+    """Each member has a collection count, and collections on other instances name their owner."""
     members = [
         {"node": node, "name": name, "joined": True, "votes": True, "silent_since": silent}
         for node, name, silent in (("1", "mnc-0", None), ("2", "mnc-1", "2026-03-02T09:14:07"))
@@ -132,30 +132,30 @@ def test_the_cluster_is_shown_with_its_owners():
     ]
 
 
-def test_an_owner_of_an_earlier_version_only_says_the_reason():
-    """During an upgrade, the whole sentence is the problem."""
+def test_an_error_from_an_older_instance_is_shown_without_a_separate_remedy():
+    """During an upgrade, older instances send the problem and the remedy as a single string."""
     reason = "a.b failed, next try in 2.0 s: it is full; make room"
     (trouble,) = look(collection("a.b", "restarting", reason=reason))["troubles"]
     assert (trouble["level"], trouble["problem"], trouble["remedy"]) == ("error", reason, "")
 
 
-def test_an_instance_without_a_group_says_why():
-    """Before it has a cluster, most of the cluster's fields are missing."""
+def test_the_overview_shows_why_an_instance_has_not_joined_a_cluster():
+    """Until the Raft group forms, most cluster fields are missing from the status."""
     waiting = {"node": "1", "group": None, "strangers": {}}
     why = as_trouble(Problem(Kind.NO_QUORUM, Reason("waiting for 2; or 3", "start them; or wait")))
     (trouble,) = look(cluster=waiting, troubles=[why])["troubles"]
     assert (trouble["problem"], trouble["remedy"]) == ("waiting for 2; or 3", "start them; or wait")
 
 
-def test_a_warning_of_an_instance_does_not_call_it_stuck():
-    """MongoDB may report changes late while all collections advance."""
+def test_an_instance_level_warning_is_not_counted_as_an_error():
+    """For example, MongoDB may deliver changes late while all collections still make progress."""
     late = as_trouble(Problem(Kind.MONGO_DELAYED))
     seen = look(collection("a.b"), troubles=[late])
     assert (seen["troubles"][0]["level"], seen["levels"]["error"]) == ("warning", 0)
 
 
-def test_many_problems_of_one_kind_hide_no_other_kind():
-    """Each consumer has a problem of its own."""
+def test_many_problems_of_one_kind_do_not_crowd_out_other_kinds():
+    """The list of 50 consumer problems is truncated, so a settings mismatch is still shown."""
     problems = [Problem(Kind.CONSUMER_LOST_EVENTS, str(number)) for number in range(50)]
     seen = look(troubles=[*map(as_trouble, [Problem(Kind.SETTINGS_DIFFER), *problems])])
     assert [it["code"] for it in seen["troubles"]][-2:] == [
@@ -184,6 +184,6 @@ CHROMIUM = "text/html,application/xhtml+xml,application/xml;q=0.9,image/webp,*/*
         (";;,,=", False),
     ],
 )
-def test_only_who_prefers_html_gets_it(accept, page):
-    """A client that takes anything, as curl does, gets JSON."""
+def test_html_is_served_only_if_the_accept_header_prefers_it(accept, page):
+    """A client that accepts any type, as curl does, gets JSON."""
     assert prefers_html(accept) is page
