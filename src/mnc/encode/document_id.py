@@ -16,7 +16,7 @@ numbers by value, so 42, 42.0 and NumberDecimal("42.0") are one key, and replaci
 change which of these types is stored. Decoding returns the first type that can hold the number:
 int, double or Decimal128.
 
-`_transcoder.c` writes the same tokens for the common types.
+`transcoder/subject_tokens.h` writes the same tokens for the common types.
 """
 
 import hashlib
