@@ -1,5 +1,5 @@
 # Runs what is too slow for each change: all tests on the other servers, all black-box tests of the
-# last release, and the soak. A release waits for the first two.
+# last release, the newest drivers, and the soak. A release waits for the first two.
 name: nightly
 
 on:
@@ -39,6 +39,21 @@ jobs:
           python-version: "3.13"
       - run: sudo env "PATH=$PATH" .ci/tools
       - run: sudo env "PATH=$PATH" MNC_REQUIRE_TOOLS=1 ${{ matrix.command }}
+
+  drivers:
+    if: github.event_name != 'push'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+          fetch-depth: 0
+      - uses: actions/setup-python@v7
+        with:
+          python-version: "3.13"
+      - run: sudo env "PATH=$PATH" .ci/tools
+      - run: sudo env "PATH=$PATH" MNC_REQUIRE_TOOLS=1 .ci/newest_drivers
 
   soak:
     if: github.event_name != 'push'

@@ -1,4 +1,4 @@
-"""The workflow that tests and releases on GitHub: valid, pinned, and with minimal privileges."""
+"""The workflow that tests and releases on GitHub: valid, and with minimal privileges."""
 
 import re
 import tomllib
@@ -41,7 +41,9 @@ def test_each_test_job_installs_all_tools_and_fetches_the_full_git_history():
 
     The variable must be on the command line, because sudo drops the environment.
     """
-    testing = re.compile(r"\.ci/test_on|\.scripts/(test|soak|compatibility)|matrix\.command")
+    testing = re.compile(
+        r"\.ci/(test_on|newest_drivers)|\.scripts/(test|soak|compatibility)|matrix\.command"
+    )
     for name, job in (_WORKFLOW["jobs"] | yaml.safe_load(_NIGHTLY.read_text())["jobs"]).items():
         commands = [step.get("run", "") for step in job.get("steps", ())]
         for command in filter(testing.search, commands):
