@@ -9,20 +9,19 @@ copy of this checkout, in which the release's tests replace the current ones:
 Neither folder has the release's clients, examples or manifests. Only the pytest processes can
 import the release's `mnc` package, and there `plugin.py` sends command lines to the current `mnc`.
 
-`internals.py` and `wording.py` have the two rules for what a release didn't promise.
+A release promises neither its internals (`internals.py`) nor its wording (`reworded.toml`).
 """
 
 import argparse
-import json
 import os
 import re
 import shutil
 import subprocess
 import sys
 import tempfile
+import tomllib
 from pathlib import Path
 
-from tests.compatibility import wording
 from tests.support.consumers import CLIENT_VERSION
 from tests.support.released import LAST_RELEASE
 
@@ -131,13 +130,21 @@ def _add_release(commit, checkout, release):
     for name, pattern, replacement in _ADAPTATIONS:
         if (path := checkout / name).exists():
             path.write_text(re.sub(pattern, replacement, path.read_text()))
-    wording.prepare(checkout / "tests")
+    _use_current_wording(commit, checkout)
     shutil.copytree(Path(__file__).parent, checkout / "tests/compatibility", dirs_exist_ok=True)
-    with tempfile.TemporaryDirectory() as name:
-        _extract(commit, wording.SOURCES, Path(name))
-        released = wording.messages_in(Path(name))
-    messages = {"released": released, "current": wording.messages_in(checkout)}
-    (release / "messages.json").write_text(json.dumps(messages))
+
+
+def _use_current_wording(commit, checkout):
+    """Make the release's tests expect the messages that have been reworded since."""
+    by_commit = tomllib.loads(Path(__file__).with_name("reworded.toml").read_text())
+    by_file = next((it for prefix, it in by_commit.items() if commit.startswith(prefix)), {})
+    for name, phrases in by_file.items():
+        source = (checkout / name).read_text()
+        for old, new in phrases.items():
+            if old not in source:
+                sys.exit(f"mnc: reworded.toml lists {old!r}, which the release's {name} lacks")
+            source = source.replace(old, new)
+        (checkout / name).write_text(source)
 
 
 def _use_current_versions(checkout, release):

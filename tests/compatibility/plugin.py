@@ -1,8 +1,6 @@
 """The pytest plugin that selects and judges a release's tests, in the folders of `__main__.py`."""
 
-import builtins
 import inspect
-import json
 import os
 import re
 import subprocess
@@ -15,7 +13,6 @@ from pathlib import Path
 
 import pytest
 from tests.compatibility.internals import depends_on_internals
-from tests.compatibility.wording import WRAPPER, Wording
 
 _HERE = Path(__file__).parent
 _CHECKOUT = _HERE.parents[1]
@@ -104,8 +101,6 @@ class _Compatibility:
 
     def __init__(self, config):
         self._config = config
-        self._wording = Wording(**json.loads((_RELEASE / "messages.json").read_text()))
-        setattr(builtins, WRAPPER, self._wording.wrap)
         by_commit = tomllib.loads((_HERE / "expected_failures.toml").read_text())
         self._expected = {
             entry["test"]: entry
@@ -114,7 +109,6 @@ class _Compatibility:
             for entry in entries
         }
         self._selection = {"selected": 0, "internal": 0, "unmatched": []}
-        self._reworded = {}
 
     @pytest.hookimpl(wrapper=True)
     def pytest_collection_modifyitems(self, config, items):
@@ -150,14 +144,7 @@ class _Compatibility:
         is_missing = report.skipped and _MISSING.search(str(call.excinfo.value))
         if is_missing and os.environ.get("MNC_REQUIRE_TOOLS") == "1":
             report.outcome, report.longrepr = "failed", str(call.excinfo.value)
-        report.reworded = sorted(self._wording.excluded)
-        self._wording.excluded.clear()
         return report
-
-    def pytest_runtest_logreport(self, report):
-        # The report of a crashed worker doesn't pass through pytest_runtest_makereport.
-        for phrase in getattr(report, "reworded", ()):
-            self._reworded.setdefault(report.nodeid, set()).add(phrase)
 
     def pytest_testnodedown(self, node):
         self._selection = getattr(node, "workeroutput", {}).get("selection", self._selection)
@@ -171,14 +158,11 @@ class _Compatibility:
     def pytest_terminal_summary(self, terminalreporter):
         write = terminalreporter.write_line
         terminalreporter.section(f"the tests of {self._config.option.release[:8]}")
-        for test, phrases in sorted(self._reworded.items()):
-            write(f"REWORDED {test} - {', '.join(map(repr, sorted(phrases)))}")
         for entry in self._selection["unmatched"]:
             write(f"ERROR {entry} - listed in tests/compatibility, but matches no test", red=True)
         write(
             f"{self._selection['selected']} selected, "
-            f"{self._selection['internal']} excluded for internals, "
-            f"{len(self._reworded)} with a search excluded for wording"
+            f"{self._selection['internal']} excluded for internals"
         )
 
 

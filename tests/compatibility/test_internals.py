@@ -74,7 +74,7 @@ from script import FOLDER, start_module, start_script, start_server
         ("run(sys.modules.pop('mnc.cli.serve'))", True),
     ],
 )
-def test_the_rule_follows_names_through_helpers(body, is_internal, tmp_path):
+def test_a_test_counts_as_internal_by_what_it_and_its_helpers_use(body, is_internal, tmp_path):
     (tmp_path / "helpers.py").write_text(_HELPERS)
     (tmp_path / "script.py").write_text(_SCRIPT)
     (tmp_path / "example.py").write_text(f"{_IMPORTS}\ndef test(): {body}")

@@ -85,15 +85,15 @@ def test_a_fault_in_any_current_program_fails_the_old_tests(checkout, tmp_path):
         skip_or_fail(f"not every program was checked: {skipped}")
 
 
-def test_an_mnc_from_elsewhere_is_rejected(checkout):
+def test_the_script_exits_if_mnc_is_imported_from_another_checkout(checkout):
     """An environment may have the `mnc` of another checkout installed."""
     done = _run(checkout, "-n0", _WRONG_USAGE, installed=ROOT)
     assert done.returncode == 1
     assert "instead of this checkout" in done.stdout
 
 
-def test_a_listed_test_must_fail_with_the_listed_error(checkout):
-    """Otherwise, its entry would hide the next break."""
+def test_an_expected_failure_must_fail_with_the_listed_error(checkout):
+    """An entry of expected_failures.toml that matched any result would hide the next break."""
     _expect_failure(checkout, _WRONG_USAGE.partition("[")[0])
     done = _run(checkout, "-n0", _WRONG_USAGE)
     assert (done.returncode, "XPASS(strict)" in done.stdout) == (1, True), done.stdout
@@ -105,10 +105,18 @@ def test_a_listed_test_must_fail_with_the_listed_error(checkout):
     assert (done.returncode, " 1 failed " in done.stdout) == (1, True), done.stdout
 
 
-def test_an_entry_must_match_a_test(checkout):
-    """Workers collect the tests, but the process that starts them has to fail."""
+def test_an_expected_failure_that_matches_no_test_fails_the_run(checkout):
+    """Only pytest's workers collect the tests, so they have to report the stale entry."""
     _expect_failure(checkout, "tests/gone.py::test_gone")
     done = _run(checkout, "-n1", "-k", "test_wrong_usage_is_2 and args0")
     assert done.returncode == 1, done.stdout
     assert "ERROR tests/gone.py::test_gone" in done.stdout
     assert " 1 passed" in done.stdout
+
+
+def test_a_reworded_phrase_that_the_released_test_lacks_fails_the_run(checkout):
+    """A misspelt entry of reworded.toml would otherwise do nothing."""
+    entry = f'[{LAST_RELEASE}."tests/conftest.py"]\n"{_SABOTAGE}" = "other words"'
+    (checkout / "tests" / "compatibility" / "reworded.toml").write_text(entry)
+    done = _run(checkout, "-n0", _WRONG_USAGE)
+    assert (done.returncode, f"lists '{_SABOTAGE}'" in done.stdout) == (1, True), done.stdout
