@@ -26,7 +26,8 @@ from mnc.config.change_streams import CaptureOptions
 from mnc.embedded.servers import MongodProcess, start_mongod
 from mnc.model import ClusterTime, Namespace
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.change_stream import MongoChangeSource, MongoChangeStream, StartAt
+from mnc.mongo.read.change_source import MongoChangeSource
+from mnc.mongo.read.change_stream import MongoChangeStream, StartAt
 
 _DATABASE = "bench"
 _TEXT = "." * 400

@@ -21,7 +21,8 @@ from mnc.encode.event import token_of
 from mnc.errors import PositionLostError
 from mnc.model import TOKEN_LIMIT, ResumeToken
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.change_stream import MongoChangeSource, StartAt
+from mnc.mongo.read.change_source import MongoChangeSource
+from mnc.mongo.read.change_stream import StartAt
 from mnc.mongo.read.cursor import ChangeCursor
 
 _ON_BOTH = on_mongod(RELEASE, OLD_RELEASE)

@@ -78,6 +78,16 @@ def test_a_cursor_checks_out_a_connection_once_per_heartbeat_rather_than_per_rea
     assert checkout.call_count == 1
 
 
+def test_a_cursor_can_read_with_only_the_public_command_of_pymongo(reading):
+    """This is the fallback if a new version of pymongo breaks the connection that cursors keep."""
+    reading.cursor._kept.close()
+    reading.cursor._kept = None
+    for _ in range(3):
+        reading.cursor.prefetch(9)
+        assert reading.write_and_read()["operationType"] == "insert"
+    assert reading.pool.active_sockets == 0
+
+
 def test_closing_a_cursor_returns_its_connection_to_the_pool(reading):
     assert reading.pool.active_sockets == 1
     reading.cursor.close()

@@ -8,7 +8,7 @@ from tests.faults.test_lost_history import forget
 
 from mnc.config import Settings
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.change_stream import MongoChangeSource
+from mnc.mongo.read.change_source import MongoChangeSource
 from mnc.mongo.read.oplog_window import find_oplog_start, probe_options
 
 

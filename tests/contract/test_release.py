@@ -41,14 +41,14 @@ async def test_a_leader_that_missed_a_cleanup_of_dropped_collections_cannot_adva
 ):
     """The stale leader would treat a recreated collection as known, and skip its first events."""
     store, record = mongo_store.store(), _record(5)
-    assert await store.save_discovery(_DISCOVERY, token(4), last=None)
-    assert not await store.save_release(_DISCOVERY, _record(3), last=None)
-    assert await store.save_release(_DISCOVERY, record, last=None)
-    assert not await store.save_discovery(_DISCOVERY, token(9), last=None)
-    assert not await store.save_release(_DISCOVERY, _record(9), last=_record(3))
-    assert await store.save_discovery(_DISCOVERY, token(6), last=record)
+    assert await store.discovery.save_position(_DISCOVERY, token(4), last=None)
+    assert not await store.discovery.save_release(_DISCOVERY, _record(3), last=None)
+    assert await store.discovery.save_release(_DISCOVERY, record, last=None)
+    assert not await store.discovery.save_position(_DISCOVERY, token(9), last=None)
+    assert not await store.discovery.save_release(_DISCOVERY, _record(9), last=_record(3))
+    assert await store.discovery.save_position(_DISCOVERY, token(6), last=record)
     assert (await store.load(_DISCOVERY)).position.token == token(6)
-    assert await store.load_release(_DISCOVERY) == record
+    assert await store.discovery.load_release(_DISCOVERY) == record
 
 
 async def test_the_release_record_is_cached_until_it_changes(mongo_store):
@@ -57,13 +57,13 @@ async def test_the_release_record_is_cached_until_it_changes(mongo_store):
     There may be 20,000 collections, and each of them needs the record when it starts.
     """
     store, other, record = mongo_store.store(), mongo_store.store(), _record(5)
-    await other.save_discovery(_DISCOVERY, token(4), last=None)
-    assert await other.save_release(_DISCOVERY, record, last=None)
-    first = await store.load_release(_DISCOVERY)
-    assert await other.save_discovery(_DISCOVERY, token(6), last=record)
-    assert await store.load_release(_DISCOVERY) is first
-    assert await other.save_release(_DISCOVERY, _record(8), last=record)
-    assert await store.load_release(_DISCOVERY) == _record(8)
+    await other.discovery.save_position(_DISCOVERY, token(4), last=None)
+    assert await other.discovery.save_release(_DISCOVERY, record, last=None)
+    first = await store.discovery.load_release(_DISCOVERY)
+    assert await other.discovery.save_position(_DISCOVERY, token(6), last=record)
+    assert await store.discovery.load_release(_DISCOVERY) is first
+    assert await other.discovery.save_release(_DISCOVERY, _record(8), last=record)
+    assert await store.discovery.load_release(_DISCOVERY) == _record(8)
 
 
 @pytest.mark.parametrize("end", ["advanced", "dropped", "recreated"])
@@ -78,10 +78,10 @@ async def test_a_cached_release_record_is_discarded_when_its_document_changes_or
 
     async def release(record):
         await store.create(_DISCOVERY, checkpoint(4, stream_seq=0))
-        assert await store.save_release(_DISCOVERY, record, last=None)
+        assert await store.discovery.save_release(_DISCOVERY, record, last=None)
 
     await release(_record(5))
-    assert await store.load_release(_DISCOVERY) == _record(5)
+    assert await store.discovery.load_release(_DISCOVERY) == _record(5)
     expected = None
     if end == "advanced":  # by a version that doesn't maintain release records
         tokens.update_one({"_id.collection": DISCOVERY_NAME}, {"$set": {"token": token(6).data}})
@@ -89,21 +89,21 @@ async def test_a_cached_release_record_is_discarded_when_its_document_changes_or
         tokens.delete_many({})
     if end == "recreated":
         await release(expected := replace(_record(5), kept=frozenset([ns("a"), ns("b")])))
-    assert await store.load_release(_DISCOVERY) == expected
+    assert await store.discovery.load_release(_DISCOVERY) == expected
 
 
 async def test_a_delayed_cleanup_keeps_the_checkpoint_of_a_recreated_collection(mongo_store):
     store, record = mongo_store.store(), _record(5)
-    await store.check_removal()
+    await store.discovery.check_removal()
     await store.create_found(NAMESPACE, checkpoint(1, stream_seq=0), after=None)
     await store.create_found(NAMESPACE, checkpoint(6, stream_seq=0), after=record)
     await store.create_found(NAMESPACE, checkpoint(7, stream_seq=0), after=record)
-    await store.save_discovery(_DISCOVERY, token(4), last=None)
-    assert await store.save_release(_DISCOVERY, record, last=None)
-    await store.remove_obsolete(NAMESPACE, record)
+    await store.discovery.save_position(_DISCOVERY, token(4), last=None)
+    assert await store.discovery.save_release(_DISCOVERY, record, last=None)
+    await store.discovery.remove_obsolete(NAMESPACE, record)
     assert (await store.load(NAMESPACE)).position.token == token(6)
-    assert await store.save_release(_DISCOVERY, _record(8), last=record)
-    await store.remove_obsolete(NAMESPACE, _record(8))
+    assert await store.discovery.save_release(_DISCOVERY, _record(8), last=record)
+    await store.discovery.remove_obsolete(NAMESPACE, _record(8))
     assert await store.load(NAMESPACE) is None
 
 
@@ -112,12 +112,12 @@ async def test_a_delayed_cleanup_keeps_the_checkpoint_of_a_collection_that_is_wa
 ):
     """Without the checkpoint, the next start would skip all changes made before that start."""
     store, outdated = mongo_store.store(), _record(5)
-    await store.save_discovery(_DISCOVERY, token(4), last=None)
-    assert await store.save_release(_DISCOVERY, outdated, last=None)
+    await store.discovery.save_position(_DISCOVERY, token(4), last=None)
+    assert await store.discovery.save_release(_DISCOVERY, outdated, last=None)
     current = replace(_record(8), kept=frozenset([NAMESPACE]))
-    assert await store.save_release(_DISCOVERY, current, last=outdated)
+    assert await store.discovery.save_release(_DISCOVERY, current, last=outdated)
     await store.create(NAMESPACE, checkpoint(9, stream_seq=0))
-    await store.remove_obsolete(NAMESPACE, outdated)
+    await store.discovery.remove_obsolete(NAMESPACE, outdated)
     assert await store.load(NAMESPACE) is not None
 
 
@@ -127,13 +127,13 @@ async def test_the_cleanup_of_a_dropped_collection_keeps_a_checkpoint_with_a_pau
     """The pause has been accepted, and has to hold if the collection is created again."""
     store, record = mongo_store.store(), _record(5)
     await store.create(NAMESPACE, checkpoint(1, stream_seq=0))
-    await store.save_discovery(_DISCOVERY, token(4), last=None)
-    assert await store.save_release(_DISCOVERY, record, last=None)
+    await store.discovery.save_position(_DISCOVERY, token(4), last=None)
+    assert await store.discovery.save_release(_DISCOVERY, record, last=None)
     requests = MongoRequests(
         mongo_connection, collection=TOKENS_COLLECTION, stream_of=lambda _: "cs"
     )
     assert await requests.pause(NAMESPACE)
-    await store.remove_obsolete(NAMESPACE, record)
+    await store.discovery.remove_obsolete(NAMESPACE, record)
     _, pending = await store.inspect(NAMESPACE)
     assert pending.must_pause
 

@@ -37,19 +37,19 @@ class FakeSession(NatsSession):
     async def _stay_connected(self):
         while True:
             await _sleep_until(lambda: self._offline_until)
-            self._client = connection = _Connection(self, self._subscriptions.wanted)
-            self.connected_at_s, self._connected.value = trio.current_time(), True
+            self._keeper._client = connection = _Connection(self, self._subscriptions.wanted)
+            self._keeper.connected_at_s, self._keeper.connected.value = trio.current_time(), True
             try:
                 await connection.receive()
             finally:
                 connection.close()
-            await self._on_disconnected()
+            await self._keeper._on_disconnected()
 
     def disconnect(self, seconds=_RECONNECT_S, *, delivers=math.inf):
         """Break the connection. Only the first `delivers` messages on their way still arrive."""
         self._offline_until = max(self._offline_until, trio.current_time() + seconds)
-        if self._client is not None:
-            self._client.close(delivers=delivers)
+        if self._keeper._client is not None:
+            self._keeper._client.close(delivers=delivers)
 
     async def _apply_subscriptions(self, again=()):
         await trio.lowlevel.checkpoint()  # the server sees the wanted subjects directly

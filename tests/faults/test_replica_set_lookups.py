@@ -23,7 +23,8 @@ from mnc.config import pipeline_stages
 from mnc.config.change_streams import CaptureOptions
 from mnc.model import ALL_DATABASES, ClusterTime, ResumeToken
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.change_stream import MongoChangeSource, StartAt
+from mnc.mongo.read.change_source import MongoChangeSource
+from mnc.mongo.read.change_stream import StartAt
 from mnc.mongo.read.cursor import ChangeCursor, RawDocument
 
 pytestmark = pytest.mark.own_topology

@@ -20,7 +20,8 @@ from mnc.errors import PositionLostError
 from mnc.model import ClusterTime
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.read import shard_removals
-from mnc.mongo.read.change_stream import MongoChangeSource, StartAt
+from mnc.mongo.read.change_source import MongoChangeSource
+from mnc.mongo.read.change_stream import StartAt
 from mnc.mongo.read.document_lookup import CannotLookUpError
 from mnc.mongo.read.shard_removals import ShardRemovals
 from mnc.mongo.read.update_lookup import UpdateLookup

@@ -16,10 +16,11 @@ from mnc.config import pipeline_stages
 from mnc.config.change_streams import CaptureOptions
 from mnc.model import ClusterTime, Namespace
 from mnc.mongo.connection.client import MongoConnection
+from mnc.mongo.pymongo_internals.get_more import GetMore
 from mnc.mongo.read import document_lookup, update_lookup
-from mnc.mongo.read.change_stream import MongoChangeSource, StartAt
+from mnc.mongo.read.change_source import MongoChangeSource
+from mnc.mongo.read.change_stream import StartAt
 from mnc.mongo.read.cursor import RAW, ChangeCursor
-from mnc.mongo.read.get_more import GetMore
 from mnc.mongo.read.lookup_choice import LookupChoice, Workload
 
 BULK, SERVER = "default", "updateLookup"

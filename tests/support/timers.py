@@ -14,8 +14,8 @@ from tests.support.forked import CONSTANTS
 TIMERS = {
     "buckets": {"nats.buckets.kv_bucket._STALLED_S": 20, "service.kv_buckets._CHECK_S": 3},
     "denials": {
-        "nats.connection.denials._RETRY.max_s": 1,
-        "nats.connection.denials._DENIED_WITHIN_S": 0.5,
+        "nats.connection.optional_requests._RETRY.max_s": 1,
+        "nats.connection.optional_requests._DENIED_WITHIN_S": 0.5,
     },
     "freshness": {"service.freshness._INTERVAL_S": 0.3, "service.freshness._NO_RESPONDERS_S": 0.2},
     "notices": {
@@ -44,8 +44,8 @@ TIMERS = {
         "nats.markers.marker_placement._MIN_BUDGET": 19,
     },
     "silences": {
-        "mongo.connection.liveness._SILENCE_S": 0.5,
-        "mongo.connection.liveness._LOGIN_S": 2,
+        "mongo.pymongo_internals.liveness._SILENCE_S": 0.5,
+        "mongo.pymongo_internals.liveness._LOGIN_S": 2,
     },
     "stalls": {"capture.progress.STALL_S": 12},
     "workers": {"workers.progress._PATIENCE_S": 3, "workers.progress._ABSENT_S": 3},

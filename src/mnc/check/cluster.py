@@ -44,7 +44,7 @@ async def check_instances(session: NatsSession, *, cluster: str, stamp: Stamp) -
     ):
         with trio.move_on_after(_LISTEN_S):
             await all_heard.wait()
-    if session.is_denied(f"{subjects}.hello", within_s=2 * _LISTEN_S):
+    if session.denials.include(f"{subjects}.hello", within_s=2 * _LISTEN_S):
         return _instances.problem(
             f"NATS denies this user {subjects}.>, which instances use to communicate",
             "allow the user to publish and subscribe to it",

@@ -6,8 +6,11 @@ instances that both believe they own a collection cause no duplicates.
 
     node.py              finds or creates the Raft group, and runs a Replica in it
     replica.py           connects `mnc.raft` to the clock, the disk and the network
+    instance.py          this process's identity and settings
+    clock.py             ticks for Raft, and turns for failure detection
     replicated_state.py  the state machine: members, assignments, and the commands that change them
     leader_duties.py     the leader's decisions: failure detection, rebalancing, membership
+    leadership.py        the leader's state, and the proposals that carry out those decisions
     messages.py          the messages between instances, and their encoding
     transport.py         sends those messages over core NATS
     storage.py           stores the Raft state in SQLite

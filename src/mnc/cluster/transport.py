@@ -167,7 +167,7 @@ class NatsTransport:
 
     def _is_denied(self) -> bool:
         subject = self._subject_of(self._node)
-        return self._session.is_denied(subject, within_s=_DENIAL_VALID_S)
+        return self._session.denials.include(subject, within_s=_DENIAL_VALID_S)
 
     def _subject_of(self, node: NodeId) -> str:
         return f"{self._subjects}.node.{node}"

@@ -9,12 +9,8 @@ from mnc.config.settings import Settings
 
 _RETENTION: Final = {"nats_stream_max_age", "nats_stream_max_bytes", "nats_stream_replicas"}
 
-_NEWER_FILTERS: Final = (
-    "mongo_include_fields",
-    "mongo_query",
-    "mongo_watch_updates_of",
-    "mongo_ignore_updates_of",
-)
+_NEWER_FILTERS: Final = ("mongo_query", "mongo_watch_updates_of", "mongo_ignore_updates_of")
+"""The filters for which version 0.1.0 writes no digest."""
 
 
 def setting_digests(settings: Settings, *, watched: Sequence[str]) -> Mapping[str, str]:

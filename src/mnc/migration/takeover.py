@@ -21,7 +21,7 @@ from mnc.model import NO_MESSAGE, Operation, ResumeToken
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.checkpoints.other_connector_tokens import earlier_tokens
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.change_stream import MongoChangeSource
+from mnc.mongo.read.change_source import MongoChangeSource
 from mnc.nats.connection.session import NatsSession
 from mnc.nats.connection.stream_api import StreamApi
 from mnc.nats.markers.position_markers import Search, last_positions, read_event

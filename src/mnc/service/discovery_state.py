@@ -138,7 +138,7 @@ class DiscoveryState:
 
         Raises CheckpointError, including when another instance has stored a newer release record.
         """
-        if await self.store.save_discovery(self._own, self.reached, last=self.record):
+        if await self.store.discovery.save_position(self._own, self.reached, last=self.record):
             return
         if self.record is not None and await self.store.load(self._own) is None:
             # The checkpoint collection was dropped. Write the release record again, or released
@@ -169,7 +169,7 @@ class DiscoveryState:
             kept=frozenset(kept) | self.named,
             recent=recent_after(self.record, self.known - kept),
         )
-        is_stored = await self.store.save_release(self._own, record, last=last)
+        is_stored = await self.store.discovery.save_release(self._own, record, last=last)
         if is_stored:
             self.record = record
         return is_stored

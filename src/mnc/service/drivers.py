@@ -17,7 +17,7 @@ from mnc.model import CACHED_COLLECTIONS
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.checkpoints.group_register import MongoGroupRegister
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.change_stream import MongoChangeSource
+from mnc.mongo.read.change_source import MongoChangeSource
 from mnc.mongo.read.discovery import MongoDiscoverySource
 from mnc.mongo.read.documents import MongoDocuments
 from mnc.mongo.read.oplog_growth import OplogSizeReader

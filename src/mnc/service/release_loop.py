@@ -93,7 +93,7 @@ class ReleaseLoop:
         )
         if not due and not needs_record:
             return None
-        await self._state.store.check_removal()
+        await self._state.store.discovery.check_removal()
         tokens = {namespace: drop.token for namespace, drop in due.items()}
         finished, error = await self._releaser.finished(tokens, before=before)
         if not finished and not needs_record:

@@ -17,7 +17,7 @@ from mnc.model import WRITES, Namespace, StreamSeq
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.checkpoints.requests import MongoRequests
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.change_stream import MongoChangeSource
+from mnc.mongo.read.change_source import MongoChangeSource
 from mnc.mongo.read.documents import MongoDocuments
 from mnc.nats.buckets.complete_messages import CompleteMessages
 from mnc.nats.config.bucket_config import WantedBucket

@@ -64,7 +64,8 @@ from mnc.model import (
     StreamSeq,
 )
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
-from mnc.mongo.read.change_stream import MongoChangeSource, StartAt
+from mnc.mongo.read.change_source import MongoChangeSource
+from mnc.mongo.read.change_stream import StartAt
 from mnc.mongo.read.documents import Chunk, MongoDocuments
 from mnc.nats.connection.stream_api import StreamMessage
 from mnc.nats.markers.position_markers import LastPositions

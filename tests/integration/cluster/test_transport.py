@@ -116,7 +116,7 @@ async def test_a_replacement_nats_client_restores_each_subscription_once(join):
     await b.settle()
     heard = [each.message for each in b.arrived() if isinstance(each, Heard)]
     assert all(isinstance(message, Hello) for message in heard)
-    assert len(b.session._client._subs) == 4  # including the reply inbox
+    assert len(b.session._keeper._client._subs) == 4  # including the reply inbox
 
 
 async def test_sending_does_not_block_while_the_nats_server_is_frozen(start_own_nats, join):

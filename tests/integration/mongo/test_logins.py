@@ -1,12 +1,13 @@
 """Passwordless logins to MongoDB: AWS IAM, and OIDC in Azure, Google Cloud and Kubernetes.
 
 `tests.support.login_server` fakes MongoDB's side of the login, and a local HTTP server fakes AWS.
-Azure and Google Cloud issue tokens only to their own machines, so their tests only check that
-pymongo accepts the settings.
+Azure and Google Cloud issue tokens only to their own machines, so their tests replace the function
+with which pymongo requests a token.
 """
 
 import json
 import sys
+from urllib.parse import unquote
 
 import pytest
 import trio
@@ -18,7 +19,7 @@ from mnc.config.change_streams import CaptureOptions
 from mnc.errors import ConfigError, SourceRefusedError, SourceUnavailableError
 from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.connection.login import explain_login
-from mnc.mongo.read.change_stream import MongoChangeSource
+from mnc.mongo.read.change_source import MongoChangeSource
 
 _TIMEOUT_S = 30
 
@@ -111,13 +112,23 @@ def test_an_oidc_login_error_does_not_contain_the_token():
 
 
 @pytest.mark.parametrize("environment", ["azure", "gcp"])
-def test_oidc_options_for_azure_and_gcp_are_accepted(environment):
-    """The test doesn't log in, because these clouds issue tokens only to their own machines."""
+async def test_a_token_from_azure_or_google_cloud_logs_in_with_oidc(
+    mongod, database, monkeypatch, environment
+):
+    """The token is requested for the TOKEN_RESOURCE in MONGO_URI."""
+    resources = set()
+
+    def issue_token(resource, *_):
+        resources.add(unquote(resource))
+        return {"access_token": "ey.hunter2", "expires_in": 3600}
+
+    monkeypatch.setattr(f"pymongo.auth_oidc_shared._get_{environment}_response", issue_token)
     properties = f"ENVIRONMENT:{environment},TOKEN_RESOURCE:api%3A%2F%2Fmnc"
-    MongoConnection(
-        f"mongodb://h/shop?authMechanism=MONGODB-OIDC&authMechanismProperties={properties}",
-        app_name="test",
-    )
+    options = f"authMechanism=MONGODB-OIDC&authMechanismProperties={properties}"
+    with login_server(mongod.port, token_login("ey.hunter2")) as server:
+        assert await _read(server.uri_of(database, options))
+        assert server.logins > 0
+    assert resources == {"api://mnc"}
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ from mnc.model import Epoch, Namespace, StreamSeq
 from mnc.mongo.checkpoints.checkpoint_store import MongoCheckpointStore
 from mnc.mongo.connection import liveness
 from mnc.mongo.connection.client import MongoConnection
-from mnc.mongo.read.change_stream import MongoChangeSource
+from mnc.mongo.read.change_source import MongoChangeSource
 from mnc.mongo.read.cursor import ChangeCursor
 from mnc.position.model import LaneProgress, Position
 

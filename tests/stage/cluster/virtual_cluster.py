@@ -11,9 +11,9 @@ from tests.fakes.group_register import FakeGroupRegister
 from tests.fakes.network import FakeNetwork
 from tests.fakes.raft_storage import FakeDisk, FakeStorage
 
+from mnc.cluster.instance import Instance
 from mnc.cluster.leader_duties import Timing
 from mnc.cluster.node import Node
-from mnc.cluster.replica import Instance
 from mnc.errors import NatsError
 from mnc.model import SINGLE_INSTANCE, Epoch
 from mnc.raft import NodeId

@@ -5,7 +5,7 @@ import trio
 from tests.fakes.virtual_time import virtual_time
 
 from mnc.errors import NatsRefusedError
-from mnc.nats.connection.denials import OptionalRequest
+from mnc.nats.connection.optional_requests import OptionalRequest
 
 
 @pytest.mark.parametrize(

@@ -156,11 +156,15 @@ def _stored_in(servers, start):
 class _OldStore(MongoCheckpointStore):
     """A checkpoint store that writes only the fields that commit 522cdc0 knows."""
 
-    async def _apply(self, write):
+    def __init__(self, *args, **kwargs):
+        super().__init__(*args, **kwargs)
+        self._apply, self._collection.apply = self._collection.apply, self._apply_old_fields
+
+    async def _apply_old_fields(self, write):
         for fields in write._doc.values():
             for name in _NEW_FIELDS & fields.keys():
                 del fields[name]
-        await super()._apply(write)
+        await self._apply(write)
 
 
 class Connector(SingleInstance):

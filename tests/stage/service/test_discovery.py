@@ -231,7 +231,7 @@ async def test_discovery_resumes_from_the_markers_after_the_checkpoints_were_dro
     first = world.oplog.write("orders_1")
     if has_neighbour:
         own = Namespace(database=DATABASE, collection=DISCOVERY_NAME)
-        await world.checkpoints.store("other").save_discovery(
+        await world.checkpoints.store("other").discovery.save_position(
             own, await world.oplog.current_token(), last=None
         )
     await world.run_for(2)

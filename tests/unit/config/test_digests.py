@@ -36,14 +36,6 @@ def test_only_settings_that_affect_messages_are_reported_as_differing_between_in
     assert differing(*digests) == expected
 
 
-@pytest.mark.parametrize(("paths", "expected"), [((), []), (("a",), ["MONGO_INCLUDE_FIELDS"])])
-def test_a_field_allow_list_is_a_settings_mismatch_with_a_version_that_lacks_it(paths, expected):
-    """An instance that doesn't support MONGO_INCLUDE_FIELDS would publish all fields."""
-    own = setting_digests(watching("u*", mongo_include_fields=paths), watched=["u*"])
-    old = {name: it for name, it in own.items() if name != "MONGO_INCLUDE_FIELDS"}
-    assert differing(own, old) == expected
-
-
 @pytest.mark.parametrize(
     ("name", "value"),
     [("MONGO_QUERY", {"a": 1}), ("MONGO_WATCH_UPDATES_OF", "a"), ("MONGO_IGNORE_UPDATES_OF", "a")],

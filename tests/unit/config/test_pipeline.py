@@ -133,7 +133,7 @@ def test_pipelines_and_queries_accept_extended_json(written, value):
     (stage,) = pipeline_stages(check_pipeline(json.dumps([{"$match": condition}])))
     read = {"fullDocument.a": {"$lt": value}}
     assert stage["$match"] == parse_query(json.dumps(condition)) == read
-    assert type(read["fullDocument.a"]["$lt"]) is type(value)
+    assert type(stage["$match"]["fullDocument.a"]["$lt"]) is type(value)
 
 
 def _from_toml(tmp_path, text):

@@ -2,6 +2,7 @@
 
 import json
 from contextlib import asynccontextmanager, suppress
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -25,7 +26,7 @@ class _Session:
 
     def __init__(self, answer):
         self._answer = answer
-        self.event_subjects = {}
+        self.denials = SimpleNamespace(event_subjects={})
 
     async def request(self, *_, **__):
         return Msg(PatchedClient(), data=to_json(self._answer))
@@ -95,7 +96,6 @@ async def test_a_full_disk_is_diagnosed_only_after_repeated_timeouts_with_nothin
     assert {await error() for _ in range(3)} == {OutcomeUnknownError}
     session.cluster = {"name": "c", "leader": "n2"}
     assert [await error() for _ in range(2)] == [OutcomeUnknownError, StreamFullError]
-    assert autojump_clock.autojump_threshold == 0
 
 
 async def test_concurrent_publish_timeouts_are_not_diagnosed_as_a_full_disk(autojump_clock):
@@ -113,7 +113,6 @@ async def test_concurrent_publish_timeouts_are_not_diagnosed_as_a_full_disk(auto
         for name in ("users", "movies", "orders"):
             nursery.start_soon(store, name)
     assert errors == [OutcomeUnknownError] * 3
-    assert autojump_clock.autojump_threshold == 0
 
 
 class _Refusing:
@@ -125,7 +124,6 @@ class _Refusing:
         self._refusal = refusal
         self._receive = None
         self.consumers = 0
-        self.own_consumers = {}
 
     async def request(self, subject, *_, **__):
         answer = reply_with(state={"last_seq": 10})
@@ -163,7 +161,6 @@ async def test_a_stream_reader_backs_off_from_creating_consumers_if_its_pulls_ar
         assert await follower.next_batch() == []
         assert trio.current_time() - called_at < 2  # so that the caller can stop promptly
     assert 20 < session.consumers < 40
-    assert autojump_clock.autojump_threshold == 0
 
 
 @pytest.mark.parametrize("options", [{"waits": False}, {"until_now": True}])

@@ -786,4 +786,5 @@ def test_changing_the_filters_starts_a_snapshot_from_the_first_document(position
 
 def test_the_doctest_of_the_position_package_passes():
     """The example in the docstring of `mnc.position` produces the output shown there."""
-    assert doctest.testmod(mnc.position).failed == 0
+    results = doctest.testmod(mnc.position)
+    assert results.attempted > results.failed == 0

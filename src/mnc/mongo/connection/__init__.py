@@ -3,7 +3,6 @@
 | Module | Contents |
 | --- | --- |
 | `client` | one pymongo client, used from threads |
-| `liveness` | whether a silent connection is slow or dead |
 | `cursor_hosts` | closing a cursor on the server that has it |
 | `uri` | the options of MONGO_URI |
 | `login` | the failures of passwordless logins |

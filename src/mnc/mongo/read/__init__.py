@@ -2,10 +2,11 @@
 
 | Module | Contents |
 | --- | --- |
-| `change_stream` | change streams; the modules up to `unreadable_events` serve it |
-| `cursor` | a change stream's cursor, one reply at a time |
-| `cursor_connection` | the connection that a cursor keeps between replies |
-| `get_more` | the command `getMore` on that connection |
+| `change_source` | opening change streams, and checking positions |
+| `change_stream` | an open change stream; the modules up to `unreadable_events` serve it |
+| `resuming_cursor` | a cursor that reopens itself, and its modes of reading |
+| `change_pipeline` | the stages with which that cursor is opened |
+| `cursor` | one cursor on the server, one reply at a time |
 | `name_filter` | the server-side filter on collection names |
 | `event_names` | events that name a collection which the filter didn't select |
 | `lookup_choice` | whether MongoDB or `mnc` looks up the documents of updates |
@@ -14,7 +15,8 @@
 | `sharded_events` | corrections for the misleading events of a sharded cluster |
 | `shard_removals` | the detection of a removed shard |
 | `replaced_collections` | the updates of a collection whose name has gone to a view |
-| `unreadable_events` | the events that an ordinary `getMore` fails on |
+| `event_recovery` | what to do about an event that makes a reply fail |
+| `unreadable_events` | how to read such an event |
 | `oplog_window` | where the oplog begins |
 | `oplog_growth` | when an oplog that was never truncated will lose a position |
 | `documents` | a collection's documents in chunks, for a snapshot |

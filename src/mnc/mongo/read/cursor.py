@@ -32,7 +32,7 @@ from mnc.mongo.connection.client import MongoConnection
 from mnc.mongo.connection.failures import ExplainedError
 from mnc.mongo.connection.read_member import Address, ReadMember
 from mnc.mongo.decode.decoding import Document, Events, Reply, decode, decode_reply
-from mnc.mongo.read.cursor_connection import CursorConnection, is_repeatable
+from mnc.mongo.pymongo_internals.cursor_connection import CursorConnection, is_repeatable
 from mnc.mongo.read.event_names import EventNames
 
 _AWAIT_MS = 500

@@ -18,7 +18,8 @@ from mnc.config.change_streams import CaptureOptions
 from mnc.model import ALL_DATABASES, ClusterTime, Namespace, ResumeToken
 from mnc.mongo.connection.client import Client, MongoConnection
 from mnc.mongo.connection.failures import source_error
-from mnc.mongo.read.change_stream import MongoChangeSource, MongoChangeStream, StartAt
+from mnc.mongo.read.change_source import MongoChangeSource
+from mnc.mongo.read.change_stream import MongoChangeStream, StartAt
 from mnc.mongo.read.cursor import Stage
 from mnc.mongo.read.documents import collection_kinds
 from mnc.mongo.read.event_names import SELECTED_DATABASE

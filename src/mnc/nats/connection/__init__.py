@@ -3,9 +3,11 @@
 | Module | Contents |
 | --- | --- |
 | `session` | the connection as the rest of `mnc` sees it, which survives reconnects |
+| `client_keeper` | the session's client: connecting, pinging and replacing it |
+| `violations` | the permissions that the server has denied |
 | `stream_api` | requests to JetStream's API about one stream |
 | `failures` | the errors of nats-py and JetStream, translated into `mnc.errors` |
-| `denials` | when an optional request or subscription is tried again |
+| `optional_requests` | when a denied optional request or subscription is tried again |
 | `security` | authentication and TLS |
 | `subscriptions` | subscriptions, and requests that wait for an answer |
 | `names` | name lookups that can be cancelled |

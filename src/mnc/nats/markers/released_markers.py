@@ -5,7 +5,7 @@ it can't remove a marker that an owner has written since, and it needs no furthe
 
 Without its marker, only the release record in MongoDB prevents a collection from being published
 again, and that record is lost if somebody drops the database in MONGO_URI. So the stream also keeps
-the position of the last release, in one *release marker* for each discovery. Without a release
+the release record's position, in one *release marker* for each discovery. Without a release
 marker, the stream records no release, and only the other markers say where discovery begins.
 
 Both kinds of marker follow the rules of `mnc.nats.markers.marker_placement`. A released marker only

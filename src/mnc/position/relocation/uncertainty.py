@@ -3,7 +3,7 @@
 A collection's marker leads it to other checkpoints, but two things have no such record. Discovery's
 position is only in its checkpoint, and so is the release record, which replaces the markers of
 released collections. Other checkpoints leave only traces in the streams: the markers of their
-collections, and a release marker with the time of their last release.
+collections, and a release marker with the time at which they were released.
 
 | The trace | Changes may be | But aren't if |
 | --- | --- | --- |

@@ -86,7 +86,6 @@ async def test_concurrent_health_requests_check_each_server_only_once(autojump_c
     await trio.sleep(0.2)
     await ask()
     assert len(asked) == 4
-    assert autojump_clock.autojump_threshold == 0
 
 
 async def test_liveness_does_not_depend_on_mongodb_or_nats(probes, ask):

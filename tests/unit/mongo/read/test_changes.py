@@ -11,7 +11,7 @@ from pymongo.errors import BulkWriteError, NetworkTimeout, OperationFailure
 
 from mnc.config.change_streams import CaptureOptions
 from mnc.model import ClusterTime, ResumeToken
-from mnc.mongo.checkpoints.checkpoint_store import _errors
+from mnc.mongo.checkpoints.batched_collection import _errors
 from mnc.mongo.decode.decoding import Events
 from mnc.mongo.read.cursor import RAW, CursorReply
 from mnc.mongo.read.sharded_events import ShardedEvents, repeats_last

@@ -14,13 +14,8 @@ from mnc.errors import (
     PayloadTooLargeError,
     StreamFullError,
 )
-from mnc.nats.connection.failures import (
-    PermissionViolations,
-    describe,
-    parse_reply,
-    raise_error,
-    translated,
-)
+from mnc.nats.connection.failures import describe, parse_reply, raise_error, translated
+from mnc.nats.connection.violations import PermissionViolations
 from mnc.nats.connection.wire_format import ApiSubjects
 
 

@@ -60,8 +60,8 @@ class ConnectedSession(NatsSession):
 
     def __init__(self):
         super().__init__(["nats://127.0.0.1:4222"], name="test")
-        self.client = self._client = _Client()
-        self._connected.value = True
+        self.client = self._keeper._client = _Client()
+        self._keeper.connected.value = True
 
 
 class _Session(ConnectedSession):
@@ -137,7 +137,6 @@ async def test_an_overdue_request_fails_early_with_the_diagnosed_cause(
         with pytest.raises(StreamFullError):
             await session.request("a", b"", timeout_s=5, explain=explain)
     assert trio.current_time() == pytest.approx(2, abs=0.1)
-    assert autojump_clock.autojump_threshold == 0
 
 
 async def test_a_request_without_responders_raises_a_retryable_error():
@@ -339,7 +338,6 @@ async def test_an_unanswered_request_times_out_with_an_unknown_outcome(autojump_
     with pytest.raises(OutcomeUnknownError):
         await session.request("a", b"", timeout_s=60)
     assert trio.current_time() == pytest.approx(60, abs=1)
-    assert autojump_clock.autojump_threshold == 0
 
 
 @virtual_time

@@ -495,4 +495,5 @@ def test_checkpoint_planning_ignores_snapshot_requests_and_markers_in_other_stre
 
 def test_the_doctest_of_the_relocation_package_passes():
     """The example in the docstring of `mnc.position.relocation` produces the output shown there."""
-    assert doctest.testmod(mnc.position.relocation).failed == 0
+    results = doctest.testmod(mnc.position.relocation)
+    assert results.attempted > results.failed == 0

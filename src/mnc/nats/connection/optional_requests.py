@@ -50,13 +50,13 @@ async def retry_subscription(session: NatsSession, subject: str) -> None:
     denials = 1
     while True:
         await trio.sleep(_RETRY.longest_s(denials))
-        if not session.is_denied(subject, within_s=math.inf):
+        if not session.denials.include(subject, within_s=math.inf):
             continue
         began_at = trio.current_time()
         await session.subscribe_again(subject)
         await trio.sleep(_DENIED_WITHIN_S)
-        if session.is_denied(subject, within_s=trio.current_time() - began_at):
+        if session.denials.include(subject, within_s=trio.current_time() - began_at):
             denials += 1
         else:
-            session.denial([subject])  # clears the earlier denial
+            session.denials.explain([subject])  # clears the earlier denial
             denials = 1

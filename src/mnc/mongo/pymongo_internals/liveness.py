@@ -88,6 +88,10 @@ class WatchedPool(Pool):
         return connection_id in running if is_reliable else None
 
 
+WATCHED_POOLS: Final = {"_pool_class": WatchedPool}
+"""The option that makes a client use `WatchedPool`."""
+
+
 def _running_among(ids: list[int | None], connection: Connection) -> set[int]:
     """Return the connections that run a command. Users need no privilege to see their own."""
     pipeline = [

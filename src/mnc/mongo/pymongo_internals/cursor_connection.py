@@ -21,9 +21,9 @@ from pymongo.monitoring import ConnectionClosedReason
 from pymongo.synchronous.pool import Connection
 from pymongo.topology_description import TopologyDescription
 
-from mnc.mongo.connection.read_member import ReadMember
 from mnc.mongo.decode.decoding import Reply, decode, decode_reply
-from mnc.mongo.read.get_more import GetMore
+from mnc.mongo.pymongo_internals.get_more import GetMore
+from mnc.mongo.pymongo_internals.selection import Preference
 
 _Args = TypeVarTuple("_Args")
 _T = TypeVar("_T")
@@ -47,7 +47,7 @@ class CursorConnection:
         self,
         session: ClientSession,
         database: str,
-        member: ReadMember,
+        member: Preference,
         cursor: Mapping[str, object],
     ) -> None:
         """`cursor` has the fields `getMore` and `collection`."""

@@ -1,0 +1,234 @@
+"""Read and write the documents of discovery in the checkpoint collection.
+
+Each discovery has one document, with its position, its globs, and the record of the dropped
+collections that it has released (`mnc.position.release`).
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+
+from pymongo import DeleteOne, UpdateOne
+
+from mnc.concurrency.batched_calls import BatchedCalls
+from mnc.config import Selection
+from mnc.errors import (
+    CheckpointRefusedError,
+)
+from mnc.model import (
+    ALL_DATABASES,
+    DISCOVERY_NAME,
+    NO_MESSAGE,
+    Namespace,
+    ResumeToken,
+)
+from mnc.mongo.checkpoints import own_documents
+from mnc.mongo.checkpoints.batched_collection import ID_FIELDS, BatchedCollection
+from mnc.mongo.checkpoints.own_documents import (
+    EARLIER_SEARCH,
+    RELEASE,
+    RELEASED_AT,
+    SEARCH,
+    STORE_KEY,
+    CheckpointDocument,
+    checkpoints_id_in,
+    connector_in,
+    fields_of,
+    position_or_error,
+)
+from mnc.mongo.connection.failures import UNAUTHORIZED
+from mnc.position import legacy
+from mnc.position.format import (
+    FOUND_AFTER,
+)
+from mnc.position.model import (
+    LaneProgress,
+    Position,
+)
+from mnc.position.release import ReleaseRecord
+from mnc.position.relocation.records import Search
+
+
+class DiscoveryStore:
+    """The positions and release records of discoveries.
+
+    `discovery` is the namespace of a discovery's own document. All methods raise CheckpointError,
+    and can be repeated after a cancellation.
+    """
+
+    def __init__(self, collection: BatchedCollection) -> None:
+        self._collection = collection
+        self._stream_of = collection.stream_of
+        self._releases: dict[Namespace, tuple[ReleaseRecord, str | None]] = {}
+        """The last record that was read of each discovery, and the checkpoint collection's id."""
+        self._find_release = BatchedCalls(self._find_releases)
+
+    async def searches_for(self, namespace: Namespace) -> Sequence[Search]:
+        """Return how far each discovery of any stream has searched for a collection."""
+        streams, own = await self._collection.all_streams(), self._stream_of(namespace)
+        keys = [
+            own_documents.document_key(stream, Namespace(database, DISCOVERY_NAME))
+            for stream in streams
+            for database in (namespace.database, ALL_DATABASES)
+        ]
+        found = list[Search]()
+        for document in await self._collection.find(keys) if keys else ():
+            database, is_here = document["_id"]["database"], document["_id"]["stream"] == own
+            if until := own_documents.searched_until(document, namespace):
+                found.append(Search(database, connector_in(document), is_here, until))
+        return found
+
+    async def left_behind(self, database: str) -> Collection[Namespace]:
+        """Return the collections in `database` that have checkpoints only for other streams."""
+        query = {} if database == ALL_DATABASES else {"_id.database": database}
+        own, others = set[Namespace](), set[Namespace]()
+        for document in await self._collection.search(query, ["_id"]):
+            match document["_id"]:
+                case {"stream": str(stream), "database": str(db), "collection": str(name)} if (
+                    name != DISCOVERY_NAME
+                ):
+                    namespace = Namespace(database=db, collection=name)
+                    (own if stream == self._stream_of(namespace) else others).add(namespace)
+        return others - own
+
+    async def note_search(self, discovery: Namespace, selection: Selection) -> None:
+        """Store the globs that a discovery applies from its saved position on."""
+        search = {"included": list(selection.included), "excluded": list(selection.excluded)}
+        for document in await self._collection.find([self._collection.key(discovery)]):
+            if (earlier := document.get(SEARCH)) != search:
+                fields: CheckpointDocument = {SEARCH: search}
+                if isinstance(earlier, dict):
+                    fields[EARLIER_SEARCH] = earlier | {"token": document["token"]}
+                await self._collection.apply(UpdateOne({"_id": document["_id"]}, {"$set": fields}))
+
+    async def all_searches(self) -> Sequence[Search]:
+        """Return the positions of all discoveries, for any stream and any database."""
+        found = list[Search]()
+        for document in await self._collection.search({"_id.collection": DISCOVERY_NAME}):
+            key, position = document["_id"], position_or_error(document)
+            is_here = own_documents.watched_namespace(key, self._stream_of) is not None
+            until = position.token if isinstance(position, Position) else position
+            found.append(Search(key.get("database"), connector_in(document), is_here, until))
+        return found
+
+    async def load_release(self, discovery: Namespace) -> ReleaseRecord | None:
+        """Return a discovery's release record, if one is in force."""
+        return await self._find_release(discovery)
+
+    async def _find_releases(self, calls: Sequence[Namespace]) -> Sequence[ReleaseRecord | None]:
+        """Read each record once, because thousands of lanes may start together."""
+        records = {
+            discovery: await self._unchanged_release(discovery)
+            or await self._read_release(discovery)
+            for discovery in set(calls)
+        }
+        return [records[discovery] for discovery in calls]
+
+    async def _unchanged_release(self, discovery: Namespace) -> ReleaseRecord | None:
+        """Return the record that was read last if it is still in force, without reading its names.
+
+        A record lists all watched collections, and each of their starts needs it.
+        """
+        if (last := self._releases.get(discovery)) is None:
+            return None
+        (record, checkpoints_id), keys = last, [self._collection.key(discovery), STORE_KEY]
+        found = await self._collection.search(
+            {"_id": {"$in": keys}}, ["token", "record", *ID_FIELDS]
+        )
+        for document in found if checkpoints_id_in(found) == checkpoints_id else ():
+            match document:
+                case {"token": _, "record": {"releasedAt": record.token.data}}:
+                    return record if legacy.has_current_record(document) else None
+        return None
+
+    async def _read_release(self, discovery: Namespace) -> ReleaseRecord | None:
+        self._releases.pop(discovery, None)
+        document, checkpoints_id = await self._collection.find_with_id(discovery)
+        if document is None or (record := own_documents.read_release(document)) is None:
+            return None
+        if legacy.has_current_record(document):
+            self._releases[discovery] = record, checkpoints_id
+            return record
+        # The release record is stale, because `token` has advanced without the field `record`.
+        unchanged = {"_id": document["_id"], "token": document["token"]}
+        await self._collection.apply(UpdateOne(unchanged, {"$unset": {"record": ""}}))
+        return None
+
+    async def save_position(
+        self, discovery: Namespace, reached: ResumeToken, *, last: ReleaseRecord | None
+    ) -> bool:
+        """Advance the position of a discovery, provided that `last` is still its release record.
+
+        Returns False if another record is stored. If `last` is None and the document is missing, it
+        is created again.
+        """
+        query = {"_id": self._collection.key(discovery), "token": {"$lt": reached.data}}
+        update = {"$set": self._discovery_fields(reached, last)}
+        await self._collection.apply(
+            UpdateOne(query | _has_record(last), update, upsert=last is None)
+        )
+        return bool(
+            await self._collection.search(
+                {"_id": self._collection.key(discovery), **_has_record(last)}, ["_id"]
+            )
+        )
+
+    async def save_release(
+        self, discovery: Namespace, record: ReleaseRecord, *, last: ReleaseRecord | None
+    ) -> bool:
+        """Replace the release record `last` by `record`, and move discovery to `record.token`.
+
+        Returns False if another instance has stored another record or a later position.
+        """
+        query = {"_id": self._collection.key(discovery), "token": {"$lte": record.token.data}}
+        fields = self._discovery_fields(record.token, record)
+        update = {"$set": fields | {RELEASE: own_documents.release_fields(record)}}
+        return await self._collection.update_one(query | _has_record(last), update)
+
+    async def check_removal(self) -> None:
+        """Raise CheckpointRefusedError unless the user may delete checkpoints."""
+        try:
+            await self._collection.delete_one({"_id": {"$in": []}})
+        except CheckpointRefusedError as error:
+            if error.code != UNAUTHORIZED:
+                raise
+            raise CheckpointRefusedError(
+                "dropped collections keep their lanes, because the user in MONGO_URI may not "
+                "delete checkpoints",
+                remedy="grant the action remove on MONGO_RESUME_TOKENS_COLLECTION",
+                code=error.code,
+            ) from error
+
+    async def remove_obsolete(self, namespace: Namespace, record: ReleaseRecord) -> None:
+        """Delete a released collection's checkpoint, unless it was found again or has requests.
+
+        Nothing is deleted if `record` is outdated, or if the checkpoint advances meanwhile: the
+        settings may list the collection by now, and then its checkpoint has no `found_after`.
+        """
+        found = await self._collection.find([self._collection.key(namespace)])
+        for database in (namespace.database, ALL_DATABASES) if found else ():
+            current = await self.load_release(Namespace(database, DISCOVERY_NAME))
+            if current is not None and current.token.data == record.token.data:
+                unchanged = {"_id": found[0]["_id"], "token": found[0].get("token")}
+                idle = {name: {"$exists": False} for name in own_documents.OF_REQUESTS}
+                await self._collection.apply(
+                    DeleteOne({**unchanged, **found_before(record), **idle})
+                )
+                return
+
+    def _discovery_fields(
+        self, reached: ResumeToken, record: ReleaseRecord | None
+    ) -> CheckpointDocument:
+        progress = LaneProgress(position=Position(token=reached), stream_seq=NO_MESSAGE)
+        fields = self._collection.with_connector(fields_of(progress))
+        if record is not None:
+            fields["record"]["releasedAt"] = record.token.data
+        return fields
+
+
+def found_before(record: ReleaseRecord) -> Mapping[str, object]:
+    """Return a query for the checkpoints that are obsolete if `record` covers their collection."""
+    return {"$or": [{FOUND_AFTER: None}, {FOUND_AFTER: {"$lt": record.token.data}}]}
+
+
+def _has_record(record: ReleaseRecord | None) -> dict[str, object]:
+    """Return a query that requires this release record, or for None, that there is no record."""
+    return {RELEASED_AT: {"$exists": False} if record is None else record.token.data}
