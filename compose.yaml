@@ -47,7 +47,7 @@ services:
     restart: "no"
 
   nats:
-    image: nats:2.12-alpine
+    image: nats:2.15.1-alpine
     command: [--jetstream, --store_dir=/data, --http_port=8222]
     ports: ["127.0.0.1:4222:4222"]
     volumes: ["nats:/data"]

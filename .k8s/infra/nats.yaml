@@ -37,7 +37,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: nats
-          image: nats:2.12-alpine
+          image: nats:2.15.1-alpine
           args: [--jetstream, --store_dir=/data, --http_port=8222]
           ports:
             - name: nats

@@ -7,6 +7,8 @@ import yaml
 from tests.deploy.checkout import ROOT
 from tests.deploy.manifests import rendered
 
+from mnc.nats.config.stream_config import RECOMMENDED_NATS
+
 _PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted(ROOT.glob("docs/*.md"))]
 _TEXT = "\n".join(page.read_text() for page in _PAGES)
 
@@ -19,13 +21,24 @@ def test_compose_services_named_in_the_manual_exist():
     assert set(named) <= services.keys()
 
 
+def test_compose_and_the_development_cluster_run_the_recommended_nats_server():
+    """The manual and `mnc check` recommend the same version."""
+    version = ".".join(map(str, RECOMMENDED_NATS))
+    assert f"This manual assumes nats-server {version} or newer" in _TEXT
+    for name in ("compose.yaml", ".k8s/infra/nats.yaml"):
+        tags = re.findall(r"image: nats:(\S+)", (ROOT / name).read_text())
+        assert tags == [f"{version}-alpine"], name
+
+
 def test_pods_and_stateful_sets_named_in_the_manual_exist():
     """The names in documented `kubectl` commands must match the local kustomize overlay."""
     kubectl = "\n".join(re.findall(r"kubectl .*", _TEXT))
-    named = re.findall(r"(?:exec|logs|pod) (?:--stdin )?([a-z]+)-\d", kubectl)
-    named += re.findall(r"statefulset ([\w-]+)", kubectl)
+    of_pods = re.findall(r"(?:exec|logs|pod) (?:--stdin )?([a-z]+)-\d", kubectl)
+    named = re.findall(r"statefulset ([\w-]+)", kubectl)
+    assert of_pods
+    assert named
     sets = [item for item in rendered("overlays/local") if item["kind"] == "StatefulSet"]
-    assert set(named) <= {item["metadata"]["name"] for item in sets}
+    assert {*of_pods, *named} <= {item["metadata"]["name"] for item in sets}
 
 
 def test_the_documented_secrets_have_the_keys_that_pods_mount():

@@ -145,7 +145,7 @@ def test_the_health_check_fails_if_mnc_is_not_running(engine):
         engine.run(*_health_check())
 
 
-def test_a_container_stays_below_the_documented_memory_limit_during_a_nats_outage(
+def test_a_container_needs_at_most_120_mb_plus_its_inflight_limit_during_a_nats_outage(
     start, deploy, start_own_mongod, nats_server
 ):
     """The backlog of events is about as large as the limit, yet the container isn't killed."""
