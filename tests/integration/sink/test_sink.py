@@ -278,7 +278,7 @@ def test_the_manuals_commands_for_reporting_monitoring_and_nightly_verification_
     world.users.insert_one({"_id": key, "name": "Ada"})
     order = {"userId": key, "total": Decimal128("12.50"), "placed": datetime.now(UTC)}
     world.deployment.db["orders"].insert_many([{**order}, {**order}])
-    connector = world.deployment.start_ready()
+    world.deployment.start_ready()
     database = world.deployment.database
     world.query(
         f"create schema sink; alter database {database} set search_path = sink", as_tenant=True
@@ -305,12 +305,9 @@ def test_the_manuals_commands_for_reporting_monitoring_and_nightly_verification_
     assert [(it[0], it[2]) for it in world.query(rejected)] == [("1", '{"_id":1}')]
     world.users.delete_one({"_id": 1})
     manual = (_ROOT / "docs" / "postgres.md").read_text()
-    (pipeline,) = re.findall("`(mnc status [|].*?)`", manual)
-    env = world.deployment.settings | {
-        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-        "HTTP_PORT": str(connector.get("/status").url.port),
-    }
-    snapshots = start_process(["bash", "-o", "pipefail", "-c", pipeline], env)
+    (command,) = re.findall("`(mnc snapshot '.*?)`", manual)
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    snapshots = start_process(["bash", "-c", command], world.deployment.settings | {"PATH": path})
     assert (snapshots.exit_code(), snapshots.said.count("published")) == (0, 2), snapshots.said
     for line in _blocks("postgres.md", "Verify a table")[1].splitlines():
         program, *arguments = line.split()

@@ -24,7 +24,7 @@ _TIMEOUT_S = 120
 _STEP = re.compile(r"```sh\n(.*?)```\n(?:(?:(?!```).)*```text\n(.*?)```)?", re.DOTALL)
 """Commands, and their output if the page shows one."""
 
-_OBSERVATIONS = ("mnc status", "mnc tail", "cat worker.log")
+_OBSERVATIONS = ("mnc status", "mnc tail", "mnc workers", "cat worker.log")
 """Commands that the test repeats, because it types faster than a reader."""
 
 _VARYING = re.compile(
